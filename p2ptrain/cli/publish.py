@@ -74,7 +74,7 @@ def publish(
         say("to tell strangers where to get p2ptrain, add --source URL")
     if profile.listed:
         lists = f"{profile.pages[0]}/swarms.json" if profile.pages else "`p2ptrain swarms --write FILE`"
-        say(f"keepers of lists get its entry from {lists}")
+        say(f"list maintainers can get its entry from {lists}")
     message = invite and invite_message(folder, invite, daemon_status(home, folder))
     if json_file is not None:
         write_json(

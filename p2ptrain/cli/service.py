@@ -3,7 +3,7 @@
 import click
 
 from p2ptrain.cli.context import daemon_status, pass_home
-from p2ptrain.cli.output import Exit, json_option, say, write_json
+from p2ptrain.cli.output import Exit, json_option, print_result, say
 from p2ptrain.cli.progress import poll, waiting
 from p2ptrain.cli.start import stop as stop_daemon
 from p2ptrain.daemon.home import Home
@@ -76,13 +76,11 @@ def stop(home: Home) -> None:
 def status(home: Home, json_file: str | None) -> None:
     """Show whether the service is installed and running."""
     state = service_of(home).state()
-    if json_file is not None:
-        write_json(state, json_file)
-    elif not state.installed:
-        click.echo("not installed; run `p2ptrain service install`")
-    else:
-        when = "with this computer" if state.at_boot else "when you log in"
-        click.echo(f"{'running' if state.running else 'not running'}; starts {when}\n  {state.file}")
+    when = "with this computer" if state.at_boot else "when you log in"
+    text = f"{'running' if state.running else 'not running'}; starts {when}\n  {state.file}"
+    print_result(
+        state, text if state.installed else "not installed; run `p2ptrain service install`", json_file
+    )
     if not state.running:
         raise click.exceptions.Exit(Exit.NOT_RUNNING)
 

@@ -9,26 +9,7 @@ from typing import TypeVar
 import msgspec
 from msgspec import Struct
 
-from p2ptrain.control import routes
-from p2ptrain.control.api import (
-    AdmitCommand,
-    Checkup,
-    Done,
-    Endpoint,
-    Frame,
-    InviteCommand,
-    Invited,
-    PauseCommand,
-    PeerCommand,
-    Refused,
-    Requests,
-    Sample,
-    SampleCommand,
-    SetCommand,
-    Settings,
-    Status,
-    StopCommand,
-)
+from p2ptrain.control import api, routes
 from p2ptrain.control.recording import frames_of
 from p2ptrain.control.routes import Route
 from p2ptrain.protocol.errors import ControlError, NoAnswerError, NotRunningError
@@ -54,7 +35,7 @@ class Client:
 
     def __init__(self, control: Path) -> None:
         try:
-            self.endpoint = msgspec.json.decode(control.read_bytes(), type=Endpoint)
+            self.endpoint = msgspec.json.decode(control.read_bytes(), type=api.Endpoint)
         except FileNotFoundError:
             raise NotRunningError(NOT_RUNNING, START_HINT) from None
         except PermissionError:
@@ -63,66 +44,70 @@ class Client:
         except (OSError, msgspec.DecodeError) as error:
             raise NotRunningError(f"{control} cannot be read: {error}", START_HINT) from None
 
-    def status(self) -> Status:
+    def status(self) -> api.Status:
         return self._call(routes.STATUS)
 
-    def stop(self, *, now: bool = False) -> Done:
+    def stop(self, *, now: bool = False) -> api.Done:
         """Stop the daemon; with `now`, without waiting for a checkpoint."""
-        return self._call(routes.STOP, StopCommand(now))
+        return self._call(routes.STOP, api.StopCommand(now))
 
     def pause(
-        self, reason: str = PauseCommand().reason, seconds: float | None = None, *, stays_loaded: bool = False
-    ) -> Done:
+        self,
+        reason: str = api.PauseCommand().reason,
+        seconds: float | None = None,
+        *,
+        stays_loaded: bool = False,
+    ) -> api.Done:
         """Pause training for `seconds`, or until `resume`; see `PauseCommand`."""
-        return self._call(routes.PAUSE, PauseCommand(reason, seconds, stays_loaded))
+        return self._call(routes.PAUSE, api.PauseCommand(reason, seconds, stays_loaded))
 
-    def resume(self) -> Done:
+    def resume(self) -> api.Done:
         return self._call(routes.RESUME)
 
-    def reload(self) -> Done:
+    def reload(self) -> api.Done:
         """Make the daemon reread its swarm folder."""
         return self._call(routes.RELOAD)
 
-    def seen(self) -> Done:
+    def seen(self) -> api.Done:
         """Record that a person has read the status, which restarts `Status.away`."""
         return self._call(routes.SEEN)
 
-    def requests(self) -> Requests:
+    def requests(self) -> api.Requests:
         """Return the pending join requests."""
         return self._call(routes.REQUESTS)
 
-    def admit(self, code: str) -> Done:
+    def admit(self, code: str) -> api.Done:
         """Admit the computer that displays this code."""
-        return self._call(routes.ADMIT, AdmitCommand(code))
+        return self._call(routes.ADMIT, api.AdmitCommand(code))
 
-    def checkup(self) -> Checkup:
+    def checkup(self) -> api.Checkup:
         """Check how other members see this node. This takes a few seconds."""
         return self._call(routes.CHECKUP, None, CHECKUP_S)
 
-    def settings(self) -> Settings:
+    def settings(self) -> api.Settings:
         return self._call(routes.SETTINGS)
 
-    def set(self, name: str, value: str | None) -> Done:
+    def set(self, name: str, value: str | None) -> api.Done:
         """Write a setting to the settings file and apply it. None restores the default."""
-        return self._call(routes.SET, SetCommand(name, value))
+        return self._call(routes.SET, api.SetCommand(name, value))
 
-    def invite(self, command: InviteCommand) -> Invited:
+    def invite(self, command: api.InviteCommand) -> api.Invited:
         """Create an invite to the active swarm."""
         return self._call(routes.INVITE, command)
 
-    def peer(self, command: PeerCommand) -> Done:
+    def peer(self, command: api.PeerCommand) -> api.Done:
         """Ban, unban or rename a peer."""
         return self._call(routes.PEER, command)
 
-    def sample(self, prompt: str = "") -> Sample:
+    def sample(self, prompt: str = "") -> api.Sample:
         """Run the current model on a prompt."""
-        return self._call(routes.SAMPLE, SampleCommand(prompt), SAMPLE_S)
+        return self._call(routes.SAMPLE, api.SampleCommand(prompt), SAMPLE_S)
 
-    def page(self) -> Done:
+    def page(self) -> api.Done:
         """Serve the swarm's page on this computer. The reply's message is its URL."""
         return self._call(routes.PAGE)
 
-    def watch(self, every_s: float = 1.0) -> Iterator[Frame]:
+    def watch(self, every_s: float = 1.0) -> Iterator[api.Frame]:
         """Yield a frame every `every_s` seconds until the daemon stops. The first carries the history.
 
         Raises:
@@ -157,7 +142,7 @@ class Client:
 
 def refusal(body: bytes) -> ControlError:
     """Return the error that the daemon has replied with."""
-    refused = msgspec.json.decode(body, type=Refused)
+    refused = msgspec.json.decode(body, type=api.Refused)
     return ControlError(refused.message, refused.hint)
 
 

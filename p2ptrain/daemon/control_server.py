@@ -19,27 +19,7 @@ import msgspec
 from aiohttp import web
 
 from p2ptrain import __version__
-from p2ptrain.control.api import (
-    INVITE_USES_MAX,
-    TOKEN_BYTES,
-    AdmitCommand,
-    Checkup,
-    Done,
-    Endpoint,
-    Frame,
-    InviteCommand,
-    Invited,
-    PauseCommand,
-    PeerCommand,
-    Refused,
-    Requests,
-    Sample,
-    SampleCommand,
-    SetCommand,
-    Settings,
-    Status,
-    StopCommand,
-)
+from p2ptrain.control import api
 from p2ptrain.control.formatting import clock
 from p2ptrain.control.routes import METRICS, ROUTES, WATCH, Route
 from p2ptrain.daemon.invites import Invites
@@ -92,70 +72,70 @@ class DaemonCommands:
         self._driver, self._network, self._enforcer = parts.driver, parts.network, parts.enforcer
         self._reporter, self._watch_feed, self._settings, self._stop = reporter, watch_feed, settings, stop
 
-    def status(self) -> Status:
+    def status(self) -> api.Status:
         return self._reporter.status()
 
-    def watch(self, every_s: Seconds) -> AsyncGenerator[Frame, None]:
+    def watch(self, every_s: Seconds) -> AsyncGenerator[api.Frame, None]:
         return self._watch_feed.frames(every_s)
 
     def metrics(self) -> str:
         return format_metrics(self.status(), self._watch_feed.last)
 
-    def stop(self, command: StopCommand) -> Done:
+    def stop(self, command: api.StopCommand) -> api.Done:
         self._stop(now=command.now)
-        return Done("stopping")
+        return api.Done("stopping")
 
-    def pause(self, command: PauseCommand) -> Done:
+    def pause(self, command: api.PauseCommand) -> api.Done:
         """Pause for the given time, or until `resume`."""
         state = self._driver.node.state
         if next_state(state, Trigger.PAUSE) is not State.PAUSED:
-            return Done(f"there is nothing to pause: {state}")
+            return api.Done(f"there is nothing to pause: {state}")
         until = self._enforcer.pause(command)
         when = f" until {clock(until, wall_clock().astimezone())}" if until else ""
-        return Done(f"paused{when}; run `p2ptrain resume` to continue")
+        return api.Done(f"paused{when}; run `p2ptrain resume` to continue")
 
-    def resume(self) -> Done:
+    def resume(self) -> api.Done:
         """Lift the user's pause. Other resource rules may still prevent training."""
         was_paused = self._enforcer.resume()
         state = self._driver.node.state
         if state is State.PAUSED:
-            return Done(f"still paused: {self._enforcer.manners.sentence}")
-        return Done("resumed" if was_paused else f"not paused: {state}")
+            return api.Done(f"still paused: {self._enforcer.manners.sentence}")
+        return api.Done("resumed" if was_paused else f"not paused: {state}")
 
-    def reload(self) -> Done:
+    def reload(self) -> api.Done:
         """Apply changes that a command or the user made in the home folder."""
-        swarm = Done(self._network.manager.reload())
+        swarm = self._network.manager.reload()
         try:
             changed = self._settings.reload()
         except ConfigError as error:  # bad settings must not hold up the swarm's state
-            return Done(f"{swarm.message}; the settings are unchanged: {error.message}")
-        return Done(f"the settings changed: {changed}") if changed else swarm
+            return api.Done(f"{swarm}; the settings are unchanged: {error.message}")
+        return api.Done(f"the settings changed: {changed}" if changed else swarm)
 
-    def seen(self) -> Done:
+    def seen(self) -> api.Done:
         self._parts.highlights.mark_seen()
-        return Done("the next summary starts now")
+        return api.Done("the next summary starts now")
 
-    def settings(self) -> Settings:
+    def settings(self) -> api.Settings:
         return self._settings.show()
 
-    def set(self, command: SetCommand) -> Done:
+    def set(self, command: api.SetCommand) -> api.Done:
         return self._settings.set(command)
 
-    def page(self) -> Done:
-        return Done(self._page.preview())
+    def page(self) -> api.Done:
+        return api.Done(self._page.preview())
 
-    def requests(self) -> Requests:
+    def requests(self) -> api.Requests:
         return self._network.join_requests.requests()
 
-    def admit(self, command: AdmitCommand) -> Done:
+    def admit(self, command: api.AdmitCommand) -> api.Done:
         return self._network.join_requests.admit(command.code)
 
-    async def checkup(self) -> Checkup:
+    async def checkup(self) -> api.Checkup:
         notes = self._parts.notes
         return await self._network.checkup(notes.counts["identity_used_elsewhere"], notes.replaced)
 
-    def invite(self, command: InviteCommand) -> Invited:
-        parts, uses = self._parts, command.uses or INVITE_USES_MAX
+    def invite(self, command: api.InviteCommand) -> api.Invited:
+        parts, uses = self._parts, command.uses or api.INVITE_USES_MAX
         view = self._driver.node.view(loop_time())
         away = [peer_from_text(one.peer) for one in view.peers if one.trouble and not one.connected]
         lifetime = timedelta(seconds=command.expires_s)
@@ -163,18 +143,18 @@ class DaemonCommands:
         self._network.manager.reload()  # on an owner's computer, the invite is a vote
         expires = f"{invite.expires_at:%Y-%m-%dT%H:%M:%SZ}"
         link = link_of(self._network.manager.state.profile, invite) or ""
-        return Invited(invite.encode(), parts.folder.manifest().name, expires, command.uses, link=link)
+        return api.Invited(invite.encode(), parts.folder.manifest().name, expires, command.uses, link=link)
 
-    def peer(self, command: PeerCommand) -> Done:
+    def peer(self, command: api.PeerCommand) -> api.Done:
         peer, done = apply_peer_command(self._parts.folder, self._parts.book, self._parts.here, command)
         if command.ban is not None:
             self._driver.feed(inputs.Banned(peer, lifted=not command.ban))
         return done
 
-    async def sample(self, command: SampleCommand) -> Sample:
+    async def sample(self, command: api.SampleCommand) -> api.Sample:
         reply = await self._parts.trainer.sample(SampleRequest(command.prompt))
         lines = reply.text.splitlines()[:SAMPLE_LINES_MAX]
-        return Sample(reply.step, "\n".join(clean(line, LINE_CHARS_MAX) for line in lines))
+        return api.Sample(reply.step, "\n".join(clean(line, LINE_CHARS_MAX) for line in lines))
 
 
 class ControlServer:
@@ -183,7 +163,7 @@ class ControlServer:
     def __init__(self, commands: DaemonCommands, path: Path, started_at: str, started_by: str) -> None:
         self._commands = commands
         self._path = path
-        self._token, self._metrics_token = (secrets.token_urlsafe(TOKEN_BYTES) for _ in range(2))
+        self._token, self._metrics_token = (secrets.token_urlsafe(api.TOKEN_BYTES) for _ in range(2))
         self._started = started_at, started_by
         self._port = 0
         self._server: asyncio.Server | None = None
@@ -198,7 +178,7 @@ class ControlServer:
         await self._runner.setup()
         self._server = await asyncio.get_running_loop().create_server(self._accept, "127.0.0.1", 0)
         self._port = self._server.sockets[0].getsockname()[1]
-        endpoint = Endpoint(os.getpid(), self._port, self._token, __version__, *self._started)
+        endpoint = api.Endpoint(os.getpid(), self._port, self._token, __version__, *self._started)
         write_private(self._path, msgspec.json.encode(endpoint))
         self._write_metrics_files()
 
@@ -298,5 +278,5 @@ class ControlServer:
 
 
 def _refuse(status: int, message: str, hint: str = "") -> web.Response:
-    body = msgspec.json.encode(Refused(message, hint))
+    body = msgspec.json.encode(api.Refused(message, hint))
     return web.Response(status=status, body=body, content_type="application/json")

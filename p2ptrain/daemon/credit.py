@@ -26,7 +26,7 @@ from p2ptrain.daemon.network import SwarmNetwork
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.channel.server import peer_of, throttle
 from p2ptrain.net.event_loop import Background, loop_time
-from p2ptrain.net.reach.client import ask, read_body
+from p2ptrain.net.reach.client import ask, read_body, reply_with
 from p2ptrain.net.trust.certificates import SwarmVerifier, check_member, wall_clock
 from p2ptrain.net.trust.identity import Identity, write_private
 from p2ptrain.protocol import limits
@@ -337,7 +337,7 @@ class CreditService:
             throttle(self._requests, request)
             try:
                 value = decode_as(await read_body(request, RECORD_BYTES_MAX), kind)
-                return web.Response(body=msgspec.msgpack.encode(handle(peer_of(request), value)))
+                return reply_with(handle(peer_of(request), value))
             except RemoteProtocolError:
                 raise web.HTTPBadRequest from None  # not an offence: a wrong clock is enough to cause it
 

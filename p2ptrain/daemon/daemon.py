@@ -33,7 +33,7 @@ from p2ptrain.daemon.roles import RoleManager
 from p2ptrain.daemon.settings import LiveSettings
 from p2ptrain.daemon.shared_files import SharedFileFetcher
 from p2ptrain.daemon.status import Components, StatusReporter
-from p2ptrain.daemon.swarms import SwarmFolder, Swarms, oldest_first
+from p2ptrain.daemon.swarms import SwarmFolder, Swarms
 from p2ptrain.daemon.trainer import NoTrainer, TrainerProcess, trainer_setup
 from p2ptrain.net.blobs.chunks import clear_parts
 from p2ptrain.net.channel.traffic import TransferRates
@@ -46,7 +46,7 @@ from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.messages import Contact
 from p2ptrain.protocol.signed_envelope import MessageCodec, Sealer
-from p2ptrain.protocol.types import BlobId, Ref, Seconds
+from p2ptrain.protocol.types import Seconds
 from p2ptrain.strategies import node_setup
 from p2ptrain.strategy.contract import weighs_layers
 from p2ptrain.trainer.process.messages import Setup
@@ -120,7 +120,7 @@ class Daemon:
             self._page.listen(self._config)
             await self._control.start()
             logger.info("started as %s in the swarm %s", self.name, self._manifest.name)
-            self._driver.feed(inputs.Started(self._network.known(), self._held_blobs()))
+            self._driver.feed(inputs.Started(self._network.known(), self._folder.held_blobs()))
             if self._mode is StartMode.PAUSED:
                 self._enforcer.pause(PauseCommand())
             self._enforcer.start()
@@ -335,6 +335,3 @@ class Daemon:
             os._exit(130)
         logger.info("saving before exit; press Ctrl+C again to quit immediately")
         self._stopping.set()
-
-    def _held_blobs(self) -> tuple[BlobId, ...]:
-        return tuple(BlobId(Ref(path.name)) for path in oldest_first(self._folder.blobs))

@@ -16,7 +16,6 @@ import struct
 from collections.abc import Callable
 from contextlib import suppress
 from hashlib import sha256
-from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
@@ -37,6 +36,7 @@ from p2ptrain.protocol.effects import Reduce
 from p2ptrain.protocol.errors import P2PTrainError, RemoteProtocolError
 from p2ptrain.protocol.inputs import Input, Reduced, ReduceFailed
 from p2ptrain.protocol.types import PeerId, Ranges, Seconds, peer_from_text, peer_text, short
+from p2ptrain.strategy.bookkeeping import even_ranges
 from p2ptrain.strategy.robust_mixing import bounded
 from p2ptrain.trainer.process.messages import ExportValues, ImportValues
 
@@ -172,9 +172,7 @@ class _Ring:
         self._values = values
         self._weight = weight
         self._writer = writer
-        count, size = len(position.group), len(values)
-        bounds = [size * at // count for at in range(count + 1)]
-        self._chunks = list(pairwise(bounds))
+        self._chunks = even_ranges(len(values), len(position.group))
         self._headers: list[bytes] = []
         self._received = 0
         self._progress = asyncio.Event()

@@ -216,13 +216,11 @@ StartLimitBurst=4
 ExecStart={command}
 {environment}Restart=on-failure
 RestartSec=10
-# 75 requests a restart. 2 and 4 mean a bad setting or a refusal, which a restart cannot fix.
-SuccessExitStatus=75
-RestartForceExitStatus=75
+# 2 and 4 mean a bad setting or a refusal, which a restart cannot fix.
 RestartPreventExitStatus=2 4
 # The daemon stops its trainer itself, after the last checkpoint.
 KillMode=mixed
-TimeoutStopSec=180
+TimeoutStopSec={exit_s}
 # If the trainer is killed for lack of memory, the daemon survives and starts another.
 OOMPolicy=continue
 # No CPUSchedulingPolicy=idle: on a busy computer the daemon would not even answer (measured).
@@ -252,7 +250,7 @@ class Systemd:
         program = self._program
         args = [_quote(program.python), *(_quote(word).replace("$", "$$") for word in program.args)]
         lines = [f"Environment={_quote(f'{name}={value}')}\n" for name, value in program.environment.items()]
-        return UNIT.format(command=" ".join(args), environment="".join(lines))
+        return UNIT.format(command=" ".join(args), environment="".join(lines), exit_s=EXIT_S)
 
     def install(self, *, linger: bool, start: bool) -> str:
         """Write the unit. Without lingering, it stops when the user logs out."""
@@ -312,7 +310,7 @@ class Systemd:
             command("systemctl", "--user", "show", "--property=Version")
         except P2PTrainError as error:
             raise P2PTrainError(
-                f"your systemd does not answer: {error.message}",
+                f"systemd is not responding: {error.message}",
                 "log in directly, not with `su`; without systemd, `p2ptrain start -d` runs in the background",
             ) from None
 

@@ -30,7 +30,7 @@ import difflib
 import secrets
 import shutil
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
@@ -51,7 +51,7 @@ from p2ptrain.net.trust.identity import Identity, read_private, write_private
 from p2ptrain.protocol.errors import ConfigError, InviteError, P2PTrainError, RemoteProtocolError, reading
 from p2ptrain.protocol.manifest import Manifest, decode_manifest
 from p2ptrain.protocol.signed_envelope import sender_of
-from p2ptrain.protocol.types import PeerId, SwarmId, clean, peer_from_text, peer_text, short
+from p2ptrain.protocol.types import BlobId, PeerId, Ref, SwarmId, clean, peer_from_text, peer_text, short
 
 T = TypeVar("T")
 
@@ -129,6 +129,11 @@ class SwarmFolder:
 
     def own_data(self) -> OwnData:
         return _decode(self.path / "data", OwnData) if (self.path / "data").exists() else OwnData()
+
+    def held_blobs(self) -> tuple[BlobId, ...]:
+        """Return the complete blobs, oldest first."""
+        paths = [path for path in self.blobs.iterdir() if len(path.name) == 64]
+        return tuple(BlobId(Ref(path.name)) for path in sorted(paths, key=lambda path: path.stat().st_mtime))
 
     def has_others(self) -> bool:
         """Return whether any other member is known."""
@@ -313,7 +318,7 @@ class SwarmFolder:
         Raises:
             ConfigError: the root key is on another computer, or the state is full.
         """
-        root = self.need_root("do this on the computer that did")
+        root = self.need_root()
         before = self.swarm_state()
         after = change(before)
         if after != before:
@@ -333,7 +338,7 @@ class SwarmFolder:
 
     def change(self, manifest: Manifest) -> None:
         """Replace the manifest. Raise ConfigError unless this node is the founder and only member."""
-        root = self.need_root("do this on the computer that did")
+        root = self.need_root()
         if self.has_others():
             raise ConfigError(
                 f"others have joined `{self.manifest().name}`, so it can no longer be changed",
@@ -446,12 +451,6 @@ def free_port() -> int:
                 probe.bind(("", port))
                 break
         return int(probe.getsockname()[1])
-
-
-def oldest_first(folder: Path) -> Sequence[Path]:
-    """Return the complete blobs in a folder, oldest first."""
-    blobs = [path for path in folder.iterdir() if len(path.name) == 64]
-    return sorted(blobs, key=lambda path: path.stat().st_mtime)
 
 
 def _read(path: Path) -> bytes:

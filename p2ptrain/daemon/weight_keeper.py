@@ -33,7 +33,7 @@ from p2ptrain.net.members.join import network_of
 from p2ptrain.net.members.state_gossip import EXCHANGES_BURST, EXCHANGES_PER_S
 from p2ptrain.net.members.succession import COPIES_MAX, KeptCopy, with_copy
 from p2ptrain.net.members.swarm_state import SuccessionRules
-from p2ptrain.net.reach.client import ask
+from p2ptrain.net.reach.client import ask, reply_with
 from p2ptrain.net.trust.identity import read_private, write_private
 from p2ptrain.node.lifecycle import State
 from p2ptrain.node.roles import has_one_model
@@ -165,7 +165,7 @@ class WeightKeeper:
     async def _serve(self, request: web.Request) -> web.StreamResponse:
         throttle(self._rates, request)
         self._keep_own()
-        return web.Response(body=msgspec.msgpack.encode(self.offers))
+        return reply_with(self.offers)
 
     # -- copying -------------------------------------------------------------------------------------
 

@@ -18,7 +18,7 @@ import asyncio
 import math
 import struct
 from collections import Counter, deque
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from typing import Protocol
 
@@ -177,10 +177,6 @@ class StreamReader:
         """Wait for the end of the stream. More data is a protocol error."""
         if await self._next():
             raise RemoteProtocolError(Offence.OVERSIZED, "a stream is longer than expected")
-
-    async def __aiter__(self) -> AsyncIterator[bytes]:
-        while piece := await self.some():
-            yield piece
 
     async def close(self) -> None:
         if self._response is not None and not self._ended:
@@ -399,10 +395,9 @@ class Streams:
 
     async def _wait_for(self, request: web.Request, peer: PeerId, name: str) -> StreamWriter | None:
         """Claim the offered stream, or return None if none is offered in time."""
-        loop = asyncio.get_running_loop()
-        until = loop.time() + ABSENT_S
+        until = loop_time() + ABSENT_S
         while (writer := self._offers.pop((peer, name), None)) is None:
-            if loop.time() >= until or _is_gone(request):
+            if loop_time() >= until or _is_gone(request):
                 return None
             await wait_for_event(self._offered, POLL_S)
         return None if writer.is_over else writer

@@ -13,7 +13,7 @@ import pytest
 
 from p2ptrain.net.blobs import chunks as blob_chunks
 from p2ptrain.net.blobs import server as blob_server
-from p2ptrain.net.blobs.fetch import fetch, fetch_from_any, forget
+from p2ptrain.net.blobs.fetch import fetch, fetch_from_any
 from p2ptrain.net.reach.client import ask
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import (
@@ -220,15 +220,6 @@ async def test_a_damaged_part_is_mended(store):
     assert store.moved < 1.1 * CHUNK
 
 
-async def test_forget(store):
-    blob, _ = store.put(10)
-    await store.fetch(blob, 10)
-    (store.fetched / f"{blob}.part").touch()
-    forget(store.fetched, blob)
-    forget(store.fetched, blob)
-    assert list(store.fetched.iterdir()) == []
-
-
 # -- liars -----------------------------------------------------------------------------------------
 
 
@@ -237,7 +228,7 @@ async def test_a_wrong_chunk_is_found(store):
     size = 3 * CHUNK
     blob, data = store.put(size)
     await store.fetch(blob, size)
-    forget(store.fetched, blob)
+    (store.fetched / blob).unlink()
     wrong = bytearray(data)
     wrong[2 * CHUNK + 9] ^= 1
     (store.folder / blob).write_bytes(wrong)

@@ -99,7 +99,7 @@ async def test_a_stream_ends_when_either_side_refuses_the_other(swarm, monkeypat
 async def test_pieces_can_be_read_as_they_come(pair):
     saying = asyncio.create_task(say(pair.offer(), b"one", b"two"))
     async with pair.read() as reader:
-        assert [piece async for piece in reader] == [b"one", b"two"]
+        assert [await reader.some() for _ in range(3)] == [b"one", b"two", b""]
     await saying
 
 

@@ -13,9 +13,9 @@ import numpy as np
 from msgspec import Struct
 
 from p2ptrain.cli.bench.transfer import HOST, LOOPBACK, IgnoreEvents
-from p2ptrain.daemon.ring_allreduce import RingPosition, Values, average
+from p2ptrain.daemon.ring_allreduce import PIECE_VALUES, RingPosition, Values, average
 from p2ptrain.net.channel.traffic import Bandwidth
-from p2ptrain.net.streams import PIECE_BYTES, StreamWriter
+from p2ptrain.net.streams import StreamWriter
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.authority import Root
 from p2ptrain.net.trust.certificates import Role, wall_clock
@@ -23,7 +23,6 @@ from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.types import Seconds
 
 TIMEOUT_S: Seconds = 30.0
-PIECE_VALUES = PIECE_BYTES // 4
 
 
 class RingBenchmark(Struct, frozen=True):

@@ -20,7 +20,7 @@ import msgspec
 from msgspec import Struct
 
 from p2ptrain.net.addresses import VIA, is_dialable
-from p2ptrain.net.blobs.fetch import fetch, forget
+from p2ptrain.net.blobs.fetch import fetch
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust import tls
 from p2ptrain.net.trust.authority import Root
@@ -210,7 +210,7 @@ class TransferMethods(Struct, frozen=True):
         started = time.perf_counter()
         await fetch(transport, peer, self.blob, self.size_bytes, home, TIMEOUT_S)
         took = time.perf_counter() - started
-        forget(home, self.blob)
+        (home / self.blob).unlink()
         return took
 
     def plain(self) -> Seconds:

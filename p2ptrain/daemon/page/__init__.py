@@ -41,7 +41,7 @@ from p2ptrain.net.members.invite_link import ID_CHARS, encode_entry_points, page
 from p2ptrain.net.members.state_gossip import GossipTransport
 from p2ptrain.net.members.swarm_list import own_list
 from p2ptrain.net.members.swarm_state import Profile
-from p2ptrain.net.reach.client import ask, read_message
+from p2ptrain.net.reach.client import ask, read_message, reply_with
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity, write_private
 from p2ptrain.protocol import limits
@@ -146,7 +146,7 @@ class SummaryGossip:
             self._told[peer_of(request)] = loop_time(), mine.held
         elif not self.has_exchanged:
             self.greet(peer_of(request))
-        return web.Response(body=msgspec.msgpack.encode(mine))
+        return reply_with(mine)
 
     def _take(self, theirs: SummaryExchange) -> SummaryExchange:
         if theirs.shows_page:

@@ -18,7 +18,6 @@ from p2ptrain.net.blobs.chunks import (
     ChunkScheduler,
     PartialBlob,
     clear_parts,
-    part_path,
     reserved,
 )
 from p2ptrain.net.blobs.server import SIZE_HEADER
@@ -109,12 +108,6 @@ async def fetch_from_any(
         failures = "; ".join(dict.fromkeys(error.message for error in download.failures))
         raise UnreachableError(f"could not download the weights: {failures or 'no peer has them'}")
     return source
-
-
-def forget(folder: Path, blob: BlobId) -> None:
-    """Delete a blob and its partial file."""
-    (folder / blob).unlink(missing_ok=True)
-    part_path(folder, blob).unlink(missing_ok=True)
 
 
 class _BlobDownload:

@@ -95,13 +95,12 @@ class Handshakes:
 
     async def acquire_slot(self, connection: socket.socket) -> None:
         """Wait for a handshake slot, cutting slow handshakes. The caller sets the timeout."""
-        loop = asyncio.get_running_loop()
         while len(self._handshaking) >= HANDSHAKES_MAX:
             oldest, since = next(iter(self._handshaking.items()))
-            if loop.time() - since > SLOW_S:
+            if loop_time() - since > SLOW_S:
                 cut(oldest)
             await asyncio.sleep(SLOT_POLL_S)
-        self._handshaking[connection] = loop.time()
+        self._handshaking[connection] = loop_time()
 
     def make_room(self) -> bool:
         """Cut the oldest unauthenticated connection. Return False if there is none."""

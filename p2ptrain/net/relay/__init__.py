@@ -167,7 +167,7 @@ class Reservations:
     async def _serve(
         self, relay: PeerId, websocket: aiohttp.ClientWebSocketResponse[bool], answers: Background
     ) -> None:
-        rate, loop = TokenBucket(CALLS_PER_S, CALLS_BURST), asyncio.get_running_loop()
+        rate = TokenBucket(CALLS_PER_S, CALLS_BURST)
 
         async def answer(call: IncomingCall) -> None:
             reply = await self._answer(relay, call)
@@ -175,10 +175,10 @@ class Reservations:
                 await websocket.send_bytes(msgspec.msgpack.encode(reply))
 
         while (message := await websocket.receive()).type is WSMsgType.BINARY:
-            if not rate.take(loop.time()):
+            if not rate.take(loop_time()):
                 return
             call = decode(message.data, IncomingCall)
-            self._called[relay] = loop.time()
+            self._called[relay] = loop_time()
             answers.start(answer(call))
 
 

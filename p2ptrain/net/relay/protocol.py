@@ -32,7 +32,7 @@ from p2ptrain.net.addresses import (
 from p2ptrain.net.channel.link import WebSocket
 from p2ptrain.net.channel.preamble import TOKEN_BYTES, TOKEN_S, Preamble, PreambleKind, receive_preamble
 from p2ptrain.net.channel.sockets import close_on_error, cut
-from p2ptrain.net.event_loop import Background
+from p2ptrain.net.event_loop import Background, cancel_all
 from p2ptrain.net.reach.client import PeerClient, explain
 from p2ptrain.net.reach.connector import connect
 from p2ptrain.protocol import limits
@@ -220,9 +220,7 @@ async def pump(websocket: WebSocket, inner: socket.socket) -> None:
     try:
         await asyncio.wait(copies, return_when=asyncio.FIRST_COMPLETED)
     finally:
-        for task in copies:
-            task.cancel()
-        await asyncio.wait(copies)
+        await cancel_all(copies)
         cut(inner)
         inner.close()
         with contextlib.suppress(OSError):

@@ -90,10 +90,9 @@ class Guest:
 
     async def run(self) -> None:
         """Receive replies until the peer disconnects or violates the protocol."""
-        loop = asyncio.get_running_loop()
         try:
             while (message := await self.websocket.receive()).type is WSMsgType.BINARY:
-                if not self._rate.take(loop.time()):
+                if not self._rate.take(loop_time()):
                     return
                 reply = decode(message.data, CallReply)
                 waiting = self._calls.get(reply.number)

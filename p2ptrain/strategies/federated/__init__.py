@@ -213,16 +213,16 @@ class Strategy:
         )
         if is_acknowledged and ctx.now - self._election.heard < POLL_FACTOR * self._config.ask_again_s:
             return []
-        return self._submit(ctx)
+        return self._submit()
 
     def _on_job_done(self, ctx: Context) -> list[Effect]:
         """Submit the finished job, or look for another coordinator if its weights were bad."""
         if self._client.submission is None:
             return self._run_election(ctx)
         self._election.heard = ctx.now  # the timeout starts now
-        return self._submit(ctx)
+        return self._submit()
 
-    def _submit(self, ctx: Context) -> list[Effect]:
+    def _submit(self) -> list[Effect]:
         submission, holder = self._client.submission, self._election.holder
         if holder is None:
             return []
@@ -288,17 +288,17 @@ class Strategy:
             return []
         buffered = self._config.is_buffered and task.asked
         if waits and buffered and self._is_unacknowledged(task):
-            return self._submit(ctx)
+            return self._submit()
         if waits and not buffered and client.has_submission(ctx, job):
-            return self._resubmit(ctx, task)
+            return self._resubmit(task)
         if waits and done:
             client.skip(ctx, job)
-            return self._resubmit(ctx, task)
+            return self._resubmit(task)
         return client.take(ctx, job) if not done and (waits or not self._config.is_buffered) else []
 
-    def _resubmit(self, ctx: Context, task: Task) -> list[Effect]:
+    def _resubmit(self, task: Task) -> list[Effect]:
         """Resubmit an unacknowledged delta if the round still wants it."""
-        return self._submit(ctx) if task.asked and self._is_unacknowledged(task) else []
+        return self._submit() if task.asked and self._is_unacknowledged(task) else []
 
     def _is_unacknowledged(self, task: Task) -> bool:
         submission = self._client.submission

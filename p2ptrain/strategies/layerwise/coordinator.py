@@ -138,11 +138,8 @@ class BlockCoordinator:
 
     def ask_newest(self) -> list[Effect]:
         """Ask the peers that have yet to report their newest weights."""
-        return (
-            [Send(peer, Lead(self.election.term)) for peer in self._failover.missing]
-            if self._failover
-            else []
-        )
+        missing = self._failover.missing if self._failover else ()
+        return [Send(peer, Lead(self.election.term)) for peer in missing]
 
     def open(self, ctx: Context) -> list[Effect]:
         """Start a term if there are peers to work with."""

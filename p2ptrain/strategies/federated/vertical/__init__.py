@@ -148,7 +148,7 @@ class VerticalStrategy:
                 party = self._parties.setdefault(peer, Party(ctx.now))
                 return [*self._rows.on_found(ctx.now, int(part), party), *self._send_state(ctx, peer)]
             case inputs.Evaluated() | inputs.LearnFailed() if self._tables.awaits(event.tag):
-                return self._on_table_evaluated(ctx, event)
+                return self._on_table_evaluated(event)
             case inputs.Evaluated(tag="own") if self._phase is Phase.PUBLISH:
                 return self._on_evaluated(ctx, event)
             case inputs.Evaluated(tag="last") if self._phase is Phase.LAST:
@@ -212,7 +212,7 @@ class VerticalStrategy:
             is_due = ctx.now - party.sent_at > REPEAT * self._config.ask_again_s
             if party.is_waiting or (is_due and party.confirmed != checksum(self._state_for(party))):
                 effects += self._send_state(ctx, peer)
-        return [*effects, *self._rows.renew(ctx, list(self._parties.values())), *self._downloads.go_on(ctx)]
+        return [*effects, *self._rows.renew(ctx, self._parties.values()), *self._downloads.go_on(ctx)]
 
     # -- downloads and trainer replies -------------------------------------------------------------
 
@@ -243,7 +243,7 @@ class VerticalStrategy:
             return [*([Drop(old.blob)] if old else []), *sent]
         return []
 
-    def _on_table_evaluated(self, ctx: Context, event: inputs.Evaluated | inputs.LearnFailed) -> list[Effect]:
+    def _on_table_evaluated(self, event: inputs.Evaluated | inputs.LearnFailed) -> list[Effect]:
         given, effects = self._tables.on_measured(event if isinstance(event, inputs.Evaluated) else None)
         party = self._parties[given.peer]
         party.taken, party.is_fresh, party.is_late = max(party.taken, given.round), True, False

@@ -6,7 +6,7 @@ once per pair, and again only if a party has lost the result.
 """
 
 import math
-from collections.abc import Iterable
+from collections.abc import Collection
 
 from msgspec import Struct
 
@@ -145,7 +145,7 @@ class RowMatcher:
         ours, party.ours = party.ours, None
         return [Drop(ours)] if ours else []
 
-    def renew(self, ctx: Context, others: Iterable[Party]) -> list[Effect]:
+    def renew(self, ctx: Context, others: Collection[Party]) -> list[Effect]:
         """Drop unneeded blobs, and recreate evicted ones. Blinding is deterministic."""
         effects: list[Effect] = []
         for party in others:
