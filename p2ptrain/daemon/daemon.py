@@ -330,8 +330,8 @@ class Daemon:
         self._stopping.set()
 
     def _on_signal(self) -> None:
-        if self._stopping.is_set():
+        if self._stopping.is_set() and not self.has_new_goal:
             self._trainer.kill()
             os._exit(130)
         logger.info("saving before exit; press Ctrl+C again to quit immediately")
-        self._stopping.set()
+        self.stop(now=False)

@@ -1,5 +1,6 @@
 """Starting, stopping and leaving: one daemon per home, and exit codes that scripts can rely on."""
 
+import asyncio
 import os
 import shutil
 import signal
@@ -10,6 +11,8 @@ import pytest
 
 from p2ptrain.cli import start
 from p2ptrain.daemon import history
+from p2ptrain.daemon.config import load_config
+from p2ptrain.daemon.daemon import Daemon, StartMode
 from p2ptrain.daemon.home import Home as HomeFolder
 from p2ptrain.daemon.home import lock_home
 from p2ptrain.protocol.types import PeerId
@@ -125,6 +128,24 @@ def test_a_hung_daemon_can_be_stopped(home: Home, monkeypatch: pytest.MonkeyPatc
     assert (outcome.code, "`p2ptrain stop --now`" in outcome.err) == (1, True)
     assert home.call("stop", "--now").code == 0
     until(lambda: home.processes == [], "a process is still running")
+
+
+async def test_a_signal_during_the_restart_for_a_new_goal_stops_cleanly(
+    home: Home, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only a second request to stop may cut the last checkpoint short, and the user made none yet."""
+    home.found()
+    exits: list[int] = []
+    monkeypatch.setattr(os, "_exit", exits.append)
+    paths = HomeFolder(home.home)
+    daemon = Daemon(paths, home.folder, load_config(paths.config), StartMode.SERVE)
+    running = asyncio.create_task(daemon.run())
+    await asyncio.sleep(0)  # it has installed its signal handlers
+    daemon.stop(now=False)
+    daemon.has_new_goal = True
+    signal.raise_signal(signal.SIGTERM)
+    await running
+    assert (exits, daemon.has_new_goal) == ([], False)
 
 
 def test_a_timed_start_stops_by_itself(home: Home) -> None:
