@@ -170,7 +170,8 @@ async def test_a_relay_sees_nothing(three, until, tmp_path, monkeypatch):
     blob = blob_of(tmp_path, 400_000)
     await fetch(caller.transport, called.peer, blob, 400_000, tmp_path, 20.0)
     assert len(tap.seen) > 400_000
-    for secret in (MARKER, b"HTTP", b"blob", called.membership.leaf, caller.membership.leaf):
+    # Four given bytes would occur by chance in this much ciphertext, in one run of 10,000.
+    for secret in (MARKER, b"HTTP/1.1", blob.encode(), called.membership.leaf, caller.membership.leaf):
         assert secret not in tap.seen
 
 
