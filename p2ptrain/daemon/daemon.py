@@ -13,9 +13,7 @@ from msgspec.structs import replace
 
 from p2ptrain import __version__
 from p2ptrain.control.api import PauseCommand
-from p2ptrain.daemon import runtime
 from p2ptrain.daemon.config import Config, without_training_rules
-from p2ptrain.daemon.contacts import PeerBook
 from p2ptrain.daemon.control_server import ControlServer, DaemonCommands
 from p2ptrain.daemon.credit import CreditService
 from p2ptrain.daemon.driver import Driver
@@ -26,6 +24,7 @@ from p2ptrain.daemon.journal import Header, Journal
 from p2ptrain.daemon.logs import log_loop_error, logger
 from p2ptrain.daemon.network import SwarmNetwork
 from p2ptrain.daemon.page import SwarmPage
+from p2ptrain.daemon.peer_book import PeerBook
 from p2ptrain.daemon.reachability import given_addresses
 from p2ptrain.daemon.recorder import NoteLog, ProgressRecorder, TrainingMeter, WatchFeed
 from p2ptrain.daemon.resources.enforcer import ResourceEnforcer, Sensors
@@ -34,11 +33,11 @@ from p2ptrain.daemon.roles import RoleManager
 from p2ptrain.daemon.settings import LiveSettings
 from p2ptrain.daemon.shared_files import SharedFileFetcher
 from p2ptrain.daemon.status import Components, StatusReporter
-from p2ptrain.daemon.swarms import SwarmFolder, Swarms, oldest_first
+from p2ptrain.daemon.swarms import SwarmFolder, Swarms
 from p2ptrain.daemon.trainer import NoTrainer, TrainerProcess, trainer_setup
 from p2ptrain.net.blobs.chunks import clear_parts
-from p2ptrain.net.channel.sockets import Background
 from p2ptrain.net.channel.traffic import TransferRates
+from p2ptrain.net.event_loop import Background, loop_time
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity, nickname
 from p2ptrain.node.node import Node
@@ -47,7 +46,7 @@ from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.messages import Contact
 from p2ptrain.protocol.signed_envelope import MessageCodec, Sealer
-from p2ptrain.protocol.types import BlobId, Ref, Seconds
+from p2ptrain.protocol.types import Seconds
 from p2ptrain.strategies import node_setup
 from p2ptrain.strategy.contract import weighs_layers
 from p2ptrain.trainer.process.messages import Setup
@@ -121,7 +120,7 @@ class Daemon:
             self._page.listen(self._config)
             await self._control.start()
             logger.info("started as %s in the swarm %s", self.name, self._manifest.name)
-            self._driver.feed(inputs.Started(self._network.known(), self._held_blobs()))
+            self._driver.feed(inputs.Started(self._network.known(), self._folder.held_blobs()))
             if self._mode is StartMode.PAUSED:
                 self._enforcer.pause(PauseCommand())
             self._enforcer.start()
@@ -227,7 +226,7 @@ class Daemon:
             self._driver.feed,
             self._trainer,
             self._network.transport,
-            lambda: self._roles.is_keeper or self._driver.node.trainer_lifetime.can_stop(runtime.now()),
+            lambda: self._roles.is_keeper or self._driver.node.trainer_lifetime.can_stop(loop_time()),
             self._make_room,
         )
 
@@ -331,11 +330,8 @@ class Daemon:
         self._stopping.set()
 
     def _on_signal(self) -> None:
-        if self._stopping.is_set():
+        if self._stopping.is_set() and not self.has_new_goal:
             self._trainer.kill()
             os._exit(130)
         logger.info("saving before exit; press Ctrl+C again to quit immediately")
-        self._stopping.set()
-
-    def _held_blobs(self) -> tuple[BlobId, ...]:
-        return tuple(BlobId(Ref(path.name)) for path in oldest_first(self._folder.blobs))
+        self.stop(now=False)

@@ -16,16 +16,14 @@ import struct
 from collections.abc import Callable
 from contextlib import suppress
 from hashlib import sha256
-from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from p2ptrain.daemon.runtime import now
 from p2ptrain.daemon.trainer import TrainerProcess
-from p2ptrain.net.channel.sockets import cancel_all
+from p2ptrain.net.event_loop import cancel_all, loop_time
 from p2ptrain.net.streams import (
     PIECE_BYTES,
     StreamAbortedError,
@@ -38,6 +36,7 @@ from p2ptrain.protocol.effects import Reduce
 from p2ptrain.protocol.errors import P2PTrainError, RemoteProtocolError
 from p2ptrain.protocol.inputs import Input, Reduced, ReduceFailed
 from p2ptrain.protocol.types import PeerId, Ranges, Seconds, peer_from_text, peer_text, short
+from p2ptrain.strategy.bookkeeping import even_ranges
 from p2ptrain.strategy.robust_mixing import bounded
 from p2ptrain.trainer.process.messages import ExportValues, ImportValues
 
@@ -103,7 +102,7 @@ async def reduce(
     """Export values from the trainer to a file, average it over a ring, and import the result."""
     if not RING_NAME.fullmatch(effect.name):
         return feed(ReduceFailed(effect.tag, "invalid ring name"))
-    started, file = now(), folder / f"{effect.name}.ring"
+    started, file = loop_time(), folder / f"{effect.name}.ring"
     try:
         await _reduce(effect, streams, trainer, file)
     except RingError as error:
@@ -113,7 +112,7 @@ async def reduce(
     except OSError as error:
         feed(ReduceFailed(effect.tag, f"the values cannot be read: {error.strerror}"))
     else:
-        feed(Reduced(effect.tag, now() - started))
+        feed(Reduced(effect.tag, loop_time() - started))
     finally:
         with suppress(OSError):
             file.unlink()
@@ -173,9 +172,7 @@ class _Ring:
         self._values = values
         self._weight = weight
         self._writer = writer
-        count, size = len(position.group), len(values)
-        bounds = [size * at // count for at in range(count + 1)]
-        self._chunks = list(pairwise(bounds))
+        self._chunks = even_ranges(len(values), len(position.group))
         self._headers: list[bytes] = []
         self._received = 0
         self._progress = asyncio.Event()

@@ -9,8 +9,8 @@ import pytest
 from aiohttp import web
 
 from p2ptrain.net import streams, transport
-from p2ptrain.net.channel.sockets import cancel_all
 from p2ptrain.net.channel.traffic import Bandwidth
+from p2ptrain.net.event_loop import cancel_all
 from p2ptrain.net.streams import StreamAbortedError, StreamLostError
 from p2ptrain.protocol.errors import LocalProtocolError, RemoteProtocolError
 from p2ptrain.protocol.limits import KIB, MIB
@@ -99,7 +99,7 @@ async def test_a_stream_ends_when_either_side_refuses_the_other(swarm, monkeypat
 async def test_pieces_can_be_read_as_they_come(pair):
     saying = asyncio.create_task(say(pair.offer(), b"one", b"two"))
     async with pair.read() as reader:
-        assert [piece async for piece in reader] == [b"one", b"two"]
+        assert [await reader.some() for _ in range(3)] == [b"one", b"two", b""]
     await saying
 
 

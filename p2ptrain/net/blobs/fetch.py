@@ -18,11 +18,10 @@ from p2ptrain.net.blobs.chunks import (
     ChunkScheduler,
     PartialBlob,
     clear_parts,
-    part_path,
     reserved,
 )
 from p2ptrain.net.blobs.server import SIZE_HEADER
-from p2ptrain.net.channel.sockets import cancel_all, loop_time
+from p2ptrain.net.event_loop import cancel_all, loop_time
 from p2ptrain.net.reach.client import TURNED_AWAY, explain
 from p2ptrain.net.transport import Transport
 from p2ptrain.protocol import limits
@@ -109,12 +108,6 @@ async def fetch_from_any(
         failures = "; ".join(dict.fromkeys(error.message for error in download.failures))
         raise UnreachableError(f"could not download the weights: {failures or 'no peer has them'}")
     return source
-
-
-def forget(folder: Path, blob: BlobId) -> None:
-    """Delete a blob and its partial file."""
-    (folder / blob).unlink(missing_ok=True)
-    part_path(folder, blob).unlink(missing_ok=True)
 
 
 class _BlobDownload:

@@ -17,7 +17,8 @@ from aiohttp.typedefs import Handler, Middleware
 from p2ptrain.net.addresses import WEB_PORTS, ConnectionPath, family_of, plain_host
 from p2ptrain.net.channel.link import CLOSE_S
 from p2ptrain.net.channel.preamble import Arrivals, read_preamble
-from p2ptrain.net.channel.sockets import Background, close_on_error, cut, extra, loop_time, share
+from p2ptrain.net.channel.sockets import close_on_error, cut, extra, share
+from p2ptrain.net.event_loop import Background, loop_time
 from p2ptrain.net.trust.tls import PeerContext, PeerObject
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.rate_limit import Buckets
@@ -94,13 +95,12 @@ class Handshakes:
 
     async def acquire_slot(self, connection: socket.socket) -> None:
         """Wait for a handshake slot, cutting slow handshakes. The caller sets the timeout."""
-        loop = asyncio.get_running_loop()
         while len(self._handshaking) >= HANDSHAKES_MAX:
             oldest, since = next(iter(self._handshaking.items()))
-            if loop.time() - since > SLOW_S:
+            if loop_time() - since > SLOW_S:
                 cut(oldest)
             await asyncio.sleep(SLOT_POLL_S)
-        self._handshaking[connection] = loop.time()
+        self._handshaking[connection] = loop_time()
 
     def make_room(self) -> bool:
         """Cut the oldest unauthenticated connection. Return False if there is none."""
