@@ -26,15 +26,15 @@ os.environ["PYTHONPATH"] = os.pathsep.join(
     filter(None, [str(HERE / "daemon" / "startup"), os.environ.get("PYTHONPATH")])
 )
 
-OURS = (HERE, HERE.parent / "p2ptrain")
+OURS = tuple(f"{folder}{os.sep}" for folder in (HERE, HERE.parent / "p2ptrain"))
 SEALED = (HERE / "unit", HERE / "sim", HERE / "regressions", HERE / "golden")
 """Tests in these folders may not use the network or a clock."""
 
 TURNS = {
-    "sim": (0.0, 0.9),
+    "sim": (0.0, 0.75),
     "whole": (0.0, 0.5),
-    "trainer": (0.6, 0.95),
-    "tasks": (0.7, 0.95),
+    "trainer": (0.6, 0.9),
+    "tasks": (0.7, 0.9),
     "unit": (0.9, 1.0),
 }
 WAITING_TURN = (0.0, 0.7)
@@ -58,9 +58,9 @@ def _no_clock(name: str, real: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a clock so that it fails in this project's code, but works for pytest and its plugins."""
 
     def guarded(*arguments: Any) -> Any:
-        caller = Path(sys._getframe(1).f_code.co_filename)
-        if any(caller.is_relative_to(folder) for folder in OURS):
-            raise AssertionError(f"a unit test or a simulation may not use time.{name} ({caller.name})")
+        caller = sys._getframe(1).f_code.co_filename
+        if caller.startswith(OURS):
+            raise AssertionError(f"a unit test or a simulation may not use time.{name} ({caller})")
         return real(*arguments)
 
     return guarded

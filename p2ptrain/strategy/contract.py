@@ -129,7 +129,7 @@ class Context:
 
     def active_partners(self) -> list[PeerId]:
         """Return the partners that can take part in a round, sorted."""
-        return list(filter(self.can_take_part, self.partners()))
+        return [peer for peer in self.trusted_partners() if not self.has_finished(peer)]
 
     def is_working(self, peer: PeerId) -> bool:
         """Return whether a peer is a trusted partner with steps left."""

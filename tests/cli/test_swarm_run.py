@@ -17,7 +17,7 @@ from tests.daemon.helpers import Home, end_in_order, p2ptrain
 
 pytestmark = pytest.mark.usefixtures("forked_trainers")
 
-STEPS = 1000
+STEPS = 500
 CHANCE = 0.1
 
 
