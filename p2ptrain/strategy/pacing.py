@@ -72,8 +72,9 @@ COST_SHARE = 0.04
 COST_MIN = 0.1
 """An exchange is taken to cost at least this many steps."""
 
-INTERVAL_MIN_S = 0.25
-"""Every exchange also costs the daemon some CPU time and a write to the disk (guess)."""
+INTERVAL_MIN_S, PAIR_INTERVAL_MIN_S = 0.25, 0.5
+"""Every exchange also costs the daemon about 15 ms of CPU time (measured). One is enough for a pair to
+agree, so it can wait longer."""
 
 OWN_DATA_S = 2.0
 """The minimum interval when members bring their own data and steps are very fast (guess)."""
@@ -315,7 +316,8 @@ class Pacing:
             share = COST_SHARE if gauges.bandwidth else COST_SHARE * math.log2(members)
             affordable = cost / share if overlaps else 2 * cost
             best = math.sqrt(cost * max(PATIENCE_STEPS, gauges.step) / members)
-            steps = max(best, affordable, INTERVAL_MIN_S / gauges.step_s) * STALLED**self._stall
+            shortest_s = PAIR_INTERVAL_MIN_S if members == 2 else INTERVAL_MIN_S
+            steps = max(best, affordable, shortest_s / gauges.step_s) * STALLED**self._stall
         return min(round(max(steps, least_s / gauges.step_s)), STEPS_MAX)
 
     def follow(self, ctx: PacingContext, named: int, usual: int) -> int:

@@ -23,9 +23,12 @@ MOMENTUM_POWER = 0.5
 RATE_POWER = 0.5
 """Other optimisers multiply their learning rate by gain ** this (Malladi 2022, arXiv 2205.10287)."""
 
-MUON_POWER, SLOW_POWER = 0.65, 0.6
+MUON_POWER, SLOW_POWER = 0.65, 0.65
 """The same for the rate of Muon's matrices, and for its slow momentum. They sum to more than 1 because a mean
 of orthogonal updates is short (measured)."""
+
+HORIZON_POWER = 1 / 3
+"""Muon's own momentum gets shorter by gain ** this, or its lag would add to the slow momentum's (measured)."""
 
 TUNING_GAIN_MAX = 4.0
 """For adapters the whole gain, up to this, goes into the learning rate. Each member's Adam divides by its own
@@ -62,7 +65,8 @@ def take_step(optimizer: optim.Optimizer, rates: list[float | None], rate: float
         if is_heavy_ball:
             power, group["momentum"] = 1 - MOMENTUM_POWER, 1 - (1 - group["momentum"]) / gain**MOMENTUM_POWER
         else:
-            power, group["lead"] = MUON_POWER * group["orthogonal"], group["lead"] * (1 + lead)
+            power, group["lead"] = MUON_POWER * group["orthogonal"], lead
+            group["momentum"] = 1 - (1 - group["momentum"]) * gain**HORIZON_POWER
         group["lr"] = (base or 0.0) * rate * gain**power
     optimizer.step()
     for group, settings in zip(groups, before, strict=True):

@@ -238,8 +238,8 @@ class Muon(optim.Optimizer):
     Muon replaces a matrix's momentum with the nearest orthogonal matrix (Jordan 2024). Updates are scaled to
     match AdamW's (Liu 2025, arXiv 2502.16982), so one learning rate serves both.
 
-    A group's `lead` is the extra weight of the newest gradient in Muon's update. Raising it also shortens
-    AdamW's momentum in proportion.
+    A group's `lead` adds the newest gradient to the update this many more times, as in quasi-hyperbolic
+    momentum.
 
     `torch.optim.Muon` takes the same steps, but rejects convolutions and always computes in bf16, which is 23
     times slower on a CPU without bf16 instructions (measured, 512 x 128).
@@ -247,7 +247,7 @@ class Muon(optim.Optimizer):
 
     def __init__(self, groups: Iterable[dict[str, Any]], lr: float = 1e-3, weight_decay: float = 0.0) -> None:
         defaults = {"lr": lr, "weight_decay": weight_decay, "momentum": MUON_MOMENTUM, "orthogonal": False}
-        super().__init__(groups, defaults | {"lead": 1 - MUON_MOMENTUM})
+        super().__init__(groups, defaults | {"lead": 0.0})
 
     @torch.no_grad()
     def step(self) -> None:  # type: ignore[override]  # the trainer passes no closure
@@ -269,7 +269,7 @@ class Muon(optim.Optimizer):
             if not state:
                 state["mean"] = torch.zeros_like(gradient)
             mean = state["mean"].lerp_(gradient, 1 - group["momentum"])
-            matrix = mean.lerp(gradient, group["lead"]).flatten(1)
+            matrix = mean.lerp(gradient, (1 + group["lead"]) * (1 - MUON_MOMENTUM)).flatten(1)
             alike.setdefault(matrix.shape, []).append((parameter, matrix))
         for shape, pairs in alike.items():
             updates = orthogonalised(torch.stack([matrix for _, matrix in pairs]))
@@ -283,10 +283,9 @@ def _adam(state: dict[str, Any], gradient: Tensor, lead: float) -> Tensor:
         state.update(step=0, mean=torch.zeros_like(gradient), square=torch.zeros_like(gradient))
     state["step"] += 1
     first, second = ADAMW_BETAS
-    first = 1 - (1 - first) * (lead / (1 - MUON_MOMENTUM))
     mean: Tensor = state["mean"].lerp_(gradient, 1 - first) / (1 - first ** state["step"])
     square = state["square"].lerp_(gradient.square(), 1 - second) / (1 - second ** state["step"])
-    return mean.div_(square.sqrt_().add_(EPSILON))
+    return mean.lerp_(gradient, lead * (1 - first)).div_(square.sqrt_().add_(EPSILON))
 
 
 def orthogonalised(matrices: Tensor) -> Tensor:
