@@ -224,10 +224,8 @@ class Pacing:
         self._unlike = {peer: speed for peer, speed in speeds.items() if not 1 / UNLIKE < speed < UNLIKE}
         contributing = self.members - sum(max(0.0, 1 - speed) for speed in self._unlike.values())
         aim = min(contributing, usable, 1 + CRITICAL * gauges.critical)
-        # After `_lower_gain` the others' batches lower the noise instead, which is worth as much by then.
-        self.speedup.add(
-            ctx.now, steps, gauges, gauges.rates(working), self.gain if self._caution == 1 else aim
-        )
+        # While the gain is below its aim, the others' batches lower the noise, which is worth as much.
+        self.speedup.add(ctx.now, steps, gauges, gauges.rates(working), aim)
         aim = max(1.0, aim / self._caution)
         if planned := self._manifest.steps:
             aim = 1 + (aim - 1) * min(1.0, max(0, planned - event.step - self.ahead) / (FADE * planned))

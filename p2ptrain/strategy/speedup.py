@@ -182,7 +182,7 @@ class Speedup:
         """Record the local steps since the last call.
 
         `rates` holds each partner's steps a second, where None assumes the local speed. At most `usable`
-        members' batches count: the gain that the steps were taken with.
+        members' batches count.
         """
         before, self._at = self._at, now if rates else None
         if before is None or now <= before or not rates or gauges.signal is None:
