@@ -165,6 +165,7 @@ class Pair:
             try:
                 assert await node.transport.dial(peer, self.addresses), node.events.downs[-1][1]
                 self.paths[0] = node.transport.path(peer)
+                await until(lambda: self.paths[1])  # the other side polls, and could miss a short call
                 place = self.world.folder / self.name
                 place.mkdir()
                 await fetch(node.transport, peer, self.world.blob, len(BLOB), place, 20.0)

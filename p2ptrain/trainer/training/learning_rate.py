@@ -28,7 +28,7 @@ MUON_POWER, SLOW_POWER = 0.65, 0.65
 of orthogonal updates is short (measured)."""
 
 HORIZON_POWER = 1 / 3
-"""Muon's own momentum gets shorter by gain ** this, or its lag would add to the slow momentum's (measured)."""
+"""Muon's momentum gets shorter by gain ** this, or its lag would add to the slow momentum's (measured)."""
 
 TUNING_GAIN_MAX = 4.0
 """For adapters the whole gain, up to this, goes into the learning rate. Each member's Adam divides by its own
