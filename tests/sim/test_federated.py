@@ -9,13 +9,14 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.protocol.effects import Train
+from p2ptrain.protocol.effects import Send, Train
 from p2ptrain.protocol.inputs import TrainerReady
 from p2ptrain.sim import toy
 from p2ptrain.sim.conformance import SimSwarm
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.scenario import Scenario, alone_score
 from p2ptrain.sim.toy import ToyLearner
+from p2ptrain.strategies.federated.protocol import Update
 from p2ptrain.strategy.robust_mixing import RobustMixing
 from tests.sim.federated import STEP_S, STEPS, Heard, rounds, swarm, weights
 from tests.strategy_helpers import vector
@@ -57,6 +58,21 @@ def test_the_global_weights_move_by_the_mean_delta(accept_all: None, beta: float
             at + fmean(delta[i] for delta in deltas) + beta * (at - before[i]) for i, at in enumerate(base)
         ]
         assert after == pytest.approx(due, abs=1e-12)
+
+
+def test_a_client_counts_once_in_a_round_however_often_it_submits(accept_all: None) -> None:
+    them = swarm()
+    send = them.world.handlers[Send]
+
+    def send_updates_twice(host: Any, effect: Send) -> None:
+        if isinstance(update := effect.message, Update):
+            send(host, Send(effect.to, replace(update, number=2 * update.number)))
+            effect = Send(effect.to, replace(update, number=2 * update.number + 1))
+        send(host, effect)
+
+    them.world.handlers[Send] = send_updates_twice
+    assert them.finish()
+    assert max(one["participants"] for one in rounds(them)) == len(them.hosts)
 
 
 def test_all_end_with_the_same_weights_that_are_better_than_alone() -> None:

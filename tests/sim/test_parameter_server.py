@@ -1,10 +1,13 @@
 """The parameter server with stragglers, deaths and liars."""
 
 import math
+from collections import Counter
 from statistics import fmean
 
 import pytest
 
+from p2ptrain.protocol.effects import Send
+from p2ptrain.protocol.inputs import Fetched
 from p2ptrain.protocol.types import Seconds, short
 from p2ptrain.sim.conformance import (
     DEATH_STEPS,
@@ -92,6 +95,23 @@ def test_a_lone_worker_keeps_its_weights() -> None:
     swarm.world.observers.append(look)
     assert swarm.finish()
     assert event_count(swarm, "applied") == 4 * 300 / 50
+
+
+def test_a_repeated_push_is_applied_once() -> None:
+    """Workers repeat a push whose reply was lost."""
+    swarm = SimSwarm(scenario(ASYNC, peers=4, faults=Faults(loss=0.3)))
+    pushes, downloads = Counter[str](), Counter[tuple[int, str]]()
+
+    def look(host: Host, _: Seconds) -> None:
+        sent = (one.message for one in host.effects if isinstance(one, Send))
+        pushes.update(one.change.blob for one in sent if isinstance(one, Grad) and one.change)
+        if isinstance(host.event, Fetched) and host.event.blob in pushes:
+            downloads[host.number, host.event.blob] += 1
+
+    swarm.world.observers.append(look)
+    assert swarm.finish()
+    assert max(pushes.values()) > 1
+    assert max(downloads.values()) == 1
 
 
 def test_async_beats_training_alone_and_accuses_nobody() -> None:
