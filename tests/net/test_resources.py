@@ -432,3 +432,17 @@ async def test_unknown_blob_ids(victim, attack):
         writer.write(b"GET /v1/blob/%064x/chunks HTTP/1.1\r\nHost: x\r\n\r\n" % number)
         await reader.readuntil(b"\r\n\r\n404: Not Found")
     writer.close()
+
+
+async def test_a_burst_of_connections_makes_room_for_the_last(swarm, monkeypatch):
+    """They all wait in the backlog, as they do when the node's computer is busy for a moment."""
+    monkeypatch.setattr("p2ptrain.net.channel.server.CONNECTIONS_MAX", 4)
+    address = "127.0.0.1", int((await swarm.node()).addresses[0].rpartition(":")[2])
+    with contextlib.ExitStack() as stack:
+        first, *_, last = (stack.enter_context(socket.create_connection(address)) for _ in range(12))
+        first.setblocking(False), last.setblocking(False)
+        async with asyncio.timeout(5):
+            assert await asyncio.get_running_loop().sock_recv(first, 1) == b""
+        await asyncio.sleep(0.1)
+        with pytest.raises(BlockingIOError):
+            last.recv(1)

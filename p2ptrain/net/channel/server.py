@@ -185,6 +185,7 @@ class Listener:
                 connection.close()
             elif self._admit(connection, _quota_key(plain_host(where[0]))):
                 self._background.start(self._dispatch(connection))
+            await asyncio.sleep(0)  # accepting from a backlog never yields, so none of it could be evicted
 
     def _admit(self, connection: socket.socket, host: str, path: ConnectionPath | None = None) -> bool:
         """Count a connection, or close it if there are too many."""
