@@ -117,13 +117,16 @@ class TorchLearner:
         self._checkpoints = MemoryCheckpoints()
         self._engine = self._build()
         self.blobs.trained = self._engine.ready().parameters
+        self._has_started = False
         self._stage: Stage | None = None
         self.pipeline_bytes = 0
         self._tested: tuple[Split, Evaluated] | None = None
 
     def ready(self) -> TrainerReady:
         self._tested = None
-        self._engine = self._build()
+        if self._has_started:  # the first start uses the engine that is already there
+            self._engine = self._build()
+        self._has_started = True
         return self._engine.ready()
 
     @cached_property

@@ -8,6 +8,7 @@ import math
 import struct
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
+from functools import lru_cache
 from heapq import heappop, heappush
 from itertools import count
 from random import Random
@@ -39,6 +40,7 @@ SLOWDOWN = 10.0
 
 ONCE = (None,)
 _SENT = struct.Struct(">dI")
+_codec_for = lru_cache(maxsize=8)(MessageCodec)
 
 MakeLearner = Callable[[int], Learner]
 
@@ -92,7 +94,7 @@ class World(Timeline):
         self.faults = faults
         self.has_duplicates = faults.duplicate > 0
         self.rng = Random(seed)
-        self.codec = MessageCodec(setups[0].rules.messages)
+        self.codec = _codec_for(setups[0].rules.messages)
         self.opened: StatementCache = OrderedDict()
         self.observers: list[Observer] = [self._let_clock_jump] if faults.clock_jumps else []
         self._trace = hashlib.blake2b(digest_size=16)

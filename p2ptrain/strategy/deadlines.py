@@ -23,6 +23,10 @@ class AdaptiveDeadline:
         least_s, most_s: the bounds of the deadline.
         first_s: the deadline before the first reply; defaults to `most_s`.
         unlike: response times legitimately vary, so only a reply slower than all recent ones is late.
+
+    Attributes:
+        usual_s: the median response time; None before the first reply.
+        deadline_s: the median plus three median deviations and some slack.
     """
 
     def __init__(
@@ -30,30 +34,25 @@ class AdaptiveDeadline:
     ) -> None:
         self._unlike = unlike
         self._least_s, self._most_s = least_s, most_s
-        self._first_s = most_s if first_s is None else first_s
         self._times: deque[Seconds] = deque(maxlen=SAMPLES_MAX)
+        self.usual_s: Seconds | None = None
+        self.deadline_s = most_s if first_s is None else first_s
 
     def add(self, seconds: Seconds) -> None:
         self._times.append(seconds)
+        self._update()
 
     def scale(self, factor: float) -> None:
         """Rescale the samples after the amount of work per reply has changed."""
         self._times = deque((factor * time for time in self._times), maxlen=SAMPLES_MAX)
+        if self._times:
+            self._update()
 
-    @property
-    def usual_s(self) -> Seconds | None:
-        """The median response time; None before the first reply."""
-        return median(self._times) if self._times else None
-
-    @property
-    def deadline_s(self) -> Seconds:
-        """The median plus three median deviations and some slack."""
-        usual = self.usual_s
-        if usual is None:
-            return self._first_s
-        deviation = median(abs(time - usual) for time in self._times)
+    def _update(self) -> None:
+        self.usual_s = usual = median(self._times)
+        deviation = median([abs(time - usual) for time in self._times])
         late = SLACK * max(self._times) if self._unlike else SLACK * usual + DEVIATIONS * deviation
-        return min(max(self._least_s, late), self._most_s)
+        self.deadline_s = min(max(self._least_s, late), self._most_s)
 
 
 class FailureDetector:
