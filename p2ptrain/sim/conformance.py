@@ -105,7 +105,11 @@ def scenario(
 
 
 class SimSwarm:
-    """A world whose invariants are checked after every input."""
+    """A world whose invariants are checked after every input.
+
+    Slow peers recover when the failures stop, or most of a run would be a calm wait for them. In the profile
+    "slow peers" they never do.
+    """
 
     def __init__(
         self,
@@ -117,6 +121,12 @@ class SimSwarm:
         self.hosts: list[Host] = list(self.world.hosts.values())
         self._limit_s: Seconds = time_limit(described)
         InvariantChecker(self.world)
+        if described.faults.slow and math.isfinite(described.faults.until_s):
+            self.world.after(described.faults.until_s, self._set_speed, described.step_s)
+
+    def _set_speed(self, step_s: Seconds) -> None:
+        for host in self.hosts:
+            host.step_s = host.trainer.whole_step_s = step_s
 
     def die(self, host: Host, messages: int) -> None:
         """Crash a host for good as soon as it has sent this many messages."""
@@ -262,7 +272,8 @@ def accused(swarm: SimSwarm) -> int:
 
 def gains(strategy: str | StrategyVariant) -> None:
     """Compare mean losses after equal steps, over five seeds."""
-    swarms = (ended(SimSwarm(scenario(strategy, seed=seed)), f"seed {seed}") for seed in SEEDS)
+    swarms = [ended(SimSwarm(scenario(strategy, seed=seed)), f"seed {seed}") for seed in SEEDS]
+    require(not any(map(accused, swarms)), "an honest peer was accused")
     together = fmean(swarm.loss() for swarm in swarms)
     alone = fmean(solo_loss(strategy, seed) for seed in SEEDS)
     require(

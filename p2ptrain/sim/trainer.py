@@ -110,13 +110,14 @@ class SimTrainer:
     """Runs one learner on a virtual processor that takes `step_s` seconds per full step.
 
     last: the result of the latest steps, taken alone or in a pipeline.
+    whole_step_s: the time of a full step. A change applies from the next `Train`.
     """
 
     def __init__(
         self, learner: Learner, ready: TrainerReady, step_s: Seconds, reply: Reply, wake: Wake
     ) -> None:
         self._learner = learner
-        self._whole_step_s = self._step_s = step_s
+        self.whole_step_s = self._step_s = step_s
         self._busy_s: Seconds = 0.0
         self._reply = reply
         self._wake = wake
@@ -137,7 +138,7 @@ class SimTrainer:
             self._todo, self._train = self._todo + effect.steps, effect
             guide = effect.guide
             share = share_of(guide, self._learner.layers) if guide and guide.layers else 1.0
-            self._step_s = self._whole_step_s * share
+            self._step_s = self.whole_step_s * share
             self._schedule(now)
         elif type(effect) is Halt:
             if self._todo:
@@ -159,7 +160,7 @@ class SimTrainer:
         last = self.last
         batches = effect.examples_max * last.step / last.samples if last.samples else 0.0
         steps = min(FORWARD_STEPS * batches or EVALUATION_STEPS, EVALUATION_STEPS)
-        return self._whole_step_s * steps * len(effect.refs)
+        return self.whole_step_s * steps * len(effect.refs)
 
     def contribution(self, now: Seconds, ref: Ref, ranges: Ranges) -> Any | None:
         """Return the learner's current contribution to a ring."""

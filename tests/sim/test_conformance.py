@@ -14,12 +14,15 @@ from tests.helpers import first_of
 
 every_strategy = pytest.mark.parametrize("strategy", names())
 
+MARKS = {"survives liars": pytest.mark.byzantine, "survives calm": pytest.mark.thorough}
+"""The calm runs are among those of "learns more together than alone"."""
+
 
 @every_strategy
 @pytest.mark.parametrize(
     "requirement",
     [
-        pytest.param(one, marks=pytest.mark.byzantine if "liars" in one.name else (), id=one.name)
+        pytest.param(one, marks=MARKS.get(one.name, ()), id=one.name)
         for one in REQUIREMENTS
         if one.try_ is not survives_deaths
     ],

@@ -12,14 +12,14 @@ from msgspec.structs import replace
 from p2ptrain.protocol.effects import Send, Train
 from p2ptrain.protocol.inputs import TrainerReady
 from p2ptrain.sim import toy
-from p2ptrain.sim.conformance import SimSwarm
+from p2ptrain.sim.conformance import FullDiskLearner, SimSwarm, scenario
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.scenario import Scenario, alone_score
 from p2ptrain.sim.toy import ToyLearner
 from p2ptrain.strategies.federated.protocol import Update
 from p2ptrain.strategy.robust_mixing import RobustMixing
 from tests.sim.federated import STEP_S, STEPS, Heard, rounds, swarm, weights
-from tests.strategy_helpers import vector
+from tests.strategy_helpers import Observed, vector
 
 
 @pytest.fixture
@@ -98,6 +98,7 @@ def test_scaffold_equals_fedavg_on_identical_data(monkeypatch: pytest.MonkeyPatc
     assert results[0] == pytest.approx(results[1], abs=1e-6)
 
 
+@pytest.mark.thorough
 def test_scaffold_beats_fedavg_on_skewed_data() -> None:
     """With half of the clients per round, FedAvg drifts towards the last ones sampled."""
     plain, corrected = (
@@ -175,3 +176,14 @@ def test_late_and_duplicate_messages_cause_no_retraining() -> None:
     heard = Heard(them)
     assert them.finish()
     assert all(times == 1 for times in heard.trained.values()), heard.trained
+
+
+def test_a_client_that_fails_answers_with_an_empty_update() -> None:
+    """Otherwise every round would wait for its deadline."""
+    blobs: toy.ToyBlobs = {}
+    them = Observed(
+        scenario("federated", peers=4),
+        lambda number: FullDiskLearner(0, number, blobs, room=1 if number == 3 else 10**9),
+    )
+    assert them.finish()
+    assert any(one.message.number and one.message.blob is None for one in them.sent(Update))

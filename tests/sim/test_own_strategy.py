@@ -199,7 +199,7 @@ def broken(monkeypatch: pytest.MonkeyPatch) -> Callable[..., str]:
         (train_on, "planned steps", r"took 3\d\d steps"),
         (stay_alone, "together", "15 %"),
         (trust_all, "distrusted", "`ctx.trusts`"),
-        (take_unseen, "survives calm", "without evaluating"),
+        (take_unseen, "together", "without evaluating"),
         (chatter, "budget", "messages a second, more than"),
         (gamble, "deterministic", "`ctx.rng`"),
         (say_nothing, "NaN", "diverged"),
