@@ -4,12 +4,14 @@ import gc
 import os
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from itertools import groupby
 from pathlib import Path
 from typing import Any
+from zlib import crc32
 
 import pytest
+from filelock import FileLock
 from hypothesis import settings
 
 settings.register_profile("house", deadline=None, print_blob=True, max_examples=50)
@@ -19,7 +21,7 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ.setdefault("P2PTRAIN_OFFLINE", "1")
 
 os.environ["SSL_CERT_FILE"] = os.devnull  # aiohttp parses the system's roots twice in every process
-gc.set_threshold(50_000)  # the default wastes a quarter of the time that imports take
+gc.set_threshold(200_000)  # the default wastes a quarter of the time that imports take
 
 HERE = Path(__file__).parent
 os.environ["PYTHONPATH"] = os.pathsep.join(
@@ -33,6 +35,7 @@ SEALED = (HERE / "unit", HERE / "sim", HERE / "regressions", HERE / "golden")
 TURNS = {
     "sim": (0.0, 0.75),
     "whole": (0.0, 0.5),
+    "released": (0.5, 0.6),
     "trainer": (0.6, 0.9),
     "tasks": (0.7, 0.9),
     "unit": (0.9, 1.0),
@@ -86,6 +89,19 @@ def one_core() -> None:
     torch = sys.modules.get("torch")
     if torch is not None and torch.get_num_threads() != 1:
         torch.set_num_threads(1)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, Any, Any]:
+    """Let one worker import each test file first, so that the others need not compile it or its imports."""
+    if isinstance(collector, pytest.Module) and hasattr(collector.config, "workerinput"):
+        shared = Path(collector.config.option.basetemp).parent
+        compiled = shared / f"{crc32(bytes(collector.path))}.compiled"
+        with FileLock(compiled.with_suffix(".lock")):
+            if not compiled.exists():
+                compiled.touch()
+                return (yield)
+    return (yield)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
