@@ -20,8 +20,8 @@ from tests.daemon.helpers import MARK, PACED, PATIENCE_S, end_all, processes, un
 
 pytestmark = pytest.mark.usefixtures("forked_trainers")
 
-STEPS = 700
-"""3.5 s of `paced.py`. The demo kills a peer only after the first checkpoint, at 2 s with `short_timers`."""
+STEPS = 200
+"""5 s with `slow_steps`. The demo kills a peer after the first checkpoint, at 2 s with `short_timers`."""
 
 PROGRAM = f"""
 import os
@@ -91,7 +91,7 @@ def demo(tmp_path: Path) -> Iterator[Callable[..., Demo]]:
         one.end()
 
 
-@pytest.mark.usefixtures("short_timers")
+@pytest.mark.usefixtures("short_timers", "slow_steps")
 def test_a_killed_peer_returns_and_all_are_compared_with_training_alone(
     demo: Callable[..., Demo], tmp_path: Path
 ) -> None:

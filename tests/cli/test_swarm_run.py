@@ -17,7 +17,7 @@ from tests.daemon.helpers import Home, end_in_order, p2ptrain
 
 pytestmark = pytest.mark.usefixtures("forked_trainers")
 
-STEPS = 500
+STEPS = 300
 CHANCE = 0.1
 
 

@@ -27,6 +27,18 @@ def compare(task: str, *words: object) -> Outcome:
     return p2ptrain("task", "compare", task, "--threads", 1, *words)
 
 
+def test_two_settings_give_lines_and_panels(tmp_path: Path) -> None:
+    json, png = tmp_path / "four.json", tmp_path / "four.png"
+    words = ["--set", "optimizer=sgd,adam", "--set", "lr=1e-2,tuned", "--steps", 8]
+    done = compare("digits", *words, "--json", json, "--plot", png)
+    variants = msgspec.json.decode(json.read_bytes())["variants"]
+    assert [one["lr"] for one in variants] == [1e-2, 1e-2, 0.05, 1e-3]
+    assert len({one["runs"][0]["curve"][0]["test_loss"] for one in variants}) == 1, "same initial weights"
+    assert all(f"{100 * one['held_out_accuracy']:.2f} %" in done.out for one in variants)
+    assert_shows_lines(png, 2)
+
+
+@pytest.mark.thorough
 def test_seven_optimizers_in_a_table_and_a_plot(tmp_path: Path) -> None:
     """Adaptive optimisers lead at a small shared learning rate. Tuned rates narrow the gap."""
     json, png = tmp_path / "seven.json", tmp_path / "seven.png"
@@ -57,9 +69,9 @@ def test_seven_optimizers_in_a_table_and_a_plot(tmp_path: Path) -> None:
 def assert_shows_lines(png: Path, count: int) -> None:
     """Each colour must cover hundreds of pixels, on a mostly white background."""
     pixels = imread(png)[:, :, :3]
-    seen = [(np.abs(pixels - to_rgb(colour)).max(2) < 0.02).sum() for colour in COLOURS[:count]]
-    assert min(seen) > 300
-    assert (pixels == 1).all(2).mean() > 0.5
+    drawn = pixels[(pixels < 1).any(2)]
+    assert min((np.abs(drawn - to_rgb(colour)).max(1) < 0.02).sum() for colour in COLOURS[:count]) > 300
+    assert drawn.size < pixels.size / 2
 
 
 def test_seeds_vary_the_start_and_the_table_shows_the_spread(tmp_path: Path) -> None:

@@ -28,7 +28,7 @@ lan = false
 device = "cpu"
 [limits]
 threads = 1
-duty = "20%"
+duty = "10%"
 [when]
 on_battery = true
 """

@@ -17,8 +17,8 @@ pytestmark = pytest.mark.usefixtures("forked_trainers", "short_timers", "slow_st
 
 PAUSE_MAX_S = 2.0
 STOP_MAX_S = 20.0
-STEPS = 700
-"""18 s of training, long enough to kill and restart a daemon."""
+STEPS = 480
+"""12 s of training, long enough to kill and restart a daemon."""
 
 
 def swarm(*homes: Home, steps: int) -> None:

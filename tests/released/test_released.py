@@ -2,11 +2,14 @@
 
 import importlib.util
 import json
+import multiprocessing
 import pkgutil
 import re
 import runpy
 import shutil
+import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from msgspec.msgpack import decode
@@ -14,6 +17,7 @@ from msgspec.msgpack import decode
 from p2ptrain import compat, strategies
 from p2ptrain.daemon.journal import events
 from p2ptrain.daemon.swarms import Swarms
+from tests.daemon.forked_attach import forked_attach  # noqa: F401
 from tests.daemon.helpers import p2ptrain
 from tests.released.surface import control_fields, python_names
 
@@ -97,9 +101,19 @@ def test_its_task_trains_under_its_strategy(released, monkeypatch):
     assert summary["notes"]["finished"] == 2
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="the partner is forked")
 def test_its_loop_trains_with_a_partner(released, monkeypatch, capfd):
-    """The script starts its partner as a fresh process."""
+    """The partner that the script starts is a fork, which saves importing torch and its compiler."""
     for name in ("LAN", "MAP_PORT"):
         monkeypatch.setenv(f"P2PTRAIN_NETWORK_{name}", "false")
-    runpy.run_path(str(released / "examples" / "own_loop.py"))["main"](home=released / "founder")
+    main = runpy.run_path(str(released / "examples" / "own_loop.py"))["main"]
+    importlib.import_module("torch._dynamo")
+    context = multiprocessing.get_context("fork")
+    invites = context.SimpleQueue()
+    partner = context.Process(target=lambda: main(invites.get(), released / "partner"), daemon=True)
+    partner.start()
+    main.__globals__["subprocess"] = SimpleNamespace(
+        Popen=lambda words: invites.put(words[-1]) or SimpleNamespace(wait=partner.join)
+    )
+    main(home=released / "founder")
     assert capfd.readouterr().out.count("agreed True") == 2

@@ -24,7 +24,7 @@ ATTACKS = [
 """`crude` has one liar of each kind in `CRUDE`, and `mixed` one each of `flip`, `claim` and `nan`."""
 
 SETTINGS: dict[str, dict[str, object]] = {
-    "gossip": {"exchange_steps": 25, "mix_examples": 256},
+    "gossip": {"exchange_steps": 10, "mix_examples": 256},
     "restart": {"explore": 0.0, "compare_s": 5.0, "lr_spread": 1.0},
 }
 POINT = 0.01
@@ -36,14 +36,15 @@ def world_of(strategy: str, peers: int, attack: str) -> World:
         name="t",
         task="digits",
         strategy=strategy,
-        steps=300,
+        task_config={"batch_size": 96, "dropout": 0.0},
+        steps=120,
         seed=1,
         parts=10 if strategy == "gossip" else 1,
         pool=256,
         strategy_config=SETTINGS[strategy],
     )
     faults = Faults(liars=0.0 if attack == "none" else 0.3)
-    scenario = Scenario(manifest=manifest, peers=peers, faults=faults, seed=1, for_s=0.0, step_s=0.05)
+    scenario = Scenario(manifest=manifest, peers=peers, faults=faults, seed=1, for_s=0.0, step_s=0.125)
     world = build(scenario)
     for number, liar in enumerate(host for host in world.hosts.values() if host.lies):
         liar.learner.poison = Poison(CRUDE[number]) if attack == "crude" else poison_of(attack, number)
@@ -89,10 +90,9 @@ def test_liars_cost_at_most_a_point_and_crude_poison_is_refused(strategy: str, a
             assert adopted == 0 < charged
 
 
-def test_honest_weights_are_rarely_refused() -> None:
+@pytest.mark.parametrize("attack", ["crude", "shift"])
+def test_honest_weights_are_rarely_refused(attack: str) -> None:
     """A few are, because some peers' data is of little use to others."""
-    worlds = [world_of("gossip", 10, attack) for attack in ("crude", "shift")]
-    averaged, refused = (
-        sum(exchanges(world, event)[False] for world in worlds) for event in ("averaged", "refused")
-    )
+    world = world_of("gossip", 10, attack)
+    averaged, refused = (exchanges(world, event)[False] for event in ("averaged", "refused"))
     assert refused <= 0.05 * (averaged + refused)

@@ -23,6 +23,7 @@ def test_honest_credit_matches_the_work(strategy: str) -> None:
         assert -0.05 < training <= online <= 0
 
 
+@pytest.mark.thorough
 def test_two_friends_add_less_than_five_percent_to_a_slow_member_and_three_add_anything() -> None:
     run = train("gossip", 6, 0, 20, mixed_speeds, speed(0.25))
     replay = Replay(run)

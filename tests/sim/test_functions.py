@@ -5,6 +5,7 @@ import pytest
 from tests.sim.functions import RASTRIGIN, ROSENBROCK, share_found
 
 
+@pytest.mark.thorough
 def test_chains_find_the_lowest_of_many_minima() -> None:
     """Measured on 20 seeds: .95 against .25 by restarts and .40 alone."""
     seeds = range(100, 108)

@@ -18,7 +18,7 @@ from tests.sim.spreading import (
 # -- no message loss ---------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("peers", "most"), first_of([(16, 3.0), (64, 4.5), (256, 6.0)], 2))
+@pytest.mark.parametrize(("peers", "most"), first_of([(16, 3.0), (64, 4.5), (256, 6.0)], 1))
 def test_everyone_knows_the_best_after_a_few_periods(peers: int, most: float) -> None:
     """Measured 1.9, 2.5, 3.1."""
     assert periods_until_all_know(peers, range(20)) <= most
@@ -39,13 +39,13 @@ def test_an_idle_swarm_sends_one_message_per_period() -> None:
     assert (after - before) / 64 / 30 <= 1.1
 
 
-@pytest.mark.parametrize(("peers", "most"), first_of([(16, 4.5), (64, 7.0), (256, 9.5)], 2))
+@pytest.mark.parametrize(("peers", "most"), first_of([(16, 4.5), (64, 7.0), (256, 9.5)], 1))
 def test_push_only_gossip_takes_logarithmic_time(peers: int, most: float) -> None:
     """Measured 4.0, 6.0, 8.0."""
     assert periods_until_all_know(peers, range(20 if peers < 256 else 10), **PUSH_ONLY) <= most
 
 
-@pytest.mark.parametrize("peers", first_of([16, 64, 256], 2))
+@pytest.mark.parametrize("peers", first_of([16, 64, 256], 1))
 def test_exponential_sampling_is_more_even_than_uniform(peers: int) -> None:
     """The variation of messages received in 16 periods is at most .012, against about .25 (measured)."""
     even, uniform = ([Arrivals.of(peers, seed, law) for seed in range(3)] for law in ("expo_sync", "uniform"))

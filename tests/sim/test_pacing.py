@@ -17,7 +17,6 @@ from p2ptrain.sim.toy import ToyLearner
 from p2ptrain.strategies import names
 from p2ptrain.strategies.gossip.averaging import MIX, Staleness
 from p2ptrain.strategies.gossip.exchange import Swap
-from tests.helpers import first_of
 
 averaging = pytest.mark.parametrize("strategy", ["gossip", "federated", "allreduce", "parameter_server"])
 
@@ -164,7 +163,8 @@ def test_outer_nesterov_helps_in_short_rounds(strategy):
     assert losses["nesterov"] < losses["average"]
 
 
-@pytest.mark.parametrize("strategy", first_of(["gossip", "federated", "allreduce", "parameter_server"], 1))
+@pytest.mark.thorough
+@averaging
 def test_four_peers_beat_one_with_twice_the_steps_on_a_real_task(strategy):
     """Averaging alone would not: at this rate it is no faster than one computer."""
     settings = {"lr": 0.002}

@@ -120,6 +120,7 @@ def test_any_death_causes_only_a_short_delay(number: int) -> None:
 # -- on real data ----------------------------------------------------------------------------------
 
 
+@pytest.mark.thorough
 def test_together_they_beat_the_best_alone_despite_message_loss() -> None:
     described = replace(scenario(loss=0.3), checks=False)
     summary = run(described)
@@ -131,8 +132,8 @@ def test_together_they_beat_the_best_alone_despite_message_loss() -> None:
 
 
 def test_a_run_on_real_data_is_deterministic() -> None:
-    described = replace(scenario(loss=0.3, steps=ROUND_STEPS + 1), peers=2, checks=False, alone=False)
-    assert run(described).trace_digest == run(described).trace_digest
+    described = replace(scenario(loss=0.3, steps=ROUND_STEPS + 1), peers=2, checks=False)
+    assert run(described).trace_digest == run(replace(described, alone=False)).trace_digest
 
 
 @pytest.mark.parametrize("number", first_of(range(PEERS), 2))

@@ -79,6 +79,7 @@ def test_labels_are_smoothed_in_training(name):
     assert not torch.allclose(plain, smooth)
 
 
+@pytest.mark.thorough
 @needs_data
 def test_shakespeare_is_learnt():
     small = {"context": 32, "width": 32, "layers": 1, "heads": 2, "lr": 1e-2}

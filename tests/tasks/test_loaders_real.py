@@ -33,6 +33,7 @@ def test_mnist(shared, monkeypatch):
     assert len({image.tobytes() for image in images.numpy()}) == 10_000
 
 
+@pytest.mark.thorough
 def test_fashion_mnist_of_debian():
     if not FASHION.is_dir():
         pytest.skip("apt-get install dataset-fashion-mnist")
@@ -109,9 +110,8 @@ def test_one_cifar10_batch_in_both_formats_and_a_flipped_bit(cifar10):
         cifar.read(binary, "train")
 
 
-@pytest.mark.parametrize(
-    ("split", "each"), [("test", 50), pytest.param("train", 500, marks=pytest.mark.thorough)]
-)
+@pytest.mark.thorough
+@pytest.mark.parametrize(("split", "each"), [("test", 50), ("train", 500)])
 def test_tiny_imagenet_in_a_zip_and_in_a_folder(shared, tmp_path, capsys, split, each):
     packed = shared("tiny-imagenet") / "tiny-imagenet-20of200.zip"
     (tmp_path / tiny_imagenet.ZIP).symlink_to(packed)
@@ -139,6 +139,7 @@ def test_shakespeare(shared):
     assert whole.count("\n") == 40_000
 
 
+@pytest.mark.thorough
 def test_census(shared):
     folder = shared("tabular")
     tables = {split: census.read(folder, split) for split in ("train", "test")}

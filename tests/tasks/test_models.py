@@ -12,6 +12,7 @@ from p2ptrain.tasks import models
 from p2ptrain.tasks.models.gpt import Gpt, generate
 from p2ptrain.trainer.weights.packing import blob_bytes, header
 from p2ptrain.trainer.weights.vector import Vector
+from tests.helpers import first_of
 from tests.tasks.sizes import CIFAR, imagenet, step
 
 COUNTS = {
@@ -58,7 +59,7 @@ def test_a_model_has_the_published_number_of_parameters_and_fits_into_a_blob(nam
         assert blob_bytes(spec, "f32") < BLOB_BYTES_MAX / 16
 
 
-LARGEST = ("vgg19", "resnet152", "inceptionv4")
+LARGEST = ("vgg19", "resnet50", "resnet152", "inceptionv4")
 
 
 @pytest.mark.parametrize(
@@ -94,7 +95,9 @@ def test_large_models_accept_other_image_sizes(name):
     assert hollow(name, 96, 7)(torch.randn(1, 1, 96, 96)).shape == (1, 7)
 
 
-@pytest.mark.parametrize("name", ["cnn2", "cnn3", "mlp", "resnet20", "vgg16", "inceptionv4", "mobilenetv3"])
+@pytest.mark.parametrize(
+    "name", first_of(["cnn2", "cnn3", "mlp", "resnet20", "vgg16", "mobilenetv3", "inceptionv4"], 6)
+)
 def test_the_minimum_image_size_is_enforced(name):
     least = models.PIXELS_MIN.get(name, 1)
     for size in (least, 74, 75) if name == "inceptionv4" else (least,):

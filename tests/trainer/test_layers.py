@@ -75,7 +75,7 @@ def check_partition(vector, chain):
     assert (owners == 1).all()
 
 
-LARGE = ("vgg16", "vgg19", "resnet50", "inceptionv4")
+LARGE = ("vgg16", "vgg19", "resnet50", "inceptionv4", "mobilenetv3")
 
 
 @pytest.mark.parametrize(

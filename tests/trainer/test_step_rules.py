@@ -25,6 +25,7 @@ from p2ptrain.protocol.types import OWN, BlobId, Ref, Slot
 from p2ptrain.trainer.training import step_rules
 from p2ptrain.trainer.weights import vector
 from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints
+from tests.helpers import first_of
 from tests.trainer.conftest import TASKS
 from tests.trainer.helpers import fake_compile, weights
 
@@ -192,7 +193,7 @@ def test_a_local_loss_skips_later_layers(engine):
 
 
 @pytest.mark.parametrize(
-    ("task", "spans"), [("toys:deep", [(0, 1), (1, 2), (0, 3)]), ("toys:text", [(0, 1), (1, 2)])]
+    ("task", "spans"), first_of([("toys:text", [(0, 1), (1, 2)]), ("toys:deep", [(0, 1), (1, 2), (0, 3)])], 1)
 )
 def test_layers_learn_with_auxiliary_heads(engine, task, spans):
     one = engine(task, task_config={"weight_decay": 0.0})
@@ -202,6 +203,7 @@ def test_layers_learn_with_auxiliary_heads(engine, task, spans):
         assert train(one, 15, Guide(span, local=True)).loss < 0.8 * first
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("local", "share"), [(True, 0.7), (False, 0.5)])
 def test_layers_trained_apart_make_a_model(engine, local, share):
     """Eight rounds of ten steps per layer, then joined. Plain training reaches 0.35 of the loss."""
