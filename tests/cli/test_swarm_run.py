@@ -94,7 +94,7 @@ def test_status_shows_the_result(run: Run) -> None:
 
 def test_everyone_knows_the_others_by_name(run: Run) -> None:
     names = {status.peer: status.name for status in run.statuses}
-    assert len(set(names.values())) == 3
+    assert all(names.values())  # two random names may be equal
     for status in run.statuses:
         others = {peer.peer: peer.name for peer in status.node.peers}
         assert others == {peer: name for peer, name in names.items() if peer != status.peer}
