@@ -21,7 +21,6 @@ from p2ptrain.trainer.losses import classification, smoothed
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.weights import importing
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
-from tests.helpers import first_of
 from tests.tasks.conftest import SHARED
 
 SPEC = ImageSpec(16, 5, lambda: "abcde", mean=(0.5, 0.4, 0.3), deviation=(0.25, 0.2, 0.1))
@@ -187,7 +186,9 @@ def test_an_image_is_centre_cropped(tmp_path):
 
 
 @pytest.mark.skipif(not SHARED.is_dir(), reason="the real data sets are missing")
-@pytest.mark.parametrize(("count", "expected"), first_of([(100, 92), (2000, 1833)], 1))
+@pytest.mark.parametrize(
+    ("count", "expected"), [(500, 455), pytest.param(2000, 1833, marks=pytest.mark.thorough)]
+)
 def test_the_published_resnet20_reaches_its_accuracy(tmp_path, monkeypatch, count, expected):
     """On all 10,000 test images it gets 9,173 right, as published."""
     sheet = np.asarray(Image.open(SHARED / "cifar10" / "test_batch.webp").convert("RGB"))
