@@ -31,6 +31,7 @@ from p2ptrain.net.trust.certificates import SwarmVerifier, check_member, wall_cl
 from p2ptrain.net.trust.identity import Identity, write_private
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import Offence, RemoteProtocolError, UnreachableError
+from p2ptrain.protocol.messages import decode
 from p2ptrain.protocol.rate_limit import Buckets, TokenBucket, backoff
 from p2ptrain.protocol.types import PeerId, Seconds, remember
 from p2ptrain.swarm.credit import CreditRow, CreditTable, OwnCredit
@@ -44,7 +45,6 @@ from p2ptrain.swarm.credit.records import (
     CreditStore,
     StoreChanges,
     StoredRecord,
-    decode_as,
 )
 
 PATH = "/v1/credit/"
@@ -85,7 +85,7 @@ def read_checked(path: Path, kind: type[T]) -> T:
         checksum, body = file.read(CHECKSUM_BYTES), file.read(2 * BOOTSTRAP_BYTES_MAX)
     if hashlib.sha256(body).digest() != checksum:
         raise RemoteProtocolError(Offence.MALFORMED, "it is damaged, or not a credit file")
-    return decode_as(body, kind)
+    return decode(body, kind, "its content")
 
 
 class CreditFiles:
@@ -257,7 +257,7 @@ class CreditService:
         reply = await ask(self._network.transport, "POST", peer, PATH + name, data=data, bytes_max=bytes_max)
         if reply.status != 200:
             raise UnreachableError(f"status {reply.status}")
-        return decode_as(reply.body, kind)
+        return decode(reply.body, kind)
 
     async def _notify(self, peer: PeerId, is_taken_in: bool) -> None:
         with suppress(*FAILURES):
@@ -336,7 +336,7 @@ class CreditService:
         async def serve(request: web.Request) -> web.StreamResponse:
             throttle(self._requests, request)
             try:
-                value = decode_as(await read_body(request, RECORD_BYTES_MAX), kind)
+                value = decode(await read_body(request, RECORD_BYTES_MAX), kind)
                 return reply_with(handle(peer_of(request), value))
             except RemoteProtocolError:
                 raise web.HTTPBadRequest from None  # not an offence: a wrong clock is enough to cause it

@@ -16,7 +16,7 @@ from msgspec import Meta, Struct
 
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import Offence, RemoteProtocolError
-from p2ptrain.protocol.messages import Natural, PeerName
+from p2ptrain.protocol.messages import Natural, PeerName, decode
 from p2ptrain.protocol.signed_envelope import Signer
 from p2ptrain.protocol.types import PeerId, SwarmId, clean, peer_text
 from p2ptrain.swarm.credit import CARDS, CreditRow, CreditTable, Figures
@@ -125,7 +125,6 @@ DOMAINS: dict[type[CreditStatement], bytes] = {
     CreditRecord: b"p2ptrain-credit-v2\0",
 }
 
-T = TypeVar("T")
 S = TypeVar("S", bound=CreditStatement)
 
 
@@ -136,14 +135,6 @@ def week_of(unix_s: float) -> int:
 
 def is_kept(period: int, week: int) -> bool:
     return period == TOTAL or week - WEEKS_MAX < period <= week
-
-
-def decode_as(data: bytes, kind: type[T]) -> T:
-    """Decode untrusted msgpack, or raise RemoteProtocolError."""
-    try:
-        return msgspec.msgpack.decode(data, type=kind)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        raise RemoteProtocolError(Offence.MALFORMED, "it is damaged") from None
 
 
 def largest(*tallies: Tally) -> Tally:
@@ -207,7 +198,7 @@ class CreditCodec:
         if len(raw) > bytes_max:
             raise RemoteProtocolError(Offence.OVERSIZED, "it is too large")
         signature, body = raw[:SIGNATURE_BYTES], raw[SIGNATURE_BYTES:]
-        found = decode_as(body, kind)
+        found = decode(body, kind, "it")
         if not self._verify(found.author, signature, DOMAINS[kind] + self._swarm + body):
             raise RemoteProtocolError(Offence.FOREIGN, "it was altered, or signed for another swarm")
         if not self._was_member(found.author, found.certificate, found.at):
