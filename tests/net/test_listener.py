@@ -47,6 +47,12 @@ async def test_one_member_cannot_take_all_slots_from_many_addresses(swarm, attac
         writer.transport.abort()
 
 
+@pytest.mark.parametrize("host", ["", "0.0.0.0", "::"])
+def test_every_wildcard_accepts_ipv4(host):
+    with server.listening_socket(host, 0) as listener:
+        socket.create_connection(("127.0.0.1", listener.getsockname()[1]), timeout=20).close()
+
+
 async def test_silent_connections_are_dropped(swarm, monkeypatch, until):
     monkeypatch.setattr(server, "HANDSHAKE_S", 0.1)
     node = await swarm.node()

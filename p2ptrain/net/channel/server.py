@@ -238,9 +238,9 @@ class Listener:
 
 
 def listening_socket(host: str, port: int) -> socket.socket:
-    """Listen on `host`, or on all addresses if it is empty. Raises P2PTrainError."""
+    """Listen on `host`, or on all addresses if it is empty or `::`. Raises P2PTrainError."""
     try:
-        if host:
+        if host not in ("", "::"):
             return socket.create_server((host, port), family=family_of(host))
         return _listen_everywhere(port)
     except OSError as error:
