@@ -33,7 +33,7 @@ SEALED = (HERE / "unit", HERE / "sim", HERE / "regressions", HERE / "golden")
 """Tests in these folders may not use the network or a clock."""
 
 TURNS = {
-    "sim": (0.0, 0.75),
+    "sim": (0.3, 0.9),
     "whole": (0.0, 0.5),
     "released": (0.5, 0.6),
     "trainer": (0.6, 0.9),
@@ -91,6 +91,13 @@ def one_core() -> None:
         torch.set_num_threads(1)
 
 
+@pytest.fixture(autouse=True, scope="module")
+def quick_garbage_collection() -> None:
+    """Let collections skip long-lived objects, such as torch and whatever earlier test files imported."""
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, Any, Any]:
     """Let one worker import each test file first, so that the others need not compile it or its imports."""
@@ -116,8 +123,3 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 def _top_folder(file: Path) -> str:
     return file.relative_to(HERE).parts[0]
-
-
-def pytest_collection_finish() -> None:
-    """Exempt long-lived objects, such as torch and the collected tests, from garbage collection."""
-    gc.freeze()

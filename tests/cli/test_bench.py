@@ -1,6 +1,5 @@
 """`bench`: each benchmark measures what it claims to."""
 
-import gc
 from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
@@ -104,7 +103,6 @@ def test_the_plain_loop_trains_on_full_batches_of_its_part() -> None:
 
 
 def test_bench_together_times_runs_that_reach_the_target(tmp_path):
-    gc.freeze()  # each run collects garbage, which would scan everything that other tests imported
     words = ["--peers", "1,2", "--steps", 10, "--seeds", 1, "--target-loss", 1.5]
     words += ["--set", "lr=0.4", "--synchronous", "--json", "-"]
     figures = p2ptrain("bench", "together", "digits", *words, "--plot", tmp_path / "a.svg").json

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import gc
 import importlib
 import os
 import shutil
@@ -152,12 +151,6 @@ async def other_swarm() -> AsyncIterator[Swarm]:
 def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shrink the chunks of blobs, because hashing takes most of a transfer's time."""
     monkeypatch.setattr(limits, "BLOB_CHUNK_BYTES", CHUNK)
-
-
-@pytest.fixture
-def quick_collections() -> None:
-    """Let `gc.collect` skip the objects that earlier tests left."""
-    gc.freeze()
 
 
 @pytest.fixture

@@ -70,7 +70,7 @@ class Member(Computer):
 
 
 @pytest.fixture
-async def computers(monkeypatch, until, quick_collections) -> AsyncIterator[tuple[Member, Member]]:
+async def computers(monkeypatch, until) -> AsyncIterator[tuple[Member, Member]]:
     """Two computers that share two networks."""
     monkeypatch.setattr(psutil, "PROCFS_PATH", "/proc/thread-self")  # each thread has its own interfaces
     first, second = Member(1), Member(2)

@@ -92,7 +92,7 @@ async def test_ipv6(swarm, host, address):
     assert await one.transport.dial(two.peer, [f"{address}:{two.transport.port}"])
 
 
-async def test_a_connection_accepted_during_shutdown_is_closed(swarm, until, quick_collections):
+async def test_a_connection_accepted_during_shutdown_is_closed(swarm, until):
     """A socket that was just accepted is closed like any other, not found by the garbage collector."""
     for steps in range(12):
         node = await swarm.node()
@@ -126,7 +126,7 @@ async def test_an_early_disconnect_does_not_stop_the_listener(swarm):
 
 
 @pytest.mark.parametrize("stays", [True, False])
-async def test_a_disconnect_while_reading_is_paused_closes_the_socket(swarm, until, stays, quick_collections):
+async def test_a_disconnect_while_reading_is_paused_closes_the_socket(swarm, until, stays):
     one, two = await swarm.pair(heartbeat_s=0.05)
     assert await two.dial(one)
     (handler,) = one.transport._runner.server.connections
