@@ -43,7 +43,7 @@ class Strategy:
 
     def handle(self, ctx, event):
         match event:
-            case Trained() | Adopted(tag="back" | "fresh"):
+            case Trained() | Adopted(tag="back" | "fresh"):  # the replies to `train` and `recover`
                 if isinstance(event, Trained):
                     self.own.take(event)
                 return [Evaluate("own", (OWN,))]

@@ -23,6 +23,11 @@ from p2ptrain.swarm.membership import Members
 from p2ptrain.swarm.report_gossip import ReportGossipConfig
 from p2ptrain.swarm.report_store import SignedReport
 
+RELEASED_STRATEGIES = (
+    "allreduce", "federated", "gossip", "layerwise", "parameter_server", "pipeline", "polytope", "restart",
+)  # fmt: skip
+"""For tests that go beyond what every strategy must do, so that a new one does not fail them."""
+
 READY = inputs.TrainerReady(step=0, samples=0, parameters=8, blob_bytes=64)
 TRAINED = inputs.Trained(50, 1600, 0.5, 1.0)
 LOSS = ("own", (0.5,), (0.0,), (0.5,), (0.0,), 128)

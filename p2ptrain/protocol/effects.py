@@ -100,7 +100,7 @@ class Remember(Effect, frozen=True):
 
 
 class Fresh(Effect, frozen=True, omit_defaults=True):
-    """Restart from random weights. Reply: `Adopted`.
+    """Restart from random weights. Reply: `Adopted` with the tag "fresh".
 
     lr_scale: multiplies the task's learning rate.
     out: any slot but `OWN` just receives random weights, and the reply is `Combined`.

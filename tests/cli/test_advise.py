@@ -5,11 +5,11 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain import strategies
 from p2ptrain.cli.cost_model import BUSY_ENOUGH, STEPS_MAX, Advice, AdviceInputs, Fit, SwarmSpec, advise
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.strategies import load, names, settings
+from p2ptrain.strategies import load, settings
 from tests.daemon.helpers import p2ptrain
+from tests.helpers import RELEASED_STRATEGIES
 
 HOME = SwarmSpec(weights_bytes=1.1e6, peers=4, up=2.5e6, down=12.5e6, step_s=0.05)
 DEEP = (1.0, 2.0, 3.0, 3.0, 2.0, 1.0)
@@ -22,7 +22,7 @@ def test_every_strategy_gets_a_row_and_a_reason_and_the_best_a_command() -> None
     outcome = p2ptrain(*QUICK, "--peers", "6")
     assert outcome.code == 0, outcome.err
     assert all(value in outcome.out for value in ("2,410 parameters", "2 layers", "10.0 kB", "0.005 s"))
-    for name in strategies.names():
+    for name in RELEASED_STRATEGIES:
         assert f"\n{name}: " in outcome.out
         assert f"\n{name} " in outcome.out
     assert outcome.out.endswith("p2ptrain swarm create --task digits --strategy gossip\n")
@@ -30,7 +30,7 @@ def test_every_strategy_gets_a_row_and_a_reason_and_the_best_a_command() -> None
 
 def test_json_includes_the_measurements() -> None:
     reply = p2ptrain(*QUICK, "--unsure", "--json").json
-    assert {one["strategy"] for one in reply["advice"]} == set(strategies.names())
+    assert {one["strategy"] for one in reply["advice"]} >= set(RELEASED_STRATEGIES)
     assert reply["advice"][0]["fit"] == "good"
     assert reply["measured"]["weights_bytes"] == 9984
     assert len(reply["measured"]["layers"]) == 2
@@ -63,7 +63,7 @@ def best(**changes: Any) -> str:
 def test_every_strategy_is_assessed_with_valid_settings() -> None:
     for facts in ({}, {"uneven": True}, {"unsure": True}, {"weights_bytes": 1e9}):
         found = advice(**facts)
-        assert sorted(found) == names()
+        assert set(found) >= set(RELEASED_STRATEGIES)
         for name, one in found.items():
             settings(load(name), Manifest(name="t", task="t", strategy=name, strategy_config=one.settings))
 

@@ -25,7 +25,7 @@ from p2ptrain.protocol.messages import (
 from p2ptrain.protocol.signed_envelope import MessageCodec, Sealer
 from p2ptrain.protocol.types import BlobId, PeerId, Ref
 from p2ptrain.sim.host import SWARM, SimSigner
-from p2ptrain.strategies import load, names
+from p2ptrain.strategies import load
 from p2ptrain.strategies.allreduce import protocol as words
 from p2ptrain.strategies.federated.protocol import Columns, Known, Task, Update
 from p2ptrain.strategies.gossip import Answer, Busy, Give, Swap, Took
@@ -168,8 +168,8 @@ def main() -> None:
         add(name, message, codec())
     for name, message in messages().items():
         add(name, message, codec())
-    for strategy in names():
-        for name, message in STRATEGIES[strategy].items():
+    for strategy, examples in STRATEGIES.items():
+        for name, message in examples.items():
             add(name, message, codec(strategy))
 
 

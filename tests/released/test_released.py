@@ -14,11 +14,12 @@ from types import SimpleNamespace
 import pytest
 from msgspec.msgpack import decode
 
-from p2ptrain import compat, strategies
+from p2ptrain import compat
 from p2ptrain.daemon.journal import events
 from p2ptrain.daemon.swarms import Swarms
 from tests.daemon.forked_attach import forked_attach  # noqa: F401
 from tests.daemon.helpers import p2ptrain
+from tests.helpers import RELEASED_STRATEGIES
 from tests.released.surface import control_fields, python_names
 
 HERE = Path(__file__).parent
@@ -42,7 +43,7 @@ def assert_within(old, new):
         assert new == (pytest.approx(old, rel=1e-4) if isinstance(old, float) else old)
 
 
-@pytest.mark.parametrize("name", strategies.names())
+@pytest.mark.parametrize("name", RELEASED_STRATEGIES)
 def test_its_swarms_give_the_same_answers(released, name):
     for command, answer in json.loads((released / "answers.json").read_text())[name].items():
         assert_within(

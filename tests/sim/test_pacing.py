@@ -14,9 +14,9 @@ from p2ptrain.sim.faults import Faults, Poison
 from p2ptrain.sim.scenario import Scenario, own_seed
 from p2ptrain.sim.speedup import TimedRun, best_rate, run, shortest
 from p2ptrain.sim.toy import ToyLearner
-from p2ptrain.strategies import names
 from p2ptrain.strategies.gossip.averaging import MIX, Staleness
 from p2ptrain.strategies.gossip.exchange import Swap
+from tests.helpers import RELEASED_STRATEGIES
 
 averaging = pytest.mark.parametrize("strategy", ["gossip", "federated", "allreduce", "parameter_server"])
 
@@ -145,7 +145,7 @@ def test_paced_swarms_survive_every_fault_at_once(strategy):
     assert them.loss() < solo_loss(strategy, 1)
 
 
-@pytest.mark.parametrize("strategy", names())
+@pytest.mark.parametrize("strategy", RELEASED_STRATEGIES)
 def test_a_lone_member_does_not_wait(strategy):
     them = swarm(strategy, 1, step_s=0.002, steps=7000)
     assert them.world.run_until(lambda: them.hosts[0].learner.step == 7000, 14 / 0.98, every=0.05)

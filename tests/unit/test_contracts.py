@@ -40,7 +40,6 @@ def test_a_node_in_a_fresh_process_loads_nothing_heavy(modules: str) -> None:
 
 @pytest.mark.parametrize("name", names())
 def test_a_strategy_imports_only_the_core_and_itself(name: str) -> None:
-    """This also covers strategies that pyproject.toml does not list."""
     (folder,) = p2ptrain.strategies.__path__
     files = [*Path(folder).glob(f"{name}.py"), *Path(folder).glob(f"{name}/**/*.py")]
     assert files

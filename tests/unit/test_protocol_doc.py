@@ -113,4 +113,3 @@ def test_golden_bytes_decode_to_the_original_message(strategy: str, name: str, m
 def test_every_message_has_a_golden_file_and_every_file_is_used() -> None:
     assert {type(message) for _, _, message in EXAMPLES} == {*SECTIONS.values(), *PRIVATE}
     assert sorted(f"{name}.bin" for _, name, _ in EXAMPLES) == sorted(p.name for p in FOLDER.glob("*.bin"))
-    assert sorted(STRATEGIES) == names()

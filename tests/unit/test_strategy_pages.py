@@ -8,6 +8,7 @@ import pytest
 
 from p2ptrain.cli.strategy import describe, fields_of, module_of
 from p2ptrain.strategies import load, names
+from tests.helpers import RELEASED_STRATEGIES
 
 
 @pytest.mark.parametrize("name", names())
@@ -18,13 +19,13 @@ def test_every_setting_and_every_message_is_explained(name: str) -> None:
     assert all(describe(message).text for message in rules.messages)
 
 
-@pytest.mark.parametrize("name", names())
+@pytest.mark.parametrize("name", RELEASED_STRATEGIES)
 def test_the_source_is_named(name: str) -> None:
     document = module_of(load(name)).__doc__ or ""
     assert re.search(r"[a-z] (19|20)\d\d\b|\b\d{4}\.\d{5}\b", document), "no paper that people can look up"
 
 
-@pytest.mark.parametrize("name", names())
+@pytest.mark.parametrize("name", [name for name in names() if hasattr(module_of(load(name)), "PHASES")])
 def test_every_phase_is_reachable_and_only_the_last_is_final(name: str) -> None:
     module = module_of(load(name))
     phases: type[StrEnum] = module.Phase
