@@ -107,7 +107,7 @@ def unpublish(home: Home, name: str | None, yes: bool) -> None:
             end_succession(folder)
         outcome = "stays on, since you named owners" if rules.owners else "is off"
         say(f"succession {outcome}: see `p2ptrain swarm succession --help`")
-    say("members and private invites stay; a bootstrap serves its page until it is restarted without --page")
+    say("members and private invites stay; bootstraps stop showing the page once they hear of this")
     notify_daemon(home, folder)
 
 
