@@ -22,7 +22,8 @@ Line = tuple[str, str, str]
 
 SIZES = (16, 64, 256)
 PLAIN = "tests.sim.plain_averaging:Strategy"
-MNIST: Settings = {"examples": 8000, "lr_final": 1.0}
+MNIST: Settings = {"examples": 8000, "lr": 0.1, "lr_final": 1.0}
+"""The targets assume this learning rate."""
 """8,000 training digits, as in the package `mnist`, and a constant learning rate."""
 
 
