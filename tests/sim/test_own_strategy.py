@@ -56,7 +56,7 @@ def test_entry_points_are_listed_without_importing_them(monkeypatch: pytest.Monk
     ("reference", "said"),
     [
         ("gosip", "did you mean `gossip`"),
-        ("qqqqq", "allreduce, federated, gossip, "),
+        ("qqqqq", ", ".join(strategies.names())),
         ("no.such:thing", "install the package"),
         ("own_strategy:Nothing", "install the package"),
         ("math:pi", "`math:pi` is a float, not a strategy"),
