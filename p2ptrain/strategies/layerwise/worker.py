@@ -114,7 +114,7 @@ class BlockWorker:
         self.advance("assignment received")
         assign, newest = work.assign, self.newest.weights
         if newest is not None and self._checked == assign.blob == newest.blob:
-            return self._accept(ctx, work, newest.loss, self._own.accuracy)
+            return self._accept(ctx, work, newest.loss)
         return [ctx.fetch(work.author, offer_of(assign))]
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
@@ -156,30 +156,27 @@ class BlockWorker:
         return self._end("weights bad or unavailable", is_held=True)
 
     def _on_checked(self, ctx: Context, work: BlockJob, event: Evaluated) -> list[Effect]:
-        (loss, *_), (error, *_), (accuracy, *_) = event.losses, event.errors, event.accuracies
+        loss, error = event.losses[0], event.errors[0]
         known = self.newest.weights.loss if self.newest.weights else math.inf
         claimed = work.assign.loss
         if is_acceptable(loss, error, claimed, known, self._config.tolerance):
             self._checked = work.assign.blob
-            return self._accept(ctx, work, loss, accuracy if math.isfinite(accuracy) else None)
+            return self._accept(ctx, work, loss)
         charged = ctx.blame(work.author, describe_claim(claimed, loss), loss)
         return [*charged, *self._end("weights bad or unavailable", is_held=True)]
 
-    def _accept(self, ctx: Context, work: BlockJob, loss: float, accuracy: float | None) -> list[Effect]:
+    def _accept(self, ctx: Context, work: BlockJob, loss: float) -> list[Effect]:
         """Adopt the global weights and train the assigned block."""
         assign, own = work.assign, self._own
-        offer = Offer(assign.blob, assign.size_bytes, loss, own.lr_scale)
-        self.newest.set(assign.round, offer)
-        self.result, own.loss, own.accuracy = None, loss, accuracy
+        self.newest.set(assign.round, Offer(assign.blob, assign.size_bytes, loss, own.lr_scale))
+        self.result = None
         steps = min(assign.steps, self._config.round_steps or STEPS_MAX, own.steps_left(ctx, LEFT_MAX))
         state, scale = OptimizerState.KEEP, None
         if self._has_diverged:
             self._has_diverged, state, scale = False, OptimizerState.RESET, own.lr_scale
         effects: list[Effect] = [Adopt(self._tag("look"), assign.blob, state, scale)]
         if own.is_due_in(ctx, self._config.report_s) or steps == 0:
-            if not own.keep.is_writing and (own.keep.offer is None or loss < own.keep.offer.loss):
-                own.keep.offer = offer
-            effects += own.tell()
+            effects += own.look("own")  # `loss` is that of a sample, but peers check reports on all examples
         if steps == 0:
             return [*effects, *self._end("nothing is left to train")]
         self.advance("weights are good")
