@@ -99,7 +99,7 @@ def run(folder: Path, kills: int, seed: int) -> list[Kill]:
     rng = Random(seed)
     homes = [Home(folder / name) for name in ("first", "second", "third")]
     try:
-        homes[0].found("--parts", str(PEERS), task="fashion")
+        homes[0].found("--parts", str(PEERS), "--steps", "10000000", task="fashion")  # or a plateau ends it
         homes[0].start()
         invite = homes[0].invite()
         for home in homes[1:]:
