@@ -23,8 +23,7 @@ Line = tuple[str, str, str]
 SIZES = (16, 64, 256)
 PLAIN = "tests.sim.plain_averaging:Strategy"
 MNIST: Settings = {"examples": 8000, "lr": 0.1, "lr_final": 1.0}
-"""The targets assume this learning rate."""
-"""8,000 training digits, as in the package `mnist`, and a constant learning rate."""
+"""8,000 training digits, as in the package `mnist`, and the constant learning rate of the targets."""
 
 
 def several(numbers: Any, places: int = 1) -> str:

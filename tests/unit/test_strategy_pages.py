@@ -10,6 +10,10 @@ from p2ptrain.cli.strategy import describe, fields_of, module_of
 from p2ptrain.strategies import load, names
 from tests.helpers import RELEASED_STRATEGIES
 
+WITH_PHASES = [
+    one for one in names() if one in RELEASED_STRATEGIES or hasattr(module_of(load(one)), "PHASES")
+]
+
 
 @pytest.mark.parametrize("name", names())
 def test_every_setting_and_every_message_is_explained(name: str) -> None:
@@ -25,7 +29,7 @@ def test_the_source_is_named(name: str) -> None:
     assert re.search(r"[a-z] (19|20)\d\d\b|\b\d{4}\.\d{5}\b", document), "no paper that people can look up"
 
 
-@pytest.mark.parametrize("name", [name for name in names() if hasattr(module_of(load(name)), "PHASES")])
+@pytest.mark.parametrize("name", WITH_PHASES)
 def test_every_phase_is_reachable_and_only_the_last_is_final(name: str) -> None:
     module = module_of(load(name))
     phases: type[StrEnum] = module.Phase
