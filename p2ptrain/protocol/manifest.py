@@ -42,6 +42,7 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     keep: the fraction that `hybrid` keeps.
     disjoint: whether `stochastic` and `hybrid` parts are disjoint within a round, as the others are.
     steps: optimiser steps per member. With 0, training runs until the loss stops improving.
+    tokens: tokens that all members train on together, in place of `steps`. More members end sooner.
     target_loss: the swarm stops when any member reaches it.
     codec: the wire encoding of weights. `auto` uses few bits during training and f32 for results.
     format: the version of the defaults that `task_config` overrides; 1 if the field is absent.
@@ -68,6 +69,20 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     target_loss: Number | None = None
     codec: Annotated[str, Meta(pattern=r"^(auto|f32|bf16|int8)\Z")] = "f32"
     format: Literal[1, 2] = 2
+    tokens: Natural = 0
+
+    @property
+    def step_tokens(self) -> int:
+        """Tokens in one member's step; 0 unless the task is `text` and its settings say so."""
+        examples, context = (self.task_config.get(name) for name in ("batch_size", "context"))
+        if self.task == "text" and isinstance(examples, int) and isinstance(context, int):
+            return max(0, examples) * max(0, context)
+        return 0
+
+    @property
+    def swarm_steps(self) -> int:
+        """The steps of all members together that reach `tokens`; 0 without that goal."""
+        return -(-self.tokens // self.step_tokens) if self.step_tokens else 0
 
     @property
     def by_columns(self) -> bool:
@@ -81,15 +96,25 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
     @property
     def reads_files(self) -> bool:
-        """Whether members train on their own files, using a schema derived from the founder's."""
+        """Whether members train on files, using a schema derived from the founder's."""
         return str(self.task_config.get("schema")).startswith("blob:")
+
+    @property
+    def shares_data(self) -> bool:
+        """Whether the data belongs to the swarm, so that members bring none."""
+        return self.reads_files and self.task_config.get("data") == "shared"
+
+    @property
+    def needs_files(self) -> bool:
+        """Whether each member must bring files."""
+        return self.reads_files and not self.shares_data
 
     @property
     def has_own_data(self) -> bool:
         """Whether each member's data may differ from the others'."""
         if self.is_attached:
             return self.task_config.get("start") == "founder"
-        return self.reads_files and self.task_config.get("data") != "same"
+        return self.needs_files and self.task_config.get("data") != "same"
 
     @property
     def fine_tunes(self) -> bool:
@@ -123,12 +148,18 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     def encode(self) -> bytes:
         """Return the bytes that the root signs."""
         fields = msgspec.structs.asdict(self)
-        if self.format == 1:
-            del fields["format"]  # readers of that format reject unknown fields
+        # Released versions reject unknown fields, so those that a swarm does not use are left out.
+        for name, unused in (("format", 1), ("tokens", 0)):
+            if fields[name] == unused:
+                del fields[name]
         return msgspec.msgpack.encode(fields)
 
     def check(self) -> None:
         """Raise ManifestError if the settings contradict each other."""
+        if self.tokens and self.steps:
+            raise ManifestError("`tokens` and `steps` cannot be combined", "choose one")
+        if self.tokens and not (self.step_tokens and self.strategy == "gossip"):
+            raise ManifestError("`tokens` needs the task `text` and the strategy `gossip`", "use `steps`")
         if sum((self.skew > 0, self.balance is not None, self.uneven > 0)) > 1:
             raise ManifestError("`skew`, `balance` and `uneven` cannot be combined", "choose one")
         differs = self.skew or self.uneven or self.balance is not None

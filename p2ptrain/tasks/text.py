@@ -120,6 +120,7 @@ def inspect(cfg: Config) -> Settings:
             "lr": cfg.lr or (size.lr if cfg.optimizer == "muon" else 0.0),
         }
     notify(f"{corpus.size / 1e6:,.3g} MB of text: {found['about']}")
+    found["batch_size"] = cfg.batch_size
     return found | ({"digest": _plain_corpus(cfg).digest} if cfg.data == "same" else {})
 
 
