@@ -37,7 +37,7 @@ The wait is also at least half the steps that it took to reach the best loss (gu
 class StoppingState(Struct):
     """The stopping state that is saved in checkpoints.
 
-    aim: the planned steps and target loss for which this state is valid.
+    aim: the planned steps (negative if those of all members) and target loss for which this state is valid.
     best, step: the loss and step of the last improvement.
     reports: the number of evaluations since then.
     result, reason: the final report and the reason for stopping, once stopped.
@@ -62,7 +62,7 @@ class EarlyStopping:
         )
         self._has_whole_offers = not manifest.by_columns and tested_on(settings) is Split.TEST
         self._tolerance: float = getattr(settings, "tolerance", TOLERANCE)
-        self._record = StoppingState((manifest.steps, manifest.target_loss))
+        self._record = StoppingState((manifest.steps or -manifest.swarm_steps, manifest.target_loss))
         self._last_report: Report | None = None
         self._claim: tuple[PeerId, Offer] | None = None
         self._backoff = OfferBackoff()
@@ -110,7 +110,8 @@ class EarlyStopping:
             and self._has_plateaued(ctx, report)
         ):
             waited = f"the loss has not improved for {report.step - self._record.step:,} steps"
-            aim = "to continue, the founder can run `p2ptrain swarm set steps=N`"
+            goal = "tokens" if ctx.count.goal else "steps"
+            aim = f"to continue, the founder can run `p2ptrain swarm set {goal}=N`"
             return self._stop(ctx, report, best, f"{waited}; kept the result, loss {loss:.4g}; {aim}")
         return self._fetch_claim(ctx)
 

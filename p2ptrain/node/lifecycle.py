@@ -138,6 +138,7 @@ class NodeView(Struct, frozen=True):
     is_personal: whether the result is meant for, and tested on, data like this node's part.
     trained_alone: whether it finished without any peer's weights in its result.
     partners: the reachable members that train, if `reason` only describes them; otherwise None.
+    swarm_step: the steps of all members so far, by their own word; 0 unless the swarm has a goal in tokens.
     """
 
     state: str
@@ -160,3 +161,4 @@ class NodeView(Struct, frozen=True):
     together: TogetherView = TogetherView()
     trained_alone: bool = False
     partners: int | None = None
+    swarm_step: int = 0

@@ -4,17 +4,19 @@ from collections.abc import Callable
 from itertools import compress
 from typing import Any, cast
 
+from msgspec.structs import replace
+
 from p2ptrain.node.lifecycle import TEST_TAG, NodeView, PeerView, State, Trigger, default_reason
 from p2ptrain.node.roles import OfferEvaluator
 from p2ptrain.node.runner import STRATEGY_TIMER, NodeSetup, StrategyRunner
 from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.effects import Effect, Evaluate, Halt, Note, Send, SetTimer, Sign, Split
 from p2ptrain.protocol.inputs import Input
-from p2ptrain.protocol.messages import Contact, Leave, News, Report
+from p2ptrain.protocol.messages import Contact, Leave, News, Report, Steps
 from p2ptrain.protocol.signed_envelope import Verified
 from p2ptrain.protocol.types import OWN, PeerId, Seconds, clean, peer_text, short
 from p2ptrain.strategy.contract import Learned, Told
-from p2ptrain.swarm import membership, report_gossip
+from p2ptrain.swarm import membership, report_gossip, step_count
 from p2ptrain.swarm.directory import SignedContact
 from p2ptrain.swarm.membership import Members
 from p2ptrain.swarm.report_gossip import ReportGossip
@@ -111,6 +113,7 @@ class Node(StrategyRunner):
             together=self._context.pacing.view(),
             trained_alone=self._trained_alone,
             partners=len(self._membership.partners(now)) if is_plain else None,
+            swarm_step=self._context.count.claimed,
         )
 
     def _view_peer(self, peer: PeerId, now: Seconds) -> PeerView:
@@ -149,7 +152,7 @@ class Node(StrategyRunner):
             effects.append(Sign(contact))
             if not contact.trains:
                 self._transition(Trigger.SERVE)
-        return [*effects, *self._gossip.start(now)]
+        return [*effects, *self._gossip.start(now), *self._context.count.on_timer(now)]
 
     def _on_received(self, event: inputs.Received) -> list[Effect]:
         now, via, message = self._context.now, event.via, event.message
@@ -161,6 +164,8 @@ class Node(StrategyRunner):
         self._membership.on_heard(via)
         if kind is News:
             return self._on_news(via, message)
+        if isinstance(message.message, Steps):
+            return self._context.count.on_steps(now, via, message.message)
         if kind in membership.MESSAGES:
             return self._membership.on_message(via, message, now)
         self._membership.on_used(via, now)
@@ -201,6 +206,7 @@ class Node(StrategyRunner):
     def _on_peer_up(self, event: inputs.PeerUp) -> list[Effect]:
         now = self._context.now
         news = self._gossip.announce(now, [event.peer], self._blobs.held)
+        news += self._context.count.send([event.peer])
         return [*self._membership.on_up(event.peer, now), *news, *self._to_strategy(event)]
 
     def _on_peer_down(self, event: inputs.PeerDown) -> list[Effect]:
@@ -236,10 +242,12 @@ class Node(StrategyRunner):
         self._context.pacing.begin(event)
         self._strategy = self._setup.rules.build(self._setup.settings) if self._trains else OfferEvaluator()
         self._transition(Trigger.TRAINER_READY)
-        event = self._stopping.resume(event)
+        memory = self._context.count.resume(event.memory)
+        counted = self._context.count.on_step(self._context.now, event.step)
+        event = self._stopping.resume(replace(event, memory=memory))
         initial = self._strategy.start(self._context, event)  # even after a stop, to load its memory
         requested = self._stopping.conclude(self._context) if self._stopping.has_stopped else initial
-        return [note, schedule_checkpoint(), *self._grant(requested)]
+        return [note, schedule_checkpoint(), *counted, *self._grant(requested)]
 
     def _on_trainer_lost(self, event: inputs.TrainerLost) -> list[Effect]:
         self._has_trainer, self._postponed = False, None
@@ -250,11 +258,12 @@ class Node(StrategyRunner):
 
     def _on_trained(self, event: inputs.Trained | inputs.Staged) -> list[Effect]:
         self._position = (event.step, event.samples)
+        counted = self._context.count.on_step(self._context.now, event.step)
         if isinstance(event, inputs.Trained):
             self._context.pacing.on_trained(self._context, event)
         else:
             self._context.pacing.gauges.step = event.step
-        return self._to_strategy(event)
+        return [*counted, *self._to_strategy(event)]
 
     def _on_evaluated(self, event: inputs.Evaluated) -> list[Effect]:
         event = event.believable()
@@ -283,6 +292,8 @@ class Node(StrategyRunner):
             return self._gossip.on_timer(now, self._blobs.held)
         if event.key in membership.TIMERS:
             return self._membership.on_timer(event.key, now)
+        if event.key == step_count.TIMER:
+            return self._context.count.on_timer(now)
         if event.key == CHECKPOINT_TIMER:
             return self._on_checkpoint_timer()
         return self._to_strategy(inputs.TimerFired(event.key.removeprefix(STRATEGY_TIMER)))

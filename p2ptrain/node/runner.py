@@ -104,7 +104,7 @@ class StrategyRunner:
     def _checkpoint(self) -> list[Effect]:
         if self._strategy is None or not self._has_trainer:
             return []
-        memory = self._stopping.memory(self._strategy.memory())
+        memory = self._context.count.memory(self._stopping.memory(self._strategy.memory()))
         return [Checkpoint(memory if len(memory) <= limits.MEMORY_BYTES_MAX else b"")]
 
     def _transition(self, trigger: Trigger, reason: str = "", until: str = "") -> None:

@@ -142,7 +142,7 @@ class Train(Effect, frozen=True, omit_defaults=True):
     gain: step as if the batch were this many times larger, and measure gradient noise. None steps as a single
         computer would. See `Pacing`.
     ahead: the learning rate decays as if this many more steps had been taken, by peers whose work is in the
-        weights.
+        weights or, with a goal in tokens, by all other members.
     apart: the usual steps between exchanges; 0 if unknown.
     """
 

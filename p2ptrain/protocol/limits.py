@@ -46,6 +46,10 @@ REPORTS_MAX = 128
 REPORTS_PER_NEWS_MAX = 16
 """Signed reports in one message: enough for all of a small swarm."""
 
+COUNTED_MAX = 2048
+"""Members whose steps count towards a goal in tokens: their table fills up to 41 KB of a frame. Those with
+the fewest steps are left out."""
+
 ABSOLUTE_NUMBER_MAX = 1e30
 """Losses, coefficients and rates of a greater magnitude are rejected."""
 

@@ -37,6 +37,8 @@ BUCKETS_MAX = 256
 
 TagBytes = Annotated[bytes, Meta(max_length=limits.TAGS_MAX * TAG_BYTES)]
 
+ShortName = Annotated[bytes, Meta(min_length=TAG_BYTES, max_length=TAG_BYTES)]
+
 STRATEGY_KIND_FIRST = 32
 
 
@@ -182,6 +184,15 @@ class Prune(Message, frozen=True):
     """A request to announce future contacts instead of pushing them, sent after a redundant `Push`."""
 
 
+class Steps(Message, frozen=True):
+    """The steps that the sender counts for each member. Only swarms with a goal in tokens send it.
+
+    table: the first 8 bytes of a member's id, and its steps.
+    """
+
+    table: Annotated[tuple[tuple[ShortName, Natural], ...], Meta(max_length=limits.COUNTED_MAX)]
+
+
 Signable = Report | Contact
 
 KINDS: dict[int, type[Message]] = {
@@ -198,6 +209,7 @@ KINDS: dict[int, type[Message]] = {
     11: Have,
     12: Graft,
     13: Prune,
+    14: Steps,
 }
 """Append only: a kind is never reused."""
 

@@ -72,16 +72,29 @@ class CatchUp:
 
     may_join: whether this node still looks for peers that are ahead.
     age: the steps behind the candidate weights, as claimed by their author.
+    is_final: whether they are the result of a finished peer.
     """
 
     def __init__(self) -> None:
-        self.may_join = False
+        self.may_join = self.is_final = False
         self.age = 0
         self._offer: Offer | None = None
         self._tried: dict[BlobId, PeerId] = {}
 
-    def look(self, ctx: Context, ahead_step: int) -> list[Effect]:
-        """Fetch the weights of the furthest peer at or past `ahead_step`, preferring an untried peer."""
+    @property
+    def is_busy(self) -> bool:
+        """Whether weights are being fetched or evaluated."""
+        return self._offer is not None
+
+    def reopen(self) -> None:
+        """Look for peers that are ahead again, as a newcomer does."""
+        self.may_join, self._tried = True, {}
+
+    def look(self, ctx: Context, ahead_step: int, *, finished: bool = False) -> list[Effect]:
+        """Fetch the weights of the furthest peer at or past `ahead_step`, preferring an untried peer.
+
+        With `finished`, only final results are tried.
+        """
         if not self.may_join or self._offer is not None or len(self._tried) == TRIES:
             return []
         authors = self._tried.values()
@@ -90,6 +103,7 @@ class CatchUp:
             for entry in ctx.ledger.entries()
             if (report := entry.report).message.step >= ahead_step
             and report.sender != ctx.me
+            and (report.message.finished or not finished)
             and (offer := report.message.offer) is not None
             and offer.blob not in self._tried
             and ctx.trusts(report.sender)
@@ -97,7 +111,7 @@ class CatchUp:
         if not ahead:
             return []
         _, self.age, author, self._offer = max(ahead, key=lambda found: found[:3])
-        self._tried[self._offer.blob] = author
+        self._tried[self._offer.blob], self.is_final = author, finished
         return [ctx.fetch(author, self._offer)]
 
     def handle(self, event: Event, examples_max: int, *, may_adopt: bool) -> list[Effect] | None:
@@ -120,7 +134,7 @@ class CatchUp:
         """Compare fetched weights with the local ones, one offer at a time: replies share a tag."""
         if self._offer not in (None, offer):
             return []
-        self._offer, self.age = offer, age
+        self._offer, self.age, self.is_final = offer, age, self.is_final and self._offer is not None
         return [Evaluate(TAG, (OWN, offer.blob), examples_max=examples_max)]
 
     def decide(self, event: Evaluated) -> list[Effect]:

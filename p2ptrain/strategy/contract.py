@@ -41,6 +41,7 @@ from p2ptrain.swarm.blob_index import BlobIndex
 from p2ptrain.swarm.membership import Membership
 from p2ptrain.swarm.report_store import ReportStore, SignedReport
 from p2ptrain.swarm.reputation import Reputation
+from p2ptrain.swarm.step_count import StepCount
 
 
 class Told(Struct, frozen=True, gc=False):
@@ -97,6 +98,7 @@ class Context:
         self.ledger = ledger
         self.membership = membership
         self.pacing = Pacing(manifest)
+        self.count = StepCount(me, manifest.swarm_steps, ledger, membership)
         self._reputation = conduct
         self._blobs = blobs
 
@@ -154,6 +156,8 @@ class Context:
 
     def still_trains(self, peer: PeerId) -> bool:
         """Return whether a peer has steps left. A peer that has not reported is assumed to."""
+        if self.count.is_reached_by(peer):
+            return False
         entry = self.ledger.of(peer)
         report = entry.report.message if entry is not None else None
         return report is None or not (report.finished or 0 < self.manifest.steps <= report.step)

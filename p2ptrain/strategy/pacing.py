@@ -17,6 +17,7 @@ from p2ptrain.protocol.rate_limit import TokenBucket
 from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.strategy.speedup import Gauges, Speedup
 from p2ptrain.swarm.report_store import ReportStore
+from p2ptrain.swarm.step_count import StepCount
 
 DAY_S = 86_400.0
 PER_DAY = 5 * 10**9
@@ -97,6 +98,7 @@ class PacingContext(Protocol):
 
     now: Seconds
     ledger: ReportStore
+    count: StepCount
 
     def is_alone(self) -> bool: ...
     def is_working(self, peer: PeerId) -> bool: ...
@@ -227,8 +229,9 @@ class Pacing:
         # While the gain is below its aim, the others' batches lower the noise, which is worth as much.
         self.speedup.add(ctx.now, steps, gauges, gauges.rates(working), aim)
         aim = max(1.0, aim / self._caution)
-        if planned := self._manifest.steps:
-            aim = 1 + (aim - 1) * min(1.0, max(0, planned - event.step - self.ahead) / (FADE * planned))
+        if planned := self._manifest.steps or ctx.count.goal:
+            done = ctx.count.total if ctx.count.goal else event.step + self.ahead
+            aim = 1 + (aim - 1) * min(1.0, max(0, planned - done) / (FADE * planned))
         most = self.gain + (min(self.members, 16) - 1) * steps / rise
         self.gain = min(max(aim, self.gain * 0.5 ** (steps / FALL_STEPS)), most)
 

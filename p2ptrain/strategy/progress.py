@@ -181,16 +181,19 @@ class Progress:
         return [note, Adopt("back", best.blob, OptimizerState.RESET, self.lr_scale)]
 
     def is_done(self, ctx: Context) -> bool:
-        """Return whether this node has taken all planned steps."""
-        return 0 < ctx.manifest.steps <= self.step
+        """Return whether this node has taken all planned steps, or the swarm has reached its tokens."""
+        return 0 < ctx.manifest.steps <= self.step or ctx.count.is_reached
 
     def steps_left(self, ctx: Context, default: int) -> int:
         """Return the remaining steps, or `default` if the run has no planned length."""
+        if ctx.count.goal:
+            return max(0, ctx.count.goal - ctx.count.total)
         return max(0, ctx.manifest.steps - self.step) if ctx.manifest.steps else default
 
     def train(self, ctx: Context, steps: int) -> Train:
         """Train for a round of `steps`, or for the steps that remain."""
-        return Train(min(steps, self.steps_left(ctx, steps)), self.step // steps)
+        ahead = max(0, ctx.count.total - self.step)
+        return Train(min(steps, self.steps_left(ctx, steps)), self.step // steps, ahead=ahead)
 
     def train_together(self, ctx: Context, steps: int, *, scales: bool = True) -> Train:
         """Like `train`, with the gain that averaging with peers allows."""

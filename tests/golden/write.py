@@ -19,6 +19,7 @@ from p2ptrain.protocol.messages import (
     Prune,
     Push,
     Report,
+    Steps,
     Tags,
     Want,
 )
@@ -74,6 +75,7 @@ def messages() -> dict[str, Message]:
         "have": Have(bytes(range(16))),
         "graft": Graft(bytes(range(16))),
         "prune": Prune(),
+        "steps": Steps(((AUTHOR[:8], 1200), (bytes(8), 17))),
     }
 
 

@@ -13,7 +13,6 @@ Sources: D-PSGD, Lian 2017; the pairing follows Ying 2021.
 """
 
 import math
-from enum import StrEnum
 
 import msgspec
 from msgspec import Struct
@@ -25,6 +24,7 @@ from p2ptrain.protocol.messages import Message, Offer
 from p2ptrain.protocol.types import PeerId, peer_text, short
 from p2ptrain.strategies.gossip.averaging import Averaging, SlowWeights, Staleness
 from p2ptrain.strategies.gossip.config import Config
+from p2ptrain.strategies.gossip.ending import PHASES, Ending, Phase
 from p2ptrain.strategies.gossip.exchange import (
     Answer,
     Busy,
@@ -40,30 +40,14 @@ from p2ptrain.strategy import progress
 from p2ptrain.strategy.bookkeeping import offer_of
 from p2ptrain.strategy.catch_up import AHEAD_ROUNDS, CatchUp
 from p2ptrain.strategy.contract import Context, Event, Told
-from p2ptrain.strategy.finalisation import awaits_stragglers, settle_s
 from p2ptrain.strategy.pairing import OneWaySchedule, PairSchedule, RandomSchedule
 from p2ptrain.strategy.progress import Progress
 from p2ptrain.strategy.robust_mixing import RobustMixing
-from p2ptrain.swarm import report_gossip
 
 FAILURES_MAX = 3
 """Failures before trying another partner. After twice as many the node waits for the next round (guess)."""
 
 MESSAGES: tuple[type[Message], ...] = (Swap, Answer, Busy, Give, Took)
-
-
-class Phase(StrEnum):
-    RUN = "training and averaging"
-    SETTLE = "local steps done, waiting for peers"
-    CONSENSUS = "averaging without training"
-    DONE = "done"
-
-
-PHASES: dict[tuple[Phase, str], Phase] = {
-    (Phase.RUN, "local steps done"): Phase.SETTLE,
-    (Phase.SETTLE, "others done, or waited long enough"): Phase.CONSENSUS,
-    (Phase.CONSENSUS, "averaged often enough"): Phase.DONE,
-}
 
 
 class Memory(Struct, frozen=True):
@@ -96,12 +80,12 @@ class Strategy:
         age = Staleness(AHEAD_ROUNDS * config.round_steps, config.alike_from)
         slow = SlowWeights(config.outer, config.b, config.g)
         self._averaging = Averaging(slow, age, config.fragments, config.exchanges)
-        self._began, self._settle_until, self._tries_left = 0.0, 0.0, 0
+        self._ending = Ending(config)
 
     def start(self, ctx: Context, ready: inputs.TrainerReady) -> list[Effect]:
         manifest, averaging = ctx.manifest, self._averaging
         self._own.take(ready)
-        self._began = ctx.now
+        self._ending.began = ctx.now
         self._timing = ExchangeTimer() if self._config.is_paced and manifest.formation == "static" else None
         self._catch_up.may_join = ready.step == 0
         if self._config.partners == "random":
@@ -113,7 +97,7 @@ class Strategy:
             self._own.restore(ctx, memory.keep, memory.lr_scale)
             averaging.mixing, averaging.age.offset = memory.mixing, memory.older
             self._push_sum.mass.now, self._has_averaged = memory.mass, memory.has_averaged
-        begun = averaging.start(manifest.seed, ready.numbers, self._turn_at(manifest.steps))
+        begun = averaging.start(manifest.seed, ready.numbers, self._turn_at(manifest.steps or ctx.count.goal))
         return [*begun, *self._next_round(ctx)]
 
     def memory(self) -> bytes:
@@ -137,6 +121,8 @@ class Strategy:
             if not isinstance(event, inputs.Evaluated):
                 return caught
             ctx.pacing.gauges.on_one_off(event.seconds)
+            if caught and ctx.count.is_reached and self._catch_up.is_final:
+                self._ending.has_result = self._has_averaged = True
             return [*caught, *self._jump(ctx, self._catch_up.age)] if caught else []
         match event:
             case Told(sender=sender, message=message):
@@ -206,9 +192,8 @@ class Strategy:
         steps = config.round_steps if self._timing is None else self._timing.steps(ctx)
         train = self._own.train_together(ctx, steps, scales=config.scale_lr and not config.outer)
         if self._timing is not None:
-            train = replace(
-                train, round=0, ahead=ctx.pacing.align(ctx, self._averaging.age.at(self._own.step))
-            )
+            lag = ctx.pacing.align(ctx, self._averaging.age.at(self._own.step))
+            train = replace(train, round=0, ahead=train.ahead if ctx.count.goal else lag)
         return [*effects, train]
 
     def _on_own_loss(self, ctx: Context, event: inputs.Evaluated) -> list[Effect]:
@@ -309,7 +294,7 @@ class Strategy:
 
     def _hear_of_turn(self, ctx: Context, turn: int) -> None:
         """Join the final averaging if a peer has already started it."""
-        if self._phase is Phase.SETTLE and turn >= self._turn_at(self._own.step):
+        if self._phase is Phase.SETTLE and turn >= self._turn_at(ctx.count.goal or self._own.step):
             self._begin_consensus(ctx)
 
     def _answer_when_done(self, sender: PeerId, swap: Swap) -> list[Effect]:
@@ -438,30 +423,26 @@ class Strategy:
     def _begin_settling(self, ctx: Context) -> list[Effect]:
         self._phase = PHASES[self._phase, "local steps done"]
         self._turns.forget()
-        self._settle_until = ctx.now + settle_s(self._config.settle_s, ctx.now - self._began)
+        self._ending.begin_waiting(ctx)
+        if ctx.count.goal:  # this node may have missed the end, or the whole run
+            self._catch_up.reopen()
         return [*self._own.look("own"), SetTimer("turn", 0.0)]
 
     def _begin_consensus(self, ctx: Context) -> None:
         self._phase = PHASES[self._phase, "others done, or waited long enough"]
         self._timing = self._timing and ExchangeTimer()  # forget the partners' requests to wait
-        partners = len(ctx.partners())
-        due = self._config.consensus * report_gossip.turns(partners + 1) if partners else 0
-        if partners == 1 and ctx.manifest.fine_tunes:  # a pair agrees in one exchange, and these are in f32
-            due = min(due, 2)
-        self._turns.begin(self._turn_at(self._own.step), due)
-        self._tries_left = 4 * due
+        self._turns.begin(self._turn_at(ctx.count.goal or self._own.step), self._ending.begin_averaging(ctx))
 
     def _settle(self, ctx: Context) -> list[Effect]:
         """Wait for stragglers, average without training, and finish."""
-        partners = ctx.partners()
         if self._phase is Phase.SETTLE:
-            if awaits_stragglers(ctx, self._settle_until):
-                return [SetTimer("turn", 0.5)]
+            result = self._catch_up.look(ctx, 0, finished=True) if ctx.count.goal else []
+            if self._ending.is_waiting(ctx) or (ctx.count.goal and self._catch_up.is_busy):
+                return [*result, SetTimer("turn", 0.5)]
             self._begin_consensus(ctx)
         if self._phase is not Phase.CONSENSUS or self._exchange.meeting or self._push_sum.incoming.meeting:
             return []
-        self._tries_left -= 1
-        if self._turns.due <= 0 or self._tries_left < 0 or not partners:
+        if not self._ending.may_try(ctx) or self._turns.due <= 0:
             self._phase = PHASES[self._phase, "averaged often enough"]
             return self._own.look("own")
         return self._ask(ctx)

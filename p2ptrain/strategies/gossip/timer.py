@@ -51,7 +51,8 @@ class ExchangeTimer:
 
     def on_met(self, ctx: Context, meeting: Meeting) -> None:
         """Record an exchange. Turns from the planned step count up are reserved for the final averaging."""
-        self._began, self.turn = meeting.begun, (meeting.turn + 1) % (ctx.manifest.steps or TURNS_MAX)
+        turns = ctx.manifest.steps or ctx.count.goal or TURNS_MAX
+        self._began, self.turn = meeting.begun, (meeting.turn + 1) % turns
         if meeting.share < 0.5:  # it lags, so it has little to give; it can still ask
             self.on_busy(ctx.now, meeting.partner, USUAL_STEPS * ctx.pacing.gauges.step_s)
 
