@@ -1,25 +1,49 @@
-"""`advise`: recommend a strategy, given the task's measured cost and the available bandwidth."""
+"""`advise`: plan a language model's run, or rank strategies by a task's cost and the available bandwidth."""
 
 import math
 from typing import TYPE_CHECKING, Any
 
 import click
 from msgspec import Struct
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from p2ptrain.cli import cost_model
-from p2ptrain.cli.context import allow_local_import, load_torch, use_data
+from p2ptrain.cli.context import allow_local_import, load_torch, pass_home, settings_or_defaults, use_data
 from p2ptrain.cli.cost_model import Advice, AdviceInputs, SwarmSpec
-from p2ptrain.cli.options import DURATION, RATE, data_option, device_option, parse_settings, set_option
-from p2ptrain.cli.output import json_option, print_result, say, table, write_json
+from p2ptrain.cli.options import (
+    DURATION,
+    RATE,
+    codec_option,
+    data_option,
+    device_option,
+    make_manifest,
+    parse_settings,
+    set_option,
+    share_data_option,
+    tokens_option,
+)
+from p2ptrain.cli.output import json_option, print_result, say, table
+from p2ptrain.cli.own_data import resolve_data_path
+from p2ptrain.cli.plan import budget_note, founder_lines
+from p2ptrain.cli.progress import waiting
 from p2ptrain.control.formatting import human_bytes, lasting, percent
+from p2ptrain.daemon.config import Config
+from p2ptrain.daemon.home import Home
+from p2ptrain.daemon.trainer import local_settings
+from p2ptrain.installation import shell_line
+from p2ptrain.planning.costs import Costs, bytes_per_value
+from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import GIB
+from p2ptrain.protocol.manifest import AUTO, SHARED, Manifest
 from p2ptrain.protocol.types import Seconds
+from p2ptrain.protocol.validation import Count
 from p2ptrain.strategies.gossip.config import USUAL_STEPS
 from p2ptrain.trainer.process.messages import Setup
+from p2ptrain.trainer.shards.cache import CAP_BYTES
 from p2ptrain.trainer.task import is_file_task
 
 if TYPE_CHECKING:
+    from p2ptrain.planning.hardware import Hardware
     from p2ptrain.trainer.solo import TaskCost
 
 MEASURE_S = 3.0
@@ -30,6 +54,10 @@ UP, DOWN = 20e6 / 8, 100e6 / 8
 """Bytes per second of a typical home connection (guess)."""
 
 CARDS_GB = (4, 8, 12, 16)
+
+AMPLE_DATA = "fineweb-edu"
+
+INTERVALS = {"exchange_steps", "round_steps"}
 
 
 class GptEstimate(Struct, frozen=True):
@@ -49,7 +77,8 @@ class GptEstimate(Struct, frozen=True):
 
 
 @click.command(
-    epilog="\b\nExamples:\n  p2ptrain advise fashion --peers 6\n"
+    epilog='\b\nExamples:\n  p2ptrain advise text --data tinystories --gpu "RTX 3060"\n'
+    "  p2ptrain advise fashion --peers 6\n"
     "  p2ptrain advise digits --set width=200 --peers 4 --up 1Gbit --down 1Gbit --latency 1ms"
 )
 @click.argument("task")
@@ -61,47 +90,134 @@ class GptEstimate(Struct, frozen=True):
 @click.option("--session", type=DURATION, help="How long a member stays online.  [default: forever]")
 @click.option("--uneven", is_flag=True, help="Members have different kinds of data (non-IID).")
 @click.option("--unsure", is_flag=True, help="No good learning rate is known, or bad minima are likely.")
-@click.option(
-    "--codec", type=click.Choice(["f32", "bf16", "int8"]), default="f32", show_default=True, help="Encoding."
-)
+@codec_option
 @click.option("--step-time", type=DURATION, help="Time per optimiser step.  [default: measured]")
+@click.option("--gpu", metavar="NAME", help="For `text`: plan for this card.  [default: this computer]")
+@tokens_option
+@click.option("--strategies", is_flag=True, help="For `text`: rank the strategies too.")
+@share_data_option
 @data_option
 @device_option
 @json_option
-def advise(task: str, json_file: str | None, **options: Any) -> None:
-    """Recommend strategies for training TASK on computers like this one, and explain why."""
+@pass_home
+def advise(home: Home, /, task: str, json_file: str | None, **options: Any) -> None:
+    """Plan a run of the task `text`, or recommend strategies for any other TASK and explain why."""
     allow_local_import(task)
     use_data(options["data"])
-    extra: dict[str, Any] = {}
-    if task == "text" and is_file_task(task) and "model" not in parse_settings(options["task_set"]):
-        extra["sizes"] = _estimate_gpt_sizes(options["device"], min(options["up"], options["down"]))
-        if json_file != "-":
-            click.echo(_format_gpt_sizes(extra["sizes"]) + "\n")
-        if not options["data"]:
-            return None if json_file is None else write_json(extra, json_file)
+    config, is_text = settings_or_defaults(home), task == "text" and is_file_task(task)
+    if not is_text and (options["gpu"] or options["tokens"]):
+        raise click.UsageError("--gpu and --tokens need the task `text`; use --step-time.")
+    result, text = _plan_text(config, options) if is_text else _rank(task, config, options)
+    print_result(result, text, json_file, is_costly=True)
+
+
+def _rank(task: str, config: Config, options: dict[str, Any]) -> tuple[dict[str, Any], str]:
     profile = _measure(task, options)
-    step_s = options["step_time"] or profile.step_s
-    network = SwarmSpec(
-        weights_bytes=profile.weights_bytes,
-        peers=options["peers"],
-        up=options["up"],
-        down=options["down"],
-        latency_s=options["latency"],
-        step_s=step_s,
+    found = _assess(profile, options)
+    best, budget = found[0], config.limits.budget
+    # By default, gossip chooses its own interval, within the budget.
+    settings = {} if best.strategy == "gossip" and not options["uneven"] else best.settings
+    flags = [word for name, value in settings.items() for word in ("--strategy-set", f"{name}={value}")]
+    command = _command(task, options, [*options["task_set"]], ["--strategy", best.strategy, *flags])
+    lines = [_format_advice(task, profile, options["step_time"] or profile.step_s, found)]
+    if 0 < budget < (per_day := 24 * best.sent_per_hour):
+        outcome = (
+            "a fixed interval ignores it" if settings.keys() & INTERVALS else "exchanges slow down to fit it"
+        )
+        lines.append(f"That is {human_bytes(per_day)} a day, but limits.budget is {budget}: {outcome}.")
+    return {"measured": profile, "advice": _plain(found), "next": command}, "\n".join(
+        [*lines, f"next: {command}"]
     )
-    facts = AdviceInputs(
-        swarm=network,
-        layers=profile.layers,
-        activation_bytes=profile.activation_bytes,
-        fits=profile.fits,
-        uneven=options["uneven"],
-        unsure=options["unsure"],
-        session_s=options["session"] or math.inf,
+
+
+def _plan_text(config: Config, options: dict[str, Any]) -> tuple[dict[str, Any], str]:
+    load_torch()
+    from p2ptrain.planning import hardware as hardwares
+    from p2ptrain.planning.plan import Wishes, with_plan
+
+    settings, uplink = parse_settings(options["task_set"]), min(options["up"], options["down"])
+    if "model" in settings and not options["data"]:
+        raise ConfigError("a plan for a pretrained model needs its text", "add `--data FILE_OR_FOLDER`")
+    local = Setup(task="text", **local_settings(config) | {"device": options["device"]})
+    hardware = hardwares.named_card(options["gpu"]) if options["gpu"] else hardwares.this_computer(local)
+    if options["step_time"] and not options["gpu"]:
+        hardware = replace(hardware, name="your computer", is_gpu=True, memory_bytes=CARDS_GB[-1] * GIB)
+    hardware = replace(hardware, given_step_s=options["step_time"])
+    shared = {"data": SHARED} if options["share_data"] or not options["data"] else {}
+    manifest = make_manifest(name="text", task="text", task_config=shared | settings, codec=options["codec"])
+    tokens = options["tokens"] and int(options["tokens"])
+    wishes = Wishes(tokens=tokens, uplink=uplink, has_text=bool(options["data"]), is_final=False)
+    with waiting("planning the run"):
+        manifest = with_plan(manifest, hardware, local, wishes)
+    chosen = [
+        f"{name}={manifest.task_config[name]}" for name in ("size", "context") if name in manifest.task_config
+    ]
+    pairs = [*options["task_set"], *(one for one in chosen if one.partition("=")[0] not in settings)]
+    flags = ["--tokens", str(Count(manifest.tokens))] if manifest.tokens else []
+    flags += ["--up", f"{8 * uplink / 1e6:g}Mbit"] if uplink != UP else []
+    command = _command("text", options | {"data": options["data"] or AMPLE_DATA}, pairs, flags)
+    profile = _cost_of(manifest, hardware)
+    found = _assess(profile, options)
+    result = {
+        "measured": profile,
+        "advice": _plain(found),
+        "plan": _summary(manifest, options),
+        "next": command,
+    }
+    blocks = [_format_advice("text", profile, profile.step_s, found)] if options["strategies"] else []
+    if "model" not in settings:
+        result["sizes"] = sizes = _estimate_gpt_sizes(replace(hardware, given_step_s=None), uplink)
+        blocks += [] if options["data"] else [_format_gpt_sizes(sizes)]
+    title = "the plan:" if options["data"] else f"the plan for plenty of text, such as {AMPLE_DATA}:"
+    lines = [*founder_lines(manifest, config, options["peers"]), *budget_note(manifest, config)]
+    return result, "\n\n".join([*blocks, "\n".join([title, *lines, f"next: {command}"])])
+
+
+def _command(task: str, options: dict[str, Any], settings: list[str], flags: list[str]) -> str:
+    """Return the command that creates the swarm, from any folder."""
+    data = ["--data", resolve_data_path(options["data"])] if options["data"] else []
+    data += ["--share-data"] * options["share_data"]
+    pairs = [word for pair in settings for word in ("--set", pair)]
+    codec = ["--codec", options["codec"]] if options["codec"] != AUTO else []
+    return shell_line(["p2ptrain", "swarm", "create", "--task", task, *data, *pairs, *codec, *flags])
+
+
+def _summary(manifest: Manifest, options: dict[str, Any]) -> dict[str, Any]:
+    """Return the plan for `--json`, in seconds and bytes."""
+    assert manifest.plan is not None
+    costs = Costs(manifest)
+    return {
+        **asdict(manifest.plan),
+        **{name: manifest.task_config.get(name) for name in ("size", "context", "batch_size")},
+        "tokens": manifest.tokens,
+        "seconds": {str(count): costs.seconds(count) for count in sorted({1, 2, options["peers"]})},
+        "sent_per_day": costs.sent_per_day,
+        "sent_in_pair": costs.sent(2),
+        "budget": costs.budget,
+        "disk_bytes": costs.disk(CAP_BYTES),
+    }
+
+
+def _cost_of(manifest: Manifest, hardware: "Hardware") -> "TaskCost":
+    """Count what `measure` would find for a planned language model, without building it."""
+    from p2ptrain.tasks.models.gpt import SIZES
+    from p2ptrain.trainer.solo import COPIES, F32_BYTES, TaskCost
+
+    assert manifest.plan is not None
+    plan, settings = manifest.plan, manifest.task_config
+    size = SIZES.get(str(settings.get("size")))
+    layers = size.layers if size and settings.get("tied") is False else 1
+    memory = COPIES * F32_BYTES * plan.parameters + int(settings.get("base_bytes") or 0)
+    return TaskCost(
+        device=plan.device,
+        step_s=plan.step_s,
+        parameters=plan.parameters,
+        weights_bytes=plan.parameters * (F32_BYTES if manifest.codec == AUTO else bytes_per_value(manifest)),
+        layers=(6.0 * plan.parameters * manifest.step_tokens / layers,) * layers,
+        activation_bytes=F32_BYTES * manifest.step_tokens * size.width if size else 0,
+        memory_bytes=memory,
+        fits=memory < hardware.memory_bytes,
     )
-    found = cost_model.advise(facts)
-    plain = [{**asdict(advice), "fit": advice.fit.name.lower()} for advice in found]
-    text = _format_advice(task, profile, step_s, found)
-    print_result({"measured": profile, "advice": plain, **extra}, text, json_file, is_costly=True)
 
 
 def _measure(task: str, options: dict[str, Any]) -> "TaskCost":
@@ -119,6 +235,32 @@ def _measure(task: str, options: dict[str, Any]) -> "TaskCost":
     return measure(setup, MEASURE_S if options["step_time"] is None else ONE_STEP_S)
 
 
+def _assess(profile: "TaskCost", options: dict[str, Any]) -> list[Advice]:
+    network = SwarmSpec(
+        weights_bytes=profile.weights_bytes,
+        peers=options["peers"],
+        up=options["up"],
+        down=options["down"],
+        latency_s=options["latency"],
+        step_s=options["step_time"] or profile.step_s,
+    )
+    facts = AdviceInputs(
+        swarm=network,
+        layers=profile.layers,
+        activation_bytes=profile.activation_bytes,
+        fits=profile.fits,
+        uneven=options["uneven"],
+        unsure=options["unsure"],
+        session_s=options["session"] or math.inf,
+        compresses=options["codec"] == AUTO,
+    )
+    return cost_model.advise(facts)
+
+
+def _plain(found: list[Advice]) -> list[dict[str, Any]]:
+    return [{**asdict(advice), "fit": advice.fit.name.lower()} for advice in found]
+
+
 def _format_advice(task: str, profile: "TaskCost", step_s: float, found: list[Advice]) -> str:
     rows = [
         [
@@ -131,8 +273,6 @@ def _format_advice(task: str, profile: "TaskCost", step_s: float, found: list[Ad
         ]
         for advice in found
     ]
-    best = found[0]
-    flags = [f"--strategy-set {name}={value}" for name, value in best.settings.items()]
     return "\n".join(
         [
             f"{task}: {profile.parameters:,} parameters in {len(profile.layers)} layers, "
@@ -143,30 +283,21 @@ def _format_advice(task: str, profile: "TaskCost", step_s: float, found: list[Ad
             *(f"{advice.strategy}: {advice.why}" for advice in found),
             "",
             "SPEED is the swarm's step rate relative to one computer, estimated from a network model.",
-            "next: " + " ".join(["p2ptrain swarm create --task", task, "--strategy", best.strategy, *flags]),
         ]
     )
 
 
-def _estimate_gpt_sizes(device: str, bandwidth: float) -> list[GptEstimate]:
-    """Time one size on this device and scale the result to the rest. `bandwidth` is in bytes per second."""
-    load_torch()
-    import torch
-
-    from p2ptrain.tasks.models.gpt import SIZES, Llama
-    from p2ptrain.tasks.text import Config
-    from p2ptrain.trainer.device import best_step_time, choose_all
+def _estimate_gpt_sizes(hardware: "Hardware", bandwidth: float) -> list[GptEstimate]:
+    """`bandwidth` is in bytes per second."""
+    from p2ptrain.tasks.models.gpt import SIZES
+    from p2ptrain.tasks.text import Config as TextConfig
     from p2ptrain.trainer.training.micro_batches import EXAMPLES_MIN
 
-    target, batch = choose_all(device)[0], Config().batch_size
-    timed = SIZES["5m" if target.type == "cpu" else "40m"]
-    net, tokens = Llama(timed).to(target), torch.zeros(4, timed.context, dtype=torch.int64, device=target)
-    unit_s = best_step_time(lambda: net(tokens).mean().backward()) / (tokens.numel() * timed.parameters)
     found = []
     for name, size in SIZES.items():
         memory = size.memory_bytes(EXAMPLES_MIN)
         card = next(gb for gb in CARDS_GB if memory <= gb * GIB)
-        train_s = USUAL_STEPS * batch * size.context * size.parameters * unit_s
+        train_s = USUAL_STEPS * hardware.step_s(size, TextConfig().batch_size)
         found.append(GptEstimate(name, size.parameters, memory, card, train_s, size.parameters / bandwidth))
     return found
 
@@ -186,6 +317,5 @@ def _format_gpt_sizes(estimates: list[GptEstimate]) -> str:
     head = ["SIZE", "PARAMETERS", "MEMORY", "4 GB", "8 GB", "12 GB", "SENDING", "ROUND"]
     return (
         f"{table([head, *rows], right=' rrrrrrr')}\n\n"
-        f"These are estimates. A round is {USUAL_STEPS} steps on this device; sending overlaps with it.\n"
-        "next: p2ptrain start --task text --data FILE --set size=SIZE"
+        f"These are estimates. A round is {USUAL_STEPS} steps; sending overlaps with it."
     )

@@ -22,6 +22,7 @@ from p2ptrain.protocol.types import peer_text
 from p2ptrain.trainer.data import folders
 
 if TYPE_CHECKING:
+    from p2ptrain.daemon.config import Config
     from p2ptrain.daemon.swarms import SwarmFolder
 
 
@@ -126,7 +127,10 @@ def warn_if_gpu_idles() -> None:
 def use_data(folder: str | None) -> None:
     """Make tasks look for data in `folder`, then in P2PTRAIN_DATA, then in the configured folders."""
     from p2ptrain.daemon.config import load_config
+    from p2ptrain.trainer.shards.hub import address_of
 
+    if folder and (address := address_of(folder)):
+        return folders.set_user_data(address)
     if folder is not None and not folders.parse_path(folder).exists():
         raise ConfigError(f"there is no folder {folder}", "check the path given to --data")
     context, configured = click.get_current_context(silent=True), ""
@@ -135,6 +139,16 @@ def use_data(folder: str | None) -> None:
     present = (str(path) for path in folders.split(configured) if path.exists())
     folders.set_user_data(folder or "")
     folders.use(folder or "", os.environ.get(folders.VARIABLE, ""), *present)
+
+
+def settings_or_defaults(home: Home) -> "Config":
+    """Return the user's settings, for a command that can do without them. `start` reports any error."""
+    from p2ptrain.daemon.config import Config, load_config
+
+    try:
+        return load_config(home.config)
+    except ConfigError:
+        return Config()
 
 
 def simulation_manifest(task: str, options: dict[str, Any], **fields: Any) -> Manifest:

@@ -186,6 +186,7 @@ class AdviceInputs(Struct, frozen=True, kw_only=True):
     uneven: whether the members' data is non-IID.
     unsure: whether no good learning rate is known, or bad minima are likely.
     session_s: how long a member stays online.
+    compresses: whether the codec is `auto`, with which some strategies send int8 in place of f32.
     """
 
     swarm: SwarmSpec
@@ -195,6 +196,7 @@ class AdviceInputs(Struct, frozen=True, kw_only=True):
     uneven: bool = False
     unsure: bool = False
     session_s: Seconds = math.inf
+    compresses: bool = False
 
 
 class Advice(Struct, frozen=True, kw_only=True):
@@ -217,7 +219,9 @@ class Advice(Struct, frozen=True, kw_only=True):
 
 def advise(inputs: AdviceInputs) -> list[Advice]:
     """Assess every strategy, best first."""
-    found = [consider(inputs) for consider in STRATEGIES]
+    small = replace(inputs, swarm=replace(inputs.swarm, weights_bytes=inputs.swarm.weights_bytes / 4))
+    in_int8 = (_gossip, _federated, _parameter_server) if inputs.compresses else ()
+    found = [consider(small if consider in in_int8 else inputs) for consider in STRATEGIES]
     best = max((advice.speed for advice in found if advice.fit is not Fit.POOR), default=1.0)
     judged = [_demote_if_slow(advice, best) for advice in found]
     return sorted(judged, key=lambda advice: (advice.fit, -advice.speed))

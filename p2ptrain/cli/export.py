@@ -126,7 +126,7 @@ def save_with_card(result: "TrainedModel", path: Path, measured: "Evaluation | N
         accuracy=measured.accuracy if measured else None,
         examples=measured.examples if measured else None,
         is_personal=result.is_personal,
-        data_licence=LICENCES.get(setup.task, UNKNOWN_LICENCE),
+        data_licence=str(setup.task_config.get("data_licence") or LICENCES.get(setup.task, UNKNOWN_LICENCE)),
     )
     card_path = path.with_suffix(".json" if path.suffix != ".json" else ".json.json")
     write_card(card, card_path)
@@ -179,6 +179,8 @@ def _card(
         metadata |= {"base_model": str(settings["model"])} if settings.get("revision") else {}
         facts["base model"] = f"{settings['model']} {settings.get('revision', '')}".strip()
         facts["licence of the base model"] = settings.get("licence")
+    if manifest.shares_data and settings.get("source"):
+        facts |= {"data": settings["source"], "licence of the data": settings.get("data_licence")}
     facts |= {"trained parameters": f"{result.parameters:,}", "steps trained here": f"{result.step:,}"}
     if measured is not None:
         facts["loss on this member's test data"] = f"{number(measured.loss)} ± {measured.error:.2g}"

@@ -15,7 +15,8 @@ from msgspec.structs import replace
 
 from p2ptrain import strategies
 from p2ptrain.cli import own_data
-from p2ptrain.cli.context import daemon_status, pass_home, warn_if_missing
+from p2ptrain.cli import plan as run_plan
+from p2ptrain.cli.context import daemon_status, pass_home, settings_or_defaults, warn_if_missing
 from p2ptrain.cli.invite import validity
 from p2ptrain.cli.list_sources import ListSources
 from p2ptrain.cli.options import remembered_data_option, trust_option, yes_option
@@ -103,8 +104,10 @@ def join(
     identity = own_identity(home)
     welcome, redeemed = _request_membership(home, identity, invitation, ask=ask)
     plan = _plan(running, here=start_now and not detach) if starts else ""
-    path = confirm_membership(welcome, identity, ask=ask, data=path, config=_settings(home), plan=plan)
+    config, budget = settings_or_defaults(home), run_plan.budget_for(home, decode_manifest(welcome.manifest))
+    path = confirm_membership(welcome, identity, ask=ask, data=path, config=config, plan=plan, budget=budget)
     folder = save_membership(home, welcome, redeemed, trusted, ask=ask)
+    run_plan.set_budget(home, budget)
     if path:
         folder.save_own_data(OwnData(path))
     obstacle = _obstacle(folder, running)
@@ -190,18 +193,11 @@ def _plan(running: Status | None, *, here: bool = False) -> str:
 def _obstacle(folder: SwarmFolder, running: Status | None) -> str:
     """Return what the user must do before training can start, if anything."""
     manifest, name = folder.manifest(), folder.path.name[:8]
-    if manifest.reads_files and not folder.own_data().path:
+    if manifest.needs_files and not folder.own_data().path:
         return "`p2ptrain start --data FILE_OR_FOLDER`"
     if running is not None and not _may_stop(running):
         return f"to switch from `{running.swarm.name}`, run `p2ptrain stop`, then `p2ptrain start {name} -d`"
     return ""
-
-
-def _settings(home: Home) -> Config:
-    try:
-        return load_config(home.config)
-    except ConfigError:  # joining needs no settings, and `start` reports the error
-        return Config()
 
 
 def _request_membership(
@@ -310,10 +306,11 @@ def confirm_membership(
     data: str = "",
     config: Config | None = None,
     plan: str = "",
+    budget: int = 0,
 ) -> str:
     """Explain what joining means and let the user decide. Return the data path, prompting for it if needed.
 
-    `plan` says what happens after joining.
+    `plan` says what happens after joining. `budget` is the daily traffic budget that joining sets, if any.
 
     Raises:
         ManifestError: the task or the strategy is not installed.
@@ -325,23 +322,28 @@ def confirm_membership(
     strategies.check_known(manifest.strategy)
     listed = next((entry for entry in catalogue() if entry.name == manifest.task), None)
     about = f": {listed.title}; data: {data_label(listed.needs)}" if listed else ", a module you must install"
+    about = "" if listed and manifest.shares_data else about
     show = warn if ask else say  # users must see what they agree to, even with `-q`
     show(f"  swarm        {clean(manifest.name)} ({welcome.membership.swarm.hex()[:8]})")
     profile = read_state(welcome.membership.root_key, welcome.state).profile
     if profile and profile.about:
         show(f"  about        {clean(profile.about, LINE_CHARS_MAX)}")
     show(f"  trains       {task}{about}")
-    for line in own_data.describe(manifest):
+    config = config or Config()
+    for line in run_plan.member_lines(manifest, config):
         show(line)
     show(f"  strategy     {strategy}: see `p2ptrain strategy show {strategy}`")
-    for line in _terms(config or Config(), identity, profile):
+    for line in _terms(config, identity, profile, run_plan.traffic(manifest, config, budget)):
         show(line)
     if plan:
         show(f"  then         {plan}")
     warn_if_missing(manifest.task)
     if ask:
         click.confirm("Join?", default=True, abort=True, err=True)
-    if ask and manifest.reads_files and not data:
+    if manifest.shares_data and data:
+        warn(f"{data} is not used: this swarm has its own data")
+        data = ""
+    if ask and manifest.needs_files and not data:
         data = own_data.resolve_data_path(
             click.prompt("File or folder to train on", "", show_default=False, err=True)
         )
@@ -349,14 +351,11 @@ def confirm_membership(
     return data
 
 
-def _terms(config: Config, identity: Identity, profile: Profile | None) -> list[str]:
+def _terms(config: Config, identity: Identity, profile: Profile | None, traffic: str) -> list[str]:
     """Describe what membership takes and gives, under this computer's own limits."""
     limits = config.limits
     duty = min(limits.duty, limits.in_use.duty)
     battery = "" if config.when.on_battery else ", none on battery"
-    traffic = (
-        f"about {limits.budget} of weights a day at most" if limits.budget else "weights without a limit"
-    )
     if config.network.relay:
         traffic += (
             f", and {f'up to {limits.relay_per_day}' if limits.relay_per_day else 'any amount'} as a relay"

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import CLASSES, KEEP, Manifest
-from p2ptrain.protocol.validation import Duration, Quantity, Rate, Share, explain
+from p2ptrain.protocol.validation import Count, Duration, Quantity, Rate, Share, explain
 
 HOME_HELP = "Folder for p2ptrain's files (env: P2PTRAIN_HOME)."
 
@@ -21,7 +21,7 @@ PARTITION_FIELDS = ("pool", "skew", "balance", "classes", "uneven", "formation",
 class QuantityType(click.ParamType[float]):
     """A value with a unit, such as `15m` or `2MB/s`; see `protocol/validation.py`."""
 
-    def __init__(self, type_: type[Quantity]) -> None:
+    def __init__(self, type_: type[Quantity | Count]) -> None:
         self.name = type_.__name__.lower()
         self._type = type_
 
@@ -38,6 +38,7 @@ class QuantityType(click.ParamType[float]):
 DURATION = QuantityType(Duration)
 SHARE = QuantityType(Share)
 RATE = QuantityType(Rate)
+COUNT = QuantityType(Count)
 NATURAL = click.IntRange(0)
 POSITIVE = click.IntRange(1)
 
@@ -52,7 +53,20 @@ home_option = click.option(
 )
 yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 swarm_option = click.option("--swarm", "name", metavar="NAME", help="Swarm to use.  [default: last joined]")
-data_option = click.option("--data", metavar="DIR", help="Data file or folder (env: P2PTRAIN_DATA).")
+data_option = click.option(
+    "--data", metavar="DIR", help="Data file or folder (env: P2PTRAIN_DATA), or hf://datasets/OWNER/NAME."
+)
+swarm_data_option = click.option(
+    "--data",
+    metavar="PATH",
+    help="File or folder to train on, hf://datasets/OWNER/NAME, tinystories, fineweb-edu or smoltalk.",
+)
+share_data_option = click.option(
+    "--share-data", is_flag=True, help="Send the files of --data to members, so that they need none."
+)
+tokens_option = click.option(
+    "--tokens", type=COUNT, help="Tokens for all members together, such as 2.5B; for the task `text`."
+)
 remembered_data_option = click.option(
     "--data", metavar="PATH", help="File or folder to train on; remembered for this swarm."
 )

@@ -1,8 +1,10 @@
-"""Swarms that train on the user's files: choosing or creating one, and checking that the files fit it."""
+"""Swarms that train on files: choosing or creating one, and checking that a member's files fit it."""
 
 import os
+import re
 import subprocess
 import sys
+from collections.abc import Callable, Sequence
 from itertools import count
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -12,31 +14,62 @@ from msgspec.structs import replace
 
 from p2ptrain.cli.context import load_torch, short_name
 from p2ptrain.cli.options import with_steps
-from p2ptrain.cli.output import warn
-from p2ptrain.control.formatting import human_bytes
+from p2ptrain.cli.output import confirm, warn
+from p2ptrain.cli.progress import waiting
+from p2ptrain.daemon.config import Config
 from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.swarms import OwnData, SwarmFolder, Swarms, new_seed
+from p2ptrain.daemon.trainer import local_settings
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.protocol.types import clean
+from p2ptrain.protocol.manifest import SHARED, Manifest
 from p2ptrain.strategies import node_setup
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
+from p2ptrain.trainer.process.messages import Setup
+from p2ptrain.trainer.shards import hub
+from p2ptrain.trainer.shards.index import REPOSITORY
 from p2ptrain.trainer.task import find, is_file_task
+
+SHARING = f"data={SHARED}"
+"""The setting for which `--share-data` stands."""
+
+SENT = {
+    "text": "all the text in {}",
+    "pictures": "all the pictures in {}, at the size that the model sees, and their classes",
+    "table": "every row of {}, with the columns that the model uses",
+}
 
 
 def resolve_data_path(data: str | None) -> str:
-    """Return the absolute path of `--data`, or an empty string. Raise ConfigError if it does not exist."""
+    """Return the absolute path or the hub address of `--data`, or "". Raise ConfigError if it is neither."""
+    if data and (address := hub.address_of(data)):
+        return address
     if data and not folders.parse_path(data).exists():
-        raise ConfigError(f"there is no file or folder {data}", "check the path given to --data")
+        hint = "check the path given to --data"
+        if re.fullmatch(REPOSITORY, data):
+            hint += f"; for a data set on Hugging Face, write {folders.HUB_PREFIX}{data}"
+        raise ConfigError(f"there is no file or folder {data}", hint)
     return os.path.abspath(folders.parse_path(data)) if data else ""
 
 
+def typed_settings(settings: tuple[str, ...], path: str, *, shares: bool) -> tuple[str, ...]:
+    """Return the settings of `--set`, with the one for `--share-data`. Data on the hub is shared anyway."""
+    is_implied = SHARING in settings or path.startswith(folders.HUB_PREFIX)
+    return (*settings, SHARING) if shares and not is_implied else settings
+
+
 def swarm_for(
-    home: Home, swarm: str | None, task: str | None, settings: tuple[str, ...], data: str | None
+    home: Home,
+    swarm: str | None,
+    task: str | None,
+    settings: tuple[str, ...],
+    data: str | None,
+    creating: Sequence[str] = (),
 ) -> str:
     """Return the id of the swarm to start. The same options resume a swarm; different ones create a new one.
+
+    `creating` holds further options for `swarm create`.
 
     Raises:
         ConfigError: the settings or the data do not fit the swarm.
@@ -46,16 +79,22 @@ def swarm_for(
         same_task = [other for other in swarms.all() if other.manifest().task == task]
         matches = [other for other in same_task if _matches(other, path, settings)]
         latest = max(matches, key=lambda other: other.record().joined_at, default=None)
-        folder = latest or _create(home, task, settings, path)
+        folder = latest or _create(home, task, settings, path, creating)
     elif swarm is None and not swarms.all():
         raise ConfigError("no task was given", "add `--task text`, `--task pictures` or `--task table`")
     else:
         folder = swarms.find(swarm)
         if settings and sorted(settings) != sorted(folder.own_data().typed):
             raise ConfigError(
-                "a swarm's settings cannot be changed", "use `--task` without SWARM to create a new swarm"
+                "a swarm's settings, and whether it shares its data, cannot be changed",
+                "use `--task` without SWARM to create a new swarm",
             )
     if path and path != folder.own_data().path:
+        if folder.manifest().shares_data:
+            raise ConfigError(
+                f"`{folder.manifest().name}` has its own data, which cannot be changed",
+                "leave out --data, or use `--task` without SWARM to create a new swarm",
+            )
         check_compatible(folder.manifest(), path)
         folder.save_own_data(replace(folder.own_data(), path=path))
         warn(f"the swarm `{folder.manifest().name}` now trains on {path}")
@@ -65,19 +104,23 @@ def swarm_for(
 def _matches(folder: SwarmFolder, path: str, settings: tuple[str, ...]) -> bool:
     """Return whether the options refer to this swarm. One that already uses other files never matches."""
     own = folder.own_data()
-    has_path = not path or own.path in ("", path)
+    has_path = not path or own.path == path or not (own.path or folder.manifest().shares_data)
     if folder.root() is not None:
         return has_path and sorted(own.typed) == sorted(settings)
+    if path.startswith(folders.HUB_PREFIX):
+        return False
     agreed = {f"{name}={value}".lower() for name, value in folder.manifest().task_config.items()}
     return has_path and {pair.lower() for pair in settings} <= agreed
 
 
-def _create(home: Home, task: str, settings: tuple[str, ...], path: str) -> SwarmFolder:
+def _create(
+    home: Home, task: str, settings: tuple[str, ...], path: str, options: Sequence[str]
+) -> SwarmFolder:
     """Create a swarm in a subprocess: this process may become the daemon, which must not load torch."""
     swarms = Swarms(home.swarms)
     names = (f"my-{short_name(task)}"[:36] + (f"-{number}" if number > 1 else "") for number in count(1))
     name = next(name for name in names if not any(folder.is_called(name) for folder in swarms.all()))
-    args = ["swarm", "create", "--quiet", f"--task={task}", f"--name={name}", f"--data={path}"]
+    args = ["swarm", "create", "--quiet", f"--task={task}", f"--name={name}", f"--data={path}", *options]
     command = [sys.executable, "-m", "p2ptrain", "--home", str(home.path), *args]
     piped = None if sys.stderr is sys.__stderr__ else subprocess.PIPE
     done = subprocess.run([*command, *(f"--set={pair}" for pair in settings)], stderr=piped, check=False)
@@ -89,20 +132,25 @@ def _create(home: Home, task: str, settings: tuple[str, ...], path: str) -> Swar
 
 
 def create_swarm(
-    home: Home, identity: Identity, manifest: Manifest, own: OwnData, epochs: int | None
+    home: Home,
+    identity: Identity,
+    manifest: Manifest,
+    own: OwnData,
+    epochs: int | None,
+    plan: Callable[[Manifest], Manifest] | None = None,
 ) -> SwarmFolder:
-    """Create a swarm, with the settings that its task derives from the user's files.
+    """Create a swarm, with the settings that its task derives from the user's files, and any `plan` adds.
 
     Raises:
         P2PTrainError: a setting or a file is invalid. Nothing is left on disk.
     """
     folders.set_user_data(own.path)
-    if own.path and epochs:
+    if own.path and epochs and not folders.hub_data():
         folders.use(own.path)
     with TemporaryDirectory(prefix="founding-", dir=home.path) as staging:
         swarm_files.use(files := Path(staging, "files"))
         try:
-            manifest = with_steps(_with_derived_settings(manifest, own), epochs)
+            manifest = with_steps(_with_derived_settings(manifest, own, plan), epochs)
         finally:
             swarm_files.use("")
         node_setup(manifest, identity.peer)
@@ -114,21 +162,52 @@ def create_swarm(
     return folder
 
 
-def _with_derived_settings(manifest: Manifest, own: OwnData) -> Manifest:
+def _with_derived_settings(
+    manifest: Manifest, own: OwnData, plan: Callable[[Manifest], Manifest] | None
+) -> Manifest:
     settings = manifest.task_config
     if not (settings or own.path or ":" in manifest.task or is_file_task(manifest.task)):
         return manifest  # nothing to derive or check, so avoid importing torch
     if is_file_task(manifest.task) and (manifest.parts > 1 or manifest.pool):  # splitting needs equal data
         settings = {"data": "same", **settings}
+    if plan is not None:
+        return plan(replace(manifest, task_config=settings))
     task = find(manifest.task, manifest.format)
     settings = task.completed(settings)
     task.configure(settings)
     return replace(manifest, task_config=settings)
 
 
+def planned(manifest: Manifest, config: Config, tokens: int | None, uplink: float | None) -> Manifest:
+    """Plan a run on this computer. For `tokens` and `uplink`, see `Wishes`."""
+    load_torch()
+    from p2ptrain.planning.hardware import this_computer
+    from p2ptrain.planning.plan import UPLINK, Wishes, with_plan
+
+    local = Setup(task=manifest.task, **local_settings(config))
+    with waiting("planning the run"):
+        return with_plan(
+            manifest, this_computer(local), local, Wishes(tokens=tokens, uplink=uplink or UPLINK)
+        )
+
+
+def confirm_sharing(task: str, path: str, yes: bool) -> None:
+    """Say what `--share-data` sends, and ask. Raises click.Abort or ConfigError."""
+    if not path:
+        raise ConfigError("there is no data to share", "add `--data FILE_OR_FOLDER`")
+    warn(f"Everyone who joins this swarm gets a copy of {SENT[task].format(path)}.")
+    warn("They can keep it and pass it on, and you cannot take it back. Share only what you may publish.")
+    confirm("Share it?", yes)
+
+
 def check_compatible(manifest: Manifest, path: str) -> None:
-    """Raise ConfigError if the files do not fit the swarm. Nothing is downloaded."""
-    if manifest.reads_files and path and ":" not in manifest.task:  # never run an untrusted module
+    """Raise ConfigError if the files, or the libraries here, do not fit the swarm. Nothing is downloaded."""
+    if path.startswith(folders.HUB_PREFIX):
+        raise ConfigError(
+            "only a swarm's founder can choose a data set on the hub", "give --data a file or folder"
+        )
+    is_needed = path or (manifest.shares_data and manifest.task_config.get("model"))
+    if manifest.reads_files and is_needed and ":" not in manifest.task:  # never run an untrusted module
         load_torch()
         folders.set_user_data(path)
         task = find(manifest.task, manifest.format)
@@ -138,26 +217,9 @@ def check_compatible(manifest: Manifest, path: str) -> None:
 
 def require_data(manifest: Manifest, own: OwnData) -> None:
     """Raise ConfigError if the swarm needs the user's files and they are missing."""
-    if manifest.reads_files and not os.path.exists(own.path):
+    if manifest.needs_files and not os.path.exists(own.path):
         problem = f"{own.path} no longer exists" if own.path else "none were given"
         raise ConfigError(
             f"`{manifest.name}` trains on each member's files, but {problem}",
             "`p2ptrain start --data FILE_OR_FOLDER`",
         )
-
-
-def describe(manifest: Manifest) -> list[str]:
-    """Return the lines that inform a joining user about the model, downloads and data."""
-    if not manifest.reads_files:
-        return []
-    config = {name: clean(str(value), 300) for name, value in manifest.task_config.items()}
-    lines = [f"  model        {config.get('about', '')}"]
-    if isinstance(size := manifest.task_config.get("base_bytes"), int):
-        where = f"at revision {config['revision'][:12]}" if config.get("revision") else "from members"
-        licence = config.get("licence")
-        lines.append(f"  downloads    {config.get('model')} {where}: {human_bytes(size)}, licence {licence}")
-    which = "your own" if manifest.has_own_data else "the same as the founder's"
-    return [
-        *lines,
-        f"  data         {which} (--data); files stay here, but weights can reveal their contents",
-    ]

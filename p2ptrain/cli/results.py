@@ -281,7 +281,8 @@ def _setup(home: Home, folder: "SwarmFolder", device: str) -> Setup:
 
     manifest = folder.manifest()
     swarm_files.use(folder.files)
-    if (path := folder.own_data().path) and not click.get_current_context().params.get("data"):
+    path = "" if manifest.shares_data else folder.own_data().path
+    if path and not click.get_current_context().params.get("data"):
         folders.set_user_data(path)
         if Path(path).exists():
             use_data(path)

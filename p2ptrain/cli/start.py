@@ -10,7 +10,16 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2ptrain.cli.context import connect, daemon_status, find_swarm, pass_home, starter
-from p2ptrain.cli.options import DURATION, RATE, remembered_data_option, set_option
+from p2ptrain.cli.options import (
+    DURATION,
+    NATURAL,
+    RATE,
+    set_option,
+    share_data_option,
+    swarm_data_option,
+    tokens_option,
+    yes_option,
+)
 from p2ptrain.cli.output import say, warn
 from p2ptrain.cli.progress import POLL_INTERVAL_S, poll, waiting
 from p2ptrain.cli.status import require_terminal, show_top
@@ -41,6 +50,7 @@ PAUSE_HINT = "try 15m, 3h, until 22:00 or until resumed"
 @click.command(
     epilog="\b\nExamples:\n  p2ptrain start\n  p2ptrain start -d --task digits\n"
     "  p2ptrain start --task text --data my.txt\n"
+    "  p2ptrain start --task text --data tinystories --tokens 300M\n"
     "  p2ptrain start --for 8h --upload 2MB/s"
 )
 @click.argument("swarm", required=False)
@@ -48,8 +58,12 @@ PAUSE_HINT = "try 15m, 3h, until 22:00 or until resumed"
 @click.option("--top", is_flag=True, help="Run in the background and open `p2ptrain top`.")
 @click.option("--paused", is_flag=True, help="Start with training paused.")
 @click.option("--task", metavar="TASK", help="Task to train; creates a swarm if none matches.")
-@remembered_data_option
+@swarm_data_option
+@share_data_option
 @set_option
+@click.option("--steps", type=NATURAL, help="Steps for each member; 0: until the loss stops falling.")
+@tokens_option
+@yes_option
 @click.option("--for", "for_s", type=DURATION, help="Save and stop after this time.")
 @click.option("--device", metavar="NAME", help="auto, cpu, mps, cuda or cuda:<number>, for this run only.")
 @click.option("--upload", type=RATE, help="Upload limit for weights, for this run only.")
@@ -64,7 +78,11 @@ def start(
     paused: bool,
     task: str | None,
     data: str | None,
+    share_data: bool,
     task_set: tuple[str, ...],
+    steps: int | None,
+    tokens: float | None,
+    yes: bool,
     for_s: float | None,
     device: str | None,
     upload: float | None,
@@ -73,7 +91,8 @@ def start(
 ) -> None:
     """Train in SWARM (default: the one joined last).
 
-    If you have no swarm yet, this creates a personal one and trains alone until others join.
+    If you have no swarm yet, this creates a personal one and trains alone until others join. For a text,
+    it chooses the model's size and the run's length, and prints that plan.
     """
     if top:
         require_terminal()
@@ -83,11 +102,23 @@ def start(
         with waiting("waiting for the previous daemon to save and stop"):
             _wait_for_exit(running.pid, STOP_TIMEOUT_S)
         running = None
-    if data or task_set:
-        from p2ptrain.cli.own_data import swarm_for
+    if steps is not None and tokens is not None:
+        raise click.UsageError("give --steps or --tokens, not both.")
+    goal = {name: int(count) for name, count in (("steps", steps), ("tokens", tokens)) if count is not None}
+    if data or task_set or share_data or goal:
+        from p2ptrain.cli import own_data
+        from p2ptrain.cli.swarm import change_goal
 
         before = running and find_swarm(home, running.swarm.id).own_data()
-        swarm = swarm_for(home, swarm, task, task_set, data)
+        typed = own_data.typed_settings(task_set, own_data.resolve_data_path(data), shares=share_data)
+        creating = ["--plan", *(f"--{name}={count}" for name, count in goal.items()), *["--yes"] * yes]
+        creating += [f"--device={device}"] if device else []
+        if goal and not (swarm or task or data or any(home.swarms.iterdir())):
+            from p2ptrain.cli.foreground import DEFAULT_TASK
+
+            task = DEFAULT_TASK
+        swarm = own_data.swarm_for(home, swarm, task, typed, data, creating)
+        change_goal(home, find_swarm(home, swarm), goal)
         if running and before != find_swarm(home, running.swarm.id).own_data():
             warn("restart to use the new data: `p2ptrain stop`, then `p2ptrain start`")
     if running is not None:

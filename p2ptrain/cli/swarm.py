@@ -1,9 +1,12 @@
 """`swarm`: manage swarms and their members."""
 
 import secrets
+from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
+from click.core import ParameterSource
 from msgspec.structs import asdict, replace
 
 from p2ptrain.cli.context import (
@@ -13,32 +16,46 @@ from p2ptrain.cli.context import (
     find_swarm,
     notify_daemon,
     pass_home,
+    settings_or_defaults,
     short_name,
 )
 from p2ptrain.cli.options import (
     NATURAL,
     POSITIVE,
+    RATE,
     any_set_option,
     codec_option,
     make_manifest,
     manifest_fields,
     parse_settings,
     partition_options,
-    remembered_data_option,
+    share_data_option,
     split_settings,
     spread_set_option,
     strategy_option,
     strategy_set_option,
+    swarm_data_option,
     swarm_option,
+    tokens_option,
     yes_option,
 )
-from p2ptrain.cli.output import LINE_CHARS_MAX, confirm, json_option, print_result, say, table, write_json
+from p2ptrain.cli.output import (
+    LINE_CHARS_MAX,
+    confirm,
+    json_option,
+    print_result,
+    say,
+    table,
+    warn,
+    write_json,
+)
 from p2ptrain.cli.succession import owner, succession, vote
 from p2ptrain.control.formatting import human_seconds
 from p2ptrain.daemon.home import Home, lock_home
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.protocol.manifest import AUTO
+from p2ptrain.protocol.manifest import AUTO, SHARED, Manifest
 from p2ptrain.protocol.types import clean, peer_text, short
+from p2ptrain.trainer.data.folders import HUB_PREFIX
 
 if TYPE_CHECKING:
     from p2ptrain.daemon.swarms import SwarmFolder
@@ -59,10 +76,12 @@ def swarm() -> None:
 @strategy_option
 @click.option("--name", help="Name of the swarm.  [default: the task's name]")
 @any_set_option
-@remembered_data_option
+@swarm_data_option
+@share_data_option
 @strategy_set_option
 @spread_set_option
 @click.option("--steps", type=NATURAL, default=0, help="Steps per peer; 0: until the loss stops falling.")
+@tokens_option
 @click.option("--target-loss", type=float, help="Stop when a peer reaches this loss.")
 @click.option("--parts", type=POSITIVE, default=1, help="Parts to split the data into, one per peer.")
 @partition_options
@@ -70,10 +89,14 @@ def swarm() -> None:
 @click.option("--seed", type=NATURAL, help="Seed for the initial weights.  [default: random]")
 @click.option("--visible", is_flag=True, help="Let anyone on the local network see it and ask to join.")
 @click.option("--compatible", is_flag=True, help="Let version 0.1.0 join, by using its slower defaults.")
+@click.option("--plan", is_flag=True, help="Choose size, context and length for `text`, as `start` does.")
+@click.option("--device", metavar="NAME", help="Device to plan for.  [default: as in the settings]")
+@click.option("--up", type=RATE, help="Members' upload speed to plan for.  [default: 20Mbit]")
+@yes_option
 @pass_home
 def create(home: Home, /, task: str, strategy: str, name: str | None, **options: Any) -> None:
     """Create a swarm. This computer admits its members."""
-    from p2ptrain.cli.own_data import create_swarm, resolve_data_path
+    from p2ptrain.cli import own_data, plan
     from p2ptrain.daemon.swarms import OwnData, own_identity
     from p2ptrain.trainer.task import check_known, is_file_task
 
@@ -81,7 +104,13 @@ def create(home: Home, /, task: str, strategy: str, name: str | None, **options:
     allow_local_import(task)
     check_known(task)
     allow_local_import(strategy)
-    config, strategy_config = split_settings(task, options["task_set"], strategy, options["strategy_set"])
+    path = own_data.resolve_data_path(options["data"])
+    typed = own_data.typed_settings(options["task_set"], path, shares=options["share_data"])
+    if (own_data.SHARING in typed or path.startswith(HUB_PREFIX)) and not is_file_task(task):
+        raise ConfigError(f"the task {task} has data of its own", "use --task text, pictures or table")
+    if options["tokens"] and (task != "text" or options["epochs"]):
+        raise ConfigError("--tokens needs the task `text`, and no --epochs", "use --steps")
+    config, strategy_config = split_settings(task, typed, strategy, options["strategy_set"])
     manifest = make_manifest(
         name=clean(name or short_name(task)),
         task=task,
@@ -97,11 +126,38 @@ def create(home: Home, /, task: str, strategy: str, name: str | None, **options:
         if is_file_task(task):
             raise ConfigError(f"version 0.1.0 has no task `{task}`", "leave out --compatible")
         manifest = replace(manifest, format=1, codec="f32" if manifest.codec == AUTO else manifest.codec)
-    own = OwnData(resolve_data_path(options["data"]), options["task_set"])
-    folder = create_swarm(home, identity, manifest, own, options["epochs"])
+    if config.get("data") == SHARED and is_file_task(task) and not path.startswith(HUB_PREFIX):
+        own_data.confirm_sharing(task, path, options["yes"])
+    planner = _planner(home, manifest, path, options)
+    folder = own_data.create_swarm(home, identity, manifest, OwnData(path, typed), options["epochs"], planner)
     folder.show(options["visible"])
+    if planner is not None:  # shown even with `-q`, which `start` uses
+        warn("\n".join(["the plan:", *plan.founder_lines(folder.manifest(), settings_or_defaults(home))]))
+        plan.set_budget(home, plan.budget_for(home, folder.manifest()))
+        if note := plan.budget_note(folder.manifest(), settings_or_defaults(home)):
+            warn(note[0])
     say(f"created the swarm `{manifest.name}` ({folder.swarm.hex()[:8]}): task {task}, strategy {strategy}")
     say("next: `p2ptrain start`, then `p2ptrain invite` to let others join")
+
+
+def _planner(
+    home: Home, manifest: Manifest, path: str, options: dict[str, Any]
+) -> Callable[[Manifest], Manifest] | None:
+    """Return what plans the run, if the options ask for a plan. Without one, released versions can join."""
+    from p2ptrain.cli.own_data import planned
+    from p2ptrain.trainer.task import is_file_task
+
+    is_shared = path.startswith(HUB_PREFIX) or manifest.task_config.get("data") == SHARED
+    is_asked = manifest.task == "text" and (options["plan"] or options["tokens"])
+    if not (is_file_task(manifest.task) and (is_shared or is_asked)):
+        return None
+    has_steps = click.get_current_context().get_parameter_source("steps") is not ParameterSource.DEFAULT
+    tokens = 0 if options["tokens"] is None and (has_steps or options["epochs"]) else options["tokens"]
+    config = settings_or_defaults(home)
+    config = replace(
+        config, training=replace(config.training, device=options["device"] or config.training.device)
+    )
+    return partial(planned, config=config, tokens=tokens and int(tokens), uplink=options["up"])
 
 
 @swarm.command("list", epilog="\b\nExample:\n  p2ptrain swarm list")
@@ -166,6 +222,12 @@ def set_(home: Home, settings: tuple[str, ...], name: str | None) -> None:
     with lock_home(home):
         folder.change(manifest)
     say(f"changed `{folder.title}`; next: `p2ptrain start`")
+
+
+def change_goal(home: Home, folder: "SwarmFolder", goal: dict[str, int]) -> None:
+    """Give a swarm the steps or tokens of `start`, unless it has them."""
+    if any(getattr(folder.manifest(), name) != count for name, count in goal.items()):
+        raise NotImplementedError
 
 
 @swarm.command(epilog="\b\nExample:\n  p2ptrain swarm leave friends --yes")

@@ -34,6 +34,7 @@ from p2ptrain.protocol.errors import ConfigError, reading
 from p2ptrain.protocol.validation import Duration, Rate, Share, Size, explain
 from p2ptrain.strategy.pacing import PER_DAY
 from p2ptrain.trainer.process.hardware import CHOICES, torch_names
+from p2ptrain.trainer.shards.cache import CAP_BYTES
 
 RATE_MIN = Rate(limits.UPLOAD_MIN)
 """Slower transfers are abandoned as stalled, and their weights are stale on arrival (guess)."""
@@ -128,6 +129,9 @@ class LimitSettings(Struct, frozen=True, forbid_unknown_fields=True):
         int, Meta(description="the same for the CPU, when training on it; 0: no limit")
     ] = 0
     disk: Annotated[Size, Meta(description="total disk space; 0: no limit")] = Size(0)
+    data: Annotated[
+        Size, Meta(description="disk space for the swarm's training data, if it brings any; 0: no limit")
+    ] = Size(CAP_BYTES)
     upload: Annotated[Rate, Meta(description="total upload rate for weights; 0: no limit")] = Rate(0)
     download: Annotated[Rate, Meta(description="total download rate for weights; 0: no limit")] = Rate(0)
     per_day: Annotated[Size, Meta(description="daily traffic, upload plus download; 0: no limit")] = Size(0)

@@ -31,6 +31,7 @@ from p2ptrain.daemon.resources.enforcer import ResourceEnforcer, Sensors
 from p2ptrain.daemon.resources.sensors import SystemSensors
 from p2ptrain.daemon.roles import RoleManager
 from p2ptrain.daemon.settings import LiveSettings
+from p2ptrain.daemon.shards import ShardService
 from p2ptrain.daemon.shared_files import SharedFileFetcher
 from p2ptrain.daemon.status import Components, StatusReporter
 from p2ptrain.daemon.swarms import SwarmFolder, Swarms
@@ -131,6 +132,7 @@ class Daemon:
             self._credit.start()
             self._background.start(self._highlights.run())
             self._background.start(self._page.run())
+            self._background.start(self._shards.run())
             self._background.start(self._stop_when_lost())
             # Only the user can restart an attached loop.
             if self._make_trainer is TrainerProcess and self._mode is not StartMode.SERVE:
@@ -216,6 +218,15 @@ class Daemon:
         self._network.transport.blobs.lasting = folder.files
         self._network.transport.blobs.missed = self._trainer.on_missed
         self._trainer.fetch = lambda wanted: self._background.start(self._shared_files.fetch(wanted))
+        self._shards = shards = ShardService(
+            folder,
+            self._network,
+            self._driver,
+            lambda: self._mode is StartMode.SERVE or self._roles.is_keeper,
+        )
+        shards.cap_bytes = int(self._config.limits.data)
+        self._network.transport.add_routes(shards.routes())
+        self._trainer.fetch_shard = lambda wanted: self._background.start(shards.fetch_for_trainer(wanted))
         self._trainer.on_hashed = self._network.transport.chunk_lists.remember
         self._trainer.describe_data = lambda data: self._network.announce(data=data)
         self._rates = TransferRates(self._network.transport.traffic)
@@ -244,6 +255,7 @@ class Daemon:
         """Delete dispensable files in every swarm of this home."""
         for folder in Swarms(self._home.swarms).all():
             folder.thin(inactive=folder.path != self._folder.path)
+        self._shards.make_room()
         self._driver.feed(inputs.Crowded())
 
     def _build_control(self) -> None:
@@ -278,6 +290,7 @@ class Daemon:
         self._network.announce(name=config.name or nickname(self._identity.peer))
         self._credit.enabled = config.credit
         self._page.configure(config)
+        self._shards.cap_bytes = int(config.limits.data)
         self._enforcer.configure(self._enforced_config(config))
         self._roles.configure(config)
         self._highlights.configure(notifies=config.notify)

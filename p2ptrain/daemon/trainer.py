@@ -65,6 +65,7 @@ class TrainerProcess:
         was_unloaded: whether the last process exited because it was asked to.
         describe_data: called with the trainer's description of its data.
         fetch: called with each shared file that the trainer lacks.
+        fetch_shard: called with each shard that the trainer lacks; it must send a `ShardReply`.
         on_hashed: called with the id, size and chunk digests of each blob that the trainer writes.
     """
 
@@ -75,6 +76,7 @@ class TrainerProcess:
         self.warning = self._gpu = ""
         self.describe_data: Callable[[str], None] = lambda _: None
         self.fetch: Callable[[messages.FileRequest], object] = lambda _: None
+        self.fetch_shard: Callable[[str], object] = lambda _: None
         self.on_hashed: Callable[[BlobId, int, bytes], None] = lambda *_: None
         self.writes_text = self.was_unloaded = False
         self._pid = self.memory_failures = 0
@@ -278,6 +280,8 @@ class TrainerProcess:
                         self._on_devices(reply)
                     case messages.FileRequest():
                         self.fetch(reply)
+                    case messages.ShardRequest():
+                        self.fetch_shard(reply.reference)
                     case messages.Hashed():
                         self.on_hashed(reply.blob, reply.size_bytes, reply.digests)
                     case messages.TrainerNotice(text=text):
@@ -352,21 +356,29 @@ class NoTrainer(TrainerProcess):
         raise P2PTrainError("this computer does not train")
 
 
+def local_settings(config: Config) -> dict[str, Any]:
+    """Return the fields of `Setup` that come from the user's settings."""
+    return {
+        "device": config.training.device,
+        "precision": config.training.precision,
+        "compile": config.training.compile,
+        "threads": config.limits.threads,
+        "memory": int(config.limits.memory),
+        "gpu_memory": int(config.limits.gpu_memory),
+        "duty": float(config.limits.duty),
+    }
+
+
 def trainer_setup(manifest: Manifest, config: Config, folder: SwarmFolder) -> messages.Setup:
+    own = "" if manifest.shares_data else folder.own_data().path
     return messages.Setup.of(
         manifest,
         peer_seed=folder.record().seed,
         slot=folder.membership().member.slot,
-        device=config.training.device,
-        precision=config.training.precision,
-        compile=config.training.compile,
-        data=os.pathsep.join(filter(None, (folder.own_data().path, config.training.data))),
-        own_data=folder.own_data().path,
+        **local_settings(config),
+        data=os.pathsep.join(filter(None, (own, config.training.data))),
+        own_data=own,
         file_folder=str(folder.files),
-        threads=config.limits.threads,
-        memory=int(config.limits.memory),
-        gpu_memory=int(config.limits.gpu_memory),
-        duty=float(config.limits.duty),
         blob_folder=str(folder.blobs),
         checkpoint_folder=str(folder.checkpoint),
     )

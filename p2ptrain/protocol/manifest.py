@@ -16,12 +16,31 @@ Settings = dict[str, bool | int | float | str | None]
 Formation = Literal["static", "dynamic", "stochastic", "hybrid"]
 AUTO = "auto"
 
+SHARED = "shared"
+"""The task setting `data` of a swarm that has data of its own."""
+
 ATTACHED = "attached:"
 """The task prefix for a swarm whose members run their own training loops."""
 
 KEEP = 0.5
 CLASSES = 2
 """Defaults of `Manifest.keep` and `Manifest.classes` (guess)."""
+
+
+class Plan(Struct, frozen=True, kw_only=True):
+    """What the founder expects of a run. Those who join are shown what follows from it.
+
+    parameters: the number of values that members exchange.
+    device, step_s: the founder's hardware, and the time of one step there.
+    exchange_s: the time between a member's exchanges; with 0, each member chooses.
+    step_bytes: the swarm's data that one step uses up.
+    """
+
+    parameters: Annotated[int, Meta(ge=0, le=limits.BLOB_BYTES_MAX)]
+    device: Annotated[str, Meta(max_length=100)]
+    step_s: Annotated[float, Meta(ge=1e-6, le=1e6)]
+    exchange_s: Annotated[float, Meta(ge=0, le=1e6)] = 0.0
+    step_bytes: Annotated[float, Meta(ge=0, le=1e12)] = 0.0
 
 
 class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -45,6 +64,7 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     tokens: tokens that all members train on together, in place of `steps`. More members end sooner.
     target_loss: the swarm stops when any member reaches it.
     codec: the wire encoding of weights. `auto` uses few bits during training and f32 for results.
+    plan: see `Plan`.
     format: the version of the defaults that `task_config` overrides; 1 if the field is absent.
     """
 
@@ -70,6 +90,7 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     codec: Annotated[str, Meta(pattern=r"^(auto|f32|bf16|int8)\Z")] = "f32"
     format: Literal[1, 2] = 2
     tokens: Natural = 0
+    plan: Plan | None = None
 
     @property
     def step_tokens(self) -> int:
@@ -102,7 +123,7 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     @property
     def shares_data(self) -> bool:
         """Whether the data belongs to the swarm, so that members bring none."""
-        return self.reads_files and self.task_config.get("data") == "shared"
+        return self.reads_files and self.task_config.get("data") == SHARED
 
     @property
     def needs_files(self) -> bool:
@@ -149,7 +170,7 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         """Return the bytes that the root signs."""
         fields = msgspec.structs.asdict(self)
         # Released versions reject unknown fields, so those that a swarm does not use are left out.
-        for name, unused in (("format", 1), ("tokens", 0)):
+        for name, unused in (("format", 1), ("tokens", 0), ("plan", None)):
             if fields[name] == unused:
                 del fields[name]
         return msgspec.msgpack.encode(fields)
@@ -160,6 +181,10 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
             raise ManifestError("`tokens` and `steps` cannot be combined", "choose one")
         if self.tokens and not (self.step_tokens and self.strategy == "gossip"):
             raise ManifestError("`tokens` needs the task `text` and the strategy `gossip`", "use `steps`")
+        if self.shares_data and (self.parts > 1 or self.pool):
+            raise ManifestError(
+                "shared data is divided among members by itself", "leave out `parts` and `pool`"
+            )
         if sum((self.skew > 0, self.balance is not None, self.uneven > 0)) > 1:
             raise ManifestError("`skew`, `balance` and `uneven` cannot be combined", "choose one")
         differs = self.skew or self.uneven or self.balance is not None

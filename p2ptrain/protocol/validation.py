@@ -19,12 +19,15 @@ TYPE_NAMES = {
 }
 BOUNDS = {">=": "of at least", "<=": "of at most", ">": "above", "<": "below"}
 
+COUNT_MAX = 10**15
 DURATION_MAX_S = 10 * 365.25 * 86400
 
 _AMOUNT = r"(\d+(?:\.\d+)?|\.\d+)"
 _SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0, "d": 86400.0}
 _BYTES = {"": 1, "k": 10**3, "m": 10**6, "g": 10**9, "t": 10**12}
 _BYTES |= {"ki": 2**10, "mi": 2**20, "gi": 2**30, "ti": 2**40}
+_COUNTS = {"": 1, "k": 10**3, "m": 10**6, "b": 10**9, "g": 10**9, "t": 10**12}
+_COUNTS |= {"thousand": 10**3, "million": 10**6, "billion": 10**9, "trillion": 10**12}
 _UNITS = {"TB": 10**12, "GB": 10**9, "GiB": 2**30, "MB": 10**6, "MiB": 2**20, "kB": 10**3, "B": 1}
 
 
@@ -91,6 +94,27 @@ class Duration(float):
             rest = round(rest, 3)
             parts += [f"{count:.0f}{unit}"] if count else []
         return "".join([*parts, f"{rest:g}s"] if rest or not parts else parts)
+
+
+class Count(int):
+    """A large number, such as `2.5B`, `300M`, `1e9` or `1,000,000`."""
+
+    example: ClassVar[str] = "2.5B"
+
+    @classmethod
+    def read(cls, text: str) -> Self:
+        plain = re.sub(r"(?<=\d)[,_ ](?=\d{3}(?!\d))", "", text.strip().lower())
+        found = re.fullmatch(rf"{_AMOUNT}(e\+?\d\d?)?\s*({'|'.join(_COUNTS)})", plain)
+        count = float(found[1] + (found[2] or "")) * _COUNTS[found[3]] if found else -1.0
+        if not 0 <= count <= COUNT_MAX:
+            raise ValueError(f"`{text}` is not a number of at most 1,000 trillion; write 300M or 2.5B")
+        return cls(round(count))
+
+    def __str__(self) -> str:
+        unit = next(
+            (one for one in "TBMk" if self >= (size := _COUNTS[one.lower()]) and not 100 * self % size), ""
+        )
+        return f"{self / _COUNTS[unit.lower()]:.15g}{unit}"
 
 
 class Size(int):

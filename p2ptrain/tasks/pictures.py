@@ -2,6 +2,7 @@
 
 import hashlib
 from collections import Counter
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
@@ -12,20 +13,21 @@ import msgspec
 import numpy as np
 import torch
 from msgspec import Meta, Struct
-from PIL import Image, ImageOps
+from PIL import Image
 from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.nn.functional import affine_grid, grid_sample
 from torch.utils.data import Dataset
 
 from p2ptrain.protocol.errors import ConfigError, ManifestError
-from p2ptrain.protocol.manifest import Settings
+from p2ptrain.protocol.manifest import SHARED, Settings
 from p2ptrain.protocol.types import clean
-from p2ptrain.tasks import own_files
+from p2ptrain.tasks import own_files, shared_data
 from p2ptrain.tasks.classification import FILE_BYTES_MAX, random_gallery
 from p2ptrain.tasks.loaders import files, images
 from p2ptrain.tasks.loaders.files import walk
 from p2ptrain.tasks.own_files import PretrainedConfig, hub, listed, notify, split_of
+from p2ptrain.tasks.shared_data import hub_files, tensors
 from p2ptrain.trainer import losses, result, swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.libraries import check_installed, require
@@ -152,10 +154,13 @@ def digest(index: ImageIndex) -> str:
 
 def load_square(file: Path, side: int) -> Tensor:
     """Centre-crop and resize an image to uint8 of shape (3, side, side). Raises ConfigError."""
+    return tensors.to_square(_load(file, side), side)
+
+
+def _load(file: Path, side: int) -> Image.Image:
     content = files.read(file, bytes_max=FILE_BYTES_MAX)
     with files.reading(file):
-        image = Image.fromarray(images.decode(content, 3, side))
-    return torch.from_numpy(np.array(ImageOps.fit(image, (side, side)))).permute(2, 0, 1).contiguous()
+        return Image.fromarray(images.decode(content, 3, side))
 
 
 class ImageFolder(Dataset[tuple[Tensor, Tensor]]):
@@ -198,10 +203,11 @@ class ImageFolder(Dataset[tuple[Tensor, Tensor]]):
 
 
 def inspect(cfg: Config) -> Settings:
-    index = find(folders.user_data())
+    root = hub_files.download_pictures(cfg.source) if cfg.source else folders.user_data()
+    index = find(root)
     counts = Counter(name for _, name, _ in index)
     if len(counts) < 2:
-        raise ConfigError(f"{folders.user_data()} has only one class: {listed(counts)}", LAYOUT_HINT)
+        raise ConfigError(f"{root} has only one class: {listed(counts)}", LAYOUT_HINT)
     found: dict[str, Any] = {}
     preprocessing: dict[str, Any] = {"input_size": [64]}
     if cfg.model:
@@ -211,7 +217,7 @@ def inspect(cfg: Config) -> Settings:
     names, size = sorted(counts), cfg.size or preprocessing["input_size"][-1]
     counted = listed(f"{one} ({counts[one]})" for one in names)
     notify(f"{len(index):,} images in {len(names)} classes: {counted}")
-    return found | {
+    found |= {
         "schema": swarm_files.current().put_json(msgspec.convert(preprocessing, Preprocessing)),
         "about": f"{len(names)} classes at {size} pixels: {listed(names)}",
         "classes": own_files.joined(names, "classes"),
@@ -219,10 +225,31 @@ def inspect(cfg: Config) -> Settings:
         "lr": cfg.lr or ((3e-3 if cfg.freeze else 3e-4) if cfg.model else 0.0),
         "digest": digest(index) if cfg.data == "same" else "",
     }
+    return found | (_share(replace(cfg, **found), index) if cfg.data == SHARED else {})
+
+
+def _share(cfg: Config, index: ImageIndex) -> Settings:
+    """Store the images as the model sees them. Their names and full size stay with the founder."""
+    side = _side(cfg)
+
+    def encode(examples: Sequence[tuple[Path, int]]) -> tuple[bytes, int]:
+        pictures = []
+        for file, label in examples:
+            try:
+                pictures.append((tensors.to_jpeg(_load(file, side), side), label))
+            except ConfigError as error:
+                notify(f"left out: {error.message}")
+        return msgspec.msgpack.encode(pictures), len(pictures)
+
+    splits = {split: _examples(cfg, index, split) for split in ("train", "validation", "test")}
+    built = tensors.build_index(splits, tensors.JPEG_BYTES_PER_PIXEL * side * side, encode)
+    return shared_data.settings_of(built) | (hub_files.settings_of(cfg.source) if cfg.source else {})
 
 
 def compare(cfg: Config) -> None:
     check_installed(*["timm"] * bool(cfg.model))
+    if cfg.data == SHARED:
+        return
     index = find(folders.user_data())
     own = {name.casefold(): name for _, name, _ in index}
     known = {name.casefold(): name for name in cfg.names}
@@ -254,14 +281,20 @@ def _timm_config(cfg: Config) -> dict[str, Any]:
     return config
 
 
-def data(cfg: Config, split: str) -> ImageFolder:
+def data(cfg: Config, split: str) -> Dataset[Any]:
     if split == "train":
         compare(cfg)
+    if cfg.data == SHARED:
+        return shared_data.dataset(cfg, split, partial(tensors.open_pictures, _side(cfg), len(cfg.names)))
+    return ImageFolder(_examples(cfg, find(folders.user_data()), split), _side(cfg))
+
+
+def _examples(cfg: Config, index: ImageIndex, split: str) -> list[tuple[Path, int]]:
     numbers = {name.casefold(): number for number, name in enumerate(cfg.names)}
-    found = [(file, name.casefold()) for file, name, role in find(folders.user_data()) if role == split]
+    found = [(file, name.casefold()) for file, name, role in index if role == split]
     examples = [(file, numbers[name]) for file, name in found if name in numbers]
     limit = {"validation": VALIDATION_MAX, "test": TEST_MAX}.get(split)
-    return ImageFolder(examples[:: 1 + len(examples) // limit] if limit else examples, _side(cfg))
+    return examples[:: 1 + len(examples) // limit] if limit else examples
 
 
 def model(cfg: Config) -> nn.Module:

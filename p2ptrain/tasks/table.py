@@ -4,27 +4,31 @@ import hashlib
 import re
 from array import array
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import islice
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.utils.data import TensorDataset
+from torch.utils.data import Dataset, TensorDataset
 
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import GIB
-from p2ptrain.protocol.manifest import Settings
-from p2ptrain.tasks import own_files
+from p2ptrain.protocol.manifest import SHARED, Settings
+from p2ptrain.tasks import own_files, shared_data
 from p2ptrain.tasks.own_files import OwnFilesConfig, listed, notify
 from p2ptrain.tasks.own_files import table as sheet
 from p2ptrain.tasks.own_files.table import CLIP, ColumnSpec, ParsedColumn, TableSchema, column_key
+from p2ptrain.tasks.shared_data import hub_files, tensors
 from p2ptrain.trainer import losses, result, swarm_files
 from p2ptrain.trainer.data import folders
+from p2ptrain.trainer.shards.stream import Rows
 from p2ptrain.trainer.task import Task
 
 ROWS_MIN, VALIDATION_MAX, INPUT_BYTES_MAX = 20, 4096, 4 * GIB
+SHARED_TEST_BYTES_MAX = 10**7
 DECAY_ROWS = 10.0
 """Weight decay is this divided by the row count, as small tables overfit (measured on UCI Adult subsets)."""
 
@@ -106,7 +110,8 @@ class Config(OwnFilesConfig):
 
 
 def _own_table(cfg: Config) -> dict[str, ParsedColumn]:
-    return _read(folders.user_data(), str(cfg.target), folders.user_data().stat().st_mtime_ns)
+    file = hub_files.download_table(cfg.source) if cfg.source else folders.user_data()
+    return _read(file, str(cfg.target), file.stat().st_mtime_ns)
 
 
 @lru_cache(maxsize=1)
@@ -155,7 +160,9 @@ def inspect(cfg: Config) -> Settings:
     if left_out:
         notify(f"  left out:   {listed(left_out, 30)}")
     names = [one.name for one in schema.inputs]
-    return {
+    shared = _share(rows) if cfg.data == SHARED else {}
+    shared |= hub_files.settings_of(cfg.source) if cfg.source else {}
+    return shared | {
         "schema": swarm_files.current().put_json(schema),
         "about": f"{about} from {listed(names)}",
         "columns": own_files.joined(names, "columns"),
@@ -165,7 +172,19 @@ def inspect(cfg: Config) -> Settings:
     }
 
 
+def _share(rows: Tensor) -> Settings:
+    """Store the values that the model sees. Other columns, such as names, stay with the founder."""
+    splits = {split: _numbers(len(rows), split) for split in ("train", "validation", "test")}
+    splits["test"] = splits["test"][:: 1 + len(splits["test"]) * rows[0].nbytes // SHARED_TEST_BYTES_MAX]
+    index = tensors.build_index(
+        splits, rows[0].nbytes, lambda at: (tensors.rows_to_bytes(rows[list(at)]), len(at))
+    )
+    return shared_data.settings_of(index)
+
+
 def compare(cfg: Config) -> None:
+    if cfg.data == SHARED:
+        return
     table, target_key, names = _own_table(cfg), column_key(str(cfg.target)), cfg.columns.split("\n")
     if lacking := listed(name for name in names if column_key(name) not in table):
         raise ConfigError(f"the columns differ: this table lacks {lacking}", "add or rename them")
@@ -208,12 +227,27 @@ def _rows(table: dict[str, ParsedColumn], schema: TableSchema, *, quietly: bool 
     return rows[~lacks]
 
 
-def data(cfg: Config, split: str) -> TensorDataset:
+def data(cfg: Config, split: str) -> Dataset[Any]:
     compare(cfg)
     schema = _schema(cfg)
+    if cfg.data == SHARED:
+        return shared_data.dataset(cfg, split, partial(_open_shard, cfg, schema))
     rows = _rows(_own_table(cfg), schema, quietly=split != "train" or swarm_files.ask_daemon is None)
-    rows = rows[[at for at in range(len(rows)) if own_files.split_of(at) == split]]
-    rows = rows[:: 1 + len(rows) // VALIDATION_MAX] if split == "validation" else rows
+    return _examples(cfg, schema, rows[_numbers(len(rows), split)])
+
+
+def _numbers(count: int, split: str) -> list[int]:
+    """Return the numbers of a split's rows."""
+    numbers = [at for at in range(count) if own_files.split_of(at) == split]
+    return numbers[:: 1 + len(numbers) // VALIDATION_MAX] if split == "validation" else numbers
+
+
+def _open_shard(cfg: Config, schema: TableSchema, content: bytes, count: int) -> Rows:
+    examples = _examples(cfg, schema, tensors.rows_from_bytes(content, count, len(schema.inputs) + 1))
+    return lambda row, _epoch: examples[row]
+
+
+def _examples(cfg: Config, schema: TableSchema, rows: Tensor) -> TensorDataset:
     return TensorDataset(
         sheet.encode_rows(schema, rows[:, :-1]), rows[:, -1].long() if cfg.classes else rows[:, -1].clone()
     )

@@ -1,9 +1,10 @@
 """Your own texts: a GPT from scratch, or a pretrained language model with LoRA."""
 
+import os
 import shutil
 import warnings
 from dataclasses import dataclass, replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -12,9 +13,11 @@ from tokenizers import Tokenizer
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
+from p2ptrain.control.formatting import human_bytes
 from p2ptrain.protocol.errors import ConfigError, ManifestError
-from p2ptrain.protocol.manifest import Settings
+from p2ptrain.protocol.manifest import SHARED, Settings
 from p2ptrain.protocol.types import TURN, clean
+from p2ptrain.tasks import shared_data
 from p2ptrain.tasks.models.gpt import SIZES, Llama
 from p2ptrain.tasks.own_files import (
     PretrainedConfig,
@@ -28,6 +31,7 @@ from p2ptrain.tasks.own_files import (
 from p2ptrain.tasks.own_files.corpus import (
     BYTES_PER_TOKEN,
     END_TOKEN,
+    Chat,
     Corpus,
     TokenCache,
     TokenWindows,
@@ -35,9 +39,15 @@ from p2ptrain.tasks.own_files.corpus import (
     read_tokenizer,
     train_tokenizer,
 )
+from p2ptrain.tasks.shared_data import hub_files
+from p2ptrain.tasks.shared_data.hub_survey import survey_hub
+from p2ptrain.tasks.shared_data.hub_text import HubText
+from p2ptrain.tasks.shared_data.text import Survey, Windows, build_index
 from p2ptrain.trainer import result, swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.libraries import check_installed, require
+from p2ptrain.trainer.shards import supply
+from p2ptrain.trainer.shards.index import load_index
 from p2ptrain.trainer.task import Task
 
 SHORT_BYTES = 5 * 10**6
@@ -98,7 +108,7 @@ def inspect(cfg: Config) -> Settings:
         found: dict[str, Any] = hub.pin(cfg)
         cfg = replace(cfg, **found)
         folder = hub.folder_of(cfg)
-        config, corpus = config_of(folder), _corpus(cfg)
+        config, surveyed = config_of(folder), survey(cfg)
         context_max = config.get("max_position_embeddings") or config.get("n_positions") or 32768
         check_range("context", cfg.context, 0, context_max)
         found |= {
@@ -108,9 +118,9 @@ def inspect(cfg: Config) -> Settings:
             "lr": cfg.lr or (1e-3 if cfg.lora else 5e-5),
         }
     else:
-        corpus = _corpus(cfg)
-        name = cfg.size or ("1m" if corpus.size < SHORT_BYTES else "5m")
-        tokenizer = train_tokenizer(corpus, SIZES[name].vocabulary)
+        surveyed = survey(cfg)
+        name = cfg.size or ("1m" if surveyed.text_bytes < SHORT_BYTES else "5m")
+        tokenizer = train_tokenizer(surveyed.sample, SIZES[name].vocabulary)
         size = SIZES[name]._replace(vocabulary=tokenizer.get_vocab_size())
         found = {
             "schema": store.put([tokenizer.to_str().encode()]),
@@ -119,15 +129,29 @@ def inspect(cfg: Config) -> Settings:
             "context": cfg.context or size.context,
             "lr": cfg.lr or (size.lr if cfg.optimizer == "muon" else 0.0),
         }
-    notify(f"{corpus.size / 1e6:,.3g} MB of text: {found['about']}")
+    notify(f"{human_bytes(surveyed.text_bytes)} of text: {found['about']}")
     found["batch_size"] = cfg.batch_size
+    if cfg.data == SHARED:
+        cfg = replace(cfg, **found)
+        held = _held_examples(cfg, "validation"), _held_examples(cfg, "test")
+        found |= shared_data.settings_of(build_index(surveyed, _windows(cfg), held))
+        found |= hub_files.settings_of(cfg.source) if cfg.source else {}
     return found | ({"digest": _plain_corpus(cfg).digest} if cfg.data == "same" else {})
 
 
 def compare(cfg: Config) -> None:
     if cfg.model:
         check_installed("transformers", *["peft"] * bool(cfg.lora))
-    check_same(cfg, _plain_corpus(cfg).digest)
+    if cfg.data != SHARED:
+        check_same(cfg, _plain_corpus(cfg).digest)
+
+
+def survey(cfg: Config) -> Survey:
+    """Read the founder's text, or a sample of it from the hub. Raises ConfigError or ManifestError."""
+    if cfg.source:
+        return survey_hub(cfg.source, cfg.field, *_chat(cfg))
+    corpus = _corpus(cfg)
+    return Survey(corpus, corpus.size)
 
 
 def _plain_corpus(cfg: Config) -> Corpus:
@@ -135,13 +159,18 @@ def _plain_corpus(cfg: Config) -> Corpus:
 
 
 def _corpus(cfg: Config) -> Corpus:
-    if not cfg.model or "chat_template" not in tokenizer_settings(folder := hub.folder_of(cfg)):
-        return _plain_corpus(cfg)
+    return read_corpus(folders.user_data(), cfg.field, *_chat(cfg))
+
+
+def _chat(cfg: Config) -> tuple[Chat | None, str]:
+    """Return the model's chat template, if it is pinned and has one, and a name for it."""
+    if not cfg.base or "chat_template" not in tokenizer_settings(folder := hub.folder_of(cfg)):
+        return None, ""
 
     def chat(turns: list[dict[str, str]]) -> str:
         return str(tokenizer_of(folder).apply_chat_template(turns, tokenize=False))
 
-    return read_corpus(folders.user_data(), cfg.field, chat, cfg.base)
+    return chat, cfg.base
 
 
 def _tokenizer_file(cfg: Config) -> Path:
@@ -160,14 +189,30 @@ def _tokens(corpus: Corpus, file: Path, end: str) -> TokenCache:
     return tokens
 
 
-def data(cfg: Config, split: str) -> TokenWindows:
+def _windows(cfg: Config) -> Windows:
+    return Windows(read_tokenizer(_tokenizer_file(cfg)), _special_tokens(cfg)["eos_token"], cfg.context)
+
+
+def _held_examples(cfg: Config, split: str) -> int:
+    return (TEST_BATCHES if split == "test" else VALIDATION_BATCHES) * (4 if cfg.model else 16)
+
+
+def _shared(cfg: Config, split: str) -> Any:
+    os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")  # the other cores are for training
+    source = load_index(cfg.shards).hub
+    reader = source and HubText(source, partial(supply.read, source=source), cfg.field, _chat(cfg)[0])
+    return shared_data.dataset(cfg, split, _windows(cfg), reader.text if reader else None)
+
+
+def data(cfg: Config, split: str) -> Any:
+    if cfg.data == SHARED:
+        return _shared(cfg, split)
     if cfg.data == "same":
         compare(cfg)
     tokens = _tokens(_corpus(cfg), _tokenizer_file(cfg), _special_tokens(cfg)["eos_token"])
     if split == "train":
         return TokenWindows(tokens, split, cfg.context)
-    batches = TEST_BATCHES if split == "test" else VALIDATION_BATCHES
-    return TokenWindows(tokens, split, cfg.context, batches * (4 if cfg.model else 16))
+    return TokenWindows(tokens, split, cfg.context, _held_examples(cfg, split))
 
 
 def model(cfg: Config) -> nn.Module:
@@ -203,6 +248,10 @@ def sample(net: nn.Module, cfg: Config, prompt: str) -> str:
 def text(cfg: Config) -> str:
     if cfg.model:
         return ""
+    if cfg.data == SHARED:  # every member has the held-out text, so this fetches no shard
+        index, store = load_index(cfg.shards), swarm_files.current()
+        held = (store.get(one.reference, "the held-out text") for one in (index.validation, index.test))
+        return "\n".join(supply.unpack(file.read_bytes()).decode(errors="ignore") for file in held)
     windows, tokenizer = data(cfg, "train"), read_tokenizer(_tokenizer_file(cfg))
     count = min(len(windows), result.TEXT_CHARS_MAX // (BYTES_PER_TOKEN * cfg.context))
     return "\n".join(tokenizer.decode(windows[index].tolist()) for index in range(count))

@@ -156,7 +156,7 @@ class Engine:
                 run.loss_sum += self._trainer.take_step()
                 run.taken += 1
                 run.left -= 1
-                if self._clock() - started >= seconds:
+                if self._clock() - started >= seconds or (seconds < math.inf and self.waits_for_data):
                     break
         run.seconds += self._clock() - started
         return None if run.left else self._finish()
@@ -200,6 +200,11 @@ class Engine:
     def is_training(self) -> bool:
         """Whether `advance` has something to do."""
         return self._run is not None
+
+    @property
+    def waits_for_data(self) -> bool:
+        """Whether the next step would block until a shard has arrived."""
+        return isinstance(self._trainer, Trainer) and not self._trainer.has_batch
 
     def accept(self, blob: BlobId) -> None:
         """Validate a fetched blob. A delta may arrive before its base.

@@ -109,7 +109,7 @@ def parts_of_task(setup: Setup) -> LearnerParts:
     with randomness.borrowed():
         columns = VerticalTask(task, cfg, primary, setup) if setup.columns else None
         task = task if columns is None else columns.task
-        splits = split(task, cfg, primary, setup) if columns is None else columns.splits
+        splits = split(task, cfg, primary, setup, notices.append) if columns is None else columns.splits
         trainer = Trainer(task, cfg, setup, primary, randomness, splits.training, notices.append)
         evaluator = Evaluator(trainer.net, task, cfg, splits.validation.take(slice(2)), trainer.manner)
         if columns is not None:

@@ -27,6 +27,14 @@ def permutation(count: int, purpose: str, *numbers: int) -> torch.Tensor:
     return torch.from_numpy(shuffled.astype(np.int64, copy=False))
 
 
+def start_of(slot: int, count: int) -> int:
+    """Return where a member starts among `count` examples.
+
+    Slots 0, 1, 2, 3 ... start at 0, 1/2, 1/4, 3/4 ..., which spreads any number of members evenly.
+    """
+    return count * int(f"{slot:b}"[::-1], 2) >> slot.bit_length()
+
+
 def shares(count: int, concentration: float, *numbers: int) -> torch.Tensor:
     """Draw `count` float64 shares from a Dirichlet distribution, identically on every peer."""
     return torch.from_numpy(_stream("shares", *numbers).dirichlet([concentration] * count))

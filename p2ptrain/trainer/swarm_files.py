@@ -7,6 +7,7 @@ trainer that lacks a file asks its daemon to fetch it from other members.
 import os
 import re
 import shutil
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
@@ -89,7 +90,7 @@ class SwarmFileStore:
     def put(self, pieces: Pieces) -> str:
         """Write a file and return its reference."""
         self.folder.mkdir(parents=True, exist_ok=True)
-        new = self.folder / f"{os.getpid()}.new"
+        new = self.folder / f"{os.getpid()}-{threading.get_ident()}.new"
         try:
             with new.open("wb") as stream:
                 stream.writelines(pieces)

@@ -10,16 +10,17 @@ import sys
 import traceback
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, fields, is_dataclass, replace
+from dataclasses import dataclass, field, fields, is_dataclass, replace
 from functools import cache, lru_cache
 from importlib.metadata import EntryPoint, entry_points
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
+import msgspec
 from msgspec import Struct
 
 from p2ptrain.protocol.errors import ManifestError, P2PTrainError
-from p2ptrain.protocol.manifest import ATTACHED, Settings, read_settings
+from p2ptrain.protocol.manifest import ATTACHED, SHARED, Settings, read_settings
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
 
@@ -32,6 +33,8 @@ if TYPE_CHECKING:
 
     Loss = Tensor | tuple[Tensor, dict[str, Tensor]]
 
+T = TypeVar("T")
+
 ENTRY_POINTS = "p2ptrain.tasks"
 
 FILE_TASKS = ("text", "pictures", "table")
@@ -40,6 +43,20 @@ FILE_TASKS = ("text", "pictures", "table")
 LINE_CHARS_MAX = 300
 
 CHECK_HINT = "run `p2ptrain task check` to find the cause"
+
+
+def added_setting(default: T) -> T:
+    """Declare a config field that a released version lacks, without invalidating its checkpoints."""
+    return field(default=default, metadata={"added": True})
+
+
+def settings_of(cfg: Any) -> Any:
+    """Return a config as plain values, without the added settings that it does not use."""
+    plain = msgspec.to_builtins(cfg)
+    for one in fields(cfg) if is_dataclass(cfg) else ():
+        if one.metadata.get("added") and getattr(cfg, one.name) == one.default:
+            plain.pop(one.name, None)
+    return plain
 
 
 @dataclass(frozen=True)
@@ -106,8 +123,11 @@ class Task:
             return settings
         if swarm_files.ask_daemon is not None:  # a member downloads only what the manifest lists
             raise ManifestError("the swarm's manifest has no schema", "ask its founder for a new swarm")
-        cfg, own = read_settings(self.config, settings, f"the task {self.name}"), folders.user_data()
-        return settings | _inspected(self.inspect, cfg, own, own.stat().st_mtime_ns, swarm_files.current())
+        settings = with_source(settings)
+        cfg = read_settings(self.config, settings, f"the task {self.name}")
+        own = None if settings.get("source") else folders.user_data()
+        changed = own and own.stat().st_mtime_ns
+        return settings | _inspected(self.inspect, cfg, own, changed, swarm_files.current())
 
     def prepared(self, cfg: Any, batch: Any, training: bool) -> Any:
         """Apply `prepare`, if the task has one."""
@@ -123,7 +143,7 @@ class Task:
         """
         settings = self.completed(settings)
         cfg = read_settings(self.config, settings, f"the task {self.name}")
-        usual = {field.name: field.default for field in fields(cfg)} if is_dataclass(cfg) else {}
+        usual = {one.name: one.default for one in fields(cfg)} if is_dataclass(cfg) else {}
         is_other = settings.get("optimizer", usual.get("optimizer")) != usual.get("optimizer")
         if is_other and self.optimizer is None and "lr" in usual and "lr" not in settings:
             cfg = replace(cfg, lr=0.0)
@@ -132,6 +152,12 @@ class Task:
                 f"the config of the task {self.name} is mutable", "declare it with @dataclass(frozen=True)"
             )
         return cfg
+
+
+def with_source(settings: Settings) -> Settings:
+    """Add the hub data set that the user chose with `--data`, if any."""
+    address = folders.hub_data()
+    return {"data": SHARED, **settings, "source": address} if address else settings
 
 
 @lru_cache(maxsize=8)

@@ -14,8 +14,10 @@ from p2ptrain.daemon.doctor import computer, network
 from p2ptrain.daemon.doctor import gpu as graphics
 from p2ptrain.daemon.doctor.findings import broken, failure, ok, skipped
 from p2ptrain.daemon.doctor.gpu import TorchProbe
+from p2ptrain.daemon.doctor.shared_data import shared_data
 from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.swarms import SwarmFolder, Swarms
+from p2ptrain.daemon.trainer import trainer_setup
 from p2ptrain.net.addresses import is_public
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.protocol.errors import ConfigError, ControlError, P2PTrainError
@@ -47,7 +49,7 @@ def examine(home: Home) -> tuple[Finding, ...]:
     identity, here = computer.identity(home.identity)
     folder, manifest, membership = _swarm(home, status, here)
     serves = status is not None and status.node.state == "serving"
-    probe = None if serves else TorchProbe(_probe_request(config, manifest))
+    probe = None if serves else TorchProbe(_probe_request(config, manifest, folder))
     try:
         found = [
             computer.versions(),
@@ -63,9 +65,12 @@ def examine(home: Home) -> tuple[Finding, ...]:
             *computer.rules(config.when),
         ]
         outside = _peer_checks(client, status)
+        shared = (
+            shared_data(manifest, folder, config) if manifest and folder and manifest.shares_data else None
+        )
     finally:
         probed = probe.finish() if probe else None
-    return (*found[:2], *_training_checks(config, manifest, probed), *found[2:], *outside)
+    return (*found[:2], *_training_checks(config, manifest, probed, shared), *found[2:], *outside)
 
 
 def diagnose(findings: tuple[Finding, ...]) -> Diagnosis:
@@ -129,21 +134,22 @@ def _port(config: Config, folder: SwarmFolder | None, status: Status | None) -> 
     return network.port(config.network, saved_port, status.listens if status else "")
 
 
-def _probe_request(config: Config, manifest: Manifest | None) -> ProbeRequest:
-    if manifest is None:
+def _probe_request(config: Config, manifest: Manifest | None, folder: SwarmFolder | None) -> ProbeRequest:
+    if manifest is None or folder is None:
         return ProbeRequest(config.training.device)
-    return ProbeRequest(config.training.device, manifest.task, manifest.task_config, config.training.data)
+    setup = trainer_setup(manifest, config, folder)
+    return ProbeRequest(**{name: getattr(setup, name) for name in ProbeRequest.__struct_fields__})
 
 
 def _training_checks(
-    config: Config, manifest: Manifest | None, found: ProbeResult | None
+    config: Config, manifest: Manifest | None, found: ProbeResult | None, shared: Finding | None
 ) -> tuple[Finding, ...]:
     if found is None:
-        return (skipped("gpu", "not needed: this node does not train"),)
+        return skipped("gpu", "not needed: this node does not train"), *filter(None, [shared])
     gpu = graphics.gpu(graphics.find_cards(), found, config.training.device)
     if manifest is None:
         return (gpu,)
-    return gpu, computer.task(manifest, found), computer.data(found)
+    return gpu, computer.task(manifest, found), shared or computer.data(found)
 
 
 def _peer_checks(client: Client | None, status: Status | None) -> tuple[Finding, ...]:

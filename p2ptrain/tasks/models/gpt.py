@@ -132,10 +132,14 @@ class LlamaSize(NamedTuple):
         """The parameter count with tied embeddings."""
         return self.width * (self.vocabulary + 1 + self.layers * (4 * self.width + 3 * self.hidden + 2))
 
+    @property
+    def activations(self) -> int:
+        """The number of values that the backward pass needs for each token."""
+        return self.layers * (12 * self.width + 4 * self.hidden) + 3 * self.vocabulary
+
     def memory_bytes(self, sequences: int) -> int:
         """Estimate GPU memory in float32: 7 copies of the weights in a swarm, activations and CUDA itself."""
-        per_token = self.layers * (12 * self.width + 4 * self.hidden) + 3 * self.vocabulary
-        return 4 * (7 * self.parameters + sequences * self.context * per_token) + 500 * 10**6
+        return 4 * (7 * self.parameters + sequences * self.context * self.activations) + 500 * 10**6
 
 
 SIZES = {

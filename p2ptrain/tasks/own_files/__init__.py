@@ -4,10 +4,12 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from p2ptrain.protocol.errors import ConfigError, ManifestError
+from p2ptrain.protocol.manifest import SHARED
 from p2ptrain.protocol.types import clean
 from p2ptrain.tasks.loaders.download import write_stderr
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.recipe import Recipe
+from p2ptrain.trainer.task import added_setting
 
 LISTED = 8
 NAMES_BYTES_MAX = 24_000
@@ -18,18 +20,26 @@ NAMES_BYTES_MAX = 24_000
 class OwnFilesConfig(Recipe):
     """Settings of a task that trains on the user's files.
 
-    data: `own` if each member brings different files, or `same` if all must have identical ones.
+    data: `own` if each member brings different files, `same` if all must have identical ones, or `shared` if
+        the swarm has the data; see `--share-data`.
     schema, about, digest: derived from the founder's files when the swarm is created.
+    source, shards, data_bytes, data_licence: the same for shared data.
     """
 
     data: str = "own"
     schema: str = ""
     about: str = ""
     digest: str = ""
+    source: str = added_setting("")
+    shards: str = added_setting("")
+    data_bytes: int = added_setting(0)
+    data_licence: str = added_setting("")
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        check_choice("data", self.data, ("own", "same"))
+        check_choice("data", self.data, ("own", "same", SHARED))
+        if self.source and self.data != SHARED:
+            raise ManifestError("a data set on the hub is the same for all members", "leave out `data`")
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -104,16 +104,19 @@ def _boundary(raw: bytes, at: int) -> int:
     return blank if blank >= 0 else next(one for one in range(at, at + 4) if raw[one] & 0xC0 != 0x80)
 
 
-def read_corpus(source: Path, field: str = "", chat: Chat | None = None, chat_name: str = "") -> Corpus:
+def read_corpus(
+    source: Path, field: str = "", chat: Chat | None = None, chat_name: str = "", *, any_file: bool = False
+) -> Corpus:
     """Read a file or folder into a corpus, reusing the cached one if nothing has changed.
 
-    `field` overrides `FIELDS`. `chat_name` identifies the chat template in the cache key.
+    `field` overrides `FIELDS`. `chat_name` identifies the chat template in the cache key. With `any_file`, a
+    folder's files are read whatever their suffix.
 
     Raises:
         ConfigError: a file cannot be read, or there is too little text.
     """
     found = list(walk(source))
-    texts = [one for one in found if one == source or _kind(one) in (*PLAIN, *LINES, ".parquet")]
+    texts = [one for one in found if any_file or one == source or _kind(one) in (*PLAIN, *LINES, ".parquet")]
     stamps = [(str(one), one.stat().st_size, one.stat().st_mtime_ns) for one in texts]
     home = files.cache() / "text" / images.cache_key(str(source), field, chat_name)
     folder = home / images.cache_key(stamps)
@@ -140,12 +143,22 @@ def _write(file: Path, pieces: Iterable[str], expected: int) -> str:
     digest, size = hashlib.sha256(), 0
     with file.open("wb") as stream, StderrProgress("reading the text", expected) as progress:
         for piece in pieces:
-            raw = unicodedata.normalize("NFC", piece).encode(errors="replace")
-            digest.update(raw)
+            digest.update(raw := encoded(piece))
             size += stream.write(raw)
             if expected > 50 * MIB:
                 progress.at(min(size, expected))
     return digest.hexdigest()[:32]
+
+
+def encoded(text: str) -> bytes:
+    return unicodedata.normalize("NFC", text).encode(errors="replace")
+
+
+def documents(records: Iterable[tuple[str, Any]], field: str, chat: Chat | None) -> Iterator[str]:
+    """Yield the text of each record, given with its position, and `END`. Raises UnusableFileError."""
+    for position, record in records:
+        if text := _text_of(record, position, field, chat).replace(END, "").replace("\r\n", "\n"):
+            yield text + END
 
 
 def _kind(file: Path) -> str:
@@ -155,9 +168,7 @@ def _kind(file: Path) -> str:
 def _pieces(file: Path, field: str, chat: Chat | None) -> Iterator[str]:
     if _kind(file) in (*LINES, ".json", ".parquet"):
         with files.reading(file):
-            for position, record in _rows(file) if _kind(file) == ".parquet" else _lines(file):
-                if text := _text_of(record, position, field, chat).replace(END, "").replace("\r\n", "\n"):
-                    yield text + END
+            yield from documents(_rows(file) if _kind(file) == ".parquet" else _lines(file), field, chat)
         return
     with open_text(file) as stream:
         blanks, has_text = "", False  # trailing newlines depend on the editor, so drop them

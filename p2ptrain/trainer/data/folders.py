@@ -12,6 +12,9 @@ OWN_VARIABLE = "P2PTRAIN_OWN_DATA"
 """A separate variable, so that a swarm trains only on the files chosen for it."""
 
 
+HUB_PREFIX = "hf://datasets/"
+
+
 def parse_path(text: str) -> Path:
     """Parse a pasted path, which may have quotes, surrounding spaces, `~` or variables."""
     if os.path.exists(text):
@@ -47,8 +50,15 @@ def use(*lists: str) -> None:
 
 
 def set_user_data(path: str) -> None:
-    """Set the file or folder that tasks such as `text` train on. An empty path clears it."""
-    os.environ[OWN_VARIABLE] = os.path.abspath(parse_path(path)) if path else ""
+    """Set the file, folder or hub address that tasks such as `text` train on. An empty path clears it."""
+    is_local = path and not path.startswith(HUB_PREFIX)
+    os.environ[OWN_VARIABLE] = os.path.abspath(parse_path(path)) if is_local else path
+
+
+def hub_data() -> str:
+    """Return the address of the hub data set that the user chose, or ""."""
+    chosen = os.environ.get(OWN_VARIABLE, "")
+    return chosen if chosen.startswith(HUB_PREFIX) else ""
 
 
 def user_data() -> Path:

@@ -20,10 +20,12 @@ from torch.utils.data import IterableDataset, TensorDataset, default_collate
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.limits import GIB
+from p2ptrain.protocol.manifest import SHARED
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.data.partition import GroupedPartition, Partition, match_frequencies
 from p2ptrain.trainer.process.messages import Setup
-from p2ptrain.trainer.seeds import derive_seed, permutation
+from p2ptrain.trainer.seeds import derive_seed, permutation, start_of
+from p2ptrain.trainer.shards.stream import ShardedData, ShardStream
 from p2ptrain.trainer.task import Task, user_code
 from p2ptrain.trainer.training.micro_batches import free_bytes
 from p2ptrain.trainer.training.precision import map_tensors
@@ -39,6 +41,9 @@ PREFETCH_MAX = 64
 
 SAMPLED = 64
 """Examples included in the digest."""
+
+
+Collate = Callable[[list[Any]], Any]
 
 
 class Examples(Protocol):
@@ -77,9 +82,7 @@ class BatchLoader:
         ManifestError: the dataset's `groups` has the wrong length.
     """
 
-    def __init__(
-        self, examples: Examples, device: torch.device, collate: Callable[[list[Any]], Any] | None = None
-    ) -> None:
+    def __init__(self, examples: Examples, device: torch.device, collate: Collate | None = None) -> None:
         self._examples = examples
         self._device = device
         self._collate = collate or default_collate
@@ -242,6 +245,14 @@ class Selection:
     def set_round(self, round_: int) -> None:
         """Switch to a round's examples. Most selections never change."""
 
+    def batch_order(self, batch_size: int, seed: int, slot: int) -> "BatchOrder":
+        """Return the order in which a member trains on these examples."""
+        return BatchOrder(len(self), batch_size, seed, slot, self.index_device)
+
+    def is_loaded(self, positions: Callable[[], Tensor]) -> bool:
+        """Return whether taking these examples needs no download, and otherwise start it."""
+        return True
+
 
 class TrainingSelection(Selection):
     """A peer's training examples. They may change between rounds, but their number does not."""
@@ -256,6 +267,37 @@ class TrainingSelection(Selection):
             self.round, self._indices = round_, self._partition.training(round_).to(self.index_device)
 
 
+class StreamSelection(Selection):
+    """A member's training examples from the swarm's shards. No index lists them: there may be billions."""
+
+    def __init__(self, stream: ShardStream, device: torch.device, collate: Collate | None) -> None:
+        super().__init__(BatchLoader(stream, device, collate), torch.arange(0))
+        self._stream, self._position = stream, 0
+
+    def __len__(self) -> int:
+        return len(self._stream)
+
+    def take(self, positions: Tensor | slice) -> Any:
+        """A slice counts from the last batch, so that looking at a few examples fetches nothing new."""
+        if isinstance(positions, slice):
+            positions = torch.tensor(range(len(self))[positions]) + self._position
+        else:
+            self._position = int(positions[0])
+        self._stream.move_to(int(positions[0]), int(positions[-1]), None)
+        return self._source.take(positions)
+
+    def prefetch(self, positions: Tensor) -> None:
+        if len(positions) and self._stream.holds(int(positions[0]), int(positions[-1])):
+            self._source.prefetch(positions)
+
+    def batch_order(self, batch_size: int, seed: int, slot: int) -> "BatchOrder":
+        return _StreamOrder(len(self), batch_size, seed, slot)
+
+    def is_loaded(self, positions: Callable[[], Tensor]) -> bool:
+        self._position, last = positions()[[0, -1]].tolist()
+        return self._stream.move_to(self._position, last, 0.0)
+
+
 class Splits(NamedTuple):
     """A peer's disjoint splits. `alike` is the subset of `test` with the local class frequencies."""
 
@@ -265,9 +307,20 @@ class Splits(NamedTuple):
     alike: Selection
 
 
-def split(task: Task, cfg: Any, device: torch.device, setup: Setup) -> Splits:
+def split(
+    task: Task, cfg: Any, device: torch.device, setup: Setup, notify: Callable[[str], None] = lambda _: None
+) -> Splits:
     """Return a peer's splits. Raises ManifestError if the data is too small or cannot be indexed."""
-    train = BatchLoader(load(task, cfg, "train"), device, task.collate)
+
+    def shuffled(name: str) -> Selection:
+        held = BatchLoader(load(task, cfg, name), device, task.collate)
+        return Selection(held, permutation(len(held), name, setup.seed))
+
+    examples = load(task, cfg, "train")
+    if isinstance(examples, ShardedData):
+        stream, whole = ShardStream(examples, setup.seed, setup.slot, notify), shuffled("test")
+        return Splits(StreamSelection(stream, device, task.collate), shuffled("validation"), whole, whole)
+    train = BatchLoader(examples, device, task.collate)
     test = BatchLoader(load(task, cfg, "test"), device, task.collate)
     labels = train.labels() if setup.by_class else None
     groups, holds_out = train.groups, task.validation is None
@@ -279,10 +332,7 @@ def split(task: Task, cfg: Any, device: torch.device, setup: Setup) -> Splits:
     everything = alike = permutation(len(test), "test", setup.seed)
     if labels is not None:
         alike = everything[match_frequencies(test.labels()[everything], labels[partition.training()])]
-    validation = Selection(train, partition.validation)
-    if task.validation is not None:
-        held = BatchLoader(load(task, cfg, "validation"), device, task.collate)
-        validation = Selection(held, permutation(len(held), "validation", setup.seed))
+    validation = Selection(train, partition.validation) if holds_out else shuffled("validation")
     return Splits(
         TrainingSelection(train, partition), validation, Selection(test, everything), Selection(test, alike)
     )
@@ -294,7 +344,8 @@ def load(task: Task, cfg: Any, split: str) -> Examples:
     Raises:
         ManifestError: it is empty or not map-style.
     """
-    return load_cached(task, cfg, split, folders.user_data() if task.inspect else None)
+    reads_own = task.inspect is not None and getattr(cfg, "data", "") != SHARED
+    return load_cached(task, cfg, split, folders.user_data() if reads_own else None)
 
 
 @lru_cache(maxsize=8)
@@ -329,8 +380,7 @@ class BatchOrder:
         self.batch_size = min(batch_size, count)
         self._count = count
         self._seed = seed
-        # Slots 0, 1, 2, 3 ... start at 0, 1/2, 1/4, 3/4 ..., which spreads any number of members evenly.
-        self._start = count * int(f"{slot:b}"[::-1], 2) >> slot.bit_length()
+        self._start = start_of(slot, count)
         self._epochs: dict[int, Tensor] = {}
 
     @property
@@ -345,6 +395,13 @@ class BatchOrder:
             shuffled = permutation(self._count, "epoch", self._seed, 0, epoch)
             self._epochs[epoch] = shuffled.roll(-self._start).to(self._device)
         return self._epochs[epoch][batch * self.batch_size : (batch + 1) * self.batch_size]
+
+
+class _StreamOrder(BatchOrder):
+    """Takes a stream's positions in turn. The stream does the shuffling."""
+
+    def positions(self, step: int) -> Tensor:
+        return torch.arange(step * self.batch_size, (step + 1) * self.batch_size)
 
 
 def summary(examples: Examples, frozen: str = "") -> str:

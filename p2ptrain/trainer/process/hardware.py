@@ -73,9 +73,12 @@ class ProbeResult(Struct, frozen=True):
 
 
 class ProbeRequest(Struct, frozen=True):
-    """The device and the task, if any, to probe."""
+    """The device and the task, if any, to probe. The other fields are those of `Setup`."""
 
     device: str = "auto"
     task: str = ""
     task_config: dict[str, bool | int | float | str | None] = {}
     data: str = ""
+    own_data: str = ""
+    file_folder: str = ""
+    format: int = 2

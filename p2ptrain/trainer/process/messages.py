@@ -88,7 +88,8 @@ class PartitionPlan(Struct, frozen=True, kw_only=True):
 class Setup(PartitionPlan, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The trainer's startup parameters.
 
-    task, task_config, steps, codec, format: as in the manifest.
+    task, task_config, codec, format: as in the manifest.
+    steps: the length of the learning rate's schedule.
     columns: partition the data by columns instead of rows.
     answers: with `columns`, whether `all` peers have the labels or only the first `one`.
     costs: report each layer's FLOPs, which takes seconds, instead of its size.
@@ -132,6 +133,7 @@ class Setup(PartitionPlan, frozen=True, forbid_unknown_fields=True, kw_only=True
         """Return a member's setup: the manifest's fields of the same name, and the `local` ones."""
         names = [name for name in cls.__struct_fields__ if name in Manifest.__struct_fields__]
         shared = {name: getattr(manifest, name) for name in names}
+        shared["steps"] = manifest.steps or manifest.swarm_steps
         return cls(columns=manifest.by_columns, answers=manifest.answers, **shared, **local)
 
 
@@ -216,13 +218,22 @@ class ShareFrozen(Struct, frozen=True, tag=True):
     """Add the frozen weights to the swarm's files for a member that lacks them. There is no reply."""
 
 
+class ShardReply(Struct, frozen=True, tag=True):
+    """A requested shard is on disk, or `reason` says why not."""
+
+    reference: str
+    reason: str = ""
+
+
 class Quit(Struct, frozen=True, tag=True):
     """Finish pending writes and exit."""
 
 
 FileCommand = CheckBlob | ExportValues | ImportValues | ExportRowNames
 StreamEvent = StreamReceived | StreamClosed
-Command = TrainerEffect | FileCommand | StreamEvent | SetLimits | SampleRequest | ShareFrozen | Quit
+Command = (
+    TrainerEffect | FileCommand | StreamEvent | SetLimits | SampleRequest | ShareFrozen | ShardReply | Quit
+)
 
 
 # -- replies -----------------------------------------------------------------------------------------
@@ -306,6 +317,12 @@ class FileRequest(Struct, frozen=True, tag=True):
     what: str
 
 
+class ShardRequest(Struct, frozen=True, tag=True):
+    """Try once to fetch part of the swarm's data; see `shards/index.py`. The reply is `ShardReply`."""
+
+    reference: str
+
+
 class Hashed(Struct, frozen=True, tag=True):
     """A new blob's concatenated chunk digests, which save the daemon from hashing it again."""
 
@@ -338,6 +355,7 @@ TrainerReply = (
     | SampleReply
     | TrainerInfo
     | FileRequest
+    | ShardRequest
     | TrainerNotice
     | Crashed
 )

@@ -12,6 +12,8 @@ import msgspec
 from msgspec.structs import replace
 
 from p2ptrain.protocol.errors import P2PTrainError
+from p2ptrain.protocol.manifest import SHARED
+from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.process.hardware import GpuInfo, ProbeRequest, ProbeResult, ProbeStage
 from p2ptrain.trainer.process.messages import take_pipes
@@ -67,14 +69,18 @@ def _task(found: ProbeResult, request: ProbeRequest, report: Callable[[ProbeResu
     from p2ptrain.trainer.data.loader import load
 
     folders.use(request.data)
+    folders.set_user_data(request.own_data)
+    swarm_files.use(request.file_folder)
     try:
-        task = find(request.task)
+        task = find(request.task, request.format)
         config = task.configure(request.task_config)
     except P2PTrainError as error:
         report(replace(found, stage=ProbeStage.TASK, task_error=str(error)))
         return
     found = replace(found, stage=ProbeStage.TASK, task_version=task.version)
     report(found)
+    if request.task_config.get("data") == SHARED:  # `doctor` checks that without torch
+        return
     try:
         found = replace(found, examples=len(load(task, config, "train")))
     except P2PTrainError as error:

@@ -30,6 +30,7 @@ from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.process import messages
 from p2ptrain.trainer.process.messages import ignore_signals, take_pipes
 from p2ptrain.trainer.result import sample_reply
+from p2ptrain.trainer.shards import supply
 from p2ptrain.trainer.training.micro_batches import MemoryLimitError, is_out_of_memory, limit_gpu_memory
 from p2ptrain.trainer.training.pipeline_stage import PipelineStage
 from p2ptrain.trainer.weights.blobs import FolderBlobs
@@ -43,6 +44,11 @@ SLICE_S: Seconds = 0.03
 
 TICK_S: Seconds = 0.1
 """The period of the duty cycle. A screen that stutters this briefly stays usable (guess)."""
+
+
+DATA_POLL_S: Seconds = 0.02
+
+_SENDING = threading.Lock()
 
 
 class DutyCycle:
@@ -115,7 +121,7 @@ class StageFramer:
 
 
 def _send(stream: BinaryIO, reply: messages.TrainerReply) -> None:
-    with suppress(BrokenPipeError):  # the reader will notice that the daemon is gone
+    with _SENDING, suppress(BrokenPipeError):  # the reader will notice that the daemon is gone
         stream.write(messages.frame(reply))
         stream.flush()
 
@@ -134,6 +140,8 @@ class TrainerWorker:
         self._files = ThreadPoolExecutor(1, "files")
         self._checks = ThreadPoolExecutor(1, "checks")
         self._framer: StageFramer | None = None
+        self._link = supply.daemon = supply.DaemonLink(send)
+        threading.Thread(target=self._read, daemon=True).start()  # the first step may need a shard
         self._engine = Engine(
             setup,
             FolderBlobs(Path(setup.blob_folder), send),
@@ -151,7 +159,6 @@ class TrainerWorker:
         devices, warning = tuple(map(identify, choose_all(wanted))), unused_gpu(wanted, engine.device)
         self._send(messages.TrainerInfo(devices, os.getpid(), warning, engine.data(), bool(engine.sentence)))
         self._send(engine.ready())
-        threading.Thread(target=self._read, daemon=True).start()
         while True:
             item = self._next()
             started = time.perf_counter()
@@ -168,6 +175,9 @@ class TrainerWorker:
         owed, stage = self._duty.owed, self._engine.part
         if not self._engine.is_training and not (stage and stage.has_work):
             return self._items.get()
+        while stage is None and self._engine.waits_for_data:
+            with suppress(Empty):
+                return self._items.get(timeout=DATA_POLL_S)
         if owed == 0 and self._items.empty():
             return None
         started = time.perf_counter()
@@ -210,8 +220,12 @@ class TrainerWorker:
     def _read(self) -> None:
         try:
             while (body := messages.read_body(self._reading)) is not None:
-                self._items.put(messages.decode_command(body))
+                if isinstance(command := messages.decode_command(body), messages.ShardReply):
+                    self._link.on_reply(command)
+                else:
+                    self._items.put(command)
         finally:
+            self._link.close()
             self._items.put(messages.Quit())
 
     def _handle(self, item: messages.Command | Future[Any]) -> None:

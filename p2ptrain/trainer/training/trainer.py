@@ -12,7 +12,7 @@ from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.inputs import Layer
 from p2ptrain.protocol.types import Ranges
 from p2ptrain.trainer import recipe as recipes
-from p2ptrain.trainer.data.loader import BatchOrder, Selection
+from p2ptrain.trainer.data.loader import Selection
 from p2ptrain.trainer.device import CapturedGradient, FindGradient
 from p2ptrain.trainer.layers import LayerChain, model_input
 from p2ptrain.trainer.process.messages import Setup
@@ -78,7 +78,7 @@ class Trainer:
         self._examples = examples
         self._recipe = recipes.of(task, cfg)
         size = self._recipe.batch_size
-        self._order = BatchOrder(len(examples), size, setup.seed, setup.slot, examples.index_device)
+        self._order = examples.batch_order(size, setup.seed, setup.slot)
         self.batch_size, self.epoch_steps = self._order.batch_size, self._order.epoch_steps
         randomness.reseed(derive_seed("start", setup.seed))
         self.net = task.model(cfg).to(device)
@@ -124,6 +124,11 @@ class Trainer:
     @property
     def samples(self) -> int:
         return self.step * self._order.batch_size
+
+    @property
+    def has_batch(self) -> bool:
+        """Whether the next step can start without waiting for a download."""
+        return self._examples.is_loaded(lambda: self._order.positions(self.step))
 
     def guide(self, guidance: Guidance | None) -> None:
         """Set the step rule. Raises WeightsError, changing nothing, if it is unsupported."""

@@ -18,7 +18,7 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from p2ptrain.protocol.errors import WeightsError
-from p2ptrain.trainer.task import Task
+from p2ptrain.trainer.task import Task, settings_of
 from p2ptrain.trainer.training.optimizer import Number
 from p2ptrain.trainer.weights.vector import VectorSpec, raw_bytes
 
@@ -51,7 +51,7 @@ class CheckpointState:
 
 def fingerprint(task: Task, cfg: Any, seed: int, spec: VectorSpec) -> str:
     """Return a digest of everything that must match for a run to resume from a checkpoint."""
-    parts = (task.name, task.version, msgspec.to_builtins(cfg), seed, spec)
+    parts = (task.name, task.version, settings_of(cfg), seed, spec)
     return hashlib.sha256(msgspec.json.encode(parts)).hexdigest()
 
 

@@ -1,0 +1,157 @@
+"""Shows a run's plan to its founder and to those who join, and sets the traffic budget that it needs."""
+
+from p2ptrain.cli.output import warn
+from p2ptrain.control.formatting import human_bytes, human_seconds, lasting
+from p2ptrain.daemon import settings
+from p2ptrain.daemon.config import Config
+from p2ptrain.daemon.home import Home
+from p2ptrain.planning.costs import Costs
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.types import clean
+from p2ptrain.protocol.validation import Size
+from p2ptrain.trainer.data.folders import HUB_PREFIX
+
+BUDGET = "limits.budget"
+
+
+def rounded(count: int) -> str:
+    value = float(f"{count:.3g}")
+    for size, word in ((1e12, "trillion"), (1e9, "billion"), (1e6, "million")):
+        if value >= size:
+            return f"{value / size:g} {word}"
+    return f"{count:,}"
+
+
+def founder_lines(manifest: Manifest, config: Config, computers: int = 4) -> list[str]:
+    """Describe a manifest's plan, for one computer, for two and for `computers`."""
+    assert manifest.plan is not None
+    plan, costs, task = manifest.plan, Costs(manifest), manifest.task_config
+    shape = [f"size {task['size']}"] if manifest.step_tokens and task.get("size") else []
+    shape += [f"{plan.parameters:,} trained parameters"]
+    shape += [f"context {task['context']}"] if manifest.step_tokens else []
+    rows = [
+        ("model", ", ".join(shape)),
+        ("length", _length(manifest)),
+        ("step", f"{lasting(plan.step_s)} on {plan.device}"),
+    ]
+    if manifest.tokens:
+        times = (
+            f"{_hours(costs.seconds(count))} with {count} such computers" for count in sorted({2, computers})
+        )
+        rows += [
+            ("time", f"{_hours(costs.seconds(1))} alone; {'; '.join(times)}"),
+            ("", "together, each token teaches less than alone; `p2ptrain status` shows the real gain"),
+        ]
+    elif manifest.steps:
+        rows += [("time", f"{_hours(costs.seconds(1))} alone; {_hours(costs.seconds(2))} together")]
+    if costs.sent_per_day:
+        whole = f"{human_bytes(sent)} in a pair's whole run, " if (sent := costs.sent(2)) else ""
+        rate = f"{human_bytes(costs.sent_per_day)} a day, at one exchange every {lasting(plan.exchange_s)}"
+        rows += [("traffic", f"none alone; each way {whole}{rate}")]
+    else:
+        rows += [("traffic", f"none alone; with partners, up to {_limit(config.limits.budget)}")]
+    if plan.step_bytes:
+        rows += [("data", f"each of a pair downloads {human_bytes(costs.downloaded_data(2))}")]
+    rows += [("disk", human_bytes(costs.disk(config.limits.data)))]
+    return _indented(rows)
+
+
+def member_lines(manifest: Manifest, config: Config) -> list[str]:
+    """Tell someone who is about to join about the model, the data, downloads, disk space and time."""
+    if not manifest.reads_files:
+        return []
+    task = {name: clean(str(value), 300) for name, value in manifest.task_config.items()}
+    rows, downloads = [("model", task.get("about", ""))], []
+    if isinstance(size := manifest.task_config.get("base_bytes"), int):
+        where = f"at revision {task['revision'][:12]}" if task.get("revision") else "from members"
+        downloads.append(f"{task.get('model')} {where}: {human_bytes(size)}, licence {task.get('licence')}")
+    if not manifest.shares_data:
+        which = "your own" if manifest.has_own_data else "the same as the founder's"
+        rows.append(("data", f"{which} (--data); files stay here, but weights can reveal their contents"))
+    elif source := task.get("source", "").removeprefix(HUB_PREFIX).partition("@")[0]:
+        rows.append(
+            ("data", f"{source} from Hugging Face, licence {task.get('data_licence')}; you need none")
+        )
+    else:
+        rows.append(("data", "the founder's, sent by members; you need none"))
+    if manifest.plan is None:
+        return _indented([*rows, *(("downloads", one) for one in downloads)])
+    costs, plan = Costs(manifest), manifest.plan
+    downloads.append(f"{human_bytes(4 * plan.parameters)} of weights")
+    if manifest.shares_data:
+        downloads.append(
+            f"up to {human_bytes(costs.downloaded_data(1))} of data, piece by piece as you train"
+        )
+    rows += [("" if at else "downloads", one) for at, one in enumerate(downloads)]
+    rows.append(("disk", f"about {human_bytes(costs.disk(config.limits.data))}"))
+    took = f"; the founder's {plan.device} needs {_hours(costs.seconds(1))}" if costs.seconds(1) else ""
+    shorter = " alone, and every member shortens that" if manifest.tokens else ""
+    return _indented([*rows, ("time", f"{_length(manifest)}{took}{shorter}; leave at any time")])
+
+
+def traffic(manifest: Manifest, config: Config, budget: int) -> str:
+    """Describe a member's daily traffic. `budget` is the result of `budget_for`."""
+    per_day, own = manifest.plan and Costs(manifest).sent_per_day, config.limits.budget
+    if not per_day:
+        return f"about {own} of weights a day at most" if own else "weights without a limit"
+    if budget <= own and 0 < own < Costs(manifest).budget:
+        return (
+            f"about {own} of weights a day, by your {BUDGET}; the plan needs {Size(Costs(manifest).budget)}"
+        )
+    raised = f", for which {BUDGET} rises from {own} to {Size(budget)}" if budget > own else ""
+    return f"weights at a rate of {human_bytes(per_day)} a day each way{raised}"
+
+
+def budget_for(home: Home, manifest: Manifest) -> int:
+    """Return the budget to set for a plan, or 0 to leave it: a user's own choice is never changed."""
+    try:
+        current = next(one for one in settings.show(home.config).settings if one.name == BUDGET)
+    except ConfigError:  # `start` reports it
+        return 0
+    needed = Costs(manifest).budget if manifest.plan else 0
+    return needed if current.origin == "default" and needed > Config().limits.budget else 0
+
+
+def set_budget(home: Home, budget: int) -> None:
+    """Apply the result of `budget_for`."""
+    if budget:
+        settings.write(home.config, BUDGET, str(Size(budget)))
+        undo = f"p2ptrain config set {BUDGET} {Config().limits.budget}"
+        warn(f"set {BUDGET} to {Size(budget)} a day for this plan; to undo that: {undo}")
+
+
+def budget_note(manifest: Manifest, config: Config) -> list[str]:
+    """Return a line if the plan needs more than the current budget."""
+    needed, own = Costs(manifest).budget, config.limits.budget
+    lacks = (
+        f"the plan needs {BUDGET} = {Size(needed)} a day; with {own}, members exchange less and gain little"
+    )
+    return _indented([("budget", lacks)] if 0 < own < needed else [])
+
+
+def _length(manifest: Manifest) -> str:
+    if manifest.tokens:
+        return f"{rounded(manifest.tokens)} tokens"
+    tokens = f" ({rounded(manifest.steps * manifest.step_tokens)} tokens)" if manifest.step_tokens else ""
+    return (
+        f"{manifest.steps:,} steps{tokens} on each computer"
+        if manifest.steps
+        else "until the loss stops falling"
+    )
+
+
+def _hours(seconds: float | None) -> str:
+    """Round a duration to what an estimate can tell."""
+    seconds = seconds or 0.0
+    if seconds >= 2 * 3600:
+        return f"{seconds / 3600:,.0f} h" if seconds >= 10 * 3600 else f"{seconds / 3600:.1f} h"
+    return f"{seconds / 60:.0f} min" if seconds >= 600 else human_seconds(seconds)
+
+
+def _limit(budget: int) -> str:
+    return f"{Size(budget)} a day each way ({BUDGET})" if budget else "what the line allows"
+
+
+def _indented(rows: list[tuple[str, str]]) -> list[str]:
+    return [f"  {name:<12} {text}" for name, text in rows]

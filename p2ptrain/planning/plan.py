@@ -1,0 +1,150 @@
+"""Makes the plan of a run, for `start`, `swarm create` and `advise`."""
+
+import time
+from dataclasses import replace as replace_settings
+from statistics import median
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from p2ptrain.planning import text as text_plan
+from p2ptrain.planning.costs import bytes_per_value
+from p2ptrain.planning.hardware import Hardware
+from p2ptrain.protocol.manifest import SHARED, Manifest, Plan, Settings, read_settings
+from p2ptrain.protocol.types import Seconds
+from p2ptrain.strategies.gossip.config import USUAL_STEPS
+from p2ptrain.tasks import text
+from p2ptrain.trainer import device
+from p2ptrain.trainer.learner import parts_of_task
+from p2ptrain.trainer.process.messages import Setup
+from p2ptrain.trainer.task import find, user_code, with_source
+from p2ptrain.trainer.training.autotune import tune
+from p2ptrain.trainer.training.trainer import Trainer
+
+UPLINK = 20e6 / 8
+"""Bytes a second of the home line that a plan assumes."""
+
+LINE_SHARE = 0.5
+"""Exchanges take at most this share of it, which leaves room for a video call."""
+
+EXCHANGE_STEPS_MIN, EXCHANGE_MIN_S = 16, 1.0
+"""An exchange costs the trainer about half a step and the daemon 15 ms, so more would slow training."""
+
+TRIAL_S: Seconds = 2.0
+TRIAL_STEP_MAX_S: Seconds = 3.0
+"""A model whose step is expected to take longer is not built just to be timed."""
+
+AMPLE_BYTES = 1e12
+"""Stands for a text that is not known yet."""
+
+TUNING_SHARE = 0.4
+"""The share of a card's peak that a pretrained model reaches (guess)."""
+
+
+class Wishes(Struct, frozen=True, kw_only=True):
+    """What the user said about a run.
+
+    tokens: its length; None lets the plan choose, and 0 leaves the manifest as it is.
+    uplink: each member's upload speed in bytes a second.
+    has_text: whether `--data` was given. Without it, the plan assumes plenty of text.
+    is_final: whether the swarm will be created, so that its settings must be complete.
+    """
+
+    tokens: int | None = None
+    uplink: float = UPLINK
+    has_text: bool = True
+    is_final: bool = True
+
+
+def with_plan(manifest: Manifest, hardware: Hardware, local: Setup, wishes: Wishes) -> Manifest:
+    """Complete a manifest of a task that reads files. `local` holds this computer's device and limits.
+
+    Raises:
+        ConfigError, ManifestError: the data or a setting cannot be used.
+    """
+    manifest = replace(manifest, task_config=with_source(manifest.task_config))
+    if manifest.task != "text":
+        manifest = _completed(manifest)
+        return replace(manifest, plan=_trial(manifest, hardware, local))
+    cfg: text.Config = read_settings(text.Config, manifest.task_config, "the task text")
+    planner = _pretrained if cfg.model else _from_scratch
+    manifest, plan, text_bytes = planner(manifest, cfg, hardware, local, wishes)
+    cfg, tokens = read_settings(text.Config, manifest.task_config, "the task text"), wishes.tokens
+    if tokens is None:
+        tokens = text_plan.choose_tokens(cfg, hardware, text_bytes, plan.parameters, plan.step_s)
+    if cfg.data == SHARED:
+        stored_share = (cfg.data_bytes or text_bytes / 2) / text_bytes
+        plan = replace(plan, step_bytes=stored_share * text_plan.BYTES_PER_TOKEN * manifest.step_tokens)
+    if manifest.strategy == "gossip" and not manifest.strategy_config.get("exchange_steps"):
+        steps = USUAL_STEPS if cfg.data == "own" else EXCHANGE_STEPS_MIN
+        sending_s = plan.parameters * bytes_per_value(manifest) / (LINE_SHARE * wishes.uplink)
+        plan = replace(plan, exchange_s=max(sending_s, steps * plan.step_s, EXCHANGE_MIN_S))
+    if tokens and manifest.strategy != "gossip" and wishes.tokens is None:  # the others count steps
+        manifest, tokens = replace(manifest, steps=-(-tokens // manifest.step_tokens)), 0
+    manifest = replace(manifest, tokens=tokens, plan=plan)
+    manifest.check()
+    return manifest
+
+
+def _from_scratch(
+    manifest: Manifest, cfg: text.Config, hardware: Hardware, local: Setup, wishes: Wishes
+) -> tuple[Manifest, Plan, float]:
+    survey = text.survey(cfg) if wishes.has_text else None
+    text_bytes, sample = (survey.text_bytes, survey.sample) if survey else (AMPLE_BYTES, None)
+    name = text_plan.choose_size(cfg, hardware, text_bytes, sample, wishes.tokens or 0)
+    size = text_plan.shape(name, cfg, hardware, sample)
+    chosen: Settings = {"size": name, "context": size.context, "batch_size": cfg.batch_size}
+    manifest = replace(manifest, task_config=manifest.task_config | chosen)
+    parameters = size.parameters + size.vocabulary * size.width * (not cfg.tied)
+    plan = Plan(parameters=parameters, device=hardware.name, step_s=hardware.step_s(size, cfg.batch_size))
+    is_timed = survey and hardware.is_here and not hardware.given_step_s and plan.step_s <= TRIAL_STEP_MAX_S
+    if wishes.is_final or is_timed:
+        manifest = _completed(manifest)
+    return manifest, _trial(manifest, hardware, local) if is_timed else plan, text_bytes
+
+
+def _pretrained(
+    manifest: Manifest, cfg: text.Config, hardware: Hardware, local: Setup, _: Wishes
+) -> tuple[Manifest, Plan, float]:
+    context = text_plan.tuning_context(cfg, hardware)
+    manifest = _completed(replace(manifest, task_config=manifest.task_config | {"context": context}))
+    pinned = read_settings(text.Config, manifest.task_config, "the task text")
+    survey = text.survey(replace_settings(pinned, source=cfg.source))
+    return manifest, _trial(manifest, hardware, local), survey.text_bytes
+
+
+def _completed(manifest: Manifest) -> Manifest:
+    task = find(manifest.task, manifest.format)
+    manifest = replace(manifest, task_config=task.completed(manifest.task_config))
+    manifest.check()
+    return manifest
+
+
+def _trial(manifest: Manifest, hardware: Hardware, local: Setup) -> Plan:
+    """Build the model, and time its steps as a trainer would take them if the hardware is at hand."""
+    setup = replace(local, task=manifest.task, task_config=manifest.task_config, seed=manifest.seed)
+    with user_code("the task cannot be trained"):
+        parts = parts_of_task(setup)
+        trainer, name, step_s = parts.trainer, hardware.name, hardware.given_step_s
+        assert isinstance(trainer, Trainer)
+        if step_s is None and hardware.is_here:
+            with parts.randomness.borrowed():
+                step_s, name = _time_steps(trainer, setup), device.describe(parts.device)
+    values = sum(one.numel() for one in trainer.net.parameters())
+    step_s = step_s or 6 * values * manifest.step_tokens / (TUNING_SHARE * hardware.flops)
+    step_bytes = int(manifest.task_config.get("data_bytes") or 0) / trainer.epoch_steps
+    return Plan(parameters=trainer.vector.spec.count, device=name, step_s=step_s, step_bytes=step_bytes)
+
+
+def _time_steps(trainer: Trainer, setup: Setup) -> Seconds:
+    def step() -> None:
+        float(trainer.take_step())  # reading the loss waits for a GPU
+
+    first_s = device.time_step(step)
+    if first_s > TRIAL_STEP_MAX_S:
+        return first_s
+    tune(trainer, replace(setup, compile=False))
+    end, times = time.perf_counter() + TRIAL_S, list[Seconds]()
+    while len(times) < 2 or time.perf_counter() < end:
+        times.append(device.time_step(step))
+    return median(times)

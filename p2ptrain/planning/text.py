@@ -1,0 +1,89 @@
+"""Chooses a language model's size and context, and the length of its run, from the text and the hardware."""
+
+from math import ceil, log2
+
+from p2ptrain.planning.hardware import Hardware
+from p2ptrain.protocol.limits import MIB
+from p2ptrain.protocol.types import Seconds
+from p2ptrain.tasks.models.gpt import SIZES, LlamaSize
+from p2ptrain.tasks.own_files.corpus import END, Corpus
+from p2ptrain.tasks.text import Config
+from p2ptrain.trainer.training.micro_batches import EXAMPLES_MIN
+
+TOKENS_PER_PARAMETER = 20
+"""The best use of a given amount of computation (Hoffmann 2022, arXiv 2203.15556)."""
+
+EPOCHS_MAX = 16
+"""Repeating a text helps little beyond this (Muennighoff 2023, arXiv 2305.16264)."""
+
+TUNING_EPOCHS = 3
+"""For a pretrained model: the default of transformers' `Trainer`."""
+
+GPU_HOURS, CPU_HOURS = 72, 12
+"""The longest plan for the founder alone: a long weekend, or a night (guess)."""
+
+STEPS_MIN = 200
+
+BYTES_PER_TOKEN = 3.5
+"""Between that of a small vocabulary and a large one, for English."""
+
+CONTEXT_MIN, TUNING_GPU_CONTEXT = 128, 512
+
+
+def choose_size(
+    cfg: Config, hardware: Hardware, text_bytes: float, sample: Corpus | None, tokens: int
+) -> str:
+    """Return the largest size that the text, or `tokens` if given, can fill in time and that fits memory."""
+    available = tokens or EPOCHS_MAX * text_bytes / BYTES_PER_TOKEN
+
+    def suits(name: str) -> bool:
+        size = shape(name, cfg, hardware, sample)
+        needed = TOKENS_PER_PARAMETER * size.parameters
+        seconds = needed / (cfg.batch_size * size.context) * hardware.step_s(size, cfg.batch_size)
+        return (
+            needed <= available and fits(size, hardware) and bool(tokens or seconds <= _seconds_max(hardware))
+        )
+
+    return cfg.size or next((name for name in reversed(SIZES) if suits(name)), next(iter(SIZES)))
+
+
+def shape(name: str, cfg: Config, hardware: Hardware, sample: Corpus | None) -> LlamaSize:
+    """Return a size with its context: twice the usual on a GPU with room, but not far beyond a document."""
+    size = SIZES[name]
+    longer = size._replace(context=2 * size.context)
+    context = (longer if hardware.is_gpu and fits(longer, hardware) else size).context
+    return size._replace(context=cfg.context or min(context, _useful_context(sample)))
+
+
+def tuning_context(cfg: Config, hardware: Hardware) -> int:
+    """Return the context for a pretrained model; 0 leaves it to the task."""
+    return cfg.context or TUNING_GPU_CONTEXT * hardware.is_gpu
+
+
+def choose_tokens(
+    cfg: Config, hardware: Hardware, text_bytes: float, parameters: int, step_s: Seconds
+) -> int:
+    """Return the length of a run, rounded to two digits. `cfg` has its context."""
+    text_tokens, step_tokens = text_bytes / BYTES_PER_TOKEN, cfg.batch_size * cfg.context
+    wanted = min(TOKENS_PER_PARAMETER * parameters, EPOCHS_MAX * text_tokens)
+    if cfg.model:
+        wanted = min(TUNING_EPOCHS * text_tokens, _seconds_max(hardware) / step_s * step_tokens)
+    return int(float(f"{max(wanted, STEPS_MIN * step_tokens):.2g}"))
+
+
+def fits(size: LlamaSize, hardware: Hardware) -> bool:
+    return size.memory_bytes(EXAMPLES_MIN) <= hardware.memory_bytes
+
+
+def _seconds_max(hardware: Hardware) -> Seconds:
+    return 3600.0 * (GPU_HOURS if hardware.is_gpu else CPU_HOURS)
+
+
+def _useful_context(sample: Corpus | None) -> int:
+    """Return the power of two that holds a document of twice the mean length."""
+    if sample is None:
+        return 1 << 30
+    with sample.file.open("rb") as stream:
+        text = stream.read(4 * MIB)
+    tokens = len(text) / max(1, text.count(END.encode())) / BYTES_PER_TOKEN
+    return max(CONTEXT_MIN, 1 << ceil(log2(max(1.0, 2 * tokens))))

@@ -1,0 +1,161 @@
+"""Finds the data files in a hub repository, and downloads those that cannot be read in parts."""
+
+import hashlib
+import re
+import time
+from collections.abc import Callable, Collection, Sequence
+from functools import lru_cache, partial
+from pathlib import Path, PurePosixPath
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from p2ptrain.control.formatting import human_bytes
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.limits import MIB
+from p2ptrain.protocol.manifest import Settings
+from p2ptrain.tasks.loaders import files, images
+from p2ptrain.tasks.loaders.download import StderrProgress
+from p2ptrain.tasks.own_files import listed, notify
+from p2ptrain.trainer.shards import hub
+from p2ptrain.trainer.shards.index import HubFile, HubRange, HubSet
+
+T = TypeVar("T")
+
+DOWNLOAD_BYTES_MAX = 5 * 10**9
+PIECE_BYTES = 16 * MIB
+ATTEMPTS = 4
+
+SPLITS = {"train": "train|training", "validation": "validation|valid|val|dev", "test": "test|testing|eval"}
+"""The words by which the hub recognises splits in the names of files and folders."""
+
+NOT_DATA = re.compile(
+    r"(.*/)?(\..*|readme.*|licen[cs]e.*|requirements\.txt|dataset_\w+\.json|state\.json)", re.I
+)
+
+
+def patiently(request: Callable[[], T]) -> T:
+    """Repeat a request for as long as the hub's rate limit asks. Raises HubError."""
+    for _ in range(ATTEMPTS - 1):
+        try:
+            return request()
+        except hub.HubError as error:
+            if not error.wait_s:
+                raise
+            notify(f"{error.message}: waiting {error.wait_s:.0f} s")
+            time.sleep(error.wait_s)
+    return request()
+
+
+@lru_cache(maxsize=1)
+def listing(address: str) -> hub.Listing:
+    return patiently(partial(hub.list_files, address))
+
+
+def settings_of(address: str) -> Settings:
+    """Return the settings that say where a swarm's data comes from."""
+    pinned, licence = listing(address)
+    return {"source": hub.at_revision(address, pinned), "data_licence": licence}
+
+
+def suffix_of(file: HubFile) -> str:
+    return PurePosixPath(file.path.lower().removesuffix(".gz")).suffix
+
+
+def split_of(path: str) -> str:
+    """Return the split that a path names, or ""."""
+    words = re.split(r"[^a-z]+", path.lower())
+    return next(
+        (split for word in reversed(words) for split in SPLITS if word in SPLITS[split].split("|")), ""
+    )
+
+
+def data_files(address: str, kinds: Sequence[Collection[str]]) -> dict[str, list[HubFile]]:
+    """Return each split's files. Repositories often hold the same data twice, so only one kind is used.
+
+    `kinds` holds sets of suffixes, the preferred first.
+
+    Raises:
+        ConfigError: there are none, or they seem to be several data sets.
+    """
+    present = [
+        one for one in listing(address).hub.files if one.size_bytes and not NOT_DATA.fullmatch(one.path)
+    ]
+    chosen = next(
+        (found for kind in kinds if (found := [one for one in present if suffix_of(one) in kind])), []
+    )
+    splits = {split: [one for one in chosen if split_of(one.path) == split] for split in SPLITS}
+    splits["train"] = splits["train"] or [one for one in chosen if not split_of(one.path)]
+    if not splits["train"]:
+        wanted = listed(suffix for kind in kinds for suffix in kind)
+        raise ConfigError(
+            f"{address} has no training files of these kinds: {wanted}",
+            f"it has {listed(one.path for one in present) or 'no files'}",
+        )
+    if unused := sorted(set(present).difference(*splits.values()), key=lambda one: one.path):
+        notify(f"left out other files: {listed(one.path for one in unused)}")
+    return splits
+
+
+def check_one_set(address: str, training: list[HubFile]) -> None:
+    """Raise ConfigError if the top of a repository has several folders of data: variants, as a rule."""
+    folders = sorted({one.path.partition("/")[0] for one in training if "/" in one.path})
+    if len(folders) > 1:
+        raise ConfigError(
+            f"{address} holds several data sets: {listed(folders)}",
+            f"choose one, as in {address}/{listed(folders[:1])}",
+        )
+
+
+def download_pictures(address: str) -> Path:
+    """Download a repository of image folders. Raises ConfigError."""
+    return download(
+        address, [one for found in data_files(address, [images.SUFFIXES]).values() for one in found]
+    )
+
+
+def download_table(address: str) -> Path:
+    """Download a repository's one table. Raises ConfigError."""
+    first, *others = data_files(address, [(".csv", ".tsv")])["train"]
+    if others:
+        raise ConfigError(
+            f"{address} holds several tables: {listed(one.path for one in (first, *others))}",
+            "add the path of one to the address",
+        )
+    return next(files.walk(download(address, [first])))
+
+
+def download(address: str, wanted: list[HubFile]) -> Path:
+    """Download whole files, check their hashes and return their folder. Raises ConfigError."""
+    source, total = replace(listing(address).hub, files=tuple(wanted)), sum(one.size_bytes for one in wanted)
+    if total > DOWNLOAD_BYTES_MAX:
+        raise ConfigError(
+            f"{address} cannot be read in parts, and its {human_bytes(total)} are too much to download",
+            f"name one file, or the hub's Parquet copy: {hub.PREFIX}{source.repository}@{hub.PARQUET_BRANCH}",
+        )
+    key = hashlib.sha256(repr(wanted).encode()).hexdigest()[:16]
+    folder, done = files.cache() / "hub" / key, 0
+    with StderrProgress(f"downloading {source.repository}", total) as progress:
+        for number, file in enumerate(wanted):
+            if not (target := folder / file.path.replace(":", "_")).exists():
+                with files.reading(target):
+                    _download(source, number, target, lambda count, before=done: progress.at(before + count))  # type: ignore[misc]
+            done += file.size_bytes
+    return folder
+
+
+def _download(source: HubSet, number: int, target: Path, report: Callable[[int], None]) -> None:
+    file, partial_file = source.files[number], target.with_name(f".{target.name}.part")
+    git_hash = hashlib.sha1(b"blob %d\0" % file.size_bytes, usedforsecurity=False)
+    digest = hashlib.sha256() if len(file.etag) == 64 else git_hash
+    target.parent.mkdir(parents=True, exist_ok=True)
+    with partial_file.open("wb") as stream:
+        for start in range(0, file.size_bytes, PIECE_BYTES):
+            part = HubRange(number, start, min(start + PIECE_BYTES, file.size_bytes))
+            digest.update(content := patiently(partial(hub.read_range, source, part)))
+            stream.write(content)
+            report(part.stop)
+    if digest.hexdigest() != file.etag:
+        partial_file.unlink()
+        raise hub.changed(source, file)
+    partial_file.replace(target)

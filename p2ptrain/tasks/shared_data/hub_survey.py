@@ -1,0 +1,135 @@
+"""What a founder reads of a text on the hub: a sample for the tokeniser, and the held-out data."""
+
+import hashlib
+import io
+from collections.abc import Sequence
+from functools import lru_cache, partial
+from math import ceil
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from p2ptrain.protocol.errors import ConfigError, ManifestError
+from p2ptrain.tasks.loaders import files
+from p2ptrain.tasks.own_files import corpus as corpora
+from p2ptrain.tasks.own_files import notify
+from p2ptrain.tasks.own_files.corpus import BLOCK_BYTES_MAX, Chat, Corpus
+from p2ptrain.tasks.shared_data import hub_files
+from p2ptrain.tasks.shared_data.hub_text import LINES, PARQUET, PLAIN, HubText
+from p2ptrain.tasks.shared_data.text import END, HELD_BLOCKS, Blocks, Survey
+from p2ptrain.trainer import swarm_files
+from p2ptrain.trainer.shards import supply
+from p2ptrain.trainer.shards.hub import read_range
+from p2ptrain.trainer.shards.index import SHARDS_MAX, Blob, HubFile, HubSet
+
+HUB_SHARD_BYTES = 10**6
+"""The smallest part of a hub file to fetch: seconds of work for a fast card, at two requests each."""
+
+HUB_SHARDS_MIN = 16
+"""A data set with fewer parts is downloaded by the founder and cut like its own files."""
+
+OPENING_BYTES, OPENING_MIN = 16 * 10**6, 2
+"""The founder reads this much of a hub data set, and this many shards, to train the tokeniser."""
+
+
+def survey_hub(address: str, field: str, chat: Chat | None, chat_name: str) -> Survey:
+    """Read a sample of a data set, or all of one that is small or cannot be read in parts.
+
+    Raises:
+        ConfigError, ManifestError: it is unavailable, or holds no usable text.
+    """
+    key = address, field, chat_name, swarm_files.current().folder
+    if key not in _surveys:
+        _surveys.clear()
+        _surveys[key] = _survey_hub(address, field, chat, chat_name)
+    return _surveys[key]
+
+
+_surveys: dict[tuple[str, str, str, Path], Survey] = {}
+
+
+def _survey_hub(address: str, field: str, chat: Chat | None, chat_name: str) -> Survey:
+    splits = hub_files.data_files(address, (PARQUET, LINES, PLAIN))
+    hub_files.check_one_set(address, splits["train"])
+    reader = _OpeningReader(address, splits, field, chat)
+    if not any(one.path.lower().endswith(".gz") for one in splits["train"]):
+        try:
+            if survey := reader.survey():
+                return survey
+        except ManifestError:
+            if hub_files.suffix_of(splits["train"][0]) in PARQUET:
+                raise  # other files may be one JSON array, or in another encoding
+    if splits["validation"] or splits["test"]:
+        notify("validation and test data are held out from the training files; the hub's own are left out")
+    corpus = corpora.read_corpus(
+        hub_files.download(address, splits["train"]), field, chat, chat_name, any_file=True
+    )
+    return Survey(corpus, corpus.size)
+
+
+class _OpeningReader:
+    """Reads the founder's sample from the hub, and notes the hash of every range."""
+
+    def __init__(self, address: str, splits: dict[str, list[HubFile]], field: str, chat: Chat | None) -> None:
+        self._listed, self._splits = hub_files.listing(address).hub, splits
+        self._field, self._chat = field, chat
+        self._pinned: dict[str, Blob] = {}
+
+    def survey(self) -> Survey | None:
+        """Return None if the data set has too few parts."""
+        hub = self._cut(self._splits["train"], self._pinned)
+        count, stored_bytes = sum(one.shards for one in hub.files), sum(one.size_bytes for one in hub.files)
+        if count < HUB_SHARDS_MIN:
+            return None
+        notify(f"reading a sample of {hub.repository} from Hugging Face")
+        wanted = min(max(OPENING_MIN, round(OPENING_BYTES * count / stored_bytes)), count - 1)
+        opening = tuple((count - 1) * at // wanted for at in range(wanted))
+        texts = list(map(self._text_of(hub, self._pinned).text, opening))
+        sizes = [one.size_bytes / one.shards for one in hub.files for _ in range(one.shards)]
+        text_bytes = round(stored_bytes * sum(map(len, texts)) / sum(sizes[one] for one in opening))
+        own = [self._cut(self._splits[name][:1], {}) for name in ("validation", "test") if self._splits[name]]
+        held = [self._text_of(one, {}).text(0) for one in own] or [self._text_of(hub, {}).text(count - 1)]
+        hub = replace(hub, withheld=() if own else (count - 1,), opening=opening, pinned=self._pinned)
+        return Survey(_as_corpus(texts), text_bytes, hub, _held_out(held))
+
+    def _cut(self, found: Sequence[HubFile], pinned: dict[str, Blob]) -> HubSet:
+        """Give the files as many shards as their size allows, judging row groups by the first file's."""
+        hub = replace(self._listed, files=tuple(found))
+        group_bytes = self._text_of(hub, pinned).group_bytes(0)
+        shard_bytes = group_bytes * ceil(HUB_SHARD_BYTES / group_bytes) if group_bytes else HUB_SHARD_BYTES
+        counts = [max(1, round(one.size_bytes / shard_bytes)) for one in found]
+        if sum(counts) > SHARDS_MAX:
+            raise ConfigError(
+                f"{hub.repository} has over {SHARDS_MAX:,} parts", "add a folder to its address"
+            )
+        return replace(hub, files=tuple(replace(one, shards=n) for one, n in zip(found, counts, strict=True)))
+
+    def _text_of(self, hub: HubSet, pinned: dict[str, Blob]) -> HubText:
+        @lru_cache(maxsize=2)  # a footer is needed again for each shard
+        def read(reference: str) -> bytes:
+            content = hub_files.patiently(partial(read_range, hub, hub.range_of(reference)))
+            pinned[reference] = Blob.of(swarm_files.reference_of([content]))
+            if pinned is self._pinned:  # the other files are not in the index, and are numbered otherwise
+                supply.cache().add(reference, content)
+            return content
+
+        return HubText(hub, read, self._field, self._chat)
+
+
+def _held_out(texts: list[bytes]) -> tuple[bytes, ...]:
+    """Return validation and test text, from one text for each or from one for both."""
+    parts = []
+    for side, text in enumerate((texts[0], texts[-1])):
+        step = min(max(len(text) // (2 * HELD_BLOCKS), corpora.BLOCK_BYTES_MIN), BLOCK_BYTES_MAX)
+        blocks = Blocks(io.BytesIO(text), len(text), step)
+        parts.append(blocks.join(blocks.spread(max(2, min(2 * HELD_BLOCKS, blocks.count)))[side::2]))
+    return tuple(parts)
+
+
+def _as_corpus(texts: list[bytes]) -> Corpus:
+    text = b"".join(one + END * (not one.endswith(END)) for one in texts)
+    digest = hashlib.sha256(text).hexdigest()[:32]
+    file = files.cache() / "text" / f"sample-{digest}"
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.write_bytes(text)
+    return Corpus(file, len(text), digest)

@@ -1,0 +1,151 @@
+"""Cuts a founder's corpus into shards, and opens shards of text as windows of tokens."""
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from typing import BinaryIO
+
+import torch
+from msgspec.structs import replace
+from tokenizers import Tokenizer
+from torch import Tensor
+
+from p2ptrain.protocol.errors import ManifestError
+from p2ptrain.protocol.limits import MIB
+from p2ptrain.tasks.loaders.download import StderrProgress
+from p2ptrain.tasks.own_files import corpus as corpora
+from p2ptrain.tasks.own_files.corpus import BLOCK_BYTES_MAX, Corpus
+from p2ptrain.tasks.shared_data import shard_count
+from p2ptrain.trainer.shards import supply
+from p2ptrain.trainer.shards.index import EXAMPLES_MAX, Blob, HubSet, ShardIndex
+from p2ptrain.trainer.shards.stream import Rows
+
+END = corpora.END.encode()
+
+HELD_BLOCKS = 64
+"""Validation and test data each come from this many places, but from no more than a twentieth of the text."""
+
+MEASURED_BYTES = 400_000
+"""This much text is tokenised to learn how long a token is."""
+
+GOLDEN = 0.6180339887498949
+"""Multiples of this spread evenly between 0 and 1."""
+
+
+@dataclass(frozen=True)
+class Windows:
+    """Opens text as examples: int64 of shape (context + 1,). `end` is the token that ends a document.
+
+    The examples start at evenly spaced bytes, which shift with each epoch. Each is tokenised when it is used,
+    so opening a shard takes no time.
+    """
+
+    tokenizer: Tokenizer
+    end: str
+    context: int
+
+    def __call__(self, text: bytes, count: int) -> Rows:
+        if not text or not count:
+            raise ManifestError("a shard holds no text")
+        stride = len(text) / count
+        usual = round(min(1.25 * stride, 5 * self.context)) + corpora.BOUNDARY_BYTES
+        return lambda row, epoch: self._window(text, int((row + epoch * GOLDEN % 1) * stride), usual)
+
+    def bytes_per_example(self, sample: Corpus) -> float:
+        blocks = [sample.block(at) for at in range(0, len(sample), 1 + sample.size // MEASURED_BYTES)]
+        tokens = sum(len(self._tokens(block.encode())) for block in blocks)
+        return self.context * sum(len(block.encode()) for block in blocks) / max(1, tokens)
+
+    def _window(self, text: bytes, start: int, usual: int) -> Tensor:
+        """Return the tokens from the word at `start` on. They usually take at most `usual` bytes."""
+        start = max(start, text.find(b" ", start, start + corpora.BOUNDARY_BYTES))
+        for length in (usual, 2 * usual, 16 * self.context, 400 * (self.context + 2)):
+            piece = text[start : start + length]
+            while len(piece) < length:  # the shard starts over
+                piece += END * (not piece.endswith(END)) + text[: length - len(piece)]
+            if len(tokens := self._tokens(piece)) > self.context + 1:  # the last may be half a word
+                return torch.tensor(tokens[: self.context + 1])
+        raise ManifestError("the swarm's tokeniser cannot encode its text")
+
+    def _tokens(self, text: bytes) -> list[int]:
+        readable = text.decode(errors="ignore").replace(corpora.END, self.end)  # only its ends can be invalid
+        return list(self.tokenizer.encode_batch_fast([readable], add_special_tokens=False)[0].ids)
+
+
+@dataclass(frozen=True)
+class Survey:
+    """What a founder learns about a text before choosing a model.
+
+    sample: all the text, or some shards of a hub data set.
+    text_bytes: the size of all the text; an estimate for a hub data set.
+    hub, held_out: the data set, and its validation and test text, if members read it from the hub.
+    """
+
+    sample: Corpus
+    text_bytes: int
+    hub: HubSet | None = None
+    held_out: tuple[bytes, ...] = ()
+
+
+def build_index(survey: Survey, windows: Windows, held_examples: tuple[int, int]) -> ShardIndex:
+    """Store the shards that members will fetch. `held_examples` limits the validation and test examples."""
+    example_bytes = windows.bytes_per_example(survey.sample)
+
+    def pack(text: bytes, limit: int = EXAMPLES_MAX) -> Blob:
+        return supply.pack(text, min(max(2, round(len(text) / example_bytes)), limit))
+
+    if survey.hub is not None:
+        per_byte = survey.text_bytes / sum(one.size_bytes for one in survey.hub.files) / example_bytes
+        counted = (
+            replace(one, examples=min(max(1, round(per_byte * one.size_bytes / one.shards)), EXAMPLES_MAX))
+            for one in survey.hub.files
+        )
+        validation, test = map(pack, survey.held_out, held_examples)
+        return ShardIndex(validation, test, hub=replace(survey.hub, files=tuple(counted)))
+    corpus = survey.sample
+    with corpus.file.open("rb") as stream, StderrProgress("cutting the text", corpus.size) as progress:
+        blocks = Blocks(stream, corpus.size, corpus.block_bytes)
+        held = blocks.spread(2 * min(HELD_BLOCKS, blocks.count // 20))
+        validation, test = map(pack, (blocks.join(held[::2]), blocks.join(held[1::2])), held_examples)
+        count, shards = shard_count(corpus.size), list[Blob]()
+        for shard in range(count):
+            shards.append(pack(blocks.join(one for one in blocks.dealt(shard, count) if one not in held)))
+            if corpus.size > 50 * MIB:
+                progress.at(corpus.size * len(shards) // count)
+    return ShardIndex(validation, test, tuple(shards))
+
+
+class Blocks:
+    """A text in blocks of about `step` bytes, which end with a document if they can, or else with a line."""
+
+    def __init__(self, stream: BinaryIO, size: int, step: int) -> None:
+        self._stream, self._size, self._step, self.count = stream, size, step, max(1, size // step)
+
+    def spread(self, count: int) -> list[int]:
+        return [(2 * at + 1) * self.count // (2 * count) for at in range(count)]
+
+    def dealt(self, shard: int, shards: int) -> Iterator[int]:
+        """Yield runs of blocks from all over the text, so that each shard is a fair sample of it."""
+        run = max(1, min(BLOCK_BYTES_MAX // self._step, self.count // shards))
+        for first in range(shard * run, self.count, shards * run):
+            yield from range(first, min(first + run, self.count))
+
+    def join(self, numbers: Iterable[int]) -> bytes:
+        """Return these blocks. A document ends wherever one is left out, so that no two are spliced."""
+        text, following = bytearray(), -1
+        for number in numbers:
+            if text and number != following and not text.endswith(END):
+                text += END
+            start, stop = self._start(number), self._start(number + 1)
+            self._stream.seek(start)
+            text += self._stream.read(stop - start)
+            following = number + 1
+        return bytes(text)
+
+    def _start(self, number: int) -> int:
+        if not 0 < number < self.count:
+            return self._size if number else 0
+        self._stream.seek(number * self._step)
+        ahead = self._stream.read(self._step - 1)
+        ends = (ahead.find(mark) + len(mark) for mark in (END, b"\n\n", b"\n", b" ") if mark in ahead)
+        characters = (at for at, byte in enumerate(ahead) if byte & 0xC0 != 0x80)
+        return number * self._step + (next(ends, None) or next(characters, 0))

@@ -1,0 +1,182 @@
+"""Serves a member's examples from shards, which a thread loads a little ahead of need."""
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from functools import cached_property, lru_cache
+from threading import Condition, Thread
+from typing import Any
+
+import numpy as np
+from torch import Tensor
+from torch.utils.data import Dataset, default_collate
+
+from p2ptrain.protocol.errors import ConfigError, ManifestError
+from p2ptrain.protocol.types import Seconds
+from p2ptrain.trainer import swarm_files
+from p2ptrain.trainer.seeds import permutation
+from p2ptrain.trainer.shards import supply
+from p2ptrain.trainer.shards.index import Blob, ShardIndex
+from p2ptrain.trainer.shards.order import ShardOrder
+
+Rows = Callable[[int, int], Any]
+"""An opened shard: returns the example in a row, for an epoch."""
+
+Decode = Callable[[bytes, int], Rows]
+"""Opens an unpacked shard that has this many examples. Raises ManifestError if it is invalid."""
+
+AHEAD = 2
+"""Shards that are loaded before they are needed. One lasts a fast card for several seconds."""
+
+PATIENCE_S: Seconds = 20.0
+"""A shard is replaced by another if nobody sends it for this long: enough to connect to members (guess)."""
+
+RETRY_S: Seconds = 1.0
+
+HUB_SPARES = 2
+"""Random shards of a hub data set to try as replacements, before those that any member may send."""
+
+
+class HeldOutShard(Dataset[Any]):
+    """The swarm's validation or test examples, fetched at their first use."""
+
+    def __init__(self, blob: Blob, decode: Decode, what: str) -> None:
+        self._blob, self._decode, self._what = blob, decode, what
+
+    def __len__(self) -> int:
+        return self._blob.examples
+
+    def __getitem__(self, index: int) -> Any:
+        return self._rows(range(len(self))[index], 0)
+
+    @cached_property
+    def _rows(self) -> Rows:
+        store, reference = swarm_files.current(), self._blob.reference
+        content = supply.cache().read(reference) or store.get(reference, self._what).read_bytes()
+        return self._decode(supply.unpack(content), len(self))
+
+
+class ShardedData(Dataset[Any]):
+    """The swarm's training examples, numbered shard by shard. A trainer reads them with a `ShardStream`.
+
+    `read` returns a shard's unpacked bytes; by default, those that the founder cut.
+    """
+
+    def __init__(self, index: ShardIndex, decode: Decode, read: Callable[[int], bytes] | None = None) -> None:
+        self._index, self._decode = index, decode
+        self._read = read or (lambda shard: supply.unpack(supply.read(index.shards[shard].reference)))
+        self.counts = np.array(index.counts(), np.int64)
+        self._ends = np.cumsum(self.counts)
+        self._opened = lru_cache(maxsize=1)(self.open)
+
+    def __len__(self) -> int:
+        return int(self._ends[-1])
+
+    def __getitem__(self, index: int) -> Any:
+        index = range(len(self))[index]
+        shard = int(self._ends.searchsorted(index, "right"))
+        return self._opened(shard)(index - int(self._ends[shard] - self.counts[shard]), 0)
+
+    def open(self, shard: int) -> Rows:
+        """Fetch and decode a shard. Any row may be asked for, so that it can replace a larger one.
+
+        Raises:
+            UnavailableError: it cannot be fetched now.
+            ManifestError: it is invalid.
+        """
+        count = int(self.counts[shard])
+        rows = self._decode(self._read(shard), count)
+        return lambda row, epoch: rows(row % count, epoch)
+
+    def spares(self, shard: int) -> Iterator[int]:
+        """Yield replacements for a shard."""
+        hub, shuffled = self._index.hub, permutation(len(self.counts), "spares", shard).numpy()
+        if hub is not None:
+            shuffled = np.concatenate([shuffled[:HUB_SPARES], shuffled[np.isin(shuffled, hub.opening)]])
+        return (int(one) for one in shuffled if one != shard and self.counts[one])
+
+
+class ShardStream:
+    """One member's examples by their position in its `ShardOrder`. `notify` gets messages for the user."""
+
+    def __init__(self, data: ShardedData, seed: int, slot: int, notify: Callable[[str], None]) -> None:
+        self._data, self._notify = data, notify
+        self._order = ShardOrder(data.counts.tolist(), seed, slot)
+        self._changed = Condition()
+        self._wanted: Sequence[int] = ()
+        self._held: dict[int, Rows] = {}
+        self._is_loading = self._is_replacing = False
+        self._error: BaseException | None = None
+
+    def __len__(self) -> int:
+        """The examples in one epoch. Positions go on beyond it."""
+        return self._order.total
+
+    def __getitem__(self, position: int) -> Any:
+        shard, row, epoch = self._order.place(position)
+        return (self._held.get(shard) or self._load(shard))(row, epoch)
+
+    def batch_at(self, positions: Tensor) -> Any:
+        return default_collate([self[position] for position in positions.tolist()])
+
+    def holds(self, first: int, last: int) -> bool:
+        """Return whether the examples from `first` to `last` are in memory."""
+        return all(shard in self._held for shard in self._order.shards(first, last, 0))
+
+    def move_to(self, first: int, last: int, timeout_s: Seconds | None) -> bool:
+        """Load these examples and the next shards, and drop all others. Return whether they came in time.
+
+        Raises:
+            P2PTrainError: no shard can be used.
+        """
+        with self._changed:
+            self._wanted = self._order.shards(first, last, AHEAD)
+            self._held = {shard: self._held[shard] for shard in self._wanted if shard in self._held}
+            if len(self._held) < len(self._wanted) and not self._is_loading:
+                self._is_loading, self._error = True, None
+                Thread(target=self._load_wanted, name="shards", daemon=True).start()
+            self._changed.wait_for(lambda: self._error or self.holds(first, last), timeout_s)
+            if self._error is not None and not self.holds(first, last):
+                raise self._error
+            return self.holds(first, last)
+
+    def _load_wanted(self) -> None:
+        while True:
+            with self._changed:
+                shard = next((one for one in self._wanted if one not in self._held), None)
+                if shard is None or self._error is not None:
+                    self._is_loading = False
+                    return
+            try:
+                rows, error = {shard: self._load(shard)}, None
+            except Exception as raised:  # noqa: BLE001 - raised again in the thread that trains
+                rows, error = {}, raised
+            with self._changed:
+                self._held, self._error = self._held | rows, error
+                self._changed.notify_all()
+
+    def _load(self, shard: int) -> Rows:
+        """Open a shard, or another in its place. Only a daemon's trainer waits for one to be available."""
+        waits = supply.daemon is not None
+        deadline = time.monotonic() + (PATIENCE_S if waits and not self._is_replacing else 0.0)
+        while True:
+            try:
+                rows, self._is_replacing = self._data.open(shard), False
+                return rows
+            except (supply.UnavailableError, ManifestError) as error:
+                is_invalid = isinstance(error, ManifestError)
+                if (is_invalid or time.monotonic() >= deadline) and (spare := self._spare(shard, error)):
+                    return spare
+                if is_invalid or not waits:
+                    raise
+            time.sleep(RETRY_S)
+
+    def _spare(self, shard: int, cause: ConfigError | ManifestError) -> Rows | None:
+        for other in self._data.spares(shard):
+            try:
+                rows = self._data.open(other)
+            except (supply.UnavailableError, ManifestError):
+                continue
+            self._notify(f"training on shard {other} in place of shard {shard}: {cause.message}")
+            self._is_replacing = isinstance(cause, supply.UnavailableError)
+            return rows
+        return None
