@@ -82,7 +82,8 @@ class StatusReporter:
     def status(self) -> Status:
         parts, network, total = self._parts, self._parts.network, self._parts.network.transport.traffic.total
         node = self.node()
-        warnings = parts.trainer.warning, self._other_data(node), self._refusals(), parts.highlights.warning
+        exchanges = parts.driver.node.warnings()
+        warnings = parts.trainer.warning, self._other_data(node), *exchanges, parts.highlights.warning
         return Status(
             schema=SCHEMA,
             version=__version__,
@@ -116,15 +117,6 @@ class StatusReporter:
             milestones=parts.highlights.milestones,
             away=parts.highlights.away,
             credit=parts.credit.own(),
-        )
-
-    def _refusals(self) -> str:
-        refused, averaged = (self._parts.notes.counts.get(name, 0) for name in ("refused", "averaged"))
-        if self._manifest.strategy != "gossip" or not self._manifest.has_own_data or refused < 3 + averaged:
-            return ""
-        return (
-            f"{refused} of {refused + averaged} exchanges were refused: the data may differ too much; "
-            "a swarm created with `--set unlike=1` mixes anyway"
         )
 
     def _has_other_data(self, peer: PeerView) -> bool:

@@ -116,6 +116,15 @@ class Node(StrategyRunner):
             swarm_step=self._context.count.claimed,
         )
 
+    def warnings(self) -> tuple[str, ...]:
+        """Describe the problems with exchanges while this node trains with others."""
+        context = self._context
+        if self.state is not State.TRAINING or not self._trains:
+            return ()
+        problems = () if context.is_alone() else context.pacing.outcomes.problems()
+        is_doubted = context.count.goal and context.count.claimed >= context.count.goal > context.count.total
+        return (*problems, step_count.DOUBTED) if is_doubted else problems
+
     def _view_peer(self, peer: PeerId, now: Seconds) -> PeerView:
         contact, entry = self._membership.contact(peer), self._reports.of(peer)
         record = self._reputation.of(peer)
@@ -175,6 +184,7 @@ class Node(StrategyRunner):
 
     def _on_leave(self, via: PeerId, leave: Verified[Any]) -> list[Effect]:
         reason = f"left: {leave.message.reason}"
+        self._blobs.take_back(via)
         gone = self._membership.on_leave(via, reason)
         return [*gone, *self._to_strategy(inputs.PeerDown(via, reason))]
 
@@ -210,6 +220,7 @@ class Node(StrategyRunner):
         return [*self._membership.on_up(event.peer, now), *news, *self._to_strategy(event)]
 
     def _on_peer_down(self, event: inputs.PeerDown) -> list[Effect]:
+        self._blobs.take_back(event.peer)
         effects = self._membership.on_down(event.peer, event.reason, self._context.now)
         return [*effects, *self._to_strategy(event)]
 
@@ -221,10 +232,12 @@ class Node(StrategyRunner):
 
     def _on_fetched(self, event: inputs.Fetched) -> list[Effect]:
         awaited = self._blobs.end_fetch(event.blob)
+        self._context.pacing.outcomes.on_downloaded()
         return [*self._blobs.hold(event.blob), *self._to_strategy(event)] if awaited else []
 
     def _on_fetch_failed(self, event: inputs.FetchFailed) -> list[Effect]:
         note = Note("fetch_failed", {"blob": event.blob[:12], "reason": event.reason[:200]})
+        self._context.pacing.outcomes.on_failed(event.reason)
         return [note, *(self._to_strategy(event) if self._blobs.end_fetch(event.blob) else [])]
 
     # -- training ------------------------------------------------------------------------------------

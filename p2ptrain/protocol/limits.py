@@ -65,8 +65,11 @@ BLOB_HEADER_BYTES_MAX = MIB
 HELD_BLOBS_MAX = 12
 """Blobs kept for peers to fetch, in addition to the one that this node's report offers."""
 
+LENT_BLOBS_MAX = HELD_BLOBS_MAX // 2
+"""Of those, the snapshots that stay until a partner has downloaded them. The rest are needed for new ones."""
+
 CROWDED_BLOBS_MAX = 4
-"""The same limit when the disk quota is used up. It is enough for every strategy (measured)."""
+"""`HELD_BLOBS_MAX` when the disk quota is used up. It is enough for every strategy (measured)."""
 
 FETCHES_MAX = 2
 """Concurrent downloads. More would only compete for bandwidth."""

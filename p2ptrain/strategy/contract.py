@@ -194,6 +194,15 @@ class Context:
         """Return the offer if its blob is stored locally."""
         return offer if offer is not None and self.holds(offer.blob) else None
 
+    def lend(self, peer: PeerId, blob: BlobId) -> None:
+        """Keep a blob for a peer to download, however many newer ones arrive meanwhile."""
+        self._blobs.lend(peer, blob, self.now)
+
+    def take_back(self, peer: PeerId, blob: BlobId) -> Seconds | None:
+        """Return how long a blob was lent to a peer that no longer needs it; None if it was not."""
+        since = self._blobs.take_back(peer, blob)
+        return None if since is None else self.now - since
+
     def best_kept(self, saved: Offer | None) -> Offer | None:
         """Return and pin this node's best offer that is still stored.
 

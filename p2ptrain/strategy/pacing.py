@@ -15,8 +15,9 @@ from p2ptrain.protocol.inputs import Trained, TrainerReady
 from p2ptrain.protocol.manifest import AUTO, Manifest
 from p2ptrain.protocol.rate_limit import TokenBucket
 from p2ptrain.protocol.types import PeerId, Seconds
+from p2ptrain.strategy.outcomes import Outcomes
 from p2ptrain.strategy.speedup import Gauges, Speedup
-from p2ptrain.swarm.report_store import ReportStore
+from p2ptrain.swarm.report_store import ReportStore, StoredReport
 from p2ptrain.swarm.step_count import StepCount
 
 DAY_S = 86_400.0
@@ -148,11 +149,14 @@ class TogetherView(Struct, frozen=True):
 
     computers: the number that `speedup` refers to, including this one.
     speedup: the swarm's speed relative to this computer alone, from measured speeds and gradient noise.
+        None also if members bring their own data, or if the exchanges do not bear it out.
     critical: the number of computers that reach the critical batch size; more add little.
     gain: this computer steps as if its batch were this many times as large.
     interval_s: the time between exchanges.
     budget: bytes a day for exchanges; 0 if unlimited or if this node does not choose the interval.
     is_rationed: whether the budget currently delays exchanges.
+    is_mixing: whether peers' work currently goes into the local weights.
+    loss_change: what one exchange of `gossip` does to the validation loss, or would do unless `is_mixing`.
     """
 
     computers: int = 1
@@ -162,6 +166,8 @@ class TogetherView(Struct, frozen=True):
     interval_s: float | None = None
     budget: int = 0
     is_rationed: bool = False
+    is_mixing: bool = False
+    loss_change: float | None = None
 
 
 class Pacing:
@@ -175,6 +181,7 @@ class Pacing:
     def __init__(self, manifest: Manifest) -> None:
         self._manifest = manifest
         self.gauges, self.budget, self.speedup = Gauges(), Budget(), Speedup()
+        self.outcomes = Outcomes(has_own_data=manifest.has_own_data)
         self.gain: float | None = None
         self.members, self.ahead, self._stall = 1, 0, 0.0
         self._first_step, self.share = 0, 1.0
@@ -186,16 +193,18 @@ class Pacing:
         self.gauges, self.gain, self._first_step = Gauges(ready), None, ready.step
 
     def view(self) -> TogetherView:
-        gauges, budget = self.gauges, self.budget
+        gauges, budget, outcomes = self.gauges, self.budget, self.outcomes
         apart = gauges.steps_apart
         return TogetherView(
             computers=self.speedup.computers,
-            speedup=self.speedup.factor,
+            speedup=self.speedup.factor if outcomes.supports_speedup else None,
             critical=None if gauges.signal is None else gauges.critical,
             gain=self.gain or 1.0,
             interval_s=None if apart is None else (apart + (gauges.exchange_cost or 0.0)) * gauges.step_s,
             budget=budget.per_day if self._is_asked else 0,
             is_rationed=self._is_asked and budget.is_tight(),
+            is_mixing=outcomes.is_mixing,
+            loss_change=outcomes.loss_change,
         )
 
     # -- the gain ----------------------------------------------------------------------------------
@@ -212,6 +221,7 @@ class Pacing:
         self.members, apart = 1 + len(working), gauges.steps_apart
         if not working:
             gauges.on_alone()
+            self.outcomes.on_alone()
         if not self._scales:
             return
         rise = RISE_STEPS if self._first_step + self.ahead < RISE_STEPS else LATE_RISE_STEPS
@@ -224,8 +234,9 @@ class Pacing:
             one.report.sender: rate * gauges.step_s for one, rate in zip(working, rates, strict=True) if rate
         }
         self._unlike = {peer: speed for peer, speed in speeds.items() if not 1 / UNLIKE < speed < UNLIKE}
-        contributing = self.members - sum(max(0.0, 1 - speed) for speed in self._unlike.values())
-        aim = min(contributing, usable, 1 + CRITICAL * gauges.critical)
+        aim = min(self._contributing(working), usable, 1 + CRITICAL * gauges.critical)
+        if not self.outcomes.is_mixing:
+            self.speedup.interrupt()
         # While the gain is below its aim, the others' batches lower the noise, which is worth as much.
         self.speedup.add(ctx.now, steps, gauges, gauges.rates(working), aim)
         aim = max(1.0, aim / self._caution)
@@ -234,6 +245,13 @@ class Pacing:
             aim = 1 + (aim - 1) * min(1.0, max(0, planned - done) / (FADE * planned))
         most = self.gain + (min(self.members, 16) - 1) * steps / rise
         self.gain = min(max(aim, self.gain * 0.5 ** (steps / FALL_STEPS)), most)
+
+    def _contributing(self, working: list[StoredReport]) -> float:
+        """Return how many members' work goes into the local weights. Slow members count in part."""
+        peers = [] if self.outcomes.is_failing else [entry.report.sender for entry in working]
+        return 1 + sum(
+            min(1.0, self._unlike.get(peer, 1.0)) for peer in peers if peer not in self.outcomes.refused
+        )
 
     def gain_in(self, ctx: PacingContext, *, scales: bool) -> float | None:
         """Return the gain of the next steps, for a strategy that averages weights; 1 unless it `scales`."""
@@ -285,6 +303,7 @@ class Pacing:
     def on_merged(self, now: Seconds, sent_bytes: float) -> None:
         """Record a merge with peers' work and the bytes sent for it."""
         self.gauges.on_merged()
+        self.outcomes.on_merged()
         self.budget.spend(now, sent_bytes)
 
     # -- the time between exchanges ----------------------------------------------------------------

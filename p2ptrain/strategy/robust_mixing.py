@@ -27,6 +27,10 @@ WORSE_MAX = 0.05
 GOOD_MAX = 0.01
 """Up to this average share, a peer has a good record. Honest peers cause it by lagging a step (guess)."""
 
+OWN_DATA_WORSE_MAX = 0.005
+"""If members bring their own data, no single mixture may raise the loss by more than this share. Parts of one
+text lower it by 1 to 4 %, and different texts raise it by 5 % or more (measured)."""
+
 WORST = 1.0
 """Caps a single effect, or a peer that diverged once would be refused for dozens of rounds (guess)."""
 
@@ -40,13 +44,14 @@ WEIGHT_FACTOR = 4.0
 """A ring member's claimed weight is capped at this multiple of the median (guess)."""
 
 
-def _effect(before: float, after: float) -> float:
+def relative_change(before: float, after: float) -> float:
+    """Return the change in a loss as a share of it, which stays finite near 0."""
     return (after - before) / (abs(before) + 0.05)
 
 
 def is_harmless(before: float, after: float) -> bool:
     """Return whether a rise in loss is within what a partner may cause. NaN is not."""
-    return _effect(before, after) <= WORSE_MAX
+    return relative_change(before, after) <= WORSE_MAX
 
 
 class RobustMixing(Struct):
@@ -68,7 +73,7 @@ class RobustMixing(Struct):
         """
         if not (math.isfinite(own) and math.isfinite(mixed)):
             return False
-        effect = min(_effect(own, mixed), WORST)
+        effect = min(relative_change(own, mixed), WORST)
         effect = DECAY * self.effects.get(peer, effect) + (1 - DECAY) * effect
         remember(self.effects, peer, effect, PEERS_MAX)
         return effect <= WORSE_MAX

@@ -1,11 +1,11 @@
 """Tracks which blobs this node holds, which peers hold others, and which are being downloaded."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.effects import Drop, Effect, Fetch, Note
 from p2ptrain.protocol.inputs import TrainerReady
-from p2ptrain.protocol.types import BlobId, PeerId, Ref, remember
+from p2ptrain.protocol.types import BlobId, PeerId, Ref, Seconds, remember
 
 HOLDERS_MAX = 8
 """Sources remembered per blob. Only two are used at a time."""
@@ -22,7 +22,7 @@ TOO_LARGE = "it is larger than anything that this swarm needs"
 class BlobIndex:
     """Blob ids only; the bytes are stored elsewhere. `held` is ordered from least to most recently used."""
 
-    __slots__ = ("_bytes_max", "_eviction_deferred", "_fetching", "_holders", "_pinned", "held")
+    __slots__ = ("_bytes_max", "_eviction_deferred", "_fetching", "_holders", "_lent", "_pinned", "held")
 
     def __init__(self) -> None:
         self.held: dict[BlobId, None] = {}
@@ -31,12 +31,25 @@ class BlobIndex:
         self._eviction_deferred = False
         self._holders: dict[BlobId, list[PeerId]] = {}
         self._fetching: dict[BlobId, None] = {}
+        self._lent: dict[PeerId, tuple[BlobId, Seconds]] = {}
 
     def hold(self, blob: BlobId) -> list[Effect]:
         """Add a blob, evicting the least recently used if there are too many."""
         self.held.pop(blob, None)
         self.held[blob] = None
-        return self.make_room() if self._eviction_deferred else self._evict_to(limits.HELD_BLOBS_MAX)
+        if self._eviction_deferred:
+            return self.make_room()
+        return self._evict_to(limits.HELD_BLOBS_MAX, [lent for lent, _ in self._lent.values()])
+
+    def lend(self, peer: PeerId, blob: BlobId, now: Seconds) -> None:
+        """Keep a blob that a peer is downloading, in place of the last one lent to it."""
+        remember(self._lent, peer, (blob, now), limits.LENT_BLOBS_MAX)
+
+    def take_back(self, peer: PeerId, blob: BlobId | None = None) -> Seconds | None:
+        """End a loan, of any blob if None. Return when it began, or None if there was none."""
+        if peer not in self._lent or blob not in (None, self._lent[peer][0]):
+            return None
+        return self._lent.pop(peer)[1]
 
     def use(self, refs: Iterable[Ref]) -> None:
         """Mark blobs as recently used."""
@@ -57,10 +70,10 @@ class BlobIndex:
         dropped = self._evict_to(limits.CROWDED_BLOBS_MAX)
         return [Note("thinned", {"count": len(dropped)}), *dropped] if dropped else []
 
-    def _evict_to(self, most: int) -> list[Effect]:
+    def _evict_to(self, most: int, spared: Sequence[BlobId] = ()) -> list[Effect]:
         effects: list[Effect] = []
         while len(self.held) > most + (self._pinned in self.held):
-            oldest = next(old for old in self.held if old != self._pinned)
+            oldest = next(old for old in self.held if old != self._pinned and old not in spared)
             del self.held[oldest]
             effects.append(Drop(oldest))
         return effects

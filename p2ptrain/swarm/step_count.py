@@ -32,6 +32,11 @@ NEW_S: Seconds = 30.0
 """For this long after its first steps, a member asks only peers with more steps than itself. Otherwise two
 that join together could outvote the founder about what happened before they came (guess)."""
 
+DOUBTED = (
+    "the goal is reached only on the word of one member, which claims more steps than all others together; "
+    "training goes on until the loss stops improving, or you can stop it with `p2ptrain stop`"
+)
+
 MARK = b"\xc1steps"
 """Prefixes checkpoint memory that includes the table. Neither msgpack nor UTF-8 starts with 0xc1."""
 

@@ -29,7 +29,7 @@ from p2ptrain.sim.host import SWARM, SimSigner
 from p2ptrain.strategies import load
 from p2ptrain.strategies.allreduce import protocol as words
 from p2ptrain.strategies.federated.protocol import Columns, Known, Task, Update
-from p2ptrain.strategies.gossip import Answer, Busy, Give, Swap, Took
+from p2ptrain.strategies.gossip import Answer, Busy, Give, Receipt, Swap, Took
 from p2ptrain.strategies.layerwise.protocol import Assign, Here, Lead, Result
 from p2ptrain.strategies.parameter_server.protocol import Grad, Params, Servers, ShardBlob, Silent
 from p2ptrain.strategies.pipeline.protocol import Elsewhere, Ready, Round
@@ -115,6 +115,7 @@ STRATEGIES: dict[str, dict[str, Message]] = {
         "gossip-answer-age": Answer(17, BLOB, 407_080, 600),
         "gossip-give": Give(17, BLOB, 407_080, 0.5, 12, 600),
         "gossip-took": Took(17, 0.25),
+        "gossip-receipt": Receipt(BLOB, 1),
     },
     "layerwise": {
         "layerwise-lead": Lead(2),

@@ -237,3 +237,19 @@ def test_other_swarms_send_no_count():
 def test_the_largest_table_fits_in_a_frame():
     _, data = MessageCodec().encode(Steps(((bytes(8), 2**53),) * limits.COUNTED_MAX))
     assert ENVELOPE_BYTES + len(data) < min(42_000, limits.FRAME_BYTES_MAX)
+
+
+@pytest.mark.thorough
+def test_two_laptops_doubt_a_card_but_end_with_its_result():
+    them = swarm(3, 20_000, step_s=1.0, away=1)
+    *laptops, card = them.hosts
+    them.world.run(40)
+    card.step_s = 0.01
+    card.start()
+    assert them.world.run_until(lambda: card.node.state is State.FINISHED, 400)
+    assert taken(them.hosts) == pytest.approx(20_000, rel=0.01)
+    for host in laptops:
+        assert shown(host) == 20_000
+        assert any("one member" in warning for warning in host.node.warnings())
+    finish(them, 4000)
+    assert max(them.losses()) < 1.05 * card.learner.score()[0]

@@ -26,13 +26,16 @@ from p2ptrain.strategies.gossip.averaging import Averaging, SlowWeights, Stalene
 from p2ptrain.strategies.gossip.config import Config
 from p2ptrain.strategies.gossip.ending import PHASES, Ending, Phase
 from p2ptrain.strategies.gossip.exchange import (
+    DOWNLOAD_FAILED,
     Answer,
     Busy,
     Exchange,
     Meeting,
+    Receipt,
     RequestKind,
     Swap,
     announce_swap,
+    receipt,
 )
 from p2ptrain.strategies.gossip.push_sum import Give, PushSum, Took, announce_push
 from p2ptrain.strategies.gossip.timer import ExchangeTimer
@@ -40,6 +43,7 @@ from p2ptrain.strategy import progress
 from p2ptrain.strategy.bookkeeping import offer_of
 from p2ptrain.strategy.catch_up import AHEAD_ROUNDS, CatchUp
 from p2ptrain.strategy.contract import Context, Event, Told
+from p2ptrain.strategy.outcomes import Outcome
 from p2ptrain.strategy.pairing import OneWaySchedule, PairSchedule, RandomSchedule
 from p2ptrain.strategy.progress import Progress
 from p2ptrain.strategy.robust_mixing import RobustMixing
@@ -47,7 +51,7 @@ from p2ptrain.strategy.robust_mixing import RobustMixing
 FAILURES_MAX = 3
 """Failures before trying another partner. After twice as many the node waits for the next round (guess)."""
 
-MESSAGES: tuple[type[Message], ...] = (Swap, Answer, Busy, Give, Took)
+MESSAGES: tuple[type[Message], ...] = (Swap, Answer, Busy, Give, Took, Receipt)
 
 
 class Memory(Struct, frozen=True):
@@ -166,6 +170,11 @@ class Strategy:
                 return self._exchange.answer(ctx, offer_of(message), message.age)
             case Busy() if self._exchange.is_with(sender, message.number):
                 return self._on_busy(ctx, sender, message)
+            case Receipt() if (lent_s := ctx.take_back(sender, message.blob)) is not None:
+                ctx.pacing.outcomes.on_receipt(Outcome(message.outcome))
+                if self._timing is not None:
+                    self._timing.on_uploaded(sender, lent_s)
+                return []
             case Give() if self._is_push_sum:
                 return self._on_give(ctx, sender, message)
             case Took() if self._is_push_sum:
@@ -277,7 +286,7 @@ class Strategy:
         if kind is RequestKind.BUSY:
             is_next = self._timing is not None and swap.turn == before + 1
             waits = awaited or (is_next and self._exchange.defer(sender, swap))
-            return [] if waits else [Send(sender, Busy(swap.number))]
+            return [] if waits else [self._exchange.decline(ctx.now, sender, swap, self._phase is Phase.RUN)]
         paces = self._exchange.meeting is None and self._phase is Phase.RUN
         if paces and self._timing and (wait_s := self._timing.wait_s(ctx, sender)):
             return [Send(sender, Busy(swap.number, wait_s))]
@@ -335,7 +344,8 @@ class Strategy:
     def _on_fetched(self, ctx: Context, event: inputs.Fetched) -> list[Effect]:
         for exchange in (self._exchange, self._push_sum.incoming):
             if exchange.meeting is not None and exchange.is_complete(event.blob):
-                return self._measure(ctx, exchange, exchange.meeting, quick=self._timing is not None)
+                is_quick = self._timing is not None and not ctx.pacing.outcomes.must_measure(self._own.step)
+                return self._measure(ctx, exchange, exchange.meeting, quick=is_quick)
         return []
 
     def _measure(
@@ -361,7 +371,9 @@ class Strategy:
         if averaging.is_in_doubt(meeting, event):
             return self._measure(ctx, exchange, meeting)
         is_first = not averaging.mixing.knows(peer_text(meeting.partner))
-        accepted = averaging.accepts(meeting, event, self._config.unlike * ctx.manifest.has_own_data)
+        accepted = averaging.accepts(meeting, event, *self._config.tolerance(ctx))
+        if self._phase is Phase.RUN:  # the final exchanges converge, so their effect says nothing
+            ctx.pacing.outcomes.on_judged(meeting.partner, self._own.step, event.losses, is_used=accepted)
         if is_first or not accepted:
             ctx.pacing.gauges.on_one_off(event.seconds)
         fields = {"peer": short(meeting.partner), "loss": event.losses[0], "mixed": event.losses[-1]}
@@ -383,6 +395,7 @@ class Strategy:
             share, told = part / meeting.share, [took]
         self._catch_up.may_join, self._has_averaged = False, True
         ctx.pacing.gauges.on_merged()
+        ctx.pacing.outcomes.on_merged()
         note = Note("averaged", {"peer": short(meeting.partner), "loss": event.losses[-1]})
         return [*averaging.move(meeting, share), note, *told, *self._end(ctx, exchange, succeeded=True)]
 
@@ -395,6 +408,7 @@ class Strategy:
         if self._is_push_sum:
             refused = [] if succeeded else [self._push_sum.take(meeting, 0.0)[1]]
             return [*refused, *self._wake()]
+        told = receipt(meeting, Outcome.USED if succeeded else Outcome.REFUSED)
         if self._timing is not None and self._phase is Phase.RUN:
             self._timing.on_met(ctx, meeting)
             self._turns.begin(self._timing.turn, 0)
@@ -402,7 +416,7 @@ class Strategy:
             self._turns.end()
         else:
             self._turns.meet(ctx.membership.trainers, ctx.me, meeting.partner, meeting.turn)
-        return self._next_exchange(ctx)
+        return [*told, *self._next_exchange(ctx)]
 
     def _fail(self, ctx: Context, exchange: Exchange, why: str) -> list[Effect]:
         """Retry when a busy partner should be free, and eventually try another."""
@@ -416,7 +430,8 @@ class Strategy:
             self._push_sum.mass.give_up(meeting.partner, meeting.number, meeting.mass)
         again = self._turns.fail() <= 2 * FAILURES_MAX or self._phase is Phase.CONSENSUS
         wait_s = ctx.rng.uniform(0.25, 0.75) * exchange.usual_s
-        return [note, *([SetTimer("turn", wait_s)] if again else [])]
+        told = receipt(meeting, Outcome.NOT_RECEIVED) if why == DOWNLOAD_FAILED else []
+        return [note, *told, *([SetTimer("turn", wait_s)] if again else [])]
 
     # -- finishing ---------------------------------------------------------------------------------
 

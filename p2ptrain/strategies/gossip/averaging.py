@@ -14,7 +14,7 @@ from p2ptrain.protocol.types import OWN, Ranges, Ref, Slot, peer_text
 from p2ptrain.strategies.gossip.exchange import Meeting
 from p2ptrain.strategy.bookkeeping import copy_to
 from p2ptrain.strategy.outer_step import Terms, heavy_ball
-from p2ptrain.strategy.robust_mixing import RobustMixing, is_harmless
+from p2ptrain.strategy.robust_mixing import RobustMixing, is_harmless, relative_change
 
 STALE_RATIO = 30.0
 """Current weights count this many times as much as stale ones (measured)."""
@@ -241,9 +241,12 @@ class Averaging:
         is_usual = self.mixing.is_usual(event.distances[-1] / meeting.share)
         return not (is_usual and is_harmless(worst, event.losses[0]))
 
-    def accepts(self, meeting: Meeting, event: Evaluated, unlike: float = 0.0) -> bool:
+    def accepts(
+        self, meeting: Meeting, event: Evaluated, unlike: float = 0.0, most: float = math.inf
+    ) -> bool:
         """Decide by the partner's running effect. `unlike` is the setting of that name.
 
+        This mixture itself may raise the loss by the share `most`.
         Age is only a claim, so a share above one half must actually lower the loss.
         """
         own, mixed = event.losses[0], event.losses[-1]
@@ -252,7 +255,9 @@ class Averaging:
         excused = (error / 2 if math.isfinite(error) else 0.0) + unlike * (abs(own) + 1)
         judged = max(own, mixed - excused) if mixed > own else mixed
         accepted = len(event.losses) == 1 or self.mixing.accepts(peer_text(meeting.partner), own, judged)
-        accepted = accepted and (meeting.share <= 0.5 or mixed < own)
+        accepted = (
+            accepted and (meeting.share <= 0.5 or mixed < own) and not relative_change(own, judged) > most
+        )
         if accepted and meeting.quick_loss is not None:
             self._recent.append(meeting.quick_loss)
         return accepted

@@ -1,11 +1,13 @@
 """Settings of `gossip`."""
 
+import math
 from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
 from p2ptrain.strategy.contract import Context
 from p2ptrain.strategy.finalisation import PositiveInt
+from p2ptrain.strategy.robust_mixing import OWN_DATA_WORSE_MAX
 
 USUAL_STEPS = 50
 
@@ -32,8 +34,8 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         2506.10911). The default is plain averaging; for skewed data try 0.3 to 0.5, 0.7 and 0.7. The momentum
         resets when the trainer restarts.
     scale_lr: take longer steps as more members join; false leaves the task's optimiser unchanged.
-    unlike: if members bring their own data, a mixture may raise the local loss by a further this * (loss +
-        1). It lets dissimilar texts mix, but lets liars do more harm (measured on two texts).
+    unlike: if members bring their own data, 0 refuses mixtures that raise the local loss. Any other value
+        lets them raise it by 5 % and a further this * (loss + 1), so that dissimilar texts mix at a cost.
     alike_from: two peers count equally if one has at least this share of the other's steps or is at most
         four rounds behind; otherwise they are weighted by steps. Stale weights count far less; see
         docs/SPEED.md. With 0 all count equally (guess).
@@ -55,7 +57,7 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     g: Annotated[float, Meta(gt=0, le=2)] = 1.0
     alike_from: Annotated[float, Meta(ge=0, le=1)] = 0.5
     scale_lr: bool = True
-    unlike: Annotated[float, Meta(ge=0)] = 0.1
+    unlike: Annotated[float, Meta(ge=0)] = 0.0
 
     @property
     def round_steps(self) -> int:
@@ -76,6 +78,12 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         """Return that number for a partner with a good record. Serious harm shows on a quarter of a batch."""
         few = ctx.pacing.gauges.batch // 4 or 1
         return self.mix_examples or min(few if ctx.manifest.has_common_measure else 128, self.examples(ctx))
+
+    def tolerance(self, ctx: Context) -> tuple[float, float]:
+        """Return the arguments `unlike` and `most` of `Averaging.accepts`."""
+        if not ctx.manifest.has_own_data:
+            return 0.0, math.inf
+        return self.unlike, math.inf if self.unlike else OWN_DATA_WORSE_MAX
 
     def __post_init__(self) -> None:
         if self.outer >= MOMENTUM_MAX:

@@ -15,8 +15,11 @@ from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Of
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds
 from p2ptrain.strategy.bookkeeping import RequestTags
 from p2ptrain.strategy.contract import Context, Event, fetch_s
+from p2ptrain.strategy.outcomes import Outcome
+from p2ptrain.strategy.speedup import SLOW_TRANSFER_S
 
 FETCH_TRIES = 3
+DOWNLOAD_FAILED = "download failed"
 
 TIMEOUT_FACTOR = 12.0
 """Caps the wait for a silent partner, as a multiple of `timeout_s`. A transfer may also take 4 typical
@@ -67,6 +70,16 @@ class Busy(Message, frozen=True):
     wait_s: Annotated[float, Meta(ge=0.0, le=WAIT_MAX_S)] = 0.0
 
 
+class Receipt(Message, frozen=True):
+    """Ends a swap by saying what became of the recipient's snapshot.
+
+    outcome: 0 if it was used, 1 if it was refused, 2 if it could not be downloaded.
+    """
+
+    blob: BlobName
+    outcome: Annotated[int, Meta(ge=0, le=max(Outcome).value)]
+
+
 class Meeting(Struct):
     """The state of one exchange.
 
@@ -111,6 +124,13 @@ def announce_swap(meeting: Meeting) -> list[Effect]:
     number, shown = meeting.number, (meeting.mine, meeting.mine_bytes)
     swap, answer = Swap(number, *shown, meeting.turn, meeting.age), Answer(number, *shown, meeting.age)
     return [Send(meeting.partner, swap if meeting.is_initiator else answer)]
+
+
+def receipt(meeting: Meeting, outcome: Outcome) -> list[Effect]:
+    """Tell the partner of a swap what became of its snapshot, if there was one to download."""
+    if meeting.theirs is None or not meeting.publishes:
+        return []
+    return [Send(meeting.partner, Receipt(meeting.theirs.blob, outcome.value))]
 
 
 class ExchangeFailure(Struct, frozen=True):
@@ -179,7 +199,10 @@ class Exchange:
         if meeting.partner != request.partner or (meeting.is_initiator and meeting.theirs is not None):
             return RequestKind.BUSY
         if not meeting.is_initiator:
-            return RequestKind.KNOWN if meeting.number == request.number else RequestKind.NEW
+            if meeting.number == request.number:
+                return RequestKind.KNOWN
+            # A partner that downloads faster than it uploads is always early. It must not undo the download.
+            return RequestKind.BUSY if meeting.fetched else RequestKind.NEW
         if (request.turn, request.partner) < (meeting.turn, me):
             meeting.is_initiator, meeting.theirs, meeting.their_age = False, request.theirs, request.their_age
             meeting.number, meeting.turn = request.number, request.turn
@@ -197,6 +220,14 @@ class Exchange:
             return True
         self._forget_deferred(sender)
         return False
+
+    def decline(self, now: Seconds, sender: PeerId, swap: Swap, is_training: bool) -> Send:
+        """Decline a request. Each costs a snapshot, so the partner of a long exchange must wait longer."""
+        meeting = self.meeting
+        taken_s = now - meeting.begun if is_training and meeting and meeting.partner == sender else 0.0
+        return Send(
+            sender, Busy(swap.number, min(taken_s / 2, WAIT_MAX_S) if taken_s > SLOW_TRANSFER_S else 0.0)
+        )
 
     def _forget_deferred(self, sender: PeerId) -> None:
         if self._deferred is not None and self._deferred[0] == sender:
@@ -256,9 +287,13 @@ class Exchange:
         return now is not None and now.is_prepared and now.theirs is not None and now.theirs.blob == blob
 
     def end(self, ctx: Context, *, succeeded: bool) -> Meeting | None:
-        """End the exchange, recording its duration if it succeeded."""
+        """End the exchange, recording its duration if it succeeded or its download outlasted the timeout.
+
+        The timeout follows the durations, and could otherwise never adapt to a line that has become slower.
+        """
         meeting, self.meeting = self.meeting, None
-        if meeting is not None and succeeded:
+        is_long = meeting is not None and meeting.failures and ctx.now - meeting.begun > 4 * self.usual_s
+        if meeting is not None and (succeeded or (is_long and self._durations)):
             self._durations = [*self._durations[-7:], ctx.now - meeting.begun]
         return meeting
 
@@ -271,6 +306,8 @@ class Exchange:
         meeting = self.meeting
         if meeting is None or meeting.theirs is None or not meeting.is_prepared or meeting.fetched:
             return []
+        if meeting.mine is not None:
+            ctx.lend(meeting.partner, meeting.mine)
         fetch = ctx.fetch(meeting.partner, meeting.theirs)
         fetch = replace(fetch, timeout_s=self._transfer_timeout_s(fetch.timeout_s))
         meeting.fetched, meeting.until = True, max(meeting.until, ctx.now + fetch.timeout_s)
@@ -284,7 +321,7 @@ class Exchange:
     def _on_fetch_failed(self, ctx: Context, meeting: Meeting) -> list[Effect] | ExchangeFailure:
         meeting.failures += 1
         if meeting.failures >= FETCH_TRIES or not ctx.trusts(meeting.partner):
-            return ExchangeFailure("download failed")
+            return ExchangeFailure(DOWNLOAD_FAILED)
         meeting.fetched = False
         return self._fetch(ctx)
 
@@ -293,6 +330,7 @@ class Exchange:
         wait_s = min(max(timeout_s, 4 * usual_s), TIMEOUT_FACTOR * timeout_s)
         left_s = meeting.until + wait_s - ctx.now
         if left_s <= 0.01:
+            ctx.pacing.outcomes.on_failed("the partners do not answer")
             return ExchangeFailure("timed out")
         again = self.show(ctx) if meeting.is_initiator and meeting.theirs is None else []
         return [*again, SetTimer(f"{self._prefix}exchange", min(left_s, self._ask_again_s))]

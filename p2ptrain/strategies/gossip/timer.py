@@ -8,12 +8,16 @@ from p2ptrain.strategies.gossip.config import USUAL_STEPS
 from p2ptrain.strategies.gossip.exchange import WAIT_MAX_S, Meeting
 from p2ptrain.strategy.bookkeeping import remember
 from p2ptrain.strategy.contract import Context
+from p2ptrain.strategy.speedup import SLOW_TRANSFER_S
 
 CHUNK_STEPS, CHUNK_S = 10, 0.25
 """The gain is updated after this many steps, or this many seconds if that is longer."""
 
 EARLY = 0.5
 """Requests are accepted after this share of the interval."""
+
+UPLOADS = 3
+"""The local uplink is slow if this many partners in a row took long, or all if there are fewer (guess)."""
 
 TURNS_MAX = 2**32
 
@@ -29,6 +33,7 @@ class ExchangeTimer:
         self.turn, self._began = 1, -math.inf
         self._resting: dict[PeerId, Seconds] = {}
         self._refused: dict[PeerId, Seconds] = {}
+        self._uploads: dict[PeerId, Seconds] = {}
 
     def steps(self, ctx: Context) -> int:
         """Return how many steps to request at once. Exchanges run in between."""
@@ -45,7 +50,8 @@ class ExchangeTimer:
         if not gauges.step_s and self._began > -math.inf:
             return CHUNK_S  # exchanges without a pause would keep the first steps from ever ending
         steps = pacing.interval(USUAL_STEPS, overlaps=True) + (gauges.exchange_cost or 0.0)
-        interval_s = max(steps * gauges.step_s * (EARLY if asker else 1.0), pacing.budget.interval_s())
+        wanted_s = max(steps * gauges.step_s, self._upload_s(ctx))
+        interval_s = max(wanted_s * (EARLY if asker else 1.0), pacing.budget.interval_s())
         until = max(self._began + interval_s, self._refused.get(asker, -math.inf) if asker else -math.inf)
         return min(round(max(0.0, until - ctx.now), 3), WAIT_MAX_S)
 
@@ -55,6 +61,16 @@ class ExchangeTimer:
         self._began, self.turn = meeting.begun, (meeting.turn + 1) % turns
         if meeting.share < 0.5:  # it lags, so it has little to give; it can still ask
             self.on_busy(ctx.now, meeting.partner, USUAL_STEPS * ctx.pacing.gauges.step_s)
+
+    def on_uploaded(self, peer: PeerId, seconds: Seconds) -> None:
+        """Record how long a partner needed the local snapshot."""
+        remember(self._uploads, peer, seconds, UPLOADS)
+
+    def _upload_s(self, ctx: Context) -> Seconds:
+        """Return the time that one snapshot occupies a slow uplink; more at once would delay all partners."""
+        least_s = min(self._uploads.values(), default=0.0)
+        is_slow = least_s > SLOW_TRANSFER_S and len(self._uploads) >= min(UPLOADS, len(ctx.partners()))
+        return least_s if is_slow else 0.0
 
     def on_busy(self, now: Seconds, peer: PeerId, wait_s: Seconds) -> None:
         """Do not ask this partner for a while."""
