@@ -14,7 +14,7 @@ from p2ptrain.cli.options import DURATION, swarm_option
 from p2ptrain.cli.output import LINE_CHARS_MAX, is_quiet, json_option, say, table, warn, write_json
 from p2ptrain.cli.progress import poll
 from p2ptrain.control.api import Status
-from p2ptrain.control.invites import draw_qr, install_command, install_note, join_command, width
+from p2ptrain.control.invites import data_note, draw_qr, join_command, width
 from p2ptrain.daemon.config import load_config
 from p2ptrain.daemon.contacts import SAVE_EVERY_S
 from p2ptrain.daemon.home import Home, modules_of
@@ -22,6 +22,7 @@ from p2ptrain.daemon.invites import Invites
 from p2ptrain.daemon.owners import ensure_succession
 from p2ptrain.daemon.reachability import given_addresses, is_only_here
 from p2ptrain.daemon.swarms import SwarmFolder, own_identity
+from p2ptrain.installation import extras_for, install_command, install_note, source_url
 from p2ptrain.net.addresses import Address, is_public
 from p2ptrain.net.members.invite import Invite
 from p2ptrain.net.members.invite_link import link_of, read_invitation, valid_pages
@@ -29,6 +30,7 @@ from p2ptrain.net.members.swarm_list import withdraw_listing
 from p2ptrain.net.members.swarm_state import Profile
 from p2ptrain.net.trust.certificates import Role, wall_clock
 from p2ptrain.protocol.errors import InviteError
+from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.signed_envelope import sender_of
 from p2ptrain.protocol.types import PeerId, clean, peer_from_text, peer_text, plural
 
@@ -132,7 +134,9 @@ def invite_message(folder: SwarmFolder, invite: Invite, status: Status | None) -
     """Write a message for someone who has never heard of p2ptrain. `join` accepts all of it."""
     manifest, profile = folder.manifest(), folder.swarm_state().profile or Profile()
     link = link_of(profile, invite)
-    how, command = "Join. You will see what it takes before you agree.", join_command(link or invite.encode())
+    data = data_note(shares_data=manifest.shares_data, needs_files=manifest.needs_files)
+    how = f"Join. You will see what it takes before you agree. {data}".rstrip()
+    command = join_command(link or invite.encode(), needs_files=manifest.needs_files)
     if invite.role is Role.ISSUER:
         how = (
             "Admit and relay for the swarm, on a computer that is always on. To train too, use join instead."
@@ -148,15 +152,24 @@ def invite_message(folder: SwarmFolder, invite: Invite, status: Status | None) -
         "together, and every member gets the result.",
         *([profile.about] if profile.about else []),
         "",
-        f"1. {install_note(*valid_pages([profile.source]))}",
-        f"   Linux, Windows:  {install_command('linux')}",
-        f"   macOS:           {install_command('macos')}",
+        *_install_step(manifest, profile, invite),
         f"2. {how}{' To look first, open the link in a browser.' if link else ''}",
         f"   {command}",
         "",
         f"This invite is {validity(invite)}. {_reach(invite, status)}",
     ]
     return "\n".join(clean(line, LINE_CHARS_MAX) for line in lines)
+
+
+def _install_step(manifest: Manifest, profile: Profile, invite: Invite) -> list[str]:
+    source, extras = next(iter(valid_pages([profile.source])), source_url()), extras_for(manifest)
+    as_library = manifest.is_attached and invite.role is not Role.ISSUER
+    others, macos = (
+        install_command(one, extras, source, as_library=as_library) for one in ("linux", "macos")
+    )
+    commands = [others] if others == macos else [f"Linux, Windows:  {others}", f"macOS:           {macos}"]
+    note = install_note(source, "the sender", as_library=as_library)
+    return [f"1. {note}", *(f"   {command}" for command in commands)]
 
 
 def validity(invite: Invite) -> str:

@@ -1,27 +1,22 @@
 """`update`: update p2ptrain with the tool that installed it. Updates are never automatic."""
 
-import json
 import subprocess
 import sys
-from importlib.metadata import PackageNotFoundError, distribution
 from pathlib import Path
-from typing import Any
-from urllib.parse import urlsplit
-from urllib.request import url2pathname
 
 import click
 from msgspec import Struct
+from msgspec.structs import replace
 
 import p2ptrain
+from p2ptrain import installation as installed
 from p2ptrain.cli.context import daemon_status, pass_home
 from p2ptrain.cli.options import yes_option
 from p2ptrain.cli.output import say
 from p2ptrain.cli.progress import status_line_hidden
 from p2ptrain.daemon.home import Home
-from p2ptrain.daemon.processes import command_line
+from p2ptrain.installation import origin, shell_line
 from p2ptrain.protocol.errors import P2PTrainError
-
-NAME = "p2ptrain"
 
 
 class Installation(Struct, frozen=True):
@@ -36,21 +31,10 @@ class Installation(Struct, frozen=True):
     first: tuple[str, ...] = ()
 
 
-def origin() -> dict[str, Any]:
-    """Return the installer's record of where p2ptrain came from (PEP 610), or an empty dict."""
-    try:
-        return dict(json.loads(distribution(NAME).read_text("direct_url.json") or "{}"))
-    except (PackageNotFoundError, ValueError):
-        return {}
-
-
 def installer(environment: Path = Path(sys.prefix)) -> tuple[str, list[str]]:
-    """Return the environment's installer and its install command. uv and pipx leave a marker file."""
-    if (environment / "uv-receipt.toml").exists():
-        return "uv tool", ["uv", "pip", "install", "--python", sys.executable, "--reinstall-package", NAME]
-    if (environment / "pipx_metadata.json").exists():
-        return "pipx", ["pipx", "runpip", NAME, "install"]
-    return "pip", [sys.executable, "-m", "pip", "install"]
+    """Return the environment's installer, and the start of a command that adds a package to it."""
+    found = installed.environment(environment, {})
+    return "pip" if found.installer == "uv pip" else found.installer, found.pip
 
 
 def installation(
@@ -67,23 +51,21 @@ def installation(
     if (clone / ".git").exists() and (clone / "pyproject.toml").exists():
         git = ("git", "-C", str(clone))
         return Installation(f"clone in {clone}", (*git, "fetch", "--dry-run"), (*git, "pull", "--ff-only"))
-    method, install = installer(environment)
+    method, _ = installer(environment)
     source = origin()
-    url, vcs = str(source.get("url", "")), source.get("vcs_info", {})
+    found, vcs = installed.environment(environment, source, package.parent), source.get("vcs_info", {})
+    *first, last = map(tuple, found.update())
     if vcs.get("vcs") == "git":
-        revision = vcs.get("requested_revision", "HEAD")
-        reinstall = (*install, "--force-reinstall", "--no-deps", f"git+{url}@{revision}")
-        return Installation(
-            f"{method}, at {vcs['commit_id'][:7]}", ("git", "ls-remote", url, revision), reinstall
-        )
-    clone = Path(url2pathname(urlsplit(url).path))
-    if "dir_info" not in source or not (clone / ".git").exists():
+        check = "git", "ls-remote", str(source.get("url", "")), vcs.get("requested_revision", "HEAD")
+        return Installation(f"{method}, at {vcs['commit_id'][:7]}", check, last, *first)
+    if not found.place or not (Path(found.place) / ".git").exists():
+        steps = replace(found, place="FOLDER").update()
         raise P2PTrainError(
             f"p2ptrain was installed by {method}, but not from a clone that still exists",
-            f"get a newer version from the same source, then run: {command_line(*install, 'FOLDER')}",
+            f"get a newer version from the same source, then run: {shell_line(steps[-1])}",
         )
-    git, update = ("git", "-C", str(clone)), (*install, str(clone))
-    return Installation(method, (*git, "fetch", "--dry-run"), update, (*git, "pull", "--ff-only"))
+    git = ("git", "-C", found.place)
+    return Installation(method, (*git, "fetch", "--dry-run"), last, (*git, "pull", "--ff-only"))
 
 
 @click.command(epilog="\b\nExamples:\n  p2ptrain update --check\n  p2ptrain update --yes")
@@ -98,7 +80,7 @@ def update(home: Home, check: bool, yes: bool) -> None:
         _run(found.check)
         return
     steps = [step for step in (found.first, found.update) if step]
-    lines = [command_line(*step) for step in steps]
+    lines = [shell_line(step) for step in steps]
     if sys.platform == "win32" or not (yes or sys.stdin.isatty()):
         say("to update, stop p2ptrain and run:")
         click.echo("\n".join(lines))
@@ -113,7 +95,7 @@ def update(home: Home, check: bool, yes: bool) -> None:
 
 def _run(command: tuple[str, ...]) -> None:
     """Run a command with its output visible."""
-    line = command_line(*command)
+    line = shell_line(command)
     say(f"$ {line}")
     try:
         with status_line_hidden():

@@ -2,7 +2,9 @@
 
 import segno
 
-SYSTEMS = {"linux": "Linux", "windows": "Windows", "macos": "macOS"}
+from p2ptrain.installation import SYSTEMS as SYSTEMS
+from p2ptrain.installation import install_command as install_command
+from p2ptrain.installation import install_note as install_note
 
 BORDER = 4
 """Width of the quiet zone, in modules (ISO/IEC 18004)."""
@@ -14,23 +16,17 @@ PLAIN = "\x1b[0m"
 HALVES = {(0, 0): " ", (1, 0): "▀", (0, 1): "▄", (1, 1): "█"}
 
 
-def install_command(system: str) -> str:
-    """Return the command that installs p2ptrain on one of `SYSTEMS`. Show `install_note` with it."""
-    # Never by name: the name on PyPI does not belong to this project.
-    return "uv tool install ." if system == "macos" else "uv tool install --torch-backend auto ."
+def data_note(*, shares_data: bool, needs_files: bool) -> str:
+    """Say what data a new member needs; empty if the task brings its own."""
+    if needs_files:
+        return "You need your own files to train on: put their folder in place of PATH."
+    return "You need no data: the swarm shares its own." if shares_data else ""
 
 
-def install_note(source: str = "") -> str:
-    """Say where the install command runs. `source` is the URL of a repository, if the founder named one."""
-    return (
-        f"Install p2ptrain with uv (https://docs.astral.sh/uv), in a clone of {source or 'its repository'}. "
-        "For an older NVIDIA card, see Platforms in its README."
-    )
-
-
-def join_command(invite: str) -> str:
+def join_command(invite: str, *, needs_files: bool = False) -> str:
     """Return the command that joins by a link or a word. Double quotes protect `#` in every shell."""
-    return f'p2ptrain join "{invite}"' if "/" in invite else f"p2ptrain join {invite}"
+    command = f'p2ptrain join "{invite}"' if "/" in invite else f"p2ptrain join {invite}"
+    return f"{command} --data PATH" if needs_files else command
 
 
 def draw_qr(text: str) -> str:

@@ -6,6 +6,7 @@ import sys
 from functools import cache
 from typing import Any
 
+from p2ptrain.installation import extra_hint
 from p2ptrain.protocol.errors import ConfigError
 
 EXTRAS = {"lightning": "lightning"}
@@ -16,11 +17,8 @@ def check_installed(*names: str) -> None:
     """Raise ConfigError if a library is missing. Avoids importing it, which takes seconds."""
     for name in names:
         if importlib.util.find_spec(name) is None:
-            extra = EXTRAS.get(name, "models")
-            raise ConfigError(
-                f"this needs the library {name}, which is not installed",
-                f"install p2ptrain with its extra `{extra}`; in the clone: pipx install --force '.[{extra}]'",
-            )
+            hint = extra_hint(EXTRAS.get(name, "models"))
+            raise ConfigError(f"this needs the library {name}, which is not installed", hint)
 
 
 def require(name: str) -> Any:

@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from p2ptrain.control.invites import SYSTEMS, install_command
+from p2ptrain.installation import source_url
 from p2ptrain.net.members import swarm_list
 from p2ptrain.net.members.invite import decode_invite
 from p2ptrain.net.members.invite_link import read_invitation
@@ -80,7 +81,7 @@ def test_scripts_get_the_word_and_people_a_message_that_follows_the_readme(found
     assert "works only on the computer" in message
     readme = (Path(__file__).parents[2] / "README.md").read_text()
     for system in SYSTEMS:
-        assert install_command(system) in message
+        assert install_command(system, source=source_url()) in message
         assert f"`{install_command(system)}`" in readme
     assert founder.call("invite", "--role", "issuer", "--json").json["link"] is None
 

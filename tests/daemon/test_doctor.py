@@ -25,6 +25,7 @@ from p2ptrain.daemon.doctor import gpu as graphics
 from p2ptrain.daemon.doctor.gpu import GraphicsCards, TorchProbe
 from p2ptrain.daemon.owners import set_rules
 from p2ptrain.daemon.swarms import SwarmFolder
+from p2ptrain.installation import Environment
 from p2ptrain.net.addresses import Interface
 from p2ptrain.net.members.succession import Motion, VoteAction, sign_vote
 from p2ptrain.net.trust.certificates import wall_clock
@@ -114,6 +115,11 @@ def test_a_home_that_is_not_a_folder_is_a_failure(tmp_path: Path) -> None:
 # -- the GPU ---------------------------------------------------------------------------------------
 
 
+@pytest.fixture(autouse=True)
+def installed_by_pip(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(graphics, "environment", lambda: Environment("pip", sys.executable))
+
+
 @pytest.mark.parametrize(
     ("cards", "found", "state", "seen", "repair"),
     [
@@ -123,7 +129,7 @@ def test_a_home_that_is_not_a_folder_is_a_failure(tmp_path: Path) -> None:
             WITHOUT,
             "failure",
             "for CPUs only",
-            "--torch-backend auto",
+            "whl/cu126 torch",
         ),
         (GraphicsCards(nvidia=True), CUDA, "failure", "without its driver", "install NVIDIA's driver"),
         (
@@ -140,7 +146,7 @@ def test_a_home_that_is_not_a_folder_is_a_failure(tmp_path: Path) -> None:
             "cannot be used",
             "nvidia-smi",
         ),
-        (GraphicsCards(amd=True), WITHOUT, "warning", "ROCm", "--torch-backend auto"),
+        (GraphicsCards(amd=True), WITHOUT, "warning", "ROCm", "whl/rocm"),
         (GraphicsCards(amd=True), msgspec.structs.replace(WITHOUT, hip="6.4"), "ok", "none found", ""),
     ],
 )
@@ -159,14 +165,23 @@ def test_working_full_and_broken_gpus() -> None:
     assert "11.0 GiB free" in using(GpuInfo("RTX 3060", 12 * GIB, 11 * GIB)).seen
     assert_problem(using(GpuInfo("RTX 3060", 12 * GIB, GIB - 1)), "warning", "1.0 GiB free", "other programs")
     too_new = GpuInfo("RTX 9090", trouble="no kernel image is available for execution on the device")
-    assert_problem(using(too_new), "failure", "no kernel image", "--torch-backend auto")
+    assert_problem(using(too_new), "failure", "no kernel image", "whl/cu126 torch")
     assert using(too_new, "cpu").state == "ok"
     missing = msgspec.structs.replace(CUDA, chosen="", trouble="the device `cuda:1` is not here")
     assert_problem(graphics.gpu(GraphicsCards(), missing, "cuda:1"), "failure", "cuda:1", "[training]")
 
 
-def test_the_reinstall_command_names_the_interpreter() -> None:
-    assert "uv pip install --python /y/python " in graphics.reinstall("/y/python")
+def test_the_reinstall_command_names_the_interpreter_and_suits_the_driver() -> None:
+    hint = graphics.reinstall("/y/python", cards=GraphicsCards(True, False, "590.1", "13.1"))
+    assert "`/y/python -m pip install " in hint
+    assert "whl/cu130 torch" in hint
+
+
+def test_uv_chooses_the_build_only_while_the_driver_works(monkeypatch: pytest.MonkeyPatch) -> None:
+    tool = Environment("uv tool", "", place="clone", versions={"torch": "2.13.0+cu130"})
+    monkeypatch.setattr(graphics, "environment", lambda: tool)
+    assert "--torch-backend auto" in graphics.reinstall(cards=GraphicsCards(True, False, "590.1", "13.1"))
+    assert "--torch-backend cu130" in graphics.reinstall(cards=GraphicsCards(nvidia=True))
 
 
 @pytest.mark.parametrize(

@@ -21,6 +21,7 @@ from p2ptrain.daemon.resources.sensors import SensorQuery, SystemSensors, idle_t
 from p2ptrain.daemon.resources.sensors.idle_time import X11
 from p2ptrain.daemon.resources.sensors.nvidia import Nvidia
 from p2ptrain.daemon.service import service_of
+from p2ptrain.installation import Environment
 from p2ptrain.protocol.errors import P2PTrainError
 from tests.daemon.helpers import PACED, TRAINER_MODULE, fork_server
 from tests.daemon.test_sensors import CARD, PROGRAMS, Driver
@@ -54,11 +55,11 @@ def test_two_daemons_train_under_windows_restrictions(homes, tmp_path, monkeypat
 def test_windows_gets_quotes_and_colours(monkeypatch):
     kernel = Mock(**{"GetStdHandle.return_value": 7})
     monkeypatch.setattr(ctypes, "WinDLL", lambda _: kernel, raising=False)
-    monkeypatch.setattr(shutil, "which", lambda _: "uv")
+    monkeypatch.setattr("p2ptrain.daemon.doctor.gpu.environment", lambda: Environment("uv pip", ""))
     with monkeypatch.context() as windows:
         windows.setattr(sys, "platform", "win32")
         enable_escape_codes()
-        hint = reinstall(r"C:\Users\A B\python.exe")
+        hint = reinstall(r"C:\Users\A B\python.exe", "cu126")
     assert [call.args[1] for call in kernel.SetConsoleMode.call_args_list] == [4, 4]
     assert r'--python "C:\Users\A B\python.exe" ' in hint
 

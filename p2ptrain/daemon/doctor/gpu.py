@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from p2ptrain.control.api import Finding
 from p2ptrain.daemon.doctor.findings import failure, ok, skipped, warning
-from p2ptrain.daemon.processes import command_line
+from p2ptrain.installation import environment, shell_line
 from p2ptrain.protocol.limits import GIB
 from p2ptrain.protocol.types import Seconds, clean
 from p2ptrain.trainer.process.hardware import ProbeRequest, ProbeResult, ProbeStage
@@ -32,6 +32,9 @@ FREE_MIN = GIB
 
 TURING, MAXWELL = (7, 5), (5, 0)
 """The oldest compute capabilities that torch's builds for CUDA 13 and for CUDA 12.6 have kernels for."""
+
+CUDA_12, CUDA_13, ROCM = "cu126", "cu130", "rocm7.2"
+"""Builds on PyTorch's index."""
 
 _WSL = Path("/usr/lib/wsl/lib/nvidia-smi")
 
@@ -88,7 +91,7 @@ def read_driver(text: str) -> tuple[str, str]:
 def gpu(cards: GraphicsCards, found: ProbeResult, wanted: str = "auto") -> Finding:
     """Check that training uses the best available device. `wanted` is the device setting."""
     if found.stage < ProbeStage.DEVICES:
-        return _probe_failed(found)
+        return _probe_failed(cards, found)
     if not found.chosen and not any(one.trouble for one in found.gpus):
         return failure(
             "gpu", found.trouble, "set `device` under [training] to an available device, or to auto"
@@ -98,31 +101,39 @@ def gpu(cards: GraphicsCards, found: ProbeResult, wanted: str = "auto") -> Findi
         return ok("gpu", f"not used: `device` is cpu; {found.chosen}")
     for one in found.gpus:
         if one.trouble:
-            repair = _repair(None if found.hip else one.capability)
+            repair = _repair(cards, None if found.hip else one.capability)
             return failure("gpu", f"{one.name} does not work: {one.trouble}", repair)
     if found.gpus:
         return _check_memory(found)
     return _unused(cards, found)
 
 
-def _repair(capability: tuple[int, int] | None) -> str:
+def _repair(cards: GraphicsCards, capability: tuple[int, int] | None) -> str:
     if capability is not None and capability < MAXWELL:
         return "no current torch supports this card: `p2ptrain config set training.device cpu`"
     if capability is not None and capability < TURING:  # `auto` goes by the driver, not by the card
-        return reinstall(backend="cu126")
-    return f"{reinstall()}; if that does not help, update the driver"
+        return reinstall(backend=CUDA_12)
+    return f"{reinstall(cards=cards)}; if that does not help, update the driver"
 
 
-def reinstall(python: str = sys.executable, backend: str = "auto") -> str:
-    """Return instructions for installing the torch build that suits this GPU."""
-    uv = "" if shutil.which("uv") else "install uv (docs.astral.sh/uv), then "
-    words = "uv", "pip", "install", "--python", python, "--reinstall-package", "torch"
-    return f"{uv}`{command_line(*words, '--torch-backend', backend, 'torch')}` installs the right torch"
+def reinstall(python: str = sys.executable, backend: str = "auto", cards: GraphicsCards | None = None) -> str:
+    """Say how the installer in use gets the torch build that suits `cards`, by default this computer's."""
+    found, index = replace(environment(), python=python), backend
+    if backend == "auto" and not (index := _build_for(cards or find_cards())):
+        backend = index = found.backend  # while a driver is broken, `auto` would choose the CPU
+    return f"`{shell_line(found.replace_torch(backend, index))}` installs the right torch"
 
 
-def _probe_failed(found: ProbeResult) -> Finding:
+def _build_for(cards: GraphicsCards) -> str:
+    """Choose as uv's `auto` does, for installers that cannot; empty without a working driver."""
+    if cards.driver:
+        return CUDA_13 if _major(cards.cuda) >= 13 else CUDA_12
+    return ROCM if cards.amd and not cards.nvidia else ""
+
+
+def _probe_failed(cards: GraphicsCards, found: ProbeResult) -> Finding:
     if found.trouble:
-        return failure("gpu", f"torch does not run: {found.trouble}", reinstall())
+        return failure("gpu", f"torch does not run: {found.trouble}", reinstall(cards=cards))
     what = "torch" if found.stage is ProbeStage.BEGUN else "the GPU's driver"
     return skipped("gpu", f"{what} did not answer in time; the computer may be busy")
 
@@ -146,10 +157,12 @@ def _unused(cards: GraphicsCards, found: ProbeResult) -> Finding:
             "gpu", f"an NVIDIA card without its driver; {seen}", "install NVIDIA's driver, and restart"
         )
     if cards.nvidia and not found.cuda:
-        return failure("gpu", f"an NVIDIA card, but this torch is for CPUs only; {seen}", reinstall())
+        return failure(
+            "gpu", f"an NVIDIA card, but this torch is for CPUs only; {seen}", reinstall(cards=cards)
+        )
     if cards.nvidia and _major(cards.cuda) < _major(found.cuda):
         old = f"NVIDIA driver {cards.driver} supports CUDA {cards.cuda}, but torch needs {found.cuda}; {seen}"
-        return failure("gpu", old, f"update the driver; or {reinstall()}")
+        return failure("gpu", old, f"update the driver; or {reinstall(cards=cards)}")
     if cards.nvidia:
         why = found.trouble or "torch sees no card"
         return failure(
@@ -158,7 +171,7 @@ def _unused(cards: GraphicsCards, found: ProbeResult) -> Finding:
             "restart the computer, then check `nvidia-smi`",
         )
     if cards.amd and not found.hip:
-        repair = f"if ROCm supports this card: {reinstall()}"
+        repair = f"if ROCm supports this card: {reinstall(cards=cards)}"
         return warning("gpu", f"an AMD card, but this torch lacks ROCm; {seen}", repair)
     return ok("gpu", f"none found; {seen}")
 
