@@ -6,7 +6,7 @@ import click
 
 from p2ptrain.cli.context import find_swarm, node_identity, pass_home
 from p2ptrain.cli.output import confirm, json_option, say, table, warn, write_json
-from p2ptrain.control.formatting import human_bytes, human_seconds
+from p2ptrain.control.formatting import human_bytes, human_seconds, is_helper
 from p2ptrain.control.svg import badge
 from p2ptrain.daemon.config import load_config
 from p2ptrain.daemon.credit import CreditFiles, read_checked, write_checked
@@ -57,6 +57,7 @@ def credit(
         write_json({"week": everyone.week, "own": own, "rows": rows}, json_file)
         return
     _show_own(own)
+    helpers, rows = [row for row in rows if is_helper(row)], [row for row in rows if not is_helper(row)]
     lines = [
         [str(place), row.name + " (you)" * (row == own.row), row.id[:8], row.card, *_cells(figures(row))]
         for place, row in enumerate(rows, start=1)
@@ -67,6 +68,10 @@ def credit(
     click.echo("\n" + (table([heading, *lines], "r   rrrr") if rows else "no members to list"))
     if len(lines) < len(rows):
         say(f"{len(rows) - len(lines)} more; --all lists them")
+    if helpers:
+        shown = [[row.name, row.id[:8], *_cells(figures(row))[1::2]] for row in helpers]
+        heading = ["helping without training", "id", *COLUMNS[1::2]]
+        click.echo("\n" + table([heading, *(shown if show_all else shown[:ROWS_SHOWN])], "  rr"))
     if everyone.rows:
         click.echo("\n* unverified: members count their own examples, and any peer can sign for bytes")
     if not all(row.confirmed for row in everyone.rows):

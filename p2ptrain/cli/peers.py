@@ -7,6 +7,7 @@ from p2ptrain.cli.main import DefaultGroup
 from p2ptrain.cli.output import json_option, say, table, write_json
 from p2ptrain.control.api import PeerCommand
 from p2ptrain.control.formatting import human_bytes, human_seconds, number, percent, round_trip
+from p2ptrain.control.progress import perplexity, progress_of
 from p2ptrain.daemon.home import Home
 from p2ptrain.protocol.errors import NotRunningError
 
@@ -34,7 +35,9 @@ def list_(home: Home, json_file: str | None) -> None:
         say("no peers yet; run `p2ptrain invite` to let others join")
         return
     traffic = {entry.peer: entry for entry in status.traffic}
-    rows = [["", "PEER", "NAME", "PATH", "RTT", "STEP", "LOSS", "ACCURACY", "↑", "↓", "SEEN", "ERROR"]]
+    is_text = progress_of(status).is_text
+    second = "PERPLEXITY" if is_text else "ACCURACY"
+    rows = [["", "PEER", "NAME", "PATH", "RTT", "STEP", "LOSS", second, "↑", "↓", "SEEN", "ERROR"]]
     for peer in status.node.peers:
         link = traffic[peer.peer]
         rows.append(
@@ -46,7 +49,7 @@ def list_(home: Home, json_file: str | None) -> None:
                 round_trip(link.rtt_s),
                 "bootstrap" if not peer.trains else "—" if peer.step is None else str(peer.step),
                 number(peer.loss),
-                percent(peer.accuracy),
+                perplexity(peer.loss) if is_text else percent(peer.accuracy),
                 human_bytes(link.bytes_sent),
                 human_bytes(link.bytes_received),
                 "—" if peer.age_s is None else human_seconds(peer.age_s),
@@ -54,7 +57,7 @@ def list_(home: Home, json_file: str | None) -> None:
             ]
         )
     click.echo(table(rows, right="    rrrrrrr"))
-    say("LOSS and ACCURACY are self-reported, on held-out data")
+    say(f"LOSS and {second} are self-reported, on held-out data")
 
 
 @peers.command(epilog="\b\nExample:\n  p2ptrain peers ban k3f7q2xw")

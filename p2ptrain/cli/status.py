@@ -14,14 +14,15 @@ import click
 from p2ptrain.cli.context import connect, pass_home
 from p2ptrain.cli.output import LINE_CHARS_MAX, Exit, json_option, paint, say, write_json
 from p2ptrain.cli.progress import status_line_hidden, waiting
-from p2ptrain.control import formatting
-from p2ptrain.control.api import DeviceView, Status
+from p2ptrain.control import formatting, progress
+from p2ptrain.control.api import Contribution, DeviceView, Status
 from p2ptrain.control.client import Client
-from p2ptrain.control.formatting import clock, human_bytes, human_seconds, number, percent
+from p2ptrain.control.formatting import clock, human_bytes, human_seconds
 from p2ptrain.control.recording import read_recording
 from p2ptrain.daemon.home import Home
+from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.protocol.errors import ConfigError, ControlError, writing
-from p2ptrain.protocol.types import clean
+from p2ptrain.protocol.types import clean, plural
 
 if TYPE_CHECKING:
     from p2ptrain_tui.theme import Graph
@@ -33,7 +34,7 @@ COLOURS = {"starting": "warning", "paused": "warning", "recovering": "failure"}
 UNHEALTHY_REASONS = ("disk_full",)
 """Pause reasons that need the user's attention."""
 
-AWAY_WIDTH = 79
+AWAY_WIDTH, SAMPLE_WIDTH = 79, 63
 WATCH_EVERY_S = 1.0
 FILE = click.Path(dir_okay=False, path_type=Path)
 CLEAR_SCREEN = "\x1b[H\x1b[J"
@@ -83,23 +84,23 @@ def _record(client: Client, json_file: str) -> None:
             file.flush()
 
 
-def headline(status: Status) -> str:
-    """Return the state and the training progress in one line."""
-    node = status.node
+def headline(status: Status, now: float | None = None) -> str:
+    """Return the state, the step and the loss in one line. `now` is Unix time."""
+    node, run, now = status.node, progress.progress_of(status), now or wall_clock().timestamp()
     glyph = paint(GLYPHS.get(node.state, "●"), COLOURS.get(node.state, "ok"))
     state = f"{formatting.state(status)} ".ljust(10)
     if node.state == "serving":
         return f"{glyph} {state}{status.swarm.name}"
     of = f" of {node.steps}" if node.steps else ""
-    measured = "" if node.measured_step in (None, node.step) else f" (step {node.measured_step})"
-    return (
-        f"{glyph} {state}{status.swarm.name}   step {node.step}{of}   "
-        f"held out: loss {number(node.loss)}, accuracy {percent(node.accuracy)}{measured}"
-    )
+    step = "" if node.measured_step in (None, node.step) else f"step {node.measured_step}"
+    when = ", ".join(filter(None, (step, progress.ago(progress.measured(run), now))))
+    loss = f"held out: {progress.quality(node.loss, node.accuracy, is_text=run.is_text)}"
+    loss = _aged(f"{loss} ({when})" if when else loss, progress.measured(run), now)
+    return f"{glyph} {state}{status.swarm.name}   step {node.step}{of}   {loss}"
 
 
-def format_status(status: Status) -> str:
-    node = status.node
+def format_status(status: Status, now: float | None = None) -> str:
+    node, run, now = status.node, progress.progress_of(status), now or wall_clock().timestamp()
     admits = "admitting, " if node.state == "serving" and status.swarm.issuer else ""
     lines = [
         ("why", f"{admits}{node.reason}{_until(node.until)}"),
@@ -125,13 +126,31 @@ def format_status(status: Status) -> str:
         ]
     if node.test_accuracy is not None or node.test_loss is not None:
         like = " like this node's" if node.is_personal else ""
-        measured = f"loss {number(node.test_loss)}, {percent(node.test_accuracy)} on test data{like}"
-        lines.append(("result", measured))
+        measured = progress.quality(node.test_loss, node.test_accuracy, is_text=run.is_text)
+        lines.append(("result", f"{measured} on test data{like}"))
+    lines.insert(0, ("progress", progress.sentence(run, now)))
     lines.append(("credit", formatting.credit(status.credit)))
     lines += [("milestone", formatting.milestone(one)) for one in status.milestones[-1:]]
     away = ["", *textwrap.wrap(clean(status.away, LINE_CHARS_MAX), AWAY_WIDTH)] if status.away else []
     rest = [f"  {name:<11} {clean(text, LINE_CHARS_MAX)}" for name, text in lines if text]
-    return "\n".join([headline(status), *rest, *away])
+    return "\n".join([headline(status, now), *rest, *_sample(status, now), *away])
+
+
+def _aged(text: str, time: float | None, now: float) -> str:
+    """Dim a figure that is old."""
+    return click.style(text, dim=True) if progress.is_old(time, now) else text
+
+
+def _sample(status: Status, now: float) -> list[str]:
+    """Quote the model, behind a bar so that it cannot pass for a line of the status."""
+    if (sample := status.sample) is None or not sample.text:
+        return []
+    rows = textwrap.wrap(
+        clean(" ".join(sample.text.split()), LINE_CHARS_MAX), SAMPLE_WIDTH, max_lines=3, placeholder=" …"
+    )
+    written = None if status.node.state == "finished" else sample.time
+    title = f"  {'sample':<11} at step {sample.step}, {progress.sample_age(sample.time, now)}"
+    return [title, *(f"  {'':<11} | {_aged(row, written, now)}" for row in rows)]
 
 
 def _device(device: DeviceView) -> str:
@@ -165,12 +184,14 @@ def _rules(status: Status) -> str:
 def _network(status: Status) -> str:
     peers, line = status.node.peers, status.line
     connected = sum(peer.connected for peer in peers)
+    servers = sum(peer.connected and not peer.trains for peer in peers)
+    among = f", including {plural(servers, 'bootstrap')}" if servers else ""
     relayed = sum(entry.path.startswith("relay") for entry in status.traffic)
     through = f", {relayed} through a relay" if relayed else ""
     now = f"now ↑ {human_bytes(line.up)}/s  ↓ {human_bytes(line.down)}/s   " if line.up or line.down else ""
     quota = f"   today {human_bytes(line.today)} of {human_bytes(line.today_max)}" if line.today_max else ""
     return (
-        f"{connected} of {len(peers)} peers connected{through}   {now}"
+        f"{connected} of {len(peers)} peers connected{among}{through}   {now}"
         f"since start ↑ {human_bytes(status.bytes_sent)}  ↓ {human_bytes(status.bytes_received)}{quota}"
     )
 
@@ -178,8 +199,12 @@ def _network(status: Status) -> str:
 def _contribution(status: Status) -> str:
     """Describe this node's samples and their share of the total that members report."""
     node = status.node
-    total = node.samples + sum(peer.samples or 0 for peer in node.peers)
-    share = f", {100 * node.samples / total:.1f} % of the total" if node.samples < total else ""
+    part = status.contribution
+    if part is None:  # an older daemon
+        total = node.samples + sum(peer.samples or 0 for peer in node.peers)
+        part = Contribution(node.samples, total, 100 * node.samples / (total or 1))
+    is_unreported = node.samples and not part.samples  # restarted, and not evaluated yet
+    share = f", {part.percent:.1f} % of the total" if part.samples < part.total and not is_unreported else ""
     by = f", started by {status.started_by}" if status.started_by else ""
     return f"{node.samples:,} samples{share}   up {human_seconds(status.uptime_s)}{by}"
 

@@ -170,6 +170,49 @@ class Milestone(Struct, frozen=True):
     quote: str = ""
 
 
+class Progress(Struct, frozen=True, kw_only=True):
+    """How far the run has come. Times are Unix time in seconds, and None means unknown.
+
+    steps, goal: those done and those planned; the goal is 0 if there is none.
+    is_joint: whether they are the steps of all members together. Otherwise they are this node's, or the
+        median member's if this node does not train.
+    step_tokens, goal_tokens: the tokens in a step, and the goal if it is set in tokens; otherwise 0.
+    is_text: whether the model is a language model, whose perplexity is `exp(loss)`.
+    ends: estimated from the last half hour; None while `steps` stands still.
+    advanced, measured: when `steps` last rose, and when this node's loss was measured.
+    """
+
+    steps: int = 0
+    goal: int = 0
+    is_joint: bool = False
+    step_tokens: int = 0
+    goal_tokens: int = 0
+    is_text: bool = False
+    is_finished: bool = False
+    ends: float | None = None
+    advanced: float | None = None
+    measured: float | None = None
+
+
+class RecentSample(Struct, frozen=True):
+    """What a language model wrote without a prompt. `time` is Unix time in seconds."""
+
+    time: float
+    step: int
+    text: str
+
+
+class Contribution(Struct, frozen=True):
+    """This node's part of the samples in all members' latest reports, including members that have left.
+
+    percent: rounded to a tenth, so that the members' figures add up to 100.
+    """
+
+    samples: int
+    total: int
+    percent: float
+
+
 class Status(Struct, frozen=True):
     """The state of a running daemon. Times are UTC, ISO 8601. Bytes are counted from its start.
 
@@ -214,6 +257,9 @@ class Status(Struct, frozen=True):
     milestones: tuple[Milestone, ...] = ()
     away: str = ""
     credit: OwnCredit | None = None
+    progress: Progress | None = None
+    sample: RecentSample | None = None
+    contribution: Contribution | None = None
 
 
 class Done(Struct, frozen=True):
@@ -414,6 +460,7 @@ class Sighting(Struct, frozen=True, kw_only=True):
 
     peer, name: its id and its sanitised name.
     samples: the total number of samples that it claims to have trained on.
+    trains: false for a bootstrap.
     """
 
     time: float
@@ -422,6 +469,7 @@ class Sighting(Struct, frozen=True, kw_only=True):
     name: str
     connected: bool
     samples: int
+    trains: bool = True
 
 
 class Event(Struct, frozen=True):

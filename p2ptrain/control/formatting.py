@@ -11,7 +11,7 @@ import msgspec
 from p2ptrain.control.api import Milestone, Setting, Status
 from p2ptrain.node.lifecycle import NodeView
 from p2ptrain.strategy.pacing import TogetherView
-from p2ptrain.swarm.credit import OwnCredit
+from p2ptrain.swarm.credit import CreditRow, OwnCredit
 
 T = TypeVar("T")
 
@@ -77,6 +77,18 @@ def percent(share: float | None, digits: int = 2) -> str:
     return "—" if share is None or share != share else f"{100 * share:.{digits}f} %"
 
 
+def percentages(parts: Sequence[float], digits: int = 0) -> list[float]:
+    """Return each part's share in per cent, rounded by largest remainder so that they add up to 100."""
+    total, units = sum(parts), 100 * 10**digits
+    if total <= 0:
+        return [0.0] * len(parts)
+    exact = [units * part / total for part in parts]
+    whole = [int(one) for one in exact]
+    for at in sorted(range(len(parts)), key=lambda at: whole[at] - exact[at])[: units - sum(whole)]:
+        whole[at] += 1
+    return [one / 10**digits for one in whole]
+
+
 def number(value: float | None) -> str:
     """Format a number to four significant digits; None and NaN become a dash."""
     return "—" if value is None or value != value else f"{value:.4g}"
@@ -140,6 +152,11 @@ def credit(own: OwnCredit | None, facts_max: int = 3) -> str:
     facts += [f"{human_bytes(total.served_bytes)} served"] if total.served_bytes else []
     facts.append(f"{human_seconds(total.online_s)} online")
     return ", ".join(facts[:facts_max]) + ("" if own.row.confirmed else " (unconfirmed)")
+
+
+def is_helper(row: CreditRow) -> bool:
+    """Return whether a member has only ever helped without training, as a bootstrap does."""
+    return row.card == "none" and not (row.total.training_s or row.total.examples)
 
 
 def exchanges(node: NodeView) -> str:

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from p2ptrain.control.api import Milestone
 from p2ptrain.control.formatting import human_bytes, human_seconds, milestone, number
 from p2ptrain.control.milestones import SOLO_S, newly_reached, sentence_of
+from p2ptrain.control.progress import TEXT_TASKS
 from p2ptrain.daemon.logs import logger
 from p2ptrain.daemon.trainer import TrainerProcess
 from p2ptrain.net.event_loop import in_daemon_thread, loop_time
@@ -137,11 +138,11 @@ class HighlightsRecord(Struct):
 def summarise(before: Tally, after: Tally, milestones: tuple[Milestone, ...]) -> str:
     """Describe the changes between two tallies; empty if there are none or little time has passed."""
     facts = ["the run finished"] if after.is_finished and not before.is_finished else []
+    if before.loss is not None and number(before.loss) != number(after.loss):
+        facts.append(f"the loss went from {number(before.loss)} to {number(after.loss)}")
     old, new = before.accuracy, after.accuracy
     if old is not None and new is not None and abs(new - old) > 1e-3:
         facts.append(f"accuracy went from {100 * old:.1f} % to {100 * new:.1f} %")
-    elif before.loss is not None and number(before.loss) != number(after.loss):
-        facts.append(f"the loss went from {number(before.loss)} to {number(after.loss)}")
     if after.samples > before.samples:
         facts.append(f"this computer trained on {after.samples - before.samples:,} examples")
     if (examples := after.credit.examples - before.credit.examples) > 0:
@@ -227,13 +228,14 @@ class Highlights:
             record.latest = replace(record.latest, credit=credit)
             record.seen = record.seen or (self._tally() if credit.served_bytes else None)
             return
-        record.latest = Tally(0.0, node.samples, node.loss, node.accuracy, credit, node.state == "finished")
+        accuracy = None if self._node.setup.manifest.task in TEXT_TASKS else node.accuracy
+        record.latest = Tally(0.0, node.samples, node.loss, accuracy, credit, node.state == "finished")
         record.seen = record.seen or self._tally()
         has_improved, self._best_loss = node.loss < self._best_loss, min(node.loss, self._best_loss)
         roles, samples = self._node.roles, [one.report.message.samples for one in self._node.ledger.entries()]
         measured: dict[str, float] = {"examples": sum(samples)}
         if node.measured_step or not roles.assignment.trains:  # untrained weights are right by chance
-            measured["accuracy"] = 100 * (node.accuracy or 0.0)
+            measured["accuracy"] = 100 * (accuracy or 0.0)
         if node.state == "training" and roles.assignment.trains:
             measured["computers"] = 1 + len(roles.partners) if node.step and roles.speed else 1
             solo_s = self._count_solo(node)

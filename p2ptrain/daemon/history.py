@@ -87,10 +87,10 @@ class PresenceTracker:
         self._boot = boot
         self._last: dict[str, Sighting] = {}
 
-    def changes(self, peers: Sequence[PeerView], time: float) -> list[Sighting]:
-        """Return the changes since the last call. `time` is a Unix timestamp."""
+    def changes(self, peers: Sequence[PeerView], time: float, *, is_last: bool = False) -> list[Sighting]:
+        """Return the changes since the last call, however small if it `is_last`. `time` is Unix time."""
         changed = []
-        for one in filter(self._is_new, peers):
+        for one in (peer for peer in peers if self._is_new(peer, is_last=is_last)):
             self._last[one.peer] = Sighting(
                 time=time,
                 boot=self._boot,
@@ -98,15 +98,20 @@ class PresenceTracker:
                 name=one.name,
                 connected=one.connected,
                 samples=one.samples or 0,
+                trains=one.trains,
             )
             changed.append(self._last[one.peer])
         return changed
 
-    def _is_new(self, peer: PeerView) -> bool:
+    def _is_new(self, peer: PeerView, *, is_last: bool) -> bool:
         samples, last = peer.samples or 0, self._last.get(peer.peer)
         if last is None:
             return len(self._last) < FOLLOWED_MAX and bool(peer.connected or samples)
-        return last.connected != peer.connected or samples > GROWTH * last.samples
+        growth = 1.0 if is_last or peer.finished else GROWTH  # final totals are exact, for the shares
+        return (last.connected, last.trains) != (
+            peer.connected,
+            peer.trains,
+        ) or samples > growth * last.samples
 
 
 class StructTable(Generic[T]):

@@ -263,8 +263,7 @@ class ProgressRecorder:
     def close(self) -> None:
         """Record the final state and close the history."""
         if self._timer is not None:
-            self._peers_checked_at = -PEERS_EVERY_S
-            self._write()
+            self._write(is_last=True)
             self._timer.cancel()
         if self._history is not None:
             self._history.close()
@@ -278,7 +277,7 @@ class ProgressRecorder:
     def _wait(self, seconds: Seconds) -> None:
         self._timer = asyncio.get_running_loop().call_later(seconds, self._write)
 
-    def _write(self) -> None:
+    def _write(self, *, is_last: bool = False) -> None:
         at, time = loop_time(), wall_clock().timestamp()
         self._is_soon = False
         self._wait(QUIET_S)
@@ -289,14 +288,14 @@ class ProgressRecorder:
         for one in entries:
             self._watch_feed.add(one)
         if self._history is not None:
-            for entry in [*entries, *self._sightings(at, time)]:
+            for entry in [*entries, *self._sightings(at, time, is_last=is_last)]:
                 self._history.add(entry)
 
-    def _sightings(self, at: Seconds, time: float) -> list[Sighting]:
-        if at - self._peers_checked_at < PEERS_EVERY_S:
+    def _sightings(self, at: Seconds, time: float, *, is_last: bool) -> list[Sighting]:
+        if at - self._peers_checked_at < PEERS_EVERY_S and not is_last:
             return []
         self._peers_checked_at = at
-        return self._presence.changes(self._node().peers, time)
+        return self._presence.changes(self._node().peers, time, is_last=is_last)
 
 
 class NoteLog:

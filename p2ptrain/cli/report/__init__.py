@@ -22,10 +22,18 @@ from p2ptrain.cli.output import json_option, say, write_json
 from p2ptrain.cli.plots import draw_report
 from p2ptrain.cli.report import charts
 from p2ptrain.cli.report.charts import ReportLink, curves
-from p2ptrain.cli.report.data import PeerActivity, ReportData, build_report_data, last_known, since_last_step
+from p2ptrain.cli.report.data import (
+    PeerActivity,
+    ReportData,
+    build_report_data,
+    last_known,
+    since_last_step,
+    with_totals,
+)
 from p2ptrain.control import svg
 from p2ptrain.control.api import PeerTraffic, Status
 from p2ptrain.control.formatting import human_bytes, human_seconds, lasting, number, percent, times_as_fast
+from p2ptrain.control.progress import TEXT_TASKS, perplexity
 from p2ptrain.control.svg import STYLE
 from p2ptrain.daemon.history import read, read_sightings
 from p2ptrain.daemon.home import Home
@@ -76,8 +84,9 @@ def report(
     if not points:
         raise ConfigError("nothing was recorded in that period", "leave out --since, or use a longer period")
     name, peer = (status.name, status.peer) if status else node_identity(home)
-    sightings = [item for item in read_sightings(folder.path) if item.time >= after]
-    data = build_report_data(points, sightings, name, peer)
+    history = read_sightings(folder.path)
+    sightings = [item for item in history if item.time >= after]
+    data = with_totals(build_report_data(points, sightings, name, peer), history, status)
     metadata = collect_metadata(folder, status, data.peers[0])
     if json_file is not None:
         write_json({"swarm": folder.swarm.hex(), "facts": metadata, "story": data}, json_file)
@@ -131,7 +140,7 @@ def render(data: ReportData, metadata: ReportMetadata, demo: DemoResult | None, 
     )
     pages.filters["coded"] = _mark_code
     started = datetime.fromtimestamp(data.began, UTC)
-    others = len(data.peers) - 1
+    others = sum(peer.trains and bool(peer.peer) for peer in data.peers) - 1
     with_ = f"with {plural(others, 'peer')}" if others > 0 else "alone so far"
     return pages.get_template("page.html").render(
         title=metadata.title,
@@ -164,9 +173,10 @@ def _key_figures(data: ReportData, metadata: ReportMetadata) -> list[tuple[str, 
         loss = last_known([item.loss for item in moments])
         accuracy = last_known([item.accuracy for item in moments])
         where = "held-out data"
+    is_text = metadata.task in TEXT_TASKS
     return [
-        (f"accuracy, {where}", percent(accuracy)),
         (f"loss, {where}", number(loss)),
+        (f"perplexity, {where}", perplexity(loss)) if is_text else (f"accuracy, {where}", percent(accuracy)),
         ("samples trained here", f"{moments[-1].samples:,}"),
         ("sent and received", human_bytes(moments[-1].bytes)),
         ("exchanges with peers", f"{data.rounds:,}"),
@@ -204,13 +214,13 @@ def _comparison(data: ReportData, metadata: ReportMetadata, demo: DemoResult | N
 
 
 def _contributions(data: ReportData, metadata: ReportMetadata) -> ReportSection:
-    own, peers = data.peers[0], data.peers
+    own, peers = data.peers[0], [peer for peer in data.peers if peer.trains]
     total = sum(peer.samples for peer in peers)
     sentences = []
     if total:
         sentences.append(
-            f"This computer did {100 * own.samples / total:.0f} % of the work: it trained on "
-            f"{own.samples:,} of the {total:,} samples reported by all members."
+            f"This computer did {charts.shares(peers)[0][2]:.0f} % of the work: it trained on "
+            f"{own.samples:,} of the {total:,} samples that all members have reported to it."
         )
     came, went = sum(peer.came for peer in peers), sum(peer.went for peer in peers)
     if came:
@@ -276,12 +286,14 @@ def links(traffic: Iterable[PeerTraffic], names: Mapping[str, str]) -> list[Repo
 
 
 def _settings(manifest: Manifest) -> dict[str, str]:
+    endless = "" if manifest.tokens else "until nothing improves"
     return {
         "task": f"{manifest.task}, version {manifest.task_version}",
         "settings of the task": _format_settings(manifest.task_config),
         "strategy": manifest.strategy,
         "settings of the strategy": _format_settings(manifest.strategy_config),
-        "steps of each member": f"{manifest.steps:,}" if manifest.steps else "until nothing improves",
+        "steps of each member": f"{manifest.steps:,}" if manifest.steps else endless,
+        "tokens of all members": f"{manifest.tokens:,}" if manifest.tokens else "",
         "training data": _format_settings(
             {name: value for name in PARTITION_FIELDS if (value := getattr(manifest, name))}
         ),

@@ -9,7 +9,7 @@ from markupsafe import Markup
 from msgspec import Struct
 
 from p2ptrain.cli.report.data import PeerActivity, ReportPoint, TimeSpent, since_last_step
-from p2ptrain.control.formatting import lasting, round_trip
+from p2ptrain.control.formatting import lasting, percentages, round_trip
 from p2ptrain.control.svg import (
     BYTES,
     PLAIN,
@@ -84,31 +84,39 @@ def _scale(moments: Sequence[ReportPoint], axis: _Axis) -> AxisScale:
 
 def _changes(moments: Sequence[ReportPoint], axis: _Axis, field: str) -> list[tuple[float, float]]:
     """Return a field's curve without the values that the history repeats between evaluations."""
-    points: list[tuple[float, float]] = []
+    points: list[tuple[float, float, float | None]] = []
     for moment in moments:
         at, value = getattr(moment, axis.field), getattr(moment, field)
         if moment.gap and axis.name == "time":
-            points.append((at, math.nan))
+            points.append((at, math.nan, None))
         if value is not None:
-            points.append((at, value))
-    measured = [next(group) for _, group in groupby(points, lambda point: point[1])]
-    return measured if measured[-1:] == points[-1:] else [*measured, points[-1]]
+            # An accuracy can be measured twice, and only a new loss tells that from a repeat.
+            points.append((at, value, moment.loss if field == "accuracy" else None))
+    return [
+        (at, value) for at, value, _ in (next(group) for _, group in groupby(points, lambda one: one[1:]))
+    ]
+
+
+def shares(peers: Sequence[PeerActivity]) -> list[tuple[str, int, float]]:
+    """Return the name, samples and percentage of each member that trains, this node first."""
+    peers = [peer for peer in peers if peer.trains]
+    shown, rest = _top_contributors(peers)
+    rows = [(peer.name, peer.samples) for peer in shown]
+    rows += [(f"{len(peers) - len(shown)} others", rest)] if rest else []
+    return [(*row, share) for row, share in zip(rows, percentages([row[1] for row in rows]), strict=True)]
 
 
 def samples(peers: Sequence[PeerActivity]) -> Markup:
     """Draw how much each member trained."""
-    shown, rest = _top_contributors(peers)
-    total = sum(peer.samples for peer in peers) or 1
-    rows = [(peer.name, peer.samples) for peer in shown]
-    rows += [(f"{len(peers) - len(shown)} others", rest)] if rest else []
-    longest = (WIDTH - NAME_WIDTH - 92) / max(1, *(count for _, count in rows))
+    rows = shares(peers)
+    longest = (WIDTH - NAME_WIDTH - 92) / max(1, *(count for _, count, _ in rows))
     parts = []
-    for index, (name, count) in enumerate(rows):
+    for index, (name, count, share) in enumerate(rows):
         py, width = ROW_HEIGHT * index, max(1.0, count * longest)
         style = "d" if index else "a"
         parts.append(_name(name, py, is_own=not index))
         parts.append(tag("rect", class_=style, x=NAME_WIDTH, y=py + 4, width=width, height=14, rx=2))
-        label = f"{_count(count)} · {100 * count / total:.0f} %"
+        label = f"{_count(count)} · {share:.0f} %"
         parts.append(tag("text", label, x=NAME_WIDTH + width + 6, y=py + 15))
     return svg(WIDTH, ROW_HEIGHT * len(rows) + 4, parts)
 
@@ -146,14 +154,15 @@ def time_spent(spent: TimeSpent) -> Markup:
         ("paused", spent.paused, "c"),
     ]
     parts, px, py = [], 0.0, 44
-    for name, seconds, style in kinds:
+    rounded = percentages([seconds for _, seconds, _ in kinds], 1)
+    for (name, seconds, style), percent in zip(kinds, rounded, strict=True):
         if not seconds:
             continue
         share = seconds / spent.total
         parts.append(tag("rect", class_=style, x=px, y=0, width=share * WIDTH, height=22))
         parts.append(tag("rect", class_=style, x=0, y=py - 9, width=10, height=10, rx=2))
         parts.append(tag("text", name, class_="name", x=18, y=py))
-        label = f"{100 * share:.1f} % · {lasting(seconds)}"
+        label = f"{percent:.1f} % · {lasting(seconds)}"
         parts.append(tag("text", label, x=WIDTH, y=py, text_anchor="end"))
         px, py = px + share * WIDTH, py + 20
     return svg(WIDTH, py - 12, parts)

@@ -5,8 +5,9 @@ from collections.abc import Sequence
 from itertools import groupby, pairwise
 
 from msgspec import Struct
+from msgspec.structs import replace
 
-from p2ptrain.control.api import Point, Sighting
+from p2ptrain.control.api import Point, Sighting, Status
 
 
 class ReportPoint(Struct, frozen=True):
@@ -48,6 +49,7 @@ class PeerActivity(Struct, frozen=True):
     samples: its self-reported lifetime total.
     there: (start, end) of each online period, in seconds since the first point.
     came, went: how often this node saw it connect and disconnect.
+    trains: false for a bootstrap.
     """
 
     peer: str
@@ -56,6 +58,7 @@ class PeerActivity(Struct, frozen=True):
     there: list[tuple[float, float]]
     came: int = 0
     went: int = 0
+    trains: bool = True
 
 
 class ReportData(Struct, frozen=True):
@@ -93,8 +96,14 @@ def build_report_data(
         spent=_spent(runs),
         rounds=round(sum(_increase(run, "rounds") for run in runs)),
         peers=[own, *_others(sightings, ends, began)],
-        speed=next(((item.computers, item.speedup) for item in reversed(points) if item.speedup), None),
+        speed=_speed(points),
     )
+
+
+def _speed(points: Sequence[Point]) -> tuple[int, float] | None:
+    """Return the last verdict on training together. A claim that was withdrawn later does not count."""
+    last = next((item for item in reversed(points) if item.speedup or item.computers > 1), None)
+    return (last.computers, last.speedup) if last and last.speedup else None
 
 
 def _moments(runs: list[list[Point]], began: float) -> list[ReportPoint]:
@@ -164,7 +173,24 @@ def _activity(seen: list[Sighting], ends: dict[int, float], began: float) -> Pee
         if since is not None and (following is None or following.boot != item.boot):
             there.append((since, max(since, ends.get(item.boot, at))))
             since = None
-    return PeerActivity(seen[-1].peer, seen[-1].name, max(item.samples for item in seen), there, came, went)
+    last, samples = seen[-1], max(item.samples for item in seen)
+    return PeerActivity(last.peer, last.name, samples, there, came, went, bool(last.trains or samples))
+
+
+def with_totals(data: ReportData, history: Sequence[Sighting], status: Status | None) -> ReportData:
+    """Give every member its lifetime total, also one that left before the period.
+
+    The history lags behind by up to 2 %, so a running daemon's reports take its place.
+    """
+    known = {one.peer: (one.name, one.samples) for one in history if one.samples}
+    if status is not None and status.contribution is not None and status.contribution.samples:
+        known |= {one.peer: (one.name or one.short, one.samples) for one in status.node.peers if one.samples}
+        known[status.peer] = status.name, status.contribution.samples
+        if (rest := status.contribution.total - sum(samples for _, samples in known.values())) > 0:
+            known[""] = "former members", rest
+    peers = [replace(one, samples=known.pop(one.peer, ("", one.samples))[1]) for one in data.peers]
+    peers += [PeerActivity(peer, name, samples, []) for peer, (name, samples) in known.items()]
+    return replace(data, peers=peers)
 
 
 def last_known(values: Sequence[float | None]) -> float | None:

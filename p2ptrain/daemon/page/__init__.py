@@ -34,6 +34,7 @@ from p2ptrain.daemon.page.summary import (
 )
 from p2ptrain.daemon.page.summary_writer import SummaryWriter
 from p2ptrain.daemon.status import Components
+from p2ptrain.installation import extras_for, source_url
 from p2ptrain.net.channel.server import peer_of, throttle
 from p2ptrain.net.event_loop import loop_time
 from p2ptrain.net.members.invite import decode_invite
@@ -238,7 +239,9 @@ class SwarmPage:
         self._note_profile()
         manifest, membership, state = self._manifest, self._network.membership, self._network.manager.state
         profile, credit = state.profile or Profile(), self._parts.credit.table()
-        progress = self._progress(profile)
+        training, run = self._parts.progress.computers(), self._parts.progress.view()
+        progress = self._progress(profile, training)
+        run = replace(run, is_finished=True, ends=None) if progress.is_finished else run
         senders = (one.author.peer for one in self._store.held if one.summary.sample is progress.sample)
         facts = content.PageFacts(
             id=membership.swarm.hex()[:ID_CHARS],
@@ -247,16 +250,21 @@ class SwarmPage:
             strategy=manifest.strategy,
             about=profile.about,
             licence=profile.licence,
-            source=next(iter(valid_pages([profile.source])), ""),
+            source=next(iter(valid_pages([profile.source])), source_url()),
+            extras=extras_for(manifest),
             url=next((page_url(base, membership.swarm) for base in valid_pages(profile.pages)), ""),
             invite=self._public_invite(profile),
             invite_mark=content.invite_mark(membership.root_key),
-            needs_files=manifest.reads_files,
+            needs_files=manifest.needs_files,
+            shares_data=manifest.shares_data,
             needs_code=manifest.is_attached or bool(modules_of(manifest)),
             is_attached=manifest.is_attached,
             online=len(self._parts.driver.node.members),
+            training=training,
             credited=len(credit.rows),
             credit=replace(credit, rows=credit.rows[:ROWS_MAX]),
+            run=run,
+            time=int(wall_clock().timestamp()),
             progress=progress,
             sample_by=next(map(short, senders), "") if progress.sample else "",
         )
@@ -264,7 +272,7 @@ class SwarmPage:
         bodies = {f"/j/{facts.id}/entry-points": encode_entry_points(entry_points, facts.invite)}
         if state.listing:
             bodies["/swarms.json"] = own_list(
-                self._identity, state.listing, wall_clock(), facts.online, entry_points
+                self._identity, state.listing, wall_clock(), facts.training, entry_points
             )
         replies = {path: WebResource(body, "application/json") for path, body in bodies.items()}
         headers = content.security_headers()
@@ -275,11 +283,14 @@ class SwarmPage:
         replies |= pages
         return WebSite(lambda path: replies.get(path) or self._badge(path), events, headers)
 
-    def _progress(self, profile: Profile) -> AgreedProgress:
+    def _progress(self, profile: Profile, training: int) -> AgreedProgress:
         summaries = [one.summary for one in self._store.held]
         if self._writer.latest and not self._gossip.has_exchanged:  # this node trains alone
             summaries = [self._writer.latest]
         progress = agree(summaries, wall_clock().timestamp())
+        # Witnesses of older versions claim a speedup whatever the data, and summaries outlive their authors.
+        if self._manifest.has_own_data or (training < 2 and not progress.is_finished):
+            progress = replace(progress, speedup=None)
         return progress if profile.samples else replace(progress, sample=None)
 
     def _public_invite(self, profile: Profile) -> str:

@@ -7,17 +7,17 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from functools import cache, partial
 from importlib.resources import files
-from itertools import groupby
 
 import jinja2
 import msgspec
-from markupsafe import Markup
+from markupsafe import Markup, escape
 from msgspec import Struct
 
-from p2ptrain.control import formatting, invites, svg
+from p2ptrain.control import formatting, invites, progress, svg
+from p2ptrain.control.api import Progress
 from p2ptrain.control.milestones import sentence_of
 from p2ptrain.daemon.page.server import WebResource
-from p2ptrain.daemon.page.summary import AgreedProgress, CurvePoint
+from p2ptrain.daemon.page.summary import AgreedProgress, CurvePoint, measurements
 from p2ptrain.protocol.types import clean
 from p2ptrain.swarm.credit import CreditTable
 from p2ptrain.trainer.process.messages import IMAGE_SIDE_MAX
@@ -27,8 +27,11 @@ SCRIPTS = ("page.js", "lean-qr.js")
 JPEG_START, JPEG_PREAMBLE, JPEG_FRAME = b"\xff\xd8", (b"\xff\xe0", b"\xff\xdb"), b"\xff\xc0"
 """The markers SOI, APP0 and DQT, and SOF0, whose segment holds the height and width."""
 
-LIVE_SECTIONS = ("intro", "figures", "sample", "progress", "members", "terms", "model")
+LIVE_SECTIONS = ("intro", "goal", "figures", "sample", "progress", "members", "terms", "model")
 """The template's blocks that the stream keeps up to date."""
+
+PULSE_S = 30
+"""One event changes this often, so that a browser can tell a quiet swarm from a lost connection."""
 
 
 class PageFacts(Struct, frozen=True, kw_only=True):
@@ -37,6 +40,9 @@ class PageFacts(Struct, frozen=True, kw_only=True):
     id: the start of the swarm's id, as in links.
     invite: the public invite, if there is one. `invite_mark` is part of every invite to this swarm.
     url: where the swarm's links lead, if its profile names a page.
+    extras: those that the install command needs.
+    online: all known members. `training` counts those that train now, which no bootstrap does.
+    run: how far the run has come, as the member that serves the page sees it at the Unix `time`.
     credit: the leading members of the `credited` ones.
     sample_by: the short id of the member that sent the sample, so that an owner can revoke it.
     """
@@ -59,6 +65,11 @@ class PageFacts(Struct, frozen=True, kw_only=True):
     credit: CreditTable = CreditTable("")
     progress: AgreedProgress = AgreedProgress()
     sample_by: str = ""
+    extras: tuple[str, ...] = ()
+    shares_data: bool = False
+    training: int = 0
+    run: Progress = Progress()
+    time: int = 0
 
 
 def invite_mark(root_key: bytes) -> str:
@@ -69,13 +80,15 @@ def invite_mark(root_key: bytes) -> str:
 def render(facts: PageFacts, *, is_preview: bool = False) -> tuple[dict[str, WebResource], tuple[bytes, ...]]:
     """Return the replies by path, and the stream's events. Links are relative, to work behind a proxy."""
     template, values = _template(), {**msgspec.structs.asdict(facts), "is_preview": is_preview}
+    values["curve"] = measurements(facts.progress.curve)
     replies = {"/page.json": WebResource(msgspec.json.encode(facts), "application/json")}
     for path, root in (("/", "./"), (f"/j/{facts.id}", "../")):
         replies[path] = WebResource(template.render(values, root=root).encode(), "text/html")
     replies |= {f"/{name}": WebResource(_static(name).encode(), "text/javascript") for name in SCRIPTS}
     context = template.new_context(values | {"root": "./"})
     events = [{"section": name, "html": "".join(template.blocks[name](context))} for name in LIVE_SECTIONS]
-    return replies, tuple(map(msgspec.json.encode, [*events, {"invite": facts.invite}]))
+    pulse = {"time": facts.time // PULSE_S * PULSE_S}
+    return replies, tuple(map(msgspec.json.encode, [*events, {"invite": facts.invite}, pulse]))
 
 
 @cache
@@ -108,7 +121,8 @@ def _template() -> jinja2.Template:
     )
     environment.filters.update(
         text=_text,
-        rounded=_rounded,
+        rounded=progress.rounded,
+        perplexity=progress.perplexity,
         image_url=_image_url,
         milestone=sentence_of,
         date=lambda time: f"{datetime.fromtimestamp(time, UTC):%d %b %Y, %H:%M} UTC",
@@ -117,21 +131,22 @@ def _template() -> jinja2.Template:
         size=formatting.human_bytes,
         duration=formatting.human_seconds,
     )
-    return environment.from_string(
-        _static("page.html"), {"style": _style(), "install": invites, "chart": _chart}
-    )
+    environment.tests["helper"] = formatting.is_helper
+    words = {"install": invites, "words": progress, "ending": _ending}
+    return environment.from_string(_static("page.html"), {"style": _style(), "chart": _chart, **words})
 
 
 def _text(text: str) -> str:
     return "\n".join(clean(line.replace("\t", " "), len(line)) for line in text.splitlines())
 
 
-def _rounded(count: int) -> str:
-    value = float(f"{count:.3g}")
-    for size, word in ((1e12, "trillion"), (1e9, "billion"), (1e6, "million")):
-        if value >= size:
-            return f"{value / size:g} {word}"
-    return f"{count:,}"
+def _ending(ends: float, now: int) -> Markup:
+    """Say when the run ends, in UTC. The script changes that to the visitor's time."""
+    text = progress.end(ends, datetime.fromtimestamp(now, UTC))
+    if ":" not in text:
+        return escape(text)
+    at = progress.round_end(ends, datetime.fromtimestamp(now, UTC))
+    return Markup('<time datetime="{}">{} UTC</time>').format(at.isoformat(timespec="minutes"), text)
 
 
 def _image_url(jpeg: bytes) -> str:
@@ -151,8 +166,6 @@ def _chart(curve: Sequence[CurvePoint], metric: str) -> Markup:
     known = [(one.time - curve[0].time, getattr(one, metric)) for one in curve]
     # Rounded, since an axis cannot be divided between values that are almost equal.
     points = [(at, float(f"{round(value, 9):.5g}")) for at, value in known if value is not None]
-    # A value repeats until the next evaluation, which would draw a staircase.
-    points = [*(next(run) for _, run in groupby(points[:-1], lambda point: point[1])), points[-1]]
     first, last = points[0][1], points[-1][1]
     limit = (3 * abs(first) or 1.0) if metric == "loss" else math.inf
     points = [(at, min(value, limit)) for at, value in points]

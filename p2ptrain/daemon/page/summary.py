@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from hashlib import blake2b
+from itertools import groupby
 from pathlib import Path
 from typing import Annotated, TypeVar
 
@@ -239,6 +240,11 @@ def extend(agreed: Curve, own: Curve) -> tuple[CurvePoint, ...]:
         curve.append(replace(next(recent, max(known, key=lambda point: point.time)), time=time))
         before = time
     return tuple(curve)
+
+
+def measurements(curve: Curve) -> list[CurvePoint]:
+    """Return the points that are news. A curve holds its value on every point until the next evaluation."""
+    return [next(run) for _, run in groupby(curve, lambda point: (point.loss, point.accuracy))]
 
 
 def sign_every_s(age_s: float) -> int:

@@ -47,9 +47,10 @@ SAMPLING_SHARE = 0.02
 def may_sample(manifest: Manifest, *, consents: bool) -> bool:
     """Return whether a member may publish samples, provided that the swarm wants them.
 
-    Where members bring different data, generated text could quote a member that has not consented.
+    Where members bring different data, generated text could quote a member that has not consented. Shared
+    data is the founder's, who decides in the profile.
     """
-    if manifest.task in PUBLIC_DATA_TASKS:
+    if manifest.task in PUBLIC_DATA_TASKS or (manifest.shares_data and manifest.task in ("text", "pictures")):
         return True
     return consents and (manifest.task == "pictures" or not manifest.has_own_data)
 
@@ -86,13 +87,14 @@ class SummaryWriter:
         # Witnesses sign at the same moments, so that summaries travel together. A paused one has no news.
         period = now // sign_every_s(age_s) if state in (State.TRAINING, State.FINISHED) else None
         has_result = self._parts.driver.node.view(loop_time(), with_peers=False).loss is not None
-        occasion = period, state, has_result, wants_sample, may_sign
+        has_sample = wants_sample and self._parts.progress.sample is not None
+        occasion = period, state, has_result, wants_sample, has_sample, may_sign
         if occasion == self._occasion or len(seniors) >= WITNESSES_MAX:
             return
         self._occasion = occasion
         measured = await asyncio.to_thread(_measurements, self._parts.folder.path)
         node = self._parts.driver.node.view(loop_time(), with_peers=False)
-        if node.loss is not None and (state is State.TRAINING or not measured):  # the history lags behind
+        if node.loss is not None and not (measured and measured[-1].loss == node.loss):  # the history lags
             measured.append(CurvePoint(now, node.loss, node.accuracy))
         own = [point for point in measured if self._store.founded <= point.time <= now]
         if not own:
@@ -121,6 +123,9 @@ class SummaryWriter:
 
     async def _newest_sample(self, now: int) -> PublicSample | None:
         """Return a new sample, or the previous one if the trainer cannot make one now."""
+        if self._parts.trainer.writes_text:  # `status` keeps a sample of a language model fresh anyway
+            kept = self._parts.progress.sample
+            return PublicSample(int(kept.time), kept.text[:SAMPLE_CHARS_MAX]) if kept else self._sample
         began = loop_time()
         if began >= self._sample_at and self._parts.driver.node.state in (State.TRAINING, State.FINISHED):
             with suppress(P2PTrainError, TimeoutError):

@@ -10,6 +10,7 @@ from textual.widgets import Input
 
 from p2ptrain_tui.connection import ViewModel
 from p2ptrain_tui.views.computer import greeting, headline, notice
+from p2ptrain_tui.views.training import goal
 from p2ptrain_tui.widgets import KeyBar, Panel, TabBar
 
 
@@ -29,6 +30,7 @@ class BaseScreen(Screen[None]):
 
     def compose(self) -> ComposeResult:
         yield Panel(lambda model, width, _: headline(model, width), id="headline")
+        yield Panel(goal, id="goal")
         yield Panel(lambda model, width, _: notice(model, width), id="notice")
         yield Panel(greeting, rows_max=6, id="greeting")
         yield TabBar(self.NAME)

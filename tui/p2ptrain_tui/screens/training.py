@@ -26,6 +26,8 @@ from p2ptrain_tui.views.training import (
     milestones,
     progress,
     run_details,
+    sample,
+    sample_title,
     time_spent,
     trend,
 )
@@ -36,7 +38,7 @@ class TrainingScreen(BaseScreen):
     NAME = "training"
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("t", "window", "Time", tooltip="Change the time range"),
-        Binding("l", "metric", "Metric", tooltip="Accuracy, loss or training loss"),
+        Binding("l", "metric", "Metric", tooltip="Loss, accuracy or training loss"),
         Binding("v", "sample", "Try the model", tooltip="Run the current model on an example"),
     ]
 
@@ -110,4 +112,10 @@ class OverviewScreen(BaseScreen):
             yield Panel(computer, computer_title, rows_max=12, id="computer")
             yield Panel(rules, "your rules", rows_max=10, id="rules")
             yield Panel(recent_events, "events", id="events")
-        yield Panel(leaderboard, "peers", rows_max=9, id="leaderboard")
+        with Vertical(id="swarm"):
+            yield Panel(sample, sample_title, rows_max=3, id="sample")
+            yield Panel(leaderboard, "peers", rows_max=9, id="leaderboard")
+
+    def show(self, model: ViewModel) -> None:
+        self.set_class(model.status.sample is not None, "-writes")
+        super().show(model)

@@ -4,9 +4,10 @@ import textwrap
 
 from rich.text import Text
 
-from p2ptrain.control import formatting
+from p2ptrain.control import formatting, progress
 from p2ptrain.control.api import DeviceView, LineView, RuleView, Status
 from p2ptrain.control.formatting import human_bytes, human_seconds, number, percent
+from p2ptrain.protocol.types import plural
 from p2ptrain_tui.connection import ViewModel
 from p2ptrain_tui.theme import BACKGROUND, BAD, DIM, GOOD, OTHER, WARN
 from p2ptrain_tui.views import count, end_time, fit, labelled, lines, safe_text, truncated, with_names
@@ -120,14 +121,22 @@ def headline(model: ViewModel, width: int) -> Text:
         of = f" of {count(node.steps)}" if node.steps else ""
         tested = node.test_loss is not None
         loss, accuracy = (node.test_loss, node.test_accuracy) if tested else (node.loss, node.accuracy)
-        on = "test " if tested else ""
+        on, run = "test " if tested else "", progress.progress_of(status)
+        measured = progress.measured(run)
+        style = DIM if progress.is_old(measured, model.time) else ""
+        shown = _named(f"{on}loss", number(loss), style)
+        if loss is not None and (age := progress.ago(measured, model.time)):
+            shown.append(f" ({age})", DIM)
+        second = ("perplexity", progress.perplexity(loss)) if run.is_text else ("accuracy", percent(accuracy))
         pieces += [
-            (2, _named("step", count(node.step) + of)),
-            (4, _named(f"{on}loss", number(loss))),
-            (1, _named(f"{on}accuracy", percent(accuracy))),
+            (4, _named("step", count(node.step) + of)),
+            (1, shown),
+            (2, _named(f"{on}{second[0]}", second[1], style)),
         ]
+    servers = sum(peer.connected and not peer.trains for peer in node.peers)
+    peers = _named("peers", str(connected - servers))
     pieces += [
-        (2, _named("peers", str(connected))),
+        (2, peers.append(f" + {plural(servers, 'bootstrap')}" if servers else "", DIM)),
         (5, _named("up", human_seconds(status.uptime_s))),
     ]
     return fit([piece for piece in pieces if not piece[1].plain.endswith("—")], width)
@@ -154,9 +163,10 @@ def _explanation(status: Status, now: float) -> tuple[str, str]:
         return node.reason, "5 logs"
     if status.asking:
         return "a computer on the local network wants to join", "a admit"
-    if node.state in ("training", "serving") and not node.peers:
-        return "no peers yet; training is faster with others", "i invite"
-    if node.state == "training" and not any(peer.connected for peer in node.peers):
+    others = [peer for peer in node.peers if peer.trains or node.state == "serving"]
+    if node.state in ("training", "serving") and not others:
+        return "no peers yet; others can train with you", "i invite"
+    if node.state == "training" and not any(peer.connected for peer in others):
         return "no other member is reachable; training continues alone", "d doctor"
     if status.role.why and status.role.name != "trainer":
         return status.role.why, ""
@@ -170,5 +180,5 @@ def _explanation(status: Status, now: float) -> tuple[str, str]:
     return node.reason, ""
 
 
-def _named(name: str, value: str) -> Text:
-    return Text.assemble((f"{name} ", DIM), value)
+def _named(name: str, value: str, style: str = "") -> Text:
+    return Text.assemble((f"{name} ", DIM), (value, style))

@@ -9,12 +9,12 @@ from rich.text import Text
 
 from p2ptrain.control.api import PeerTraffic
 from p2ptrain.control.formatting import human_bytes, human_seconds, number, percent, round_trip
+from p2ptrain.control.progress import OLD_S, perplexity, progress_of, quality
 from p2ptrain.node.lifecycle import PeerView
 from p2ptrain.protocol.types import clean
 from p2ptrain_tui.connection import ViewModel
 from p2ptrain_tui.theme import BAD, DIM, GOOD, OTHER, WARN
 from p2ptrain_tui.views import count, labelled, lines, paragraph, safe_text
-from p2ptrain_tui.views.charts import bar
 from p2ptrain_tui.views.computer import quota
 
 QUIET_S = 60.0
@@ -47,6 +47,7 @@ class PeerRow(NamedTuple):
     down: float
     age_s: float | None
     error: str
+    trains: bool = True
 
     @property
     def order(self) -> tuple[int, str]:
@@ -58,22 +59,22 @@ def rows(model: ViewModel) -> list[PeerRow]:
     node = model.status.node
     own = PeerRow(
         model.status.peer, model.status.name, True, "●", "you", GOOD, node.accuracy, node.loss, node.step,
-        "", None, model.rates[-1].up, model.rates[-1].down, None, "",
+        "", None, model.rates[-1].up, model.rates[-1].down, None, "", node.state != "serving",
     )  # fmt: skip
+    own = own if own.trains else own._replace(step=None)
     return [own, *(_row(peer, model.traffic.get(peer.peer)) for peer in node.peers)]
 
 
 def leaderboard(model: ViewModel, width: int, height: int) -> Text:
-    """Rank the members, best first. This node is always shown."""
-    known = sorted(rows(model), key=_quality)
-    if len(known) == 1:
+    """Rank the members that train, lowest loss first. This node is always shown if it is one."""
+    known = sorted((row for row in rows(model) if row.trains), key=_quality)
+    if all(row.you for row in known):
         return lines(Text("no peers yet", DIM), Text("i invite others", GOOD), width=width)
     shown = known if len(known) <= height else known[: max(1, height - 1)]
-    own = next(row for row in known if row.you)
-    if own not in shown:
+    own = next((row for row in known if row.you), None)
+    if own is not None and own not in shown:
         shown[-1] = own
-    bar_width = max(4, min(32, width - 36))
-    written = [_leaderboard_row(row, bar_width, width) for row in shown]
+    written = [_leaderboard_row(row, width, is_text=progress_of(model.status).is_text) for row in shown]
     if len(shown) < len(known):
         written.append(Text(f"and {len(known) - len(shown)} more; press 2", DIM))
     return lines(*written, width=width)
@@ -90,7 +91,7 @@ def details(row: PeerRow, model: ViewModel) -> list[Text]:
         labelled("state", Text(f"{row.symbol} {row.label}", row.style)),
         labelled("path", safe_text(row.path or "—")),
         labelled("traffic", exchanged),
-        labelled("result", f"accuracy {percent(row.accuracy)}, loss {number(row.loss)}"),
+        labelled("result", quality(row.loss, row.accuracy, is_text=progress_of(model.status).is_text)),
     ]
     if row.error:
         found.append(labelled("error", safe_text(row.error, WARN)))
@@ -102,10 +103,9 @@ def age(seconds: float | None) -> str:
     return "—" if seconds is None else " ".join(human_seconds(seconds).split(" ")[:2])
 
 
-def _quality(row: PeerRow) -> tuple[bool, float, float]:
-    """Sort by accuracy, then by loss. Peers that report neither come last."""
-    unknown = row.accuracy is None and row.loss is None
-    return unknown, -(row.accuracy or 0.0), row.loss if row.loss is not None else 0.0
+def _quality(row: PeerRow) -> tuple[bool, float]:
+    """Sort by loss. Peers that report none come last."""
+    return row.loss is None, row.loss or 0.0
 
 
 def _row(peer: PeerView, traffic: PeerTraffic | None) -> PeerRow:
@@ -114,7 +114,7 @@ def _row(peer: PeerView, traffic: PeerTraffic | None) -> PeerRow:
     return PeerRow(
         peer.peer, peer.name or peer.short, False, symbol, label, style, peer.accuracy, peer.loss, peer.step,
         path, traffic.rtt_s if traffic else None, traffic.up if traffic else 0.0,
-        traffic.down if traffic else 0.0, peer.age_s, peer.trouble,
+        traffic.down if traffic else 0.0, peer.age_s, peer.trouble, peer.trains,
     )  # fmt: skip
 
 
@@ -134,17 +134,18 @@ def _state(peer: PeerView, path: str) -> tuple[str, str, str]:
     return ("◆", "relayed", OTHER) if path.startswith("relay") else ("●", "training", GOOD)
 
 
-def _leaderboard_row(row: PeerRow, bar_width: int, width: int) -> Text:
+def _leaderboard_row(row: PeerRow, width: int, *, is_text: bool) -> Text:
     text = Text().append(f"{row.symbol} ", row.style).append_text(_name(row, 16))
-    if row.accuracy is not None:
-        text.append_text(bar(row.accuracy, bar_width, GOOD if row.you else DIM))
-        text.append(f" {100 * row.accuracy:5.1f} % ")
-    elif row.loss is not None:
-        text.append(f"loss {number(row.loss):<8}")
-    else:
-        text.append(f"{row.label:<8}", DIM)
+    if row.loss is None:
+        return text.append(row.label, DIM)
+    is_old = row.age_s is not None and row.age_s >= OLD_S
+    text.append("loss ", DIM).append(f"{number(row.loss):<7}", DIM if is_old else "")
+    second = f"perplexity {perplexity(row.loss)}" if is_text else f"accuracy {percent(row.accuracy, 1)}"
     route = row.path.partition(" ")[0] or row.label
-    return text.append(f" {route}", DIM) if width - text.cell_len > len(route) else text
+    for piece in (f"{age(row.age_s)} ago" if is_old else second, route):
+        if not piece.endswith("—") and width - text.cell_len > len(piece):
+            text.append(f" {piece} ", DIM)
+    return text
 
 
 def _name(row: PeerRow, width: int) -> Text:
@@ -210,8 +211,8 @@ def _rate(value: float) -> str:
 COLUMNS = (
     PeerColumn("state", 10, 0, _state_cell, lambda row: row.order, right=False),
     PeerColumn("peer", 16, 0, _name_cell, lambda row: row.name.lower(), right=False),
-    _numeric("accuracy", 8, 0, "accuracy", partial(percent, digits=1), descending=True),
-    _numeric("loss", 7, 3, "loss", number),
+    _numeric("loss", 7, 0, "loss", number),
+    _numeric("accuracy", 8, 3, "accuracy", partial(percent, digits=1), descending=True),
     _numeric("step", 8, 3, "step", count, descending=True),
     _numeric("RTT", 7, 1, "rtt_s", round_trip),
     _numeric("↑ /s", 8, 4, "up", _rate, descending=True),

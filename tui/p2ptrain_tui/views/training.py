@@ -2,14 +2,15 @@
 
 import textwrap
 from collections.abc import Callable
-from itertools import groupby, pairwise
+from itertools import groupby
 from typing import NamedTuple
 
 from msgspec.structs import replace
 from rich.text import Text
 
 from p2ptrain.control.api import Event, Point, Turn
-from p2ptrain.control.formatting import human_seconds, milestone, number, percent
+from p2ptrain.control.formatting import milestone, number, percent, percentages
+from p2ptrain.control.progress import ago, is_old, measured, progress_of, quality, sample_age, sentence
 from p2ptrain_tui.connection import ViewModel
 from p2ptrain_tui.theme import ALONE, DIM, FAINT, GOOD, OTHER, SHADE, WARN
 from p2ptrain_tui.views import (
@@ -35,7 +36,35 @@ TEMPLATES = {
 }
 """A template for each kind of `Turn`: {0} is `parents` and {1} is `how`."""
 
+GOAL_BAR_WIDTH = 24
+
 WINDOWS: dict[str, float | None] = {"all": None, "6 h": 6 * 3600.0, "1 h": 3600.0, "15 min": 900.0}
+
+
+def goal(model: ViewModel, width: int, height: int) -> Text:
+    """Show how far the run has come and when it will end, in one line."""
+    run = progress_of(model.status)
+    is_stale = not run.is_finished and run.ends is None and is_old(run.advanced, model.time)
+    text = Text().append(sentence(run, model.time), DIM if is_stale else "")
+    room = min(GOAL_BAR_WIDTH, width - text.cell_len - 1)
+    if not run.goal or room < 4:
+        return lines(text, width=width)
+    return bar(run.steps / run.goal, room, DIM if is_stale else GOOD).append(" ").append_text(text)
+
+
+def sample(model: ViewModel, width: int, height: int) -> Text:
+    """Show what the model wrote last."""
+    if (written := model.status.sample) is None:
+        return Text()
+    style = DIM if is_old(written.time, model.time) and model.status.node.state != "finished" else ""
+    rows = textwrap.wrap(" ".join(written.text.split()), max(10, width))
+    return lines(*(safe_text(row, style) for row in rows[:height]), width=width)
+
+
+def sample_title(model: ViewModel, width: int) -> Text:
+    written = model.status.sample
+    age = sample_age(written.time, model.time) if written else ""
+    return fit([(0, Text("the model writes")), (1, Text(age, DIM))], width, "  ")
 
 
 def run_details(model: ViewModel, width: int, height: int) -> Text:
@@ -46,11 +75,10 @@ def run_details(model: ViewModel, width: int, height: int) -> Text:
         labelled("size", f"{count(node.parameters)} parameters, sent as {swarm.codec}"),
         labelled("best", f"loss {number(node.best_loss)}"),
         labelled("saved", f"step {node.saved_step}"),
-        labelled("remaining", _remaining(model)),
     ]
     if node.test_loss is not None or node.test_accuracy is not None:
-        accuracy = f", {percent(node.test_accuracy)}" if node.test_accuracy is not None else ""
-        rows.insert(0, labelled("test", Text(f"loss {number(node.test_loss)}{accuracy}", f"bold {GOOD}")))
+        result = quality(node.test_loss, node.test_accuracy, is_text=progress_of(model.status).is_text)
+        rows.insert(0, labelled("test", Text(result, f"bold {GOOD}")))
     return lines(*rows[:height], width=width)
 
 
@@ -60,12 +88,13 @@ def time_spent(model: ViewModel, width: int, height: int) -> Text:
     total = model.status.uptime_s
     if last is None or not total or not last.compute_s:
         return Text("no data yet", DIM)
-    parts = (("training", last.compute_s, GOOD), ("exchanges", last.exchange_s, OTHER))
+    parts = ("training", GOOD), ("exchanges", OTHER), ("waiting", WARN)
     waits = max(0.0, total - last.compute_s - last.exchange_s)
-    rows = []
-    for name, seconds, style in (*parts, ("waiting", waits, WARN)):
-        share = seconds / total
-        rows.append(labelled(name, bar(share, max(4, width - 18), style).append(f" {100 * share:3.0f} %")))
+    shares = percentages([last.compute_s, last.exchange_s, waits])
+    rows = [
+        labelled(name, bar(share / 100, max(4, width - 18), style).append(f" {share:3.0f} %"))
+        for (name, style), share in zip(parts, shares, strict=True)
+    ]
     return lines(*rows[:height], width=width)
 
 
@@ -115,21 +144,6 @@ def _turns(same: list[Turn], model: ViewModel) -> Text:
     return row.append_text(safe_text(text)).append(f"{repeat_count(same)}, step {last.step}", DIM)
 
 
-def _remaining(model: ViewModel) -> str:
-    """Estimate the remaining time from the speed of the last five minutes."""
-    node = model.status.node
-    if node.state == "finished":
-        return "finished"
-    if not node.steps:
-        return "no step limit"
-    recent = [point for point in model.points if model.time - point.time < 300 and point.state == "training"]
-    steps = recent[-1].step - recent[0].step if len(recent) > 1 else 0
-    if steps <= 0:
-        return f"{node.steps - node.step} steps"
-    left = max(0, node.steps - recent[-1].step) * (recent[-1].time - recent[0].time) / steps
-    return f"{max(0, node.steps - node.step)} steps, about {human_seconds(left)}"
-
-
 class ChartMetric(NamedTuple):
     """A field of `Point` that can be plotted."""
 
@@ -142,12 +156,12 @@ class ChartMetric(NamedTuple):
 ACCURACY = ChartMetric("accuracy", "accuracy", lambda y: f"{100 * y:.4g} %", higher_is_better=True)
 LOSS = ChartMetric("loss", "loss", number)
 TRAINING = ChartMetric("train_loss", "training loss", number)
-METRICS = (ACCURACY, LOSS, TRAINING)
+METRICS = (LOSS, ACCURACY, TRAINING)
 
 
 def default_metric(model: ViewModel) -> ChartMetric:
-    """Prefer accuracy if the task reports it, since it is easier to interpret than loss."""
-    return ACCURACY if any(point.accuracy is not None for point in model.points) else LOSS
+    """Return the loss: every task has one, and it still moves when the accuracy no longer does."""
+    return LOSS
 
 
 def progress(
@@ -185,11 +199,12 @@ def _is_by_minute(model: ViewModel, metric: ChartMetric) -> bool:
 
 
 def series(points: list[Point], metric: ChartMetric) -> list[tuple[float, float]]:
-    """Return (step, value) for the first point, the last point, and every change of value."""
-    all_ = [(float(_step(point, metric)), getattr(point, metric.field)) for point in points]
-    known = [one for one in all_ if one[1] is not None]
-    changed = [one for before, one in pairwise(known) if one[1] != before[1]]
-    return sorted({*known[:1], *changed, *known[-1:]})
+    """Return (step, value) for each measurement. Points repeat the last one until there is another."""
+    known = [point for point in points if getattr(point, metric.field) is not None]
+    # An accuracy can be measured twice, and only a new loss tells that from a repeat.
+    runs = groupby(known, lambda one: one.train_loss if metric is TRAINING else (one.loss, one.accuracy))
+    first = (next(run) for _, run in runs)
+    return sorted({(float(_step(point, metric)), getattr(point, metric.field)) for point in first})
 
 
 def _step(point: Point, metric: ChartMetric) -> int:
@@ -203,7 +218,10 @@ def trend(model: ViewModel, width: int, metric: ChartMetric | None = None) -> Te
     known = [value for point in model.points if (value := getattr(point, metric.field)) is not None]
     if not known:
         return Text(metric.title)
-    now = Text.assemble(f"{metric.title} ", (_exact(known[-1], metric), "bold"))
+    time = None if metric is TRAINING else measured(progress_of(model.status))
+    style = DIM if is_old(time, model.time) else "bold"
+    now = Text.assemble(f"{metric.title} ", (_exact(known[-1], metric), style))
+    now.append(f" ({age})" if (age := ago(time, model.time)) else "", DIM)
     now.append(" by minute" if _is_by_minute(model, metric) else "", DIM)
     best = max(known) if metric.higher_is_better else min(known)
     return fit([(0, now), (1, Text(f"best {_exact(best, metric)}", DIM))], width, "  ")

@@ -10,6 +10,7 @@ const byId = (id) => document.getElementById(id);
 const join = byId("join");
 let invitation = "";
 let stream;
+let heardAt = Date.now();
 
 function showInvite() {
   const { swarm, mark, url, preview, invite: publicInvite } = join.dataset;
@@ -58,7 +59,27 @@ function enableCopy(button, text) {
   });
 }
 
+// The server writes times in UTC, since it does not know the visitor's zone.
+function localise(element) {
+  for (const time of element.querySelectorAll("time")) {
+    const at = new Date(time.dateTime);
+    const day = at.toDateString() === new Date().toDateString() ? {} : { weekday: "long" };
+    time.textContent = `about ${at.toLocaleString("en-GB", { ...day, hour: "2-digit", minute: "2-digit" })}`;
+  }
+}
+
+// Without updates, every figure and every stated age stands still.
+function showStaleness() {
+  const minutes = Math.floor((Date.now() - heardAt) / 60000);
+  const isStale = minutes >= 2;
+  document.body.classList.toggle("stale", isStale);
+  byId("stale").hidden = !isStale;
+  if (isStale) byId("stale").textContent = `This page was last updated ${minutes} min ago.`;
+}
+
 function update({ section, html, invite, gone }) {
+  heardAt = Date.now();
+  showStaleness();
   if (gone) location.reload();
   if (invite !== undefined && invite !== join.dataset.invite) {
     join.dataset.invite = invite;
@@ -68,6 +89,7 @@ function update({ section, html, invite, gone }) {
   // Replacing a section would take the keyboard focus from its reader.
   if (!element || element.contains(document.activeElement)) return;
   element.innerHTML = html; // from the page's own template, which has escaped it
+  localise(element);
   for (const link of element.querySelectorAll("a")) link.href = new URL(link.getAttribute("href"), root);
 }
 
@@ -95,5 +117,7 @@ byId("live").parentElement.hidden = false;
 byId("live").addEventListener("change", follow);
 document.addEventListener("visibilitychange", follow);
 window.addEventListener("hashchange", showInvite);
+setInterval(showStaleness, 10000);
+localise(document);
 showInvite();
 follow();
