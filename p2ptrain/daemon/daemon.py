@@ -25,6 +25,7 @@ from p2ptrain.daemon.logs import log_loop_error, logger
 from p2ptrain.daemon.network import SwarmNetwork
 from p2ptrain.daemon.page import SwarmPage
 from p2ptrain.daemon.peer_book import PeerBook
+from p2ptrain.daemon.progress import ProgressTracker
 from p2ptrain.daemon.reachability import given_addresses
 from p2ptrain.daemon.recorder import NoteLog, ProgressRecorder, TrainingMeter, WatchFeed
 from p2ptrain.daemon.resources.enforcer import ResourceEnforcer, Sensors
@@ -130,6 +131,7 @@ class Daemon:
             self._recorder.start()
             self._credit.start()
             self._background.start(self._highlights.run())
+            self._background.start(self._progress.run())
             self._background.start(self._page.run())
             self._background.start(self._stop_when_lost())
             # Only the user can restart an attached loop.
@@ -247,6 +249,7 @@ class Daemon:
         self._driver.feed(inputs.Crowded())
 
     def _build_control(self) -> None:
+        self._progress = ProgressTracker(self._folder.path, self._driver.node, self._trainer)
         parts = Components(
             home=self._home,
             folder=self._folder,
@@ -264,6 +267,7 @@ class Daemon:
             credit=self._credit,
             roles=self._roles,
             highlights=self._highlights,
+            progress=self._progress,
         )
         self._page = SwarmPage(parts, self._identity)
         self._page.configure(self._config)

@@ -20,6 +20,7 @@ from p2ptrain.daemon.history import read
 from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.network import SwarmNetwork
 from p2ptrain.daemon.peer_book import PeerBook
+from p2ptrain.daemon.progress import ProgressTracker
 from p2ptrain.daemon.recorder import NoteLog
 from p2ptrain.daemon.resources.enforcer import ResourceEnforcer
 from p2ptrain.daemon.roles import RoleManager
@@ -68,6 +69,7 @@ class Components:
     credit: CreditService
     roles: RoleManager
     highlights: Highlights
+    progress: ProgressTracker
 
 
 class StatusReporter:
@@ -116,6 +118,9 @@ class StatusReporter:
             milestones=parts.highlights.milestones,
             away=parts.highlights.away,
             credit=parts.credit.own(),
+            progress=parts.progress.view(),
+            sample=parts.progress.sample,
+            contribution=parts.progress.contribution(),
         )
 
     def _refusals(self) -> str:
