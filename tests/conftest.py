@@ -14,6 +14,8 @@ import pytest
 from filelock import FileLock
 from hypothesis import settings
 
+from tests.daemon.startup.stand_in import FAILURES
+
 settings.register_profile("house", deadline=None, print_blob=True, max_examples=50)
 settings.load_profile("house")
 
@@ -81,6 +83,24 @@ def sealed(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> I
     _sealed = True
     yield
     _sealed = False
+
+
+@pytest.fixture(autouse=True, scope="session")
+def stand_in_failures(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The file in which child processes report a stand-in that could not be installed."""
+    path = tmp_path_factory.mktemp("stand-ins") / "failures"
+    os.environ[FAILURES] = str(path)
+    return path
+
+
+@pytest.fixture(autouse=True)
+def stand_ins_in_force(stand_in_failures: Path) -> Iterator[None]:
+    """Fail a test if a stand-in died, even in a process that the test ignores or expects to fail."""
+    yield
+    if stand_in_failures.exists():
+        report = stand_in_failures.read_text()
+        stand_in_failures.unlink()
+        pytest.fail(report, pytrace=False)
 
 
 @pytest.fixture(autouse=True)

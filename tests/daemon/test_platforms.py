@@ -45,6 +45,8 @@ def test_two_daemons_train_under_windows_restrictions(homes, tmp_path, monkeypat
     for home in (first, second):
         status = home.until(lambda s: s.notes.get("averaged", 0) > 3 and s.node.saved_step, "no exchanges")
     assert psutil.Process(status.trainer_pid).parent().ppid() == status.pid, "not the launcher's"
+    for pid in (first.now().pid, status.pid, status.trainer_pid):
+        assert (tmp_path / f"{pid}.pid").exists(), "it runs without the restrictions"
     for home in (first, second):
         assert home.call("stop").code == 0
         assert "internal error" not in home.log

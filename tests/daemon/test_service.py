@@ -44,6 +44,7 @@ def user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         (programs / name).write_text(script)
         (programs / name).chmod(0o755)
     monkeypatch.setenv("PATH", str(programs), prepend=":")
+    assert all(shutil.which(one.name) == str(one) for one in programs.iterdir()), "a real tool would run"
     monkeypatch.setenv("CALLS", str(tmp_path / "calls"))
     monkeypatch.setenv("HOME", str(tmp_path / "user"))
     monkeypatch.delenv("XDG_CONFIG_HOME", raising=False)

@@ -180,6 +180,8 @@ async def test_a_relay_sees_nothing(three, until, tmp_path, monkeypatch):
 async def test_a_changed_bit_ends_the_connection(three, tmp_path, monkeypatch, at):
     caller, _, called = three
     monkeypatch.setattr(relay, "splice", Tap(flip_at=at).splice)
+    if at == 3:  # the record's length: with some versions of OpenSSL it grows, and only the timeout ends it
+        monkeypatch.setattr("p2ptrain.net.channel.server.HANDSHAKE_S", 2.0)
     blob = blob_of(tmp_path, 600_000)
     with pytest.raises((aiohttp.ClientError, OSError)):
         async with caller.transport.get(called.peer, f"/v1/blob/{blob}") as answer:

@@ -76,6 +76,7 @@ class Graph:
 
 class Thread(threading.local):
     target = stream = graph = None
+    sees_kernels = sees_calls = False
 
 
 class Gpu:
@@ -187,7 +188,7 @@ class Kernels(TorchDispatchMode):
 
     def __torch_dispatch__(self, func, types, args=(), kwargs=None):
         gpu, kwargs, name = self.gpu, kwargs or {}, func.overloadpacket.__name__
-        given = tensors(args, kwargs)
+        given, gpu.thread.sees_kernels = tensors(args, kwargs), True
         if gpu.device not in (*map(device_of, given), gpu.thread.target):
             return func(*args, **kwargs)
         checked = (
@@ -221,6 +222,7 @@ class Calls(TorchFunctionMode):
 
     def __torch_function__(self, func, types, args=(), kwargs=None):
         kwargs, name = dict(kwargs or {}), getattr(func, "__name__", "")
+        self.gpu.thread.sees_calls = True
         if name in ("to", "cpu", "pin_memory", "record_stream"):
             return getattr(self, name)(*args, **kwargs)
         if name == "numpy" and device_of(args[0]) != CPU:
@@ -262,6 +264,17 @@ class Calls(TorchFunctionMode):
 
 
 @contextmanager
+def intercepting(gpu):
+    """Pass this thread's calls and kernels through the GPU, and prove that they arrive."""
+    gpu.thread.sees_kernels = gpu.thread.sees_calls = False
+    with Kernels(gpu), Calls(gpu):
+        torch.zeros(1, device=CPU)
+        assert gpu.thread.sees_kernels, "the fake GPU sees no kernels"
+        assert gpu.thread.sees_calls, "the fake GPU sees no calls"
+        yield
+
+
+@contextmanager
 def plugged_in(gpu):
     """Install the GPU, including in threads that start meanwhile."""
     import torch._dynamo  # optimisers load it late, and it looks at `torch.cuda`
@@ -269,7 +282,7 @@ def plugged_in(gpu):
     run = threading.Thread.run
 
     def run_with_it(thread):
-        with Kernels(gpu), Calls(gpu):
+        with intercepting(gpu):
             run(thread)
 
     with pytest.MonkeyPatch.context() as patch:
@@ -279,5 +292,5 @@ def plugged_in(gpu):
         patch.setattr(torch.Tensor, "device", property(device_of))
         patch.setattr(torch.Tensor, "record_stream", lambda *args: Calls(gpu).record_stream(*args))
         patch.setattr(threading.Thread, "run", run_with_it)
-        with Kernels(gpu), Calls(gpu):
+        with intercepting(gpu):
             yield gpu

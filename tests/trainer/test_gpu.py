@@ -42,6 +42,11 @@ def test_the_fake_enforces_gpu_rules():
         torch.ones(3, device="mps").double()
 
 
+def test_the_fake_is_in_force_in_other_threads():
+    with plugged_in(Gpu()), ThreadPoolExecutor(1) as pool, pytest.raises(RuntimeError, match="same device"):
+        pool.submit(lambda: torch.ones(3, device="cuda") + torch.ones(3)).result()
+
+
 def every_effect(one):
     """Run every effect and return the losses. Another thread writes files, as in the trainer process."""
     with ThreadPoolExecutor(1) as files:

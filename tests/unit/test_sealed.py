@@ -6,6 +6,8 @@ from collections.abc import Callable
 
 import pytest
 
+from tests.conftest import SEALED
+
 
 @pytest.mark.parametrize(
     "use",
@@ -25,3 +27,8 @@ def test_a_unit_test_cannot_use_the_network(use: Callable[[], object]) -> None:
 def test_a_unit_test_cannot_read_the_clock(clock: str) -> None:
     with pytest.raises(AssertionError, match=f"may not use time.{clock}"):
         getattr(time, clock)()
+
+
+def test_every_sealed_folder_exists() -> None:
+    """A folder that is renamed would lose its seal unnoticed."""
+    assert [folder for folder in SEALED if not folder.is_dir()] == []

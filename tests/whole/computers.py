@@ -319,6 +319,7 @@ def simulated(world: World) -> Iterator[World]:
             (Node, "handle", _observed(Node.handle)),
         ):
             stack.enter_context(patch.object(module, name, value))
+        assert certificates.wall_clock() == _clock(world, base).now(), "the calendar is not the world's"
         if not world.real:
             stack.enter_context(seal.cheap(loop))
         stack.enter_context(_listening(world))

@@ -19,6 +19,7 @@ from typing import Any
 from unittest.mock import patch
 
 import msgspec
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from p2ptrain.net.members import succession
 from p2ptrain.net.trust import certificates, tls
@@ -245,4 +246,7 @@ def cheap(loop: VirtualLoop) -> Iterator[None]:
         patch.object(succession, "verify", _verify),
         patch.object(Opener, "_open", _open_once(Opener._open)),
     ):
+        identity = Identity(Ed25519PrivateKey.from_private_bytes(bytes(32)))
+        assert identity.sign(b"") == _tag(identity.peer, b""), "signatures are not stubbed"
+        assert isinstance(tls.joining_context(), _Context), "TLS is not stubbed"
         yield

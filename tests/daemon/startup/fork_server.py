@@ -147,7 +147,7 @@ def main():
     if is_daemon and not (pid := os.fork()):
         client.close()
         os.setsid()
-        import_module("sitecustomize").shorten_timers()
+        import_module("shortcuts").shorten_timers()
         runpy.run_module("p2ptrain", run_name="__main__")  # exits
     try:
         if is_daemon:

@@ -1,38 +1,5 @@
-"""Runs at the start of every Python process that a test starts. See the fixtures in `daemon/conftest.py`."""
+"""Runs at the start of every Python process that a test starts."""
 
-import atexit
-import gc
-import os
-import sys
-from importlib import import_module
+from stand_in import install
 
-TIMERS = (
-    ("daemon.contacts", "SAVE_EVERY_S", 0.1),
-    ("daemon.history", "BATCH_S", 0.1),
-    ("daemon.resources.enforcer", "UNLOAD_AFTER_S", 1.0),
-    ("node.node", "CHECKPOINT_MIN_S", 2.0),
-    ("swarm.neighbours", "MAINTAIN_EVERY_S", 1.0),
-    ("swarm.neighbours", "BACKOFF_MAX_S", 2.0),
-)
-
-TORCH_PROGRAMS = {"p2ptrain.trainer.process.worker", "p2ptrain.trainer.process.probe"}
-
-
-def shorten_timers():
-    if "start" in sys.orig_argv and "TEST_SHORT_TIMERS" in os.environ:
-        for path, name, seconds in TIMERS:
-            module = import_module(f"p2ptrain.{path}")
-            if not hasattr(module, name):
-                sys.exit(f"{path} has no {name}")
-            setattr(module, name, seconds)
-
-
-# Garbage collection takes a third of a short process's time. The one whose memory is measured keeps it.
-if "tests.net.hardened" not in sys.orig_argv:
-    gc.set_threshold(200_000)
-    atexit.register(gc.freeze)
-
-if TORCH_PROGRAMS & set(sys.orig_argv) and (address := os.environ.get("TEST_FORK_SERVER")):
-    import_module("fork_server").launch(address)
-
-shorten_timers()
+install("shortcuts")

@@ -1,43 +1,6 @@
-"""Imitates Windows in every Python process that has this folder on its path.
+"""Imitates Windows in every Python process that has this folder on its path, ahead of `../startup`."""
 
-Its `python` starts the real one as a child; a file that is open or mapped cannot be replaced or deleted; TCP
-has no user timeout; ports cannot be shared; the event loop has no signal handlers.
-"""
+from stand_in import install
 
-import asyncio
-import contextlib
-import os
-import runpy
-import socket
-import sys
-from pathlib import Path
-
-runpy.run_path(str(Path(__file__).parents[1] / "startup" / "sitecustomize.py"))  # this file hides it
-
-FOLDER = Path(os.environ["WINDOWS_FOLDER"])
-sys.executable = str(FOLDER / "python")
-(FOLDER / f"{os.getpid()}.pid").touch()
-
-for option in ("TCP_USER_TIMEOUT", "TCP_NOTSENT_LOWAT", "SO_REUSEPORT"):
-    delattr(socket, option)
-asyncio.SelectorEventLoop.add_signal_handler = asyncio.AbstractEventLoop.add_signal_handler
-
-
-def is_open(path):
-    for one in FOLDER.glob("*.pid"):
-        process = Path("/proc", one.stem)
-        with contextlib.suppress(OSError):
-            opened = map(os.path.realpath, (process / "fd").iterdir())
-            if path in opened or f"{path}\n" in (process / "maps").read_text():
-                return True
-    return False
-
-
-def refuse_shared(event, arguments):
-    for name in arguments[: {"os.rename": 2, "os.remove": 1}.get(event, 0)]:
-        path = os.path.abspath(name)
-        if path.startswith(str(FOLDER)) and not path.endswith(".lock") and is_open(path):
-            raise PermissionError(13, "it is being used by another process", path)
-
-
-sys.addaudithook(refuse_shared)
+install("restrictions")  # first, because the shortcuts import p2ptrain, which looks at the system as it loads
+install("shortcuts")
