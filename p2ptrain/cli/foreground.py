@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 from msgspec import Struct
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from p2ptrain.cli.context import (
     allow_local_import,
@@ -32,6 +32,13 @@ from p2ptrain.daemon.home import AlreadyRunningError, Home, lock_home
 from p2ptrain.daemon.logs import logging_to
 from p2ptrain.daemon.settings import replace_file
 from p2ptrain.daemon.swarms import SwarmFolder, Swarms, new_seed, own_identity
+from p2ptrain.daemon.unpaired import (
+    paired_options,
+    save_unpaired,
+    unpaired_options,
+    wait_for_founder,
+    with_overrides,
+)
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import AUTO, Manifest, Settings
@@ -75,6 +82,9 @@ class BootstrapOptions(Struct, frozen=True):
 
 def run_trainer_node(home: Home, swarm: str | None, options: StartOptions) -> None:
     """Train until stopped. A service runs a bootstrap instead, if that is what the user ran last."""
+    if options.started_by in SERVICE_MANAGERS and unpaired_options(home):
+        run_unpaired_server(home, options.started_by)
+        return
     if options.started_by in SERVICE_MANAGERS and (bootstrap := _last_bootstrap(home)):
         run_bootstrap_node(home, bootstrap, options.started_by)
         return
@@ -91,6 +101,7 @@ def run_trainer_node(home: Home, swarm: str | None, options: StartOptions) -> No
         if config.training.device != "cpu":
             warn_if_gpu_idles()
         (home.path / BOOTSTRAP_FILE).unlink(missing_ok=True)
+        save_unpaired(home, None)
         return folder
 
     _run_locked(home, config, choose, StartMode.PAUSED if options.paused else StartMode.TRAIN, options)
@@ -114,20 +125,30 @@ def _override(config: Config, options: StartOptions) -> Config:
 
 def run_bootstrap_node(home: Home, options: BootstrapOptions, started_by: str = "") -> None:
     """Admit, introduce and relay until stopped."""
-    config = load_config(home.config)
-    try:
-        network = msgspec.convert(asdict(config.network) | options.network, type(config.network))
-        page = msgspec.convert(asdict(config.page) | options.page, type(config.page))
-        config = checked(replace(config, network=network, page=page))
-    except ValueError as error:
-        raise ConfigError(f"invalid setting: {error}", "see `p2ptrain bootstrap --help`") from None
+    config, folder = load_config(home.config), Swarms(home.swarms).find(options.swarm)
+    if paired := paired_options(folder):  # the founder's links name this server's port and page
+        config = with_overrides(config, paired.network, paired.page)
+    config = with_overrides(config, options.network, options.page)
 
     def choose() -> SwarmFolder:
         with suppress(ConfigError):  # a full disk must not stop a relay
             replace_file(home.path / BOOTSTRAP_FILE, msgspec.json.encode(options))
-        return Swarms(home.swarms).find(options.swarm)
+        save_unpaired(home, None)
+        return folder
 
     _run_locked(home, config, choose, StartMode.SERVE, StartOptions(started_by=started_by))
+
+
+def run_unpaired_server(home: Home, started_by: str = "") -> None:
+    """Wait for the founder with the saved code, and then serve its swarm until stopped."""
+    try:
+        with lock_home(home), logging_to(home.log, console=_console_level(False)), status_line_hidden():
+            folder = asyncio.run(wait_for_founder(home, started_by or starter()))
+    except AlreadyRunningError:
+        warn("already running; nothing to do")
+        return
+    if folder is not None:
+        run_bootstrap_node(home, BootstrapOptions(folder.path.name, {}, {}), started_by)
 
 
 def _last_bootstrap(home: Home) -> BootstrapOptions | None:

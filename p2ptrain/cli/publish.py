@@ -10,27 +10,45 @@ from p2ptrain.cli.context import daemon_status, find_swarm, notify_daemon, pass_
 from p2ptrain.cli.invite import invite_message, reachability
 from p2ptrain.cli.options import yes_option
 from p2ptrain.cli.output import LINE_CHARS_MAX, confirm, json_option, say, warn, write_json
+from p2ptrain.cli.pair_home import (
+    await_server,
+    check_page,
+    name_server,
+    save_server,
+    server_command,
+    with_server_pages,
+)
+from p2ptrain.cli.start import start_detached
 from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.invites import Invites, entry_points
 from p2ptrain.daemon.owners import end_succession, ensure_succession
 from p2ptrain.daemon.page.summary_writer import PUBLIC_DATA_TASKS
+from p2ptrain.daemon.profile import set_profile
+from p2ptrain.daemon.servers import Server, ServerList
 from p2ptrain.daemon.swarms import SwarmFolder, own_identity
 from p2ptrain.net.members.invite import Invite, decode_invite
 from p2ptrain.net.members.invite_link import check_base, link_of
-from p2ptrain.net.members.swarm_list import Listing, sign_listing, withdraw_listing
-from p2ptrain.net.members.swarm_state import Profile, SwarmState
+from p2ptrain.net.members.swarm_state import Profile
 from p2ptrain.net.trust.certificates import wall_clock
-from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.errors import ConfigError, UnreachableError
 from p2ptrain.protocol.types import clean
 from p2ptrain.protocol.validation import explain
+
+PAIRING_S = 30.0
+"""For a server that is already waiting: two calls, and the start of its daemon on a small computer."""
+
+WATCH_S = 900.0
+"""For a user who has yet to log in to the server and install p2ptrain (guess)."""
 
 
 @click.command(
     epilog="\b\nExamples:\n"
+    "  p2ptrain publish --server example.org\n"
     '  p2ptrain publish --about "Sorts clothes" --licence MIT --page https://example.org\n'
     "  p2ptrain publish --list\n\nRun it again to change one option: the others and the invite are kept."
 )
 @click.argument("name", required=False)
+@click.option("--server", metavar="[CODE@]HOST", help="Pair with the server at this name or IP address.")
 @click.option("--about", metavar="TEXT", help="What is trained and why, in up to 600 characters.")
 @click.option("--licence", "--license", metavar="NAME", help="Licence of the result, such as Apache-2.0.")
 @click.option("--page", "pages", multiple=True, metavar="URL", help="Address of a bootstrap's page; up to 4.")
@@ -39,47 +57,120 @@ from p2ptrain.protocol.validation import explain
 @click.option(
     "--samples/--no-samples",
     default=None,
-    help="Show the model's output.  [default: only for built-in tasks with public data]",
+    help="Show the model's output.  [default: only if the data is public or shared]",
 )
 @click.option("--open/--invite-only", "is_open", default=None, help="Let anyone join.  [default: open]")
 @yes_option
 @json_option
 @pass_home
-def publish(
-    home: Home, /, name: str | None, is_open: bool | None, yes: bool, json_file: str | None, **given: Any
-) -> None:
+def publish(home: Home, /, name: str | None, **options: Any) -> None:
     """Describe a swarm in public, and let anyone join it. NAME is the swarm (default: the one joined last).
 
     This says what becomes public and asks first. `p2ptrain unpublish` undoes it.
+
+    With --server, a computer that is always on admits strangers, relays and serves the page. This computer
+    dials it, so your router needs no open port. Run this first or `p2ptrain bootstrap --pair -d` there first:
+    each prints the line for the other.
     """
-    folder = find_swarm(home, name)
+    publish_swarm(home, find_swarm(home, name), **options)
+
+
+def publish_swarm(
+    home: Home,
+    folder: SwarmFolder,
+    *,
+    server: str | None = None,
+    yes: bool = False,
+    may_start: bool = True,
+    is_open: bool | None = None,
+    json_file: str | None = None,
+    **given: Any,
+) -> None:
+    """Ask, publish, and print the link. `given` holds fields of `Profile`, and `server` is `[CODE@]HOST`.
+
+    Pairing is the daemon's work. If none runs, this starts one; without `may_start` it returns at once, and
+    the swarm's next daemon pairs.
+
+    Raises:
+        UnreachableError: a server whose code was given did not pair in time. The daemon keeps trying.
+    """
     folder.need_root()
-    before = folder.swarm_state().profile
+    before, known = folder.swarm_state().profile, ServerList(folder).all()
     if is_open is None:
         is_open = before is None or bool(before.invite)
-    if given["listed"] and not is_open:
+    if given.get("listed") and not is_open:
         raise click.UsageError("a listed swarm must be open to anyone; use --open.")
-    profile = _changed(before or Profile(samples=_has_public_data(folder)), given)
+    profile = _changed(before or _first_profile(folder, known), given)
     profile = replace(profile, listed=profile.listed and is_open)
-    (say if yes else warn)(_consequences(folder, profile, is_open=is_open))
+    named = next((one for one in known if one.code), None)
+    if server:
+        named = name_server(folder, server, with_page=not given.get("pages"))
+        profile = with_server_pages(folder, profile, named)
+    starts = bool(server and may_start) and not folder.manifest().is_attached and not daemon_status(home)
+    lines = _consequences(folder, profile, is_open=is_open) + _server_terms(named if server else None, starts)
+    (say if yes else warn)("\n".join(lines))
     confirm(f"Publish `{folder.title}`?", yes)
     invite = _public_invite(home, folder, profile) if is_open else None
-    profile = replace(profile, invite=invite.encode() if invite else "")
-    _set_profile(folder, profile)
+    set_profile(folder, replace(profile, invite=invite.encode() if invite else ""))
+    if named and server:
+        save_server(folder, named)
     say(f"published `{folder.title}`; `p2ptrain unpublish` undoes it")
-    notify_daemon(home, folder)
+    if starts:
+        start_detached(home, ["start", folder.path.name])
+    else:
+        notify_daemon(home, folder)
+    if named is not None:
+        is_watched = bool(server) and not yes and json_file is None
+        named = _pair(home, folder, named, is_waiting="@" in (server or ""), is_watched=is_watched)
+    _report(home, folder, named if named and named.code else None, json_file)
+
+
+def _pair(home: Home, folder: SwarmFolder, server: Server, *, is_waiting: bool, is_watched: bool) -> Server:
+    """Tell the user what is left to do, and wait for a server that is waiting or that the user sees to."""
+    is_running = daemon_status(home, folder) is not None
+    if server.code and not is_waiting:
+        warn(f"on {server.host}, install p2ptrain and run this line; its code is secret:")
+        warn(f"  {server_command(folder, server)}")
+    if server.code and is_running and (is_waiting or is_watched):
+        server = await_server(folder, server, PAIRING_S if is_waiting else WATCH_S)
+    if server.code is None:
+        say(f"paired with {server.host}: it admits new members, relays and serves the page without you")
+        check_page(folder, server)
+    elif not is_running:
+        say(f"p2ptrain calls {server.host} as soon as this swarm runs here")
+    elif is_waiting:
+        raise UnreachableError(
+            f"{server.address} is not paired yet: {server.problem or 'no answer'}",
+            f"open TCP port {server.port} in its firewall, and run `{server_command(folder, server)}` there; "
+            "p2ptrain keeps calling, and `p2ptrain publish` then prints the link",
+        )
+    else:
+        so_far = f" (so far: {server.problem})" if server.problem else ""
+        say(f"p2ptrain keeps calling {server.host} in the background{so_far}")
+    return server
+
+
+def _report(home: Home, folder: SwarmFolder, unpaired: Server | None, json_file: str | None) -> None:
+    """Print the link from the saved profile, to which the daemon may have added the server."""
+    profile = folder.swarm_state().profile or Profile()
+    invite = decode_invite(profile.invite) if profile.invite else None
     if not profile.pages:
-        say("for a page and links: run `p2ptrain bootstrap --page` on a server, and add --page URL here")
+        say("for a page and links, add --server HOST, or --page URL if a bootstrap already serves one")
     if not profile.source:
         say("to tell strangers where to get p2ptrain, add --source URL")
     if profile.listed:
         lists = f"{profile.pages[0]}/swarms.json" if profile.pages else "`p2ptrain swarms --write FILE`"
         say(f"list maintainers can get its entry from {lists}")
+    link = invite and link_of(profile, invite)
     message = invite and invite_message(folder, invite, daemon_status(home, folder))
     if json_file is not None:
+        command = unpaired and server_command(folder, unpaired)
         write_json(
-            {**asdict(profile), "link": invite and link_of(profile, invite), "message": message}, json_file
+            {**asdict(profile), "link": link, "message": message, "server_command": command}, json_file
         )
+    elif unpaired and link:
+        say("this link works once the server is paired; `p2ptrain publish` then prints a message to send:")
+        click.echo(link)
     elif message:
         click.echo(f"\n{message}")
 
@@ -98,7 +189,8 @@ def unpublish(home: Home, name: str | None, yes: bool) -> None:
         say(f"`{folder.title}` is not public; nothing to do")
         return
     confirm(f"Unpublish `{folder.title}`? Its public links will never work again.", yes)
-    _set_profile(folder, None)
+    set_profile(folder, None)
+    ServerList(folder).change(lambda servers: [one for one in servers if one.code is None])
     for id_ in public:
         invites.revoke(id_)
     say(f"`{folder.title}` is unpublished; what others have copied cannot be recalled")
@@ -112,7 +204,15 @@ def unpublish(home: Home, name: str | None, yes: bool) -> None:
 
 
 def _has_public_data(folder: SwarmFolder) -> bool:
-    return folder.manifest().task in PUBLIC_DATA_TASKS and not folder.own_data().path
+    """Return whether anyone who joins has all the data anyway."""
+    manifest = folder.manifest()
+    return manifest.shares_data or (manifest.task in PUBLIC_DATA_TASKS and not folder.own_data().path)
+
+
+def _first_profile(folder: SwarmFolder, servers: list[Server]) -> Profile:
+    """Return the defaults. Servers stay paired while a swarm is unpublished."""
+    pages = tuple(one.page for one in reversed(servers) if one.page)
+    return Profile(samples=_has_public_data(folder), pages=pages)
 
 
 def _changed(profile: Profile, given: dict[str, Any]) -> Profile:
@@ -132,7 +232,7 @@ def _changed(profile: Profile, given: dict[str, Any]) -> Profile:
     return replace(profile, **changes)
 
 
-def _consequences(folder: SwarmFolder, profile: Profile, *, is_open: bool) -> str:
+def _consequences(folder: SwarmFolder, profile: Profile, *, is_open: bool) -> list[str]:
     lines = [
         "  anyone sees  the swarm's name, task, description, licence and progress",
         "               members' nicknames, hardware classes and contributions, unless they opt out",
@@ -147,10 +247,26 @@ def _consequences(folder: SwarmFolder, profile: Profile, *, is_open: bool) -> st
         lines.append("  without you  long-serving members can admit others: see `p2ptrain swarm succession`")
     elif profile.invite:
         lines.append("  revoked      the public invite that the page shows")
+    if folder.manifest().shares_data:
+        lines.append("  the data     anyone who joins gets all of it, and can keep it and pass it on")
+    elif folder.manifest().needs_files:
+        lines.append("  the data     stays here: strangers have to bring files of their own, and few will")
     lines.append(
         f"  lists        {'anyone may list this swarm' if profile.listed else 'none, without --list'}"
     )
-    return "\n".join(lines)
+    return lines
+
+
+def _server_terms(server: Server | None, starts: bool) -> list[str]:
+    lines = []
+    if server is not None and server.code is not None:
+        lines.append(
+            f"  server       {server.host} becomes a member that may admit others; it gets the weights,"
+        )
+        lines.append("               but neither the root key nor files that you have not shared")
+    if starts:
+        lines.append("  then         training starts here in the background, until `p2ptrain stop`")
+    return lines
 
 
 def _public_invite(home: Home, folder: SwarmFolder, profile: Profile) -> Invite:
@@ -162,19 +278,3 @@ def _public_invite(home: Home, folder: SwarmFolder, profile: Profile) -> Invite:
         )
     say(ensure_succession(folder))
     return Invites(folder).make(node, addresses, absent, None, None)
-
-
-def _set_profile(folder: SwarmFolder, profile: Profile | None) -> None:
-    """Sign the profile and its listing together, and revoke a public invite that is no longer offered."""
-    root, manifest, now = folder.need_root(), folder.manifest(), wall_clock()
-    before = folder.swarm_state().profile
-    if before and before.invite and not (profile and profile.invite):
-        Invites(folder).revoke(before.invite)
-
-    def change(state: SwarmState) -> SwarmState:
-        if profile is None or not profile.listed:
-            return replace(state, profile=profile, listing=withdraw_listing(root, state.listing, now))
-        listing = Listing(name=manifest.name, task=manifest.task, strategy=manifest.strategy, profile=profile)
-        return replace(state, profile=profile, listing=sign_listing(root, listing, state.listing, now))
-
-    folder.decide(change)

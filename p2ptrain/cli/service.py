@@ -25,6 +25,7 @@ def install(home: Home, no_linger: bool) -> None:
     """Install the service and start it. No administrator rights are needed."""
     system = service_of(home)
     home.prepare()
+    _take_over_waiting(home)
     running = daemon_status(home)
     note = system.install(linger=not no_linger, start=running is None)
     say(f"installed: {note}")
@@ -57,6 +58,7 @@ def start(home: Home) -> None:
         say(f"already running (pid {running.pid}, started by {running.started_by}); nothing to do")
         return
     _require_installed(system)
+    _take_over_waiting(home)
     system.start()
     _wait_for_daemon(home, system)
 
@@ -97,9 +99,25 @@ def _require_installed(system: ServiceManager) -> None:
         raise P2PTrainError("the service is not installed", "`p2ptrain service install`")
 
 
+def _is_waiting(home: Home) -> bool:
+    from p2ptrain.cli.pair_server import is_waiting  # it loads the network, which `status` does without
+
+    return is_waiting(home)
+
+
+def _take_over_waiting(home: Home) -> None:
+    """Stop a server that waits for its founder. The service waits with the same code, so nothing is lost."""
+    if _is_waiting(home):
+        click.get_current_context().invoke(stop_daemon)
+
+
 def _wait_for_daemon(home: Home, system: ServiceManager) -> None:
     with waiting("starting"):
-        running = poll(lambda: daemon_status(home), START_TIMEOUT_S)
+        is_up = poll(lambda: daemon_status(home) or _is_waiting(home), START_TIMEOUT_S)
+    running = daemon_status(home)
+    if is_up and running is None:
+        say("started; it is waiting for the founder")
+        return
     if running is None:
         raise P2PTrainError(
             f"{system.name} started the daemon, but it is not responding", "see `p2ptrain logs`"

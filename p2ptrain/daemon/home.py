@@ -6,6 +6,7 @@ peers.json        the user's aliases and bans
 manners.json      resource state: the user's pause and traffic totals
 control.json      how to reach the daemon; exists only while it runs
 metrics/          target and token for Prometheus
+unpaired          the code and options of a server that waits for its founder
 daemon.lock       held by the running daemon
 daemon.log        the log, rotated to daemon.log.1 and so on
 swarms/<id>/      one folder per swarm, see `swarms.py`

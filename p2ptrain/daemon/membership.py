@@ -248,6 +248,7 @@ class MembershipManager:
         self._issuer_role.decided = self.reload
         self._wake = asyncio.Event()
         self.changed = asyncio.Event()
+        self.reloaded: Callable[[], None] = lambda: None
         self._rejections = Rejections()
 
     @property
@@ -315,7 +316,21 @@ class MembershipManager:
         if self._state_store.take(self._folder.state()):
             self._state_gossip.tell_all()
         self.stewardship.reload()
+        self.reloaded()
         return self._state_store.describe()
+
+    def appoint(self, peer: PeerId) -> Membership:
+        """Admit a peer without an invite and delegate to it, as the founder. Raises P2PTrainError."""
+        root = self._folder.need_root()
+        if peer == self._me:
+            raise ConfigError("it has this computer's identity")
+        if self.revokes(peer) or self.admission is None:
+            raise JoinRefusedError(Refusal.REVOKED if self.revokes(peer) else Refusal.CLOSED)
+        membership = self.admission.enroll(peer, Role.ISSUER)
+        if peer not in self.state.delegates:
+            self._folder.decide(methodcaller("delegate", root.delegate(peer, wall_clock())))
+            self.reload()
+        return membership
 
     def _save_state(self, raw: bytes) -> None:
         try:

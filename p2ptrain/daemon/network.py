@@ -19,6 +19,7 @@ from p2ptrain.daemon.logs import logger
 from p2ptrain.daemon.membership import MembershipManager
 from p2ptrain.daemon.peer_book import PeerBook
 from p2ptrain.daemon.reachability import NatTraversal, is_only_here, own_addresses
+from p2ptrain.daemon.servers import ServerConnector
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.daemon.weight_keeper import WeightKeeper
 from p2ptrain.net.addresses import Address, is_dialable, is_link_local, is_wildcard
@@ -176,6 +177,16 @@ class SwarmNetwork:
                 self._background.start(self.transport.dial(peer))
         self._background.start(connect_when_clock_is_set(self._valid_from, self._dial_known))
         self.nat.start()
+        servers = ServerConnector(
+            self._folder,
+            self.manager,
+            self._join_server,
+            self.transport,
+            self.contacts,
+            lambda: self.addresses,
+        )
+        self.manager.reloaded = servers.wake.set
+        self._background.start(servers.run())
 
     def stop(self) -> None:
         """Withdraw the local announcement and start no new work."""

@@ -10,6 +10,8 @@ invites           issued invites, on the founder's computer
 state             the state signed by the root key, see `net/members/swarm_state.py`
 admissions        the members that this node admitted
 claim             this node's issuer invite, until the founder confirms it
+servers           the servers that the founder pairs with, see `servers.py`
+paired            this server's options, if it joined by pairing; see `unpaired.py`
 standby           the key that admits members while the founder is away, on stewards' computers
 votes, own-votes  the founder's heartbeat and the owners' votes, see `net/members/succession.py`
 kept/             the swarm's best weights, see `weight_keeper.py`

@@ -49,6 +49,7 @@ ELSEWHERE = {
     "peers alias": "tests/daemon/test_commands.py: needs another member",
     "peers ban": "tests/daemon/test_commands.py",
     "peers unban": "tests/daemon/test_commands.py",
+    "publish --server": "test_server_pairing.py: needs a server",
     "report --demo": "test_report.py: needs a demo result",
     "status --watch --json": "test_watch.py",
     "strategy check": "tests/sim/test_own_strategy.py: it simulates for half a minute",

@@ -7,7 +7,7 @@ import ipaddress
 import logging
 import socket
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any
 
 from aiohttp import web
@@ -274,9 +274,11 @@ def _quota_key(host: str) -> str:
     return host if ":" not in host else str(ipaddress.ip_network((host, 64), strict=False))
 
 
-def make_runner(routes: Iterable[web.RouteDef], refused: Callable[[PeerId], bool]) -> web.AppRunner:
-    """Create a server for members, and for others at `PUBLIC_PATHS`. Each request checks `refused`."""
-    application = web.Application(middlewares=[_resume_reading, _deliver, _authentication(refused)])
+def make_runner(
+    routes: Iterable[web.RouteDef], refused: Callable[[PeerId], bool], public: Collection[str] = PUBLIC_PATHS
+) -> web.AppRunner:
+    """Create a server for members, and for others at the `public` paths. Each request checks `refused`."""
+    application = web.Application(middlewares=[_resume_reading, _deliver, _authentication(refused, public)])
     application.add_routes(routes)
     return web.AppRunner(
         application,
@@ -347,13 +349,13 @@ async def accept_websocket(
     return websocket
 
 
-def _authentication(refused: Callable[[PeerId], bool]) -> Middleware:
+def _authentication(refused: Callable[[PeerId], bool], public: Collection[str]) -> Middleware:
     @web.middleware
     async def authenticate(request: web.Request, handler: Handler) -> web.StreamResponse:
         connection = extra(request, "ssl_object")
         peer = connection.peer if isinstance(connection, PeerObject) else None
         if peer is None:
-            if request.path not in PUBLIC_PATHS:
+            if request.path not in public:
                 raise web.HTTPUnauthorized
         elif refused(peer):
             raise web.HTTPForbidden

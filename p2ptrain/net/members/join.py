@@ -354,7 +354,7 @@ async def _is_reachable(
     """Return whether any entry point accepts a TCP connection within `wait_s`."""
     with suppress(TimeoutError):
         async with asyncio.timeout(wait_s):
-            found = await asyncio.gather(*map(_resolve, entry_points))
+            found = await asyncio.gather(*map(resolve_entry, entry_points))
             dials = [
                 partial(connect, one) for one in map(parse_address, itertools.chain(*found)) if allow(one)
             ]
@@ -366,7 +366,7 @@ async def _is_reachable(
 
 async def _ask(issuer: PeerId, entry_points: list[EntryPoint], request: bytes, allow: AddressFilter) -> bytes:
     book = AddressBook(allow)
-    found = await asyncio.gather(*(_resolve(entry) for entry in entry_points))
+    found = await asyncio.gather(*(resolve_entry(entry) for entry in entry_points))
     if not book.learn(issuer, itertools.chain(*found)):
         raise UnreachableError("no address that can be dialled")
     connector = PeerConnector(book, tls.joining_context())
@@ -389,8 +389,8 @@ def _refusal(word: bytes) -> RefusedError:
         )
 
 
-async def _resolve(entry: EntryPoint) -> list[str]:
-    """Resolve an entry point. Only invites may contain host names, and only the joiner looks them up."""
+async def resolve_entry(entry: EntryPoint) -> list[str]:
+    """Resolve an entry point. Host names come only from invites and the user, never from members."""
     try:
         async with asyncio.timeout(LOOKUP_S):
             loop = asyncio.get_running_loop()
