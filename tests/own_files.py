@@ -29,6 +29,21 @@ def write_story(file, **how):
     return file
 
 
+def records(count):
+    """Return short documents that all differ."""
+    return [f"#{number} {story(1 + number % 4, number)}" for number in range(count)]
+
+
+def write_parquet(file, texts, group_rows, **how):
+    import pyarrow
+    from pyarrow import parquet
+
+    file.parent.mkdir(parents=True, exist_ok=True)
+    columns = pyarrow.table({"id": range(len(texts)), "text": texts})
+    parquet.write_table(columns, file, row_group_size=group_rows, **{"compression": "none"} | how)
+    return file
+
+
 def write_pictures(folder, colours=("red", "blue"), count=12):
     for colour in colours:
         (folder / colour).mkdir(parents=True)

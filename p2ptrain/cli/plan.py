@@ -2,6 +2,7 @@
 
 from p2ptrain.cli.output import warn
 from p2ptrain.control.formatting import human_bytes, human_seconds, lasting
+from p2ptrain.control.progress import rounded
 from p2ptrain.daemon import settings
 from p2ptrain.daemon.config import Config
 from p2ptrain.daemon.home import Home
@@ -13,14 +14,6 @@ from p2ptrain.protocol.validation import Size
 from p2ptrain.trainer.data.folders import HUB_PREFIX
 
 BUDGET = "limits.budget"
-
-
-def rounded(count: int) -> str:
-    value = float(f"{count:.3g}")
-    for size, word in ((1e12, "trillion"), (1e9, "billion"), (1e6, "million")):
-        if value >= size:
-            return f"{value / size:g} {word}"
-    return f"{count:,}"
 
 
 def founder_lines(manifest: Manifest, config: Config, computers: int = 4) -> list[str]:

@@ -74,7 +74,7 @@ def address_of(text: str) -> str:
     text = SHORT_NAMES.get(text.lower(), text).rstrip("/")
     if _ADDRESS.fullmatch(text):
         return PREFIX + text[len(PREFIX) :]
-    if re.match(r"[a-z]{2,}://|hf:", text, re.I):
+    if re.match(r"[a-z][a-z0-9+]+://|hf:", text, re.I):
         raise ConfigError(
             f"{clean(text, 200)} is not a data set on the Hugging Face hub",
             f"write {PREFIX}OWNER/NAME, or download the files and give their path",

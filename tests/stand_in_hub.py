@@ -1,0 +1,186 @@
+"""A local stand-in for the data set API of the Hugging Face hub.
+
+It follows https://huggingface.co/docs/hub/api and /docs/hub/rate-limits: pages linked by `Link`, errors named by
+`X-Error-Code`, large files that redirect to a CDN, ranges, and 429 with `RateLimit`.
+
+    python -m tests.stand_in_hub ADDRESS PORT OWNER/NAME=FOLDER...
+"""
+
+import hashlib
+import json
+import re
+import sys
+from dataclasses import dataclass, field
+from functools import lru_cache
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from threading import Thread
+from urllib.parse import parse_qs, quote, unquote, urlsplit
+
+import certifi
+import pytest
+
+LFS_FROM_BYTES = 10_000
+
+
+@lru_cache(maxsize=4096)
+def _etag(file, _changed):
+    with file.open("rb") as stream:
+        if file.stat().st_size >= LFS_FROM_BYTES:
+            return hashlib.file_digest(stream, "sha256").hexdigest()
+        return hashlib.sha1(b"blob %d\0" % file.stat().st_size + stream.read()).hexdigest()
+
+
+def etag(file):
+    return _etag(file.resolve(), file.stat().st_mtime_ns)
+
+
+@dataclass
+class Repository:
+    folder: Path
+    gated: bool = False
+    commit: str = "c0ffee" + "0" * 34
+    stale_etags: dict = field(default_factory=dict)
+    """Hashes that the hub goes on stating for files whose bytes have changed."""
+
+    def files(self):
+        found = sorted(one for one in self.folder.rglob("*") if one.is_file())
+        return {one.relative_to(self.folder).as_posix(): one for one in found}
+
+    def etag(self, path):
+        return self.stale_etags.get(path) or etag(self.folder / path)
+
+
+class Hub(ThreadingHTTPServer):
+    """`limited` requests get 429. `requests` and `sent_bytes` record what clients did."""
+
+    daemon_threads = True
+
+    def __init__(self, host="127.0.0.1", port=0):
+        super().__init__((host, port), Handler)
+        self.url = f"http://{host}:{self.server_address[1]}"
+        self.repositories, self.requests = {}, []
+        self.page_size, self.limited, self.sent_bytes, self.tokens_seen = 1000, 0, 0, 0
+        self.is_down = False
+
+    def add(self, name, folder, **how):
+        self.repositories[name] = Repository(folder, **how)
+        return f"hf://datasets/{name}"
+
+    def handle_error(self, *_):
+        if not isinstance(sys.exception(), ConnectionError):
+            raise
+
+
+class Handler(BaseHTTPRequestHandler):
+    def do_GET(self):
+        hub, url = self.server, urlsplit(self.path)
+        hub.requests.append(self.path)
+        hub.tokens_seen += "Authorization" in self.headers
+        found = re.fullmatch(
+            r"/(api/datasets|datasets|cdn)/([^/]+/[^/]+)(?:/(revision|tree|resolve)/([^/]+)/?(.*))?", url.path
+        )
+        if hub.is_down or found is None:
+            return self.reply(503 if hub.is_down else 404)
+        area, name, verb, revision, path = (unquote(one or "") for one in found.groups())
+        if hub.limited and area != "cdn":
+            hub.limited -= 1
+            return self.reply(429, {"RateLimit": '"resolvers";r=0;t=0'})
+        if (repository := hub.repositories.get(name)) is None:
+            return self.reply(401, {"X-Error-Code": "RepoNotFound"})
+        if revision not in ("", "main", repository.commit):
+            return self.reply(404, {"X-Error-Code": "RevisionNotFound"})
+        if verb == "tree":
+            return self.tree(repository, path, url)
+        if area == "api/datasets":
+            siblings = [{"rfilename": one} for one in repository.files()]
+            facts = {"id": name, "sha": repository.commit, "gated": repository.gated and "auto"}
+            return self.reply(200, body=json.dumps(facts | {"siblings": siblings, "tags": ["license:mit"]}))
+        if repository.gated:
+            return self.reply(401, {"X-Error-Code": "GatedRepo"})
+        self.file(repository, path, is_cdn=area == "cdn")
+
+    do_HEAD = do_GET  # noqa: N815
+
+    def tree(self, repository, folder, url):
+        query, prefix = parse_qs(url.query), folder and f"{folder}/"
+        entries = {}
+        for path, file in repository.files().items():
+            if not path.startswith(prefix):
+                continue
+            top, is_deeper, _ = path.removeprefix(prefix).partition("/")
+            if is_deeper:
+                entries[prefix + top] = {"type": "directory", "path": prefix + top, "oid": "d" * 40, "size": 0}
+            if not is_deeper or query["recursive"][0].lower() == "true":
+                tag, size = repository.etag(path), file.stat().st_size
+                lfs = {"lfs": {"oid": tag, "size": size, "pointerSize": 134}} if len(tag) == 64 else {}
+                entries[path] = {"type": "file", "path": path, "oid": tag[:40], "size": size, **lfs}
+        if not entries:
+            return self.reply(404, {"X-Error-Code": "EntryNotFound"})
+        stop = (start := int(query.get("cursor", [0])[0])) + self.server.page_size
+        following = f"{self.server.url}{url.path}?recursive={query['recursive'][0]}&cursor={stop}"
+        link = {"Link": f'<{following}>; rel="next"'} if stop < len(entries) else {}
+        self.reply(200, link, json.dumps(list(entries.values())[start:stop]))
+
+    def file(self, repository, path, *, is_cdn):
+        if not (file := repository.folder / path).is_file():
+            return self.reply(404, {"X-Error-Code": "EntryNotFound"})
+        tag, size = repository.etag(path), file.stat().st_size
+        headers = {"X-Repo-Commit": repository.commit, "ETag": f'"{"cdn" if is_cdn else tag}"'}
+        if len(tag) == 64 and not is_cdn:
+            location = self.server.url + self.path.replace("/datasets/", "/cdn/", 1)
+            linked = {"X-Linked-ETag": f'"{tag}"', "X-Linked-Size": size, "Location": quote(location, "/:%")}
+            return self.reply(302, {"X-Repo-Commit": repository.commit, **linked})
+        asked = re.fullmatch(r"bytes=(\d+)-(\d+)", self.headers.get("Range", ""))
+        start, stop = (int(asked[1]), min(size, int(asked[2]) + 1)) if asked else (0, size)
+        with file.open("rb") as stream:
+            stream.seek(start)
+            body = stream.read(stop - start) if self.command == "GET" else b""
+        headers |= {"Content-Range": f"bytes {start}-{stop - 1}/{size}"} if asked else {}
+        self.server.sent_bytes += len(body)
+        self.reply(206 if asked else 200, headers | {"Content-Length": stop - start}, body)
+
+    def reply(self, status, headers=None, body=b""):
+        body = body.encode() if isinstance(body, str) else body
+        self.send_response(status)
+        for name, value in ({"Content-Length": len(body)} | (headers or {})).items():
+            self.send_header(name, str(value))
+        self.end_headers()
+        if self.command == "GET":
+            self.wfile.write(body)
+
+    def log_message(self, *_):
+        pass
+
+
+@pytest.fixture
+def hub(monkeypatch):
+    """A running hub that this process and its children use. A test that never reaches it fails."""
+    from huggingface_hub import constants
+
+    from p2ptrain.tasks.shared_data import hub_files
+
+    with Hub() as server:
+        Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        monkeypatch.setenv("HF_ENDPOINT", server.url)
+        monkeypatch.setenv("HF_TOKEN", "hf_secret")
+        monkeypatch.setenv("SSL_CERT_FILE", certifi.where())  # the HTTP client refuses the tests' empty one
+        monkeypatch.setenv("NO_PROXY", "127.0.0.1")
+        for name in ("P2PTRAIN_OFFLINE", "HF_HUB_OFFLINE"):
+            monkeypatch.delenv(name, raising=False)
+        monkeypatch.setattr(constants, "ENDPOINT", server.url)
+        monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
+        template = server.url + "/{repo_id}/resolve/{revision}/{filename}"
+        monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", template)
+        hub_files.listing.cache_clear()
+        yield server
+        server.shutdown()
+    assert server.requests, "the stand-in hub was never asked"
+    assert not server.tokens_seen, "the user's token was sent"
+
+
+if __name__ == "__main__":
+    serving = Hub(sys.argv[1], int(sys.argv[2]))
+    for pair in sys.argv[3:]:
+        serving.add(pair.partition("=")[0], Path(pair.partition("=")[2]))
+    serving.serve_forever()

@@ -1,0 +1,198 @@
+"""A founder's files as shards: cutting them, each member's order, the cache, and training on them."""
+
+import os
+import zlib
+from collections import Counter
+
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as some
+from PIL import Image
+
+from p2ptrain.protocol.effects import Checkpoint, Train
+from p2ptrain.protocol.errors import ConfigError, ManifestError
+from p2ptrain.tasks import pictures, shared_data, table, text
+from p2ptrain.tasks.own_files.corpus import END, read_tokenizer
+from p2ptrain.trainer import swarm_files
+from p2ptrain.trainer.data import folders
+from p2ptrain.trainer.engine import Engine
+from p2ptrain.trainer.process.messages import Setup
+from p2ptrain.trainer.shards import supply
+from p2ptrain.trainer.shards.cache import KEPT_MIN, ShardCache
+from p2ptrain.trainer.shards.index import load_index
+from p2ptrain.trainer.shards.order import ShardOrder
+from p2ptrain.trainer.shards.stream import AHEAD, ShardStream
+from p2ptrain.trainer.task import settings_of
+from p2ptrain.trainer.weights.blobs import MemoryBlobs
+from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints
+from tests.own_files import (  # noqa: F401
+    customers,
+    own_cache,
+    records,
+    write_parquet,
+    write_pictures,
+    write_table,
+)
+
+
+@pytest.fixture(autouse=True)
+def small_shards(monkeypatch):
+    monkeypatch.setattr(shared_data, "SHARD_BYTES_MIN", 500)
+
+
+def share(module, path, **given):
+    """Return the settings of a founder, after which its files are out of reach."""
+    folders.set_user_data(str(path))
+    settings = module.task.completed({"data": "shared", **given})
+    folders.set_user_data("")
+    return settings
+
+
+def contents(blobs):
+    return [supply.unpack(supply.read(one.reference)) for one in blobs]
+
+
+@pytest.fixture
+def stories(tmp_path):
+    return share(text, write_parquet(tmp_path / "a.parquet", records(3000), 500), context=16, batch_size=4)
+
+
+def test_every_document_is_whole_in_one_shard_or_held_out(stories):
+    index = load_index(stories["shards"])
+    shards = contents([*index.shards, index.validation, index.test])
+    assert sorted(one for shard in shards for one in shard.decode().split(END) if one) == sorted(records(3000))
+    assert len(index.shards) == shared_data.SHARDS
+    assert max(map(len, shards[:-2])) < 3 * min(map(len, shards[:-2]))
+
+
+@pytest.mark.parametrize("words", ["naïve ", "雪", "line\n"])
+def test_a_text_without_documents_is_cut_between_characters(tmp_path, words):
+    (tmp_path / "a.txt").write_text(whole := words * 1001 + ".", encoding="utf-8")
+    index = load_index(share(text, tmp_path / "a.txt", context=8)["shards"])
+    cut = "".join(one.decode() for one in contents([*index.shards, index.validation, index.test]))
+    assert Counter(cut.replace(END, "")) == Counter(whole)
+
+
+def test_an_epoch_covers_the_text_about_once_with_its_own_tokens(stories):
+    cfg = text.task.configure(stories)
+    data, tokenizer = text.data(cfg, "train"), read_tokenizer(swarm_files.current().path(cfg.schema))
+    shard = contents(load_index(cfg.shards).shards[:1])[0].decode().replace(END, "<|endoftext|>")
+    rows, tokens = data.open(0), tokenizer.encode(shard).ids
+    assert data.counts[0] * cfg.context == pytest.approx(len(tokens), rel=0.1)
+    for row in range(data.counts[0] - 2):
+        assert rows(row, 0).shape == (17,)
+        assert str(rows(row, 0).tolist()[1:])[1:-1] in str(tokens)
+    assert not torch.equal(rows(3, 0), rows(3, 1))
+
+
+@given(some.lists(some.integers(0, 9), min_size=1, max_size=12).filter(any), some.integers(0, 99))
+def test_an_epoch_holds_every_example_once(counts, seed):
+    order = ShardOrder(counts, seed, 0)
+    every = sorted((shard, row) for shard, count in enumerate(counts) for row in range(count))
+    for epoch in range(2):
+        places = [order.place(epoch * order.total + at) for at in range(order.total)]
+        assert sorted(one[:2] for one in places) == every
+        assert {one.epoch for one in places} == {epoch}
+    span = range(seed, seed + 11)
+    assert order.shards(span[0], span[-1], 0) == list(dict.fromkeys(order.place(at).shard for at in span))
+
+
+def test_members_share_no_example_and_anyone_can_recompute_them():
+    counts = [50, 30, 0, 70] * 8
+
+    def examples(seed, slot):
+        order = ShardOrder(counts, seed, slot)
+        return [order.place(position) for position in range(order.total // 8)]
+
+    assert len({one for slot in range(8) for one in examples(1, slot)}) == sum(counts)
+    assert examples(1, 5) == examples(1, 5) != examples(2, 5)
+    assert examples(1, 5)[:2] == [(25, 0, 0), (25, 4, 0)], "members of different versions would disagree"
+
+
+def test_a_member_reads_only_the_shards_that_it_needs_next(stories, monkeypatch):
+    read, asked = supply.read, []
+    monkeypatch.setattr(supply, "read", lambda reference: asked.append(reference) or read(reference))
+    engine = Engine(Setup(task="text", task_config=stories, slot=3), MemoryBlobs())
+    engine.perform(Train(2))
+    assert 1 <= len(set(asked)) <= 2 + AHEAD
+
+
+def test_training_resumes_on_the_same_examples(stories):
+    def loss(*runs):
+        checkpoints = MemoryCheckpoints()
+        for steps in runs:
+            engine = Engine(Setup(task="text", task_config=stories, slot=1), MemoryBlobs(), checkpoints)
+            engine.perform(Train(steps - 1))
+            last = engine.perform(Train(1))
+            engine.perform(Checkpoint(b""))
+        return last.loss
+
+    assert loss(8) == loss(3, 5)
+
+
+def test_a_shard_that_nobody_has_is_replaced_and_the_user_is_told(stories):
+    data, notices = text.data(text.task.configure(stories), "train"), []
+    index, first = load_index(stories["shards"]), ShardOrder(data.counts, 1, 0).place(0).shard
+    swarm_files.current().path(index.shards[first].reference).write_bytes(b"damaged")
+    assert ShardStream(data, 1, 0, notices.append).batch_at(torch.arange(4)).shape == (4, 17)
+    assert f"in place of shard {first}" in notices[0]
+    for shard in index.shards:
+        swarm_files.current().path(shard.reference).unlink(missing_ok=True)
+    with pytest.raises(ConfigError, match="no member has sent"):
+        ShardStream(data, 1, 0, notices.append).move_to(0, 3, None)
+
+
+def test_the_cache_drops_what_was_used_longest_ago_but_never_the_founders_shards(tmp_path):
+    cache = ShardCache(tmp_path)
+    own, references = cache.store.put([bytes(5000)]), [f"hub:0:{at}:{at + 100}" for at in range(20)]
+    for at, reference in enumerate(references):
+        cache.add(reference, bytes([at]) * 100)
+        os.utime(tmp_path / "fetched" / reference.replace(":", "-"), (at, at))
+    assert cache.read(references[0]) == bytes(100)
+    assert cache.trim(1000) == 1000
+    assert [one for one in references if cache.blob_of(one)] == [references[0], *references[-9:]]
+    assert cache.trim(1) == 100 * KEPT_MIN
+    assert cache.read(own) == bytes(5000)
+
+
+def test_a_shard_cannot_unpack_to_more_than_the_limit(monkeypatch):
+    monkeypatch.setattr(supply, "SHARD_BYTES_MAX", 1000)
+    assert supply.unpack(zlib.compress(bytes(999))) == bytes(999)
+    for stored in (zlib.compress(bytes(1001)), zlib.compress(b"text")[:-3], b"text"):
+        with pytest.raises(ManifestError):
+            supply.unpack(stored)
+
+
+def test_a_shared_table_holds_the_same_examples_and_no_unused_column(tmp_path):
+    rows = [[*row, "name" if at == 0 else f"Secret Person {at}"] for at, row in enumerate(customers())]
+    file = write_table(tmp_path / "a.csv", rows)
+    shared = table.task.configure(share(table, file, target="churned"))
+    folders.set_user_data(str(file))
+    own = table.task.configure({"target": "churned"})
+    for split in ("train", "validation", "test"):
+        sent, kept = ([(x.tolist(), int(y)) for x, y in table.data(cfg, split)] for cfg in (shared, own))
+        assert sorted(sent) == sorted(kept)
+    assert len(load_index(shared.shards).shards) > 1
+    assert "Secret" not in str(contents(load_index(shared.shards).shards))
+
+
+def test_shared_pictures_keep_their_classes_and_lose_their_names_and_metadata(tmp_path):
+    folder, exif = write_pictures(tmp_path / "photos"), Image.Exif()
+    exif[0x010E] = "taken at home"
+    Image.new("RGB", (400, 300), "red").save(folder / "red" / "my holiday.jpg", exif=exif)
+    cfg = pictures.task.configure(share(pictures, folder, size=16))
+    examples = [one for split in ("train", "validation", "test") for one in pictures.data(cfg, split)]
+    assert len(examples) == 25
+    for pixels, label in examples:
+        assert pixels.shape == (3, 18, 18)
+        assert cfg.names[label] == ("red", "green", "blue")[pixels.float().mean((1, 2)).argmax()]
+    index = load_index(cfg.shards)
+    sent = b"".join(contents([*index.shards, index.validation, index.test]))
+    assert b"at home" not in sent
+    assert b"holiday" not in sent
+
+
+def test_the_settings_for_shared_data_leave_the_checkpoints_of_other_swarms_valid():
+    assert not {"source", "shards", "data_bytes", "data_licence"} & settings_of(text.Config()).keys()
+    assert settings_of(text.Config(data="shared", shards="x"))["shards"] == "x"
