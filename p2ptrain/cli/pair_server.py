@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from contextlib import ExitStack
 from typing import Any
 
 import click
@@ -72,14 +73,14 @@ def pair_server(
 
 def _check_ports(config: Config, *, is_held: bool) -> None:
     """Fail while the user is watching, not when the founder calls."""
-    places = {"--page-port": (config.page.listen or config.network.listen, config.page.port)}
-    if not is_held:
-        places["--port"] = config.network.listen, config.network.port
-    for option, place in places.items():
-        try:
-            listening_socket(*place).close()
-        except P2PTrainError as error:
-            raise P2PTrainError(error.message, f"choose another port with {option}") from None
+    places = {} if is_held else {"--port": (config.network.listen, config.network.port)}
+    places["--page-port"] = config.page.listen or config.network.listen, config.page.port
+    with ExitStack() as taken:
+        for option, place in places.items():
+            try:
+                taken.enter_context(listening_socket(*place))
+            except P2PTrainError as error:
+                raise P2PTrainError(error.message, f"choose another port with {option}") from None
 
 
 def _show_line_for_home(config: Config, code: PairingCode) -> None:

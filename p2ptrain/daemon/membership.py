@@ -211,6 +211,9 @@ class MembershipManager:
         renewed: called with this node's new membership once it is saved.
         on_revoked: called for each peer that is revoked while the daemon runs.
         offended: called when a peer violates the protocol.
+
+    Attributes:
+        reloaded: called after `reload`, since a command may have written other files too.
     """
 
     def __init__(
@@ -318,19 +321,6 @@ class MembershipManager:
         self.stewardship.reload()
         self.reloaded()
         return self._state_store.describe()
-
-    def appoint(self, peer: PeerId) -> Membership:
-        """Admit a peer without an invite and delegate to it, as the founder. Raises P2PTrainError."""
-        root = self._folder.need_root()
-        if peer == self._me:
-            raise ConfigError("it has this computer's identity")
-        if self.revokes(peer) or self.admission is None:
-            raise JoinRefusedError(Refusal.REVOKED if self.revokes(peer) else Refusal.CLOSED)
-        membership = self.admission.enroll(peer, Role.ISSUER)
-        if peer not in self.state.delegates:
-            self._folder.decide(methodcaller("delegate", root.delegate(peer, wall_clock())))
-            self.reload()
-        return membership
 
     def _save_state(self, raw: bytes) -> None:
         try:

@@ -17,12 +17,13 @@ from p2ptrain.daemon.profile import set_profile
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.addresses import Address
 from p2ptrain.net.event_loop import wait_for_event
+from p2ptrain.net.members.admission import JoinRefusedError, Refusal
 from p2ptrain.net.members.invite import EntryPoint, decode_invite
 from p2ptrain.net.members.join import JoinServer, resolve_entry
 from p2ptrain.net.members.server_pairing import Handover, PairingCode, call_server
 from p2ptrain.net.reach.client import explain
 from p2ptrain.net.transport import Transport
-from p2ptrain.net.trust.certificates import wall_clock
+from p2ptrain.net.trust.certificates import Membership, Role, wall_clock
 from p2ptrain.net.trust.identity import read_private, write_private
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.protocol.rate_limit import backoff
@@ -79,12 +80,14 @@ class ServerList:
 
     def __init__(self, folder: SwarmFolder) -> None:
         self._path = folder.path / "servers"
+        self._lock = FileLock(folder.path / "servers.lock")
 
     def all(self) -> list[Server]:
-        try:
-            return msgspec.msgpack.decode(read_private(self._path), type=list[Server])
-        except FileNotFoundError:
+        if not self._path.exists():
             return []
+        try:
+            with self._lock:  # Windows cannot replace a file while it is being read
+                return msgspec.msgpack.decode(read_private(self._path), type=list[Server])
         except (OSError, msgspec.DecodeError, UnicodeDecodeError):
             raise ConfigError(f"{self._path} is damaged", "delete it: paired servers keep working") from None
 
@@ -92,7 +95,7 @@ class ServerList:
         return next((one for one in self.all() if one.key == key), None)
 
     def change(self, change: Callable[[list[Server]], list[Server]]) -> None:
-        with FileLock(self._path.with_suffix(".lock")):
+        with self._lock:
             before = self.all()
             if (after := change(before)) != before:
                 write_private(self._path, msgspec.msgpack.encode(after))
@@ -134,7 +137,7 @@ class ServerConnector:
                 delay_s = await self._step()
             except (OSError, P2PTrainError) as error:  # from local files
                 logger.error("the servers cannot be contacted: %s", error)
-                delay_s = REDIAL_MAX_S
+                delay_s = RETRY_S
             await (self.wake.wait() if delay_s is None else wait_for_event(self.wake, delay_s))
 
     async def _step(self) -> Seconds | None:
@@ -171,7 +174,7 @@ class ServerConnector:
             details, address = await call_server(code, await _resolve(server))
             if self._list.find(server.key) is None:  # the user has withdrawn the code meanwhile
                 return
-            membership = self._manager.appoint(PeerId(details.peer))
+            membership = self._appoint(PeerId(details.peer))
             server = replace(server, peer=details.peer, page_port=details.page_port, problem="")
             self._list.update(server)
             welcome = msgspec.msgpack.encode(self._join_server.welcome(membership))
@@ -181,6 +184,19 @@ class ServerConnector:
             if problem != before:
                 logger.info("not yet paired with the server %s: %s", server.address, problem)
             self._list.update(replace(server, problem=problem))
+
+    def _appoint(self, peer: PeerId) -> Membership:
+        """Admit a server and delegate to it. The code that it has proved stands for an issuer invite."""
+        manager, root = self._manager, self._folder.need_root()
+        if peer == self._folder.membership().member.peer:
+            raise ConfigError("it has this computer's identity")
+        if manager.revokes(peer) or manager.admission is None:
+            raise JoinRefusedError(Refusal.REVOKED if manager.revokes(peer) else Refusal.CLOSED)
+        membership = manager.admission.enroll(peer, Role.ISSUER)
+        if peer not in manager.state.delegates:
+            self._folder.decide(lambda state: state.delegate(root.delegate(peer, wall_clock())))
+            manager.reload()
+        return membership
 
     def _finish(self, server: Server) -> None:
         self._contacts.save()  # invites are made from the saved contacts
