@@ -204,7 +204,11 @@ def _contribution(status: Status) -> str:
         total = node.samples + sum(peer.samples or 0 for peer in node.peers)
         part = Contribution(node.samples, total, 100 * node.samples / (total or 1))
     is_unreported = node.samples and not part.samples  # restarted, and not evaluated yet
-    share = f", {part.percent:.1f} % of the total" if part.samples < part.total and not is_unreported else ""
+    share = (
+        f", {part.percent:.1f} % of the total at the last reports"
+        if part.samples < part.total and not is_unreported
+        else ""
+    )
     by = f", started by {status.started_by}" if status.started_by else ""
     return f"{node.samples:,} samples{share}   up {human_seconds(status.uptime_s)}{by}"
 

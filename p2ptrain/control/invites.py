@@ -19,7 +19,7 @@ HALVES = {(0, 0): " ", (1, 0): "▀", (0, 1): "▄", (1, 1): "█"}
 def data_note(*, shares_data: bool, needs_files: bool) -> str:
     """Say what data a new member needs; empty if the task brings its own."""
     if needs_files:
-        return "You need your own files to train on: put their folder in place of PATH."
+        return "You need your own files to train on: name them in place of PATH, after --data."
     return "You need no data: the swarm shares its own." if shares_data else ""
 
 

@@ -127,4 +127,4 @@ def quality(loss: float | None, accuracy: float | None, *, is_text: bool) -> str
 
 
 def sample_age(time: float, now: float) -> str:
-    return ago(time, now) or "just now"
+    return ago(time, now) or ("1 min ago" if now - time >= 60 else "just now")

@@ -37,8 +37,8 @@ SAVE_EVERY_S: Seconds = 600.0
 WINDOW_S: Seconds = 1800.0
 """The rate is measured over this time: many rounds, but a new member soon shows (guess)."""
 
-RISES_MIN = 3
-"""Fewer increases of the count give no estimate. This many are kept however old they are."""
+RISES_MIN, SPAN_MIN_S = 3, 30.0
+"""An estimate needs this many increases of the count, over this time: members often report in a cluster."""
 
 SAMPLE_EVERY_S: Seconds = 60.0
 SAMPLING_SHARE = 0.01
@@ -80,7 +80,8 @@ class Pace:
         if self._count >= goal or now - self._since > self._patience_s:
             return None
         seconds, steps = map(sum, zip(*self._rises, strict=True))
-        return max(now, self._since + (goal - self._count) * seconds / steps)
+        ends = max(now, self._since + (goal - self._count) * seconds / steps)
+        return float(ends) if seconds >= SPAN_MIN_S else None
 
     @property
     def _patience_s(self) -> Seconds:
@@ -201,7 +202,8 @@ class ProgressTracker:
             node = self._node.view(began := loop_time(), with_peers=False)
             weights = node.step, node.loss, node.state
             is_free = node.state in (State.TRAINING, State.FINISHED) and node.loss is not None
-            if not (self._trainer.writes_text and is_free) or weights == sampled:
+            has_learnt = node.measured_step or not self._trains  # untrained weights write only noise
+            if not (self._trainer.writes_text and is_free and has_learnt) or weights == sampled:
                 continue
             with suppress(P2PTrainError):  # the trainer has gone; the last sample stays, and ages
                 reply = await self._trainer.sample(SampleRequest(""))

@@ -10,8 +10,8 @@ import pytest
 from p2ptrain.cli.demo import DemoPeer, DemoResult, comparison_chart, mean_curve
 from p2ptrain.cli.local_swarm import AccuracyPoint
 from p2ptrain.cli.report import ReportMetadata, links, render
-from p2ptrain.cli.report.charts import ReportLink
-from p2ptrain.cli.report.data import ReportData, TimeSpent, build_report_data
+from p2ptrain.cli.report.charts import ReportLink, shares
+from p2ptrain.cli.report.data import ReportData, TimeSpent, build_report_data, with_totals
 from p2ptrain.control.api import PeerTraffic, Point, Sighting
 from p2ptrain.daemon.history import History
 from tests.daemon.helpers import Home
@@ -164,6 +164,22 @@ def test_figures_add_up_across_restarts() -> None:
     assert own.there == [(0, 10), (100, 130)]
     assert ann.there == [(2, 10), (102, 120)]
     assert (ann.samples, ann.came, ann.went) == (99, 1, 1)
+
+
+def test_shares_add_up_and_leave_out_bootstraps() -> None:
+    server = msgspec.structs.replace(seen(1, "server"), trains=False)
+    early, late = seen(0, "gone", connected=False, samples=100), seen(1, "ana", samples=100)
+    data = build_report_data([point(1), point(2, samples=100)], [server, late], "me", "m")
+    data = with_totals(data, [early, server, late], None)
+    assert shares(data.peers) == [("me", 100, 34), ("ana", 100, 33), ("gone", 100, 33)]
+    text = render(data, ReportMetadata("t", "digits", "gossip", []), None, datetime.now(UTC))
+    assert ("did 34 %" in text, "with 2 peers" in text, "server" in text) == (True, True, False)
+
+
+def test_a_speedup_that_was_withdrawn_is_not_reported() -> None:
+    claimed = point(1, computers=3, speedup=2.5)
+    assert build_report_data([claimed, point(2)], [], "me", "m").speed == (3, 2.5)
+    assert build_report_data([claimed, point(2, computers=3)], [], "me", "m").speed is None
 
 
 def test_missing_information_comes_with_a_hint() -> None:

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from p2ptrain.cli.invite import invite_message
 from p2ptrain.control.invites import SYSTEMS, install_command
 from p2ptrain.installation import source_url
 from p2ptrain.net.members import swarm_list
@@ -18,6 +19,7 @@ from p2ptrain.net.trust.authority import Root
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.manifest import Manifest
 from tests.daemon.conftest import MakeHome
 from tests.daemon.helpers import Home
 from tests.net.web_site import WebSite
@@ -84,6 +86,25 @@ def test_scripts_get_the_word_and_people_a_message_that_follows_the_readme(found
         assert install_command(system, source=source_url()) in message
         assert f"`{install_command(system)}`" in readme
     assert founder.call("invite", "--role", "issuer", "--json").json["link"] is None
+
+
+@pytest.mark.parametrize(
+    ("settings", "present", "absent"),
+    [
+        ({"data": "own", "model": "base"}, ("[models]", "--data PATH"), "no data"),
+        ({"data": "shared"}, ("no data", "ask the sender"), "--data"),
+    ],
+)
+def test_the_message_says_what_a_stranger_needs(home, monkeypatch, settings, present, absent) -> None:
+    monkeypatch.setattr("p2ptrain.cli.invite.source_url", str)
+    home.found()
+    invite, folder = decode_invite(home.invite()), home.folder
+    manifest = Manifest(name="x", task="text", task_config={"schema": "blob:0", **settings})
+    monkeypatch.setattr(folder, "manifest", lambda: manifest)
+    message = invite_message(folder, invite, None)
+    assert all(words in message for words in present)
+    assert absent not in message
+    assert decode_invite(message) == invite
 
 
 def test_unpublishing_revokes_all_public_invites_and_no_private_one(founder: Home) -> None:

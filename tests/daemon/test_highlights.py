@@ -13,6 +13,7 @@ from p2ptrain.daemon import highlights
 from p2ptrain.daemon.highlights import FILE, Highlights, show_notification
 from p2ptrain.node.lifecycle import NodeView
 from p2ptrain.protocol.inputs import Assigned
+from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.strategy.pacing import TogetherView
 from p2ptrain.swarm.credit import OwnCredit
 from p2ptrain.swarm.report_store import ReportStore
@@ -29,6 +30,7 @@ class Desk:
         self.roles = SimpleNamespace(assignment=Assigned(), partners=[], speed=None)
         self.shown = NodeView("training", "", "", "", 1, 32, 0, 2.0, 0.1, *[None] * 3, 0, 8, (), False, 1)
         self.notified, self.idle_s, self.writes_text = [], 0.0, False
+        self.setup = SimpleNamespace(manifest=Manifest(name="ours", task="digits"))
         self.restart()
 
     def restart(self):
@@ -55,6 +57,11 @@ def desk(tmp_path, monkeypatch):
     monkeypatch.setattr(highlights, "show_notification", lambda _, text: made.notified.append(text) or "")
     yield made
     made.loop.close()
+
+
+def test_a_language_model_has_no_accuracy_to_celebrate(desk):
+    desk.setup.manifest = Manifest(name="ours", task="text")
+    assert desk.spend(60, accuracy=0.6) == []
 
 
 def test_a_milestone_comes_once_and_survives_a_restart(desk):

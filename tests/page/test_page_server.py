@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from p2ptrain.daemon.page import server
 from p2ptrain.daemon.page.content import PageFacts, render
 from p2ptrain.daemon.page.summary import AgreedProgress, CurvePoint
+from p2ptrain.swarm.credit import CreditRow
 from tests.page.helpers import HOSTILE, facts_with, fetch, jpeg, serving
 
 PLAIN = facts_with("plain")
@@ -58,7 +59,32 @@ def test_any_valid_curve_can_be_drawn() -> None:
     rng, losses = Random(1), (0.0, 5e-324, 1e-9, 1.0, 1 + 1e-15, -1e30, 1e30)
     for _ in range(60):
         curve = tuple(CurvePoint(at, rng.choice(losses), rng.choice((None, 0.0, 1.0))) for at in range(2))
-        assert "<polyline" in html(replace(PLAIN, progress=AgreedProgress(curve)))
+        is_repeat = replace(curve[1], time=0) == curve[0]
+        assert ("<polyline" in html(replace(PLAIN, progress=AgreedProgress(curve)))) != is_repeat
+
+
+def test_a_repeated_loss_draws_no_plateau_and_looks_old() -> None:
+    held = (CurvePoint(at, 1.0, 0.7) for at in range(120, 7200, 60))
+    stalled = replace(PLAIN.progress, curve=(*PLAIN.progress.curve, *held))
+    fresh, old = html(replace(PLAIN, time=70)), html(replace(PLAIN, progress=stalled, time=3 * 3600 + 60))
+    assert re.findall("<svg.*?</figure>", old, re.DOTALL) == re.findall("<svg.*?</figure>", fresh, re.DOTALL)
+    assert (fresh.count('class="old"'), old.count('class="old"')) == (0, 3)
+    assert (fresh.count(" ago"), old.count("3 h ago")) == (0, 2)
+
+
+def test_the_page_says_what_to_install_and_to_bring() -> None:
+    source = "https://example.org/p2ptrain"
+    own = unescape(html(replace(PLAIN, needs_files=True, extras=("models",), source=source)))
+    assert own.count(f'"p2ptrain[models] @ git+{source}"') == 3
+    assert '"LINK" --data PATH' in own
+    shared = html(replace(PLAIN, shares_data=True))
+    assert ("need no data" in shared, "--data" in shared, "[models]" in shared) == (True, False, False)
+
+
+def test_a_bootstrap_has_no_row_among_those_that_train() -> None:
+    rows = (*PLAIN.credit.rows, CreditRow("b" * 52, "b" * 52, "the-server", "none"))
+    table, _, rest = html(replace(PLAIN, credit=replace(PLAIN.credit, rows=rows))).partition("</table>")
+    assert ("the-server" in table, "the-server" in rest) == (False, True)
 
 
 def test_a_public_invite_needs_no_script() -> None:

@@ -121,6 +121,7 @@ def test_latecomers_do_not_outvote_the_only_witness_of_the_start() -> None:
         ("pictures", "own", [False, True]),
         ("text", "same", [False, True]),
         ("text", "own", [False, False]),
+        ("text", "shared", [True, True]),
     ],
 )
 def test_private_data_needs_consent(task: str, data: str, allowed: list[bool]) -> None:

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from p2ptrain.control.api import Frame, Manners, Milestone, RoleView
+from p2ptrain.control.api import Frame, Manners, Milestone, Progress, RecentSample, RoleView
 from p2ptrain.control.milestones import sentence_of
 from p2ptrain.daemon.highlights import Tally, summarise
 from p2ptrain.daemon.roles import DUTIES
@@ -75,7 +75,17 @@ def back() -> list[Frame]:
     return [*earlier, replace(last, status=status)]
 
 
+def writing() -> list[Frame]:
+    """A language model with a goal in tokens, whose loss is old."""
+    *earlier, last = frames(peers=3)
+    run = Progress(steps=37_900, goal=100_000, is_joint=True, step_tokens=25_000, is_text=True)
+    run = replace(run, ends=last.time + 140 * 3600, measured=last.time - 1500)
+    sample = RecentSample(last.time - 20, 1800, "Once upon a time there was a [b]little[/b] fox.\n" * 9)
+    return [*earlier, replace(last, status=replace(last.status, progress=run, sample=sample))]
+
+
 TOURS = {
+    "writing": Tour(writing, {"writing": ()}),
     "back": Tour(back, {"back": (), "milestones": ("3",)}),
     "usual": Tour(
         usual,

@@ -30,14 +30,14 @@ large = pytest.mark.parametrize("pilot", [LARGE], indirect=True, ids=["large"])
 
 def title_row(shown: str) -> str:
     """Return the row with the first panel's title."""
-    return shown.splitlines()[3]
+    return shown.splitlines()[4]
 
 
 async def test_peers_are_sorted_reversed_and_filtered(pilot: Pilot[None]) -> None:
     assert "31 of 31, by state ▲" in title_row(await press(pilot, "2"))
     assert "by peer ▲" in title_row(await press(pilot, "s"))
     shown = await press(pilot, "s", "r")
-    assert "by accuracy ▼" in title_row(shown)
+    assert "by loss ▼" in title_row(shown)
     assert "3 of 31" in title_row(await press(pilot, "slash", *"lynx", "enter"))
     assert pilot.app.focused is pilot.app.screen.query_one(PeerTable)
     assert "31 of 31" in title_row(await press(pilot, "escape"))
@@ -74,8 +74,8 @@ async def test_only_peers_can_be_renamed(pilot: Pilot[None]) -> None:
 
 
 async def test_charts_switch_metric_and_time_range(pilot: Pilot[None]) -> None:
-    assert "accuracy" in title_row(await press(pilot, "3"))
-    assert "─ loss 0" in title_row(await press(pilot, "l"))
+    assert "─ loss 0" in title_row(await press(pilot, "3"))
+    assert "accuracy" in title_row(await press(pilot, "l"))
     assert "last 6 h" in title_row(await press(pilot, "t"))
     shown = await press(pilot, "v")
     assert "try the model" in shown
@@ -140,7 +140,7 @@ async def test_a_reply_to_a_closed_dialog_is_ignored() -> None:
         await asyncio.to_thread(node.asked.wait)
         await pilot.press("escape")
         node.released.set()
-        assert "doctor" not in (await press(pilot)).splitlines()[3]
+        assert "doctor" not in (await press(pilot)).splitlines()[4]
         assert pilot.app.is_running
 
 

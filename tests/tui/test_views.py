@@ -78,6 +78,23 @@ def test_values_are_plotted_at_the_evaluated_step() -> None:
     assert series([first, repeated, second], LOSS) == [(0.0, 2.3), (450.0, 0.7)]
 
 
+def test_a_loss_that_is_only_repeated_draws_no_plateau() -> None:
+    points = [
+        Point(time=step, boot=1, state="training", step=step, samples=step, loss=loss, accuracy=1.0)
+        for step, loss in ((0, 2.0), (10, 1.0), (20, 1.0), (900, 1.0))
+    ]
+    assert series(points, LOSS) == [(0.0, 2.0), (10.0, 1.0)]
+    assert series(points, ACCURACY) == [(0.0, 1.0), (10.0, 1.0)]
+
+
+def test_the_leaderboard_has_no_bootstrap(model: ViewModel) -> None:
+    server = replace(model.status.node.peers[0], name="the-server", trains=False)
+    node = replace(model.status.node, peers=(server,))
+    view = ViewModel(Frame(model.time, replace(model.status, node=node)))
+    assert "the-server" not in leaderboard(view, 80, 9).plain
+    assert "peers 0" in headline(view, 120).plain
+
+
 def test_the_final_headline_shows_test_metrics(model: ViewModel) -> None:
     """This matches `status` and `evaluate`. Validation data only guides decisions during training."""
     ended = replace(model.status.node, state="finished", accuracy=0.9444, test_accuracy=0.9361, test_loss=0.4)

@@ -7,7 +7,6 @@ from rich.text import Text
 from p2ptrain.control import formatting, progress
 from p2ptrain.control.api import DeviceView, LineView, RuleView, Status
 from p2ptrain.control.formatting import human_bytes, human_seconds, number, percent
-from p2ptrain.protocol.types import plural
 from p2ptrain_tui.connection import ViewModel
 from p2ptrain_tui.theme import BACKGROUND, BAD, DIM, GOOD, OTHER, WARN
 from p2ptrain_tui.views import count, end_time, fit, labelled, lines, safe_text, truncated, with_names
@@ -134,9 +133,9 @@ def headline(model: ViewModel, width: int) -> Text:
             (2, _named(f"{on}{second[0]}", second[1], style)),
         ]
     servers = sum(peer.connected and not peer.trains for peer in node.peers)
-    peers = _named("peers", str(connected - servers))
     pieces += [
-        (2, peers.append(f" + {plural(servers, 'bootstrap')}" if servers else "", DIM)),
+        (2, _named("peers", str(connected - servers))),
+        (6, _named("bootstraps", str(servers or "—"))),
         (5, _named("up", human_seconds(status.uptime_s))),
     ]
     return fit([piece for piece in pieces if not piece[1].plain.endswith("—")], width)
