@@ -110,7 +110,12 @@ class Handler(BaseHTTPRequestHandler):
                 continue
             top, is_deeper, _ = path.removeprefix(prefix).partition("/")
             if is_deeper:
-                entries[prefix + top] = {"type": "directory", "path": prefix + top, "oid": "d" * 40, "size": 0}
+                entries[prefix + top] = {
+                    "type": "directory",
+                    "path": prefix + top,
+                    "oid": "d" * 40,
+                    "size": 0,
+                }
             if not is_deeper or query["recursive"][0].lower() == "true":
                 tag, size = repository.etag(path), file.stat().st_size
                 lfs = {"lfs": {"oid": tag, "size": size, "pointerSize": 134}} if len(tag) == 64 else {}

@@ -40,8 +40,10 @@ def founder_lines(manifest: Manifest, config: Config, computers: int = 4) -> lis
         rows += [("time", f"{_hours(costs.seconds(1))} alone; {_hours(costs.seconds(2))} together")]
     if costs.sent_per_day:
         whole = f"{human_bytes(sent)} in a pair's whole run, " if (sent := costs.sent(2)) else ""
-        rate = f"{human_bytes(costs.sent_per_day)} a day, at one exchange every {lasting(plan.exchange_s)}"
-        rows += [("traffic", f"none alone; each way {whole}{rate}")]
+        rows += [
+            ("traffic", f"none alone; each way {whole}at most {human_bytes(costs.sent_per_day)} a day"),
+            ("exchanges", f"{human_bytes(costs.exchange_bytes)} every {lasting(costs.interval_s)}"),
+        ]
     else:
         rows += [("traffic", f"none alone; with partners, up to {_limit(config.limits.budget)}")]
     if plan.step_bytes:
@@ -93,7 +95,7 @@ def traffic(manifest: Manifest, config: Config, budget: int) -> str:
             f"about {own} of weights a day, by your {BUDGET}; the plan needs {Size(Costs(manifest).budget)}"
         )
     raised = f", for which {BUDGET} rises from {own} to {Size(budget)}" if budget > own else ""
-    return f"weights at a rate of {human_bytes(per_day)} a day each way{raised}"
+    return f"up to {human_bytes(per_day)} of weights a day each way{raised}"
 
 
 def budget_for(home: Home, manifest: Manifest) -> int:

@@ -63,6 +63,7 @@ PAUSE_HINT = "try 15m, 3h, until 22:00 or until resumed"
 @set_option
 @click.option("--steps", type=NATURAL, help="Steps for each member; 0: until the loss stops falling.")
 @tokens_option
+@click.option("--server", metavar="[CODE@]HOST", help="Open the swarm to the public; see `p2ptrain publish`.")
 @yes_option
 @click.option("--for", "for_s", type=DURATION, help="Save and stop after this time.")
 @click.option("--device", metavar="NAME", help="auto, cpu, mps, cuda or cuda:<number>, for this run only.")
@@ -82,6 +83,7 @@ def start(
     task_set: tuple[str, ...],
     steps: int | None,
     tokens: float | None,
+    server: str | None,
     yes: bool,
     for_s: float | None,
     device: str | None,
@@ -105,7 +107,7 @@ def start(
     if steps is not None and tokens is not None:
         raise click.UsageError("give --steps or --tokens, not both.")
     goal = {name: int(count) for name, count in (("steps", steps), ("tokens", tokens)) if count is not None}
-    if data or task_set or share_data or goal:
+    if data or task_set or share_data or goal or (server and task):
         from p2ptrain.cli import own_data
         from p2ptrain.cli.swarm import change_goal
 
@@ -134,11 +136,21 @@ def start(
     else:
         from p2ptrain.cli.foreground import StartOptions, run_trainer_node
 
+        _publish(home, swarm, server, yes)  # the daemon pairs once it runs
         if not started_by:
             say("running until you press Ctrl+C or close this terminal; use -d to run in the background")
         run_trainer_node(home, swarm, StartOptions(paused, task, for_s, device, upload, verbose, started_by))
+        return
+    _publish(home, swarm, server, yes)
     if top:
         show_top(home)
+
+
+def _publish(home: Home, swarm: str | None, server: str | None, yes: bool) -> None:
+    if server:
+        from p2ptrain.cli.publish import publish_swarm
+
+        publish_swarm(home, find_swarm(home, swarm), server=server, yes=yes, may_start=False)
 
 
 def _report_running(running: Status, wanted: "SwarmFolder", *, is_explicit: bool) -> None:

@@ -61,8 +61,12 @@ def back_up(home: Home, file: Path) -> int:
                     archive.writestr(f"swarms/{folder.path.name}/{name}", read_private(folder.path / name))
         room = SHARED_BYTES_MAX
         shared = [one for folder in swarms for one in folder.files.glob("[0-9a-f]" * 64)]
-        records = b"".join(archive.read(name) for name in archive.namelist() if name.endswith("swarm.msgpack"))
-        for _, size, one in sorted((one.name.encode() not in records, one.stat().st_size, one) for one in shared):
+        records = b"".join(
+            archive.read(name) for name in archive.namelist() if name.endswith("swarm.msgpack")
+        )
+        for _, size, one in sorted(
+            (one.name.encode() not in records, one.stat().st_size, one) for one in shared
+        ):
             if (room := room - size) >= 0:
                 archive.writestr(f"swarms/{one.parents[1].name}/files/{one.name}", one.read_bytes())
     write_private(file, buffer.getvalue())

@@ -1,6 +1,6 @@
 """What a planned run costs each member in time, traffic and disk space. Does not import torch."""
 
-from math import ceil, log2
+from math import ceil, inf, log2
 
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import Seconds
@@ -39,35 +39,49 @@ class Costs:
         return steps and START_S + steps * self._plan.step_s * overhead
 
     @property
-    def sent_per_day(self) -> float | None:
-        """Weights that a member with partners sends, and also receives; None if it sets its own pace."""
-        return self.exchange_bytes * DAY_S / self._plan.exchange_s if self._plan.exchange_s else None
+    def interval_s(self) -> Seconds:
+        """The time between exchanges; 0 if members set their own pace."""
+        return max(self._plan.exchange_s, self._plan.exchange_steps * self._plan.step_s)
 
     def sent(self, computers: int) -> float | None:
-        """The same over the whole run."""
-        seconds, per_day = self.seconds(computers), self.sent_per_day
-        if seconds is None or per_day is None:
+        """Weights that a member sends over the whole run, and also receives; None if that is not planned."""
+        seconds = self.seconds(computers)
+        if seconds is None or not self.interval_s:
             return None
         final = FINAL_EXCHANGES * ceil(log2(computers)) * 4 * self._plan.parameters
-        return per_day * (seconds - START_S) / DAY_S + final
+        return self.exchange_bytes * (seconds - START_S) / self.interval_s + final
+
+    @property
+    def sent_per_day(self) -> float | None:
+        """The most that a member sends in a day, however fast it is; None if it sets its own pace."""
+        if not self._plan.exchange_s:
+            return None
+        return min(self.exchange_bytes * DAY_S / self._plan.exchange_s, self._sent_max)
 
     @property
     def budget(self) -> int:
-        """The smallest `limits.budget` that delays no exchange of a pair, rounded up; 0 if any will do."""
-        if self.sent_per_day is None:
+        """The `limits.budget` that delays no exchange, in whole gigabytes; 0 if any will do."""
+        if not self._plan.exchange_s:
             return 0
-        seconds = self.seconds(2)
-        needed = self.sent_per_day / (1 - BURST + (BURST * DAY_S / seconds if seconds else 0.0))
+        # Either the budget refills as fast as it is spent, or its burst covers the whole run.
+        needed = min(
+            self.exchange_bytes * DAY_S / self._plan.exchange_s / (1 - BURST), self._sent_max / BURST
+        )
         return ceil(needed / 10**9) * 10**9
+
+    @property
+    def _sent_max(self) -> float:
+        """What a member sends if it takes all the steps itself."""
+        return self.exchange_bytes * (self.steps(1) or inf) / max(1, self._plan.exchange_steps)
 
     def downloaded_data(self, computers: int) -> float:
         """The swarm's data that a member fetches over the whole run, if it has room to keep it."""
         total, steps = _number(self._manifest, "data_bytes"), self.steps(computers)
-        return total if steps is None else min(total or float("inf"), steps * self._plan.step_bytes)
+        return total if steps is None else min(total or inf, steps * self._plan.step_bytes)
 
     def disk(self, data_cap_bytes: int) -> float:
         """The disk space that a member needs. A cap of 0 is none."""
-        data = min(self.downloaded_data(1), data_cap_bytes or float("inf"))
+        data = min(self.downloaded_data(1), data_cap_bytes or inf)
         return (
             WEIGHT_COPIES * 4 * self._plan.parameters
             + _number(self._manifest, "base_bytes")

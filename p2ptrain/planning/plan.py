@@ -78,7 +78,7 @@ def with_plan(manifest: Manifest, hardware: Hardware, local: Setup, wishes: Wish
     if manifest.strategy == "gossip" and not manifest.strategy_config.get("exchange_steps"):
         steps = USUAL_STEPS if cfg.data == "own" else EXCHANGE_STEPS_MIN
         sending_s = plan.parameters * bytes_per_value(manifest) / (LINE_SHARE * wishes.uplink)
-        plan = replace(plan, exchange_s=max(sending_s, steps * plan.step_s, EXCHANGE_MIN_S))
+        plan = replace(plan, exchange_s=max(sending_s, EXCHANGE_MIN_S), exchange_steps=steps)
     if tokens and manifest.strategy != "gossip" and wishes.tokens is None:  # the others count steps
         manifest, tokens = replace(manifest, steps=-(-tokens // manifest.step_tokens)), 0
     manifest = replace(manifest, tokens=tokens, plan=plan)

@@ -32,7 +32,8 @@ class Plan(Struct, frozen=True, kw_only=True):
 
     parameters: the number of values that members exchange.
     device, step_s: the founder's hardware, and the time of one step there.
-    exchange_s: the time between a member's exchanges; with 0, each member chooses.
+    exchange_s, exchange_steps: a member's exchanges are this far apart in time, which spares its line, and in
+        steps, which spares its trainer. With 0, each member chooses.
     step_bytes: the swarm's data that one step uses up.
     """
 
@@ -40,6 +41,7 @@ class Plan(Struct, frozen=True, kw_only=True):
     device: Annotated[str, Meta(max_length=100)]
     step_s: Annotated[float, Meta(ge=1e-6, le=1e6)]
     exchange_s: Annotated[float, Meta(ge=0, le=1e6)] = 0.0
+    exchange_steps: Annotated[int, Meta(ge=0, le=10**6)] = 0
     step_bytes: Annotated[float, Meta(ge=0, le=1e12)] = 0.0
 
 

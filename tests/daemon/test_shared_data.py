@@ -60,7 +60,9 @@ def test_shards_outlive_the_founder_and_a_wrong_one_is_caught(homes, tmp_path):
     assert (joined.code, joined.err.count("?")) == (0, 1), joined.err
     assert "fetched when training starts" in stranger.call("doctor").out
     stranger.start()
-    stranger.until(lambda status: any("hash" in one.trouble for one in status.node.peers), "no liar is caught")
+    stranger.until(
+        lambda status: any("hash" in one.trouble for one in status.node.peers), "no liar is caught"
+    )
     assert (stranger.now().node.step, held(stranger, index)) == (0, [])
     stranger.until(lambda status: "no online member has it" in str(status.warnings), "it is not told")
 

@@ -65,7 +65,9 @@ LAYOUTS = {
         write_parquet(folder / "train-1.parquet", texts[1000:], 400, compression="zstd"),
     ),
     "lines": lambda folder, texts: write_lines(folder / "a.jsonl", texts),
-    "lines from Windows": lambda folder, texts: write_lines(folder / "a.JSON", texts, "\r\n\r\n", "utf-8-sig"),
+    "lines from Windows": lambda folder, texts: write_lines(
+        folder / "a.JSON", texts, "\r\n\r\n", "utf-8-sig"
+    ),
 }
 
 

@@ -61,7 +61,9 @@ def stories(tmp_path):
 def test_every_document_is_whole_in_one_shard_or_held_out(stories):
     index = load_index(stories["shards"])
     shards = contents([*index.shards, index.validation, index.test])
-    assert sorted(one for shard in shards for one in shard.decode().split(END) if one) == sorted(records(3000))
+    assert sorted(one for shard in shards for one in shard.decode().split(END) if one) == sorted(
+        records(3000)
+    )
     assert len(index.shards) == shared_data.SHARDS
     assert max(map(len, shards[:-2])) < 3 * min(map(len, shards[:-2]))
 
