@@ -26,8 +26,9 @@ from p2ptrain.daemon.page.summary_writer import PUBLIC_DATA_TASKS
 from p2ptrain.daemon.profile import set_profile
 from p2ptrain.daemon.servers import Server, ServerList
 from p2ptrain.daemon.swarms import SwarmFolder, own_identity
+from p2ptrain.installation import source_url
 from p2ptrain.net.members.invite import Invite, decode_invite
-from p2ptrain.net.members.invite_link import check_base, link_of
+from p2ptrain.net.members.invite_link import check_base, link_of, valid_pages
 from p2ptrain.net.members.swarm_state import Profile
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.protocol.errors import ConfigError, UnreachableError
@@ -52,7 +53,7 @@ WATCH_S = 900.0
 @click.option("--about", metavar="TEXT", help="What is trained and why, in up to 600 characters.")
 @click.option("--licence", "--license", metavar="NAME", help="Licence of the result, such as Apache-2.0.")
 @click.option("--page", "pages", multiple=True, metavar="URL", help="Address of a bootstrap's page; up to 4.")
-@click.option("--source", metavar="URL", help="Repository from which new members can clone p2ptrain.")
+@click.option("--source", metavar="URL", help="Repository that p2ptrain comes from.  [default: this copy's]")
 @click.option("--list/--no-list", "listed", default=None, help="Ask to be in lists of swarms.  [default: no]")
 @click.option(
     "--samples/--no-samples",
@@ -212,7 +213,8 @@ def _has_public_data(folder: SwarmFolder) -> bool:
 def _first_profile(folder: SwarmFolder, servers: list[Server]) -> Profile:
     """Return the defaults. Servers stay paired while a swarm is unpublished."""
     pages = tuple(one.page for one in reversed(servers) if one.page)
-    return Profile(samples=_has_public_data(folder), pages=pages)
+    source = next(iter(valid_pages([source_url()])), "")
+    return Profile(samples=_has_public_data(folder), pages=pages, source=source)
 
 
 def _changed(profile: Profile, given: dict[str, Any]) -> Profile:
@@ -250,7 +252,8 @@ def _consequences(folder: SwarmFolder, profile: Profile, *, is_open: bool) -> li
     if folder.manifest().shares_data:
         lines.append("  the data     anyone who joins gets all of it, and can keep it and pass it on")
     elif folder.manifest().needs_files:
-        lines.append("  the data     stays here: strangers have to bring files of their own, and few will")
+        lines.append("  the data     stays here: strangers have to bring files of their own")
+        lines.append("               members get what is derived from it: the tokeniser, classes or columns")
     lines.append(
         f"  lists        {'anyone may list this swarm' if profile.listed else 'none, without --list'}"
     )
@@ -260,10 +263,8 @@ def _consequences(folder: SwarmFolder, profile: Profile, *, is_open: bool) -> li
 def _server_terms(server: Server | None, starts: bool) -> list[str]:
     lines = []
     if server is not None and server.code is not None:
-        lines.append(
-            f"  server       {server.host} becomes a member that may admit others; it gets the weights,"
-        )
-        lines.append("               but neither the root key nor files that you have not shared")
+        lines.append(f"  server       {server.host} gets what every member gets, and may admit others")
+        lines.append("               it gets neither the root key nor files that you have not shared")
     if starts:
         lines.append("  then         training starts here in the background, until `p2ptrain stop`")
     return lines

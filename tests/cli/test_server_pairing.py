@@ -207,3 +207,11 @@ def test_the_founder_is_told_who_gets_the_data(data: str, told: str, samples: bo
     outcome = home.call("publish", "--json", "-q", stdin="y\n")
     assert told in outcome.err
     assert home.folder.swarm_state().profile.samples is samples
+
+
+def test_the_source_is_this_copys_until_another_is_given(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(publishing, "source_url", lambda: "https://git.example/p2ptrain")
+    home.found(task="digits")
+    assert publish(home)["source"] == "https://git.example/p2ptrain"
+    publish(home, "--source", "https://mirror.example")
+    assert publish(home)["source"] == "https://mirror.example"
