@@ -98,10 +98,11 @@ class Outcomes:
 
     @property
     def supports_speedup(self) -> bool:
-        """Whether members learn from one distribution, use each other's work, and the loss allows it."""
+        """Whether members learn from one distribution, exchange their work, and the loss allows it."""
         changes = [relative_change(*losses) for losses in self._measured[True]]
         is_harmless = median(changes or [0.0]) <= GOOD_MAX
-        return not self._has_own_data and self.is_mixing and is_harmless and self._unused is None
+        is_received = self._unused is not Outcome.NOT_RECEIVED
+        return not self._has_own_data and self.is_mixing and is_harmless and is_received
 
     @property
     def _unused(self) -> Outcome | None:

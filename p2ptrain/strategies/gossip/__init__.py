@@ -371,7 +371,7 @@ class Strategy:
         if averaging.is_in_doubt(meeting, event):
             return self._measure(ctx, exchange, meeting)
         is_first = not averaging.mixing.knows(peer_text(meeting.partner))
-        accepted = averaging.accepts(meeting, event, *self._config.tolerance(ctx))
+        accepted = averaging.accepts(meeting, event, *self._config.leeway(ctx))
         if self._phase is Phase.RUN:  # the final exchanges converge, so their effect says nothing
             ctx.pacing.outcomes.on_judged(meeting.partner, self._own.step, event.losses, is_used=accepted)
         if is_first or not accepted:

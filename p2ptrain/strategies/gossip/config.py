@@ -79,7 +79,7 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         few = ctx.pacing.gauges.batch // 4 or 1
         return self.mix_examples or min(few if ctx.manifest.has_common_measure else 128, self.examples(ctx))
 
-    def tolerance(self, ctx: Context) -> tuple[float, float]:
+    def leeway(self, ctx: Context) -> tuple[float, float]:
         """Return the arguments `unlike` and `most` of `Averaging.accepts`."""
         if not ctx.manifest.has_own_data:
             return 0.0, math.inf
