@@ -1,7 +1,7 @@
 """A local stand-in for the data set API of the Hugging Face hub.
 
-It follows https://huggingface.co/docs/hub/api and /docs/hub/rate-limits: pages linked by `Link`, errors named by
-`X-Error-Code`, large files that redirect to a CDN, ranges, and 429 with `RateLimit`.
+It follows https://huggingface.co/docs/hub/api and /docs/hub/rate-limits: pages linked by `Link`, errors
+named by `X-Error-Code`, large files that redirect to a CDN, ranges, and 429 with `RateLimit`.
 
     python -m tests.stand_in_hub ADDRESS PORT OWNER/NAME=FOLDER...
 """
@@ -158,8 +158,8 @@ class Handler(BaseHTTPRequestHandler):
         pass
 
 
-@pytest.fixture
-def hub(monkeypatch):
+@pytest.fixture(name="hub")
+def running_hub(monkeypatch):
     """A running hub that this process and its children use. A test that never reaches it fails."""
     from huggingface_hub import constants
 

@@ -24,7 +24,7 @@ from p2ptrain.cli.options import (
 )
 from p2ptrain.cli.output import json_option, print_result, say, table
 from p2ptrain.cli.own_data import resolve_data_path
-from p2ptrain.cli.plan import budget_note, founder_lines
+from p2ptrain.cli.plan import budget_for, budget_note, founder_lines
 from p2ptrain.cli.progress import waiting
 from p2ptrain.control.formatting import human_bytes, lasting, percent
 from p2ptrain.daemon.config import Config
@@ -107,7 +107,7 @@ def advise(home: Home, /, task: str, json_file: str | None, **options: Any) -> N
     config, is_text = settings_or_defaults(home), task == "text" and is_file_task(task)
     if not is_text and (options["gpu"] or options["tokens"]):
         raise click.UsageError("--gpu and --tokens need the task `text`; use --step-time.")
-    result, text = _plan_text(config, options) if is_text else _rank(task, config, options)
+    result, text = _plan_text(home, config, options) if is_text else _rank(task, config, options)
     print_result(result, text, json_file, is_costly=True)
 
 
@@ -130,7 +130,7 @@ def _rank(task: str, config: Config, options: dict[str, Any]) -> tuple[dict[str,
     )
 
 
-def _plan_text(config: Config, options: dict[str, Any]) -> tuple[dict[str, Any], str]:
+def _plan_text(home: Home, config: Config, options: dict[str, Any]) -> tuple[dict[str, Any], str]:
     load_torch()
     from p2ptrain.planning import hardware as hardwares
     from p2ptrain.planning.plan import Wishes, with_plan
@@ -169,7 +169,11 @@ def _plan_text(config: Config, options: dict[str, Any]) -> tuple[dict[str, Any],
         result["sizes"] = sizes = _estimate_gpt_sizes(replace(hardware, given_step_s=None), uplink)
         blocks += [] if options["data"] else [_format_gpt_sizes(sizes)]
     title = "the plan:" if options["data"] else f"the plan for plenty of text, such as {AMPLE_DATA}:"
-    lines = [*founder_lines(manifest, config, options["peers"]), *budget_note(manifest, config)]
+    budget = budget_for(home, manifest)
+    lines = [
+        *founder_lines(manifest, config, options["peers"]),
+        *budget_note(manifest, config, is_set=bool(budget)),
+    ]
     return result, "\n\n".join([*blocks, "\n".join([title, *lines, f"next: {command}"])])
 
 

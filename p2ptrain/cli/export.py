@@ -15,6 +15,7 @@ from p2ptrain.cli.output import say
 from p2ptrain.cli.progress import waiting
 from p2ptrain.cli.results import attached_result, personal_suffix, trained_result
 from p2ptrain.control.formatting import number, percent
+from p2ptrain.control.progress import quality
 from p2ptrain.daemon.home import Home
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.protocol.manifest import Manifest
@@ -86,7 +87,10 @@ def export(home: Home, swarm: str | None, out: str, form: str | None, data: str 
         say(save_with_card(result, path, measured, **extra, samples=samples, unmeasured=reason))
     accuracy = percent(measured.accuracy) if measured else "not measured"
     accuracy += personal_suffix(result.is_personal)
-    click.echo(f"{path if form else out}: step {result.step:,}, test accuracy {accuracy}")
+    figure = f"accuracy {accuracy}"
+    if measured and manifest.task == "text":
+        figure = quality(measured.loss, None, is_text=True)
+    click.echo(f"{path if form else out}: step {result.step:,}, test {figure}")
 
 
 def _samples(folder: "SwarmFolder", step: int) -> int | None:

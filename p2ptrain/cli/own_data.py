@@ -121,6 +121,9 @@ def _create(
     names = (f"my-{short_name(task)}"[:36] + (f"-{number}" if number > 1 else "") for number in count(1))
     name = next(name for name in names if not any(folder.is_called(name) for folder in swarms.all()))
     args = ["swarm", "create", "--quiet", f"--task={task}", f"--name={name}", f"--data={path}", *options]
+    if SHARING in settings and task in SENT and not path.startswith(folders.HUB_PREFIX):
+        confirm_sharing(task, path, "--yes" in options)  # here, since this process draws the status line
+        args.append("--agreed")
     command = [sys.executable, "-m", "p2ptrain", "--home", str(home.path), *args]
     piped = None if sys.stderr is sys.__stderr__ else subprocess.PIPE
     done = subprocess.run([*command, *(f"--set={pair}" for pair in settings)], stderr=piped, check=False)

@@ -116,12 +116,11 @@ def set_budget(home: Home, budget: int) -> None:
         warn(f"set {BUDGET} to {Size(budget)} a day for this plan; to undo that: {undo}")
 
 
-def budget_note(manifest: Manifest, config: Config) -> list[str]:
-    """Return a line if the plan needs more than the current budget."""
+def budget_note(manifest: Manifest, config: Config, *, is_set: bool = False) -> list[str]:
+    """Return a line if the plan needs more than the current budget. `is_set`: starting it raises that."""
     needed, own = Costs(manifest).budget, config.limits.budget
-    lacks = (
-        f"the plan needs {BUDGET} = {Size(needed)} a day; with {own}, members exchange less and gain little"
-    )
+    outcome = "starting or joining sets it" if is_set else "members exchange less, and gain little"
+    lacks = f"the plan needs {BUDGET} = {Size(needed)} a day, but it is {own}: {outcome}"
     return _indented([("budget", lacks)] if 0 < own < needed else [])
 
 

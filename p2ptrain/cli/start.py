@@ -73,23 +73,16 @@ PAUSE_HINT = "try 15m, 3h, until 22:00 or until resumed"
 @pass_home
 def start(
     home: Home,
+    /,
     swarm: str | None,
     detach: bool,
     top: bool,
     paused: bool,
-    task: str | None,
-    data: str | None,
-    share_data: bool,
-    task_set: tuple[str, ...],
-    steps: int | None,
-    tokens: float | None,
-    server: str | None,
-    yes: bool,
     for_s: float | None,
-    device: str | None,
     upload: float | None,
     verbose: bool,
     started_by: str,
+    **options: Any,
 ) -> None:
     """Train in SWARM (default: the one joined last).
 
@@ -104,25 +97,8 @@ def start(
         with waiting("waiting for the previous daemon to save and stop"):
             _wait_for_exit(running.pid, STOP_TIMEOUT_S)
         running = None
-    if steps is not None and tokens is not None:
-        raise click.UsageError("give --steps or --tokens, not both.")
-    goal = {name: int(count) for name, count in (("steps", steps), ("tokens", tokens)) if count is not None}
-    if data or task_set or share_data or goal or (server and task):
-        from p2ptrain.cli import own_data
-        from p2ptrain.cli.swarm import change_goal
-
-        before = running and find_swarm(home, running.swarm.id).own_data()
-        typed = own_data.typed_settings(task_set, own_data.resolve_data_path(data), shares=share_data)
-        creating = ["--plan", *(f"--{name}={count}" for name, count in goal.items()), *["--yes"] * yes]
-        creating += [f"--device={device}"] if device else []
-        if goal and not (swarm or task or data or any(home.swarms.iterdir())):
-            from p2ptrain.cli.foreground import DEFAULT_TASK
-
-            task = DEFAULT_TASK
-        swarm = own_data.swarm_for(home, swarm, task, typed, data, creating)
-        change_goal(home, find_swarm(home, swarm), goal)
-        if running and before != find_swarm(home, running.swarm.id).own_data():
-            warn("restart to use the new data: `p2ptrain stop`, then `p2ptrain start`")
+    swarm = _prepare_swarm(home, swarm, running, options)
+    task, device, server, yes = (options[name] for name in ("task", "device", "server", "yes"))
     if running is not None:
         _report_running(running, find_swarm(home, swarm), is_explicit=swarm is not None)
     elif detach or top:
@@ -144,6 +120,38 @@ def start(
     _publish(home, swarm, server, yes)
     if top:
         show_top(home)
+
+
+def _prepare_swarm(
+    home: Home, swarm: str | None, running: Status | None, options: dict[str, Any]
+) -> str | None:
+    """Find, create or change the swarm that the options describe. Without such options, return `swarm`."""
+    task, data, device = options["task"], options["data"], options["device"]
+    goal = {name: int(options[name]) for name in ("steps", "tokens") if options[name] is not None}
+    if len(goal) > 1:
+        raise click.UsageError("give --steps or --tokens, not both.")
+    if not (data or goal or options["task_set"] or options["share_data"] or options["server"]):
+        return swarm
+    from p2ptrain.cli import own_data
+    from p2ptrain.cli.foreground import DEFAULT_TASK
+    from p2ptrain.cli.swarm import change_settings
+
+    if not (swarm or task or data or options["task_set"] or any(home.swarms.iterdir())):
+        task = DEFAULT_TASK
+    before = running and find_swarm(home, running.swarm.id).own_data()
+    path = own_data.resolve_data_path(data)
+    typed = own_data.typed_settings(options["task_set"], path, shares=options["share_data"])
+    creating = ["--plan", *(f"--{name}={count}" for name, count in goal.items())]
+    creating += [*["--yes"] * options["yes"], *([f"--device={device}"] if device else [])]
+    folder = find_swarm(home, own_data.swarm_for(home, swarm, task, typed, data, creating))
+    if goal and (folder.manifest().steps, folder.manifest().tokens) != (
+        goal.get("steps", 0),
+        goal.get("tokens", 0),
+    ):
+        change_settings(home, folder, goal)
+    if running and before != find_swarm(home, running.swarm.id).own_data():
+        warn("restart to use the new data: `p2ptrain stop`, then `p2ptrain start`")
+    return folder.swarm.hex()
 
 
 def _publish(home: Home, swarm: str | None, server: str | None, yes: bool) -> None:

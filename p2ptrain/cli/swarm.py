@@ -20,6 +20,7 @@ from p2ptrain.cli.context import (
     short_name,
 )
 from p2ptrain.cli.options import (
+    COUNT,
     NATURAL,
     POSITIVE,
     RATE,
@@ -61,8 +62,8 @@ if TYPE_CHECKING:
     from p2ptrain.daemon.swarms import SwarmFolder
 
 
-GOAL_FIELDS = {"steps", "target_loss"}
-CHANGEABLE = ("name", "steps", "target_loss", "codec")
+GOAL_FIELDS = {"steps", "tokens", "target_loss"}
+CHANGEABLE = ("name", "steps", "tokens", "target_loss", "codec")
 """Fields that can change without invalidating the weights."""
 
 
@@ -93,6 +94,7 @@ def swarm() -> None:
 @click.option("--device", metavar="NAME", help="Device to plan for.  [default: as in the settings]")
 @click.option("--up", type=RATE, help="Members' upload speed to plan for.  [default: 20Mbit]")
 @yes_option
+@click.option("--agreed", is_flag=True, hidden=True, help="`start` has asked about sharing.")
 @pass_home
 def create(home: Home, /, task: str, strategy: str, name: str | None, **options: Any) -> None:
     """Create a swarm. This computer admits its members."""
@@ -126,7 +128,8 @@ def create(home: Home, /, task: str, strategy: str, name: str | None, **options:
         if is_file_task(task):
             raise ConfigError(f"version 0.1.0 has no task `{task}`", "leave out --compatible")
         manifest = replace(manifest, format=1, codec="f32" if manifest.codec == AUTO else manifest.codec)
-    if config.get("data") == SHARED and is_file_task(task) and not path.startswith(HUB_PREFIX):
+    is_shared = config.get("data") == SHARED and is_file_task(task)
+    if is_shared and not (path.startswith(HUB_PREFIX) or options["agreed"]):
         own_data.confirm_sharing(task, path, options["yes"])
     planner = _planner(home, manifest, path, options)
     folder = own_data.create_swarm(home, identity, manifest, OwnData(path, typed), options["epochs"], planner)
@@ -202,32 +205,38 @@ def show(home: Home, name: str | None, json_file: str | None) -> None:
 @swarm_option
 @pass_home
 def set_(home: Home, settings: tuple[str, ...], name: str | None) -> None:
-    """Change a swarm's goal: `steps` or `target_loss`. Members continue from their current weights.
+    """Change a swarm's goal: `steps`, `tokens` or `target_loss`. Members continue from their weights.
 
     Until another computer has joined, you can also change `name` and `codec`.
     """
-    folder = find_swarm(home, name)
     changes = parse_settings(settings)
+    if "tokens" in changes:
+        changes["tokens"] = int(COUNT.convert(str(changes["tokens"]), None, None))
+    if not change_settings(home, folder := find_swarm(home, name), changes):
+        say(f"changed `{folder.title}`; next: `p2ptrain start`")
+
+
+def change_settings(home: Home, folder: "SwarmFolder", changes: dict[str, Any]) -> bool:
+    """Change a swarm, and return whether members had to be told. `steps` and `tokens` replace each other."""
     fixed = next((key for key in changes if key not in CHANGEABLE), None)
     if fixed is not None:
         raise ConfigError(
             f"a swarm's `{fixed}` cannot be changed, only {', '.join(CHANGEABLE)}",
             "create a new swarm with `p2ptrain swarm create`",
         )
-    manifest = make_manifest(**{**asdict(folder.manifest()), **changes})
+    lengths = {"steps": 0, "tokens": 0} if changes.keys() & {"steps", "tokens"} else {}
+    manifest = make_manifest(**asdict(folder.manifest()) | lengths | changes)
+    if manifest.tokens and manifest.plan is None:  # released versions may be members, and count only steps
+        raise ConfigError(f"`{folder.title}` was created without a plan in tokens", "set `steps`")
     if changes.keys() <= GOAL_FIELDS and (folder.has_others() or daemon_status(home, folder)):
-        folder.decide(lambda state: replace(state, aim=(manifest.steps, manifest.target_loss)))
+        aim = manifest.steps, manifest.target_loss
+        folder.decide(lambda state: replace(state, aim=aim, tokens=manifest.tokens))
         say(f"`{folder.title}` has a new goal")
-        return notify_daemon(home, folder)
+        notify_daemon(home, folder)
+        return True
     with lock_home(home):
         folder.change(manifest)
-    say(f"changed `{folder.title}`; next: `p2ptrain start`")
-
-
-def change_goal(home: Home, folder: "SwarmFolder", goal: dict[str, int]) -> None:
-    """Give a swarm the steps or tokens of `start`, unless it has them."""
-    if any(getattr(folder.manifest(), name) != count for name, count in goal.items()):
-        raise NotImplementedError
+    return False
 
 
 @swarm.command(epilog="\b\nExample:\n  p2ptrain swarm leave friends --yes")

@@ -119,8 +119,10 @@ class SwarmFolder:
     def manifest(self) -> Manifest:
         """Read the manifest, with the latest training goal and a sanitised name."""
         manifest = decode_manifest(self.record().manifest)
-        steps, target = self.aim() or (manifest.steps, manifest.target_loss)
-        return msgspec.structs.replace(manifest, name=clean(manifest.name), steps=steps, target_loss=target)
+        if aim := self.aim():
+            tokens = self.swarm_state().tokens
+            manifest = msgspec.structs.replace(manifest, steps=aim[0], target_loss=aim[1], tokens=tokens)
+        return msgspec.structs.replace(manifest, name=clean(manifest.name))
 
     def aim(self) -> tuple[int, float | None] | None:
         """Read the steps and the target loss that the founder set later; None if there are none."""

@@ -11,7 +11,7 @@ from p2ptrain.trainer.shards.cache import ShardCache
 from p2ptrain.trainer.shards.index import load_index
 from tests.daemon.helpers import until
 from tests.own_files import customers, own_cache, records, write_parquet, write_table  # noqa: F401
-from tests.stand_in_hub import hub  # noqa: F401
+from tests.stand_in_hub import running_hub  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("forked_trainers", "short_timers")
 

@@ -21,7 +21,7 @@ from p2ptrain.trainer.shards import supply
 from p2ptrain.trainer.shards.hub import address_of
 from p2ptrain.trainer.shards.index import Blob, load_index
 from tests.own_files import own_cache, records, write_parquet, write_pictures, write_table  # noqa: F401
-from tests.stand_in_hub import etag, hub  # noqa: F401
+from tests.stand_in_hub import etag, running_hub  # noqa: F401
 
 
 @pytest.fixture(autouse=True)

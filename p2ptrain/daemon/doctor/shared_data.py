@@ -1,8 +1,9 @@
 """Checks the data of a swarm that brings its own."""
 
+from p2ptrain.control.api import Finding
 from p2ptrain.control.formatting import human_bytes
 from p2ptrain.daemon.config import Config
-from p2ptrain.daemon.doctor.findings import Finding, broken, ok, skipped, warning
+from p2ptrain.daemon.doctor.findings import broken, ok, skipped, warning
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.manifest import Manifest

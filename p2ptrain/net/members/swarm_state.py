@@ -106,6 +106,7 @@ class SwarmState(Struct, frozen=True, array_like=True):
         profile: the swarm's public description, if it has one.
         listing: its signed entry for lists of swarms, or the withdrawal of that entry.
         succession: the rules for the founder's absence, if there are any.
+        tokens: with `aim`, overrides the manifest's tokens.
     """
 
     version: Annotated[int, Meta(ge=0, le=1 << 53)] = 0
@@ -118,6 +119,7 @@ class SwarmState(Struct, frozen=True, array_like=True):
     profile: Profile | None = None
     listing: Annotated[bytes, Meta(max_length=4096)] = b""
     succession: SuccessionRules | None = None
+    tokens: Natural = 0
 
     @property
     def revoked(self) -> frozenset[PeerId]:

@@ -17,6 +17,7 @@ from p2ptrain.protocol.manifest import Settings
 from p2ptrain.tasks.loaders import files, images
 from p2ptrain.tasks.loaders.download import StderrProgress
 from p2ptrain.tasks.own_files import listed, notify
+from p2ptrain.trainer.data.folders import HUB_PREFIX
 from p2ptrain.trainer.shards import hub
 from p2ptrain.trainer.shards.index import HubFile, HubRange, HubSet
 
@@ -131,7 +132,7 @@ def download(address: str, wanted: list[HubFile]) -> Path:
     if total > DOWNLOAD_BYTES_MAX:
         raise ConfigError(
             f"{address} cannot be read in parts, and its {human_bytes(total)} are too much to download",
-            f"name one file, or the hub's Parquet copy: {hub.PREFIX}{source.repository}@{hub.PARQUET_BRANCH}",
+            f"name one file, or the hub's Parquet copy: {HUB_PREFIX}{source.repository}@{hub.PARQUET_BRANCH}",
         )
     key = hashlib.sha256(repr(wanted).encode()).hexdigest()[:16]
     folder, done = files.cache() / "hub" / key, 0

@@ -17,13 +17,13 @@ import msgspec
 
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import Seconds, clean
-from p2ptrain.trainer.data.folders import HUB_PREFIX as PREFIX
+from p2ptrain.trainer.data.folders import HUB_PREFIX
 from p2ptrain.trainer.shards.index import REPOSITORY, HubFile, HubRange, HubSet
 
 SHORT_NAMES = {
-    "tinystories": f"{PREFIX}roneneldan/TinyStories/data",  # CDLA-Sharing-1.0
-    "fineweb-edu": f"{PREFIX}HuggingFaceFW/fineweb-edu/sample/100BT",  # ODC-By-1.0
-    "smoltalk": f"{PREFIX}HuggingFaceTB/smol-smoltalk/data",  # Apache-2.0
+    "tinystories": f"{HUB_PREFIX}roneneldan/TinyStories/data",  # CDLA-Sharing-1.0
+    "fineweb-edu": f"{HUB_PREFIX}HuggingFaceFW/fineweb-edu/sample/100BT",  # ODC-By-1.0
+    "smoltalk": f"{HUB_PREFIX}HuggingFaceTB/smol-smoltalk/data",  # Apache-2.0
 }
 
 PARQUET_BRANCH = "~parquet"
@@ -38,7 +38,7 @@ FILES_MAX = 100_000
 
 OFFLINE_VARIABLES = ("P2PTRAIN_OFFLINE", "HF_HUB_OFFLINE")
 
-_ADDRESS = re.compile(rf"{PREFIX}({REPOSITORY})(?:@(refs/\w+/\w+|[^/@]+))?(?:/(.*))?", re.I)
+_ADDRESS = re.compile(rf"{HUB_PREFIX}({REPOSITORY})(?:@(refs/\w+/\w+|[^/@]+))?(?:/(.*))?", re.I)
 _WEB_PAGE = re.compile(
     rf"(?:https?://)?(?:huggingface\.co|hf\.co)/datasets/({REPOSITORY})"
     r"(?:/(?:tree|blob|resolve)/([^/]+)(/[^?#]*)?|/viewer.*|/)?(?:[?#].*)?",
@@ -70,14 +70,14 @@ def address_of(text: str) -> str:
     text = text.strip().strip("\"'“”")
     if page := _WEB_PAGE.fullmatch(text):
         revision = "" if page[2] in (None, "main") else f"@{page[2]}"
-        text = f"{PREFIX}{page[1]}{revision}{unquote(page[3] or '')}"
+        text = f"{HUB_PREFIX}{page[1]}{revision}{unquote(page[3] or '')}"
     text = SHORT_NAMES.get(text.lower(), text).rstrip("/")
     if _ADDRESS.fullmatch(text):
-        return PREFIX + text[len(PREFIX) :]
+        return HUB_PREFIX + text[len(HUB_PREFIX) :]
     if re.match(r"[a-z][a-z0-9+]+://|hf:", text, re.I):
         raise ConfigError(
             f"{clean(text, 200)} is not a data set on the Hugging Face hub",
-            f"write {PREFIX}OWNER/NAME, or download the files and give their path",
+            f"write {HUB_PREFIX}OWNER/NAME, or download the files and give their path",
         )
     return ""
 
@@ -85,7 +85,7 @@ def address_of(text: str) -> str:
 def at_revision(address: str, pinned: HubSet) -> str:
     """Return an address with the commit to which it was pinned."""
     found = _ADDRESS.fullmatch(address)
-    return f"{PREFIX}{pinned.repository}@{pinned.revision}/{(found and found[3]) or ''}".rstrip("/")
+    return f"{HUB_PREFIX}{pinned.repository}@{pinned.revision}/{(found and found[3]) or ''}".rstrip("/")
 
 
 def list_files(address: str) -> Listing:
@@ -94,7 +94,7 @@ def list_files(address: str) -> Listing:
 
     found = _ADDRESS.fullmatch(address)
     if found is None:
-        raise HubError(f"{clean(address, 200)} is not a data set's address", f"write {PREFIX}OWNER/NAME")
+        raise HubError(f"{clean(address, 200)} is not a data set's address", f"write {HUB_PREFIX}OWNER/NAME")
     repository, revision, path = found[1], unquote(found[2] or "main"), found[3] or ""
     revision = "refs/convert/parquet" if revision == PARQUET_BRANCH else revision
     api, files = HfApi(token=False), list[HubFile]()

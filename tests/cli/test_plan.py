@@ -1,0 +1,156 @@
+"""Plans: what `start`, `advise` and `join` choose, print and set."""
+
+import shlex
+
+import pytest
+from msgspec.structs import replace
+
+from p2ptrain.cli import plan as shown
+from p2ptrain.daemon.config import Config, load_config
+from p2ptrain.planning import hardware, plan
+from p2ptrain.planning import text as text_plan
+from p2ptrain.planning.costs import Costs
+from p2ptrain.planning.hardware import Hardware, named_card
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.manifest import Manifest, Plan, decode_manifest
+from p2ptrain.protocol.validation import Count
+from p2ptrain.strategy.pacing import Budget
+from p2ptrain.tasks import text
+from p2ptrain.tasks.models.gpt import SIZES, Llama
+from tests.own_files import own_cache, write_story  # noqa: F401
+
+LAPTOP = Hardware(name="CPU", memory_bytes=8 * 10**9, is_gpu=False, flops=1e11, muon_flops=1e11)
+
+LARGE = Manifest(
+    name="large",
+    task="text",
+    task_config={
+        "schema": "blob:",
+        "data": "shared",
+        "batch_size": 16,
+        "context": 1024,
+        "data_bytes": 10**11,
+    },
+    codec="auto",
+    tokens=2_500_000_000,
+    plan=Plan(parameters=125 * 10**6, device="RTX 3060", step_s=1.0, exchange_s=100.0, exchange_steps=16),
+)
+
+
+@pytest.fixture
+def laptop(monkeypatch):
+    monkeypatch.setattr(hardware, "this_computer", lambda _: LAPTOP)
+
+
+@pytest.mark.parametrize(
+    ("computer", "text_bytes", "size"),
+    [
+        (named_card("GeForce RTX 3060"), 1e12, "125m"),
+        (named_card("rtx4090"), 1e12, "350m"),
+        (named_card("2060"), 1e12, "40m"),
+        (named_card("RTX 4090"), 3e7, "5m"),
+        (named_card("RTX 4090"), 1e4, "1m"),
+        (LAPTOP, 1e12, "5m"),
+    ],
+)
+def test_the_size_follows_from_the_text_and_the_hardware(computer, text_bytes, size):
+    assert text_plan.choose_size(text.Config(), computer, text_bytes, None, 0) == size
+    assert text_plan.fits(text_plan.shape(size, text.Config(), computer, None), computer)
+
+
+def test_what_the_user_gives_is_kept():
+    card, cfg = named_card("RTX 3060"), text.Config(size="15m", context=64)
+    assert text_plan.choose_size(cfg, card, 1e4, None, 0) == "15m"
+    assert text_plan.shape("15m", cfg, card, None).context == 64
+    assert text_plan.choose_size(text.Config(), card, 1e12, None, 10**9) == "40m"
+
+
+def test_a_named_card_gives_the_counted_step_time():
+    """An operation count on fake tensors gave 602 and 133 ms."""
+    assert named_card("RTX 3060").step_s(SIZES["125m"], 16) == pytest.approx(0.602, rel=0.05)
+    assert named_card("RTX 4090").step_s(SIZES["125m"], 16) == pytest.approx(0.133, rel=0.05)
+    with pytest.raises(ConfigError, match="RTX 3060"):
+        named_card("RTX 3069")
+
+
+@pytest.mark.parametrize("typed", ["2.5B", "2.5 billion", "2500m", "2.5e9", "2,500,000,000", "2_500_000_000"])
+def test_counts_are_read_as_people_type_them(typed):
+    assert (Count.read(typed), str(Count.read(typed))) == (2_500_000_000, "2.5B")
+
+
+@pytest.mark.parametrize("typed", ["2,5B", "-1", "1e99", "many", ""])
+def test_an_unclear_count_is_refused(typed):
+    with pytest.raises(ValueError, match="write 300M"):
+        Count.read(typed)
+
+
+@pytest.mark.parametrize("tokens", [50_000_000, 2_500_000_000])
+def test_the_budget_of_a_plan_delays_no_exchange(tokens):
+    manifest, budget = replace(LARGE, tokens=tokens), Budget()
+    budget.per_day = (costs := Costs(manifest)).budget
+    for turn in range(min(manifest.swarm_steps // 16, 3000)):
+        budget.spend(turn * 100.0, costs.exchange_bytes)
+        assert budget.interval_s() <= 100.0
+
+
+def test_advise_plans_a_large_model_without_building_it(home, monkeypatch):
+    monkeypatch.setattr(Llama, "__init__", None)
+    planned = home.call("advise", "text", "--gpu", "RTX 3060", "--json").json["plan"]
+    assert (planned["size"], planned["tokens"]) == ("125m", 2_500_000_000)
+    assert planned["seconds"]["2"] < 0.6 * planned["seconds"]["1"]
+    assert planned["sent_per_day"] == pytest.approx(0.5 * 2.5e6 * 86_400)
+    assert "limits.budget = 144GB" in home.call("advise", "text", "--gpu", "RTX 3060").out
+
+
+@pytest.mark.usefixtures("laptop")
+def test_the_command_that_advise_ends_in_creates_the_swarm_of_its_plan(home, tmp_path):
+    file = write_story(tmp_path / "my notes.txt")
+    advised = home.call("advise", "text", "--data", file, "--set", "batch_size=2", "--up", "8Mbit").out
+    created = home.call(*shlex.split(advised.rpartition("next: p2ptrain")[2]))
+    assert created.code == 0, created.err
+    assert advised.partition("next:")[0] in created.err
+    manifest = home.folder.manifest()
+    assert (manifest.task_config["batch_size"], manifest.steps, manifest.shares_data) == (2, 0, False)
+    assert manifest.tokens >= text_plan.STEPS_MIN * manifest.step_tokens
+
+
+def test_steps_and_tokens_replace_each_other(home, tmp_path, monkeypatch):
+    monkeypatch.setattr(plan, "TRIAL_S", 0.0)
+    monkeypatch.setattr(hardware, "this_computer", lambda _: replace(LAPTOP, is_here=True))
+    small = "--data", write_story(tmp_path / "a.txt"), "--set", "batch_size=1", "--set", "context=8"
+    home.found(*small, "--tokens", "1M", task="text")
+    assert home.folder.manifest().plan.device.startswith("CPU, 1 thread")
+    home.start_paused()
+    for words, goal in (
+        (("swarm", "set", "steps=70"), (70, 0)),
+        (("swarm", "set", "tokens=2.5M"), (0, 2_500_000)),
+        (("swarm", "set", "target_loss=1.0"), (0, 2_500_000)),
+        (("start", "--steps", "0"), (0, 0)),
+    ):
+        assert home.call(*words).code == 0
+        assert (home.folder.manifest().steps, home.folder.manifest().tokens) == goal
+    assert "not both" in home.call("start", "--steps", "1", "--tokens", "1").err
+
+
+def test_a_swarm_without_a_plan_can_be_joined_by_released_versions(home, tmp_path):
+    home.found("--data", write_story(tmp_path / "a.txt"), task="text")
+    assert b"plan" not in (signed := home.folder.record().manifest)
+    assert b"\xa6tokens" not in signed
+    assert "without a plan" in home.call("swarm", "set", "tokens=1M").err
+    assert decode_manifest(LARGE.encode()) == LARGE
+
+
+def test_joining_states_the_costs_and_sets_the_budget_unless_the_user_chose_one(homes):
+    from p2ptrain.daemon.home import Home
+
+    fresh, careful = (Home(homes(name).home) for name in ("fresh", "careful"))
+    careful.config.write_text('[limits]\nbudget = "1GB"\n')
+    lines = "\n".join(shown.member_lines(LARGE, Config()))
+    assert all(fact in lines for fact in ("500 MB of weights", "9.1 GB", "2.5 billion tokens", "43 h"))
+    assert "108 GB of weights a day" in shown.traffic(
+        LARGE, Config(), budget := shown.budget_for(fresh, LARGE)
+    )
+    shown.set_budget(fresh, budget)
+    assert load_config(fresh.config).limits.budget == Costs(LARGE).budget
+    assert shown.budget_for(careful, LARGE) == 0
+    assert "the plan needs 144GB" in shown.traffic(LARGE, load_config(careful.config), 0)
