@@ -12,7 +12,6 @@ from p2ptrain.protocol.types import Seconds, clean
 from p2ptrain.tasks.models.gpt import SIZES, Llama, LlamaSize
 from p2ptrain.trainer import device
 from p2ptrain.trainer.process.messages import Setup
-from p2ptrain.trainer.task import suggest
 from p2ptrain.trainer.training.precision import compute_mode
 
 CARDS = {
@@ -86,7 +85,7 @@ def named_card(text: str) -> Hardware:
 
     name = next((one for one in CARDS if key(one) == key(text)), None)
     if name is None:
-        hint = f"{suggest(text.upper(), CARDS)} For any other, give --step-time."
+        hint = f"give --step-time, or choose from: {', '.join(CARDS)}"
         raise ConfigError(f"the card `{clean(text)}` is not known", hint)
     tflops, gb_per_s, gib = CARDS[name]
     has_bf16 = int(key(name)[:2]) >= 30

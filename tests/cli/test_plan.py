@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from p2ptrain.cli import plan as shown
 from p2ptrain.daemon.config import Config, load_config
+from p2ptrain.daemon.home import Home
 from p2ptrain.planning import hardware, plan
 from p2ptrain.planning import text as text_plan
 from p2ptrain.planning.costs import Costs
@@ -19,7 +20,7 @@ from p2ptrain.tasks import text
 from p2ptrain.tasks.models.gpt import SIZES, Llama
 from tests.own_files import own_cache, write_story  # noqa: F401
 
-LAPTOP = Hardware(name="CPU", memory_bytes=8 * 10**9, is_gpu=False, flops=1e11, muon_flops=1e11)
+LAPTOP = Hardware(name="CPU", memory_bytes=8 * 10**9, is_gpu=False, flops=2e11, muon_flops=2e11)
 
 LARGE = Manifest(
     name="large",
@@ -141,15 +142,12 @@ def test_a_swarm_without_a_plan_can_be_joined_by_released_versions(home, tmp_pat
 
 
 def test_joining_states_the_costs_and_sets_the_budget_unless_the_user_chose_one(homes):
-    from p2ptrain.daemon.home import Home
-
     fresh, careful = (Home(homes(name).home) for name in ("fresh", "careful"))
     careful.config.write_text('[limits]\nbudget = "1GB"\n')
     lines = "\n".join(shown.member_lines(LARGE, Config()))
     assert all(fact in lines for fact in ("500 MB of weights", "9.1 GB", "2.5 billion tokens", "43 h"))
-    assert "108 GB of weights a day" in shown.traffic(
-        LARGE, Config(), budget := shown.budget_for(fresh, LARGE)
-    )
+    budget = shown.budget_for(fresh, LARGE)
+    assert "108 GB of weights a day" in shown.traffic(LARGE, Config(), budget)
     shown.set_budget(fresh, budget)
     assert load_config(fresh.config).limits.budget == Costs(LARGE).budget
     assert shown.budget_for(careful, LARGE) == 0
