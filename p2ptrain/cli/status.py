@@ -14,7 +14,7 @@ import click
 from p2ptrain.cli.context import connect, pass_home
 from p2ptrain.cli.output import LINE_CHARS_MAX, Exit, json_option, paint, say, write_json
 from p2ptrain.cli.progress import status_line_hidden, waiting
-from p2ptrain.control import formatting, progress
+from p2ptrain.control import claims, formatting, progress
 from p2ptrain.control.api import Contribution, DeviceView, Status
 from p2ptrain.control.client import Client
 from p2ptrain.control.formatting import clock, human_bytes, human_seconds
@@ -116,8 +116,8 @@ def format_status(status: Status, now: float | None = None) -> str:
     if node.state != "serving":
         lines[1:1] = [
             ("now", node.activity),
-            ("speed", formatting.speed(node)),
-            ("", formatting.limit(node.together)),
+            ("speed" if node.together.speedup else "together", claims.speed(node)),
+            ("", claims.limit(node.together)),
         ]
         lines += [
             ("exchanges", formatting.exchanges(node)),

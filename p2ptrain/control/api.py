@@ -205,7 +205,8 @@ class RecentSample(Struct, frozen=True):
 class Contribution(Struct, frozen=True):
     """This node's part of the samples in all members' latest reports, including members that have left.
 
-    percent: rounded to a tenth, so that the members' figures add up to 100.
+    samples: this node's count at the time of the others' reports.
+    percent: rounded to a tenth by largest remainder, as on every other member.
     """
 
     samples: int

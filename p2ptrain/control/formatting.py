@@ -1,4 +1,4 @@
-"""Formatting of sizes, times, settings and speed-ups, shared by all front ends."""
+"""Formatting of sizes, times, settings and shares, shared by all front ends."""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -9,8 +9,10 @@ from unicodedata import east_asian_width
 import msgspec
 
 from p2ptrain.control.api import Milestone, Setting, Status
+from p2ptrain.control.claims import limit as limit
+from p2ptrain.control.claims import speed as speed
+from p2ptrain.control.claims import times_as_fast as times_as_fast
 from p2ptrain.node.lifecycle import NodeView
-from p2ptrain.strategy.pacing import TogetherView
 from p2ptrain.swarm.credit import CreditRow, OwnCredit
 
 T = TypeVar("T")
@@ -101,31 +103,6 @@ def setting_value(setting: Setting) -> str:
         if isinstance(value, str) and value.isprintable():
             return value
     return setting.value
-
-
-def times_as_fast(computers: int, speedup: float) -> str:
-    return f"{computers} computers: {speedup:.1f} times as fast as this one alone"
-
-
-def speed(node: NodeView) -> str:
-    """Describe the swarm's current or final speed-up; empty until it has been measured."""
-    together = node.together
-    has_partners = any(
-        peer.connected and peer.trains and not (peer.finished or peer.paused) for peer in node.peers
-    )
-    if together.speedup is None or not (
-        node.state == "finished" or (node.state == "training" and has_partners)
-    ):
-        return ""
-    return times_as_fast(together.computers, together.speedup)
-
-
-def limit(together: TogetherView) -> str:
-    """Explain why more computers would not help; usually empty."""
-    if together.speedup is None or together.critical is None or together.critical >= together.computers / 2:
-        return ""
-    batch = "one computer's batch" if together.critical < 1 else "the joint batch"
-    return f"more computers add little: {batch} is already larger than this task needs"
 
 
 def state(status: Status) -> str:

@@ -8,7 +8,7 @@ import math
 from collections import deque
 from contextlib import suppress
 from pathlib import Path
-from statistics import median_low
+from statistics import fmean, median_low
 from typing import Annotated
 
 import msgspec
@@ -27,6 +27,7 @@ from p2ptrain.node.node import Node
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.messages import Report
 from p2ptrain.protocol.types import Seconds, clean
+from p2ptrain.swarm.report_store import StoredReport
 from p2ptrain.trainer.process.messages import SampleRequest
 
 FILE = "progress.json"
@@ -116,6 +117,7 @@ class ProgressTracker:
         self._record = _load(self._file, "all" if self._manifest.swarm_steps else "each")
         self._written = msgspec.json.encode(self._record)
         self._pace = Pace()
+        self._samples: deque[tuple[Seconds, int]] = deque(maxlen=int(WINDOW_S / EVERY_S))
 
     def view(self) -> Progress:
         node, manifest, record = self._node.view(loop_time(), with_peers=False), self._manifest, self._record
@@ -139,15 +141,20 @@ class ProgressTracker:
         )
 
     def contribution(self) -> Contribution:
-        """Return this node's share. Its own figure is the reported one too, or every member would lead."""
-        entries = self._node.ledger.entries()
+        """Return this node's share of the samples that members have reported."""
+        entries, me = self._node.ledger.entries(), self._node.setup.me
         samples = dict(sorted((one.report.sender, one.report.message.samples) for one in entries))
-        me, shares = self._node.setup.me, dict(zip(samples, percentages([*samples.values()], 1), strict=True))
+        heard = [one.seen for one in self._online() if self._is_training(one.report.message)]
+        if heard and self._samples and me in samples and self._node.state is State.TRAINING:
+            # News of others is late. Against a newer figure of its own, every member would seem to lead.
+            then = fmean(heard)
+            samples[me] = min(self._samples, key=lambda one: abs(one[0] - then))[1]
+        shares = dict(zip(samples, percentages([*samples.values()], 1), strict=True))
         return Contribution(samples.get(me, 0), sum(samples.values()), shares.get(me, 0.0))
 
     def computers(self) -> int:
         """Count the members that train now: no bootstrap, and none that is away, paused or finished."""
-        others = sum(not (one.paused or one.finished) for one in self._reports())
+        others = sum(map(self._is_training, self._reports()))
         return others + (self._trains and self._node.state is State.TRAINING)
 
     async def run(self) -> None:
@@ -159,6 +166,8 @@ class ProgressTracker:
                 node, now = self._node.view(loop_time(), with_peers=False), wall_clock().timestamp()
                 if counted := self._note(node, now):
                     self._pace.observe(now, *counted)
+                if node.samples:
+                    self._samples.append((loop_time(), node.samples))
                 if loop_time() >= save_at:
                     save_at = loop_time() + SAVE_EVERY_S
                     await asyncio.to_thread(self._save, msgspec.json.encode(self._record))
@@ -171,10 +180,15 @@ class ProgressTracker:
     def _trains(self) -> bool:
         return self._node.state is not State.SERVING and self._node.roles.assignment.trains
 
-    def _reports(self) -> list[Report]:
+    def _is_training(self, report: Report) -> bool:
+        return not (report.paused or report.finished or 0 < self._manifest.steps <= report.step)
+
+    def _online(self) -> list[StoredReport]:
         """Return the latest reports of the other members that are online."""
-        entries = map(self._node.ledger.of, self._node.reachable(loop_time()))
-        return [one.report.message for one in entries if one is not None]
+        return list(filter(None, map(self._node.ledger.of, self._node.reachable(loop_time()))))
+
+    def _reports(self) -> list[Report]:
+        return [one.report.message for one in self._online()]
 
     def _count(self, node: NodeView) -> tuple[int, int]:
         """Return the steps that count towards the goal, and the number of members behind that figure."""

@@ -171,9 +171,9 @@ def test_shares_add_up_and_leave_out_bootstraps() -> None:
     early, late = seen(0, "gone", connected=False, samples=100), seen(1, "ana", samples=100)
     data = build_report_data([point(1), point(2, samples=100)], [server, late], "me", "m")
     data = with_totals(data, [early, server, late], None)
-    assert shares(data.peers) == [("me", 100, 34), ("ana", 100, 33), ("gone", 100, 33)]
+    assert shares(data.peers) == [("me", 100, 33), ("ana", 100, 34), ("gone", 100, 33)]
     text = render(data, ReportMetadata("t", "digits", "gossip", []), None, datetime.now(UTC))
-    assert ("did 34 %" in text, "with 2 peers" in text, "server" in text) == (True, True, False)
+    assert ("did 33 %" in text, "with 2 peers" in text, "server" in text) == (True, True, False)
 
 
 def test_a_speedup_that_was_withdrawn_is_not_reported() -> None:

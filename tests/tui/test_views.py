@@ -87,6 +87,13 @@ def test_a_loss_that_is_only_repeated_draws_no_plateau() -> None:
     assert series(points, ACCURACY) == [(0.0, 1.0), (10.0, 1.0)]
 
 
+def test_a_curve_of_few_points_is_not_clipped_to_a_plateau() -> None:
+    top = chart([ChartLine("white", [(0, 8.0), (20, 6.0), (60, 5.9)], "grey")], 70, 12, str).plain.split(
+        "\n"
+    )[0]
+    assert sum("\u2800" < char <= "\u28ff" for char in top) < 4
+
+
 def test_the_leaderboard_has_no_bootstrap(model: ViewModel) -> None:
     server = replace(model.status.node.peers[0], name="the-server", trains=False)
     node = replace(model.status.node, peers=(server,))

@@ -30,9 +30,9 @@ from p2ptrain.cli.report.data import (
     since_last_step,
     with_totals,
 )
-from p2ptrain.control import svg
+from p2ptrain.control import claims, svg
 from p2ptrain.control.api import PeerTraffic, Status
-from p2ptrain.control.formatting import human_bytes, human_seconds, lasting, number, percent, times_as_fast
+from p2ptrain.control.formatting import human_bytes, human_seconds, lasting, number, percent
 from p2ptrain.control.progress import TEXT_TASKS, perplexity
 from p2ptrain.control.svg import STYLE
 from p2ptrain.daemon.history import read, read_sightings
@@ -87,6 +87,8 @@ def report(
     history = read_sightings(folder.path)
     sightings = [item for item in history if item.time >= after]
     data = with_totals(build_report_data(points, sightings, name, peer), history, status)
+    if folder.manifest().has_own_data:  # older versions recorded a speedup whatever the data
+        data = msgspec.structs.replace(data, speed=None)
     metadata = collect_metadata(folder, status, data.peers[0])
     if json_file is not None:
         write_json({"swarm": folder.swarm.hex(), "facts": metadata, "story": data}, json_file)
@@ -117,6 +119,7 @@ class ReportMetadata(Struct, frozen=True):
     card: the rows of the configuration table.
     links: the current connections, or None if the daemon is not running.
     is_personal: see `strategies.is_personal`.
+    mixing: what peers' weights do to the loss here, if the daemon is running and claims no speedup.
     """
 
     title: str
@@ -125,6 +128,7 @@ class ReportMetadata(Struct, frozen=True):
     card: list[tuple[str, str]]
     links: list[ReportLink] | None = None
     is_personal: bool = False
+    mixing: str = ""
 
 
 class ReportSection(Struct, frozen=True):
@@ -196,7 +200,9 @@ def _progress(data: ReportData, metadata: ReportMetadata) -> ReportSection:
 
 def _comparison(data: ReportData, metadata: ReportMetadata, demo: DemoResult | None) -> ReportSection:
     title = "Alone and together"
-    speed = [f"{times_as_fast(*data.speed)}, from measured speeds and gradient noise."] if data.speed else []
+    speed = [f"{metadata.mixing.capitalize()}."] if metadata.mixing else []
+    if data.speed:
+        speed = [f"{claims.times_as_fast(*data.speed)}, from measured speeds and gradient noise."]
     if demo is None:
         command = f"p2ptrain demo --task {metadata.task} --strategy {metadata.strategy} --json demo.json"
         return ReportSection(
@@ -273,6 +279,7 @@ def collect_metadata(folder: SwarmFolder, status: Status | None, own: PeerActivi
         card=[(name, text) for name, text in (_settings(manifest) | environment).items() if text],
         links=links(status.traffic, names) if status else None,
         is_personal=is_personal(manifest),
+        mixing=claims.speed(status.node) if status and not status.node.together.speedup else "",
     )
 
 

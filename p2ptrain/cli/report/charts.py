@@ -101,9 +101,11 @@ def shares(peers: Sequence[PeerActivity]) -> list[tuple[str, int, float]]:
     """Return the name, samples and percentage of each member that trains, this node first."""
     peers = [peer for peer in peers if peer.trains]
     shown, rest = _top_contributors(peers)
-    rows = [(peer.name, peer.samples) for peer in shown]
-    rows += [(f"{len(peers) - len(shown)} others", rest)] if rest else []
-    return [(*row, share) for row, share in zip(rows, percentages([row[1] for row in rows]), strict=True)]
+    rows = [(peer.peer, peer.name, peer.samples) for peer in shown]
+    rows += [("", f"{len(peers) - len(shown)} others", rest)] if rest else []
+    by_id = sorted(rows)  # ties are then rounded the same way in every member's report
+    rounded = dict(zip(by_id, percentages([count for _, _, count in by_id]), strict=True))
+    return [(row[1], row[2], rounded[row]) for row in rows]
 
 
 def samples(peers: Sequence[PeerActivity]) -> Markup:

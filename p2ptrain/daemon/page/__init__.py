@@ -291,6 +291,8 @@ class SwarmPage:
         # Witnesses of older versions claim a speedup whatever the data, and summaries outlive their authors.
         if self._manifest.has_own_data or (training < 2 and not progress.is_finished):
             progress = replace(progress, speedup=None)
+        elif progress.speedup and not progress.is_finished:
+            progress = replace(progress, speedup=min(progress.speedup, training))
         return progress if profile.samples else replace(progress, sample=None)
 
     def _public_invite(self, profile: Profile) -> str:

@@ -142,6 +142,8 @@ def tick_values(low: float, high: float, count: int) -> list[float]:
 
 def _scale(points: list[tuple[float, float]], late: float) -> tuple[float, float]:
     """Return y bounds for the points from `late` on, wide enough not to exaggerate small changes."""
+    # With few points, clipping all before the second would draw a long, flat top.
+    late = max(x for x, _ in points if x <= late)
     lowest, highest = min(y for _, y in points), max(y for _, y in points)
     low, high = min(y for x, y in points if x >= late), max(y for x, y in points if x >= late)
     least = RANGE_FRACTION_MIN * (highest - lowest)

@@ -4,7 +4,7 @@ import textwrap
 
 from rich.text import Text
 
-from p2ptrain.control import formatting, progress
+from p2ptrain.control import claims, formatting, progress
 from p2ptrain.control.api import DeviceView, LineView, RuleView, Status
 from p2ptrain.control.formatting import human_bytes, human_seconds, number, percent
 from p2ptrain_tui.connection import ViewModel
@@ -169,8 +169,8 @@ def _explanation(status: Status, now: float) -> tuple[str, str]:
         return "no other member is reachable; training continues alone", "d doctor"
     if status.role.why and status.role.name != "trainer":
         return status.role.why, ""
-    if node.state == "training" and (speed := formatting.speed(node)):
-        more = policy.sentence if policy.reason else formatting.limit(node.together)
+    if node.state == "training" and (speed := claims.speed(node)):
+        more = policy.sentence if policy.reason else claims.limit(node.together)
         return f"{speed}; {more}" if more else speed, ""
     if policy.reason:
         return policy.sentence, ""
