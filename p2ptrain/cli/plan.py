@@ -2,6 +2,7 @@
 
 from p2ptrain.cli.output import warn
 from p2ptrain.control.formatting import human_bytes, human_seconds, lasting
+from p2ptrain.control.progress import rounded
 from p2ptrain.daemon import settings
 from p2ptrain.daemon.config import Config
 from p2ptrain.daemon.home import Home
@@ -13,14 +14,6 @@ from p2ptrain.protocol.validation import Size
 from p2ptrain.trainer.data.folders import HUB_PREFIX
 
 BUDGET = "limits.budget"
-
-
-def rounded(count: int) -> str:
-    value = float(f"{count:.3g}")
-    for size, word in ((1e12, "trillion"), (1e9, "billion"), (1e6, "million")):
-        if value >= size:
-            return f"{value / size:g} {word}"
-    return f"{count:,}"
 
 
 def founder_lines(manifest: Manifest, config: Config, computers: int = 4) -> list[str]:
@@ -47,8 +40,10 @@ def founder_lines(manifest: Manifest, config: Config, computers: int = 4) -> lis
         rows += [("time", f"{_hours(costs.seconds(1))} alone; {_hours(costs.seconds(2))} together")]
     if costs.sent_per_day:
         whole = f"{human_bytes(sent)} in a pair's whole run, " if (sent := costs.sent(2)) else ""
-        rate = f"{human_bytes(costs.sent_per_day)} a day, at one exchange every {lasting(plan.exchange_s)}"
-        rows += [("traffic", f"none alone; each way {whole}{rate}")]
+        rows += [
+            ("traffic", f"none alone; each way {whole}at most {human_bytes(costs.sent_per_day)} a day"),
+            ("exchanges", f"{human_bytes(costs.exchange_bytes)} every {lasting(costs.interval_s)}"),
+        ]
     else:
         rows += [("traffic", f"none alone; with partners, up to {_limit(config.limits.budget)}")]
     if plan.step_bytes:
@@ -100,7 +95,7 @@ def traffic(manifest: Manifest, config: Config, budget: int) -> str:
             f"about {own} of weights a day, by your {BUDGET}; the plan needs {Size(Costs(manifest).budget)}"
         )
     raised = f", for which {BUDGET} rises from {own} to {Size(budget)}" if budget > own else ""
-    return f"weights at a rate of {human_bytes(per_day)} a day each way{raised}"
+    return f"up to {human_bytes(per_day)} of weights a day each way{raised}"
 
 
 def budget_for(home: Home, manifest: Manifest) -> int:
@@ -121,12 +116,11 @@ def set_budget(home: Home, budget: int) -> None:
         warn(f"set {BUDGET} to {Size(budget)} a day for this plan; to undo that: {undo}")
 
 
-def budget_note(manifest: Manifest, config: Config) -> list[str]:
-    """Return a line if the plan needs more than the current budget."""
+def budget_note(manifest: Manifest, config: Config, *, is_set: bool = False) -> list[str]:
+    """Return a line if the plan needs more than the current budget. `is_set`: starting it raises that."""
     needed, own = Costs(manifest).budget, config.limits.budget
-    lacks = (
-        f"the plan needs {BUDGET} = {Size(needed)} a day; with {own}, members exchange less and gain little"
-    )
+    outcome = "starting or joining sets it" if is_set else "members exchange less, and gain little"
+    lacks = f"the plan needs {BUDGET} = {Size(needed)} a day, but it is {own}: {outcome}"
     return _indented([("budget", lacks)] if 0 < own < needed else [])
 
 
