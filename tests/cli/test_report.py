@@ -179,7 +179,9 @@ def test_shares_add_up_and_leave_out_bootstraps() -> None:
 def test_a_speedup_that_was_withdrawn_is_not_reported() -> None:
     claimed = point(1, computers=3, speedup=2.5)
     assert build_report_data([claimed, point(2)], [], "me", "m").speed == (3, 2.5)
-    assert build_report_data([claimed, point(2, computers=3)], [], "me", "m").speed is None
+    lapsed = [claimed, point(2, computers=3), point(3, computers=3)]
+    assert build_report_data(lapsed, [], "me", "m").speed == (3, 2.5)
+    assert build_report_data([*lapsed, point(100, computers=3)], [], "me", "m").speed is None
 
 
 def test_missing_information_comes_with_a_hint() -> None:

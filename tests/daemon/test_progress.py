@@ -155,5 +155,5 @@ def test_a_server_shows_the_progress_and_does_not_count_itself(tmp_path: Path, m
     with simulated(World(1, 4, tmp_path)) as world:
         world.loop.run_until_complete(scenario(world, manifest))
     assert world.loop.failures == []
-    ranked, _, helping = p2ptrain("--home", world.computers[0].home.path, "credit").out.partition("helping")
+    ranked, _, helping = p2ptrain("--home", tmp_path / "pc0", "credit").out.partition("helping")
     assert ("pc1" in ranked, "pc0" in ranked) == (True, False), ranked + helping

@@ -9,6 +9,9 @@ from msgspec.structs import replace
 
 from p2ptrain.control.api import Point, Sighting, Status
 
+WITHDRAWN_S = 60.0
+"""A speedup that lapses for a shorter time is noise in a few exchanges (guess)."""
+
 
 class ReportPoint(Struct, frozen=True):
     """A point of the curves. Unknown values are None.
@@ -101,9 +104,12 @@ def build_report_data(
 
 
 def _speed(points: Sequence[Point]) -> tuple[int, float] | None:
-    """Return the last verdict on training together. A claim that was withdrawn later does not count."""
-    last = next((item for item in reversed(points) if item.speedup or item.computers > 1), None)
-    return (last.computers, last.speedup) if last and last.speedup else None
+    """Return the last speedup, unless training together went on without one: then it was withdrawn."""
+    last = next((item for item in reversed(points) if item.speedup), None)
+    if last is None or last.speedup is None:
+        return None
+    later = [item.time for item in points if item.time > last.time and item.computers > 1]
+    return None if later and later[-1] - later[0] > WITHDRAWN_S else (last.computers, last.speedup)
 
 
 def _moments(runs: list[list[Point]], began: float) -> list[ReportPoint]:
