@@ -2,11 +2,11 @@
 
 import click
 
+from p2ptrain.cli.background import start_detached
 from p2ptrain.cli.context import daemon_status, find_swarm, pass_home
 from p2ptrain.cli.options import trust_option
 from p2ptrain.cli.output import say
 from p2ptrain.cli.pair_server import is_waiting, pair_server
-from p2ptrain.cli.start import start_detached
 from p2ptrain.daemon.config import load_config
 from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.swarms import SwarmFolder, Swarms, own_identity

@@ -24,7 +24,7 @@ from p2ptrain.cli.output import is_live, is_quiet, warn
 from p2ptrain.cli.own_data import require_data
 from p2ptrain.cli.progress import Activity, status_line_hidden, waiting
 from p2ptrain.control.api import Status
-from p2ptrain.control.formatting import number, percent
+from p2ptrain.control.progress import TEXT_TASKS, quality
 from p2ptrain.daemon.config import Config, checked, load_config
 from p2ptrain.daemon.daemon import Daemon, StartMode
 from p2ptrain.daemon.doctor.computer import certificate
@@ -250,5 +250,6 @@ async def _poll_status(home: Home, activity: Activity) -> None:
 def _status_text(status: Status) -> str:
     """Format a status, as in `training: step 318, held out: loss 0.842, accuracy 71.80 %; <reason>`."""
     node = status.node
-    facts = f"step {node.step}, held out: loss {number(node.loss)}, accuracy {percent(node.accuracy)}; "
+    measured = quality(node.loss, node.accuracy, is_text=status.swarm.task in TEXT_TASKS)
+    facts = f"step {node.step}, held out: {measured}; "
     return f"{node.state}: {facts if node.loss is not None else ''}{node.reason}"

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from p2ptrain.cli.context import load_torch, short_name
 from p2ptrain.cli.options import with_steps
 from p2ptrain.cli.output import confirm, warn
+from p2ptrain.cli.plan import member_lines
 from p2ptrain.cli.progress import waiting
 from p2ptrain.daemon.config import Config
 from p2ptrain.daemon.home import Home
@@ -216,6 +217,11 @@ def check_compatible(manifest: Manifest, path: str) -> None:
         task = find(manifest.task, manifest.format)
         if task.compare is not None:
             task.compare(task.configure(manifest.task_config))
+
+
+def describe(manifest: Manifest) -> list[str]:
+    """Return the lines that inform a joining user with the default settings about the model and the data."""
+    return member_lines(manifest, Config())
 
 
 def require_data(manifest: Manifest, own: OwnData) -> None:

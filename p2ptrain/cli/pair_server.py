@@ -7,10 +7,10 @@ from typing import Any
 
 import click
 
+from p2ptrain.cli.background import DETACHED, START_TIMEOUT_S
 from p2ptrain.cli.context import connect, daemon_status
 from p2ptrain.cli.output import say
 from p2ptrain.cli.progress import poll, waiting
-from p2ptrain.cli.start import DETACHED, START_TIMEOUT_S
 from p2ptrain.daemon.config import Config
 from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.reachability import given_addresses, is_public_address

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 
 from p2ptrain.control.svg import Chart, bounds, runs
+from p2ptrain.installation import extra_hint
 from p2ptrain.protocol.errors import ConfigError, writing
 
 if TYPE_CHECKING:
@@ -56,9 +57,7 @@ def check(path: Path) -> None:
     try:
         import matplotlib  # noqa: F401
     except ImportError:
-        raise ConfigError(
-            "plots need matplotlib", "install p2ptrain from its clone with the extra '.[report]'"
-        ) from None
+        raise ConfigError("plots need matplotlib", extra_hint("report")) from None
     if path.suffix.lower() not in FORMATS:
         raise ConfigError(f"{path} has an unsupported format", f"use one of {', '.join(FORMATS)}")
     if not path.parent.is_dir():

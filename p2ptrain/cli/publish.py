@@ -6,6 +6,7 @@ import click
 import msgspec
 from msgspec.structs import asdict, replace
 
+from p2ptrain.cli.background import start_detached
 from p2ptrain.cli.context import daemon_status, find_swarm, notify_daemon, pass_home
 from p2ptrain.cli.invite import invite_message, reachability
 from p2ptrain.cli.options import yes_option
@@ -18,7 +19,6 @@ from p2ptrain.cli.pair_home import (
     server_command,
     with_server_pages,
 )
-from p2ptrain.cli.start import start_detached
 from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.invites import Invites, entry_points
 from p2ptrain.daemon.owners import end_succession, ensure_succession

@@ -17,11 +17,12 @@ votes, own-votes  the founder's heartbeat and the owners' votes, see `net/member
 kept/             the swarm's best weights, see `weight_keeper.py`
 visible           exists if non-members on the local network may ask to join
 blobs/            weights that peers may fetch
-files/            files shared by all members, see `trainer/swarm_files.py`
+files/            files shared by all members, see `trainer/swarm_files.py` and `trainer/shards/`
 data              the location of the user's data
 checkpoint/       where training resumes from
 journal           the last run's inputs, for `p2ptrain replay`
 history.sqlite    the training history, see `history.py`
+progress.json     the measured pace and the last sample, see `progress.py`
 highlights.json   milestones, see `highlights.py`
 credit*           receipts and records, see `credit.py`
 summaries         what the public page shows, see `page/summary.py`

@@ -197,7 +197,7 @@ def test_missing_matplotlib_is_reported(monkeypatch: pytest.MonkeyPatch, tmp_pat
     monkeypatch.setitem(sys.modules, "matplotlib", None)
     done = compare("digits", "--plot", tmp_path / "seven.png")
     assert done.code == 2
-    assert "'.[report]'" in done.err
+    assert "add the extra `report`: " in done.err
 
 
 def test_check_returns_the_rate_unless_the_task_has_its_own_optimizer() -> None:

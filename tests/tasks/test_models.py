@@ -125,7 +125,7 @@ def test_unknown_models_and_settings_are_reported():
 
 def test_a_missing_extra_is_reported(monkeypatch):
     monkeypatch.setitem(sys.modules, "pytorchcv.models.vgg", None)
-    with pytest.raises(ConfigError, match=r"extra `zoo`.*\n.*\[zoo\]'"):
+    with pytest.raises(ConfigError, match=r"extra `zoo`.*\nadd the extra `zoo`: .*install"):
         models.build("vgg16", in_channels=3, size=32, classes=10)
 
 

@@ -14,6 +14,7 @@ from typing import Any
 from torch import Tensor, channels_last, nn
 from torch.nn.functional import pad, relu
 
+from p2ptrain.installation import extra_hint
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.trainer.task import suggest
 
@@ -187,7 +188,7 @@ def _import_family(family: str) -> Any:
     except ModuleNotFoundError as error:
         raise ConfigError(
             "this model needs the extra `zoo`, which is not installed",
-            "install p2ptrain from its clone with this extra: '.[zoo]'",
+            extra_hint("zoo"),
         ) from error
 
 
