@@ -129,9 +129,6 @@ class LimitSettings(Struct, frozen=True, forbid_unknown_fields=True):
         int, Meta(description="the same for the CPU, when training on it; 0: no limit")
     ] = 0
     disk: Annotated[Size, Meta(description="total disk space; 0: no limit")] = Size(0)
-    data: Annotated[
-        Size, Meta(description="disk space for the swarm's training data, if it brings any; 0: no limit")
-    ] = Size(CAP_BYTES)
     upload: Annotated[Rate, Meta(description="total upload rate for weights; 0: no limit")] = Rate(0)
     download: Annotated[Rate, Meta(description="total download rate for weights; 0: no limit")] = Rate(0)
     per_day: Annotated[Size, Meta(description="daily traffic, upload plus download; 0: no limit")] = Size(0)
@@ -144,6 +141,9 @@ class LimitSettings(Struct, frozen=True, forbid_unknown_fields=True):
     ] = Rate(1_250_000)
     relay_per_day: Annotated[Size, Meta(description="relayed traffic per day; 0: no limit")] = Size(10**10)
     in_use: InUseLimits = InUseLimits()
+    data: Annotated[
+        Size, Meta(description="disk space for the swarm's training data, if it brings any; 0: no limit")
+    ] = Size(CAP_BYTES)
 
 
 class Conditions(Struct, frozen=True, forbid_unknown_fields=True):
