@@ -212,7 +212,7 @@ def run_to_end(world: World, scenario: Scenario, progress: OnProgress = silent) 
 
 def time_limit(scenario: Scenario) -> Seconds:
     """Return the time limit for a run without a fixed length."""
-    return 40 * scenario.manifest.steps * scenario.step_s + 600
+    return 40 * (scenario.manifest.steps or scenario.manifest.swarm_steps) * scenario.step_s + 600
 
 
 def best_known(world: World) -> SignedReport | None:
@@ -297,13 +297,14 @@ def alone_score(scenario: Scenario, host: Host) -> tuple[float, float | None]:
     """
     manifest = scenario.manifest.alone()
     learner = learners(replace(scenario, manifest=manifest))(host.number)
-    steps = host.learner.step or manifest.steps or int(scenario.for_s / scenario.step_s)
+    steps = host.learner.step or manifest.steps or manifest.swarm_steps
+    steps = steps or int(scenario.for_s / scenario.step_s)
     return run_alone(host.setup, learner, steps).learner.score(tested_on(host.setup.settings))
 
 
 def run_alone(setup: NodeSetup, learner: Learner, steps: int, watch: Observer | None = None) -> Host:
     """Run a single node until it has taken its steps."""
-    setup = replace(setup, manifest=replace(setup.manifest, steps=steps))
+    setup = replace(setup, manifest=replace(setup.manifest, steps=steps, tokens=0))
     world = World([setup], Faults(), 0, lambda _: learner, step_s=1.0)
     host = world.hosts[setup.me]
     if watch is not None:

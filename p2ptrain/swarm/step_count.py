@@ -26,7 +26,7 @@ EVERY_S: Seconds = 5.0
 """Tables are sent this often, so a run lasts about this much too long (guess)."""
 
 SMALL_TABLE = 64
-"""Longer tables are sent less often in proportion, which keeps each neighbour's traffic below 220 B/s."""
+"""Longer tables are sent less often in proportion, which keeps each neighbour's traffic near 200 B/s."""
 
 NEW_S: Seconds = 30.0
 """For this long after its first steps, a member asks only peers with more steps than itself. Otherwise two
@@ -56,7 +56,7 @@ class StepCount:
         self._me, self._reports, self._membership = me, reports, membership
         self._table: Table = {}
         self._heard: dict[PeerId, Table] = {}
-        self._was_reached = False
+        self._has_resumed = self._was_reached = False
         self._new_until: Seconds = 0.0
 
     @property
@@ -101,6 +101,7 @@ class StepCount:
 
     def resume(self, memory: bytes) -> bytes:
         """Restore the table from `memory`, and return the rest."""
+        self._has_resumed = True
         if not memory.startswith(MARK):
             return memory
         table, rest = msgspec.msgpack.decode(memory[len(MARK) :], type=tuple[Table, bytes])
@@ -113,17 +114,22 @@ class StepCount:
         peers = [peer for peer in self._membership.audience(now) if self._membership.trusts(peer, now)]
         self._heard = {peer: self._heard[peer] for peer in peers if peer in self._heard}
         claims = self._claims()
-        # A bootstrap knows only what the members told it, so it is asked last.
-        least = self._table.get(self._me[:TAG_BYTES], 0) if now < self._new_until else 0
-        asked = [peer for peer in peers if claims.get(peer[:TAG_BYTES], 0) > least]
-        asked = asked or [peer for peer in self._heard if not self._membership.trains(peer)]
-        self._raise(_agreed([self._heard.get(peer, {}) for peer in asked]))
+        self._raise(_agreed([self._heard.get(peer, {}) for peer in self._asked(now, peers, claims)]))
         claims = _merged(claims, self._table)
         everything = sum(claims.values())
         self._raise({member: min(steps, everything - steps) for member, steps in claims.items()})
         self.claimed = min(self.goal, everything)
         is_news, self._was_reached = self.is_reached and not self._was_reached, self.is_reached
         return self.send(peers) if is_news else []
+
+    def _asked(self, now: Seconds, peers: list[PeerId], claims: Table) -> list[PeerId]:
+        """Return the peers whose tables decide: those that have trained, or else the bootstraps."""
+        trains = self._membership.trains
+        if trains(self._me) and not self._has_resumed:
+            return []  # without the saved table, the first peer to connect would seem to be the only one
+        least = self._table.get(self._me[:TAG_BYTES], 0) if now < self._new_until else 0
+        trained = [peer for peer in peers if claims.get(peer[:TAG_BYTES], 0) > least]
+        return trained or [peer for peer in self._heard if not trains(peer)]
 
     def _claims(self) -> Table:
         """Return what each member says of itself, in its report or its table."""

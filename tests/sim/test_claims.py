@@ -40,7 +40,10 @@ class Reader(ToyLearner):
 
 
 def swarm(topics, files, strategy="gossip", steps=10**6, **settings):
-    described, blobs = scenario(StrategyVariant(strategy, settings), peers=len(topics), steps=steps, step_s=0.1), {}
+    described, blobs = (
+        scenario(StrategyVariant(strategy, settings), peers=len(topics), steps=steps, step_s=0.1),
+        {},
+    )
     described = replace(described, manifest=replace(described.manifest, task_config=files))
     them = SimSwarm(described, lambda number: Reader(number, topics[number], blobs))
     them.world.run(0.0)

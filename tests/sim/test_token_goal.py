@@ -1,5 +1,7 @@
 """A goal in tokens: all members' steps count towards one schedule and one end."""
 
+import math
+
 import pytest
 from msgspec.structs import replace
 
@@ -35,7 +37,7 @@ class Learner(ToyLearner):
         return self.step + self.requests[-1][1].ahead
 
 
-def swarm(peers, goal, *, step_s=0.1, away=0, faults=None, seed=1, **agreed):
+def swarm(peers, goal, *, step_s=0.1, away=0, faults=None, seed=1, introduce=False, **agreed):
     """The last `away` members have not joined yet."""
     described, blobs = (
         scenario("gossip", peers=peers, steps=goal, step_s=step_s, faults=faults, seed=seed),
@@ -43,7 +45,7 @@ def swarm(peers, goal, *, step_s=0.1, away=0, faults=None, seed=1, **agreed):
     )
     agreed = {"steps": 0, "tokens": goal * STEP_TOKENS, **agreed}
     text = replace(described.manifest, task="text", task_config={"batch_size": 4, "context": 8}, **agreed)
-    described = replace(described, manifest=text)
+    described = replace(described, manifest=text, introduce=introduce)
     them = SimSwarm(described, lambda number: Learner(0, own_seed(described, number), blobs))
     them.world.run(0.0)
     for host in them.hosts[peers - away :]:
@@ -100,6 +102,21 @@ def test_the_count_outlasts_the_founder_and_a_restart_of_everyone_else():
         assert taken(them.hosts) - 150 < value <= taken(them.hosts) + 50
     finish(them)
     assert taken(them.hosts) == pytest.approx(5000, abs=150)
+
+
+def test_a_bootstrap_passes_the_count_on_when_no_member_is_online():
+    them = swarm(3, 5000, away=2, introduce=True)
+    founder, server, newcomer = them.hosts
+    server.setup = replace(server.setup, contact=replace(server.setup.contact, trains=False))
+    server.start()
+    server.lose_trainer("it has none", math.inf)
+    them.world.run(60)
+    founder.crash()
+    them.world.introducer = server.peer
+    them.world.run(80)
+    newcomer.start()
+    them.world.run(110)
+    assert newcomer.learner.position == pytest.approx(taken([founder, newcomer]), abs=60)
 
 
 def test_two_that_join_at_once_count_the_founders_steps():
