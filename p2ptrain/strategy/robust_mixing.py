@@ -29,7 +29,7 @@ GOOD_MAX = 0.01
 
 OWN_DATA_WORSE_MAX = 0.005
 """If members bring their own data, no single mixture may raise the loss by more than this share. Parts of one
-text lower it by 1 to 4 %, and different texts raise it by 5 % or more (measured)."""
+text mostly lower it by 1 to 4 %, and different texts raise it by 5 % or more (measured)."""
 
 WORST = 1.0
 """Caps a single effect, or a peer that diverged once would be refused for dozens of rounds (guess)."""

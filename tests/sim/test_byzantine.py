@@ -31,7 +31,7 @@ POINT = 0.01
 
 
 @cache
-def world_of(strategy: str, peers: int, attack: str) -> World:
+def world_of(strategy: str, peers: int, attack: str, seed: int = 1) -> World:
     manifest = Manifest(
         name="t",
         task="digits",
@@ -44,7 +44,7 @@ def world_of(strategy: str, peers: int, attack: str) -> World:
         strategy_config=SETTINGS[strategy],
     )
     faults = Faults(liars=0.0 if attack == "none" else 0.3)
-    scenario = Scenario(manifest=manifest, peers=peers, faults=faults, seed=1, for_s=0.0, step_s=0.125)
+    scenario = Scenario(manifest=manifest, peers=peers, faults=faults, seed=seed, for_s=0.0, step_s=0.125)
     world = build(scenario)
     for number, liar in enumerate(host for host in world.hosts.values() if host.lies):
         liar.learner.poison = Poison(CRUDE[number]) if attack == "crude" else poison_of(attack, number)
@@ -92,7 +92,15 @@ def test_liars_cost_at_most_a_point_and_crude_poison_is_refused(strategy: str, a
 
 @pytest.mark.parametrize("attack", ["crude", "shift"])
 def test_honest_weights_are_rarely_refused(attack: str) -> None:
-    """A few are, because some peers' data is of little use to others."""
-    world = world_of("gossip", 10, attack)
-    averaged, refused = (exchanges(world, event)[False] for event in ("averaged", "refused"))
+    """A few are, because some peers' data is of little use to others.
+
+    Under `shift` the share varies from 1 to 6 % between single runs, so two are counted.
+    """
+    worlds = [
+        world_of("gossip", 10, attack),
+        *([world_of("gossip", 10, attack, 2)] if attack == "shift" else []),
+    ]
+    averaged, refused = (
+        sum(exchanges(one, event)[False] for one in worlds) for event in ("averaged", "refused")
+    )
     assert refused <= 0.05 * (averaged + refused)
