@@ -276,6 +276,7 @@ class Daemon:
             book=self._book,
             enforcer=self._enforcer,
             shared_files=self._shared_files,
+            shards=self._shards,
             credit=self._credit,
             roles=self._roles,
             highlights=self._highlights,

@@ -24,6 +24,7 @@ from p2ptrain.daemon.progress import ProgressTracker
 from p2ptrain.daemon.recorder import NoteLog
 from p2ptrain.daemon.resources.enforcer import ResourceEnforcer
 from p2ptrain.daemon.roles import RoleManager
+from p2ptrain.daemon.shards import ShardService
 from p2ptrain.daemon.shared_files import SharedFileFetcher
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.daemon.trainer import TrainerProcess
@@ -70,6 +71,7 @@ class Components:
     roles: RoleManager
     highlights: Highlights
     progress: ProgressTracker
+    shards: ShardService
 
 
 class StatusReporter:
@@ -86,6 +88,7 @@ class StatusReporter:
         node = self.node()
         exchanges = parts.driver.node.warnings()
         warnings = parts.trainer.warning, self._other_data(node), *exchanges, parts.highlights.warning
+        warnings += (parts.shards.warning,)
         return Status(
             schema=SCHEMA,
             version=__version__,

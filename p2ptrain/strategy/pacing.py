@@ -329,8 +329,10 @@ class Pacing:
             if self._manifest.reads_files and self._manifest.has_own_data
             else least_s
         )
+        if (plan := self._manifest.plan) and plan.exchange_s:  # members have agreed to its traffic
+            steps, least_s = plan.exchange_steps, max(least_s, plan.exchange_s)
         # Members with different validation data reject each other more after short rounds (measured).
-        if gauges.signal is not None and self._manifest.has_common_measure:
+        elif gauges.signal is not None and self._manifest.has_common_measure:
             cost, members = max(COST_MIN, gauges.exchange_cost or 0.0), min(max(2, self.members), 16)
             # Transfers of seconds also cost time outside the trainer, and soon use up the budget.
             share = COST_SHARE if gauges.bandwidth else COST_SHARE * math.log2(members)

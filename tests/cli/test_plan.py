@@ -13,9 +13,10 @@ from p2ptrain.planning import text as text_plan
 from p2ptrain.planning.costs import Costs
 from p2ptrain.planning.hardware import Hardware, named_card
 from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.inputs import Trained
 from p2ptrain.protocol.manifest import Manifest, Plan, decode_manifest
 from p2ptrain.protocol.validation import Count
-from p2ptrain.strategy.pacing import Budget
+from p2ptrain.strategy.pacing import Budget, Pacing
 from p2ptrain.tasks import text
 from p2ptrain.tasks.models.gpt import SIZES, Llama
 from tests.own_files import own_cache, write_story  # noqa: F401
@@ -92,6 +93,14 @@ def test_the_budget_of_a_plan_delays_no_exchange(tokens):
     for turn in range(min(manifest.swarm_steps // 16, 3000)):
         budget.spend(turn * 100.0, costs.exchange_bytes)
         assert budget.interval_s() <= 100.0
+
+
+@pytest.mark.parametrize(("step_s", "steps"), [(0.1, 1000), (1.0, 100), (60.0, 16)])
+def test_members_of_any_speed_keep_the_plans_distance_between_exchanges(step_s, steps):
+    pacing = Pacing(LARGE)
+    pacing.gauges.on_train(0.0)
+    pacing.gauges.on_trained(step_s, Trained(step=1, samples=16, loss=1.0, seconds=step_s))
+    assert pacing.interval(50, overlaps=True) == steps
 
 
 def test_advise_plans_a_large_model_without_building_it(home, monkeypatch):

@@ -4,6 +4,7 @@ import socket
 
 import pytest
 
+from p2ptrain.net.members.invite import decode_invite
 from p2ptrain.planning import plan
 from p2ptrain.tasks import shared_data
 from p2ptrain.tasks.shared_data import hub_survey
@@ -33,8 +34,13 @@ def held(home, index):
 
 
 def serve(founder, server):
+    """Start both without a trainer, and return an invite that works without the founder."""
     founder.start("bootstrap")
     server.start("bootstrap", founder.invite("--role", "issuer"))
+    server.until(lambda status: status.swarm.issuer, "it does not become an issuer")
+    return until(
+        lambda: len(decode_invite(invite := founder.invite()).entry_points) > 1 and invite, "no entry"
+    )
 
 
 def test_shards_outlive_the_founder_and_a_wrong_one_is_caught(homes, tmp_path):
@@ -46,9 +52,9 @@ def test_shards_outlive_the_founder_and_a_wrong_one_is_caught(homes, tmp_path):
     assert not any((founder.home / "swarms").iterdir())
     founder.found(*sharing, "--yes", task="table")
     file.unlink()
-    serve(founder, server)
+    invite = serve(founder, server)
     liar.start("bootstrap", founder.invite())
-    index, invite = index_of(founder), server.invite()
+    index = index_of(founder)
     until(lambda: len(held(server, index)) == len(held(liar, index)) == len(index.shards) > 3, "no mirror")
     assert founder.terminate() == 0
     for shard in index.shards:
@@ -58,7 +64,7 @@ def test_shards_outlive_the_founder_and_a_wrong_one_is_caught(homes, tmp_path):
 
     joined = stranger.call("join", invite, "--no-start", stdin="y\n")
     assert (joined.code, joined.err.count("?")) == (0, 1), joined.err
-    assert "fetched when training starts" in stranger.call("doctor").out
+    assert "fetched when training starts" in stranger.call("doctor", "--json").out
     stranger.start()
     stranger.until(
         lambda status: any("hash" in one.trouble for one in status.node.peers), "no liar is caught"
@@ -80,13 +86,13 @@ def test_a_member_without_the_hub_gets_the_data_from_the_server(homes, hub, tmp_
     write_parquet(tmp_path / "stories" / "train.parquet", records(2000), 50)
     small_model = "--set", "context=16", "--set", "batch_size=32", "--set", "optimizer=adamw"
     founder.found("--data", hub.add("us/stories", tmp_path / "stories"), *small_model, task="text")
-    serve(founder, server)
+    invite = serve(founder, server)
     source = index_of(founder).hub
     until(lambda: all(map(ShardCache(server.folder.files).blob_of, source.pinned)), "no mirror")
     assert founder.terminate() == 0
-    assert "us/stories on Hugging Face" in server.call("doctor").out
+    assert "us/stories on Hugging Face" in server.call("doctor", "--json").out
 
-    joined = stranger.call("join", server.invite(), "--yes")
+    joined = stranger.call("join", invite, "--yes")
     assert "us/stories from Hugging Face, licence mit" in joined.err
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
