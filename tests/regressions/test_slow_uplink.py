@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from p2ptrain.protocol.effects import Fetch
-from p2ptrain.protocol.inputs import Budgeted, FetchFailed, Published
+from p2ptrain.protocol.inputs import Budgeted, FetchFailed, PeerUp, Published
 from p2ptrain.protocol.types import short
 from p2ptrain.sim.conformance import SimSwarm, StrategyVariant, scenario
 from p2ptrain.sim.toy import ToyLearner
@@ -29,7 +29,7 @@ class Uplinks:
     def _tick(self):
         world, running, self._running = self._world, self._running, []
         sharing = Counter(fetch.sources[0] for _, fetch, _ in running)
-        for host, fetch, began in running:
+        for host, fetch, began in (one for one in running if one[0].alive):
             source = world.hosts[fetch.sources[0]]
             self._received[host, fetch.blob] += self._rates[source.number] / sharing[source.peer]
             if fetch.blob not in source.blobs or world.now - began > fetch.timeout_s:
@@ -41,17 +41,19 @@ class Uplinks:
         world.after(1.0, self._tick)
 
 
-def swarm(size_bytes, rates, **settings):
+def swarm(size_bytes, rates, codec="f32", **settings):
     class Heavy(ToyLearner):
         def ready(self):
             return replace(super().ready(), blob_bytes=size_bytes)
 
         def perform(self, effect):
             answer = super().perform(effect)
-            return replace(answer, size_bytes=size_bytes) if isinstance(answer, Published) else answer
+            if not isinstance(answer, Published):
+                return answer
+            return replace(answer, size_bytes=size_bytes // 4 if effect.codec == "int8" else size_bytes)
 
     described = scenario(StrategyVariant("gossip", settings), peers=len(rates), steps=10**6, step_s=0.05)
-    blobs = {}
+    described, blobs = replace(described, manifest=replace(described.manifest, codec=codec)), {}
     them = SimSwarm(described, lambda number: Heavy(0, number, blobs))
     Uplinks(them.world, rates)
     them.world.run(0.0)
@@ -67,6 +69,18 @@ def test_the_partner_of_a_slow_uplink_averages_as_often_as_the_line_allows(size_
     them.world.run(6 * size_bytes / (slow * MBIT))
     assert them.hosts[1].note_counts.get("averaged", 0) >= 4
     assert "fetch_failed" not in them.hosts[1].note_counts
+
+
+def test_a_newcomer_does_not_fill_the_line_with_uncompressed_weights():
+    them = swarm(21_000_000, [1.5 * MBIT, 20 * MBIT], "auto")
+    newcomer = them.hosts[1]
+    newcomer.crash()
+    them.world.run(40)
+    newcomer.start()
+    newcomer.feed(PeerUp(them.hosts[0].peer))
+    them.hosts[0].feed(PeerUp(newcomer.peer))
+    them.world.run(40 + 150)
+    assert newcomer.note_counts["averaged"] >= 4
 
 
 def test_a_slow_uplink_serves_several_partners_in_turn():

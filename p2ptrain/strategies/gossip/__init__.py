@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Effect, Finish, Note, Send, SetTimer
+from p2ptrain.protocol.manifest import AUTO
 from p2ptrain.protocol.messages import Message, Offer
 from p2ptrain.protocol.types import PeerId, peer_text, short
 from p2ptrain.strategies.gossip.averaging import Averaging, SlowWeights, Staleness
@@ -191,12 +192,16 @@ class Strategy:
         if self._own.is_done(ctx):
             return self._begin_settling(ctx)
         effects = self._own.look_if_due(ctx, self._config.report_s)
-        effects += self._catch_up.look(ctx, self._own.step + AHEAD_ROUNDS * self._config.round_steps)
         measured = self._own.step > 0 and math.isfinite(self._own.loss)
+        # A compressed snapshot serves a newcomer too, and the full weights would crowd it off a slow line.
+        is_compressed = self._timing is not None and ctx.manifest.codec == AUTO
+        effects += [] if is_compressed else self._catch_up.look(ctx, self._far_ahead)
         if measured and not (self._exchange.meeting and self._exchange.meeting.is_initiator):
             if self._timing is None:
                 self._turns.begin(self._turn_at(self._own.step), self._config.exchanges)
             effects += self._next_exchange(ctx)
+        if is_compressed and measured and self._exchange.meeting is None:
+            effects += self._catch_up.look(ctx, self._far_ahead)
         config = self._config
         steps = config.round_steps if self._timing is None else self._timing.steps(ctx)
         train = self._own.train_together(ctx, steps, scales=config.scale_lr and not config.outer)
@@ -204,6 +209,10 @@ class Strategy:
             lag = ctx.pacing.align(ctx, self._averaging.age.at(self._own.step))
             train = replace(train, round=0, ahead=train.ahead if ctx.count.goal else lag)
         return [*effects, train]
+
+    @property
+    def _far_ahead(self) -> int:
+        return self._own.step + AHEAD_ROUNDS * self._config.round_steps
 
     def _on_own_loss(self, ctx: Context, event: inputs.Evaluated) -> list[Effect]:
         if not self._own.measure(event):
@@ -338,7 +347,8 @@ class Strategy:
         timer, tag = exchange.begin(meeting), exchange.tag("swap")
         meeting.age = self._averaging.age.at(self._own.step)
         if meeting.publishes:
-            return [*self._averaging.write(tag, meeting.turn, ctx.pacing.weights_codec), *timer]
+            codec = "int8" if ctx.manifest.codec == AUTO else None  # also for a lone member's first partner
+            return [*self._averaging.write(tag, meeting.turn, codec), *timer]
         return [*self._averaging.keep(tag), *timer, *exchange.show(ctx)]
 
     def _on_fetched(self, ctx: Context, event: inputs.Fetched) -> list[Effect]:
@@ -393,6 +403,8 @@ class Strategy:
         if self._is_push_sum:
             part, took = self._push_sum.take(meeting, share * meeting.share)
             share, told = part / meeting.share, [took]
+        if self._catch_up.may_join and self._timing is not None and meeting.their_age >= self._far_ahead:
+            told += self._catch_up.measure(meeting.theirs, self._config.examples(ctx), meeting.their_age)
         self._catch_up.may_join, self._has_averaged = False, True
         ctx.pacing.gauges.on_merged()
         ctx.pacing.outcomes.on_merged()
