@@ -19,6 +19,9 @@ WEIGHT_COPIES = 18
 """Disk space, in float32 copies of the weights: two checkpoints with optimiser state, and those offered to
 members (measured)."""
 
+FIRST_DATA_BYTES = 5 * 10**6
+"""The held-out data and the first shards."""
+
 LOGS_BYTES = 60 * 10**6
 
 
@@ -71,13 +74,14 @@ class Costs:
 
     @property
     def _sent_max(self) -> float:
-        """What a member sends if it takes all the steps itself."""
-        return self.exchange_bytes * (self.steps(1) or inf) / max(1, self._plan.exchange_steps)
+        """What a member sends if it takes all the steps, in at most the time that the founder needs alone."""
+        by_steps = (self.steps(1) or inf) / max(1, self._plan.exchange_steps)
+        return self.exchange_bytes * min(by_steps, (self.seconds(1) or inf) / self._plan.exchange_s)
 
     def downloaded_data(self, computers: int) -> float:
         """The swarm's data that a member fetches over the whole run, if it has room to keep it."""
         total, steps = _number(self._manifest, "data_bytes"), self.steps(computers)
-        return total if steps is None else min(total or inf, steps * self._plan.step_bytes)
+        return total if steps is None else min(total, max(FIRST_DATA_BYTES, steps * self._plan.step_bytes))
 
     def disk(self, data_cap_bytes: int) -> float:
         """The disk space that a member needs. A cap of 0 is none."""

@@ -37,6 +37,9 @@ TRIAL_STEP_MAX_S: Seconds = 3.0
 AMPLE_BYTES = 1e12
 """Stands for a text that is not known yet."""
 
+STORED_SHARE = 0.5
+"""The size of compressed text, until it has been cut."""
+
 TUNING_SHARE = 0.4
 """The share of a card's peak that a pretrained model reaches (guess)."""
 
@@ -73,8 +76,11 @@ def with_plan(manifest: Manifest, hardware: Hardware, local: Setup, wishes: Wish
     if tokens is None:
         tokens = text_plan.choose_tokens(cfg, hardware, text_bytes, plan.parameters, plan.step_s)
     if cfg.data == SHARED:
-        stored_share = (cfg.data_bytes or text_bytes / 2) / text_bytes
-        plan = replace(plan, step_bytes=stored_share * text_plan.BYTES_PER_TOKEN * manifest.step_tokens)
+        stored = cfg.data_bytes or round(STORED_SHARE * text_bytes)
+        manifest = replace(manifest, task_config=manifest.task_config | {"data_bytes": stored})
+        plan = replace(
+            plan, step_bytes=stored / text_bytes * text_plan.BYTES_PER_TOKEN * manifest.step_tokens
+        )
     if manifest.strategy == "gossip" and not manifest.strategy_config.get("exchange_steps"):
         steps = USUAL_STEPS if cfg.data == "own" else EXCHANGE_STEPS_MIN
         sending_s = plan.parameters * bytes_per_value(manifest) / (LINE_SHARE * wishes.uplink)
@@ -141,8 +147,8 @@ def _time_steps(trainer: Trainer, setup: Setup) -> Seconds:
         float(trainer.take_step())  # reading the loss waits for a GPU
 
     first_s = device.time_step(step)
-    if first_s > TRIAL_STEP_MAX_S:
-        return first_s
+    if first_s > TRIAL_STEP_MAX_S:  # tuning would take minutes
+        return first_s if first_s > 10 * TRIAL_STEP_MAX_S else device.time_step(step)
     tune(trainer, replace(setup, compile=False))
     end, times = time.perf_counter() + TRIAL_S, list[Seconds]()
     while len(times) < 2 or time.perf_counter() < end:

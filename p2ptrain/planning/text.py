@@ -13,8 +13,9 @@ from p2ptrain.trainer.training.micro_batches import EXAMPLES_MIN
 TOKENS_PER_PARAMETER = 20
 """The best use of a given amount of computation (Hoffmann 2022, arXiv 2203.15556)."""
 
-EPOCHS_MAX = 16
-"""Repeating a text helps little beyond this (Muennighoff 2023, arXiv 2305.16264)."""
+EPOCHS_MAX = 4
+"""Up to here, repeated text is nearly as good as new (Muennighoff 2023, arXiv 2305.16264). On 1 MB of text,
+the size `1m` is already worse after 7 passes than after 3.5 (measured)."""
 
 TUNING_EPOCHS = 3
 """For a pretrained model: the default of transformers' `Trainer`."""
@@ -22,7 +23,7 @@ TUNING_EPOCHS = 3
 GPU_HOURS, CPU_HOURS = 72, 12
 """The longest plan for the founder alone: a long weekend, or a night (guess)."""
 
-STEPS_MIN = 200
+STEPS_MIN = 50
 
 BYTES_PER_TOKEN = 3.5
 """Between that of a small vocabulary and a large one, for English."""

@@ -50,7 +50,7 @@ def laptop(monkeypatch):
         (named_card("GeForce RTX 3060"), 1e12, "125m"),
         (named_card("rtx4090"), 1e12, "350m"),
         (named_card("2060"), 1e12, "40m"),
-        (named_card("RTX 4090"), 3e7, "5m"),
+        (named_card("RTX 4090"), 1e8, "5m"),
         (named_card("RTX 4090"), 1e4, "1m"),
         (LAPTOP, 1e12, "5m"),
     ],
@@ -90,7 +90,7 @@ def test_an_unclear_count_is_refused(typed):
 def test_the_budget_of_a_plan_delays_no_exchange(tokens):
     manifest, budget = replace(LARGE, tokens=tokens), Budget()
     budget.per_day = (costs := Costs(manifest)).budget
-    for turn in range(min(manifest.swarm_steps // 16, 3000)):
+    for turn in range(int(costs.seconds(1) // 100)):
         budget.spend(turn * 100.0, costs.exchange_bytes)
         assert budget.interval_s() <= 100.0
 

@@ -11,6 +11,9 @@ from p2ptrain.strategy.robust_mixing import OWN_DATA_WORSE_MAX
 
 USUAL_STEPS = 50
 
+SCRIPTS_UNLIKE = 0.1
+"""The default of `unlike` for attached loops, whose scripts count on ending with one model."""
+
 MOMENTUM_MAX = 0.9
 """Pairwise averaging diverges from this momentum up (measured)."""
 
@@ -35,7 +38,8 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         resets when the trainer restarts.
     scale_lr: take longer steps as more members join; false leaves the task's optimiser unchanged.
     unlike: if members bring their own data, 0 refuses mixtures that raise the local loss. Any other value
-        lets them raise it by 5 % and a further this * (loss + 1), so that dissimilar texts mix at a cost.
+        lets them raise it by 5 % and a further this * (loss + 1), so that dissimilar texts mix at a cost. Attached
+        loops default to 0.1.
     alike_from: two peers count equally if one has at least this share of the other's steps or is at most
         four rounds behind; otherwise they are weighted by steps. Stale weights count far less; see
         docs/SPEED.md. With 0 all count equally (guess).
@@ -83,6 +87,8 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         """Return the arguments `unlike` and `most` of `Averaging.accepts`."""
         if not ctx.manifest.has_own_data:
             return 0.0, math.inf
+        if ctx.manifest.is_attached and "unlike" not in ctx.manifest.strategy_config:
+            return SCRIPTS_UNLIKE, math.inf
         return self.unlike, math.inf if self.unlike else OWN_DATA_WORSE_MAX
 
     def __post_init__(self) -> None:
