@@ -42,6 +42,8 @@ def any_of(type_: Any) -> st.SearchStrategy[Any]:
             return st.lists(
                 any_of(type_.item_type), min_size=type_.min_length or 0, max_size=type_.max_length
             ).map(tuple)
+        case inspect.TupleType():
+            return st.tuples(*map(any_of, type_.item_types))
         case inspect.StructType():
             return st.builds(type_.cls, *[any_of(field.type) for field in type_.fields])
         case _:

@@ -20,7 +20,6 @@ from p2ptrain.control.client import Client
 from p2ptrain.control.formatting import clock, human_bytes, human_seconds
 from p2ptrain.control.recording import read_recording
 from p2ptrain.daemon.home import Home
-from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.protocol.errors import ConfigError, ControlError, writing
 from p2ptrain.protocol.types import clean, plural
 
@@ -86,7 +85,7 @@ def _record(client: Client, json_file: str) -> None:
 
 def headline(status: Status, now: float | None = None) -> str:
     """Return the state, the step and the loss in one line. `now` is Unix time."""
-    node, run, now = status.node, progress.progress_of(status), now or wall_clock().timestamp()
+    node, run, now = status.node, progress.progress_of(status), now or datetime.now().timestamp()
     glyph = paint(GLYPHS.get(node.state, "●"), COLOURS.get(node.state, "ok"))
     state = f"{formatting.state(status)} ".ljust(10)
     if node.state == "serving":
@@ -100,7 +99,7 @@ def headline(status: Status, now: float | None = None) -> str:
 
 
 def format_status(status: Status, now: float | None = None) -> str:
-    node, run, now = status.node, progress.progress_of(status), now or wall_clock().timestamp()
+    node, run, now = status.node, progress.progress_of(status), now or datetime.now().timestamp()
     admits = "admitting, " if node.state == "serving" and status.swarm.issuer else ""
     lines = [
         ("why", f"{admits}{node.reason}{_until(node.until)}"),

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from p2ptrain.cli import start
+from p2ptrain.cli import background
 from p2ptrain.daemon import history
 from p2ptrain.daemon.config import load_config
 from p2ptrain.daemon.daemon import Daemon, StartMode
@@ -71,7 +71,7 @@ def test_ctrl_c_during_a_background_start_stops_the_daemon(
         started.append(process)
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(start, "_first_answer", interrupted)
+    monkeypatch.setattr(background, "_first_answer", interrupted)
     assert home.call("start", "-d").code == 130
     assert started[0].wait(PATIENCE_S) is not None
 

@@ -108,7 +108,7 @@ def test_a_full_disk_does_not_keep_the_revoked_in():
         (bytes(10), Offence.FORGED),
         (bytes(STATE_BYTES_MAX + 1), Offence.OVERSIZED),
         (signed(SwarmState(), root=Root.create(NOW)), Offence.FORGED),
-        (signed(SwarmState().revoke(PEERS[0]))[:-1] + b"\0", Offence.FORGED),
+        (signed(SwarmState().revoke(PEERS[0]))[:-1] + b"\1", Offence.FORGED),
         (ROOT.sign(STATE_DOMAIN + b"\xc1") + b"\xc1", Offence.MALFORMED),
         (ROOT.sign(STATE_DOMAIN + b"\x92\x01\x91\x01") + b"\x92\x01\x91\x01", Offence.MALFORMED),
         (ROOT.sign(b"\x91\x01") + b"\x91\x01", Offence.FORGED),
@@ -134,7 +134,7 @@ def test_every_bit_flip_and_truncation_is_rejected():
 
 
 def test_fields_of_newer_versions_are_passed_on_unread():
-    data = msgspec.msgpack.encode([5, [PEERS[0]], [], [], None, None, b"", None, ["new"], {"more": 1}])
+    data = msgspec.msgpack.encode([5, [PEERS[0]], [], [], None, None, b"", None, 0, ["new"], {"more": 1}])
     raw = ROOT.sign(STATE_DOMAIN + data) + data
     kept, saved = store()
     assert kept.take(raw)

@@ -137,7 +137,10 @@ def _port(config: Config, folder: SwarmFolder | None, status: Status | None) -> 
 def _probe_request(config: Config, manifest: Manifest | None, folder: SwarmFolder | None) -> ProbeRequest:
     if manifest is None or folder is None:
         return ProbeRequest(config.training.device)
-    setup = trainer_setup(manifest, config, folder)
+    try:
+        setup = trainer_setup(manifest, config, folder)
+    except P2PTrainError:  # the swarm's check reports the damaged file
+        return ProbeRequest(config.training.device, manifest.task, manifest.task_config, config.training.data)
     return ProbeRequest(**{name: getattr(setup, name) for name in ProbeRequest.__struct_fields__})
 
 

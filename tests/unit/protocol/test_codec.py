@@ -164,6 +164,7 @@ def test_kinds_are_never_reused() -> None:
         11: "Have",
         12: "Graft",
         13: "Prune",
+        14: "Steps",
     }
     assert max(KINDS) < STRATEGY_KIND_FIRST
 
