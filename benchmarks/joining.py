@@ -37,6 +37,7 @@ from tests.net.nat_lab import Lab
 
 LINE = ("root", "tbf", "rate", "20mbit", "burst", "64kb", "latency", "50ms")
 HUB_PORT = 8000
+FILES = 37
 PATIENCE_S = 300.0
 
 
@@ -127,16 +128,17 @@ def laboratory() -> Iterator[tuple[Lab, Path]]:
 
 
 def start_hub(lab: Lab, folder: Path, text: Path, sizes: dict[str, float]) -> str:
-    """Serve a text as Parquet data sets of these sizes in bytes, made of links to one file."""
+    """Serve a text as Parquet data sets of these sizes in bytes, made of links to a few files."""
     lines = text.read_text("utf-8").splitlines()
     documents = ["\n".join(lines[at : at + 40]) for at in range(0, len(lines), 40)]
-    parquet.write_table(
-        pyarrow.table({"text": documents}), file := folder / "text.parquet", row_group_size=1000
-    )
+    files = [folder / f"{number}.parquet" for number in range(FILES)]
+    for number, file in enumerate(files):  # members store equal bytes only once, so the files must differ
+        rotated = pyarrow.table({"text": documents[number:] + documents[:number]})
+        parquet.write_table(rotated, file, row_group_size=1000)
     for name, size in sizes.items():
         (folder / name / "data").mkdir(parents=True)
-        for number in range(max(1, round(size / file.stat().st_size))):
-            (folder / name / "data" / f"train-{number:05}.parquet").symlink_to(file)
+        for number in range(max(1, round(size / files[0].stat().st_size))):
+            (folder / name / "data" / f"train-{number:05}.parquet").symlink_to(files[number % FILES])
     host = lab.home("hub")
     served = [f"{name}={folder / name}" for name in sizes]
     serve = [sys.executable, "-m", "tests.stand_in_hub", host.address, str(HUB_PORT), *served]
