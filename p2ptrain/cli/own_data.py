@@ -22,6 +22,7 @@ from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.swarms import OwnData, SwarmFolder, Swarms, new_seed
 from p2ptrain.daemon.trainer import local_settings
 from p2ptrain.net.trust.identity import Identity
+from p2ptrain.planning.costs import UPLINK
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import SHARED, Manifest
 from p2ptrain.strategies import node_setup
@@ -186,7 +187,7 @@ def planned(manifest: Manifest, config: Config, tokens: int | None, uplink: floa
     """Plan a run on this computer. For `tokens` and `uplink`, see `Wishes`."""
     load_torch()
     from p2ptrain.planning.hardware import this_computer
-    from p2ptrain.planning.plan import UPLINK, Wishes, with_plan
+    from p2ptrain.planning.plan import Wishes, with_plan
 
     local = Setup(task=manifest.task, **local_settings(config))
     with waiting("planning the run"):

@@ -6,6 +6,9 @@ from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.strategy.pacing import BURST, DAY_S
 
+UPLINK = 20e6 / 8
+"""Bytes a second of the home line that a plan assumes."""
+
 START_S: Seconds = 10.0
 """Loading before the first step, and saving after the last (measured)."""
 
@@ -38,8 +41,16 @@ class Costs:
         return self._manifest.steps or self._manifest.swarm_steps / computers or None
 
     def seconds(self, computers: int) -> Seconds | None:
+        """The duration of the whole run."""
+        training_s = self._training_s(computers)
+        return training_s and START_S + training_s + self._final_bytes(computers) / UPLINK
+
+    def _training_s(self, computers: int) -> Seconds | None:
         overhead, steps = TOGETHER_OVERHEAD if computers > 1 else ALONE_OVERHEAD, self.steps(computers)
-        return steps and START_S + steps * self._plan.step_s * overhead
+        return steps and steps * self._plan.step_s * overhead
+
+    def _final_bytes(self, computers: int) -> int:
+        return FINAL_EXCHANGES * ceil(log2(computers)) * 4 * self._plan.parameters
 
     @property
     def interval_s(self) -> Seconds:
@@ -48,11 +59,10 @@ class Costs:
 
     def sent(self, computers: int) -> float | None:
         """Weights that a member sends over the whole run, and also receives; None if that is not planned."""
-        seconds = self.seconds(computers)
+        seconds = self._training_s(computers)
         if seconds is None or not self.interval_s:
             return None
-        final = FINAL_EXCHANGES * ceil(log2(computers)) * 4 * self._plan.parameters
-        return self.exchange_bytes * (seconds - START_S) / self.interval_s + final
+        return self.exchange_bytes * seconds / self.interval_s + self._final_bytes(computers)
 
     @property
     def sent_per_day(self) -> float | None:
@@ -76,7 +86,8 @@ class Costs:
     def _sent_max(self) -> float:
         """What a member sends if it takes all the steps, in at most the time that the founder needs alone."""
         by_steps = (self.steps(1) or inf) / max(1, self._plan.exchange_steps)
-        return self.exchange_bytes * min(by_steps, (self.seconds(1) or inf) / self._plan.exchange_s)
+        by_time = (self.seconds(1) or inf) / self._plan.exchange_s
+        return self.exchange_bytes * min(by_steps, by_time) + self._final_bytes(2)
 
     def downloaded_data(self, computers: int) -> float:
         """The swarm's data that a member fetches over the whole run, if it has room to keep it."""

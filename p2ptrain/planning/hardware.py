@@ -61,10 +61,11 @@ class Hardware(Struct, frozen=True, kw_only=True):
     given_step_s: Seconds | None = None
     is_here: bool = False
 
-    def step_s(self, size: LlamaSize, examples: int) -> Seconds:
-        """Estimate the time of a step with Muon."""
+    def step_s(self, size: LlamaSize, examples: int, optimizer: str = "muon") -> Seconds:
+        """Estimate the time of a step."""
         tokens, width = examples * size.context, size.width
         matrices = size.layers * (4 * 6 * width**3 + 3 * (4 * width**2 * size.hidden + 2 * width**3))
+        matrices *= optimizer == "muon"
         moved = BYTES_PER_ACTIVATION * tokens * size.activations + BYTES_PER_PARAMETER * size.parameters
         products_s = (
             tokens * flops_per_token(size) / self.flops + MUON_ITERATIONS * matrices / self.muon_flops

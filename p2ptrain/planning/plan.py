@@ -8,7 +8,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from p2ptrain.planning import text as text_plan
-from p2ptrain.planning.costs import bytes_per_value
+from p2ptrain.planning.costs import UPLINK, bytes_per_value
 from p2ptrain.planning.hardware import Hardware
 from p2ptrain.protocol.manifest import SHARED, Manifest, Plan, Settings, read_settings
 from p2ptrain.protocol.types import Seconds
@@ -21,9 +21,6 @@ from p2ptrain.trainer.task import find, user_code, with_source
 from p2ptrain.trainer.training.autotune import tune
 from p2ptrain.trainer.training.trainer import Trainer
 
-UPLINK = 20e6 / 8
-"""Bytes a second of the home line that a plan assumes."""
-
 LINE_SHARE = 0.5
 """Exchanges take at most this share of it, which leaves room for a video call."""
 
@@ -31,7 +28,7 @@ EXCHANGE_STEPS_MIN, EXCHANGE_MIN_S = 16, 1.0
 """An exchange costs the trainer about half a step and the daemon 15 ms, so more would slow training."""
 
 TRIAL_S: Seconds = 2.0
-TRIAL_STEP_MAX_S: Seconds = 3.0
+TRIAL_STEP_MAX_S: Seconds = 10.0
 """A model whose step is expected to take longer is not built just to be timed."""
 
 AMPLE_BYTES = 1e12
@@ -102,8 +99,9 @@ def _from_scratch(
     chosen: Settings = {"size": name, "context": size.context, "batch_size": cfg.batch_size}
     manifest = replace(manifest, task_config=manifest.task_config | chosen)
     parameters = size.parameters + size.vocabulary * size.width * (not cfg.tied)
-    plan = Plan(parameters=parameters, device=hardware.name, step_s=hardware.step_s(size, cfg.batch_size))
-    is_timed = survey and hardware.is_here and not hardware.given_step_s and plan.step_s <= TRIAL_STEP_MAX_S
+    step_s = hardware.step_s(size, cfg.batch_size, cfg.optimizer)
+    plan = Plan(parameters=parameters, device=hardware.name, step_s=step_s)
+    is_timed = survey and hardware.is_here and not hardware.given_step_s and step_s <= TRIAL_STEP_MAX_S
     if wishes.is_final or is_timed:
         manifest = _completed(manifest)
     return manifest, _trial(manifest, hardware, local) if is_timed else plan, text_bytes
@@ -147,8 +145,8 @@ def _time_steps(trainer: Trainer, setup: Setup) -> Seconds:
         float(trainer.take_step())  # reading the loss waits for a GPU
 
     first_s = device.time_step(step)
-    if first_s > TRIAL_STEP_MAX_S:  # tuning would take minutes
-        return first_s if first_s > 10 * TRIAL_STEP_MAX_S else device.time_step(step)
+    if first_s > TRIAL_S:  # tuning would take a minute
+        return first_s if first_s > 3 * TRIAL_STEP_MAX_S else device.time_step(step)
     tune(trainer, replace(setup, compile=False))
     end, times = time.perf_counter() + TRIAL_S, list[Seconds]()
     while len(times) < 2 or time.perf_counter() < end:

@@ -40,7 +40,9 @@ def choose_size(
     def suits(name: str) -> bool:
         size = shape(name, cfg, hardware, sample)
         needed = TOKENS_PER_PARAMETER * size.parameters
-        seconds = needed / (cfg.batch_size * size.context) * hardware.step_s(size, cfg.batch_size)
+        seconds = (
+            needed / (cfg.batch_size * size.context) * hardware.step_s(size, cfg.batch_size, cfg.optimizer)
+        )
         return (
             needed <= available and fits(size, hardware) and bool(tokens or seconds <= _seconds_max(hardware))
         )

@@ -76,6 +76,12 @@ def test_a_text_without_documents_is_cut_between_characters(tmp_path, words):
     assert Counter(cut.replace(END, "")) == Counter(whole)
 
 
+def test_each_shard_holds_text_from_all_over_the_corpus(stories):
+    for shard in contents(load_index(stories["shards"]).shards):
+        tenths = {int(word[1:]) // 300 for word in shard.decode().replace(END, " ").split() if word[0] == "#"}
+        assert len(tenths) >= 6
+
+
 def test_an_epoch_covers_the_text_about_once_with_its_own_tokens(stories):
     cfg = text.task.configure(stories)
     data, tokenizer = text.data(cfg, "train"), read_tokenizer(swarm_files.current().path(cfg.schema))
@@ -88,16 +94,30 @@ def test_an_epoch_covers_the_text_about_once_with_its_own_tokens(stories):
     assert not torch.equal(rows(3, 0), rows(3, 1))
 
 
-@given(some.lists(some.integers(0, 9), min_size=1, max_size=12).filter(any), some.integers(0, 99))
-def test_an_epoch_holds_every_example_once(counts, seed):
-    order = ShardOrder(counts, seed, 0)
+@given(
+    some.lists(some.integers(0, 9), min_size=1, max_size=12).filter(any),
+    some.integers(0, 99),
+    some.integers(1, 4),
+)
+def test_an_epoch_holds_every_example_once(counts, seed, mix):
+    order = ShardOrder(counts, seed, 0, mix)
     every = sorted((shard, row) for shard, count in enumerate(counts) for row in range(count))
     for epoch in range(2):
         places = [order.place(epoch * order.total + at) for at in range(order.total)]
         assert sorted(one[:2] for one in places) == every
         assert {one.epoch for one in places} == {epoch}
     span = range(seed, seed + 11)
-    assert order.shards(span[0], span[-1], 0) == list(dict.fromkeys(order.place(at).shard for at in span))
+    used, loaded = (
+        list(dict.fromkeys(order.place(at).shard for at in span)),
+        order.shards(span[0], span[-1], 0),
+    )
+    assert used == loaded if mix == 1 else set(used) <= set(loaded)
+
+
+def test_a_batch_mixes_the_shards_of_a_group():
+    order = ShardOrder([100] * 32, 1, 0, mix=4)
+    assert sorted({order.place(at).shard for at in range(64)}) == sorted(order.shards(0, 63, 0))
+    assert (len(order.shards(0, 63, 0)), len(order.shards(0, 63, 1))) == (4, 8)
 
 
 def test_members_share_no_example_and_anyone_can_recompute_them():
@@ -109,7 +129,7 @@ def test_members_share_no_example_and_anyone_can_recompute_them():
 
     assert len({one for slot in range(8) for one in examples(1, slot)}) == sum(counts)
     assert examples(1, 5) == examples(1, 5) != examples(2, 5)
-    assert examples(1, 5)[:2] == [(25, 0, 0), (25, 4, 0)], "members of different versions would disagree"
+    assert examples(1, 5)[:2] == [(25, 18, 0), (25, 0, 0)], "members of different versions would disagree"
 
 
 def test_a_member_reads_only_the_shards_that_it_needs_next(stories, monkeypatch):

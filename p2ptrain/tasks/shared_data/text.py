@@ -13,7 +13,7 @@ from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.limits import MIB
 from p2ptrain.tasks.loaders.download import StderrProgress
 from p2ptrain.tasks.own_files import corpus as corpora
-from p2ptrain.tasks.own_files.corpus import BLOCK_BYTES_MAX, Corpus
+from p2ptrain.tasks.own_files.corpus import BLOCK_BYTES_MIN, Corpus
 from p2ptrain.tasks.shared_data import shard_count
 from p2ptrain.trainer.shards import supply
 from p2ptrain.trainer.shards.index import EXAMPLES_MAX, Blob, HubSet, ShardIndex
@@ -23,6 +23,14 @@ END = corpora.END.encode()
 
 HELD_BLOCKS = 64
 """Validation and test data each come from this many places, but from no more than a twentieth of the text."""
+
+RUN_EXAMPLES = 4
+"""A text is dealt into shards in runs of this many examples. With shorter runs, more examples straddle two.
+With longer ones, a shard covers few topics: runs of 46 cost 0.11 nats on a dictionary (measured)."""
+
+MIX_MAX, MIX_BYTES, MIX_SHARE = 4, 12 * 10**6, 1 / 16
+"""A shard on the hub is one stretch of a file, so several are shuffled together: at most this many, of this
+size in all, and of this share of the data, so that a new member still starts soon."""
 
 MEASURED_BYTES = 400_000
 """This much text is tokenised to learn how long a token is."""
@@ -94,21 +102,26 @@ def build_index(survey: Survey, windows: Windows, held_examples: tuple[int, int]
         return supply.pack(text, min(max(2, round(len(text) / example_bytes)), limit))
 
     if survey.hub is not None:
-        per_byte = survey.text_bytes / sum(one.size_bytes for one in survey.hub.files) / example_bytes
+        stored_bytes = sum(one.size_bytes for one in survey.hub.files)
+        per_byte = survey.text_bytes / stored_bytes / example_bytes
         counted = (
             replace(one, examples=min(max(1, round(per_byte * one.size_bytes / one.shards)), EXAMPLES_MAX))
             for one in survey.hub.files
         )
         validation, test = map(pack, survey.held_out, held_examples)
-        return ShardIndex(validation, test, hub=replace(survey.hub, files=tuple(counted)))
+        count = sum(one.shards for one in survey.hub.files)
+        mix = max(1, int(min(MIX_MAX, MIX_BYTES * count / stored_bytes, MIX_SHARE * count)))
+        return ShardIndex(validation, test, hub=replace(survey.hub, files=tuple(counted)), mix=mix)
     corpus = survey.sample
     with corpus.file.open("rb") as stream, StderrProgress("cutting the text", corpus.size) as progress:
-        blocks = Blocks(stream, corpus.size, corpus.block_bytes)
+        run_bytes = round(RUN_EXAMPLES * example_bytes)
+        blocks = Blocks(stream, corpus.size, max(BLOCK_BYTES_MIN, min(corpus.size // 500, run_bytes)))
         held = blocks.spread(2 * min(HELD_BLOCKS, blocks.count // 20))
         validation, test = map(pack, (blocks.join(held[::2]), blocks.join(held[1::2])), held_examples)
-        count, shards = shard_count(corpus.size), list[Blob]()
+        count, shards, withheld = shard_count(corpus.size), list[Blob](), set(held)
         for shard in range(count):
-            shards.append(pack(blocks.join(one for one in blocks.dealt(shard, count) if one not in held)))
+            dealt = blocks.dealt(shard, count, run_bytes)
+            shards.append(pack(blocks.join(one for one in dealt if one not in withheld)))
             if corpus.size > 50 * MIB:
                 progress.at(corpus.size * len(shards) // count)
     return ShardIndex(validation, test, tuple(shards))
@@ -123,17 +136,17 @@ class Blocks:
     def spread(self, count: int) -> list[int]:
         return [(2 * at + 1) * self.count // (2 * count) for at in range(count)]
 
-    def dealt(self, shard: int, shards: int) -> Iterator[int]:
+    def dealt(self, shard: int, shards: int, run_bytes: int) -> Iterator[int]:
         """Yield runs of blocks from all over the text, so that each shard is a fair sample of it."""
-        run = max(1, min(BLOCK_BYTES_MAX // self._step, self.count // shards))
+        run = max(1, min(run_bytes // self._step, self.count // shards))
         for first in range(shard * run, self.count, shards * run):
             yield from range(first, min(first + run, self.count))
 
     def join(self, numbers: Iterable[int]) -> bytes:
-        """Return these blocks. A document ends wherever one is left out, so that no two are spliced."""
+        """Return these blocks. Where one is left out, the document ends, unless a paragraph does."""
         text, following = bytearray(), -1
         for number in numbers:
-            if text and number != following and not text.endswith(END):
+            if text and number != following and not text.endswith((END, b"\n\n")):
                 text += END
             start, stop = self._start(number), self._start(number + 1)
             self._stream.seek(start)

@@ -110,12 +110,16 @@ class HubSet(Struct, frozen=True):
 
 
 class ShardIndex(Struct, frozen=True):
-    """The held-out data, which is the same for everybody, and either `shards` or `hub` to train on."""
+    """The held-out data, which is the same for everybody, and either `shards` or `hub` to train on.
+
+    mix: the number of shards whose examples are shuffled together.
+    """
 
     validation: Blob
     test: Blob
     shards: tuple[Blob, ...] = ()
     hub: HubSet | None = None
+    mix: Annotated[int, Meta(ge=1, le=16)] = 1
 
     def __post_init__(self) -> None:
         if bool(self.shards) == (self.hub is not None):

@@ -25,7 +25,7 @@ Decode = Callable[[bytes, int], Rows]
 """Opens an unpacked shard that has this many examples. Raises ManifestError if it is invalid."""
 
 AHEAD = 2
-"""Shards that are loaded before they are needed. One lasts a fast card for several seconds."""
+"""Shards loaded before they are needed, or one whole group. One lasts a fast card for several seconds."""
 
 PATIENCE_S: Seconds = 20.0
 """A shard is replaced by another if nobody sends it for this long: enough to connect to members (guess)."""
@@ -64,7 +64,7 @@ class ShardedData(Dataset[Any]):
     def __init__(self, index: ShardIndex, decode: Decode, read: Callable[[int], bytes] | None = None) -> None:
         self._index, self._decode = index, decode
         self._read = read or (lambda shard: supply.unpack(supply.read(index.shards[shard].reference)))
-        self.counts = np.array(index.counts(), np.int64)
+        self.counts, self.mix = np.array(index.counts(), np.int64), index.mix
         self._ends = np.cumsum(self.counts)
         self._opened = lru_cache(maxsize=1)(self.open)
 
@@ -100,7 +100,7 @@ class ShardStream:
 
     def __init__(self, data: ShardedData, seed: int, slot: int, notify: Callable[[str], None]) -> None:
         self._data, self._notify = data, notify
-        self._order = ShardOrder(data.counts.tolist(), seed, slot)
+        self._order = ShardOrder(data.counts.tolist(), seed, slot, data.mix)
         self._changed = Condition()
         self._wanted: Sequence[int] = ()
         self._held: dict[int, Rows] = {}
@@ -129,7 +129,7 @@ class ShardStream:
             P2PTrainError: no shard can be used.
         """
         with self._changed:
-            self._wanted = self._order.shards(first, last, AHEAD)
+            self._wanted = self._order.shards(first, last, max(1, AHEAD // self._data.mix))
             self._held = {shard: self._held[shard] for shard in self._wanted if shard in self._held}
             if len(self._held) < len(self._wanted) and not self._is_loading:
                 self._is_loading, self._error = True, None
