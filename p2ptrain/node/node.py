@@ -339,7 +339,7 @@ class Node(StrategyRunner):
 
     def _on_budgeted(self, event: inputs.Budgeted) -> list[Effect]:
         budget = self._context.pacing.budget
-        budget.per_day, budget.upload = event.per_day, event.upload
+        budget.per_day, budget.upload, budget.line = event.per_day, event.upload, event.line
         return []
 
     def _on_leaving(self, _: inputs.Leaving) -> list[Effect]:

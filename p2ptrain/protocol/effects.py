@@ -83,6 +83,25 @@ class Fetch(Effect, frozen=True):
     timeout_s: Seconds
 
 
+class Pull(Effect, frozen=True):
+    """Download a `Piece`. Reply: `Pulled` or `PullFailed`.
+
+    Unlike `Fetch`, only its hash is checked, any number may run at once, and it stays until `Discard` or a
+    restart of the trainer. Sources are tried in order; a large piece comes from several at once.
+    """
+
+    blob: BlobId
+    size_bytes: int
+    sources: tuple[PeerId, ...]
+    timeout_s: Seconds
+
+
+class Throttle(Effect, frozen=True):
+    """Serve blobs and pieces at no more than this many bytes a second; 0 leaves only the user's limit."""
+
+    bytes_per_s: float
+
+
 class Drop(Effect, frozen=True):
     """Delete a blob that is no longer needed."""
 
@@ -144,6 +163,8 @@ class Train(Effect, frozen=True, omit_defaults=True):
     ahead: the learning rate decays as if this many more steps had been taken, by peers whose work is in the
         weights or, with a goal in tokens, by all other members.
     apart: the usual steps between exchanges; 0 if unknown.
+    batch: examples per step; 0 for the task's `batch_size`. Any sizes go through the same order of examples.
+    rate: multiplies the learning rate.
     """
 
     steps: int
@@ -152,6 +173,8 @@ class Train(Effect, frozen=True, omit_defaults=True):
     gain: float | None = None
     ahead: int = 0
     apart: int = 0
+    batch: int = 0
+    rate: float = 1.0
 
 
 class Halt(Effect, frozen=True):
@@ -307,6 +330,97 @@ class Checkpoint(Effect, frozen=True):
     """Save the weights, optimiser, random state, data position and `memory`. Reply: `Saved`."""
 
     memory: bytes
+
+
+# -- shared weights ----------------------------------------------------------------------------------
+
+WHOLE = 1 << 12
+"""A `Span` counts in these parts of a fragment, so a strategy need not know the model's layout."""
+
+Span = tuple[int, int]
+"""A slice of a fragment: a half-open range from 0 to `WHOLE`."""
+
+
+class OpenShared(Effect, frozen=True):
+    """Set up the weights that all members hold alike. Reply: `Shared`.
+
+    They come from the `snapshot`, which also replaces the local weights; or else from the checkpoint, unless
+    `is_fresh`; or else from the local weights. A `label` is any bytes, and is saved with them.
+    """
+
+    tag: str
+    fragments: int
+    is_fresh: bool = False
+    snapshot: BlobId | None = None
+    label: bytes = b""
+
+
+class Encode(Effect, frozen=True):
+    """Write how a fragment of the local weights differs from the shared ones. Reply: `Encoded`."""
+
+    tag: str
+    fragment: int
+    spans: tuple[Span, ...]
+
+
+class Aggregate(Effect, frozen=True):
+    """Write the robust mean of members' pieces, given with their examples. Reply: `Encoded`.
+
+    claimed: write nothing, but test whether this piece is that mean. The reply is then `Checked`.
+    """
+
+    tag: str
+    fragment: int
+    span: Span
+    parts: tuple[tuple[int, BlobId], ...]
+    claimed: BlobId | None = None
+
+
+class Screen(Effect, frozen=True):
+    """Test cheaply whether a mean looks like the last `Encode` of its fragment. Reply: `Checked`."""
+
+    tag: str
+    fragment: int
+    span: Span
+    mean: BlobId
+
+
+class Apply(Effect, frozen=True):
+    """Take the outer step on some slices of a fragment, and move the local weights along. Reply: `Shared`.
+
+    has_sent: whether the fragment's last `Encode` was for these means. If not, local changes are dropped.
+    """
+
+    tag: str
+    fragment: int
+    means: tuple[tuple[Span, BlobId], ...]
+    momentum: float
+    has_sent: bool
+    label: bytes
+
+
+class WriteSnapshot(Effect, frozen=True):
+    """Write the shared weights and their momentum as one piece, alike on every member. Reply: `Encoded`."""
+
+    tag: str
+
+
+class ReadShared(Effect, frozen=True):
+    """Copy the shared weights, or those in a snapshot, to a slot or `OWN`. Reply: `Combined`."""
+
+    tag: str
+    out: Slot
+    snapshot: BlobId | None = None
+
+
+class Discard(Effect, frozen=True):
+    """Delete pieces."""
+
+    blobs: tuple[BlobId, ...]
+
+
+SharedRequest = OpenShared | Encode | Aggregate | Screen | Apply | WriteSnapshot | ReadShared
+SharedEffect = SharedRequest | Discard
 
 
 # -- the node itself -------------------------------------------------------------------------------

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import Offence
-from p2ptrain.protocol.messages import Message
+from p2ptrain.protocol.messages import Message, Piece
 from p2ptrain.protocol.signed_envelope import Verified
 from p2ptrain.protocol.types import BlobId, PeerId, Ranges, Seconds
 
@@ -75,6 +75,19 @@ class FetchFailed(Input, frozen=True):
     liar: PeerId | None = None
 
 
+class Pulled(Input, frozen=True):
+    """A piece was downloaded and matches its hash."""
+
+    blob: BlobId
+
+
+class PullFailed(Input, frozen=True):
+    """No source delivered the piece."""
+
+    blob: BlobId
+    reason: str
+
+
 # -- training ----------------------------------------------------------------------------------------
 
 
@@ -100,6 +113,7 @@ class TrainerReady(Input, frozen=True, omit_defaults=True):
     has_answers: whether this node has labels. Without them, its loss is the distance to the target weights
         that another peer supplies.
     is_muon: whether the optimiser is Muon, whose steps have a fixed length.
+    batch: the task's examples per step; 0 if the trainer ignores `Train.batch`.
     """
 
     step: int
@@ -113,6 +127,7 @@ class TrainerReady(Input, frozen=True, omit_defaults=True):
     part: int = 0
     has_answers: bool = True
     is_muon: bool = False
+    batch: int = 0
 
 
 class TrainerLost(Input, frozen=True):
@@ -226,6 +241,29 @@ class Staged(Input, frozen=True, omit_defaults=True):
     silent: PeerId | None = None
 
 
+class Shared(Input, frozen=True):
+    """The shared weights now have this label, and this SHA-256 `digest`."""
+
+    tag: str
+    label: bytes
+    digest: bytes
+
+
+class Encoded(Input, frozen=True):
+    """Peers can pull these pieces. For `Aggregate`, `used` says which parts went into the mean."""
+
+    tag: str
+    pieces: tuple[Piece, ...]
+    used: tuple[bool, ...] = ()
+
+
+class Checked(Input, frozen=True):
+    """The result of a test of a piece."""
+
+    tag: str
+    has_passed: bool
+
+
 class LearnFailed(Input, frozen=True):
     """The trainer could not perform an effect, for example because the weights are gone."""
 
@@ -265,10 +303,14 @@ class Resumed(Input, frozen=True):
 
 
 class Budgeted(Input, frozen=True):
-    """The user set the traffic budget for exchanges, in bytes per day and per second. 0 is unlimited."""
+    """The user set the traffic budget for exchanges, in bytes per day and per second. 0 is unlimited.
+
+    line: the measured speed of the uplink in bytes per second; 0 if unknown.
+    """
 
     per_day: int
     upload: float
+    line: float = 0.0
 
 
 class Assigned(Input, frozen=True):

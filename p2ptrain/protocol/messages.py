@@ -63,6 +63,13 @@ class Offer(Struct, frozen=True, array_like=True, gc=False):
     lr_scale: Scale = 1.0
 
 
+class Piece(Struct, frozen=True, array_like=True, gc=False):
+    """A blob of a round: a slice in 2 bits, or a snapshot of the shared weights."""
+
+    blob: BlobName
+    size_bytes: BlobBytes
+
+
 class Report(Message, frozen=True):
     """A peer's statement of its progress. Other peers forward it unchanged.
 

@@ -108,11 +108,11 @@ class PacingContext(Protocol):
 class Budget:
     """The user's traffic budget for any 24 hours. It spaces exchanges out and never stops training.
 
-    `per_day` is in bytes and `upload` in bytes a second; 0 means unlimited.
+    `per_day` is in bytes and `upload` in bytes a second; 0 means unlimited. For `line`, see `Budgeted`.
     """
 
     def __init__(self) -> None:
-        self.per_day, self.upload = PER_DAY, 0.0
+        self.per_day, self.upload, self.line = PER_DAY, 0.0, 0.0
         self._served = self._spent = self._last_bytes = 0.0
         self._bucket = TokenBucket(0.0, 0.0)
 
