@@ -5,7 +5,7 @@ from math import ceil, log2
 from p2ptrain.planning.hardware import Hardware
 from p2ptrain.protocol.limits import MIB
 from p2ptrain.protocol.types import Seconds
-from p2ptrain.tasks.models.gpt import SIZES, LlamaSize
+from p2ptrain.tasks.models.gpt import SIZES, LlamaSize, size_named
 from p2ptrain.tasks.own_files.corpus import END, Corpus
 from p2ptrain.tasks.text import Config
 from p2ptrain.trainer.training.micro_batches import EXAMPLES_MIN
@@ -52,7 +52,7 @@ def choose_size(
 
 def shape(name: str, cfg: Config, hardware: Hardware, sample: Corpus | None) -> LlamaSize:
     """Return a size with its context: twice the usual on a GPU with room, but not far beyond a document."""
-    size = SIZES[name]
+    size = size_named(name)
     longer = size._replace(context=2 * size.context)
     context = (longer if hardware.is_gpu and fits(longer, hardware) else size).context
     return size._replace(context=cfg.context or min(context, _useful_context(sample)))

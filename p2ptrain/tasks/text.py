@@ -18,7 +18,7 @@ from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.manifest import SHARED, Settings
 from p2ptrain.protocol.types import TURN, clean
 from p2ptrain.tasks import shared_data
-from p2ptrain.tasks.models.gpt import SIZES, Llama
+from p2ptrain.tasks.models.gpt import SCALE, SIZES, Llama, size_named
 from p2ptrain.tasks.own_files import (
     PretrainedConfig,
     check_choice,
@@ -53,6 +53,9 @@ from p2ptrain.trainer.task import Task
 SHORT_BYTES = 5 * 10**6
 VALIDATION_BATCHES, TEST_BATCHES = 4, 16
 """These are small because evaluating an example costs a third as much as training on it."""
+
+SCALE_TEST_EXAMPLES = 1024
+"""Speedups are read off the scale model's test loss, where 0.01 is 4 % of a speedup (measured)."""
 
 F32_BYTES_MAX = 10**9
 """A larger base model keeps its stored dtype. A smaller one becomes float32, which is fast on CPUs."""
@@ -89,7 +92,8 @@ class Config(PretrainedConfig):
         object.__setattr__(self, "batch_size", self.batch_size or (4 if self.model else 16))
         object.__setattr__(self, "size", self.size.lower())
         super().__post_init__()
-        check_choice("size", self.size, ("", *SIZES))
+        if self.size != SCALE:
+            check_choice("size", self.size, ("", *SIZES))
         check_range("lora", self.lora, 0, 1024)
         check_range("context", self.context, 0, 32768)
         if self.lora and not self.model:
@@ -120,8 +124,8 @@ def inspect(cfg: Config) -> Settings:
     else:
         surveyed = survey(cfg)
         name = cfg.size or ("1m" if surveyed.text_bytes < SHORT_BYTES else "5m")
-        tokenizer = train_tokenizer(surveyed.sample, SIZES[name].vocabulary)
-        size = SIZES[name]._replace(vocabulary=tokenizer.get_vocab_size())
+        tokenizer = train_tokenizer(surveyed.sample, size_named(name).vocabulary)
+        size = size_named(name)._replace(vocabulary=tokenizer.get_vocab_size())
         found = {
             "schema": store.put([tokenizer.to_str().encode()]),
             "about": f"a GPT of {size.parameters:,} parameters from scratch, with {size.vocabulary:,} tokens",
@@ -194,6 +198,8 @@ def _windows(cfg: Config) -> Windows:
 
 
 def _held_examples(cfg: Config, split: str) -> int:
+    if cfg.size == SCALE and split == "test":
+        return SCALE_TEST_EXAMPLES
     return (TEST_BATCHES if split == "test" else VALIDATION_BATCHES) * (4 if cfg.model else 16)
 
 
@@ -220,7 +226,7 @@ def model(cfg: Config) -> nn.Module:
         net: nn.Module = _load_pretrained(cfg)
         return net
     vocabulary = read_tokenizer(_tokenizer_file(cfg)).get_vocab_size()
-    return Llama(SIZES[cfg.size]._replace(vocabulary=vocabulary, context=cfg.context), tied=cfg.tied)
+    return Llama(size_named(cfg.size)._replace(vocabulary=vocabulary, context=cfg.context), tied=cfg.tied)
 
 
 def loss(net: nn.Module, batch: Tensor) -> tuple[Tensor, dict[str, Tensor]]:

@@ -152,6 +152,14 @@ SIZES = {
 }
 """The learning rates of the larger sizes are guesses."""
 
+SCALE, SCALE_SIZE = "140k", LlamaSize(64, 2, 512, 64, 8e-3)
+"""The scale model stands in for a large one in simulations. It is too small to use, so no plan offers it."""
+
+
+def size_named(name: str) -> LlamaSize:
+    """Return one of `SIZES`, or the scale model's."""
+    return SCALE_SIZE if name == SCALE else SIZES[name]
+
 
 class LlamaBlock(nn.Module):
     """A pre-norm block of attention and SwiGLU."""

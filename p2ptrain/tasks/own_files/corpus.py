@@ -10,8 +10,10 @@ import hashlib
 import json
 import os
 import shutil
+import struct
 import unicodedata
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -275,12 +277,13 @@ class TokenCache:
         return self._ends.stat().st_size // 8 if self._ends.exists() and self._file.exists() else 0
 
     def block(self, number: int) -> npt.NDArray[np.int64]:
-        """Return a block's tokens. Mapping only that block keeps resident memory small."""
-        if number >= self.done:
-            return np.array(self._encode(range(number, number + 1))[0], np.int64)
-        begin, end = self._before(number), self._before(number + 1)
-        mapped = np.memmap(self._file, self._dtype, "r", begin * self._dtype.itemsize, (end - begin,))
-        return np.array(mapped, np.int64)
+        """Return a block's tokens. Reading only that block keeps resident memory small."""
+        with suppress(FileNotFoundError):
+            ends = _read(self._ends, 8 * (number - 1), 16) if number else bytes(8) + _read(self._ends, 0, 8)
+            if len(ends) == 16:
+                begin, end = (self._dtype.itemsize * count for count in struct.unpack("<qq", ends))
+                return np.frombuffer(_read(self._file, begin, end - begin), self._dtype).astype(np.int64)
+        return np.array(self._encode(range(number, number + 1))[0], np.int64)
 
     def fill_in_background(self) -> None:
         """Run `fill` in a thread that stops when the program exits."""
@@ -323,6 +326,12 @@ class TokenCache:
     def _encode(self, numbers: range) -> list[list[int]]:
         texts = [self.corpus.block(number).replace(END, self._end) for number in numbers]
         return [one.ids or [0] for one in self._tokenizer.encode_batch_fast(texts, add_special_tokens=False)]
+
+
+def _read(file: Path, offset: int, count: int) -> bytes:
+    with file.open("rb", 0) as stream:
+        stream.seek(offset)
+        return stream.read(count)
 
 
 class TokenWindows(Dataset[Tensor]):

@@ -1,0 +1,140 @@
+"""One computer's test loss by the length of its run, measured once and kept in the user's cache.
+
+The learning rate decays over a planned number of steps, so each point is a run of its own. The points are a
+factor of 2 apart, and each is the best of a few learning rates.
+"""
+
+import hashlib
+import inspect
+import math
+import os
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+
+from p2ptrain.protocol.effects import Train
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.sim.scenario import OnProgress, silent
+from p2ptrain.sim.speedup import best_rate
+from p2ptrain.sim.torch_learner import TorchLearner
+from p2ptrain.tasks.loaders import files
+from p2ptrain.trainer import recipe
+from p2ptrain.trainer.data.loader import load, summary
+from p2ptrain.trainer.task import find, settings_of
+
+VERSION = 1
+"""Raise this when a change to training makes the cached losses wrong."""
+
+SEED = 1
+
+FIRST_STEPS = 750
+"""Every point has this many steps times a power of 2, so runs of any length share their points."""
+
+SEARCHED_STEPS = 3000
+"""Up to here the rate is searched both ways. The best rate of a longer run is the same or lower."""
+
+CLOSE = 0.005
+"""A longer run also tries half the rate if that lost less than this share at the last point."""
+
+REPORT_STEPS = 250
+
+
+class Point(Struct, frozen=True):
+    """The lowest test loss after `steps`, and its learning rate. `rates` has the loss of each rate tried."""
+
+    steps: int
+    loss: float
+    rate: float
+    rates: dict[float, float]
+
+
+class SoloCurve:
+    """The curve of a manifest's task, with all its data. Strategy, goal and seed do not matter."""
+
+    def __init__(self, manifest: Manifest, progress: OnProgress = silent) -> None:
+        task = find(manifest.task)
+        cfg = task.configure(manifest.task_config)
+        self._manifest, self._progress = manifest, progress
+        self._has_rate = hasattr(cfg, "lr")
+        self._usual = getattr(cfg, "lr", 0.0) or recipe.of(task, cfg).rate
+        settings = {name: one for name, one in settings_of(cfg).items() if name not in ("lr", "about")}
+        facts = [VERSION, SEED, manifest.task, task.version, settings, summary(load(task, cfg, "train"))]
+        if ":" in manifest.task:  # the user's own code changes without a new version
+            with suppress(OSError, TypeError):
+                facts.append(Path(inspect.getfile(task.model)).read_bytes())
+        key = hashlib.sha256(msgspec.json.encode(facts, order="sorted")).hexdigest()[:24]
+        self.folder = files.cache().with_name("curves") / key
+        self._points: dict[int, Point] = {}
+
+    @property
+    def points(self) -> list[Point]:
+        """The points used so far, shortest first."""
+        return [self._points[level] for level in sorted(self._points)]
+
+    def steps_for(self, loss: float, most: float) -> float | None:
+        """Return the steps that reach `loss`, interpolated on a logarithmic scale.
+
+        None if the loss is not finite, worse than after one step, or not reached within `most` steps.
+        """
+        if not math.isfinite(loss):
+            return None
+        level = min(0, math.floor(math.log2(most / FIRST_STEPS)))
+        while self.point(level).loss <= loss:
+            if _steps_at(level) == 1:
+                return None
+            level -= 1
+        while self.point(level + 1).loss > loss:
+            level += 1
+            if _steps_at(level) >= most:
+                return None
+        short, long = self.point(level), self.point(level + 1)
+        share = (short.loss - loss) / (short.loss - long.loss) if math.isfinite(short.loss) else 1.0
+        return float(short.steps * (long.steps / short.steps) ** share)
+
+    def point(self, level: int) -> Point:
+        """Return the point at `FIRST_STEPS * 2 ** level`, measuring what the cache lacks."""
+        if level not in self._points:
+            steps = _steps_at(level)
+            rates = self._rates(steps, self.point(level - 1) if level > 0 else None)
+            rate = min(rates, key=rates.__getitem__)
+            self._points[level] = Point(steps, rates[rate], rate, rates)
+        return self._points[level]
+
+    def _rates(self, steps: int, before: Point | None) -> dict[float, float]:
+        rate = before.rate if before else self._usual
+        if self._has_rate and (before is None or steps <= SEARCHED_STEPS):
+            return best_rate(lambda rate: self._loss(steps, rate), rate)[1]
+        tried = [rate]
+        if self._has_rate and before and before.rates.get(rate / 2, math.inf) < (1 + CLOSE) * before.loss:
+            tried.append(rate / 2)
+        return {one: self._loss(steps, one) for one in sorted(tried)}
+
+    def _loss(self, steps: int, rate: float) -> float:
+        """Each run has its own file, so several processes can fill the cache at once."""
+        file = self.folder / f"{steps}-{rate:g}"
+        with suppress(OSError, ValueError):
+            return float(file.read_text(encoding="ascii"))
+        loss = self._train(steps, rate)
+        with suppress(OSError):  # without a cache, the next benchmark only takes longer
+            self.folder.mkdir(parents=True, exist_ok=True)
+            new = file.with_name(f"{file.name}.{os.getpid()}.new")
+            new.write_text(f"{loss!r}\n", encoding="ascii")
+            new.replace(file)
+        return loss
+
+    def _train(self, steps: int, rate: float) -> float:
+        swarm = self._manifest
+        settings = swarm.task_config | ({"lr": rate} if self._has_rate else {})
+        alone = Manifest(name=swarm.name, task=swarm.task, task_config=settings, seed=SEED, steps=steps)
+        learner = TorchLearner(alone, 0)
+        for done in range(0, steps, REPORT_STEPS):
+            self._progress(f"one computer at the rate {rate:g}, step {done} of {steps}")
+            learner.perform(Train(min(REPORT_STEPS, steps - done)))
+        loss = learner.score()[0]
+        return loss if math.isfinite(loss) else math.inf
+
+
+def _steps_at(level: int) -> int:
+    return math.ceil(FIRST_STEPS * 2.0**level)
