@@ -118,7 +118,7 @@ class SimRings:
     def _bytes(self, part: RingHost) -> float:
         """Return the bytes that each participant sends: 2 (n - 1) / n of its contribution."""
         count = len(part.effect.group)
-        return 2 * (count - 1) / count * len(part.contribution) * NUMBER_BYTES
+        return 2 * (count - 1) / count * len(part.contribution) * NUMBER_BYTES * part.host.scale
 
     def _duration_s(self, part: RingHost) -> Seconds:
         faults = self._world.faults

@@ -17,12 +17,14 @@ CLAIM = 1e-6
 RUBBISH_SHARE = 0.02
 """The probability that a liar sends random bytes along with a message."""
 
+ROLES = ("contributor", "aggregator", "both")
+
 
 class Faults(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The faults of a simulated swarm. Fractions are between 0 and 1.
 
     latency_s: the mean one-way delay, which has a long tail.
-    upload: each peer's bytes per second; 0 is unlimited.
+    upload: each peer's bytes per second, which its transfers share; 0 is unlimited.
     loss, duplicate: the fraction of messages that are lost or delivered twice. Transfers can be lost too.
     reorder: the fraction of messages that are delayed by up to a second.
     churn: the fraction of time that each peer is down. It crashes and resumes from its checkpoint.
@@ -32,6 +34,8 @@ class Faults(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     slow: the fraction of peers that are ten times slower.
     liars: the fraction of peers that claim the best loss, offer poisoned weights and send random bytes.
     attack: a `Poison` value, or `mixed`.
+    role: one of `ROLES` makes liars quiet. They send no random bytes, claim no false loss, and poison only
+        what they send in that role.
     clock_jumps: the fraction of inputs at which a peer's clock jumps ahead by up to an hour.
     until_s: when the failures stop, so that a run shows whether the swarm recovers.
     """
@@ -50,6 +54,7 @@ class Faults(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     attack: str = "mixed"
     clock_jumps: float = 0.0
     until_s: Seconds = float("inf")
+    role: str = ""
 
     def cleared(self) -> "Faults":
         """Return the faults that remain after `until_s`: delays and liars, but no failures."""
@@ -130,7 +135,11 @@ SEEN_MAX = 4
 MIXED = (Poison.FLIP, Poison.CLAIM, Poison.NAN)
 """The `mixed` attack assigns these to the liars in rotation."""
 
+QUIET_MIXED = (Poison.FLIP, Poison.SCALE, Poison.NOISE)
+"""The same for quiet liars."""
 
-def poison_of(attack: str, number: int) -> Poison:
+
+def poison_of(attack: str, number: int, *, is_quiet: bool = False) -> Poison:
     """Return the n-th liar's poison. Raises ValueError for an unknown attack."""
-    return MIXED[number % len(MIXED)] if attack == "mixed" else Poison(attack)
+    mixed = QUIET_MIXED if is_quiet else MIXED
+    return mixed[number % len(mixed)] if attack == "mixed" else Poison(attack)

@@ -22,6 +22,7 @@ from p2ptrain.protocol.signed_envelope import (
 )
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds, SwarmId
 from p2ptrain.sim.faults import Faults, claim
+from p2ptrain.sim.likeness import enlarged
 from p2ptrain.sim.trainer import Learner, SimTrainer
 from p2ptrain.swarm.membership import Members
 
@@ -67,6 +68,8 @@ class Environment(Protocol):
 
     now: Seconds
     faults: Faults
+    like: int
+    budgeted: inputs.Budgeted | None
     has_duplicates: bool
     codec: MessageCodec
     opened: StatementCache
@@ -79,6 +82,7 @@ class Environment(Protocol):
     def reaches(self, source: PeerId, target: PeerId) -> bool: ...
     def connect(self, host: "Host", peer: PeerId) -> None: ...
     def on_crash(self, host: "Host") -> None: ...
+    def end_transfers(self, host: "Host") -> None: ...
     def on_trainer_lost(self, host: "Host") -> None: ...
 
 
@@ -89,8 +93,8 @@ class Host:
     __slots__ = (
         "_contacts", "_feeding", "_inbox", "_members", "_replays", "_sealer", "_timers", "ahead_s", "alive",
         "blobs", "boot", "bytes_sent", "downloads", "effects", "event", "frames_received", "learner", "lies",
-        "messages_sent", "node", "note_counts", "notes", "number", "opener", "peer", "setup", "step_s",
-        "trainer", "world",
+        "messages_sent", "node", "note_counts", "notes", "number", "opener", "peer", "scale", "setup",
+        "step_s", "trainer", "world",
     )  # fmt: skip
 
     def __init__(
@@ -120,12 +124,19 @@ class Host:
         self._members = members
         self.learner = learner
         self.step_s = step_s
+        self.scale = 1.0
+        """Weights are charged at this many times their size."""
         self.ahead_s: Seconds = 0.0
         """How far this host's clock has jumped ahead."""
         self._timers: dict[str, inputs.TimerFired] = {}
         self._contacts: dict[PeerId, Verified[Message]] = {}
         self._inbox: deque[Input] = deque()
         self._feeding = False
+
+    @property
+    def lies_openly(self) -> bool:
+        """Whether it also sends rubbish and claims a false loss, which gives a liar away."""
+        return self.lies and not self.world.faults.role
 
     # -- lifecycle -----------------------------------------------------------------------------------
 
@@ -140,6 +151,8 @@ class Host:
         self._replays = ReplayGuard() if world.has_duplicates else None
         ready = self._start_trainer()
         self.feed(inputs.Started(tuple(self._contacts.values()), tuple(self.blobs)))
+        if world.budgeted is not None:
+            self.feed(world.budgeted)
         self._dial_introducer(self.boot)
         self.answer(0.0, ready)  # a trainer's start-up time is not part of the protocol
 
@@ -155,6 +168,7 @@ class Host:
         self.alive = False
         self._inbox.clear()
         self._timers = {}
+        self.world.end_transfers(self)
         self.world.on_crash(self)
 
     # -- inputs ------------------------------------------------------------------------------------
@@ -182,6 +196,7 @@ class Host:
 
     def _start_trainer(self) -> inputs.TrainerReady:
         ready = self.learner.ready()
+        self.scale = self.world.like / ready.parameters if self.world.like else 1.0
         self.trainer = SimTrainer(self.learner, ready, self.step_s, self.answer, self._wake)
         return ready
 
@@ -190,7 +205,7 @@ class Host:
         self.world.on_trainer_lost(self)
         ready = self._start_trainer()
         self.feed(inputs.TrainerLost(reason, retry_s))
-        self.feed_later(retry_s, ready)
+        self.answer(retry_s, ready)
 
     def on_frame(self, source: PeerId, frame: Verified[Message] | bytes) -> None:
         """Receive a message, or raw bytes that still need verifying."""
@@ -242,6 +257,8 @@ class Host:
 
     def answer(self, delay: Seconds, event: Input) -> None:
         """Deliver the trainer's reply after a delay."""
+        if self.scale != 1.0:
+            event = enlarged(event, self.scale)
         if type(event) is inputs.Published:
             self.blobs[event.blob] = None
         if delay == 0.0 and self._feeding:
@@ -263,7 +280,7 @@ class Host:
         self.world.after(effect.after_s, self._on_timer, event)
 
     def _sign(self, effect: Sign) -> None:
-        statement = claim(effect.statement) if self.lies else effect.statement
+        statement = claim(effect.statement) if self.lies_openly else effect.statement
         sealed = self._sealer.seal(statement)
         self.world.trace(sealed.raw)
         if isinstance(statement, Report) and not self.lies:

@@ -38,6 +38,9 @@ FIRST_REPORTS_S = 0.5
 ALONE_MAX = 64
 """The most peers to train alone as a baseline: enough for a mean."""
 
+ENDING_TRANSFERS = 40
+"""The time limit allows for this many transfers of a large model in f32."""
+
 TOY = "toy"
 
 OnProgress = Callable[[str], None]
@@ -79,6 +82,9 @@ class Scenario(Struct, frozen=True, kw_only=True):
     step_s: virtual seconds per optimiser step.
     alone: whether to also train each peer alone, as a baseline.
     checks: whether to check the invariants after each input.
+    like: charge transfers as if the model had this many parameters; 0 for its true size.
+    budget: each peer's bytes a day; 0 is unlimited, and None leaves the node's default.
+    speeds: the peers' speeds as multiples of 1 / `step_s`, repeated if there are more peers.
     """
 
     manifest: Manifest
@@ -90,6 +96,9 @@ class Scenario(Struct, frozen=True, kw_only=True):
     introduce: bool = False
     alone: bool = True
     checks: bool = True
+    like: int = 0
+    budget: int | None = None
+    speeds: tuple[float, ...] = ()
 
 
 class SimSummary(Struct, frozen=True):
@@ -134,7 +143,15 @@ def build(scenario: Scenario, learner: MakeLearner | None = None, rules: Rules |
     setups = [replace(first, me=peer_number(n), seed=own_seed(scenario, n)) for n in range(scenario.peers)]
     learner = learner or learners(scenario)
     return World(
-        setups, scenario.faults, scenario.seed, learner, step_s=scenario.step_s, introduce=scenario.introduce
+        setups,
+        scenario.faults,
+        scenario.seed,
+        learner,
+        step_s=scenario.step_s,
+        introduce=scenario.introduce,
+        like=scenario.like,
+        budget=scenario.budget,
+        speeds=scenario.speeds,
     )
 
 
@@ -212,7 +229,10 @@ def run_to_end(world: World, scenario: Scenario, progress: OnProgress = silent) 
 
 def time_limit(scenario: Scenario) -> Seconds:
     """Return the time limit for a run without a fixed length."""
-    return 40 * (scenario.manifest.steps or scenario.manifest.swarm_steps) * scenario.step_s + 600
+    manifest, slowest = scenario.manifest, min(scenario.speeds, default=1.0)
+    line = scenario.faults.upload
+    ending_s = ENDING_TRANSFERS * 4 * scenario.like / line if line else 0.0
+    return 40 * (manifest.steps or manifest.swarm_steps) * scenario.step_s / slowest + 600 + ending_s
 
 
 def best_known(world: World) -> SignedReport | None:

@@ -44,6 +44,8 @@ class Learner(Protocol):
     """
 
     poison: Poison | None
+    lies_as: str
+    pieces: dict[BlobId, bytes]
     pipeline_bytes: int
 
     @property

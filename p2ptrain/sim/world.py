@@ -16,8 +16,8 @@ from typing import Any
 
 from p2ptrain.node.lifecycle import State
 from p2ptrain.node.node import NodeSetup
-from p2ptrain.protocol.effects import Dial, Fetch, Halt, Hangup, Reduce, Send, Stage
-from p2ptrain.protocol.inputs import FetchFailed, PeerDown, PeerUp
+from p2ptrain.protocol.effects import Dial, Fetch, Halt, Hangup, Pull, Reduce, Send, Stage, Throttle
+from p2ptrain.protocol.inputs import Budgeted, FetchFailed, PeerDown, PeerUp
 from p2ptrain.protocol.messages import Message
 from p2ptrain.protocol.signed_envelope import ENVELOPE_BYTES, MessageCodec, StatementCache, Verified
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds
@@ -25,10 +25,9 @@ from p2ptrain.sim.collectives import SimPipelines, SimRings
 from p2ptrain.sim.faults import RUBBISH_SHARE, Faults, poison_of
 from p2ptrain.sim.host import LOCAL_HANDLERS, Handlers, Host, Observer
 from p2ptrain.sim.trainer import Learner
+from p2ptrain.sim.transfers import HEARTBEAT_S, SimTransfers
+from p2ptrain.strategy.pacing import PER_DAY
 from p2ptrain.swarm.membership import Members
-
-HEARTBEAT_S = 5.0
-"""The time to detect a broken connection, as in the daemon."""
 
 NO_ANSWER_S = 1.0
 """The dial timeout."""
@@ -78,6 +77,7 @@ class World(Timeline):
         learner: creates the n-th host's learner.
         step_s: virtual seconds per optimiser step at normal speed.
         introduce: if set, nodes must join through the first node. Otherwise they all know each other.
+        like, budget, speeds: see `Scenario`.
     """
 
     def __init__(
@@ -89,9 +89,15 @@ class World(Timeline):
         *,
         step_s: Seconds = 0.1,
         introduce: bool = False,
+        like: int = 0,
+        budget: int | None = None,
+        speeds: Sequence[float] = (),
     ) -> None:
         super().__init__()
-        self.faults = faults
+        self.faults, self.like = faults, like
+        self.budgeted: Budgeted | None = None
+        if budget is not None or faults.upload:
+            self.budgeted = Budgeted(PER_DAY if budget is None else budget, 0.0, faults.upload)
         self.has_duplicates = faults.duplicate > 0
         self.rng = Random(seed)
         self.codec = _codec_for(setups[0].rules.messages)
@@ -101,10 +107,13 @@ class World(Timeline):
         self._cut: dict[PeerId, None] = {}
         self.stages = SimPipelines(self)
         self.rings = SimRings(self)
+        self.transfers = SimTransfers(self)
         self.handlers: Handlers = {
             **LOCAL_HANDLERS,
             Send: self._on_send,
             Fetch: self._on_fetch,
+            Pull: self.transfers.start,
+            Throttle: lambda host, effect: self.transfers.uplink(host).throttle(effect.bytes_per_s),
             Halt: self._on_halt,
             Dial: lambda host, effect: self.connect(host, effect.peer),
             Hangup: lambda host, effect: self.hang_up(host, effect.peer),
@@ -116,7 +125,8 @@ class World(Timeline):
         for number, setup in enumerate(setups):
             slow = self.rng.random() < faults.slow
             known = Members([setup.me]) if introduce else members
-            host = Host(self, number, setup, known, learner(number), step_s * (SLOWDOWN if slow else 1.0))
+            own_s = step_s * (SLOWDOWN if slow else 1.0) / (speeds[number % len(speeds)] if speeds else 1.0)
+            host = Host(self, number, setup, known, learner(number), own_s)
             self.hosts[setup.me] = host
         self._plan_liars()
         self.introducer = setups[0].me if introduce else None
@@ -159,13 +169,16 @@ class World(Timeline):
 
     def _on_send(self, host: Host, effect: Send) -> None:
         """Skip the outer signature, since a simulated sender cannot forge its identity."""
-        if host.lies and self.rng.random() < RUBBISH_SHARE:
+        if host.lies_openly and self.rng.random() < RUBBISH_SHARE:
             self.send(host, effect.to, self.rng.randbytes(math.ceil(self.rng.expovariate(1 / 200))))
         message = effect.message
         body, carried = self.codec.encode(message)[1], host.opener.open_carried(message)
         self.send(host, effect.to, Verified(host.peer, host.boot, host.messages_sent, message, body, carried))
 
     def _on_fetch(self, host: Host, effect: Fetch) -> None:
+        """With no line to share, the outcome is known at once, which keeps large simulations fast."""
+        if any(map(self.transfers.is_limited, effect.sources)):
+            return self.transfers.start(host, effect)
         duration, source = self.transfer(host, effect.blob, effect.size_bytes, effect.sources)
         if source is None or duration > effect.timeout_s:
             host.feed_later(min(duration, effect.timeout_s), FetchFailed(effect.blob, "no peer sent it"))
@@ -175,6 +188,9 @@ class World(Timeline):
     def _on_halt(self, host: Host, effect: Halt) -> None:
         self.stages.stop(host, "stopped by its owner")
         host.learn(effect)
+
+    def end_transfers(self, host: Host) -> None:
+        self.transfers.on_crash(host)
 
     def on_trainer_lost(self, host: Host) -> None:
         self.stages.stop(host, "its trainer died")
@@ -204,6 +220,10 @@ class World(Timeline):
         sending_s = size_bytes / faults.upload if faults.upload else 0.0
         return faults.latency_s * (0.5 - 0.5 * math.log(1.0 - self.rng.random())) + sending_s
 
+    def is_lost(self) -> bool:
+        """Draw whether a request for a transfer is lost."""
+        return self.rng.random() < self.faults.loss
+
     def reaches(self, source: PeerId, target: PeerId) -> bool:
         """Return whether the target is up and on the same side of any partition."""
         other = self.hosts.get(target)
@@ -227,10 +247,10 @@ class World(Timeline):
     def transfer(
         self, reader: Host, blob: BlobId, size_bytes: int, sources: Sequence[PeerId]
     ) -> tuple[Seconds, PeerId | None]:
-        """Try the sources in order. Return the total time, and the source that delivered, if any."""
+        """Try idle sources in order. Return the total time, and the source that delivered, if any."""
         waited = 0.0
         for source in sources:
-            lost = self.rng.random() < self.faults.loss
+            lost = self.is_lost()
             if not self.reaches(reader.peer, source) or lost:
                 waited += 2 * self.faults.latency_s
                 continue
@@ -251,7 +271,8 @@ class World(Timeline):
         count = round(self.faults.liars * len(hosts))
         for number, host in enumerate(self.rng.sample(hosts, count)):
             host.lies = True
-            host.learner.poison = poison_of(self.faults.attack, number)
+            host.learner.poison = poison_of(self.faults.attack, number, is_quiet=bool(self.faults.role))
+            host.learner.lies_as = self.faults.role or "both"
 
     def _crash(self, host: Host) -> None:
         faults = self.faults
@@ -269,6 +290,7 @@ class World(Timeline):
     def cut_off(self, peers: Iterable[PeerId]) -> None:
         """Separate these peers from the rest, replacing any earlier partition."""
         self._cut = dict.fromkeys(peers)
+        self.transfers.drop_unreachable()
 
     def _partition(self) -> None:
         faults = self.faults

@@ -53,7 +53,7 @@ class Gauges:
 
     def __init__(self, ready: TrainerReady | None = None) -> None:
         self.step = self._merged_step = ready.step if ready else 0
-        self.numbers = ready.numbers or ready.parameters if ready else 0
+        self.numbers = max(ready.numbers, ready.parameters) if ready else 0
         self.is_muon = ready is not None and ready.is_muon
         self.batch = self._signal_steps = self._last_steps = 0
         self.signal: float | None = None

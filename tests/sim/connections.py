@@ -10,7 +10,8 @@ from p2ptrain.protocol.signed_envelope import ENVELOPE_BYTES, Verified
 from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host
-from p2ptrain.sim.world import HEARTBEAT_S, NO_ANSWER_S, MakeLearner, World
+from p2ptrain.sim.transfers import HEARTBEAT_S
+from p2ptrain.sim.world import NO_ANSWER_S, MakeLearner, World
 
 HANDSHAKE_TRIPS = 4
 """One-way trips for TCP and TLS (RFC 8446)."""

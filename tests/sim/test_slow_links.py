@@ -10,6 +10,7 @@ from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.toy import SIZE, ToyBlobs, ToyLearner
 
 PEERS = 6
+UPLOAD = 2.5e5
 NUMBER_BYTES = 20_000_000 // SIZE
 
 
@@ -26,10 +27,14 @@ class HeavyLearner(ToyLearner):
         return answer
 
 
-def swarm(strategy: str, steps: int = 200, **settings: str) -> SimSwarm:
+def swarm(strategy: str, steps: int = 200, upload: float = UPLOAD, **settings: str) -> SimSwarm:
     blobs: ToyBlobs = {}
     described = scenario(
-        StrategyVariant(strategy, settings), peers=PEERS, steps=steps, step_s=1.0, faults=Faults(upload=2.5e5)
+        StrategyVariant(strategy, settings),
+        peers=PEERS,
+        steps=steps,
+        step_s=1.0,
+        faults=Faults(upload=upload),
     )
     them = SimSwarm(described, lambda number: HeavyLearner(0, number, blobs))
     them.world.run_until(them.world.has_finished, 6.0 * steps, every=10.0)
@@ -54,7 +59,7 @@ def test_a_version_includes_all_deltas_and_servers_stay() -> None:
 
 
 def test_a_pipeline_waits_for_stages_that_are_still_downloading() -> None:
-    them = swarm("pipeline")
+    them = swarm("pipeline", upload=(PEERS - 1) * UPLOAD)  # all share the coordinator's line for 80 s
     assert len(notes(them, "line_ended")) <= 1
     assert [host.node.view(them.world.now).step for host in them.hosts] == [200] * PEERS
 
