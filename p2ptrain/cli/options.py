@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import CLASSES, KEEP, Manifest
-from p2ptrain.protocol.validation import Count, Duration, Quantity, Rate, Share, explain
+from p2ptrain.protocol.validation import Count, Duration, Quantity, Rate, Share, Size, explain
 
 HOME_HELP = "Folder for p2ptrain's files (env: P2PTRAIN_HOME)."
 
@@ -39,6 +39,7 @@ DURATION = QuantityType(Duration)
 SHARE = QuantityType(Share)
 RATE = QuantityType(Rate)
 COUNT = QuantityType(Count)
+SIZE = QuantityType(Size)
 NATURAL = click.IntRange(0)
 POSITIVE = click.IntRange(1)
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import click
 
+from p2ptrain.cli import simulated
 from p2ptrain.cli.context import simulation_manifest
 from p2ptrain.cli.options import (
     DURATION,
@@ -30,7 +31,7 @@ from p2ptrain.cli.options import (
 from p2ptrain.cli.output import Exit, json_option, print_result, say
 from p2ptrain.cli.progress import waiting
 from p2ptrain.control.formatting import human_bytes, number, percent
-from p2ptrain.sim.faults import Faults, Poison
+from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.scenario import TOY, Scenario, SimSummary, describe_lineage, run
 
 TOY_DURATION_S = 60.0
@@ -39,7 +40,6 @@ TASK_STEP_S = 0.1
 """Virtual seconds per step, about the speed of an old laptop."""
 
 TASK_STEPS = 500
-ATTACKS = ["mixed", *map(str, Poison)]
 CHECKED_PEERS = 200
 """Larger swarms are run for measurements, where invariant checks would take a tenth of the time."""
 
@@ -47,6 +47,7 @@ EPILOG = """\b
 Examples:
   p2ptrain simulate toy --peers 1000 --strategy restart --loss 20% --for 60s
   p2ptrain simulate digits --peers 8 --strategy gossip --churn 30% --seed 7
+  p2ptrain simulate text --data book.txt --like 125M --upload 20Mbit --native
 """
 
 
@@ -68,16 +69,11 @@ PORTABLE = {"ATEN_CPU_CAPABILITY": "default", "MKL_CBWR": "COMPATIBLE", "ONEDNN_
 @click.option("--loss", type=SHARE, default=0.0, help="Share of messages and transfers that are lost.")
 @click.option("--duplicate", type=SHARE, default=0.0, help="Share of messages that arrive twice.")
 @click.option("--reorder", type=SHARE, default=0.0, help="Share of messages that arrive out of order.")
-@click.option("--churn", type=SHARE, default=0.0, help="Share of the time that each peer is offline.")
-@click.option("--session", type=DURATION, default=60.0, help="Mean time between crashes.  [default: 60s]")
 @click.option("--partition", type=SHARE, default=0.0, help="Share of the time that the network is split.")
-@click.option("--slow", type=SHARE, default=0.0, help="Share of the peers that are ten times slower.")
-@click.option("--liars", type=SHARE, default=0.0, help="Share of the peers that cheat.")
-@click.option(
-    "--attack", type=click.Choice(ATTACKS), default="mixed", help="How liars corrupt their weights."
-)
+@simulated.member_options
 @click.option("--clock-jumps", type=SHARE, default=0.0, help="Share of inputs at which a clock jumps.")
 @click.option("--step-time", type=DURATION, help="Virtual time per step.  [default: 100ms; toy: 200ms]")
+@simulated.like_options
 @any_set_option
 @strategy_set_option
 @spread_set_option
@@ -107,33 +103,25 @@ def simulate(task: str, json_file: str | None, **options: Any) -> None:
 def _scenario(task: str, seed: int, options: dict[str, Any]) -> Scenario:
     toy = task == TOY
     for_s, steps = options["for_s"], options["steps"]
-    if round(options["liars"] * options["peers"]) >= options["peers"]:
-        raise click.BadParameter("at least one peer must be honest", param_hint="--liars")
-    if options["session"] <= 0:
-        raise click.BadParameter("must be greater than zero", param_hint="--session")
+    simulated.check_members(options, options["peers"])
+    options = simulated.with_defaults(task, options)
     if for_s is None and steps is None and options["epochs"] is None:
         for_s, steps = (TOY_DURATION_S, 0) if toy else (0.0, TASK_STEPS)
     fields = manifest_fields(options) | {"parts": options["parts"] or options["peers"]}
     manifest = simulation_manifest(task, options, seed=seed, steps=steps or 0, **fields)
     manifest = with_steps(manifest, options["epochs"])
-    shares = ("loss", "duplicate", "reorder", "churn", "partition", "slow", "liars", "clock_jumps")
-    faults = Faults(
-        latency_s=options["latency"],
-        upload=options["upload"],
-        session_s=options["session"],
-        attack=options["attack"],
-        **{name: options[name] for name in shares},
-    )
-    return Scenario(
+    shares = ("loss", "duplicate", "reorder", "partition", "clock_jumps")
+    scenario = Scenario(
         manifest=manifest,
         peers=options["peers"],
-        faults=faults,
+        faults=Faults(**{name: options[name] for name in shares}),
         seed=seed,
         for_s=for_s or 0.0,
         step_s=options["step_time"] or (TOY_STEP_S if toy else TASK_STEP_S),
         alone=options["alone"],
         checks=options["checks"] if options["checks"] is not None else options["peers"] <= CHECKED_PEERS,
     )
+    return simulated.swarm_of(simulated.with_members(scenario, options), scenario.peers)
 
 
 def _format_summary(summary: SimSummary) -> str:

@@ -78,15 +78,21 @@ def with_plan(manifest: Manifest, hardware: Hardware, local: Setup, wishes: Wish
         plan = replace(
             plan, step_bytes=stored / text_bytes * text_plan.BYTES_PER_TOKEN * manifest.step_tokens
         )
-    if manifest.strategy == "gossip" and not manifest.strategy_config.get("exchange_steps"):
-        steps = USUAL_STEPS if cfg.data == "own" else EXCHANGE_STEPS_MIN
-        sending_s = plan.parameters * bytes_per_value(manifest) / (LINE_SHARE * wishes.uplink)
-        plan = replace(plan, exchange_s=max(sending_s, EXCHANGE_MIN_S), exchange_steps=steps)
+    plan = with_exchanges(plan, manifest, wishes.uplink)
     if tokens and manifest.strategy != "gossip" and wishes.tokens is None:  # the others count steps
         manifest, tokens = replace(manifest, steps=-(-tokens // manifest.step_tokens)), 0
     manifest = replace(manifest, tokens=tokens, plan=plan)
     manifest.check()
     return manifest
+
+
+def with_exchanges(plan: Plan, manifest: Manifest, uplink: float) -> Plan:
+    """Say how far apart the exchanges of a swarm that trains on text are. `--like` simulates this too."""
+    if manifest.strategy != "gossip" or manifest.strategy_config.get("exchange_steps"):
+        return plan
+    steps = USUAL_STEPS if manifest.task_config.get("data", "own") == "own" else EXCHANGE_STEPS_MIN
+    sending_s = plan.parameters * bytes_per_value(manifest) / (LINE_SHARE * uplink)
+    return replace(plan, exchange_s=max(sending_s, EXCHANGE_MIN_S), exchange_steps=steps)
 
 
 def _from_scratch(

@@ -7,11 +7,11 @@ factor of 2 apart, and each is the best of a few learning rates.
 import hashlib
 import inspect
 import math
-import os
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import msgspec
+from filelock import FileLock
 from msgspec import Struct
 
 from p2ptrain.protocol.effects import Train
@@ -21,6 +21,7 @@ from p2ptrain.sim.speedup import best_rate
 from p2ptrain.sim.torch_learner import TorchLearner
 from p2ptrain.tasks.loaders import files
 from p2ptrain.trainer import recipe
+from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.data.loader import load, summary
 from p2ptrain.trainer.task import find, settings_of
 
@@ -64,6 +65,9 @@ class SoloCurve:
         if ":" in manifest.task:  # the user's own code changes without a new version
             with suppress(OSError, TypeError):
                 facts.append(Path(inspect.getfile(task.model)).read_bytes())
+        if task.inspect and not (settings.get("digest") or settings.get("shards")):
+            found = files.walk(folders.user_data())
+            facts.append([(str(one), one.stat().st_size, one.stat().st_mtime_ns) for one in found])
         key = hashlib.sha256(msgspec.json.encode(facts, order="sorted")).hexdigest()[:24]
         self.folder = files.cache().with_name("curves") / key
         self._points: dict[int, Point] = {}
@@ -112,16 +116,18 @@ class SoloCurve:
         return {one: self._loss(steps, one) for one in sorted(tried)}
 
     def _loss(self, steps: int, rate: float) -> float:
-        """Each run has its own file, so several processes can fill the cache at once."""
+        """Return a run's test loss. If another process is measuring it, wait for that."""
         file = self.folder / f"{steps}-{rate:g}"
-        with suppress(OSError, ValueError):
-            return float(file.read_text(encoding="ascii"))
-        loss = self._train(steps, rate)
-        with suppress(OSError):  # without a cache, the next benchmark only takes longer
-            self.folder.mkdir(parents=True, exist_ok=True)
-            new = file.with_name(f"{file.name}.{os.getpid()}.new")
-            new.write_text(f"{loss!r}\n", encoding="ascii")
-            new.replace(file)
+        self._progress(f"one computer at the rate {rate:g}, {steps} steps")
+        with ExitStack() as locked:
+            with suppress(OSError):  # without a cache, the next benchmark only takes longer
+                self.folder.mkdir(parents=True, exist_ok=True)
+                locked.enter_context(FileLock(f"{file}.lock"))
+            with suppress(OSError, ValueError):
+                return float(file.read_text(encoding="ascii"))
+            loss = self._train(steps, rate)
+            with suppress(OSError):
+                file.write_text(f"{loss!r}\n", encoding="ascii")
         return loss
 
     def _train(self, steps: int, rate: float) -> float:

@@ -230,7 +230,7 @@ class Benchmark:
         manifest = replace(
             manifest, task_config=manifest.task_config | known, strategy="gossip", strategy_config={}
         )
-        return replace(self._scenario, manifest=manifest, peers=1, faults=Faults())
+        return replace(self._scenario, manifest=manifest, peers=1, faults=Faults(), speeds=())
 
     def _run(self, scenario: Scenario, seed: int, steps: int, target: float = -math.inf) -> TimedRun:
         self._progress(f"{scenario.peers} together, seed {seed}, {steps} steps")

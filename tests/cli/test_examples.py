@@ -45,6 +45,7 @@ ELSEWHERE = {
     "join": "test_join.py and test_lan.py: needs an inviter",
     "service": "test_service.py: it would change this computer",
     "simulate digits": "test_simulate.py",
+    "simulate text": "test_like.py",
     "page": "test_page.py: it opens a browser",
     "peers alias": "tests/daemon/test_commands.py: needs another member",
     "peers ban": "tests/daemon/test_commands.py",

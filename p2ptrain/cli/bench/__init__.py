@@ -9,13 +9,13 @@ import click
 from msgspec import Struct
 
 from p2ptrain import strategies
-from p2ptrain.cli import cost_model, plots
+from p2ptrain.cli import cost_model, plots, simulated
 from p2ptrain.cli.context import simulation_manifest
 from p2ptrain.cli.options import (
     DURATION,
+    NATURAL,
     POSITIVE,
     RATE,
-    SHARE,
     any_set_option,
     data_option,
     strategy_option,
@@ -26,14 +26,14 @@ from p2ptrain.cli.progress import waiting
 from p2ptrain.control.formatting import human_bytes, number, percent
 from p2ptrain.protocol.manifest import AUTO
 from p2ptrain.protocol.types import plural
-from p2ptrain.sim.faults import Faults
-from p2ptrain.sim.scenario import Scenario
+from p2ptrain.sim.scenario import TOY, Scenario
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import find
 
 if TYPE_CHECKING:
     from p2ptrain.cli.bench.codecs import CodecSpeed
     from p2ptrain.cli.bench.training import TrainingSpeed
+    from p2ptrain.sim.scale_speedup import ScaleResults
     from p2ptrain.sim.speedup import SpeedupResults
 
 SYNTHETIC = "imagenet_synthetic"
@@ -44,10 +44,12 @@ MODELS = ("cnn", "resnet20", "resnet50")
 PEERS_MAX = 256
 STEP_S = 0.1
 MEASURE_S = 10.0
+SPEEDUP_AXIS = "times as fast as one computer"
 
 EPILOG = """\b
 Examples:
   p2ptrain bench together mnist --peers 1,2,4,8,16 --upload 20Mbit --plot mnist.svg
+  p2ptrain bench together text --data book.txt --like 125M --peers 8 --steps 1500
   p2ptrain bench together digits --peers 1,4 --target-loss 0.4 --seeds 1
   p2ptrain bench together imagenet_synthetic --set model=vgg16 --upload 1Gbit
 """
@@ -89,8 +91,15 @@ def bench() -> None:
 @click.option(
     "--target-loss", type=float, help="Test loss to reach.  [default: the baseline's after --steps]"
 )
-@click.option("--steps", type=POSITIVE, default=3000, show_default=True, help="Steps for the baseline.")
+@click.option(
+    "--steps",
+    type=POSITIVE,
+    default=3000,
+    show_default=True,
+    help="Steps for the baseline; with --like, per peer.",
+)
 @click.option("--seeds", type=POSITIVE, default=3, show_default=True, help="Runs to take the median of.")
+@click.option("--seed", type=NATURAL, help="With --like: run only this seed.")
 @click.option(
     "--upload", type=RATE, default="20Mbit", show_default=True, help="Upload speed per peer; 0: unlimited."
 )
@@ -98,8 +107,8 @@ def bench() -> None:
 @click.option(
     "--step-time", type=DURATION, help="Time per step.  [default: 100ms; imagenet_synthetic: measured]"
 )
-@click.option("--churn", type=SHARE, default=0.0, help="Share of the time that each peer is offline.")
-@click.option("--slow", type=SHARE, default=0.0, help="Share of the peers that are ten times slower.")
+@simulated.member_options
+@simulated.like_options
 @any_set_option
 @strategy_set_option
 @click.option("--synchronous", is_flag=True, help="Also measure synchronous training with no network cost.")
@@ -112,42 +121,64 @@ def together(task: str, peers: list[int], plot: Path | None, json_file: str | No
     The baseline is one computer with all the data and the best of several learning rates. Swarms use the
     task's own rate. For imagenet_synthetic, this compares the images per second of a parameter server and a
     ring instead.
+
+    With --like, each swarm runs once per seed, and its speedup is read off one computer's curve of test
+    losses, which is measured once and cached.
     """
     if plot is not None:
         plots.check(plot)
+    _check_together(task, peers, options)
+    options = simulated.with_defaults(task, options)
     scenario = _scenario(task, options)
-    figures: ImageThroughput | SpeedupResults
+    figures: ImageThroughput | SpeedupResults | ScaleResults
     lines: dict[str, Any]
     with waiting("measuring") as activity:
-        if task == SYNTHETIC:
+
+        def on_progress(words: str) -> None:
+            activity.what = f"measuring: {words}"
+
+        if options["like"]:
+            from p2ptrain.cli.bench import scale
+
+            figures = scale.measure(scenario, peers, options, on_progress)
+            text, axis = scale.describe(figures), SPEEDUP_AXIS
+            title = scale.title(task, scenario.like, scenario.faults.upload)
+            lines = {"ideal": peers, options["strategy"]: [row.speedup for row in figures.rows]}
+        elif task == SYNTHETIC:
             figures = _throughput(scenario, peers, options["step_time"])
             text, lines = _throughput_table(figures), figures.images_per_s
             title, axis = f"{figures.model}, an exchange after every step", "images per second"
         else:
             from p2ptrain.sim.speedup import Benchmark
 
-            def on_progress(words: str) -> None:
-                activity.what = f"measuring: {words}"
-
             benchmark = Benchmark(scenario, options["seeds"], options["target_loss"], on_progress)
             figures = benchmark.measure(peers, synchronous=options["synchronous"])
             text = _speedup_table(figures)
             lines = {"ideal": peers, options["strategy"]: [row.speedup for row in figures.rows]}
             lines["synchronous, no network"] = [row.synchronous for row in figures.rows]
-            title, axis = f"{task}: time to the same test loss", "times as fast as one computer"
+            title, axis = f"{task}: time to the same test loss", SPEEDUP_AXIS
     print_result(figures, text, json_file, is_costly=True)
     if plot is not None:
         plots.draw_scaling(plot, title, axis, peers, lines)
 
 
+def _check_together(task: str, peers: list[int], options: dict[str, Any]) -> None:
+    for count in peers:
+        simulated.check_members(options, count)
+    if not options["like"] and options["seed"] is not None:
+        raise click.BadParameter("needs --like; use --seeds", param_hint="--seed")
+    if options["like"] and (options["synchronous"] or options["target_loss"] is not None):
+        raise click.BadParameter("leave out --synchronous and --target-loss", param_hint="--like")
+    if options["like"] and task in (SYNTHETIC, TOY):
+        raise click.BadParameter(f"`{task}` has no curve of losses; try `text`", param_hint="--like")
+
+
 def _scenario(task: str, options: dict[str, Any]) -> Scenario:
     manifest = simulation_manifest(task, options, codec=AUTO, steps=options["steps"])
     strategies.settings(strategies.load(manifest.strategy), manifest)  # report typos before the baseline runs
-    faults = Faults(
-        latency_s=options["latency"], **{key: options[key] for key in ("upload", "churn", "slow")}
-    )
     step_s = options["step_time"] or STEP_S
-    return Scenario(manifest=manifest, peers=1, faults=faults, for_s=0.0, step_s=step_s, checks=False)
+    scenario = Scenario(manifest=manifest, peers=1, for_s=0.0, step_s=step_s, checks=False)
+    return simulated.with_members(scenario, options)
 
 
 def _speedup_table(figures: "SpeedupResults") -> str:
