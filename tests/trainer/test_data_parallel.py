@@ -65,7 +65,7 @@ def losses(engine, steps):
     """Train, occasionally changing the weights as a strategy would."""
     found = []
     for step in range(steps):
-        found.append(engine.perform(Train(1, step // 10)).loss)
+        found.append(engine.perform(Train(1, step // 10, batch={23: 1, 24: 150}.get(step, 0))).loss)
         if step == 20:
             blob = engine.perform(Publish("p")).blob
         if step == 30:

@@ -1,7 +1,7 @@
 """Loads a task's datasets and serves a peer's splits as batches on the device.
 
-Splits depend only on the manifest's seed and the peer's slot, and batches also on the step number, so a run
-can resume exactly without saving any loader state.
+Splits depend only on the manifest's seed and the peer's slot, and batches also on the number of examples
+taken so far, so a run can resume exactly without saving any other loader state.
 """
 
 import hashlib
@@ -389,19 +389,30 @@ class BatchOrder:
 
     def positions(self, step: int) -> Tensor:
         """Return the positions of a step's examples."""
-        epoch, batch = divmod(step, self.epoch_steps)
+        return self.run(step * self.batch_size, self.batch_size)
+
+    def run(self, first: int, count: int) -> Tensor:
+        """Return the positions of the `count` examples that a member takes after its `first` ones."""
+        length, parts = self.epoch_steps * self.batch_size, []
+        while count > 0:
+            epoch, at = divmod(first, length)
+            parts.append(self._epoch(epoch)[at : min(at + count, length)])
+            first, count = first + length - at, count - (length - at)
+        return parts[0] if len(parts) == 1 else torch.cat(parts)
+
+    def _epoch(self, epoch: int) -> Tensor:
         if epoch not in self._epochs:
             self._epochs = dict(list(self._epochs.items())[-1:])
             shuffled = permutation(self._count, "epoch", self._seed, 0, epoch)
             self._epochs[epoch] = shuffled.roll(-self._start).to(self._device)
-        return self._epochs[epoch][batch * self.batch_size : (batch + 1) * self.batch_size]
+        return self._epochs[epoch]
 
 
 class _StreamOrder(BatchOrder):
     """Takes a stream's positions in turn. The stream does the shuffling."""
 
-    def positions(self, step: int) -> Tensor:
-        return torch.arange(step * self.batch_size, (step + 1) * self.batch_size)
+    def run(self, first: int, count: int) -> Tensor:
+        return torch.arange(first, first + count)
 
 
 def summary(examples: Examples, frozen: str = "") -> str:

@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, optim
+from torch.utils.hooks import RemovableHandle
 
 from p2ptrain.trainer.recipe import Recipe
 from p2ptrain.trainer.training import optimizer as optimizers
@@ -145,14 +146,27 @@ class GradientSignal:
 class LoopGain:
     """Scales a custom loop's learning rate through optimiser hooks, invisibly to its scheduler.
 
-    gain: see `Train`. signal: measured while a gain is set.
+    takes_gain: whether `gain` applies. Otherwise the optimiser is left alone until a rate is set.
+    gain: see `Train`. signal: measured while a gain applies.
     """
 
-    def __init__(self, optimizer: optim.Optimizer | None) -> None:
+    def __init__(self, optimizer: optim.Optimizer | None, takes_gain: bool = True) -> None:
         self.gain: float | None = None
+        self._optimizer, self._takes_gain, self._rate = optimizer, takes_gain, 1.0
         self.signal = GradientSignal()
         self._rates: list[tuple[dict[str, Any], Any]] = []
-        self._hooks = []
+        self._hooks: list[RemovableHandle] = []
+        if takes_gain:
+            self._add_hooks()
+
+    def set_rate(self, rate: float) -> None:
+        """Multiply the learning rate by `rate` from the next step on."""
+        self._rate = rate
+        if rate != 1 and not self._hooks:
+            self._add_hooks()
+
+    def _add_hooks(self) -> None:
+        optimizer = self._optimizer
         if isinstance(optimizer, optim.Optimizer) and hasattr(optimizer, "_optimizer_step_pre_hooks"):
             self._hooks.append(optimizer.register_step_pre_hook(self._before))
             self._hooks.append(optimizer.register_step_post_hook(self._after))
@@ -166,12 +180,13 @@ class LoopGain:
     def _before(self, optimizer: optim.Optimizer, *_: object) -> None:
         self._restore()  # the last step may have raised
         self._rates = [(group, group["lr"]) for group in optimizer.param_groups if group.get("lr")]
+        gain = min(self.gain or 1.0, TUNING_GAIN_MAX) if self._takes_gain else 1.0
         for group, rate in self._rates:
-            group["lr"] = rate * min(self.gain or 1.0, TUNING_GAIN_MAX)
+            group["lr"] = rate * gain * self._rate
 
     def _after(self, optimizer: optim.Optimizer, *_: object) -> None:
         self._restore()
-        if self.gain is not None:
+        if self._takes_gain and self.gain is not None:
             found = (one.grad for group in optimizer.param_groups for one in group["params"])
             if gradients := [one.flatten() for one in found if one is not None and not one.is_sparse]:
                 self.signal.see(torch.cat(gradients))

@@ -122,6 +122,17 @@ class MicroBatches:
         """Cap `count` so that batch norm gets two examples per micro-batch."""
         return min(count, self.count_max) if self._normalises else count
 
+    def least(self, devices: int) -> int:
+        """Return the smallest batch that works, which is never more than the task's."""
+        return min(self._batch_size, EXAMPLES_MIN * devices) if self._normalises else 1
+
+    def split(self, share: Tensor, count: int, size: int) -> tuple[Tensor, ...]:
+        """Split a device's share of `size` examples as finely as `count` splits the task's batch."""
+        if size != self._batch_size:
+            count = -(-count * size // self._batch_size)
+            count = min(count, len(share) // EXAMPLES_MIN) if self._normalises else count
+        return split_batch(share, count)
+
     def run_with_retry(self, work: Callable[[int], T]) -> T:
         """Call `work(count)`, retrying with more micro-batches until it fits in memory."""
         while True:

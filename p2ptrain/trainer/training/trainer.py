@@ -1,4 +1,4 @@
-"""The training step, which depends only on the weights, the optimiser's state and the step number."""
+"""The training step, which depends only on the weights, the optimiser's state and the position."""
 
 from collections.abc import Callable
 from functools import cached_property
@@ -48,6 +48,9 @@ LARGE = 10**7
 CLOSE = 0.02
 """Relative tolerance for a captured gradient, which allows for bf16 rounding (guess)."""
 
+SURPLUS = "surplus"
+"""Names the examples taken beyond step × batch size in the saved state. It is left out while it is 0."""
+
 
 class Trainer:
     """Holds the model, its optimiser and its position in the data.
@@ -57,6 +60,7 @@ class Trainer:
     Attributes:
         net: the model, left in training mode.
         find_gradient: accumulates a prepared batch's gradient, possibly through a CUDA graph.
+        batch_size: the task's examples per step. A `Train` may ask for another number.
         step: optimiser steps this node has taken in total.
         lr_scale: multiplies the task's learning rate.
         request: the latest `Train`, which says how to scale the steps.
@@ -89,7 +93,7 @@ class Trainer:
         self.find_gradient: FindGradient = self.add_gradient
         self.pieces.release = self.drop_graph
         self.group = DeviceGroup()
-        self.step = 0
+        self.step = self._surplus = 0
         self.lr_scale = 1.0
         self.request = Train(0)
         self.signal = learning_rate.GradientSignal()
@@ -123,12 +127,23 @@ class Trainer:
 
     @property
     def samples(self) -> int:
-        return self.step * self._order.batch_size
+        """The examples trained on so far, which is also the position in this member's order."""
+        return self.step * self.batch_size + self._surplus
+
+    @property
+    def _size(self) -> int:
+        """The examples in the next step."""
+        asked = self.request.batch
+        return max(asked, self.pieces.least(self.group.size)) if asked else self.batch_size
+
+    def _positions(self, ahead: int = 0) -> Tensor:
+        size = self._size
+        return self._order.run(self.samples + ahead * size, size)
 
     @property
     def has_batch(self) -> bool:
         """Whether the next step can start without waiting for a download."""
-        return self._examples.is_loaded(lambda: self._order.positions(self.step))
+        return self._examples.is_loaded(self._positions)
 
     def guide(self, guidance: Guidance | None) -> None:
         """Set the step rule. Raises WeightsError, changing nothing, if it is unsupported."""
@@ -174,7 +189,8 @@ class Trainer:
         if self._recipe.clip:
             learning_rate.clip(self.vector.gradient, self._recipe.clip)
         factor = learning_rate.schedule_factor(self._recipe, self.step, self._setup.steps, self.request.ahead)
-        step(self.lr_scale * factor)
+        step(self.lr_scale * factor * self.request.rate)
+        self._surplus += self._size - self.batch_size
         self.step += 1
         self._prefetch()
 
@@ -186,7 +202,7 @@ class Trainer:
 
     def micro_batches(self, count: int) -> list[tuple[Any, float]]:
         """Return this step's batch as at most `count` prepared micro-batches with their weights."""
-        positions = self._order.positions(self.step)
+        positions = self._positions()
         return [
             (self._prepared(piece), len(piece) / len(positions))
             for piece in split_batch(positions, self.pieces.at_most(count))
@@ -245,12 +261,15 @@ class Trainer:
         tensors, plain = self.blocks.state()
         tensors |= self.vector.state() | self._slow.state()
         tensors |= {f"optimizer/{name}": tensor for name, tensor in saved.items()}
+        if self._surplus:
+            tensors[SURPLUS] = torch.tensor(self._surplus)
         return tensors, scalars | plain
 
     def restore(self, tensors: dict[str, Tensor], scalars: dict[str, Number]) -> None:
         """Load what `state` returned. The caller sets `step` and `lr_scale`."""
         self.vector.restore(tensors)
         self._slow.restore(tensors)
+        self._surplus = int(tensors.get(SURPLUS, 0))
         own = {name: number for name, number in scalars.items() if not name.startswith(PREFIX)}
         optimizers.restore(self._optimizer, strip_prefix("optimizer/", tensors), own)
         self.blocks.restore(tensors, scalars)
@@ -261,7 +280,7 @@ class Trainer:
         expected = self._find_gradient(1).clone(), self.vector.gradient.clone()
         if self.vector.settle():
             raise RuntimeError("the model replaces its own tensors")
-        batch = self._prepared(self._order.positions(self.step + 1))
+        batch = self._prepared(self._positions(1))
         drawn = torch.default_generator.get_state()
         eager(batch)
         if not torch.equal(drawn, torch.default_generator.get_state()):
@@ -280,8 +299,9 @@ class Trainer:
         """Prefetch the next batches while the device works on this one."""
         if not self._examples.prefetches:
             return
-        for step in range(self.step, self.step + PREFETCH_STEPS):
-            for piece in split_batch(self.group.share(self._order.positions(step)), self.pieces.count):
+        for ahead in range(PREFETCH_STEPS):
+            positions = self._positions(ahead)
+            for piece in self.pieces.split(self.group.share(positions), self.pieces.count, len(positions)):
                 self._examples.prefetch(piece)
 
     def _find_gradient(self, pieces: int) -> Tensor:
@@ -289,17 +309,26 @@ class Trainer:
         self.randomness.reseed(derive_seed("step", self._setup.peer_seed, self.step, *self.group.salt))
         self.vector.gradient.zero_()
         self._rule.zero_grad()
-        positions = self._order.positions(self.step)
+        positions = self._positions()
         share = self.group.share(positions)
         if len(share) == 0:
             return self.vector.flat.new_zeros(())
-        losses = []
-        for piece in split_batch(share, pieces):
+        losses, parts = [], self.pieces.split(share, pieces, len(positions))
+        is_graph = isinstance(self.find_gradient, CapturedGradient) and self._rule.net is None
+        if is_graph and len(parts) > 1 and len(share) == len(parts) * self.batch_size:
+            return self._replay(parts, self.batch_size / len(positions))
+        for piece in parts:
             batch = self._prepared(piece)
             if len(piece) == len(positions) and self._rule.net is None:
                 return self.find_gradient(batch)
             losses.append(self.add_gradient(batch, len(piece) / len(positions), self._rule.net))
         return torch.stack(losses).sum()
+
+    def _replay(self, parts: tuple[Tensor, ...], weight: float) -> Tensor:
+        """Run the graph on several batches of its own size. It knows no weight, so the sum is scaled."""
+        loss = torch.stack([self.find_gradient(self._prepared(piece)) for piece in parts]).sum()
+        self.vector.gradient.mul_(weight)
+        return loss * weight
 
     def add_gradient(self, batch: Any, weight: float = 1.0, net: nn.Module | None = None) -> Tensor:
         """Backpropagate a prepared batch's weighted loss and return it. `net` replaces the model."""

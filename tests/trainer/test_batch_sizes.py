@@ -1,0 +1,94 @@
+"""A strategy chooses each step's batch and rate, and the member still follows one order of examples."""
+
+import pytest
+import torch
+from torch import nn
+
+from p2ptrain.protocol.effects import Checkpoint, Train
+from p2ptrain.trainer.data.loader import BatchOrder
+from p2ptrain.trainer.training.learning_rate import LoopGain
+from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints
+from tests.trainer.fake_gpu import Gpu, plugged_in
+from tests.trainer.helpers import weights
+
+NO_DROPOUT = {"dropout": 0.0}
+
+
+def taken(one, *requests):
+    """Return the positions of every micro-batch."""
+    pieces, take = [], one.splits.training.take
+    one.splits.training.take = lambda positions: pieces.append(positions) or take(positions)
+    for request in requests:
+        one.perform(request)
+    return pieces
+
+
+def test_any_sizes_follow_the_same_order_in_pieces_no_larger_than_the_tasks_batch(engine):
+    usual = torch.cat(taken(engine(), Train(60)))
+    one = engine()
+    pieces = taken(one, Train(3, batch=5), Train(2), Train(2, batch=41), Train(1, batch=800))
+    assert max(map(len, pieces)) == 16
+    assert one.trainer.samples == 929
+    assert torch.equal(torch.cat(pieces), usual[:929])
+
+
+def test_a_run_crosses_epochs():
+    order = BatchOrder(23, 5, seed=1, slot=2)
+    assert torch.equal(order.run(17, 50), torch.cat([order.positions(step) for step in range(14)])[17:67])
+
+
+def test_a_larger_batch_gives_the_step_of_a_task_with_that_batch(engine):
+    small, large = (engine("digits", task_config=NO_DROPOUT | {"batch_size": size}) for size in (16, 40))
+    assert small.perform(Train(3, batch=40)).loss == pytest.approx(large.perform(Train(3)).loss)
+    torch.testing.assert_close(weights(small), weights(large))
+
+
+def test_batch_norm_always_gets_two_examples(engine):
+    one = engine("toys:normed")
+    one.trainer.pieces.count = 8
+    assert list(map(len, taken(one, Train(1, batch=1), Train(1, batch=5)))) == [2, 3, 2]
+    assert one.trainer.samples == 7
+
+
+def test_the_position_survives_trials_and_a_restart(engine):
+    saved = MemoryCheckpoints()
+    one = engine(checkpoints=saved)
+    one.perform(Train(4, batch=7))
+    one._dry_run(one.trainer.take_step)
+    one.perform(Checkpoint(b""))
+    again = engine(checkpoints=saved)
+    assert again.ready().samples == 28
+    assert again.perform(Train(2)).loss == one.perform(Train(2)).loss
+
+
+def test_a_graph_serves_multiples_of_its_batch(engine):
+    requests = Train(1, batch=48), Train(1, batch=9), Train(1, batch=20), Train(1)
+    config = NO_DROPOUT | {"batch_size": 16}
+    expected = [trained.loss for trained in map(engine("digits", task_config=config).perform, requests)]
+    with plugged_in(Gpu()) as gpu:
+        one = engine("digits", task_config=config)
+        with one.randomness.borrowed():
+            one.trainer.capture()
+        gpu.counts.clear()
+        assert [one.perform(request).loss for request in requests] == pytest.approx(expected)
+        assert gpu.counts["replays"] == 4
+
+
+def test_the_rate_scales_a_step(engine):
+    whole, half = engine(), engine()
+    start = weights(whole)
+    whole.perform(Train(1))
+    half.perform(Train(1, rate=0.5))
+    torch.testing.assert_close(weights(whole) - start, 2 * (weights(half) - start))
+
+
+def test_the_rate_applies_to_a_loop_that_takes_no_gain():
+    weight = nn.Parameter(torch.zeros(1))
+    weight.grad, optimizer = torch.ones(1), torch.optim.SGD([weight], lr=1.0)
+    hooks = LoopGain(optimizer, takes_gain=False)
+    hooks.gain = 4.0
+    for rate, expected in ((1.0, -1), (2.0, -3), (1.0, -4)):
+        hooks.set_rate(rate)
+        optimizer.step()
+        assert (weight.item(), optimizer.param_groups[0]["lr"]) == (expected, 1.0)
+    assert hooks.signal.take() is None
