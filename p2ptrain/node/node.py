@@ -256,7 +256,8 @@ class Node(StrategyRunner):
         self._strategy = self._setup.rules.build(self._setup.settings) if self._trains else OfferEvaluator()
         self._transition(Trigger.TRAINER_READY)
         memory = self._context.count.resume(event.memory)
-        counted = self._context.count.on_step(self._context.now, event.step)
+        self._context.count.batch = event.batch
+        counted = self._context.count.on_step(self._context.now, event.step, event.samples)
         event = self._stopping.resume(replace(event, memory=memory))
         initial = self._strategy.start(self._context, event)  # even after a stop, to load its memory
         requested = self._stopping.conclude(self._context) if self._stopping.has_stopped else initial
@@ -271,7 +272,7 @@ class Node(StrategyRunner):
 
     def _on_trained(self, event: inputs.Trained | inputs.Staged) -> list[Effect]:
         self._position = (event.step, event.samples)
-        counted = self._context.count.on_step(self._context.now, event.step)
+        counted = self._context.count.on_step(self._context.now, event.step, event.samples)
         if isinstance(event, inputs.Trained):
             self._context.pacing.on_trained(self._context, event)
         else:

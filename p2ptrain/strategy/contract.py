@@ -98,7 +98,7 @@ class Context:
         self.ledger = ledger
         self.membership = membership
         self.pacing = Pacing(manifest)
-        self.count = StepCount(me, manifest.swarm_steps, ledger, membership)
+        self.count = StepCount(me, manifest.swarm_steps, ledger, membership, manifest.strategy == "diloco")
         self._reputation = conduct
         self._blobs = blobs
 
