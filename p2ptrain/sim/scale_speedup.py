@@ -51,9 +51,13 @@ class ScaleRun(Struct, frozen=True):
 
 
 class ScaleRow(Struct, frozen=True):
-    """Medians over the seeds for one swarm size, except that `accused` is the most in any run."""
+    """Medians over the seeds for one swarm size, except that `accused` is the most in any run.
+
+    tokens: the swarm's goal; 0 if each member had a goal in steps.
+    """
 
     peers: int
+    tokens: int
     speedup: float | None
     seconds: Seconds
     loss: float
@@ -89,7 +93,7 @@ class _Watch:
         self.first = self.hosts[0]
         self.shown: dict[Host, float] = {}
         self.busy_s: Seconds = 0.0
-        self.charged: set[str] = set()
+        self.charged: dict[str, None] = {}
         self._cut_off: Seconds = math.inf
         world.observers.append(self._observe)
 
@@ -99,7 +103,7 @@ class _Watch:
         if isinstance(host.event, Trained):
             self.busy_s += host.event.seconds
         notes = (one for one in host.effects if isinstance(one, Note))
-        self.charged.update(note.fields["peer"] for note in notes if note.event == "peer_charged")
+        self.charged |= {note.fields["peer"]: None for note in notes if note.event == "peer_charged"}
 
     def has_ended(self) -> bool:
         """Choose the member that is furthest, and return whether it has finished or has had long enough."""
@@ -150,6 +154,7 @@ def row_of(scenario: Scenario, runs: Sequence[ScaleRun], curve: SoloCurve) -> Sc
         rated.append(replace(one, alone_steps=steps, speedup=speedup))
     return ScaleRow(
         peers=scenario.peers,
+        tokens=manifest.tokens,
         speedup=median(one.speedup or 0.0 for one in rated) or None,
         seconds=median(one.seconds for one in runs),
         loss=median(one.loss for one in runs),
