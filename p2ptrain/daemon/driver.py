@@ -4,6 +4,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,8 @@ from p2ptrain.control.formatting import human_seconds
 from p2ptrain.daemon.pipeline_stage import stage
 from p2ptrain.daemon.trainer import TrainerProcess
 from p2ptrain.net.blobs.fetch import Liars, fetch_from_any
+from p2ptrain.net.blobs.pull import Puller
+from p2ptrain.net.blobs.server import PIECES
 from p2ptrain.net.event_loop import Background, loop_time
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.identity import Blinding
@@ -26,12 +29,14 @@ from p2ptrain.protocol.effects import (
     Halt,
     Hangup,
     Note,
+    Pull,
     Reduce,
     Remember,
     Send,
     SetTimer,
     Sign,
     Stage,
+    Throttle,
 )
 from p2ptrain.protocol.errors import Offence, P2PTrainError, RemoteProtocolError, WeightsError
 from p2ptrain.protocol.inputs import Input
@@ -137,6 +142,8 @@ class Driver:
             Dial: self._dial,
             Hangup: self._hang_up,
             Fetch: self._fetch,
+            Pull: self._pull,
+            Throttle: self._throttle,
             Blind: self._blind,
             Reduce: self._reduce,
             Stage: self._stage,
@@ -282,11 +289,6 @@ class Driver:
         """Download a blob, and notify the node only after the trainer has validated it."""
         file = self._blobs / effect.blob
         self._unwanted.discard(effect.blob)
-
-        def lied(liar: PeerId, error: RemoteProtocolError) -> None:
-            self._liars.add(effect.blob, liar)
-            self.offended(liar, error.offence, error.detail)
-
         try:
             source = await fetch_from_any(
                 self.transport,
@@ -295,7 +297,7 @@ class Driver:
                 effect.size_bytes,
                 self._blobs,
                 effect.timeout_s,
-                lied,
+                partial(self._lied, effect.blob),
             )
             refusal = await self.trainer.accept(effect.blob)
         except WeightsError as error:
@@ -319,6 +321,29 @@ class Driver:
         self._delete(effect.blob)
         self.offended(author, Offence.BAD_WEIGHTS, reason)
         self.feed(inputs.FetchFailed(effect.blob, reason, author))
+
+    def _pull(self, effect: Pull) -> None:
+        self._background.start(self._download_piece(effect))
+
+    @cached_property
+    def _puller(self) -> Puller:
+        return Puller(self.transport, self._blobs / PIECES)
+
+    async def _download_piece(self, effect: Pull) -> None:
+        sources, lied = self._liars.without(effect.blob, effect.sources), partial(self._lied, effect.blob)
+        try:
+            await self._puller.pull(sources, effect.blob, effect.size_bytes, effect.timeout_s, lied)
+        except P2PTrainError as error:
+            self.feed(inputs.PullFailed(effect.blob, error.message))
+        else:
+            self.feed(inputs.Pulled(effect.blob))
+
+    def _lied(self, blob: BlobId, liar: PeerId, error: RemoteProtocolError) -> None:
+        self._liars.add(blob, liar)
+        self.offended(liar, error.offence, error.detail)
+
+    def _throttle(self, effect: Throttle) -> None:
+        self.transport.blobs.throttle.bytes_per_s = effect.bytes_per_s
 
     def _blind(self, effect: Blind) -> None:
         self._background.start(self._blinder.blind(effect, self.trainer, self.feed))

@@ -57,7 +57,7 @@ NEXT_SOURCE_S: Seconds = 1.0
 TICK_S: Seconds = 0.1
 """How often an idle source checks for chunks to take over (guess)."""
 
-_REFUSALS = {404: "no longer has these weights", 503: "is busy", 401: TURNED_AWAY, 403: TURNED_AWAY}
+REFUSALS = {404: "no longer has these weights", 503: "is busy", 401: TURNED_AWAY, 403: TURNED_AWAY}
 
 Lied = Callable[[PeerId, RemoteProtocolError], None]
 
@@ -335,9 +335,7 @@ def _claimed_size(response: aiohttp.ClientResponse, offered: int) -> int:
 
 def _check_response(response: aiohttp.ClientResponse, status: int, length: int, source: PeerId) -> None:
     if response.status != status:
-        raise RefusedError(
-            f"{short(source)} {_REFUSALS.get(response.status, 'does not serve these weights')}"
-        )
+        raise RefusedError(f"{short(source)} {REFUSALS.get(response.status, 'does not serve these weights')}")
     if response.content_length != length:
         raise RemoteProtocolError(Offence.WRONG_BYTES, "the blob's size differs from the announced size")
 

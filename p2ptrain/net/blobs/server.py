@@ -1,7 +1,7 @@
 """Serves blobs: `GET /v1/blob/{id}` with Range, and `/chunks` for the hashes behind the id.
 
-A blob is a file named after its id. It is written in pieces of 256 KiB because, over TLS, both `FileResponse`
-and one large body cost many times more CPU.
+A blob is a file named after its id. It is sent in writes of 256 KiB because, over TLS, both `FileResponse`
+and one large body cost many times more CPU. The pieces of rounds are blobs in a subfolder.
 """
 
 import asyncio
@@ -16,6 +16,7 @@ from aiohttp import web
 
 from p2ptrain.net.channel.server import peer_of, request_slot, write_within
 from p2ptrain.net.channel.traffic import BandwidthCap
+from p2ptrain.net.event_loop import loop_time
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds, blob_id, chunk_digest, remember
 
@@ -31,6 +32,16 @@ STALLED_S: Seconds = 100.0
 TRANSFERS_MAX = 32
 TRANSFERS_PER_PEER_MAX = 4
 """One or two transfers fill a home link; more only slow each other down."""
+
+PULLS_MAX = 256
+PULLS_PER_PEER_MAX = 8
+"""Pieces have slots of their own, whatever the rate: in a round, all members ask at once and none retries."""
+
+THROTTLE_GRAIN = 0.2
+"""The throttle is close to the line's speed, so a burst would stay in the router's queue for long."""
+
+PIECES = "pieces"
+"""The subfolder for pieces."""
 
 STREAM_BYTES_PER_S = 8 * limits.KIB
 """Minimum rate per transfer under a limit: one piece every 2 s, as readers leave after 3 s of silence."""
@@ -79,6 +90,7 @@ class BlobServer:
         lasting: a second folder, for files that are never dropped.
         kept: a third, for the swarm's best weights.
         missed: called with a requested id that is in none of them.
+        throttle: the strategy's limit, which applies beside `cap`.
     """
 
     def __init__(
@@ -90,13 +102,16 @@ class BlobServer:
         lists: ChunkLists,
     ) -> None:
         self._folder = folder
+        self._pieces = folder / PIECES
         self.lasting = self.kept = folder
+        self.throttle = BandwidthCap(grain=THROTTLE_GRAIN)
         self.missed: Callable[[str], None] = lambda _: None
         self._sent = sent
         self._refused = refused
         self._cap = cap
         self._lists = lists
         self._transfers: Counter[PeerId] = Counter()
+        self._pulls: Counter[PeerId] = Counter()
 
     def routes(self) -> list[web.RouteDef]:
         return [
@@ -105,7 +120,7 @@ class BlobServer:
         ]
 
     def _path(self, blob: str) -> Path:
-        for folder in (self.lasting, self.kept, self._folder):
+        for folder in (self._pieces, self.lasting, self.kept, self._folder):
             if (folder / blob).exists():
                 return folder / blob
         self.missed(blob)
@@ -120,9 +135,9 @@ class BlobServer:
         return known
 
     async def _serve_chunk_list(self, request: web.Request) -> web.StreamResponse:
-        peer = peer_of(request)
-        with self._transfer(peer):
-            size, digests = await self._verified(self._path(request.match_info["id"]))
+        peer, path = peer_of(request), self._path(request.match_info["id"])
+        with self._transfer(peer, path):
+            size, digests = await self._verified(path)
             response = web.StreamResponse(headers={SIZE_HEADER: str(size)})
             response.content_length = len(digests)
             await response.prepare(request)
@@ -135,12 +150,12 @@ class BlobServer:
             file = path.open("rb")
         except OSError:
             raise web.HTTPNotFound from None
-        with file, self._transfer(peer):
+        with file, self._transfer(peer, path):
             size = os.fstat(file.fileno()).st_size
-            if size <= limits.BLOB_CHUNK_BYTES:  # the reader skipped the chunk list
+            partial = "Range" in request.headers
+            if size <= limits.BLOB_CHUNK_BYTES or not partial:  # the reader skipped the chunk list
                 await self._verified(path)
             start, stop = _range(request, size)
-            partial = "Range" in request.headers
             response = web.StreamResponse(status=206 if partial else 200)
             if partial:
                 response.headers["Content-Range"] = f"bytes {start}-{stop - 1}/{size}"
@@ -162,20 +177,31 @@ class BlobServer:
                 start += len(piece)
                 last = max(0, len(piece) - WRITE_BYTES)
                 await self._write(response, piece[:last], peer)
-                reading = _read(file, stop - start)  # read ahead late, so a stalled peer costs little
+                if start < stop:
+                    reading = _read(file, stop - start)  # read ahead late, so a stalled peer costs little
                 await self._write(response, piece[last:], peer)
         finally:
             await asyncio.wait([reading])  # the file must not be closed under the thread
 
     async def _write(self, response: web.StreamResponse, piece: memoryview, peer: PeerId) -> None:
-        step = self._cap.piece_bytes(WRITE_BYTES)
+        step = self.throttle.piece_bytes(self._cap.piece_bytes(WRITE_BYTES))
         for at in range(0, len(piece), step):
             part = piece[at : at + step]
-            await self._cap.pay(len(part))
+            await self._pay(len(part))
             await write_within(response, part, STALLED_S)
             self._sent(peer, len(part))
 
-    def _transfer(self, peer: PeerId) -> AbstractContextManager[None]:
+    async def _pay(self, count: int) -> None:
+        """Wait for both limits at the same time, so that only the lower one slows a transfer."""
+        now = loop_time()
+        due = now + self.throttle.owe(count, now)
+        await self._cap.pay(count)
+        if due > loop_time():
+            await asyncio.sleep(due - loop_time())
+
+    def _transfer(self, peer: PeerId, path: Path) -> AbstractContextManager[None]:
+        if path.parent == self._pieces and not self._cap.is_blocked:
+            return request_slot(self._pulls, peer, PULLS_MAX, PULLS_PER_PEER_MAX)
         slots = 0 if self._cap.is_blocked else self._cap.streams(TRANSFERS_MAX, STREAM_BYTES_PER_S)
         return request_slot(self._transfers, peer, slots, min(TRANSFERS_PER_PEER_MAX, max(2, slots // 4)))
 

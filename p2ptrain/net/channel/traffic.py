@@ -39,7 +39,7 @@ class BandwidthCap:
 
     A transfer borrows from a token bucket and waits until the debt is paid. A piece may therefore exceed the
     bucket, waiters are served in order, and the rate holds on average. `is_blocked` stops even running
-    transfers.
+    transfers. A `grain` below 1 shortens bursts and writes by that factor.
     """
 
     def __init__(
@@ -47,12 +47,14 @@ class BandwidthCap:
         bytes_per_s: float = 0.0,
         clock: Callable[[], Seconds] = loop_time,
         sleep: Callable[[Seconds], Awaitable[object]] = asyncio.sleep,
+        grain: float = 1.0,
     ) -> None:
         self.bytes_per_s = bytes_per_s
         self.is_blocked = False
         self._clock = clock
         self._sleep = sleep
-        self._bucket = TokenBucket(1.0, BURST_S)  # in seconds, so a new rate does not reprice old debt
+        self._piece_s = grain * PIECE_S
+        self._bucket = TokenBucket(1.0, grain * BURST_S)  # in seconds: a new rate does not reprice old debt
 
     def owe(self, count: int, now: Seconds) -> Seconds:
         """Count bytes, and return how long to wait for them."""
@@ -69,7 +71,7 @@ class BandwidthCap:
         """Return how many bytes to transfer at once, up to `most`."""
         if not self.bytes_per_s:
             return most
-        return min(most, max(PIECE_BYTES_MIN, int(self.bytes_per_s * PIECE_S)))
+        return min(most, max(PIECE_BYTES_MIN, int(self.bytes_per_s * self._piece_s)))
 
     def streams(self, most: int, stream_bytes_per_s: float) -> int:
         """Return how many concurrent transfers can each get this rate, from 1 to `most`."""

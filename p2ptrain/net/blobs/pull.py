@@ -1,0 +1,157 @@
+"""Downloads the pieces of rounds: many small blobs, each in one request on a connection that stays open.
+
+A piece is verified as a whole and is not flushed to the disk, because none outlives the trainer.
+"""
+
+import asyncio
+import contextlib
+from collections import deque
+from collections.abc import Sequence
+from pathlib import Path
+from weakref import WeakValueDictionary
+
+import aiohttp
+
+from p2ptrain.net.blobs.chunks import SILENT_S
+from p2ptrain.net.blobs.fetch import REFUSALS, Lied, fetch_from_any
+from p2ptrain.net.event_loop import cancel_all, loop_time
+from p2ptrain.net.reach.client import explain
+from p2ptrain.net.transport import Transport
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.errors import (
+    Offence,
+    P2PTrainError,
+    RefusedError,
+    RemoteProtocolError,
+    UnreachableError,
+    WeightsError,
+)
+from p2ptrain.protocol.types import BlobId, PeerId, Seconds, hash_blob, short
+
+LARGE_BYTES = 32 * limits.MIB
+"""A larger piece is downloaded like weights: from several sources, chunk by chunk."""
+
+PULLS_PER_SOURCE = 2
+"""A contribution and a mean. Further pulls wait: 64 members must fit in a listener's 256 connections."""
+
+
+class _Attempt:
+    """The bytes that one source has sent."""
+
+    def __init__(self, source: PeerId) -> None:
+        self.source = source
+        self.data = bytearray()
+        self._seen, self._seen_at = 0, loop_time()
+
+    def is_late(self, size_bytes: int, deadline: Seconds) -> bool:
+        """Return whether the rate since the last call would miss the deadline."""
+        now, received = loop_time(), len(self.data)
+        rate = (received - self._seen) / max(now - self._seen_at, 1e-3)
+        self._seen, self._seen_at = received, now
+        return received + rate * (deadline - now) < size_bytes
+
+
+class Puller:
+    """Downloads pieces to `folder`, each to a file named after its id."""
+
+    def __init__(self, transport: Transport, folder: Path) -> None:
+        self._transport, self._folder = transport, folder
+        self._turns: WeakValueDictionary[PeerId, asyncio.Semaphore] = WeakValueDictionary()
+        self._locks: WeakValueDictionary[BlobId, asyncio.Lock] = WeakValueDictionary()
+
+    async def pull(
+        self, sources: Sequence[PeerId], blob: BlobId, size_bytes: int, timeout_s: Seconds, lied: Lied
+    ) -> None:
+        """Download a piece unless it is here. The next source is asked only if one fails or stalls.
+
+        Raises:
+            P2PTrainError: no source delivered it in time, or it cannot be written.
+        """
+        deadline = loop_time() + timeout_s
+        try:
+            async with asyncio.timeout_at(deadline), self._locks.setdefault(blob, asyncio.Lock()):
+                if self._has(blob, size_bytes):
+                    return
+                if size_bytes <= LARGE_BYTES:
+                    await self._pull_whole(sources, blob, size_bytes, deadline, lied)
+                    return
+                self._folder.mkdir(exist_ok=True)
+                await fetch_from_any(
+                    self._transport, sources, blob, size_bytes, self._folder, timeout_s, lied
+                )
+        except TimeoutError:
+            raise UnreachableError("the piece did not arrive in time") from None
+        except OSError as error:
+            raise P2PTrainError(f"the piece cannot be written: {error.strerror}") from None
+
+    def _has(self, blob: BlobId, size_bytes: int) -> bool:
+        try:
+            held = (self._folder / blob).stat().st_size
+        except FileNotFoundError:
+            return False
+        if held != size_bytes:
+            raise WeightsError("the size of the piece differs from the offer")
+        return True
+
+    async def _pull_whole(
+        self, sources: Sequence[PeerId], blob: BlobId, size_bytes: int, deadline: Seconds, lied: Lied
+    ) -> None:
+        """A source that stalls keeps its request: the next one may not have the piece yet."""
+        unasked, failures = deque(dict.fromkeys(sources)), list[str]()
+        running: dict[asyncio.Task[None], _Attempt] = {}
+        patience_s = min(SILENT_S, (deadline - loop_time()) / 3)
+        try:
+            while unasked or running:
+                are_late = [one.is_late(size_bytes, deadline) for one in running.values()]
+                if unasked and all(are_late):
+                    attempt = _Attempt(unasked.popleft())
+                    running[asyncio.create_task(self._receive(attempt, blob, size_bytes))] = attempt
+                done, _ = await asyncio.wait(
+                    running, timeout=patience_s if unasked else None, return_when=asyncio.FIRST_COMPLETED
+                )
+                for task in done:
+                    attempt = running.pop(task)
+                    try:
+                        task.result()
+                        return await asyncio.to_thread(self._store, blob, attempt.data)
+                    except RemoteProtocolError as error:
+                        failures.append(f"{short(attempt.source)} sent wrong bytes")
+                        lied(attempt.source, error)
+                    except P2PTrainError as error:
+                        failures.append(error.message)
+        finally:
+            await cancel_all(running)
+        raise UnreachableError("; ".join(failures) or "no peer has the piece")
+
+    async def _receive(self, attempt: _Attempt, blob: BlobId, size_bytes: int) -> None:
+        source, transport = attempt.source, self._transport
+        try:
+            async with self._turns.setdefault(source, asyncio.Semaphore(PULLS_PER_SOURCE)):
+                await transport.bandwidth.down.pay(0)  # if transfers are blocked, nothing is requested
+                async with transport.get(source, f"/v1/blob/{blob}") as response:
+                    if response.status != 200:
+                        refusal = REFUSALS.get(response.status, "does not serve this piece")
+                        raise RefusedError(f"{short(source)} {refusal}")
+                    if response.content_length != size_bytes:  # the piece's author may be the one who lied
+                        raise RefusedError(f"{short(source)} has a piece of another size")
+                    while len(attempt.data) < size_bytes:
+                        if not (part := await response.content.read(size_bytes - len(attempt.data))):
+                            raise ConnectionError("the reply ended early")
+                        attempt.data += part
+                        transport.traffic.add("blobs_down", source, len(part))
+                        await transport.bandwidth.down.pay(len(part))
+        except (aiohttp.ClientError, OSError) as error:
+            raise UnreachableError(f"{short(source)} did not send the piece: {explain(error)}") from None
+
+    def _store(self, blob: BlobId, data: bytearray) -> None:
+        if hash_blob(data) != blob:
+            raise RemoteProtocolError(Offence.WRONG_BYTES, "a piece does not match its id")
+        self._folder.mkdir(exist_ok=True)
+        part = self._folder / f"{blob}.{id(data)}.pulled"
+        try:
+            part.write_bytes(data)
+            part.replace(self._folder / blob)
+        except OSError:
+            with contextlib.suppress(OSError):
+                part.unlink()
+            raise
