@@ -37,18 +37,20 @@ from p2ptrain.daemon.shared_files import SharedFileFetcher
 from p2ptrain.daemon.status import Components, StatusReporter
 from p2ptrain.daemon.swarms import SwarmFolder, Swarms
 from p2ptrain.daemon.trainer import NoTrainer, TrainerProcess, trainer_setup
+from p2ptrain.daemon.uplink import UplinkMeter
 from p2ptrain.net.blobs.chunks import clear_parts
 from p2ptrain.net.channel.traffic import TransferRates
 from p2ptrain.net.event_loop import Background, loop_time
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity, nickname
+from p2ptrain.node.lifecycle import State
 from p2ptrain.node.node import Node
 from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.messages import Contact
 from p2ptrain.protocol.signed_envelope import MessageCodec, Sealer
-from p2ptrain.protocol.types import Seconds
+from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.strategies import node_setup
 from p2ptrain.strategy.contract import weighs_layers
 from p2ptrain.trainer.process.messages import Setup
@@ -136,6 +138,9 @@ class Daemon:
             self._background.start(self._page.run())
             self._background.start(self._shards.run())
             self._background.start(self._stop_when_lost())
+            if self._manifest.strategy == "diloco" and self._mode is not StartMode.SERVE:
+                uplink = UplinkMeter(self._network.transport, self._partners, self._enforcer.set_uplink)
+                self._background.start(uplink.run())
             # Only the user can restart an attached loop.
             if self._make_trainer is TrainerProcess and self._mode is not StartMode.SERVE:
                 self._background.start(self._restart_on_new_goal())
@@ -144,6 +149,15 @@ class Daemon:
             await self._stopping.wait()
         finally:
             await self._shut_down(has_started)
+
+    def _partners(self) -> list[PeerId]:
+        """Return the connected members that train, if this node does too."""
+        if self._roles.is_keeper or self._driver.node.state not in (State.STARTING, State.TRAINING):
+            return []
+        contacts = self._network.contacts
+        return [
+            peer for peer in self._network.transport.connected if (one := contacts.of(peer)) and one.trains
+        ]
 
     async def _restart_on_new_goal(self) -> None:
         changed = self._network.manager.changed

@@ -31,10 +31,10 @@ EVENT_CHARS_MAX = 500
 
 logger = logging.getLogger("p2ptrain")
 
-QUIET = ("saved", "averaged", "exchange_failed", "peer_down", "fetch_failed", "checked")
+QUIET = ("saved", "averaged", "shared", "exchange_failed", "peer_down", "fetch_failed", "checked")
 """Routine events, which are logged but not shown in the terminal."""
 
-ACTIVITY = ("saved", "averaged", "peer_down", "checked")
+ACTIVITY = ("saved", "averaged", "shared", "peer_down", "checked")
 """Routine events that front ends still show, as signs of activity."""
 
 PEER_FIELDS = ("peer", "from", "silent")
@@ -191,6 +191,7 @@ SENTENCES: Mapping[str, tuple[str, ...]] = {
     "chain_met": ("met the chain of {from}, {hop} hops long",),
     "round": ("round {round} closed: {participants} took part",),
     "joined": ("round {round} assembled from {parts} parts",),
+    "shared": ("round {round}: the shared weights are {hash:.8}",),
     "round_empty": ("round {round} produced no update",),
     "round_lost": ("round {round} was lost",),
     "ring_failed": ("all-reduce failed: {reason}",),

@@ -25,13 +25,14 @@ from p2ptrain.protocol.types import OWN, Seconds
 _TRAINING = frozenset({effects.Train, effects.Stage})
 _EXCHANGE = frozenset(
     {effects.Fetch, effects.Evaluate, effects.Combine, effects.Adopt, effects.Publish, effects.Reduce}
+    | {effects.Pull, effects.Encode, effects.Aggregate, effects.Screen, effects.Apply}
 )
 
 _ROUTINE_INPUTS = frozenset({inputs.Received, inputs.TimerFired, inputs.PeerDown})
 _ROUTINE_EFFECTS = frozenset({effects.Send, effects.SetTimer, effects.Dial})
 """Most inputs lead only to these effects, which do not affect the curve."""
 
-_UNSEEN = frozenset({inputs.Received, inputs.TimerFired, inputs.Saved})
+_UNSEEN = frozenset({inputs.Received, inputs.TimerFired, inputs.Saved, inputs.Pulled, inputs.Encoded})
 
 SOON_S: Seconds = 1.0
 """Changes within this time are recorded together."""
@@ -175,6 +176,8 @@ def _request_key(one: Effect | Input) -> str:
 
 def _mixes(effect: Effect) -> bool:
     """Return whether an effect brings peers' weights into the local ones. A rollback does not."""
+    if isinstance(effect, effects.Apply):
+        return effect.fragment == 0  # a cycle of fragments counts once
     own = ("fresh", "back")
     return (isinstance(effect, effects.Combine) and effect.out == OWN) or (
         isinstance(effect, effects.Adopt) and effect.tag not in own

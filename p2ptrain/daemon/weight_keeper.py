@@ -5,6 +5,9 @@ GET /v1/kept    -> the offers that this member keeps; their bytes are served lik
 A trainer keeps one copy, which only weights that it has itself evaluated as better can replace. A bootstrap
 cannot evaluate, so it keeps the copies of several trainers; see `with_copy`.
 
+Under `diloco`, a trainer copies and adopts nothing while a connected member trains: the rounds bring it the
+weights, and a copy in float32 would fill the line for minutes.
+
 Weights are useless without the files that the manifest names, such as a tokeniser, so those are fetched too.
 """
 
@@ -158,6 +161,18 @@ class WeightKeeper:
     def _loss(self) -> float:
         return min((one.offer.loss for one in self._copies if one.is_evaluated), default=math.inf)
 
+    @property
+    def _works_in_rounds(self) -> bool:
+        return self.trains and self._manifest.strategy == "diloco"
+
+    def _rounds_bring_weights(self) -> bool:
+        """A member without steps does not count: two newcomers would each wait for the other's weights."""
+        if not self._works_in_rounds:
+            return False
+        entries = filter(None, map(self.driver.node.ledger.of, self.driver.transport.connected))
+        reports = (entry.report.message for entry in entries)
+        return any(one.step and not (one.finished or one.paused) for one in reports)
+
     def _reported(self, peer: PeerId) -> Offer | None:
         entry = self.driver.node.ledger.of(peer)
         return entry.report.message.offer if entry else None
@@ -181,6 +196,8 @@ class WeightKeeper:
         if loop_time() < self._rest_until or len(self._fetching) >= DOWNLOADS_MAX:
             return None
         if self.trains and (self._ready is None or self.driver.node.state in (State.PAUSED, State.STARTING)):
+            return None
+        if self._rounds_bring_weights():
             return None
         due = []
         for peer in self.driver.transport.connected:
@@ -207,7 +224,7 @@ class WeightKeeper:
 
     async def _consider(self, peer: PeerId, offer: Offer) -> None:
         is_useless = self.trains and (offer.loss >= self._loss or offer.blob in self._evaluated)
-        if is_useless or offer.blob in self._fetching:
+        if is_useless or offer.blob in self._fetching or self._rounds_bring_weights():
             return
         path, file = self.driver.transport.path_to(peer), self._folder.kept / offer.blob
         self._fetching[offer.blob] = peer
@@ -274,7 +291,7 @@ class WeightKeeper:
         with suppress(OSError, P2PTrainError):
             await self._collect()
             copy = next((one for one in self._copies if one.is_evaluated), None)
-            if copy and not 0 < self._manifest.steps <= ready.step:
+            if copy and not (0 < self._manifest.steps <= ready.step or self._rounds_bring_weights()):
                 best = copy.offer
                 kept, own = await self._evaluate(best.blob, OWN)
                 is_own = ready.step > 0 and not copy.sponsor
@@ -298,12 +315,13 @@ class WeightKeeper:
             offers.extend([(peer, offer) for offer in await self._offers_of(peer)])
 
         asking: dict[PeerId, asyncio.Task[None]] = {}
-        while loop_time() < deadline:
+        while loop_time() < deadline and not self._rounds_bring_weights():
             asking |= {
                 peer: self._background.start(add(peer)) for peer in transport.connected if peer not in asking
             }
             has_met_all = len(asking) >= len(self.driver.node.members) - 1
-            if (offers or has_met_all) and all(task.done() for task in asking.values()):
+            has_enough = has_met_all or (offers and not self._works_in_rounds)
+            if has_enough and all(task.done() for task in asking.values()):
                 break
             await asyncio.sleep(MEET_S / 40)
         # Each peer has one turn before any has a second, so that a liar cannot use them all.

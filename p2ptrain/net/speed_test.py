@@ -6,7 +6,7 @@ PUT /v1/speed             up to `PIECE_BYTES_MAX` bytes, which are discarded -> 
 
 import asyncio
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from aiohttp import web
@@ -33,6 +33,12 @@ ENOUGH_TRIPS = 8
 
 PIECE_S: Seconds = 5.0
 """A piece that is expected to take longer is not sent (guess)."""
+
+CAPPED_S: Seconds = 2.0
+"""An uplink test sends no piece that takes more of the user's limit."""
+
+TICK_S: Seconds = 1e-6
+"""A coarse clock may show no time for a piece."""
 
 ROUND_TRIPS = 3
 """The fastest counts, since the first may include dialling and any may queue behind other traffic."""
@@ -130,13 +136,42 @@ async def measure(requester: Requester, peer: PeerId, bandwidth: Bandwidth) -> L
     return LinkSpeed(up, down, received + sent)
 
 
+async def connect(requester: Requester, peer: PeerId) -> None:
+    """Open the connection for a test. Raises as `measure` does."""
+    await _take_time(requester, "GET", peer, 0, BandwidthCap())
+
+
+async def uplink(
+    requester: Requester, peer: PeerId, cap: BandwidthCap, traffic: TrafficMeter, sent: Callable[[], int]
+) -> float:
+    """Return the bytes a second that the line carries while a member receives. Raises as `measure` does.
+
+    `sent` counts all that this node uploads, since that shares the line. `cap` delays and shortens the test,
+    but is not measured.
+    """
+    trip_s, rate, took_s = await round_trip(requester, peer), 0.0, 0.0
+    for size in PIECES_BYTES:
+        if _is_enough(took_s, trip_s, size, rate) or (rate and 0 < cap.bytes_per_s * CAPPED_S < size):
+            break
+        await cap.pay(size)
+        before = sent()
+        took_s = max(TICK_S, await _take_time(requester, "PUT", peer, size, BandwidthCap()))
+        rate = size / max(took_s - trip_s, took_s / 2) + (sent() - before) / took_s
+        traffic.add("blobs_up", peer, size)
+    return rate
+
+
+def _is_enough(took_s: Seconds, trip_s: Seconds, next_bytes: int, rate: float) -> bool:
+    return took_s >= ENOUGH_S and (took_s >= ENOUGH_TRIPS * trip_s or next_bytes > PIECE_S * rate)
+
+
 async def _rate(
     requester: Requester, method: str, peer: PeerId, trip_s: Seconds, cap: BandwidthCap
 ) -> tuple[float, int]:
     """Transfer growing pieces. Return the last one's bytes per second and the total bytes."""
     moved, rate, took_s = 0, 0.0, 0.0
     for size in PIECES_BYTES:
-        if took_s >= ENOUGH_S and (took_s >= ENOUGH_TRIPS * trip_s or size > PIECE_S * rate):
+        if _is_enough(took_s, trip_s, size, rate):
             break
         took_s = await _take_time(requester, method, peer, size, cap)
         moved += size

@@ -135,3 +135,12 @@ async def test_nothing_moves_while_either_user_blocks_transfers(member):
             await reader.pull(DATA, source.node)
         one.node.transport.bound(0, 0, is_blocked=False)
     assert not source.sent
+
+
+async def test_transfers_wait_for_a_test_of_the_uplink_but_not_for_long(member):
+    source, reader = await member(), await member()
+    source.put(DATA)
+    began = loop_time()
+    with source.node.transport.blobs.holding(0.2):
+        await reader.pull(DATA, source.node)
+    assert loop_time() - began > 0.19

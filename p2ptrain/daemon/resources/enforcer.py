@@ -139,6 +139,7 @@ class ResourceEnforcer:
         self._counts: deque[tuple[Seconds, int, int]] = deque()
         self._sent_limits: tuple[int | None, messages.SetLimits] | None = None
         self._budget = inputs.Budgeted(PER_DAY, 0.0)
+        self._uplink = 0.0
         self._pause_key = ""
         self._failures = 0
         self._used_at: Seconds | None = None
@@ -254,6 +255,11 @@ class ResourceEnforcer:
         if self._pause_key != SENSORS_FAILED:
             self.enforce()
 
+    def set_uplink(self, bytes_per_s: float) -> None:
+        """Pass the line's measured speed to the node, which gets it together with the user's limits."""
+        self._uplink = bytes_per_s
+        self.configure(self._config)
+
     @property
     def keeps_awake(self) -> bool:
         """Whether to inhibit sleep, which is done only while training on mains power."""
@@ -312,7 +318,7 @@ class ResourceEnforcer:
         self._transport.bound(
             float(decision.upload), float(decision.download), is_blocked=not decision.may_transfer
         )
-        budget = inputs.Budgeted(int(self._config.limits.budget), float(decision.upload))
+        budget = inputs.Budgeted(int(self._config.limits.budget), float(decision.upload), self._uplink)
         if budget != self._budget:
             self._budget = budget
             self._feed(budget)

@@ -7,8 +7,8 @@ and one large body cost many times more CPU. The pieces of rounds are blobs in a
 import asyncio
 import os
 from collections import Counter
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import BinaryIO
 
@@ -112,12 +112,25 @@ class BlobServer:
         self._lists = lists
         self._transfers: Counter[PeerId] = Counter()
         self._pulls: Counter[PeerId] = Counter()
+        self._may_send = asyncio.Event()
+        self._may_send.set()
 
     def routes(self) -> list[web.RouteDef]:
         return [
             web.get(f"/v1/blob/{{id:{_ID}}}", self._serve_bytes, allow_head=False),
             web.get(f"/v1/blob/{{id:{_ID}}}/chunks", self._serve_chunk_list, allow_head=False),
         ]
+
+    @contextmanager
+    def holding(self, most_s: Seconds) -> Iterator[None]:
+        """Make all transfers wait during the block, but no longer than `most_s`."""
+        self._may_send.clear()
+        timer = asyncio.get_running_loop().call_later(most_s, self._may_send.set)
+        try:
+            yield
+        finally:
+            timer.cancel()
+            self._may_send.set()
 
     def _path(self, blob: str) -> Path:
         for folder in (self._pieces, self.lasting, self.kept, self._folder):
@@ -193,6 +206,7 @@ class BlobServer:
 
     async def _pay(self, count: int) -> None:
         """Wait for both limits at the same time, so that only the lower one slows a transfer."""
+        await self._may_send.wait()
         now = loop_time()
         due = now + self.throttle.owe(count, now)
         await self._cap.pay(count)
