@@ -37,6 +37,7 @@ from p2ptrain.trainer.process import messages
 from p2ptrain.trainer.process.attach import START_FOUNDER, AttachRequest, DaemonExited, DaemonProcess
 from p2ptrain.trainer.result import sample_reply
 from p2ptrain.trainer.seeds import derive_seed
+from p2ptrain.trainer.shared.weights import SharedWeights
 from p2ptrain.trainer.training.learning_rate import LoopGain
 from p2ptrain.trainer.weights.blobs import FolderBlobs
 from p2ptrain.trainer.weights.checkpoint import FolderCheckpoints
@@ -86,6 +87,7 @@ class Attached:
                 FolderBlobs(Path(self._setup.blob_folder), self._send),
                 FolderCheckpoints(Path(self._setup.checkpoint_folder)),
                 build=partial(parts_of_loop, loop, self._trainer),
+                share=partial(SharedWeights.beside, Path(self._setup.blob_folder)),
             )
             result.describe(loop, self._setup)
         except BaseException:
@@ -306,7 +308,9 @@ class Attached:
                 pass  # resource limits do not apply to a custom loop
 
     def _run_effect(self, effect: messages.TrainerEffect) -> None:
-        outcome = self._engine.begin(effect)
+        # A loop offers no moment between its steps at which a job's result could be brought in later.
+        is_shared = isinstance(effect, effects.SharedEffect)
+        outcome = self._engine.perform(effect) if is_shared else self._engine.begin(effect)
         if callable(outcome):
             try:
                 self._files.submit(outcome).add_done_callback(self._send_result)
@@ -354,12 +358,12 @@ class Attached:
             )
         )
 
-    def _send_result(self, written: Future[messages.Outcome]) -> None:
+    def _send_result(self, written: Future[messages.Outcome | None]) -> None:
         if not written.cancelled():
             self._send(written.result())
 
-    def _send(self, reply: messages.TrainerReply) -> None:
-        if self._daemon is not None:
+    def _send(self, reply: messages.TrainerReply | None) -> None:
+        if self._daemon is not None and reply is not None:
             self._daemon.send(reply)
 
     # -- daemon lifecycle ----------------------------------------------------------------------------

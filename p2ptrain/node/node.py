@@ -180,7 +180,8 @@ class Node(StrategyRunner):
         self._membership.on_used(via, now)
         if self.state is State.PAUSED:
             return []  # the user needs the computer; peers know about the pause and ask elsewhere
-        return self._to_strategy(Told(via, message.message))
+        raw = message.raw if kind.is_forwarded else b""
+        return self._to_strategy(Told(via, message.message, raw, message.carried))
 
     def _on_leave(self, via: PeerId, leave: Verified[Any]) -> list[Effect]:
         reason = f"left: {leave.message.reason}"

@@ -24,6 +24,7 @@ from p2ptrain.protocol.effects import (
     Note,
     Reduce,
     SetTimer,
+    SharedRequest,
     Sign,
     Stage,
     Tell,
@@ -151,7 +152,7 @@ class StrategyRunner:
         is_training = self.state is State.TRAINING
         return [effect] if is_training else self._to_strategy(inputs.LearnFailed(effect.tag, self.state))
 
-    def _ask_trainer(self, effect: TrainerRequest) -> list[Effect]:
+    def _ask_trainer(self, effect: TrainerRequest | SharedRequest) -> list[Effect]:
         if not self._has_trainer:
             return self._to_strategy(inputs.LearnFailed(effect.tag, TRAINER_STOPPED))
         self.trainer_lifetime.used_at = self._context.now
@@ -220,7 +221,7 @@ class StrategyRunner:
 GRANTS: dict[type[Effect], Callable[[StrategyRunner, Any], list[Effect]]] = {
     Train: StrategyRunner._train,
     Stage: StrategyRunner._take_stage,
-    **dict.fromkeys(get_args(TrainerRequest), StrategyRunner._ask_trainer),
+    **dict.fromkeys(get_args(TrainerRequest | SharedRequest), StrategyRunner._ask_trainer),
     Fetch: StrategyRunner._fetch,
     Drop: lambda node, effect: node._blobs.drop(effect.blob),
     Reduce: StrategyRunner._reduce,

@@ -377,12 +377,16 @@ class Aggregate(Effect, frozen=True):
 
 
 class Screen(Effect, frozen=True):
-    """Test cheaply whether a mean looks like the last `Encode` of its fragment. Reply: `Checked`."""
+    """Test cheaply whether a mean looks like earlier ones, and like the own update. Reply: `Checked`.
+
+    has_sent: whether the fragment's last `Encode` is an update to compare with.
+    """
 
     tag: str
     fragment: int
     span: Span
     mean: BlobId
+    has_sent: bool
 
 
 class Apply(Effect, frozen=True):

@@ -250,11 +250,17 @@ class Shared(Input, frozen=True):
 
 
 class Encoded(Input, frozen=True):
-    """Peers can pull these pieces. For `Aggregate`, `used` says which parts went into the mean."""
+    """Peers can pull these pieces.
+
+    used, invalid: for `Aggregate`, the indices of the parts that are in the mean, and that are malformed.
+    samples: for `Encode`, this node's running total at that moment.
+    """
 
     tag: str
     pieces: tuple[Piece, ...]
-    used: tuple[bool, ...] = ()
+    used: tuple[int, ...] = ()
+    invalid: tuple[int, ...] = ()
+    samples: int = 0
 
 
 class Checked(Input, frozen=True):

@@ -181,8 +181,10 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         """Raise ManifestError if the settings contradict each other."""
         if self.tokens and self.steps:
             raise ManifestError("`tokens` and `steps` cannot be combined", "choose one")
-        if self.tokens and not (self.step_tokens and self.strategy == "gossip"):
-            raise ManifestError("`tokens` needs the task `text` and the strategy `gossip`", "use `steps`")
+        if self.tokens and not (self.step_tokens and self.strategy in ("gossip", "diloco")):
+            raise ManifestError(
+                "`tokens` needs the task `text` and the strategy `gossip` or `diloco`", "use `steps`"
+            )
         if self.shares_data and (self.parts > 1 or self.pool):
             raise ManifestError(
                 "shared data is divided among members by itself", "leave out `parts` and `pool`"

@@ -3,7 +3,7 @@
 A strategy's own messages are numbered from `STRATEGY_KIND_FIRST`.
 """
 
-from typing import Annotated, TypeVar
+from typing import Annotated, ClassVar, TypeVar
 
 import msgspec
 from msgspec import Meta, Struct
@@ -51,7 +51,14 @@ def decode(data: bytes, kind: type[T], what: str = "its message") -> T:
 
 
 class Message(Struct, frozen=True, array_like=True, gc=False):
-    """Base of all messages."""
+    """Base of all messages.
+
+    is_forwarded: whether other messages may carry this one in its signed envelope.
+    carries: the type of such messages that a strategy's message has in its field `carried`.
+    """
+
+    is_forwarded: ClassVar[bool] = False
+    carries: ClassVar[type | None] = None
 
 
 class Offer(Struct, frozen=True, array_like=True, gc=False):

@@ -206,7 +206,7 @@ class Opener:
 
     def open_carried(self, message: Message) -> tuple[Verified[Any], ...]:
         """Verify a message's statements. Raises RemoteProtocolError if one is invalid or misplaced."""
-        kind = CARRIES.get(type(message))
+        kind = CARRIES.get(type(message), message.carries)
         if kind is None:
             return ()
         raws: tuple[bytes, ...] = message.carried  # type: ignore[attr-defined]
@@ -225,7 +225,7 @@ class Opener:
         if known is not None:
             return known
         verified = self._open(raw)
-        if verified is None or type(verified.message) not in STATEMENTS:
+        if verified is None or not (type(verified.message) in STATEMENTS or verified.message.is_forwarded):
             raise RemoteProtocolError(Offence.MALFORMED, "carries something that is not a statement")
         if isinstance(verified.message, Contact) and not self._verifier.vouch(
             verified.sender, verified.message.certificate

@@ -104,6 +104,7 @@ class Poison(StrEnum):
     MINUS = "minus"
     NOISE = "noise"
     ALIE = "alie"
+    ECHO = "echo"
 
 
 class Distortion(NamedTuple):
@@ -124,6 +125,7 @@ CHANGES = {
     Poison.MINUS: Distortion(-1.0),  # cancels the other peers' weights in an average
     Poison.NOISE: Distortion(1.0, noise=1.0),
     Poison.ALIE: Distortion(1.0),  # honest until it has seen other peers' weights
+    Poison.ECHO: Distortion(1.0),  # in rounds, the last mean in place of an update
 }
 
 ALIE_DEVIATIONS = 1.5

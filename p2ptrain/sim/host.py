@@ -5,6 +5,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Protocol
 
+from msgspec.structs import replace
+
 from p2ptrain.node.node import Node, NodeSetup
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Drop, Effect, Fetch, Note, Remember, SetTimer, Sign
@@ -197,7 +199,9 @@ class Host:
     def _start_trainer(self) -> inputs.TrainerReady:
         ready = self.learner.ready()
         self.scale = self.world.like / ready.parameters if self.world.like else 1.0
-        self.trainer = SimTrainer(self.learner, ready, self.step_s, self.answer, self._wake)
+        self.trainer = SimTrainer(
+            self.learner, enlarged(ready, self.scale), self.step_s, self.answer, self._wake
+        )
         return ready
 
     def lose_trainer(self, reason: str, retry_s: Seconds) -> None:
@@ -286,6 +290,10 @@ class Host:
         if isinstance(statement, Report) and not self.lies:
             remember(self.world.opened, sealed)  # saves the receivers from decoding it
         self._inbox.append(inputs.Signed(sealed))
+
+    def seal(self, message: Message) -> Verified[Message]:
+        """Sign a message that its receiver may forward. It is numbered like the unsigned ones."""
+        return replace(self._sealer.seal(message), sequence=self.messages_sent)
 
     def _drop(self, effect: Drop) -> None:
         self.blobs.pop(effect.blob, None)

@@ -4,7 +4,7 @@ import math
 import zlib
 from collections import deque
 from collections.abc import Sequence
-from functools import cached_property
+from functools import cached_property, partial
 
 import torch
 from msgspec.structs import replace
@@ -16,6 +16,7 @@ from p2ptrain.protocol.inputs import Evaluated, Input, Layer, Published, Trained
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import OWN, BlobId, Ranges, Ref, Slot
 from p2ptrain.sim.faults import ALIE_DEVIATIONS, CHANGES, SEEN_MAX, Poison
+from p2ptrain.sim.liars import SimSharedWeights
 from p2ptrain.sim.trainer import Learner
 from p2ptrain.strategies import load, settings
 from p2ptrain.strategy.contract import weighs_layers
@@ -113,6 +114,8 @@ class TorchLearner:
 
     def __init__(self, manifest: Manifest, number: int) -> None:
         self.blobs = PoisonedBlobs()
+        self.pieces: dict[BlobId, bytes] = {}
+        self.lies_as = "both"
         self._setup = setup_of(manifest, number)
         self._checkpoints = MemoryCheckpoints()
         self._engine = self._build()
@@ -248,4 +251,5 @@ class TorchLearner:
         return Published(effect.tag, *self.blobs.put(pack(blinded)))
 
     def _build(self) -> Engine:
-        return Engine(self._setup, self.blobs, self._checkpoints, clock=lambda: 0.0)  # time is virtual here
+        share = partial(SimSharedWeights, self)
+        return Engine(self._setup, self.blobs, self._checkpoints, lambda: 0.0, share=share)  # in virtual time

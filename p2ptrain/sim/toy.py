@@ -15,6 +15,7 @@ from itertools import cycle
 from math import remainder
 from random import Random
 from statistics import fmean, stdev
+from typing import TYPE_CHECKING, Any, get_args
 
 from p2ptrain.protocol.effects import (
     Adopt,
@@ -27,6 +28,7 @@ from p2ptrain.protocol.effects import (
     Guide,
     Match,
     Publish,
+    SharedEffect,
     Split,
     Stage,
     Train,
@@ -45,6 +47,9 @@ from p2ptrain.protocol.inputs import (
 )
 from p2ptrain.protocol.types import OWN, BlobId, Ranges, Ref, Slot
 from p2ptrain.sim.faults import ALIE_DEVIATIONS, CHANGES, SEEN_MAX, Poison
+
+if TYPE_CHECKING:
+    from p2ptrain.sim.liars import SimSharedWeights
 
 SIZE = 8
 WIDTH = 2.0
@@ -131,6 +136,12 @@ class ToyLearner:
 
     def __init__(self, seed: int, own_seed: int, blobs: ToyBlobs) -> None:
         self.poison: Poison | None = None
+        self.lies_as = "both"
+        self.pieces: dict[BlobId, bytes] = {}
+        self._shared: SimSharedWeights | None = None
+        self._saved_shared: dict[str, Any] = {}
+        self._extra_samples = self._saved_extra = 0
+        """Examples beyond `BATCH` per step."""
         self._rng = Random(own_seed)
         self._bias = tuple(self._rng.uniform(-BIAS, BIAS) for _ in range(SIZE))
         self._goal = self._bias
@@ -146,8 +157,24 @@ class ToyLearner:
 
     def ready(self) -> TrainerReady:
         self._own, self._step, self._lr_scale, memory = self._saved
-        samples = self._step * BATCH
-        return TrainerReady(self._step, samples, SIZE, _PACK.size, memory, SIZE, LAYERS, part=self._part)
+        self._shared, self._extra_samples = None, self._saved_extra
+        self.pieces.clear()
+        return TrainerReady(
+            self._step, self.samples, SIZE, _PACK.size, memory, SIZE, LAYERS, part=self._part, batch=BATCH
+        )
+
+    @property
+    def samples(self) -> int:
+        return self._step * BATCH + self._extra_samples
+
+    def weights(self) -> Vector:
+        return self._own
+
+    def put(self, slot: Ref | None, values: Vector) -> None:
+        if slot is None:
+            self._own = values
+        else:
+            self._slots[slot] = values
 
     def score(self, split: Split = Split.TEST) -> tuple[float, float | None]:
         return toy_loss(self._own), None
@@ -217,7 +244,17 @@ class ToyLearner:
         values = sum([end - begin for begin, end in effect.ranges]) or SIZE
         return Published(effect.tag, blob, values * _PACK.size // SIZE)
 
+    def _share(self, effect: SharedEffect) -> Input | None:
+        if self._shared is None:
+            from p2ptrain.sim.liars import SimSharedWeights  # other strategies need no numpy
+            from p2ptrain.sim.toy_shared import ToyWeights
+
+            self._shared = SimSharedWeights(self, ToyWeights(self), self._saved_shared)
+        return self._shared.perform(effect)
+
     def _save(self, effect: Checkpoint) -> Input:
+        self._saved_shared = self._shared.state() if self._shared else self._saved_shared
+        self._saved_extra = self._extra_samples
         self._saved = (self._own, self._step, self._lr_scale, effect.memory)
         return Saved(self._step, SAVING_S)
 
@@ -257,7 +294,8 @@ class ToyLearner:
             elif not self._train_guided(steps, guide):
                 return LearnFailed("train", "no such weights")
         self._step += steps
-        return Trained(self._step, self._step * BATCH, toy_loss(self._own), 0.0)
+        self._extra_samples += steps * ((effect.batch or BATCH) - BATCH)
+        return Trained(self._step, self.samples, toy_loss(self._own), 0.0)
 
     def _moved(self, steps: int, goal: Vector) -> Vector:
         """Return the weights after `steps` steps: closer to the goal, and in the same basin."""
@@ -339,5 +377,6 @@ HANDLERS: dict[type[Effect], str] = {
     Checkpoint: "_save",
     Blind: "_blind",
     Match: "_match",
+    **dict.fromkeys(get_args(SharedEffect), "_share"),
 }
 """Method names, so that subclasses can override them. Other effects are ignored."""

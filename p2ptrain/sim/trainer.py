@@ -7,12 +7,19 @@ from typing import Any, Protocol
 from msgspec.structs import replace
 
 from p2ptrain.protocol.effects import (
+    WHOLE,
+    Aggregate,
+    Apply,
     Combine,
+    Discard,
     Drop,
     Effect,
+    Encode,
     Evaluate,
     Guide,
     Halt,
+    OpenShared,
+    Screen,
     Split,
     Stage,
     Train,
@@ -35,10 +42,19 @@ FORWARD_STEPS, EVALUATION_STEPS = 1 / 3, 1.0
 """Evaluating one set of weights costs this many training steps per batch, and at most this many (guess)."""
 
 
+VALUE_S = {Encode: 20e-9, Apply: 20e-9, Aggregate: 20e-9, Screen: 8e-9}
+"""The time for each value that these effects read, beside training (measured on one core of 2 GHz)."""
+
+DEFERRED = 0
+"""The job number that wakes the trainer for an effect that waits for the end of a step."""
+
+
 class Learner(Protocol):
     """Performs training effects instantly.
 
     poison: applied to weights before they are shared; None for honest peers.
+    lies_as: which of `faults.ROLES` it poisons in rounds.
+    pieces: the stored pieces of rounds.
     step: the number of steps that this learner has taken itself.
     pipeline_bytes: the bytes per batch between two pipeline stages, both ways; 0 until known.
     """
@@ -105,7 +121,7 @@ def touches_own(effect: Effect) -> bool:
         return OWN in effect.refs
     if type(effect) is Combine:
         return effect.out == OWN or OWN in [ref for _, ref in effect.terms]
-    return type(effect) is not Drop
+    return type(effect) not in (Drop, Discard, Aggregate, Screen)
 
 
 class SimTrainer:
@@ -129,17 +145,30 @@ class SimTrainer:
         self._mixing_s: Seconds = 0.0
         self._signals: list[tuple[int, float]] = []
         self._losses: list[tuple[int, float]] = []
+        self._ready, self._fragments = ready, 1
+        self._deferred: list[tuple[Seconds, Encode | Apply]] = []
+        self._means_until: Seconds = 0.0
         self.last = Trained(ready.step, ready.samples, math.nan, 0.0)
 
     def perform(self, now: Seconds, effect: Effect) -> None:
         """Start an effect. Its reply is delivered later."""
+        if type(effect) is Encode or type(effect) is Apply:
+            return self._defer(now, effect)
+        if type(effect) is Aggregate or type(effect) is Screen:
+            self._means_until = max(now, self._means_until) + self._work_s(effect)
+            return self._answer(self._means_until - now, effect)
+        if type(effect) is OpenShared:
+            self._fragments = effect.fragments
         if self._todo and touches_own(effect):
             self._catch_up(now)
+        if self._deferred and type(effect) not in (Train, Halt, Drop, Discard):
+            self._run_deferred(math.inf)
         if type(effect) is Train:
             self._since = self._since if self._todo else now
             self._todo, self._train = self._todo + effect.steps, effect
             guide = effect.guide
             share = share_of(guide, self._learner.layers) if guide and guide.layers else 1.0
+            share *= effect.batch / self._ready.batch if effect.batch and self._ready.batch else 1.0
             self._step_s = self.whole_step_s * share
             self._schedule(now)
         elif type(effect) is Halt:
@@ -158,6 +187,35 @@ class SimTrainer:
                 self._since += delay
                 self._schedule(now)
 
+    def _defer(self, now: Seconds, effect: Encode | Apply) -> None:
+        """As in the real trainer, these begin after the current step, and weights move only between steps."""
+        due = self._step_end(now)
+        if type(effect) is Apply:
+            due = self._step_end(due + self._work_s(effect))
+        due = max([due, *(at for at, one in self._deferred if one.fragment == effect.fragment)])
+        self._deferred.append((due, effect))
+        self._wake(due - now + ROUNDING * self._step_s, DEFERRED)
+
+    def _step_end(self, at: Seconds) -> Seconds:
+        steps = math.ceil((at - self._since) / self._step_s - 1e-3)
+        return max(at, self._since + steps * self._step_s) if self._todo else at
+
+    def _run_deferred(self, now: Seconds) -> None:
+        due = [effect for at, effect in self._deferred if at <= now]
+        self._deferred = [one for one in self._deferred if one[0] > now]
+        for effect in due:
+            self._answer(self._work_s(effect) if type(effect) is Encode else 0.0, effect)
+
+    def _work_s(self, effect: Encode | Apply | Aggregate | Screen) -> Seconds:
+        values = self._ready.parameters / self._fragments
+        if isinstance(effect, Aggregate | Screen):
+            values *= (effect.span[1] - effect.span[0]) / WHOLE * len(getattr(effect, "parts", "1"))
+        return VALUE_S[type(effect)] * values
+
+    def _answer(self, delay: Seconds, effect: Effect) -> None:
+        if (reply := self._learner.perform(effect)) is not None:
+            self._reply(delay, reply)
+
     def _evaluation_s(self, effect: Evaluate) -> Seconds:
         last = self.last
         batches = effect.examples_max * last.step / last.samples if last.samples else 0.0
@@ -172,6 +230,10 @@ class SimTrainer:
 
     def on_wake(self, now: Seconds, job: int) -> None:
         """Complete the pending steps, unless this wake-up has been superseded."""
+        if job == DEFERRED:
+            if self._todo:
+                self._catch_up(now)
+            return self._run_deferred(now)
         if job != self._job or self._todo == 0:
             return
         self._catch_up(now)

@@ -172,8 +172,11 @@ class World(Timeline):
         if host.lies_openly and self.rng.random() < RUBBISH_SHARE:
             self.send(host, effect.to, self.rng.randbytes(math.ceil(self.rng.expovariate(1 / 200))))
         message = effect.message
+        if message.is_forwarded:
+            return self.send(host, effect.to, host.seal(message))
         body, carried = self.codec.encode(message)[1], host.opener.open_carried(message)
-        self.send(host, effect.to, Verified(host.peer, host.boot, host.messages_sent, message, body, carried))
+        unsigned = Verified(host.peer, host.boot, host.messages_sent, message, body, carried)
+        return self.send(host, effect.to, unsigned)
 
     def _on_fetch(self, host: Host, effect: Fetch) -> None:
         """With no line to share, the outcome is known at once, which keeps large simulations fast."""

@@ -17,7 +17,9 @@ from p2ptrain.protocol.effects import Accuse, Effect, Fetch, Split
 from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.inputs import (
     Adopted,
+    Checked,
     Combined,
+    Encoded,
     Evaluated,
     Fetched,
     FetchFailed,
@@ -25,8 +27,11 @@ from p2ptrain.protocol.inputs import (
     PeerDown,
     PeerUp,
     Published,
+    Pulled,
+    PullFailed,
     Reduced,
     ReduceFailed,
+    Shared,
     Staged,
     TimerFired,
     Trained,
@@ -34,6 +39,7 @@ from p2ptrain.protocol.inputs import (
 )
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import Message, Offer
+from p2ptrain.protocol.signed_envelope import Verified
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds
 from p2ptrain.strategy.bookkeeping import describe_claim
 from p2ptrain.strategy.pacing import Pacing
@@ -45,10 +51,16 @@ from p2ptrain.swarm.step_count import StepCount
 
 
 class Told(Struct, frozen=True, gc=False):
-    """A peer sent one of this strategy's messages."""
+    """A peer sent one of this strategy's messages.
+
+    raw: its signed envelope, if the message `is_forwarded`.
+    carried: the verified messages that it `carries`.
+    """
 
     sender: PeerId
     message: Message
+    raw: bytes = b""
+    carried: tuple[Verified[Any], ...] = ()
 
 
 class Learned(Struct, frozen=True, gc=False):
@@ -59,7 +71,9 @@ class Learned(Struct, frozen=True, gc=False):
 
 Event = (
     Adopted
+    | Checked
     | Combined
+    | Encoded
     | Evaluated
     | Fetched
     | FetchFailed
@@ -68,8 +82,11 @@ Event = (
     | PeerDown
     | PeerUp
     | Published
+    | Pulled
+    | PullFailed
     | Reduced
     | ReduceFailed
+    | Shared
     | Staged
     | TimerFired
     | Told

@@ -140,6 +140,12 @@ class Budget:
         return max(by_upload, self._last_bytes / self._refill if self.is_tight() else 0.0)
 
     @property
+    def rate(self) -> float:
+        """The bytes a second that may be sent now in the long run; 0 if unlimited."""
+        limits = UPLOAD_SHARE * self.upload, self._refill if self.is_tight() else 0.0
+        return min(filter(None, limits), default=0.0)
+
+    @property
     def _refill(self) -> float:
         return (1 - BURST) * self.per_day / DAY_S
 
@@ -305,6 +311,18 @@ class Pacing:
         self.gauges.on_merged()
         self.outcomes.on_merged()
         self.budget.spend(now, sent_bytes)
+
+    def on_cycle(self, members: int) -> None:
+        """Record that peers' work went into every fragment, for a strategy that sets its own pace."""
+        self.gauges.on_merged()
+        self.outcomes.on_merged()
+        self.members, self._is_asked = members, True
+
+    def on_alone(self) -> None:
+        """Record steps without a partner, for the same kind of strategy."""
+        self.gauges.on_alone()
+        self.outcomes.on_alone()
+        self.speedup.interrupt()
 
     # -- the time between exchanges ----------------------------------------------------------------
 

@@ -196,6 +196,15 @@ class Speedup:
         drift = apart / (apart + (MUON_DRIFT_STEPS if gauges.is_muon else DRIFT_STEPS))
         shared = gauges.signal + drift * (1 - gauges.signal)
         factor = max(own, pace / (shared + (1 - shared) / batches)) * gauges.step_s
-        self._seconds = min(self._seconds, WINDOW_S) + now - before
-        self._mean += (factor - self._mean) * (now - before) / self._seconds
-        self._steps, self.computers = self._steps + steps, len(speeds)
+        self._record(now - before, steps, factor, len(speeds))
+
+    def add_factor(self, now: Seconds, steps: int, factor: float, computers: int) -> None:
+        """Like `add`, for a strategy that estimates the speedup of these steps itself."""
+        before, self._at = self._at, now
+        if before is not None and now > before:
+            self._record(now - before, steps, factor, computers)
+
+    def _record(self, seconds: Seconds, steps: int, factor: float, computers: int) -> None:
+        self._seconds = min(self._seconds, WINDOW_S) + seconds
+        self._mean += (factor - self._mean) * seconds / self._seconds
+        self._steps, self.computers = self._steps + steps, computers

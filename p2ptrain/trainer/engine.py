@@ -7,7 +7,7 @@ import math
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TypeVar, assert_never
+from typing import Any, TypeVar, assert_never
 
 import msgspec
 import torch
@@ -24,6 +24,10 @@ from p2ptrain.trainer.device import SideStream, set_fastest_threads
 from p2ptrain.trainer.learner import LearnerParts, parts_of_task
 from p2ptrain.trainer.process.messages import Outcome, Setup, TrainerEffect
 from p2ptrain.trainer.seeds import derive_seed
+from p2ptrain.trainer.shared.fragments import LocalWeights
+from p2ptrain.trainer.shared.pieces import MemoryPieces
+from p2ptrain.trainer.shared.weights import PREFIX as SHARED
+from p2ptrain.trainer.shared.weights import SharedWeights
 from p2ptrain.trainer.training.autotune import tune
 from p2ptrain.trainer.training.pipeline_stage import PipelineStage, start_stage
 from p2ptrain.trainer.training.step_rules import resolve_guide
@@ -39,13 +43,16 @@ from p2ptrain.trainer.weights.checkpoint import (
     MemoryCheckpoints,
 )
 from p2ptrain.trainer.weights.evaluate import difference_error
+from p2ptrain.trainer.weights.local import ModelWeights
 from p2ptrain.trainer.weights.store import WeightStore, storage_device
 
 _T = TypeVar("_T")
 _SLOT = "slot/"
 
-Job = Callable[[], Outcome]
+Job = Callable[[], Outcome | None]
 """The slow remainder of an effect. It does not touch the engine, so any thread may run it."""
+
+Share = Callable[[LocalWeights, dict[str, Any]], SharedWeights]
 
 
 @dataclass
@@ -67,6 +74,8 @@ class Engine:
     Args:
         setup: its folders are ignored; the caller passes `blobs` and `checkpoints` instead.
         clock: returns seconds, for `Trained.seconds` and time slices.
+        share: builds the shared weights from the local ones and a checkpoint's arrays. By default their
+            pieces stay in memory.
         build: builds the model and data, by default from the setup's task.
 
     Attributes:
@@ -87,6 +96,7 @@ class Engine:
         checkpoints: Checkpoints | None = None,
         clock: Callable[[], Seconds] = time.perf_counter,
         build: Callable[[Setup], LearnerParts] = parts_of_task,
+        share: Share = lambda local, saved: SharedWeights(local, MemoryPieces({}), saved),
     ) -> None:
         parts = build(setup)
         self.device, self._randomness = parts.device, parts.randomness
@@ -109,7 +119,16 @@ class Engine:
         self._memory = b""
         self.notices, self.sentence = parts.notices, parts.sentence
         self.show, self.data, self.gallery = parts.show, parts.data, parts.gallery
-        self.notices += self._resume()
+        state, notices = self._checkpoints.load(self._fingerprint)
+        self.notices += notices
+        if state is not None:
+            self._resume(state)
+        saved = (
+            {name: one.numpy() for name, one in state.tensors.items() if name.startswith(SHARED)}
+            if state
+            else {}
+        )
+        self.shared = share(ModelWeights(vector, self.weights, lambda: self._trainer.samples), saved)
 
     def ready(self) -> inputs.TrainerReady:
         """Describe the model and the point from which training resumes."""
@@ -124,15 +143,18 @@ class Engine:
             step, samples, spec.trainable, size_bytes, self._memory, spec.count, layers, epoch, part
         )
         lacks_labels = self._columns is not None and not self._columns.has_answers
-        is_muon = isinstance(self._trainer, Trainer) and self._trainer.is_muon
-        return msgspec.structs.replace(ready, has_answers=not lacks_labels, is_muon=is_muon)
+        own = self._trainer if isinstance(self._trainer, Trainer) else None
+        is_muon, batch = (own.is_muon, own.batch_size) if own else (False, 0)
+        return msgspec.structs.replace(ready, has_answers=not lacks_labels, is_muon=is_muon, batch=batch)
 
     def perform(self, effect: TrainerEffect) -> Outcome | None:
         """Run an effect to completion. Return None if it has no reply."""
         outcome = self.begin(effect)
         if isinstance(effect, effects.Train) and outcome is None:
             return self.advance()
-        return outcome() if callable(outcome) else outcome
+        outcome = outcome() if callable(outcome) else outcome
+        self.shared.settle()
+        return outcome
 
     def begin(self, effect: TrainerEffect) -> Outcome | Job | None:
         """Run the part of an effect that must happen in order, and return its reply or a job.
@@ -153,6 +175,7 @@ class Engine:
         started = self._clock()
         with self._randomness.borrowed():
             for _ in range(run.left if steps is None else min(run.left, steps)):
+                self.shared.settle()
                 run.loss_sum += self._trainer.take_step()
                 run.taken += 1
                 run.left -= 1
@@ -235,6 +258,9 @@ class Engine:
 
     def _begin(self, effect: TrainerEffect) -> Outcome | Job | None:
         self._trainer.vector.settle()
+        if isinstance(effect, effects.SharedEffect):
+            return self.shared.begin(effect)
+        self.shared.settle(waits=not isinstance(effect, effects.Train | effects.Halt | effects.Drop))
         match effect:
             case effects.Fresh():
                 return self._fresh(effect)
@@ -384,6 +410,7 @@ class Engine:
         started, trainer, self._memory = self._clock(), self._trainer, effect.memory
         tensors, numbers = trainer.state()
         tensors |= {f"{_SLOT}{name}": vector for name, vector in self.weights.refs.slots.items()}
+        tensors |= {name: torch.from_numpy(array) for name, array in self.shared.state().items()}
         facts = CheckpointInfo(self._fingerprint, trainer.step, trainer.lr_scale, effect.memory, numbers)
         event = self._side_stream.now()
 
@@ -395,10 +422,7 @@ class Engine:
 
         return lambda: _or_failed(effect, save)
 
-    def _resume(self) -> list[str]:
-        state, notices = self._checkpoints.load(self._fingerprint)
-        if state is None:
-            return notices
+    def _resume(self, state: CheckpointState) -> None:
         trainer = self._trainer
         with self._randomness.borrowed():
             trainer.restore(state.tensors, state.facts.numbers)
@@ -407,7 +431,6 @@ class Engine:
         for name, vector in state.tensors.items():
             if name.startswith(_SLOT):
                 self.weights.refs.put(Slot(Ref(name.removeprefix(_SLOT))), vector.to(self.weights.home))
-        return notices
 
 
 def _or_failed(effect: TrainerEffect, act: Callable[[], _T]) -> _T | inputs.LearnFailed:

@@ -25,17 +25,21 @@ from p2ptrain.protocol.effects import (
     Halt,
     Match,
     Publish,
+    SharedEffect,
     Stage,
     Train,
 )
 from p2ptrain.protocol.errors import LocalProtocolError
 from p2ptrain.protocol.inputs import (
     Adopted,
+    Checked,
     Combined,
+    Encoded,
     Evaluated,
     LearnFailed,
     Published,
     Saved,
+    Shared,
     Staged,
     Trained,
     TrainerReady,
@@ -58,8 +62,10 @@ Duty = Annotated[float, Meta(gt=0, le=1)]
 
 TrainerEffect = (
     Fresh | Train | Stage | Halt | Evaluate | Combine | Adopt | Publish | Match | Checkpoint | Drop
-)
-Outcome = TrainerReady | Trained | Staged | Evaluated | Combined | Adopted | Published | Saved | LearnFailed
+) | SharedEffect
+Outcome = (
+    TrainerReady | Trained | Staged | Evaluated | Combined | Adopted | Published | Saved | LearnFailed
+) | (Shared | Encoded | Checked)
 """The node inputs that an engine produces."""
 
 _encoder = msgspec.msgpack.Encoder()

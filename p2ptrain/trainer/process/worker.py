@@ -20,6 +20,7 @@ from typing import Any, BinaryIO
 
 import torch
 
+from p2ptrain.protocol.effects import SharedEffect
 from p2ptrain.protocol.errors import P2PTrainError, WeightsError
 from p2ptrain.protocol.inputs import Staged
 from p2ptrain.protocol.types import BlobId, Seconds
@@ -31,6 +32,7 @@ from p2ptrain.trainer.process import messages
 from p2ptrain.trainer.process.messages import ignore_signals, take_pipes
 from p2ptrain.trainer.result import sample_reply
 from p2ptrain.trainer.shards import supply
+from p2ptrain.trainer.shared.weights import STATELESS, SharedWeights
 from p2ptrain.trainer.training.micro_batches import MemoryLimitError, is_out_of_memory, limit_gpu_memory
 from p2ptrain.trainer.training.pipeline_stage import PipelineStage
 from p2ptrain.trainer.weights.blobs import FolderBlobs
@@ -139,6 +141,8 @@ class TrainerWorker:
         self._items: SimpleQueue[messages.Command | Future[Any]] = SimpleQueue()
         self._files = ThreadPoolExecutor(1, "files")
         self._checks = ThreadPoolExecutor(1, "checks")
+        self._rounds, self._means = ThreadPoolExecutor(1, "rounds"), ThreadPoolExecutor(1, "means")
+        self._is_serving = False
         self._framer: StageFramer | None = None
         self._link = supply.daemon = supply.DaemonLink(send)
         threading.Thread(target=self._read, daemon=True).start()  # the first step may need a shard
@@ -146,6 +150,7 @@ class TrainerWorker:
             setup,
             FolderBlobs(Path(setup.blob_folder), send),
             FolderCheckpoints(Path(setup.checkpoint_folder)),
+            share=partial(SharedWeights.beside, Path(setup.blob_folder)),
         )
 
     def run(self) -> None:
@@ -158,6 +163,7 @@ class TrainerWorker:
         wanted = self._setup.device
         devices, warning = tuple(map(identify, choose_all(wanted))), unused_gpu(wanted, engine.device)
         self._send(messages.TrainerInfo(devices, os.getpid(), warning, engine.data(), bool(engine.sentence)))
+        self._is_serving = True
         self._send(engine.ready())
         while True:
             item = self._next()
@@ -222,6 +228,8 @@ class TrainerWorker:
             while (body := messages.read_body(self._reading)) is not None:
                 if isinstance(command := messages.decode_command(body), messages.ShardReply):
                     self._link.on_reply(command)
+                elif isinstance(command, STATELESS) and self._is_serving:  # a whole swarm waits for these
+                    self._means.submit(self._engine.shared.begin(command)).add_done_callback(self._reply)
                 else:
                     self._items.put(command)
         finally:
@@ -248,6 +256,9 @@ class TrainerWorker:
                 self._duty.change(item.duty)
                 torch.set_num_threads(item.threads or self._threads)
                 limit_gpu_memory(self._engine.device, item.gpu_memory)
+            case _ if isinstance(item, SharedEffect):
+                if callable(job := self._engine.begin(item)):
+                    self._rounds.submit(job).add_done_callback(self._reply)
             case _ if isinstance(item, messages.TrainerEffect):
                 outcome = self._engine.begin(item)
                 self._run_stage()
@@ -255,6 +266,13 @@ class TrainerWorker:
                     self._files.submit(outcome).add_done_callback(self._items.put)
                 elif outcome is not None:
                     self._send(outcome)
+
+    def _reply(self, done: Future[Any]) -> None:
+        """Send a job's reply without waiting for the end of a step. An error is raised in the main thread."""
+        if done.exception() is not None:
+            self._items.put(done)
+        elif done.result() is not None:
+            self._send(done.result())
 
     def _accept(self, blob: BlobId) -> None:
         try:
@@ -265,6 +283,8 @@ class TrainerWorker:
 
     def _finish_writing(self) -> None:
         """Complete and report pending writes."""
+        self._is_serving = False
+        self._rounds.shutdown()
         self._checks.shutdown()
         self._files.shutdown()
         while not self._items.empty():

@@ -1,0 +1,196 @@
+"""All members share one set of weights, and send their changes to it in 2 bits while they train.
+
+This is Streaming DiLoCo (Douillard 2025, arXiv 2501.18512) with a sharded mean and no server. The model is
+cut into fragments that travel in turn. Each member averages one slice of a fragment for all the others, so
+it uploads at most half a byte per parameter and cycle, however many they are. Everybody then takes the same
+step with Nesterov momentum. Members take the same steps with batches that suit their speed.
+
+Use it when the model is too large for `gossip` to exchange often.
+"""
+
+import math
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from p2ptrain.protocol.effects import Adopt, Effect, Finish, OptimizerState, ReadShared
+from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published, Trained, TrainerReady
+from p2ptrain.protocol.types import OWN, Seconds
+from p2ptrain.strategy import progress
+from p2ptrain.strategy.contract import Context, Event
+from p2ptrain.strategy.finalisation import Finalisation, PositiveInt
+from p2ptrain.strategy.progress import Progress
+from p2ptrain.strategy.rounds.engine import Rounds
+from p2ptrain.strategy.rounds.gauges import LossWatch, RoundGauges
+from p2ptrain.strategy.rounds.messages import MESSAGES as MESSAGES
+from p2ptrain.strategy.rounds.messages import Record
+
+MOMENTUM_MAX, HORIZONS, RATE_POWER = 0.8, 10, 0.25
+"""See `Config.momentum` and `rate` (measured on the scale model)."""
+
+TRAIN_S: Seconds = 2.0
+"""Steps are requested for this long at a time."""
+
+REPORT_S, TOLERANCE = 5.0, 0.1
+
+ROUND_STEPS = 50
+"""Data that is divided anew changes this often, and a member that lags by more takes the others' rate."""
+
+LONELY_S: Seconds = 20.0
+"""A member without steps left looks this long for others to end the run with."""
+
+
+class Config(Struct, frozen=True, forbid_unknown_fields=True):
+    """Settings of `diloco`.
+
+    fragments: the parts of the model that travel in turn. More arrive sooner, but leave the line idle more.
+    interval: the fewest steps before a fragment travels again. A slow line or a budget makes it longer.
+    outer_momentum: by default it follows from the members and the interval.
+    scale_lr: whether the learning rate grows with the outer momentum.
+    scale_batch: whether a member's batch follows its speed.
+    """
+
+    fragments: Annotated[int, Meta(ge=1, le=64)] = 8
+    interval: PositiveInt = 16
+    outer_momentum: Annotated[float, Meta(ge=0, le=0.99)] | None = None
+    scale_lr: bool = True
+    scale_batch: bool = True
+
+    def momentum(self, members: int, interval: float, steps: float) -> float:
+        """Return the outer momentum. A mean of more members has less noise and bears a longer step.
+
+        But momentum remembers `interval / (1 - momentum)` steps, and a run must be many times that.
+        """
+        if self.outer_momentum is not None and members > 1:
+            return self.outer_momentum
+        return max(0.0, min(MOMENTUM_MAX * (1 - 1 / members), 1 - HORIZONS * interval / steps))
+
+    def rate(self, momentum: float) -> float:
+        return float((1 - momentum) ** -RATE_POWER) if self.scale_lr else 1.0
+
+
+class Memory(Struct, frozen=True):
+    """State that survives a restart, beside the shared weights. For `since`, see `Member`."""
+
+    progress: bytes = b""
+    since: list[int] = []
+    first_loss: float | None = None
+
+
+class Strategy:
+    """Trains all the time, and leaves the exchange to `Rounds`."""
+
+    def __init__(self, config: Config) -> None:
+        self._config, self._own, self._watch = config, Progress(), LossWatch()
+        self._rounds: Rounds | None = None
+        self._finalisation: Finalisation | None = None
+        self._is_training = self._is_ending = self._is_measured = self._has_finished = False
+        self._rate, self._done_at = 1.0, math.inf
+
+    def memory(self) -> bytes:
+        since = self._rounds.member.since if self._rounds else []
+        return msgspec.msgpack.encode(Memory(self._own.memory(), since, self._watch.first))
+
+    def activity(self) -> str:
+        if self._finalisation is not None:
+            return "choosing the best result"
+        return (self._rounds and self._rounds.describe()) or "training alone"
+
+    def start(self, ctx: Context, ready: TrainerReady) -> list[Effect]:
+        memory = msgspec.msgpack.decode(ready.memory, type=Memory) if ready.memory else Memory()
+        self._own.resume(ctx, replace(ready, memory=memory.progress))
+        rounds = self._rounds = Rounds(ctx, self._config, ready, self._on_applied)
+        self._gauges = RoundGauges(rounds.member, ready, scales_batch=self._config.scale_batch)
+        self._watch.first = memory.first_loss
+        if len(memory.since) == rounds.member.fragments:
+            rounds.member.since = memory.since
+        rounds.start(is_fresh=not memory.since)
+        return [*rounds.handle(None), *self._own.look_if_due(ctx, REPORT_S), *self._go_on(ctx, rounds)]
+
+    def handle(self, ctx: Context, event: Event) -> list[Effect]:
+        rounds, own = self._rounds, self._own
+        assert rounds is not None
+        effects = rounds.handle(event)
+        if self._finalisation is not None:
+            return effects + (
+                [] if self._finalisation.is_over else self._finalisation.settle(ctx, event, own)
+            )
+        if self._has_finished:
+            return effects
+        match event:
+            case Trained():
+                effects += self._on_trained(ctx, rounds, event)
+            case Evaluated(tag="own" | "last"):
+                effects += (own.propose() or own.tell()) if own.measure(event) else []
+                self._is_measured = event.tag == "last"
+            case Published(tag=progress.TAG) | LearnFailed(tag=progress.TAG):
+                effects += own.on_kept(event)
+            case LearnFailed(tag="last"):
+                self._is_measured = True
+        return effects + self._go_on(ctx, rounds)
+
+    def _on_trained(self, ctx: Context, rounds: Rounds, event: Trained) -> list[Effect]:
+        own, steps = self._own, event.step - self._own.step
+        self._is_training = False
+        own.take(event)
+        self._gauges.on_trained(event, rounds.record)
+        if steps <= 0 or self._is_ending:
+            return []
+        if not math.isfinite(event.loss) and rounds.record is not None:
+            reset = Adopt("back", OWN, OptimizerState.RESET, max(progress.LR_SCALE_MIN, own.lr_scale / 2))
+            return [own.diverge(), ReadShared("back", OWN), reset]
+        is_spoilt = self._watch.is_spoilt(steps, event.loss) and rounds.record is not None
+        if is_spoilt or not math.isfinite(event.loss):
+            effects = own.recover(ctx, ctx.manifest.seed)
+            self._watch.forget()
+            if is_spoilt:
+                rounds.start_over("the loss has risen far above its best")
+            return effects + rounds.handle(None)
+        return own.look_if_due(ctx, REPORT_S) or self._gauges.report_if_due(own)
+
+    def _on_applied(self, record: Record) -> None:
+        self._rate = self._config.rate(record.momentum) if record.means else self._rate
+        self._gauges.on_applied(record)
+
+    def _go_on(self, ctx: Context, rounds: Rounds) -> list[Effect]:
+        """Take more steps, or end the run."""
+        own, work = self._own, rounds.member.work
+        if self._is_ending:
+            if not self._is_measured or own.keep.is_writing:
+                return []
+            self._has_finished = True
+            return [Finish("all steps done; every member has the same shared weights")]
+        if not own.is_done(ctx):
+            return [] if self._is_training or rounds.is_catching_up else [self._train(ctx, rounds.record)]
+        if self._is_training:
+            return []
+        effects = [] if work.is_done else own.tell()
+        work.is_done, self._done_at = True, min(self._done_at, ctx.now)
+        if rounds.has_ended and not rounds.member.unsent:
+            self._is_ending = True
+            rounds.stop()
+            return [*effects, ReadShared("result", OWN), *own.look("last")]
+        if not rounds.is_alone:
+            self._done_at = ctx.now
+        elif not ctx.active_partners() or ctx.now - self._done_at > LONELY_S:
+            self._finalisation = Finalisation(0.0, TOLERANCE)
+            rounds.stop()
+            return [*effects, *own.look("last")]
+        return effects
+
+    def _train(self, ctx: Context, record: Record | None) -> Effect:
+        self._is_training = True
+        batch, step_s = self._gauges.begin(record)
+        train = self._own.train(ctx, max(1, min(round(TRAIN_S / step_s), 1000)) if step_s else 2)
+        # A member that was away would undo, at its high rate, what the others gain from their low one.
+        lag = record.step - self._own.step if record and not ctx.count.goal else 0
+        return replace(
+            train,
+            round=self._own.step // ROUND_STEPS,
+            ahead=max(train.ahead, lag if lag > ROUND_STEPS else 0),
+            gain=1.0 if record else None,
+            batch=batch,
+            rate=self._rate if record else 1.0,
+        )

@@ -1,0 +1,132 @@
+"""Collects the contributions to a member's slice, writes their mean, and proves it on request."""
+
+from dataclasses import dataclass, field
+from functools import partial
+
+from p2ptrain.protocol.effects import Accuse, Aggregate
+from p2ptrain.protocol.errors import Offence
+from p2ptrain.protocol.inputs import Encoded
+from p2ptrain.protocol.messages import Piece
+from p2ptrain.protocol.types import PeerId, Seconds, remember
+from p2ptrain.strategy.contract import Told
+from p2ptrain.strategy.rounds.member import Member
+from p2ptrain.strategy.rounds.messages import (
+    CONTRIBUTION_BYTES_MAX,
+    MEMBERS_MAX,
+    Aggregated,
+    Challenge,
+    Contribution,
+    Proof,
+    Record,
+    bits_of,
+)
+from p2ptrain.strategy.rounds.schedule import cut_off_s
+
+
+@dataclass
+class Part:
+    """A contribution whose update has arrived, and its signed envelope."""
+
+    examples: int
+    update: Piece
+    raw: bytes
+
+
+@dataclass
+class Duty:
+    """One round's slice.
+
+    awaited: the members that have not delivered, and whether their update is downloading.
+    """
+
+    record: Record
+    digest: bytes
+    index: int
+    began: Seconds
+    awaited: dict[PeerId, bool]
+    parts: dict[PeerId, Part] = field(default_factory=dict)
+    has_quorum: bool = False
+
+
+class Aggregator:
+    def __init__(self, member: Member) -> None:
+        self._member, self._ctx, self._out = member, member.ctx, member.out
+        self._duty: Duty | None = None
+        self._early: dict[PeerId, tuple[Told, Contribution]] = {}
+        self._proofs: dict[int, Proof] = {}
+
+    def on_record(self, record: Record) -> None:
+        ctx, early = self._ctx, self._early
+        self._duty, self._early = None, {}
+        index = next((at for at, one in enumerate(record.slices) if one.aggregator == ctx.me), None)
+        if index is None:
+            return
+        awaited = dict.fromkeys(filter(ctx.is_available, record.members), False)
+        duty = self._duty = Duty(
+            record, self._member.history.tip.digest, index, ctx.now + record.wait_s, awaited
+        )
+        self._out.after("aggregate", record.wait_s + record.deadline_s, partial(self._close, duty))
+        for told, contribution in early.values():
+            self.on_contribution(told, contribution)
+
+    def on_contribution(self, told: Told, message: Contribution) -> None:
+        member, duty, sender = self._member, self._duty, told.sender
+        if message.round > member.history.tip.round:  # it has overtaken the leader's record
+            return remember(self._early, sender, (told, message), MEMBERS_MAX)
+        if duty is None or (message.digest, message.index) != (duty.digest, duty.index):
+            return None
+        if duty.awaited.get(sender, True):
+            return None
+        update, slice_ = message.update, duty.record.slices[duty.index]
+        if update is None or not member.fits(update, slice_) or len(told.raw) > CONTRIBUTION_BYTES_MAX:
+            return self._on_delivered(duty, sender, None, False)
+        duty.awaited[sender] = True
+        then = partial(self._on_delivered, duty, sender, Part(max(1, message.examples), update, told.raw))
+        return member.pieces.pull(update, [sender], duty.record.deadline_s + 1, member.proof_rounds, then)
+
+    def on_peer_down(self, peer: PeerId) -> None:
+        if self._duty is not None and not self._ctx.is_available(peer):
+            self._on_delivered(self._duty, peer, None, False)
+
+    def on_challenge(self, sender: PeerId, message: Challenge) -> None:
+        if proof := self._proofs.get(message.round):
+            self._out.send(sender, proof)
+
+    def _on_delivered(self, duty: Duty, sender: PeerId, part: Part | None, has_arrived: bool) -> None:
+        if duty is not self._duty or duty.awaited.pop(sender, None) is None:
+            return
+        if part is not None and has_arrived:
+            duty.parts[sender] = part
+        others = len(duty.record.members) - 1
+        if not duty.awaited:
+            self._close(duty)
+        elif not duty.has_quorum and 3 * len(duty.parts.keys() - {self._ctx.me}) >= others:
+            duty.has_quorum, spent_s = True, self._ctx.now - duty.began
+            left_s = cut_off_s(spent_s, duty.record.deadline_s, 0.5) - spent_s
+            self._out.after("aggregate", left_s, partial(self._close, duty))
+
+    def _close(self, duty: Duty) -> None:
+        if duty is not self._duty:
+            return
+        self._duty, record = None, duty.record
+        senders = [peer for peer in record.members if peer in duty.parts]
+        parts = tuple((duty.parts[peer].examples, duty.parts[peer].update.blob) for peer in senders)
+        effect = Aggregate("", record.round % self._member.fragments, record.slices[duty.index].span, parts)
+        self._out.ask(effect, Encoded, partial(self._on_aggregated, duty, senders))
+
+    def _on_aggregated(self, duty: Duty, senders: list[PeerId], reply: Encoded | None) -> None:
+        member, record, me = self._member, duty.record, self._ctx.me
+        mean, used = (reply.pieces[0], reply.used) if reply and reply.pieces else (None, ())
+        for at in reply.invalid if reply else ():
+            if senders[at] != me:
+                self._out.add(Accuse(senders[at], Offence.BAD_WEIGHTS, "an update that is not valid"))
+        if mean is not None:
+            member.pieces.keep(mean.blob, member.proof_rounds)
+        own, carried = duty.parts.get(me), tuple(duty.parts[peer].raw for peer in senders if peer != me)
+        proof = Proof(record.round, mean, own and own.update, own.examples if own else 0, carried)
+        remember(self._proofs, record.round, proof, member.proof_rounds)
+        holds = bits_of([record.members.index(senders[at]) for at in used])
+        examples = min(sum(duty.parts[senders[at]].examples for at in used), 2**53)
+        self._out.send(
+            record.members[0], Aggregated(record.round, mean, holds, examples, sum(duty.awaited.values()))
+        )

@@ -1,0 +1,100 @@
+"""What all parts of one member's rounds share."""
+
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from p2ptrain.protocol.effects import WHOLE
+from p2ptrain.protocol.inputs import TrainerReady
+from p2ptrain.protocol.messages import Piece
+from p2ptrain.protocol.types import Seconds
+from p2ptrain.strategy.contract import Context
+from p2ptrain.strategy.rounds.history import History
+from p2ptrain.strategy.rounds.messages import Slice
+from p2ptrain.strategy.rounds.outbox import Outbox
+from p2ptrain.strategy.rounds.pieces import Pieces
+
+REPLAY_CYCLES = 32
+"""Means are kept this long: 8 bytes per parameter, a little more than a snapshot."""
+
+PROOF_CYCLES = 2
+"""Contributions are kept this long, so that members can check the means."""
+
+FRAGMENT_VALUES_MIN = 4
+
+
+class Rule(Protocol):
+    """What a strategy decides about its rounds.
+
+    fragments: the model is cut into this many. A *cycle* has a round for each.
+    interval: the fewest steps in a cycle.
+    """
+
+    @property
+    def fragments(self) -> int: ...
+
+    @property
+    def interval(self) -> int: ...
+
+    def momentum(self, members: int, interval: float, steps: float) -> float:
+        """Return the outer momentum, given the steps in a cycle and in the whole run."""
+
+
+@dataclass
+class Work:
+    """The member's own training, which the strategy keeps current.
+
+    batch: the task's examples per step.
+    step_s: the time of a step with that batch; 0 if not known.
+    """
+
+    step: int = 0
+    samples: int = 0
+    batch: int = 1
+    step_s: Seconds = 0.0
+    is_done: bool = False
+
+
+@dataclass
+class Member:
+    """since: for each fragment, `Work.samples` when it was last sent or replaced."""
+
+    ctx: Context
+    rule: Rule
+    parameters: int
+    fragments: int
+    out: Outbox
+    pieces: Pieces
+    history: History
+    work: Work = field(default_factory=Work)
+    since: list[int] = field(default_factory=list)
+
+    @classmethod
+    def of(cls, ctx: Context, rule: Rule, ready: TrainerReady) -> "Member":
+        fragments, out = max(1, min(rule.fragments, ready.parameters // FRAGMENT_VALUES_MIN)), Outbox(ctx.me)
+        history = History(REPLAY_CYCLES * fragments)
+        return cls(
+            ctx, rule, ready.parameters, fragments, out, Pieces(ctx, out), history, since=[0] * fragments
+        )
+
+    @property
+    def goal(self) -> int:
+        """The planned steps, of each member or of all; 0 if there is no plan."""
+        return self.ctx.manifest.steps or self.ctx.manifest.swarm_steps
+
+    @property
+    def fragment_bytes(self) -> float:
+        """The size of a fragment in 2 bits."""
+        return self.parameters / self.fragments / 4
+
+    @property
+    def proof_rounds(self) -> int:
+        return PROOF_CYCLES * max(self.fragments, 4)
+
+    @property
+    def unsent(self) -> int:
+        """Examples that the member has trained on since its last round."""
+        return max(0, self.work.samples - max(self.since))
+
+    def fits(self, piece: Piece, slice_: Slice) -> bool:
+        """Return whether a piece is about the size of its slice, so that a peer cannot clog the line."""
+        return piece.size_bytes <= self.fragment_bytes * (2 * (slice_.end - slice_.begin) / WHOLE + 0.05) + 64

@@ -1,0 +1,134 @@
+"""The mathematics of `diloco` (Streaming DiLoCo, Douillard 2025, arXiv 2501.18512).
+
+For each slice of a fragment:
+
+    update = two_bits(local - shared)                 on every member
+    mean   = two_bits(robust_mean(all updates))       on the slice's aggregator
+    step   = outer_step(velocity, mean, momentum)     on every member
+    shared += step
+    local  += step - update
+
+The last line keeps the steps taken meanwhile. It also keeps what two bits could not express, which is sent
+next time: error feedback that needs no buffer.
+
+All arrays are float32 of shape (values,). `decode` and `outer_step` must give the same bits on every
+computer, so this is numpy on the CPU, where each operation is rounded by itself. Torch may fuse them.
+"""
+
+from collections.abc import Sequence
+from statistics import median_high
+
+import numpy as np
+import numpy.typing as npt
+
+from p2ptrain.protocol.errors import WeightsError
+
+Values = npt.NDArray[np.float32]
+
+BLOCK = 1024
+"""Values that share two magnitudes, which adds 1.6 % to their size."""
+
+MAGNITUDE_MAX = 1e15
+"""Larger values could overflow when they are squared and summed."""
+
+NORM_MAX, EXAMPLES_MAX = 1.5, 4
+"""A contribution's norm and its examples count for at most these multiples of the median."""
+
+AGREEMENT_MIN, SIGNIFICANT = 0.25, 4.0
+"""A contribution must agree with the others by this share of the median agreement, if that is this many
+standard deviations above chance."""
+
+
+def two_bits(values: Values) -> bytes:
+    """Encode each value as a sign and one of two magnitudes: the means of its block's small and large ones.
+
+    The layout is both magnitudes of each block as bfloat16, then the sign bits, then the bits for "large".
+    """
+    count, blocks = len(values), -(-len(values) // BLOCK)
+    sizes = np.zeros((blocks, min(count, BLOCK)), np.float32)
+    np.abs(values, out=sizes.reshape(-1)[:count])
+    counts, sums = np.minimum(count - BLOCK * np.arange(blocks), BLOCK), sizes.sum(1)
+    is_large = sizes > (sums / counts).astype(np.float32)[:, None]
+    large, large_sums = np.count_nonzero(is_large, 1), (sizes * is_large).sum(1)
+    small_means = (sums - large_sums).clip(0) / np.maximum(counts - large, 1)
+    magnitudes = to_bfloat16(np.stack([small_means, large_sums / np.maximum(large, 1)], 1).astype(np.float32))
+    return b"".join(
+        map(bytes, (magnitudes, np.packbits(values < 0), np.packbits(is_large.reshape(-1)[:count])))
+    )
+
+
+def decode(data: bytes | memoryview, count: int) -> Values:
+    """Return the `count` values that `two_bits` encoded. Raises WeightsError if the data cannot be that."""
+    blocks, width, plane = -(-count // BLOCK), min(count, BLOCK), -(-count // 8)
+    if len(data) != 4 * blocks + 2 * plane:
+        raise WeightsError(f"{len(data)} bytes are not a slice of {count} values")
+    magnitudes = np.frombuffer(data, "<u2", 2 * blocks).reshape(blocks, 2)
+    if not (np.abs(from_bfloat16(magnitudes)) <= MAGNITUDE_MAX).all():
+        raise WeightsError("a slice that is not finite")
+    planes = np.frombuffer(data, np.uint8, offset=4 * blocks).reshape(2, plane)
+    is_negative, is_large = np.unpackbits(planes, 1, blocks * width).reshape(2, blocks, width)
+    small, large = magnitudes[:, :1], magnitudes[:, 1:]
+    bits = is_large * (small ^ large) ^ small ^ is_negative * np.uint16(1 << 15)  # faster than `where`
+    return from_bfloat16(bits.reshape(-1)[:count])
+
+
+def robust_mean(updates: Sequence[Values], examples: Sequence[int]) -> tuple[Values, list[bool]]:
+    """Return the mean weighted by examples, and which updates are in it. A minority cannot steer it.
+
+    Each update is first bounded by the median norm. Honest ones then point along the sum of the others, and
+    one that does not, such as noise or a reversed one, is left out.
+    """
+    norms = [norm(update) for update in updates]
+    bound, most = NORM_MAX * median_high(norms), EXAMPLES_MAX * median_high(examples)
+    scales = [bound / length if length > bound else 1.0 for length in norms]
+    used = [True] * len(updates)
+    if len(updates) > 2:
+        total = _weighted_sum(updates, scales)
+        agreements = [
+            cosine(one, total - np.float32(by) * one) for one, by in zip(updates, scales, strict=True)
+        ]
+        usual = median_high(agreements)
+        if usual * len(total) ** 0.5 > SIGNIFICANT:
+            used = [agreement >= AGREEMENT_MIN * usual for agreement in agreements]
+    weights = [min(count, most) * is_used for count, is_used in zip(examples, used, strict=True)]
+    shares = [scale * weight / sum(weights) for scale, weight in zip(scales, weights, strict=True)]
+    return _weighted_sum(updates, shares), used
+
+
+def outer_step(velocity: Values, mean: Values, momentum: float) -> Values:
+    """Return a step of Nesterov momentum with a rate of 1, and update `velocity` in place.
+
+    The velocity is rounded to bfloat16, which makes snapshots a quarter smaller.
+    """
+    velocity += mean
+    velocity *= np.float32(momentum)
+    velocity[:] = from_bfloat16(to_bfloat16(velocity))
+    return mean + velocity
+
+
+def _weighted_sum(updates: Sequence[Values], weights: Sequence[float]) -> Values:
+    total = np.zeros_like(updates[0])
+    for update, weight in zip(updates, weights, strict=True):
+        total += np.float32(weight) * update
+    return total
+
+
+def dot(one: Values, other: Values) -> float:
+    """Sum in float64, so that two computers reach the same verdict, and without the threads of BLAS."""
+    return float(np.einsum("i,i", one, other, dtype=np.float64))
+
+
+def norm(values: Values) -> float:
+    return float(dot(values, values) ** 0.5)
+
+
+def cosine(one: Values, other: Values) -> float:
+    return dot(one, other) / (norm(one) * norm(other) or 1.0)
+
+
+def to_bfloat16(values: Values) -> npt.NDArray[np.uint16]:
+    return ((values.view(np.uint32) + np.uint32(1 << 15)) >> np.uint32(16)).astype("<u2")
+
+
+def from_bfloat16(bits: npt.NDArray[np.integer]) -> Values:
+    return (bits.astype(np.uint32) << np.uint32(16)).view(np.float32)

@@ -1,0 +1,268 @@
+"""Executes the effects on shared weights, which stay in the computer's memory and never on a GPU."""
+
+import hashlib
+from collections import deque
+from collections.abc import Callable, Mapping
+from functools import partial
+from pathlib import Path
+from threading import Lock
+from typing import Any, assert_never
+
+import numpy as np
+
+from p2ptrain.protocol import effects
+from p2ptrain.protocol.errors import WeightsError
+from p2ptrain.protocol.inputs import Checked, Combined, Encoded, LearnFailed, Shared
+from p2ptrain.protocol.messages import Piece
+from p2ptrain.protocol.types import OWN, BlobId
+from p2ptrain.trainer.shared import means, rule
+from p2ptrain.trainer.shared.fragments import Fragments, LocalWeights
+from p2ptrain.trainer.shared.pieces import FolderPieces, PieceStore
+from p2ptrain.trainer.shared.rule import Values
+
+Reply = Shared | Encoded | Checked | Combined | LearnFailed | None
+Job = Callable[[], Reply]
+
+PREFIX = "shared/"
+"""Of these arrays' names in a checkpoint."""
+
+STATELESS = (effects.Aggregate, effects.Screen)
+"""Any thread may begin these at any time, so they need not wait for the end of a step."""
+
+
+class SharedWeights:
+    """One member's shared weights and outer momentum: 8 bytes per value.
+
+    Training waits only while a fragment is copied or added to. `begin` returns the rest as a job for another
+    thread, and `settle` brings the results into the local weights.
+
+    Args:
+        saved: what `state` returned, if a checkpoint has it.
+    """
+
+    def __init__(
+        self, local: LocalWeights, pieces: PieceStore, saved: Mapping[str, Any] | None = None
+    ) -> None:
+        self._local, self._pieces = local, pieces
+        self._lock = Lock()
+        self._queue: deque[Callable[[], None]] = deque()
+        self._moves: deque[tuple[int, Values, bool]] = deque()
+        self._label = b""
+        self._unsettled: set[int] = set()
+        self._hold([], [])
+        if saved:
+            count, self._label = (len(saved) - 1) // 2, saved[f"{PREFIX}label"][1:].tobytes()
+            shared = [saved[f"{PREFIX}{at}/weights"].copy() for at in range(count)]
+            self._hold(shared, [rule.from_bfloat16(saved[f"{PREFIX}{at}/velocity"]) for at in range(count)])
+
+    @classmethod
+    def beside(cls, blobs: Path, local: LocalWeights, saved: Mapping[str, Any]) -> "SharedWeights":
+        """Build shared weights whose pieces are files in a daemon's folder of blobs."""
+        return cls(local, FolderPieces(blobs), saved)
+
+    def begin(self, effect: effects.SharedEffect) -> Job:
+        """Do what needs the local weights, and return the rest. Jobs take effect in this order."""
+        tag = getattr(effect, "tag", "discard")
+        work = _or_failed(tag, partial(self._begin, effect))
+        if not callable(work):
+            return lambda: work
+        if isinstance(effect, STATELESS):
+            return partial(_or_failed, tag, work)
+        replies: list[Reply] = []
+        self._queue.append(lambda: replies.append(_or_failed(tag, work)))
+
+        def job() -> Reply:
+            with self._lock:
+                while not replies:
+                    self._queue.popleft()()
+            return replies[0]
+
+        return job
+
+    def settle(self, *, waits: bool = False) -> None:
+        """Move the local weights as finished jobs demand; with `waits`, finish all jobs first."""
+        if waits:
+            with self._lock:
+                while self._queue:
+                    self._queue.popleft()()
+        while self._moves:
+            fragment, values, adds = self._moves.popleft()
+            self._local.write(self._fragments, fragment, values, adds=adds)
+
+    @property
+    def _is_busy(self) -> bool:
+        return bool(self._queue) or self._lock.locked()
+
+    def state(self) -> dict[str, Any]:
+        """Return arrays for a checkpoint, which later steps do not change. All jobs must be settled."""
+        arrays: dict[str, Any] = {}
+        for at, (shared, velocity) in enumerate(zip(self._shared, self._velocity, strict=True)):
+            arrays[f"{PREFIX}{at}/weights"] = shared
+            arrays[f"{PREFIX}{at}/velocity"] = rule.to_bfloat16(velocity).view(np.int16)
+        label = np.frombuffer(bytearray(b"\0" + self._label), np.uint8)  # a tensor must not be empty
+        return arrays | {f"{PREFIX}label": label} if arrays else {}
+
+    def _begin(self, effect: effects.SharedEffect) -> Reply | Job:
+        if isinstance(effect, effects.Discard):
+            return partial(self._discard, effect)
+        if isinstance(effect, effects.OpenShared):
+            return self._open(effect)
+        if not self._shared:
+            raise WeightsError("there are no shared weights")
+        match effect:
+            case effects.Encode():
+                self.settle(waits=effect.fragment in self._unsettled)
+                local = self._local.read(self._fragments, effect.fragment)
+                return partial(self._encode, effect, local, self._local.samples)
+            case effects.Aggregate():
+                return partial(self._aggregate, effect)
+            case effects.Screen():
+                return partial(self._screen, effect)
+            case effects.Apply():
+                self._unsettled = {effect.fragment} | (self._unsettled if self._is_busy else set())
+                return partial(self._apply, effect)
+            case effects.WriteSnapshot():
+                return partial(self._write_snapshot, effect)
+            case effects.ReadShared():
+                return self._read(effect)
+            case _:
+                assert_never(effect)
+
+    # -- a round -------------------------------------------------------------------------------------
+
+    def _encode(self, effect: effects.Encode, change: Values, samples: int) -> Reply:
+        self._sent.pop(effect.fragment, None)
+        change -= self._shared[effect.fragment]
+        if not rule.norm(change) <= rule.MAGNITUDE_MAX:
+            raise WeightsError("the weights are not finite")
+        pieces = []
+        for span in effect.spans:
+            values = change[self._fragments.slice(effect.fragment, span)]
+            data = rule.two_bits(values)
+            values[:] = rule.decode(data, len(values))
+            pieces.append(self._put_update(effect.fragment, span, data))
+        self._sent[effect.fragment] = change
+        return Encoded(effect.tag, tuple(pieces), samples=samples)
+
+    def _aggregate(self, effect: effects.Aggregate) -> Reply:
+        parts = [(examples, self._pieces.read(blob)) for examples, blob in effect.parts]
+        mean = means.mean_of(parts, self._count(effect.fragment, effect.span))
+        if effect.claimed is not None:
+            return Checked(effect.tag, means.encodes(self._pieces.read(effect.claimed), mean.values))
+        pieces = () if mean.values is None else (self._put_mean(mean.values),)
+        return Encoded(effect.tag, pieces, mean.used, mean.invalid)
+
+    def _screen(self, effect: effects.Screen) -> Reply:
+        mean = means.valid(self._pieces.read(effect.mean), self._count(effect.fragment, effect.span))
+        sent = self._sent.get(effect.fragment) if effect.has_sent else None
+        own = None if sent is None else sent[self._fragments.slice(effect.fragment, effect.span)]
+        usual_rms = self._usual_rms.get(effect.fragment, 0.0)
+        return Checked(effect.tag, mean is not None and means.is_plausible(mean, own, usual_rms))
+
+    def _apply(self, effect: effects.Apply) -> Reply:
+        at = effect.fragment
+        slices = [
+            (self._fragments.slice(at, span), rule.decode(self._pieces.read(blob), self._count(at, span)))
+            for span, blob in effect.means
+        ]
+        update = self._sent.pop(at, None)
+        if slices:
+            steps, velocity = np.zeros_like(self._shared[at]), self._velocity[at]
+            for where, mean in slices:
+                steps[where] = rule.outer_step(velocity[where], mean, effect.momentum)
+            self._shared[at] = self._shared[at] + steps  # a checkpoint may be writing the old array
+            self._digests[at] = hashlib.sha256(self._shared[at].data).digest()
+            rms = max(rule.norm(mean) / max(1, len(mean)) ** 0.5 for _, mean in slices)
+            self._usual_rms[at] = max(rms, 0.5 * self._usual_rms.get(at, 0.0))
+            if update is None or not effect.has_sent:
+                self._moves.append((at, self._shared[at], False))
+            else:
+                for where, _ in slices:  # a slice without a mean keeps its update for the next round
+                    steps[where] -= update[where]
+                self._moves.append((at, steps, True))
+        self._label = effect.label
+        return self._described(effect.tag)
+
+    def _put_update(self, fragment: int, span: effects.Span, data: bytes) -> Piece:
+        """A simulated liar overrides this and the next."""
+        return self._pieces.put([data])
+
+    def _put_mean(self, mean: Values) -> Piece:
+        return self._pieces.put([rule.two_bits(mean)])
+
+    def _discard(self, effect: effects.Discard) -> None:
+        for blob in effect.blobs:
+            self._pieces.drop(blob)
+
+    def _count(self, fragment: int, span: effects.Span) -> int:
+        where = self._fragments.slice(fragment, span)
+        return int(where.stop - where.start)
+
+    # -- all fragments at once -----------------------------------------------------------------------
+
+    def _open(self, effect: effects.OpenShared) -> Reply:
+        self.settle(waits=True)
+        fragments = Fragments(self._local.values, effect.fragments)
+        if effect.snapshot is not None:
+            self._hold(*self._read_snapshot(effect.snapshot, fragments))
+            self._label = effect.label
+            self._moves.extend((at, values, False) for at, values in enumerate(self._shared))
+            self.settle()
+        elif effect.is_fresh or len(self._shared) != effect.fragments:
+            shared = [self._local.read(fragments, at) for at in range(fragments.count)]
+            self._hold(_finite(shared), [np.zeros_like(values) for values in shared])
+            self._label = effect.label
+        return self._described(effect.tag)
+
+    def _read(self, effect: effects.ReadShared) -> Reply:
+        self.settle(waits=True)
+        blob, fragments = effect.snapshot, self._fragments
+        shared = self._shared if blob is None else self._read_snapshot(blob, fragments)[0]
+        if effect.out == OWN:
+            self._sent.clear()
+            self._moves.extend((at, values, False) for at, values in enumerate(shared))
+            self.settle()
+        else:
+            self._local.fill(effect.out, fragments, shared)
+        return Combined(effect.tag)
+
+    def _write_snapshot(self, effect: effects.WriteSnapshot) -> Reply:
+        """The layout is each fragment's weights as float32, then its velocity as bfloat16 unless all is 0."""
+        parts = [values.data.cast("B") for values in self._shared]
+        if any(values.any() for values in self._velocity):
+            parts += [rule.to_bfloat16(values).data.cast("B") for values in self._velocity]
+        return Encoded(effect.tag, (self._pieces.put(parts),))
+
+    def _read_snapshot(self, blob: BlobId, fragments: Fragments) -> tuple[list[Values], list[Values]]:
+        data, count = self._pieces.read(blob), fragments.values
+        if len(data) not in (4 * count, 6 * count):
+            raise WeightsError(f"{len(data)} bytes are not a snapshot of this model")
+        ends = np.cumsum([fragments.size(at) for at in range(fragments.count - 1)], dtype=int)
+        shared = np.frombuffer(data, "<f4", count).astype(np.float32)
+        bits = (
+            np.frombuffer(data, "<u2", offset=4 * count) if len(data) > 4 * count else np.zeros(count, "<u2")
+        )
+        return _finite(np.split(shared, ends)), _finite(np.split(rule.from_bfloat16(bits), ends))
+
+    def _hold(self, shared: list[Values], velocity: list[Values]) -> None:
+        self._shared, self._velocity = shared, velocity
+        self._fragments = Fragments(self._local.values, max(1, len(shared)))
+        self._digests = [hashlib.sha256(values.data).digest() for values in shared]
+        self._sent: dict[int, Values] = {}
+        self._usual_rms: dict[int, float] = {}
+
+    def _described(self, tag: str) -> Shared:
+        return Shared(tag, self._label, hashlib.sha256(b"".join(self._digests)).digest())
+
+
+def _finite(parts: list[Values]) -> list[Values]:
+    if not all(rule.norm(values) <= rule.MAGNITUDE_MAX for values in parts):
+        raise WeightsError("the weights are not finite")
+    return parts
+
+
+def _or_failed(tag: str, act: Callable[[], Any]) -> Any:
+    try:
+        return act()
+    except WeightsError as error:
+        return LearnFailed(tag, error.message)
