@@ -42,7 +42,7 @@ FORWARD_STEPS, EVALUATION_STEPS = 1 / 3, 1.0
 """Evaluating one set of weights costs this many training steps per batch, and at most this many (guess)."""
 
 
-VALUE_S = {Encode: 20e-9, Apply: 20e-9, Aggregate: 20e-9, Screen: 8e-9}
+VALUE_S = {Encode: 16e-9, Apply: 20e-9, Aggregate: 20e-9, Screen: 8e-9}
 """The time for each value that these effects read, beside training (measured on one core of 2 GHz)."""
 
 DEFERRED = 0
@@ -188,10 +188,8 @@ class SimTrainer:
                 self._schedule(now)
 
     def _defer(self, now: Seconds, effect: Encode | Apply) -> None:
-        """As in the real trainer, these begin after the current step, and weights move only between steps."""
-        due = self._step_end(now)
-        if type(effect) is Apply:
-            due = self._step_end(due + self._work_s(effect))
+        """As in the real trainer, the local weights are read and moved only between steps."""
+        due = self._step_end(now + self._work_s(effect) if type(effect) is Apply else now)
         due = max([due, *(at for at, one in self._deferred if one.fragment == effect.fragment)])
         self._deferred.append((due, effect))
         self._wake(due - now + ROUNDING * self._step_s, DEFERRED)

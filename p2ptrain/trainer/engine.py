@@ -284,7 +284,8 @@ class Engine:
             case effects.Match():
                 return self._match(effect)
             case effects.Checkpoint():
-                return self._checkpoint(effect)
+                with self.shared.settled():
+                    return self._checkpoint(effect)
             case effects.Drop():
                 self.weights.refs.forget(effect.blob)
                 self._blobs.drop(effect.blob)

@@ -51,28 +51,29 @@ class Duty:
 class Aggregator:
     def __init__(self, member: Member) -> None:
         self._member, self._ctx, self._out = member, member.ctx, member.out
-        self._duty: Duty | None = None
-        self._early: dict[PeerId, tuple[Told, Contribution]] = {}
+        self._duties: dict[int, Duty] = {}
+        self._early: dict[tuple[PeerId, int], tuple[Told, Contribution]] = {}
         self._proofs: dict[int, Proof] = {}
 
     def on_record(self, record: Record) -> None:
-        ctx, early = self._ctx, self._early
-        self._duty, self._early = None, {}
+        ctx, early, self._early = self._ctx, self._early, {}
+        self._duties = {at: one for at, one in self._duties.items() if self._member.is_open(one.record)}
         index = next((at for at, one in enumerate(record.slices) if one.aggregator == ctx.me), None)
         if index is None:
+            self._early = {key: one for key, one in early.items() if key[1] > record.round}
             return
         awaited = dict.fromkeys(filter(ctx.is_available, record.members), False)
-        duty = self._duty = Duty(
+        duty = self._duties[record.round] = Duty(
             record, self._member.history.tip.digest, index, ctx.now + record.wait_s, awaited
         )
-        self._out.after("aggregate", record.wait_s + record.deadline_s, partial(self._close, duty))
+        self._close_in(duty, record.wait_s + record.deadline_s)
         for told, contribution in early.values():
             self.on_contribution(told, contribution)
 
     def on_contribution(self, told: Told, message: Contribution) -> None:
-        member, duty, sender = self._member, self._duty, told.sender
+        member, duty, sender = self._member, self._duties.get(message.round), told.sender
         if message.round > member.history.tip.round:  # it has overtaken the leader's record
-            return remember(self._early, sender, (told, message), MEMBERS_MAX)
+            return remember(self._early, (sender, message.round), (told, message), 2 * MEMBERS_MAX)
         if duty is None or (message.digest, message.index) != (duty.digest, duty.index):
             return None
         if duty.awaited.get(sender, True):
@@ -85,15 +86,15 @@ class Aggregator:
         return member.pieces.pull(update, [sender], duty.record.deadline_s + 1, member.proof_rounds, then)
 
     def on_peer_down(self, peer: PeerId) -> None:
-        if self._duty is not None and not self._ctx.is_available(peer):
-            self._on_delivered(self._duty, peer, None, False)
+        for duty in [] if self._ctx.is_available(peer) else list(self._duties.values()):
+            self._on_delivered(duty, peer, None, False)
 
     def on_challenge(self, sender: PeerId, message: Challenge) -> None:
         if proof := self._proofs.get(message.round):
             self._out.send(sender, proof)
 
     def _on_delivered(self, duty: Duty, sender: PeerId, part: Part | None, has_arrived: bool) -> None:
-        if duty is not self._duty or duty.awaited.pop(sender, None) is None:
+        if duty is not self._duties.get(duty.record.round) or duty.awaited.pop(sender, None) is None:
             return
         if part is not None and has_arrived:
             duty.parts[sender] = part
@@ -102,13 +103,16 @@ class Aggregator:
             self._close(duty)
         elif not duty.has_quorum and 3 * len(duty.parts.keys() - {self._ctx.me}) >= others:
             duty.has_quorum, spent_s = True, self._ctx.now - duty.began
-            left_s = cut_off_s(spent_s, duty.record.deadline_s, 0.5) - spent_s
-            self._out.after("aggregate", left_s, partial(self._close, duty))
+            self._close_in(duty, cut_off_s(spent_s, duty.record.deadline_s, 0.5) - spent_s)
+
+    def _close_in(self, duty: Duty, delay_s: Seconds) -> None:
+        key = f"aggregate:{duty.record.round % self._member.overlap}"
+        self._out.after(key, delay_s, partial(self._close, duty))
 
     def _close(self, duty: Duty) -> None:
-        if duty is not self._duty:
+        if duty is not self._duties.get(duty.record.round):
             return
-        self._duty, record = None, duty.record
+        record = self._duties.pop(duty.record.round).record
         senders = [peer for peer in record.members if peer in duty.parts]
         parts = tuple((duty.parts[peer].examples, duty.parts[peer].update.blob) for peer in senders)
         effect = Aggregate("", record.round % self._member.fragments, record.slices[duty.index].span, parts)

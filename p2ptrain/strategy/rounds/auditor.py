@@ -51,6 +51,8 @@ class Auditor:
 
     def screen(self, round_: int, mean: Mean, has_sent: bool, then: Callable[[Verdict], None]) -> None:
         """Test a mean that is stored here, and audit it only if it does not look honest."""
+        if mean.slice.aggregator == self._ctx.me:
+            return then(Verdict.RIGHT)
 
         def on_screened(reply: Checked | None) -> None:
             if reply is not None and reply.has_passed:
@@ -58,7 +60,7 @@ class Auditor:
             return self.audit(round_, mean, then)
 
         effect = Screen("", round_ % self._member.fragments, mean.slice.span, mean.piece.blob, has_sent)
-        self._out.ask(effect, Checked, on_screened)
+        return self._out.ask(effect, Checked, on_screened)
 
     def audit(self, round_: int, mean: Mean, then: Callable[[Verdict], None]) -> None:
         """Recompute a mean that is stored here, and accuse its aggregator if it is wrong."""
@@ -125,10 +127,9 @@ class Auditor:
         aggregator, round_ = audit.mean.slice.aggregator, audit.opening.round
         if reply is not None and not reply.has_passed:
             self._out.add(Note("wrong_mean", {"peer": short(aggregator), "round": round_}))
-            if aggregator != self._ctx.me:
-                self._out.add(
-                    Accuse(aggregator, Offence.BAD_WEIGHTS, "a mean that its contributions do not give")
-                )
+            self._out.add(
+                Accuse(aggregator, Offence.BAD_WEIGHTS, "a mean that its contributions do not give")
+            )
             return self._end(audit, Verdict.WRONG)
         has_majority = 2 * len(audit.parts) >= len(audit.opening.members)
         return self._end(audit, Verdict.RIGHT if reply and has_majority else Verdict.UNPROVEN)

@@ -11,7 +11,7 @@ from p2ptrain.strategy.rounds.messages import Contribution, Record
 LINE_SHARE = 0.85
 """Uploads stay below this share of the measured line, so the router's queue stays empty for a video call."""
 
-SAVED_ROUNDS = 3
+SAVED_ROUNDS = 4
 """The allowance that a member may save up, in rounds at their largest size."""
 
 
@@ -21,7 +21,7 @@ class Contributor:
     def __init__(self, member: Member) -> None:
         self._member, self._ctx, self._out = member, member.ctx, member.out
         self._sent: dict[int, bytes] = {}
-        self._due: Record | None = None
+        self._due: list[Record] = []
         self._throttle = 0.0
         self._allowance = self._allowance_max = SAVED_ROUNDS * 2.1 * member.fragment_bytes
         self._allowed_at: Seconds = member.ctx.now
@@ -37,28 +37,30 @@ class Contributor:
         return digest is not None and self._sent.get(round_ % self._member.fragments) == digest
 
     def forget(self) -> None:
-        self._sent, self._due = {}, None
+        self._sent, self._due = {}, []
 
     def on_record(self, record: Record) -> None:
-        self._due = None
         if record.slices and self._ctx.me in record.members:
-            self._out.after("contribute", record.wait_s, partial(self._on_due, record))
+            key = f"contribute:{record.round % self._member.overlap}"
+            self._out.after(key, record.wait_s, partial(self._on_due, record))
         if (throttle := LINE_SHARE * self._ctx.pacing.budget.line) != self._throttle:
             self._throttle = throttle
             self._out.add(Throttle(throttle))
 
     def _on_due(self, record: Record) -> None:
-        self._due = record
+        self._due.append(record)
         self.contribute()
 
     def contribute(self) -> None:
-        """Encode the update that is due, once the fragment's last round has been applied."""
-        member, history, record = self._member, self._member.history, self._due
-        if record is None or record is not history.latest or self._ctx.paused:
-            return
-        if history.applied.round > record.round - member.fragments:
-            fragment, digest, self._due = record.round % member.fragments, history.tip.digest, None
-            self._sent[fragment] = digest
+        """Encode each update that is due, once the fragment's last round has been applied."""
+        member, history = self._member, self._member.history
+        due, self._due = self._due, []
+        for record in filter(member.is_open, [] if self._ctx.paused else due):
+            if history.applied.round < record.round - member.fragments + member.overlap:
+                self._due.append(record)
+                continue
+            fragment = record.round % member.fragments
+            digest = self._sent[fragment] = history.digest(record.round) or b""
             effect = Encode("", fragment, tuple(one.span for one in record.slices))
             self._out.ask(effect, Encoded, partial(self._on_encoded, record, digest))
 

@@ -211,7 +211,7 @@ class Rounds:
             case messages.Aggregated():
                 self._leader.on_aggregated(sender, message)
             case messages.Bid():
-                self._leader.followers.forget(sender)
+                self._leader.on_left(sender)
                 election.on_bid(sender, message, is_active=self._leader.is_active)
             case Redirect():
                 if sender == election.other:
@@ -225,7 +225,7 @@ class Rounds:
             case messages.Proof():
                 self._auditor.on_proof(told, message)
             case Complaint() if self._leader.is_active and self._leader.followers.ready(sender):
-                self._audit(self._history.record(message.round + 1), message.aggregator)
+                self._audit(self._history.record(message.round + self.member.overlap), message.aggregator)
 
     def _on_record(self, sender: PeerId, record: Record) -> None:
         election, history, me = self._election, self._history, self._ctx.me
@@ -254,6 +254,7 @@ class Rounds:
         self._aggregator.on_record(record)
         self._contributor.on_record(record)
         self._replica.advance()
+        self._leader.go_on()
 
     def _on_ready(self, sender: PeerId, ready: Ready) -> None:
         leader, history, other = self._leader, self._history, self._election.other
@@ -293,7 +294,7 @@ class Rounds:
     # -- the replica's news ----------------------------------------------------------------------------
 
     def on_applied(self, record: Record) -> None:
-        ctx, is_current = self._ctx, record is self._history.latest
+        ctx, is_current = self._ctx, self._history.tip.round - record.round <= 2 * self.member.overlap
         if record.wants_snapshot and ctx.me in record.members[:WRITERS]:
             self._snapshots.write(record.members[:WRITERS])
         if (
@@ -308,6 +309,7 @@ class Rounds:
         self._out.add(
             Note("refused_round", {"leader": short(self._election.leader), "mean": verdict.name.lower()})
         )
+        self._contributor.forget()  # if most members went on, their history can still be replayed later
         self._leave(shuns=True)
         self._look_around()
 
@@ -323,8 +325,8 @@ class Rounds:
 
         def complain(verdict: Verdict) -> None:
             if verdict is Verdict.WRONG and not self._election.leads:
-                self._out.send(self._election.leader, Complaint(closing.round - 1, aggregator))
+                self._out.send(self._election.leader, Complaint(self.member.closed_by(closing), aggregator))
 
         for mean in closing.means:
             if mean.slice.aggregator == aggregator:
-                self._auditor.audit(closing.round - 1, mean, complain)
+                self._auditor.audit(self.member.closed_by(closing), mean, complain)

@@ -83,7 +83,7 @@ class RoundGauges:
     def on_applied(self, record: Record) -> None:
         """Tell `status` whose work goes into the weights."""
         member, pacing = self._member, self._ctx.pacing
-        opening = member.history.record(record.round - 1)
+        opening = member.history.record(member.closed_by(record))
         if opening is None or len(opening.members) == 1 or self._ctx.me not in opening.members:
             return self._marks.clear()
         self._marks.append((self._ctx.now, record.work))

@@ -40,6 +40,7 @@ class OpenRound:
     examples: list[int] = field(default_factory=list)
     late: int = 0
     has_quorum: bool = False
+    is_complete: bool = False
 
 
 class Leader:
@@ -57,13 +58,14 @@ class Leader:
     def resign(self) -> None:
         self.followers = Followers(self._member)
         self.wants_snapshot = False
-        self._open: OpenRound | None = None
+        self._open: dict[int, OpenRound] = {}
+        self._published = 0
         self._gathers_until: Seconds = math.inf
         self._solo_rounds = self._final_rounds = 0
 
     @property
     def is_active(self) -> bool:
-        return self._open is not None
+        return bool(self._open)
 
     @property
     def cycle_examples(self) -> float:
@@ -89,19 +91,25 @@ class Leader:
             if self.long_work:
                 cycles = 1 + math.ceil(math.log(self._member.unsent / self.cycle_examples, 3))
                 self._solo_rounds = min(cycles, SOLO_CYCLES_MAX) * self._member.fragments
-            self._publish(None)
+            self._final_rounds = 0
+            self._publish()
 
-    # -- closing a round -----------------------------------------------------------------------------
+    def go_on(self) -> None:
+        """Publish the next record if the round that it closes is complete."""
+        tip = self._member.history.tip.round
+        due = self._open.get(tip + 1 - self._member.overlap)
+        if self._open and self._published == tip and (due is None or due.is_complete):
+            self._publish()
+
+    # -- completing a round --------------------------------------------------------------------------
 
     def on_aggregated(self, sender: PeerId, message: Aggregated) -> None:
-        member, open_ = self._member, self._open
-        if open_ is None or message.round != open_.record.round:
-            return
-        slice_ = next(
-            (one for one, has in open_.awaited.items() if one.aggregator == sender and not has), None
-        )
-        if slice_ is None:
-            return
+        member, open_ = self._member, self._open.get(message.round)
+        if open_ is None or open_.is_complete:
+            return None
+        slice_ = next((one for one in open_.awaited if one.aggregator == sender), None)
+        if slice_ is None or open_.awaited[slice_]:
+            return None
         open_.awaited[slice_] = True
         open_.late += 2 * message.late >= len(open_.record.members)
         if message.result is None or not member.fits(message.result, slice_):
@@ -110,60 +118,72 @@ class Leader:
         judged = partial(self._on_verdict, open_, slice_, mean, message.examples)
 
         def on_pulled(has_arrived: bool) -> None:
-            if has_arrived and open_ is self._open:
+            if has_arrived and self._is_waiting(open_):
                 self._auditor.screen(message.round, mean, self._replica.has_trained(message.round), judged)
             else:
                 judged(Verdict.UNPROVEN)
 
         # A record names only means that the leader holds, so no aggregator can withhold one later.
-        member.pieces.pull(mean.piece, [sender], open_.record.deadline_s + 1, member.proof_rounds, on_pulled)
+        timeout_s = open_.record.deadline_s + 1
+        return member.pieces.pull(mean.piece, [sender], timeout_s, member.proof_rounds, on_pulled)
 
     def on_peer_down(self, peer: PeerId) -> None:
-        open_ = self._open
-        if open_ is not None and not self._ctx.is_available(peer):
+        if not self._ctx.is_available(peer):
+            self.on_left(peer)
+
+    def on_left(self, peer: PeerId) -> None:
+        """Wait no longer for a member that is gone, or that follows nobody now."""
+        self.followers.forget(peer)
+        for open_ in list(self._open.values()):
             for slice_ in [one for one in open_.awaited if one.aggregator == peer]:
                 self._on_verdict(open_, slice_, None, 0, Verdict.UNPROVEN)
+
+    def _is_waiting(self, open_: OpenRound) -> bool:
+        return self._open.get(open_.record.round) is open_ and not open_.is_complete
 
     def _on_verdict(
         self, open_: OpenRound, slice_: Slice, mean: Mean | None, examples: int, verdict: Verdict
     ) -> None:
-        if open_ is not self._open or open_.awaited.pop(slice_, None) is None:
+        if not self._is_waiting(open_) or open_.awaited.pop(slice_, None) is None:
             return
         if mean is not None and verdict is Verdict.RIGHT:
             open_.means[slice_] = mean
             open_.examples.append(examples)
         if not open_.awaited:
-            self._close(open_)
+            self._complete(open_)
         elif not open_.has_quorum and 2 * len(open_.means) >= len(open_.record.slices):
             open_.has_quorum, spent_s = True, self._ctx.now - open_.began
-            left_s = schedule.cut_off_s(spent_s, open_.record.deadline_s, 0.75) - spent_s
-            self._out.after("close", left_s, partial(self._close, open_))
+            self._complete_in(open_, schedule.cut_off_s(spent_s, open_.record.deadline_s, 0.75) - spent_s)
 
-    def _close(self, open_: OpenRound) -> None:
-        if open_ is not self._open:
+    def _complete_in(self, open_: OpenRound, delay_s: Seconds) -> None:
+        key = f"close:{open_.record.round % self._member.overlap}"
+        self._out.after(key, delay_s, partial(self._complete, open_))
+
+    def _complete(self, open_: OpenRound) -> None:
+        if not self._is_waiting(open_):
             return
-        slices = open_.record.slices
+        open_.is_complete, slices = True, open_.record.slices
         is_hasty = 2 * (open_.late + sum(open_.awaited.values())) >= len(slices) or not open_.means
-        self._patience = min(max(self._patience * (1.5 if is_hasty else 0.8), 1.0), PATIENCE_MAX)
+        self._patience = min(max(self._patience * (1.3 if is_hasty else 0.8), 1.0), PATIENCE_MAX)
         self.followers.judge(slices, open_.means)
-        spent_s = min(self._ctx.now - open_.began + open_.record.wait_s, 4 * self._round_s or math.inf)
-        self._round_s += (spent_s - self._round_s) * (0.25 if self._round_s else 1.0)
-        self._final_rounds = self._final_rounds + 1 if open_.is_final else 0
-        self._publish(open_)
+        self.go_on()
 
     # -- the next record -----------------------------------------------------------------------------
 
-    def _publish(self, closed: OpenRound | None) -> None:
+    def _publish(self) -> None:
         member, tip, now = self._member, self._member.history.tip, self._ctx.now
+        before = self._open.get(tip.round)
+        closed = self._open.pop(tip.round + 1 - member.overlap, None)
         roster = self.followers.roster()
         claims = {peer: self.followers.ready(peer) or self._ready() for peer in roster}
-        has_ended = self._final_rounds >= member.fragments
-        goes_on, is_final = len(roster) > 1 and not has_ended, self._is_over(claims)
+        is_last = self._final_rounds >= member.fragments
+        goes_on, is_final = len(roster) > 1 and not is_last, self._is_over(claims)
         if goes_on and self._solo_rounds:
             self._solo_rounds, roster, is_final = self._solo_rounds - 1, roster[:1], False
         slices = self.followers.slices({peer: claims[peer].rate for peer in roster}) if goes_on else ()
         step_s = schedule.common_step_s([claims[peer].step_s for peer in roster])
-        wait_s, deadline_s = self._times(closed, claims, roster, slices, step_s, is_final)
+        round_s, deadline_s = self._times(claims, roster, len(slices), step_s, is_final)
+        wait_s = min(max(before.began + round_s - now, 0.0), WAIT_MAX_S) if before else 0.0
         means = [closed.means[one] for one in closed.record.slices if one in closed.means] if closed else []
         examples = median_low(closed.examples or [0]) if closed else 0
         checked, check = self._replica.check
@@ -173,7 +193,7 @@ class Leader:
             means=tuple(means),
             momentum=self._momentum(closed, step_s),
             work=min(tip.work + examples // member.fragments, 2**53),
-            ended=member.goal if has_ended else 0,
+            ended=member.goal if is_last and not self._open else 0,
             members=tuple(roster),
             slices=slices,
             wait_s=wait_s,
@@ -184,37 +204,38 @@ class Leader:
             check=check,
             wants_snapshot=self.wants_snapshot,
         )
-        self.wants_snapshot, self._open = False, None
-        self._final_rounds *= not has_ended
+        self.wants_snapshot, self._published = False, record.round
         if slices:
-            self._open = OpenRound(record, now + wait_s, dict.fromkeys(slices, False), is_final)
-            self._out.after("close", wait_s + 1.5 * deadline_s, partial(self._close, self._open))
+            self._final_rounds = self._final_rounds + 1 if is_final else 0
+            self._begin(OpenRound(record, now + wait_s, dict.fromkeys(slices, False), is_final), before)
         for peer in (self._ctx.me, *self.followers.audience()):
             self._out.send(peer, record)
 
+    def _begin(self, open_: OpenRound, before: OpenRound | None) -> None:
+        record = open_.record
+        self._open[record.round] = open_
+        self._complete_in(open_, record.wait_s + 1.5 * record.deadline_s)
+        if before is not None and len(record.members) > 1:
+            apart_s = min(open_.began - before.began, 4 * self._round_s or math.inf)
+            self._round_s += (apart_s - self._round_s) * (0.1 if self._round_s else 1.0)
+
     def _times(
-        self,
-        closed: OpenRound | None,
-        claims: dict[PeerId, Ready],
-        roster: list[PeerId],
-        slices: tuple[Slice, ...],
-        step_s: Seconds,
-        is_final: bool,
+        self, claims: dict[PeerId, Ready], roster: list[PeerId], slices: int, step_s: Seconds, is_final: bool
     ) -> tuple[Seconds, Seconds]:
-        """Return the wait and the deadline of the next round."""
+        """Return the least time from the last round's start to the next one's, and the latter's deadline."""
         member, plan = self._member, self._ctx.manifest.plan
-        size_bytes = schedule.sent_bytes(member.fragment_bytes, len(roster), len(slices))
+        size_bytes = schedule.sent_bytes(member.fragment_bytes, len(roster), slices)
         size_bytes *= max(1, len(claims) - len(roster))  # a solo round goes to every follower
         rate = schedule.usual([claims[peer].rate for peer in roster])
-        round_s = schedule.ROUND_MIN_S if is_final else size_bytes / rate if rate else 0.0
+        round_s = size_bytes / rate if rate and not is_final else 0.0
         if len(roster) > 1 and not is_final:
             cycle_s = max(member.rule.interval * step_s, schedule.CYCLE_S_PER_MEMBER * len(roster))
             round_s = max(round_s, max(cycle_s, plan.exchange_s if plan else 0.0) / member.fragments)
-        wait_s = closed.began + max(round_s, schedule.ROUND_MIN_S) - self._ctx.now if closed else 0.0
         # A rate may be that of a budget, which delays rounds but does not slow their transfers.
-        sending_s = size_bytes / max(rate, schedule.USUAL_RATE)
-        deadline_s = 2 * (sending_s + step_s + 1) * self._patience
-        return min(max(wait_s, 0.0), WAIT_MAX_S), min(deadline_s, WAIT_MAX_S)
+        sending_s = member.overlap * size_bytes / max(rate, schedule.USUAL_RATE)
+        return max(round_s, schedule.ROUND_MIN_S), min(
+            2 * (sending_s + step_s + 1) * self._patience, WAIT_MAX_S
+        )
 
     def _momentum(self, closed: OpenRound | None, step_s: Seconds) -> float:
         if closed is None or closed.is_final or not closed.means:

@@ -9,17 +9,17 @@ from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.strategy.contract import Context
 from p2ptrain.strategy.rounds.history import History
-from p2ptrain.strategy.rounds.messages import Slice
+from p2ptrain.strategy.rounds.messages import Record, Slice
 from p2ptrain.strategy.rounds.outbox import Outbox
 from p2ptrain.strategy.rounds.pieces import Pieces
 
 REPLAY_CYCLES = 32
 """Means are kept this long: 8 bytes per parameter, a little more than a snapshot."""
 
-PROOF_CYCLES = 2
+PROOF_CYCLES = 1
 """Contributions are kept this long, so that members can check the means."""
 
-FRAGMENT_VALUES_MIN = 4
+FRAGMENT_VALUES_MIN, OVERLAP = 4, 2
 
 
 class Rule(Protocol):
@@ -77,6 +77,22 @@ class Member:
         )
 
     @property
+    def overlap(self) -> int:
+        """The rounds that are open at once, so that the line is busy while members compute and wait."""
+        return min(OVERLAP, self.fragments)
+
+    def is_open(self, record: Record) -> bool:
+        """Return whether a record is in the history and its round has not been closed."""
+        return (
+            self.history.record(record.round) is record
+            and record.round > self.history.tip.round - self.overlap
+        )
+
+    def closed_by(self, record: Record) -> int:
+        """Return the round whose means a record lists."""
+        return record.round - self.overlap
+
+    @property
     def goal(self) -> int:
         """The planned steps, of each member or of all; 0 if there is no plan."""
         return self.ctx.manifest.steps or self.ctx.manifest.swarm_steps
@@ -88,7 +104,7 @@ class Member:
 
     @property
     def proof_rounds(self) -> int:
-        return PROOF_CYCLES * max(self.fragments, 4)
+        return PROOF_CYCLES * max(self.fragments, 8)
 
     @property
     def unsent(self) -> int:

@@ -62,10 +62,10 @@ class Mean(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Record(Message, frozen=True):
-    """The leader closes a round and opens the next. Each record names the one before it by hash.
+    """The leader opens a round and closes an earlier one. Each record names the one before it by hash.
 
     round: the round that it opens, for the fragment `round % fragments`.
-    means, momentum: the result of the round before.
+    means, momentum: the result of the round that it closes; see `Member.closed_by`.
     work, ended: see `Position`.
     members: who takes part, the leader first and then by seniority.
     slices: empty if no round is opened, because the leader is alone or the run has ended.

@@ -16,7 +16,7 @@ from p2ptrain.strategy.rounds.contributor import Contributor
 from p2ptrain.strategy.rounds.member import Member
 from p2ptrain.strategy.rounds.messages import Mean, Position, Record
 
-AHEAD = 2
+AHEAD = 4
 """Records whose means are downloaded at once."""
 
 PULLS_MAX, PULL_AGAIN_S = 4, 1.0
@@ -118,7 +118,7 @@ class Replica:
         return list(latest.members[:2]) if latest else []
 
     def _on_pulled(self, download: Download, mean: Mean, count: int, has_arrived: bool) -> None:
-        record = download.record
+        record, round_ = download.record, self._member.closed_by(download.record)
         if not self._is_wanted(download):
             return
         if not has_arrived and count < PULLS_MAX:
@@ -126,8 +126,8 @@ class Replica:
             self._out.after(f"pull:{record.round}:{mean.slice.begin}", count * PULL_AGAIN_S, again)
         elif not has_arrived:
             self._listener.on_lost("nobody sends the mean of a round")
-        elif record.members[0] != self._ctx.me and self.has_trained(record.round - 1):
-            self._auditor.screen(record.round - 1, mean, True, partial(self._on_verdict, download))
+        elif record.members[0] != self._ctx.me and self.has_trained(round_):
+            self._auditor.screen(round_, mean, True, partial(self._on_verdict, download))
         else:  # the leader has screened it, and so have the members that took part
             self._on_verdict(download, Verdict.RIGHT)
 
@@ -141,8 +141,9 @@ class Replica:
             self.advance()
 
     def _apply(self, record: Record) -> None:
-        member, fragment = self._member, (record.round - 1) % self._member.fragments
-        has_sent = self._contributor.has_sent(record.round - 1, record.parent)
+        member, round_ = self._member, self._member.closed_by(record)
+        fragment = round_ % member.fragments
+        has_sent = self._contributor.has_sent(round_, member.history.digest(round_))
         if record.means and not has_sent:
             member.since[fragment] = member.work.samples
         self._applying, label = record, msgspec.msgpack.encode(member.history.advance())

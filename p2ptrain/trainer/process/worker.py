@@ -32,7 +32,7 @@ from p2ptrain.trainer.process import messages
 from p2ptrain.trainer.process.messages import ignore_signals, take_pipes
 from p2ptrain.trainer.result import sample_reply
 from p2ptrain.trainer.shards import supply
-from p2ptrain.trainer.shared.weights import STATELESS, SharedWeights
+from p2ptrain.trainer.shared.weights import IMMEDIATE, STATELESS, SharedWeights
 from p2ptrain.trainer.training.micro_batches import MemoryLimitError, is_out_of_memory, limit_gpu_memory
 from p2ptrain.trainer.training.pipeline_stage import PipelineStage
 from p2ptrain.trainer.weights.blobs import FolderBlobs
@@ -228,8 +228,9 @@ class TrainerWorker:
             while (body := messages.read_body(self._reading)) is not None:
                 if isinstance(command := messages.decode_command(body), messages.ShardReply):
                     self._link.on_reply(command)
-                elif isinstance(command, STATELESS) and self._is_serving:  # a whole swarm waits for these
-                    self._means.submit(self._engine.shared.begin(command)).add_done_callback(self._reply)
+                elif isinstance(command, IMMEDIATE) and self._is_serving:  # a whole swarm waits for these
+                    thread = self._means if isinstance(command, STATELESS) else self._rounds
+                    thread.submit(self._engine.shared.begin(command)).add_done_callback(self._reply)
                 else:
                     self._items.put(command)
         finally:

@@ -34,7 +34,7 @@ MAGNITUDE_MAX = 1e15
 NORM_MAX, EXAMPLES_MAX = 1.5, 4
 """A contribution's norm and its examples count for at most these multiples of the median."""
 
-AGREEMENT_MIN, SIGNIFICANT = 0.25, 4.0
+AGREEMENT_MIN, SIGNIFICANT = 0.25, 3.0
 """A contribution must agree with the others by this share of the median agreement, if that is this many
 standard deviations above chance."""
 

@@ -2,7 +2,8 @@
 
 import hashlib
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from threading import Lock
@@ -27,7 +28,10 @@ PREFIX = "shared/"
 """Of these arrays' names in a checkpoint."""
 
 STATELESS = (effects.Aggregate, effects.Screen)
-"""Any thread may begin these at any time, so they need not wait for the end of a step."""
+"""These change nothing, so their jobs run in any order."""
+
+IMMEDIATE = (*STATELESS, effects.Apply, effects.WriteSnapshot, effects.Discard)
+"""These do not read the local weights, so another thread may begin them in the middle of a step."""
 
 
 class SharedWeights:
@@ -48,7 +52,7 @@ class SharedWeights:
         self._queue: deque[Callable[[], None]] = deque()
         self._moves: deque[tuple[int, Values, bool]] = deque()
         self._label = b""
-        self._unsettled: set[int] = set()
+        self._applying: list[int] = []
         self._hold([], [])
         if saved:
             count, self._label = (len(saved) - 1) // 2, saved[f"{PREFIX}label"][1:].tobytes()
@@ -82,19 +86,23 @@ class SharedWeights:
     def settle(self, *, waits: bool = False) -> None:
         """Move the local weights as finished jobs demand; with `waits`, finish all jobs first."""
         if waits:
-            with self._lock:
-                while self._queue:
-                    self._queue.popleft()()
+            with self.settled():
+                return
         while self._moves:
             fragment, values, adds = self._moves.popleft()
             self._local.write(self._fragments, fragment, values, adds=adds)
 
-    @property
-    def _is_busy(self) -> bool:
-        return bool(self._queue) or self._lock.locked()
+    @contextmanager
+    def settled(self) -> Iterator[None]:
+        """Finish all jobs, and keep new ones from running, so that local and shared weights match."""
+        with self._lock:
+            while self._queue:
+                self._queue.popleft()()
+            self.settle()
+            yield
 
     def state(self) -> dict[str, Any]:
-        """Return arrays for a checkpoint, which later steps do not change. All jobs must be settled."""
+        """Return arrays for a checkpoint, which later steps do not change. Call it while `settled`."""
         arrays: dict[str, Any] = {}
         for at, (shared, velocity) in enumerate(zip(self._shared, self._velocity, strict=True)):
             arrays[f"{PREFIX}{at}/weights"] = shared
@@ -106,12 +114,13 @@ class SharedWeights:
         if isinstance(effect, effects.Discard):
             return partial(self._discard, effect)
         if isinstance(effect, effects.OpenShared):
-            return self._open(effect)
+            with self.settled():
+                return self._open(effect)
         if not self._shared:
             raise WeightsError("there are no shared weights")
         match effect:
             case effects.Encode():
-                self.settle(waits=effect.fragment in self._unsettled)
+                self.settle(waits=effect.fragment in self._applying)
                 local = self._local.read(self._fragments, effect.fragment)
                 return partial(self._encode, effect, local, self._local.samples)
             case effects.Aggregate():
@@ -119,12 +128,13 @@ class SharedWeights:
             case effects.Screen():
                 return partial(self._screen, effect)
             case effects.Apply():
-                self._unsettled = {effect.fragment} | (self._unsettled if self._is_busy else set())
-                return partial(self._apply, effect)
+                self._applying.append(effect.fragment)
+                return partial(self._apply_in_turn, effect)
             case effects.WriteSnapshot():
                 return partial(self._write_snapshot, effect)
             case effects.ReadShared():
-                return self._read(effect)
+                with self.settled():
+                    return self._read(effect)
             case _:
                 assert_never(effect)
 
@@ -158,6 +168,12 @@ class SharedWeights:
         own = None if sent is None else sent[self._fragments.slice(effect.fragment, effect.span)]
         usual_rms = self._usual_rms.get(effect.fragment, 0.0)
         return Checked(effect.tag, mean is not None and means.is_plausible(mean, own, usual_rms))
+
+    def _apply_in_turn(self, effect: effects.Apply) -> Reply:
+        try:
+            return self._apply(effect)
+        finally:
+            self._applying.remove(effect.fragment)
 
     def _apply(self, effect: effects.Apply) -> Reply:
         at = effect.fragment
@@ -201,7 +217,6 @@ class SharedWeights:
     # -- all fragments at once -----------------------------------------------------------------------
 
     def _open(self, effect: effects.OpenShared) -> Reply:
-        self.settle(waits=True)
         fragments = Fragments(self._local.values, effect.fragments)
         if effect.snapshot is not None:
             self._hold(*self._read_snapshot(effect.snapshot, fragments))
@@ -215,7 +230,6 @@ class SharedWeights:
         return self._described(effect.tag)
 
     def _read(self, effect: effects.ReadShared) -> Reply:
-        self.settle(waits=True)
         blob, fragments = effect.snapshot, self._fragments
         shared = self._shared if blob is None else self._read_snapshot(blob, fragments)[0]
         if effect.out == OWN:
