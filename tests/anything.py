@@ -1,6 +1,9 @@
 """Hypothesis strategies derived from wire types, so that new messages are tested automatically."""
 
 import string
+from collections.abc import Sequence
+from functools import cache
+from random import Random
 from typing import Any
 
 import msgspec
@@ -71,3 +74,36 @@ def with_floats(value: Any, number: float) -> list[Any]:
 def plain(message: Message) -> Any:
     """Turn a message into lists and numbers, as msgpack holds it."""
     return msgspec.msgpack.decode(msgspec.msgpack.encode(message))
+
+
+def edge_of(type_: Any, rng: Random, peers: Sequence[bytes]) -> Any:
+    """Draw a small or extreme value that a type allows, without Hypothesis. Ids are those of `peers`."""
+    match type_:
+        case inspect.IntType():
+            return rng.choice([one for one in (0, 1, 2, 3, 50, type_.le or type_.lt - 1) if one >= type_.ge])
+        case inspect.FloatType():
+            return rng.choice((0.0, 1e-300, 0.5, type_.le))
+        case inspect.StrType():
+            return f"{rng.randrange(40):064x}"
+        case inspect.BytesType(min_length=32):
+            return rng.choice(peers)
+        case inspect.BytesType():
+            return rng.randbytes(rng.choice((0, 1, min(type_.max_length, 16))))
+        case inspect.BoolType():
+            return rng.random() < 0.5
+        case inspect.UnionType():
+            return edge_of(rng.choice(type_.types), rng, peers)
+        case inspect.VarTupleType():
+            return tuple(edge_of(type_.item_type, rng, peers) for _ in range(rng.randrange(4)))
+        case inspect.StructType():
+            return type_.cls(
+                *[() if one.name == "carried" else edge_of(one.type, rng, peers) for one in type_.fields]
+            )
+    return None
+
+
+def edge_message(type_: type[Message], rng: Random, peers: Sequence[bytes]) -> Message:
+    return edge_of(type_info(type_), rng, peers)
+
+
+type_info = cache(inspect.type_info)

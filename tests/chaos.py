@@ -14,6 +14,7 @@ from p2ptrain.protocol.effects import (
     Evaluate,
     Fetch,
     Fresh,
+    OpenShared,
     Publish,
     Reduce,
     SetTimer,
@@ -30,6 +31,7 @@ from p2ptrain.strategies.parameter_server.protocol import SHARDS_MAX, ShardBlob
 from p2ptrain.strategies.pipeline.stage_assignment import Pipeline, PipelineMember
 from p2ptrain.strategies.polytope import Met
 from p2ptrain.strategy.contract import Rules
+from tests.anything import edge_message
 from tests.helpers import Author, blob, peer
 
 ME = 1
@@ -47,6 +49,7 @@ FROM_TRAINER = (
     inputs.LearnFailed,
     inputs.Published,
     inputs.Saved,
+    inputs.Shared,
     inputs.Staged,
     inputs.Trained,
 )
@@ -106,6 +109,8 @@ class Chaos:
                 self._due.append(inputs.TimerFired(effect.key))
             elif isinstance(effect, Evaluate | Publish | Train | Stage | Fresh | Fetch):
                 self._due.append(self._reply(effect))
+            elif isinstance(effect, OpenShared):
+                self._due.append(inputs.Shared(effect.tag, effect.label, bytes(32)))
             elif isinstance(effect, Reduce):
                 self._due.append(self._reduced(effect))
             elif getattr(effect, "tag", None):
@@ -204,6 +209,8 @@ class Chaos:
         if not self.rules.messages:
             return self._news()
         type_: Any = rng.choice(self.rules.messages)
+        if self.rules.name == "diloco":
+            return self._author().sends(edge_message(type_, rng, [peer(n) for n in range(1, 6)]))
         draw: dict[str, Callable[[], Any]] = {
             "number": lambda: rng.choice(NATURALS),
             "blob": lambda: self._blob(),

@@ -16,6 +16,7 @@ from p2ptrain.protocol.messages import (
     Message,
     News,
     Offer,
+    Piece,
     Prune,
     Push,
     Report,
@@ -35,6 +36,7 @@ from p2ptrain.strategies.parameter_server.protocol import Grad, Params, Servers,
 from p2ptrain.strategies.pipeline.protocol import Elsewhere, Ready, Round
 from p2ptrain.strategies.pipeline.stage_assignment import Pipeline, PipelineMember
 from p2ptrain.strategies.polytope import Chain, Met
+from p2ptrain.strategy.rounds import messages as rounds
 
 FOLDER = Path(__file__).parent
 AUTHOR = PeerId(bytes(range(32)))
@@ -79,7 +81,37 @@ def messages() -> dict[str, Message]:
     }
 
 
+PIECE = Piece(BLOB, 248_000)
+
 STRATEGIES: dict[str, dict[str, Message]] = {
+    "diloco": {
+        "diloco-record": rounds.Record(
+            round=9,
+            parent=bytes(32),
+            means=(rounds.Mean(rounds.Slice(AUTHOR, 0, 4096), PIECE, b"\x03"),),
+            momentum=0.4,
+            work=1280,
+            ended=0,
+            members=(AUTHOR, bytes(32)),
+            slices=(rounds.Slice(bytes(32), 0, 1024), rounds.Slice(AUTHOR, 1024, 4096)),
+            wait_s=0.5,
+            deadline_s=10.0,
+            step_s=1.0,
+            step=40,
+            checked=7,
+            check=bytes(32),
+            wants_snapshot=False,
+        ),
+        "diloco-bid": rounds.Bid(1280, 9, 1, False),
+        "diloco-redirect": rounds.Redirect(AUTHOR),
+        "diloco-ready": rounds.Ready(9, bytes(32), 8, True, 2.1e6, 1.0, 40, False),
+        "diloco-snapshot": rounds.Snapshot(PIECE, rounds.Position(9, bytes(32), 1280, 0), (AUTHOR,)),
+        "diloco-contribution": rounds.Contribution(9, bytes(32), 1, PIECE, 112, 640),
+        "diloco-aggregated": rounds.Aggregated(9, PIECE, b"\x03", 224, 0),
+        "diloco-challenge": rounds.Challenge(9),
+        "diloco-proof": rounds.Proof(9, PIECE, None, 0, ()),
+        "diloco-complaint": rounds.Complaint(9, AUTHOR),
+    },
     "allreduce": {
         "allreduce-ready": words.Ready(
             2, 17, 3, words.RingOutcome.FAILED, AUTHOR, words.ShownWeights(BLOB, 407_080), (bytes(32),)

@@ -1,6 +1,7 @@
 """Runs the conformance requirements on every strategy in `strategies/`."""
 
 from collections.abc import Iterator
+from random import Random
 
 import pytest
 
@@ -10,6 +11,7 @@ from p2ptrain.protocol.signed_envelope import Verified
 from p2ptrain.sim.conformance import REQUIREMENTS, Requirement, SimSwarm, scenario, survives_deaths
 from p2ptrain.sim.scenario import alone_score
 from p2ptrain.strategies import load, names
+from tests.anything import edge_message
 from tests.helpers import first_of
 
 every_strategy = pytest.mark.parametrize("strategy", names())
@@ -161,6 +163,9 @@ def test_messages_of_other_strategies_are_ignored(strategy: str) -> None:
     host, other = swarm.hosts[0], swarm.hosts[1].peer
     for kind in foreign_messages():
         if kind not in load(strategy).messages:
-            message = kind(**{name: FIELDS[name] for name in kind.__struct_fields__})
+            if kind in load("diloco").messages:
+                message = edge_message(kind, Random(1), [other])
+            else:
+                message = kind(**{name: FIELDS[name] for name in kind.__struct_fields__})
             event = inputs.Received(other, Verified(other, 9, 10**6, message, b""))
             assert host.node.handle(swarm.world.now, event) == []

@@ -17,9 +17,9 @@ from p2ptrain.strategy.rounds.replica import Replica
 GATHER_S: Seconds = 2.5
 """A new leader waits this long for a better one, since two that both close a round split the history."""
 
-LONG_CYCLES, SOLO_CYCLES_MAX = 2, 5
+LONG_CYCLES, SOLO_CYCLES_MAX = 2, 7
 """Work of more than two cycles is too much for one update of 2 bits, so the leader first sends it alone.
-Each such cycle leaves a third of what was left. Five take a third of the bytes of a snapshot."""
+Each such cycle halves what is left, and seven take less than half of the bytes of a snapshot."""
 
 PATIENCE_MAX = 64.0
 """Deadlines grow by up to this factor while contributions arrive too late."""
@@ -89,7 +89,7 @@ class Leader:
             self._gathers_until = now + GATHER_S
         elif now >= self._gathers_until:
             if self.long_work:
-                cycles = 1 + math.ceil(math.log(self._member.unsent / self.cycle_examples, 3))
+                cycles = 1 + math.ceil(math.log2(self._member.unsent / self.cycle_examples))
                 self._solo_rounds = min(cycles, SOLO_CYCLES_MAX) * self._member.fragments
             self._final_rounds = 0
             self._publish()

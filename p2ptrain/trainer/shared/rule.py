@@ -28,8 +28,12 @@ Values = npt.NDArray[np.float32]
 BLOCK = 1024
 """Values that share two magnitudes, which adds 1.6 % to their size."""
 
-MAGNITUDE_MAX = 1e15
-"""Larger values could overflow when they are squared and summed."""
+LARGE = 0.62
+"""A magnitude is large above this share of its block's mean, weighted by squares. That is the best threshold
+for normal values (Lloyd-Max), and unlike the plain mean it rises with outliers, so they are sent soon."""
+
+MAGNITUDE_MAX = 1e9
+"""Larger values could overflow when they are cubed and summed."""
 
 NORM_MAX, EXAMPLES_MAX = 1.5, 4
 """A contribution's norm and its examples count for at most these multiples of the median."""
@@ -47,14 +51,15 @@ def two_bits(values: Values) -> bytes:
     count, blocks = len(values), -(-len(values) // BLOCK)
     sizes = np.zeros((blocks, min(count, BLOCK)), np.float32)
     np.abs(values, out=sizes.reshape(-1)[:count])
-    counts, sums = np.minimum(count - BLOCK * np.arange(blocks), BLOCK), sizes.sum(1)
-    is_large = sizes > (sums / counts).astype(np.float32)[:, None]
-    large, large_sums = np.count_nonzero(is_large, 1), (sizes * is_large).sum(1)
-    small_means = (sums - large_sums).clip(0) / np.maximum(counts - large, 1)
-    magnitudes = to_bfloat16(np.stack([small_means, large_sums / np.maximum(large, 1)], 1).astype(np.float32))
-    return b"".join(
-        map(bytes, (magnitudes, np.packbits(values < 0), np.packbits(is_large.reshape(-1)[:count])))
-    )
+    squares = sizes * sizes
+    is_large = sizes * squares.sum(1, keepdims=True) > LARGE * (squares * sizes).sum(1, keepdims=True)
+    large, large_sums = is_large.sum(1, dtype=np.int32), (sizes * is_large).sum(1)
+    small = np.minimum(count - BLOCK * np.arange(blocks), BLOCK) - large
+    magnitudes = np.empty((blocks, 2), np.float32)
+    magnitudes[:, 0] = np.maximum(sizes.sum(1) - large_sums, 0) / np.maximum(small, 1)
+    magnitudes[:, 1] = large_sums / np.maximum(large, 1)
+    planes = np.packbits(values < 0), np.packbits(is_large.reshape(-1)[:count])
+    return b"".join(part.tobytes() for part in (to_bfloat16(magnitudes), *planes))
 
 
 def decode(data: bytes | memoryview, count: int) -> Values:
@@ -63,8 +68,8 @@ def decode(data: bytes | memoryview, count: int) -> Values:
     if len(data) != 4 * blocks + 2 * plane:
         raise WeightsError(f"{len(data)} bytes are not a slice of {count} values")
     magnitudes = np.frombuffer(data, "<u2", 2 * blocks).reshape(blocks, 2)
-    if not (np.abs(from_bfloat16(magnitudes)) <= MAGNITUDE_MAX).all():
-        raise WeightsError("a slice that is not finite")
+    if blocks and magnitudes.max() > _BITS_MAX:  # negative numbers and NaN have higher bits too
+        raise WeightsError("a slice with a magnitude that is negative or too large")
     planes = np.frombuffer(data, np.uint8, offset=4 * blocks).reshape(2, plane)
     is_negative, is_large = np.unpackbits(planes, 1, blocks * width).reshape(2, blocks, width)
     small, large = magnitudes[:, :1], magnitudes[:, 1:]
@@ -132,3 +137,6 @@ def to_bfloat16(values: Values) -> npt.NDArray[np.uint16]:
 
 def from_bfloat16(bits: npt.NDArray[np.integer]) -> Values:
     return (bits.astype(np.uint32) << np.uint32(16)).view(np.float32)
+
+
+_BITS_MAX = to_bfloat16(np.array([MAGNITUDE_MAX], np.float32))[0]

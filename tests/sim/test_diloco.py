@@ -1,0 +1,322 @@
+"""The rounds of `diloco`, charged like a model of 125 million parameters on lines of 20 Mbit/s."""
+
+import re
+from collections import Counter
+from functools import cache
+from itertools import pairwise
+from random import Random
+from statistics import fmean
+
+import pytest
+from msgspec.structs import replace
+
+from p2ptrain.protocol import effects, inputs
+from p2ptrain.protocol.effects import WHOLE
+from p2ptrain.protocol.types import short
+from p2ptrain.sim.conformance import SimSwarm, StrategyVariant, ended, scenario
+from p2ptrain.sim.faults import Faults, Poison
+from p2ptrain.strategies.diloco import Config
+from p2ptrain.strategy.rounds import member
+from p2ptrain.strategy.rounds.messages import Record
+from p2ptrain.trainer.shared.weights import SharedWeights
+from tests.anything import edge_message
+from tests.helpers import first_of
+from tests.sim.wide import BATCH, WideLearner
+
+LIKE, LINE, FRAGMENTS = 125_000_000, 2.5e6, 4
+
+
+class Swarm(SimSwarm):
+    """records: (time, record) in the order that leaders published them."""
+
+    def __init__(self, peers=4, steps=200, *, like=LIKE, budget=0, faults=None, settings=None, **options):
+        variant, blobs = StrategyVariant("diloco", {"fragments": FRAGMENTS} | (settings or {})), {}
+        faults = Faults(upload=LINE, latency_s=0.025, **faults or {})
+        described = scenario(
+            variant, peers=peers, steps=steps, faults=faults, step_s=1.0, like=like, budget=budget, **options
+        )
+        super().__init__(described, lambda number: WideLearner(number, blobs))
+        self.records = []
+        self.world.observers.append(self._observe)
+
+    def _observe(self, host, now):
+        for effect in host.effects:
+            sent = effect.message if isinstance(effect, effects.Send) else None
+            is_new = isinstance(sent, Record) and sent.members[0] == host.peer
+            if is_new and all(sent is not known for _, known in self.records[-200:]):
+                self.records.append((now, sent))
+
+    def until(self, seconds):
+        self.world.run(seconds)
+        return self
+
+    @property
+    def leader(self):
+        return self.world.hosts[self.records[-1][1].members[0]]
+
+    @property
+    def followers(self):
+        return [host for host in self.hosts if host is not self.leader]
+
+    def between(self, begin, end):
+        return [record for at, record in self.records if begin <= at <= end]
+
+    def cycle_s(self, begin, end):
+        times = [at + record.wait_s for at, record in self.records if begin <= at <= end]
+        return FRAGMENTS * (times[-1] - times[0]) / (len(times) - 1)
+
+    def count(self, event):
+        return sum(host.note_counts.get(event, 0) for host in self.honest)
+
+    def agrees(self):
+        """Return whether all end with the same local weights, which are the shared ones."""
+        ended(self)
+        hashes = {notes(host, "shared")[-1]["hash"] for host in self.honest}
+        return len(hashes) == len({host.learner.own.tobytes() for host in self.honest}) == 1
+
+    def charged(self):
+        return {fields["peer"] for host in self.honest for fields in notes(host, "peer_charged")}
+
+
+def notes(host, event):
+    return [note.fields for _, note in host.notes if note.event == event]
+
+
+def held(record):
+    return [int.from_bytes(mean.holds).bit_count() for mean in record.means]
+
+
+# -- a calm swarm --------------------------------------------------------------------------------------
+
+
+def test_members_train_all_the_time_fill_most_of_the_line_and_end_with_the_same_weights():
+    them = Swarm().until(60)
+    before = [host.bytes_sent for host in them.hosts]
+    them.until(180)
+    rates = [(host.bytes_sent - sent) / 120 for host, sent in zip(them.hosts, before, strict=True)]
+    assert all(0.7 * LINE < rate < 0.88 * LINE for rate in rates)
+    assert fmean(rates) * them.cycle_s(60, 180) / LIKE < 0.42
+    assert min(host.learner.step for host in them.hosts) > 0.95 * 180
+    assert all(held(record) == [4] * 4 for record in them.between(30, 180))
+    assert them.agrees()
+    assert not them.charged()
+
+
+def test_each_record_names_the_one_before():
+    records = Swarm(2).until(60).between(0, 60)
+    assert len(records) > 10
+    assert all(later.parent == earlier.position().digest for earlier, later in pairwise(records))
+
+
+def test_a_lone_member_sends_and_encodes_nothing():
+    them = ended(Swarm(1))
+    assert (them.hosts[0].learner.pieces, them.records) == ({}, [])
+
+
+def test_a_budget_lengthens_rounds_once_its_burst_is_used():
+    them = Swarm(3, 4000, budget=5 * 10**9).until(1000)
+    before = [host.bytes_sent for host in them.hosts]
+    them.until(4000)
+    refill = 0.75 * 5e9 / 86_400
+    for host, sent in zip(them.hosts, before, strict=True):
+        assert 0.6 * refill < (host.bytes_sent - sent) / 3000 < 1.4 * refill
+    assert all(min(held(record)) == 3 for record in them.between(1500, 4000))
+
+
+def test_batches_follow_speeds_so_that_all_take_the_same_steps():
+    them = Swarm(speeds=(2.0, 1.0, 0.5, 0.5)).until(60)
+    before = [(host.learner.step, host.learner.samples) for host in them.hosts]
+    them.until(160)
+    for host, (step, samples), batch in zip(them.hosts, before, (8, 4, 2, 2), strict=True):
+        steps = host.learner.step - step
+        assert (steps, host.learner.samples - samples) == (pytest.approx(100, abs=6), batch * steps)
+    assert them.records[-1][1].work == pytest.approx(4 * BATCH * 140, rel=0.15)
+
+
+def test_slices_follow_the_lines_and_a_slow_line_holds_nobody_up():
+    them = Swarm(5).until(0.1)
+    for host, line in zip(them.hosts, (4 * LINE, LINE, LINE, LINE, LINE / 5), strict=True):
+        them.world.transfers.uplink(host).rate = line
+        host.feed(inputs.Budgeted(0, 0.0, line))
+    them.until(180)
+    shares = Counter()
+    for record in (records := them.between(60, 180)):
+        shares.update({one.aggregator: (one.end - one.begin) / WHOLE / len(records) for one in record.slices})
+    assert [shares[host.peer] for host in them.hosts] == pytest.approx([0.7, 0.1, 0.1, 0.1, 0], abs=0.03)
+    assert them.cycle_s(60, 180) < 30
+    assert any(5 in held(record) for record in records), "the slow line's work is used as far as it arrives"
+
+
+@pytest.mark.parametrize(
+    ("members", "interval", "momentum"), [(1, 24, 0), (2, 24, 0.4), (8, 24, 0.7), (8, 150, 0.5), (8, 600, 0)]
+)
+def test_momentum_follows_the_members_and_the_interval(members, interval, momentum):
+    assert Config().momentum(members, interval, 3000) == pytest.approx(momentum)
+
+
+def test_status_shows_the_interval_and_the_hash():
+    them = Swarm(2, 400).until(300)
+    first, second = (host.node.view(300) for host in them.hosts)
+    assert first.together.is_mixing
+    assert first.together.interval_s == pytest.approx(them.cycle_s(100, 300), rel=0.15)
+    assert re.fullmatch(r"round \d+, shared weights [0-9a-f]{8}", second.activity)
+
+
+# -- members come and go -------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("who", ["leader", "aggregator"])
+def test_a_lost_member_costs_at_most_its_open_rounds_and_replays_when_it_returns(who):
+    them = Swarm().until(61)
+    lost = them.leader if who == "leader" else them.followers[0]
+    lost.crash()
+    them.until(130)
+    records = them.between(55, 130)
+    assert (
+        sum(sum(one.slice.end - one.slice.begin for one in record.means) < WHOLE for record in records) <= 2
+    )
+    assert max(later - earlier for (earlier, _), (later, _) in pairwise(them.records)) < 16
+    lost.start()
+    assert them.agrees()
+    assert them.count("caught_up") == them.count("left_history") == 0
+
+
+def test_a_member_that_missed_too_much_takes_a_snapshot_from_several(monkeypatch):
+    monkeypatch.setattr(member, "REPLAY_CYCLES", 8)
+    them, sources = Swarm(4, 500, like=LIKE // 10).until(20), []
+    late = them.followers[0]
+    late.crash()
+    them.until(200)
+    late.start()
+    pulls = lambda: (one for one in late.effects if isinstance(one, effects.Pull))  # noqa: E731
+    them.world.observers.append(
+        lambda *_: sources.extend(one.sources for one in pulls() if one.size_bytes > 7e7)
+    )
+    them.until(320)
+    assert late.note_counts["caught_up"] == 1
+    assert len(sources[0]) == 3
+    assert late.peer in them.records[-1][1].members
+    assert them.cycle_s(200, 320) < 1.2 * them.cycle_s(100, 200), "the others go on"
+
+
+def test_a_newcomer_gets_a_lone_founders_work_without_a_snapshot_and_without_spoiling_it():
+    them = Swarm(2, 600).until(0)
+    founder, stranger = them.hosts
+    stranger.crash()
+    alone = them.until(200).hosts[0].learner.score()[0]
+    stranger.start()
+    worst = []
+    them.world.observers.append(lambda *_: worst.append(founder.learner.score()[0]))
+    them.until(330)
+    assert max(worst) < 1.1 * alone
+    assert stranger.learner.score()[0] < alone
+    assert them.records[-1][1].members == (founder.peer, stranger.peer)
+    assert founder.bytes_sent < 2.5 * LIKE
+
+
+def test_after_a_partition_the_history_with_more_work_wins():
+    them = Swarm(5, 400, like=LIKE // 10).until(40)
+    few = [them.leader, them.followers[0]]
+    them.world.cut_off(host.peer for host in few)
+    them.until(140)
+    assert {len(record.members) for record in them.between(100, 140)} == {2, 3}
+    them.world.cut_off([])
+    assert them.agrees()
+    assert [host for host in them.hosts if "caught_up" in host.note_counts] == sorted(
+        few, key=them.hosts.index
+    )
+
+
+def test_a_member_whose_shared_weights_differ_notices_and_mends_them():
+    them = Swarm(3, 300, like=LIKE // 10).until(50)
+    odd = them.followers[0]
+    odd.learner._shared._shared[1] = odd.learner._shared._shared[1] * 1.000001
+    assert them.agrees()
+    assert notes(odd, "left_history") == [{"reason": "the shared weights differ from the leader's"}]
+
+
+# -- liars ---------------------------------------------------------------------------------------------
+
+
+def with_liars(liars, role, poison, them):
+    for host in liars:
+        host.lies, host.learner.poison, host.learner.lies_as = True, poison, role
+    them.world.faults = replace(them.world.faults, role=role)  # quietly
+    return them
+
+
+@cache
+def honest_loss(peers):
+    return ended(Swarm(peers, 150)).loss()
+
+
+@pytest.mark.byzantine
+@pytest.mark.parametrize("role", ["contributor", "aggregator"])
+@pytest.mark.parametrize("poison", first_of([Poison.FLIP, Poison.SCALE, Poison.NOISE, Poison.NAN], 2))
+def test_liars_do_little_harm_and_no_honest_member_is_excluded(role, poison):
+    them = Swarm(5, 150).until(4)
+    liar = them.followers[-1]
+    with_liars([liar], role, poison, them)
+    assert them.agrees()
+    assert them.loss() < 1.3 * honest_loss(4)
+    assert them.charged() <= {short(liar.peer)}
+    assert role == "contributor" or them.count("wrong_mean")
+    assert all(host.peer in record.members for host in them.honest for record in them.between(0, 150))
+
+
+@pytest.mark.byzantine
+def test_a_leader_that_lets_its_own_false_mean_pass_is_replaced():
+    them = Swarm(5, 200).until(40)
+    liar = them.leader
+    with_liars([liar], "aggregator", Poison.SCALE, them)
+    worst = []
+    them.world.observers.append(lambda *_: worst.append(them.honest[0].learner.score()[0]))
+    assert them.agrees()
+    assert max(worst) <= 1.1 * worst[0]
+    assert them.charged() == {short(liar.peer)}
+    assert them.count("refused_round")
+
+
+@pytest.mark.byzantine
+def test_a_mean_that_looks_honest_but_is_biased_is_caught_by_a_random_audit():
+    them = Swarm(4, 900, like=LIKE // 10).until(4)
+    liar = them.followers[-1]
+    with_liars([liar], "aggregator", Poison.MINUS, them)
+    shared = liar.learner._shared
+    shared._put_mean = lambda mean: SharedWeights._put_mean(shared, 1.3 * mean)
+    assert them.world.run_until(lambda: notes(them.leader, "wrong_mean"), 900)
+    assert them.charged() == {short(liar.peer)}
+
+
+@pytest.mark.byzantine
+def test_a_member_whose_history_is_ruined_goes_back_to_its_best_weights():
+    them = Swarm(2, 600, like=LIKE // 10).until(200)
+    honest = them.followers[0]
+    before = honest.learner.score()[0]
+    with_liars([them.leader], "contributor", Poison.CLAIM, them)
+    honest.learner.own += 5  # whatever a majority of false identities can do to the shared weights
+    them.leader.learner.own += 5
+    them.until(250)
+    assert notes(honest, "left_history")[0] == {"reason": "the loss has risen far above its best"}
+    assert honest.learner.score()[0] < 2 * before
+
+
+@pytest.mark.byzantine
+@pytest.mark.parametrize("seed", first_of(range(20), 3))
+def test_no_altered_message_breaks_a_member(seed):
+    """One member, in every other run the leader, replaces a field in some of its messages."""
+    them, rng = Swarm(4, 100, like=LIKE // 10, seed=seed).until(4), Random(seed)
+    liar, send = them.leader if seed % 2 else them.followers[0], them.world.handlers[effects.Send]
+    with_liars([liar], "contributor", None, them)
+
+    def alter(host, effect):
+        kind = type(effect.message)
+        if host is liar and kind in host.setup.rules.messages and rng.random() < 0.2:
+            name, other = rng.choice(kind.__struct_fields__), edge_message(kind, rng, list(them.world.hosts))
+            effect = replace(effect, message=replace(effect.message, **{name: getattr(other, name)}))
+        send(host, effect)
+
+    them.world.handlers[effects.Send] = alter
+    ended(them, f"seed {seed}")
+    assert max(them.losses()) < 0.5
+    assert them.charged() <= {short(liar.peer)}

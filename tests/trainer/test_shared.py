@@ -1,0 +1,233 @@
+"""The rule of `diloco`, and the shared weights that apply it."""
+
+import hashlib
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+import pytest
+import torch
+
+from p2ptrain.protocol import effects
+from p2ptrain.protocol.effects import WHOLE, Aggregate, Apply, Encode, OpenShared, Train
+from p2ptrain.protocol.errors import WeightsError
+from p2ptrain.protocol.inputs import LearnFailed
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.types import OWN
+from p2ptrain.sim.torch_learner import TorchLearner
+from p2ptrain.trainer.shared import means, rule
+from p2ptrain.trainer.shared.fragments import Fragments
+from p2ptrain.trainer.shared.pieces import FolderPieces, PieceMissingError
+
+ALL = (0, WHOLE)
+
+
+def normal(count, seed=0):
+    return np.random.default_rng(seed).standard_normal(count).astype(np.float32)
+
+
+def honest(members, count=4096):
+    """Updates that share a direction, under noise of twice its length."""
+    return [0.5 * normal(count, 99) + normal(count, seed) for seed in range(members)]
+
+
+# -- the codec ---------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("count", [0, 1, 7, 8, 1023, 1024, 1025, 5000])
+def test_two_bits_keep_signs_and_most_of_the_length(count):
+    values = normal(count) * np.linspace(1e-6, 1e-3, count, dtype=np.float32)
+    data = rule.two_bits(values)
+    decoded = rule.decode(data, count)
+    assert len(data) <= count / 4 * 1.016 + 6
+    assert (np.sign(decoded) == np.sign(values)).all()
+    assert rule.norm(decoded - values) <= 0.5 * rule.norm(values)
+
+
+def test_two_bits_are_nearly_the_best_code_for_normal_values():
+    values = normal(100_000)
+    error = rule.norm(rule.decode(rule.two_bits(values), len(values)) - values) / rule.norm(values)
+    assert 0.343 < error < 0.36  # the Lloyd-Max quantiser reaches 0.343
+
+
+def test_any_bytes_are_refused_or_give_finite_values():
+    rng, refused = np.random.default_rng(1), 0
+    for _ in range(300):
+        count = int(rng.integers(1, 40))
+        size = len(rule.two_bits(normal(count))) + int(rng.choice([0, 0, 0, -1, 1]))
+        try:
+            assert np.isfinite(rule.norm(rule.decode(rng.bytes(size), count)))
+        except WeightsError:
+            refused += 1
+    assert 100 < refused < 290
+
+
+def test_the_outer_step_has_the_same_bits_everywhere():
+    """Members on other computers and versions of numpy must reach this hash too."""
+    data = b"\x80\x3a\x20\x3b" + hashlib.shake_128(b"p2ptrain").digest(250)
+    velocity, shared = np.zeros(1000, np.float32), np.arange(1000, dtype=np.float32) / np.float32(999)
+    for momentum in (0.4, 0.7, 0.75):
+        shared += rule.outer_step(velocity, rule.decode(data, 1000), momentum)
+    assert hashlib.sha256(shared.tobytes()).hexdigest()[:16] == "HASH"
+
+
+def test_the_outer_step_is_nesterov_momentum():
+    weights = torch.zeros(100, requires_grad=True)
+    optimizer = torch.optim.SGD([weights], lr=1.0, momentum=0.7, nesterov=True)
+    shared, velocity = np.zeros(100, np.float32), np.zeros(100, np.float32)
+    for seed in range(5):
+        weights.grad = torch.from_numpy(-normal(100, seed))
+        optimizer.step()
+        shared += rule.outer_step(velocity, normal(100, seed), 0.7)
+    assert shared == pytest.approx(weights.detach().numpy(), abs=0.03)
+
+
+# -- the mean ----------------------------------------------------------------------------------------
+
+
+def test_honest_updates_are_weighted_by_their_examples():
+    updates, examples = honest(4), [8, 4, 2, 2]
+    mean, used = rule.robust_mean(updates, examples)
+    assert all(used)
+    assert mean == pytest.approx(np.average(updates, 0, examples), abs=1e-5)
+
+
+@pytest.mark.parametrize(
+    "lie",
+    [lambda one: -one, lambda one: -1e6 * one, lambda one: 1e3 * normal(len(one), int(abs(one[0]) * 1e4))],
+)
+def test_two_of_eight_reversed_or_random_updates_are_left_out(lie):
+    updates = honest(8)
+    mean, used = rule.robust_mean([*updates[:6], *map(lie, updates[6:])], [4] * 6 + [10**9] * 2)
+    assert used == [True] * 6 + [False] * 2
+    assert mean == pytest.approx(np.mean(updates[:6], 0), abs=1e-5)
+
+
+def test_a_scaled_update_is_bounded_by_the_median_norm():
+    updates = honest(8)
+    mean, _ = rule.robust_mean([*updates[:7], 100 * updates[7]], [1] * 8)
+    assert rule.norm(mean - np.mean(updates, 0)) < 0.07 * rule.norm(updates[7])
+
+
+def test_unrelated_updates_are_all_used():
+    assert all(rule.robust_mean([normal(4096, seed) for seed in range(8)], [1] * 8)[1])
+
+
+def test_a_mean_is_proved_wrong_unless_it_encodes_the_contributions():
+    pieces = [(4, rule.two_bits(one)) for one in honest(5)]
+    exact = means.mean_of([*pieces, (4, b"rubbish")], 4096)
+    assert (exact.used, exact.invalid) == ((0, 1, 2, 3, 4), (5,))
+    assert means.encodes(rule.two_bits(exact.values * np.float32(1 + 1e-6)), exact.values)
+    without_one = means.mean_of(pieces[1:], 4096).values
+    for wrong in (-exact.values, 1.2 * exact.values, 0 * exact.values, without_one):
+        assert not means.encodes(rule.two_bits(wrong), exact.values)
+
+
+# -- fragments and pieces ----------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("values", "count"), [(8, 2), (9, 2), (139_584, 16), (2_000_003, 16), (5, 1)])
+def test_fragments_cover_every_value_once_and_are_about_equal(values, count):
+    fragments, flat = Fragments(values, count), np.arange(values)
+    parts = [np.concatenate([view.ravel() for view in fragments.views(flat, at)]) for at in range(count)]
+    assert (np.sort(np.concatenate(parts)) == flat).all()
+    assert [len(part) for part in parts] == [fragments.size(at) for at in range(count)]
+    assert len(parts[-1]) <= 1.25 * len(parts[0])
+
+
+def test_a_restart_empties_the_folder_of_pieces(tmp_path):
+    pieces = FolderPieces(tmp_path)
+    piece = pieces.put([b"one", b"two"])
+    assert (pieces.read(piece.blob), piece.size_bytes) == (b"onetwo", 6)
+    with pytest.raises(PieceMissingError):
+        FolderPieces(tmp_path).read(piece.blob)
+
+
+# -- a real model ------------------------------------------------------------------------------------
+
+
+def learner(number=0):
+    one = TorchLearner(Manifest(name="t", task="digits", strategy="diloco"), number)
+    one.ready()
+    one.perform(OpenShared("", 2))
+    return one
+
+
+def local(one):
+    return one.contribution(OWN, ()).numpy()
+
+
+def exchange(members, fragment, momentum=0.5):
+    pieces = [one.perform(Encode("", fragment, (ALL,))).pieces[0].blob for one in members]
+    for one in members:
+        members[0].pieces |= one.pieces
+    mean = (
+        members[0].perform(Aggregate("", fragment, ALL, tuple((1, blob) for blob in pieces))).pieces[0].blob
+    )
+    for one in members:
+        one.pieces[mean] = members[0].pieces[mean]
+    return Apply("", fragment, ((ALL, mean),), momentum, True, b"label")
+
+
+def test_members_end_with_the_same_shared_weights_and_keep_the_steps_taken_meanwhile():
+    members = [learner(0), learner(1)]
+    for one in members:
+        one.perform(Train(5))
+    apply, sent = exchange(members, 0), local(members[0])
+    members[0].perform(Train(3))
+    meanwhile = local(members[0]) - sent
+    idle = learner(0)
+    idle.perform(Train(5))
+    idle.perform(Encode("", 0, (ALL,)))
+    idle.pieces |= members[0].pieces
+    assert len({one.perform(apply).digest for one in (*members, idle)}) == 1
+    assert not np.allclose(local(idle), sent)
+    assert local(members[0]) - local(idle) == pytest.approx(meanwhile, abs=1e-6)
+
+
+def test_what_two_bits_drop_is_sent_later():
+    one = learner()
+    one.perform(Train(30))
+    trained, errors = local(one), []
+    for _ in range(5):
+        for fragment in (0, 1):
+            one.perform(exchange([one], fragment, 0.0))
+        one.perform(effects.ReadShared("", "copy"))
+        errors.append(rule.norm(one.contribution("copy", ()).numpy() - trained))
+    assert local(one) == pytest.approx(trained, abs=2e-3)  # alone, rounds do not disturb training
+    assert errors[-1] < 0.05 * errors[0]
+
+
+def test_a_snapshot_and_a_checkpoint_continue_with_the_same_bits():
+    first, second = learner(0), learner(1)
+    first.perform(Train(5))
+    first.perform(exchange([first], 0))
+    snapshot = first.perform(effects.WriteSnapshot("")).pieces[0].blob
+    second.pieces |= first.pieces
+    opened = second.perform(OpenShared("", 2, snapshot=snapshot, label=b"label"))
+    second.perform(effects.Checkpoint(b""))
+    second.ready()
+    assert second.perform(OpenShared("", 2)) == opened
+    apply = exchange([first], 0)
+    second.pieces |= first.pieces
+    assert second.perform(apply) == first.perform(apply)
+
+
+@pytest.mark.parametrize("data", [b"", b"\0" * 100, b"\xff" * 4 * 2410])
+def test_a_snapshot_that_does_not_fit_changes_nothing(data):
+    one = learner()
+    before, one.pieces["0" * 64] = local(one), data
+    assert len(before) == 2410
+    assert isinstance(one.perform(OpenShared("", 2, snapshot="0" * 64)), LearnFailed)
+    assert (local(one) == before).all()
+
+
+def test_jobs_take_effect_in_order_whichever_thread_runs_them():
+    one, other = learner(), learner()
+    for member in (one, other):
+        member.perform(Train(5))
+    apply = exchange([one], 0)
+    assert exchange([other], 0) == apply
+    expected = [other.perform(effect) for effect in (apply, effects.WriteSnapshot(""), Encode("", 0, (ALL,)))]
+    jobs = [one._engine.begin(effect) for effect in (apply, effects.WriteSnapshot(""), Encode("", 0, (ALL,)))]
+    with ThreadPoolExecutor(3) as threads:
+        assert list(threads.map(lambda job: job(), jobs[::-1]))[::-1] == expected
