@@ -209,7 +209,9 @@ class Leader:
         round_s = schedule.ROUND_MIN_S if is_final else size_bytes / rate if rate else 0.0
         if len(roster) > 1 and not is_final:
             cycle_s = max(member.rule.interval * step_s, schedule.CYCLE_S_PER_MEMBER * len(roster))
-            round_s = max(round_s, max(cycle_s, plan.exchange_s if plan else 0.0) / member.fragments)
+            # The plan's cycle is that of a large swarm. Fewer members send less in each.
+            planned_s = plan.exchange_s * (1 - 1 / len(roster)) if plan else 0.0
+            round_s = max(round_s, max(cycle_s, planned_s) / member.fragments)
         wait_s = closed.began + max(round_s, schedule.ROUND_MIN_S) - self._ctx.now if closed else 0.0
         # A rate may be that of a budget, which delays rounds but does not slow their transfers.
         sending_s = size_bytes / max(rate, schedule.USUAL_RATE)
