@@ -18,6 +18,7 @@ from p2ptrain.cli.options import (
     device_option,
     make_manifest,
     parse_settings,
+    planned_strategy_option,
     set_option,
     share_data_option,
     tokens_option,
@@ -37,6 +38,7 @@ from p2ptrain.protocol.limits import GIB
 from p2ptrain.protocol.manifest import AUTO, SHARED, Manifest
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.protocol.validation import Count
+from p2ptrain.strategies import load
 from p2ptrain.strategies.gossip.config import USUAL_STEPS
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.shards.cache import CAP_BYTES
@@ -94,6 +96,7 @@ class GptEstimate(Struct, frozen=True):
 @click.option("--step-time", type=DURATION, help="Time per optimiser step.  [default: measured]")
 @click.option("--gpu", metavar="NAME", help="For `text`: plan for this card.  [default: this computer]")
 @tokens_option
+@planned_strategy_option
 @click.option("--strategies", is_flag=True, help="For `text`: rank the strategies too.")
 @share_data_option
 @data_option
@@ -103,10 +106,13 @@ class GptEstimate(Struct, frozen=True):
 def advise(home: Home, /, task: str, json_file: str | None, **options: Any) -> None:
     """Plan a run of the task `text`, or recommend strategies for any other TASK and explain why."""
     allow_local_import(task)
+    allow_local_import(options["strategy"] or "")
     use_data(options["data"])
     config, is_text = settings_or_defaults(home), task == "text" and is_file_task(task)
     if not is_text and (options["gpu"] or options["tokens"]):
         raise click.UsageError("--gpu and --tokens need the task `text`; use --step-time.")
+    if not is_text and options["strategy"]:
+        raise click.UsageError("--strategy needs the task `text`; for other tasks, all are ranked.")
     result, text = _plan_text(home, config, options) if is_text else _rank(task, config, options)
     print_result(result, text, json_file, is_costly=True)
 
@@ -144,9 +150,15 @@ def _plan_text(home: Home, config: Config, options: dict[str, Any]) -> tuple[dic
         hardware = replace(hardware, name="your computer", is_gpu=True, memory_bytes=CARDS_GB[-1] * GIB)
     hardware = replace(hardware, given_step_s=options["step_time"])
     shared = {"data": SHARED} if options["share_data"] or not options["data"] else {}
-    manifest = make_manifest(name="text", task="text", task_config=shared | settings, codec=options["codec"])
+    named = {"strategy": options["strategy"]} if options["strategy"] else {}
+    manifest = make_manifest(
+        name="text", task="text", task_config=shared | settings, codec=options["codec"], **named
+    )
+    load(manifest.strategy)
     tokens = options["tokens"] and int(options["tokens"])
-    wishes = Wishes(tokens=tokens, uplink=uplink, has_text=bool(options["data"]), is_final=False)
+    wishes = Wishes(
+        tokens=tokens, uplink=uplink, has_text=bool(options["data"]), is_final=False, has_strategy=bool(named)
+    )
     with waiting("planning the run"):
         manifest = with_plan(manifest, hardware, local, wishes)
     chosen = [
@@ -154,10 +166,11 @@ def _plan_text(home: Home, config: Config, options: dict[str, Any]) -> tuple[dic
     ]
     pairs = [*options["task_set"], *(one for one in chosen if one.partition("=")[0] not in settings)]
     flags = ["--tokens", str(Count(manifest.tokens))] if manifest.tokens else []
+    flags += ["--strategy", manifest.strategy] if named or manifest.strategy != "gossip" else []
     flags += ["--up", f"{8 * uplink / 1e6:g}Mbit"] if uplink != UP else []
     command = _command("text", options | {"data": options["data"] or AMPLE_DATA}, pairs, flags)
     profile = _cost_of(manifest, hardware)
-    found = _assess(profile, options)
+    found = _assess(profile, options, shares_text=manifest.task_config.get("data", "own") != "own")
     result = {
         "measured": profile,
         "advice": _plain(found),
@@ -171,7 +184,7 @@ def _plan_text(home: Home, config: Config, options: dict[str, Any]) -> tuple[dic
     title = "the plan:" if options["data"] else f"the plan for plenty of text, such as {AMPLE_DATA}:"
     budget = budget_for(home, manifest)
     lines = [
-        *founder_lines(manifest, config, options["peers"]),
+        *founder_lines(manifest, config, options["peers"], uplink),
         *budget_note(manifest, config, is_set=bool(budget)),
     ]
     return result, "\n\n".join([*blocks, "\n".join([title, *lines, f"next: {command}"])])
@@ -194,6 +207,7 @@ def _summary(manifest: Manifest, options: dict[str, Any]) -> dict[str, Any]:
         **asdict(manifest.plan),
         **{name: manifest.task_config.get(name) for name in ("size", "context", "batch_size")},
         "tokens": manifest.tokens,
+        "strategy": manifest.strategy,
         "seconds": {str(count): costs.seconds(count) for count in sorted({1, 2, options["peers"]})},
         "sent_per_day": costs.sent_per_day,
         "sent_in_pair": costs.sent(2),
@@ -239,7 +253,7 @@ def _measure(task: str, options: dict[str, Any]) -> "TaskCost":
     return measure(setup, MEASURE_S if options["step_time"] is None else ONE_STEP_S)
 
 
-def _assess(profile: "TaskCost", options: dict[str, Any]) -> list[Advice]:
+def _assess(profile: "TaskCost", options: dict[str, Any], *, shares_text: bool = False) -> list[Advice]:
     network = SwarmSpec(
         weights_bytes=profile.weights_bytes,
         peers=options["peers"],
@@ -257,6 +271,8 @@ def _assess(profile: "TaskCost", options: dict[str, Any]) -> list[Advice]:
         unsure=options["unsure"],
         session_s=options["session"] or math.inf,
         compresses=options["codec"] == AUTO,
+        parameters=profile.parameters,
+        shares_text=shares_text,
     )
     return cost_model.advise(facts)
 
@@ -321,5 +337,5 @@ def _format_gpt_sizes(estimates: list[GptEstimate]) -> str:
     head = ["SIZE", "PARAMETERS", "MEMORY", "4 GB", "8 GB", "12 GB", "SENDING", "ROUND"]
     return (
         f"{table([head, *rows], right=' rrrrrrr')}\n\n"
-        f"These are estimates. A round is {USUAL_STEPS} steps; sending overlaps with it."
+        f"These are estimates for gossip. A round is {USUAL_STEPS} steps; sending overlaps with it."
     )

@@ -13,6 +13,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from p2ptrain.control.formatting import human_bytes, lasting, percent
+from p2ptrain.planning import rounds
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.strategy.layer_blocks import balanced
 from p2ptrain.swarm.report_gossip import turns
@@ -118,6 +119,13 @@ def gossip(swarm: SwarmSpec, exchanges: int = 1) -> RoundCost:
     return RoundCost(swarm.train_s, sent / swarm.slower + _latency(swarm, 4 * exchanges), sent, overlaps=True)
 
 
+def diloco(swarm: SwarmSpec, parameters: float) -> RoundCost:
+    """Model a cycle of sharded means in 2 bits. It lasts as long as the line needs, and training goes on."""
+    sending_s = rounds.sending_s(parameters, swarm.slower, swarm.peers)
+    cycle_s = max(rounds.CYCLE_STEPS_MIN * swarm.step_s, sending_s, swarm.peers * rounds.CYCLE_S_PER_MEMBER)
+    return RoundCost(cycle_s, sending_s, rounds.cycle_bytes(parameters, swarm.peers), overlaps=True)
+
+
 def federated(swarm: SwarmSpec) -> RoundCost:
     """Model a coordinator that collects all weights, followed by a peer-assisted broadcast.
 
@@ -187,6 +195,8 @@ class AdviceInputs(Struct, frozen=True, kw_only=True):
     unsure: whether no good learning rate is known, or bad minima are likely.
     session_s: how long a member stays online.
     compresses: whether the codec is `auto`, with which some strategies send int8 in place of f32.
+    parameters: the number of trained values; 0 assumes that `weights_bytes` is in f32.
+    shares_text: whether it is a language model whose members all have the same text.
     """
 
     swarm: SwarmSpec
@@ -197,6 +207,18 @@ class AdviceInputs(Struct, frozen=True, kw_only=True):
     unsure: bool = False
     session_s: Seconds = math.inf
     compresses: bool = False
+    parameters: int = 0
+    shares_text: bool = False
+
+    @property
+    def values(self) -> float:
+        return self.parameters or self.swarm.weights_bytes / 4
+
+    @property
+    def prefers_diloco(self) -> bool:
+        """Whether a plan would choose it. Step rates do not show how much more its steps teach."""
+        is_large = rounds.is_large(self.values, self.swarm.step_s, self.swarm.slower)
+        return is_large and self.shares_text and not self.uneven
 
 
 class Advice(Struct, frozen=True, kw_only=True):
@@ -224,7 +246,8 @@ def advise(inputs: AdviceInputs) -> list[Advice]:
     found = [consider(small if consider in in_int8 else inputs) for consider in STRATEGIES]
     best = max((advice.speed for advice in found if advice.fit is not Fit.POOR), default=1.0)
     judged = [_demote_if_slow(advice, best) for advice in found]
-    return sorted(judged, key=lambda advice: (advice.fit, -advice.speed))
+    first = "diloco" if inputs.prefers_diloco else ""
+    return sorted(judged, key=lambda advice: (advice.fit, advice.strategy != first, -advice.speed))
 
 
 def _demote_if_slow(advice: Advice, best: float) -> Advice:
@@ -244,6 +267,19 @@ def _gossip(inputs: AdviceInputs) -> Advice:
     if inputs.uneven:
         why += "; uneven data needs several exchanges per round"
     return _data_parallel(inputs, "gossip", cost, why, settings)
+
+
+def _diloco(inputs: AdviceInputs) -> Advice:
+    cost = diloco(inputs.swarm, inputs.values)
+    why = "all peers hold the same weights, and average their changes in 2 bits while they train"
+    advice = _data_parallel(inputs, "diloco", cost, why, {})
+    if advice.fit is Fit.POOR:
+        return advice
+    if inputs.prefers_diloco:
+        return replace(advice, why=f"{advice.why}; the best choice for a model this large")
+    if cost.exchange_s > STEPS_MAX * inputs.swarm.step_s:
+        return replace(advice, fit=Fit.POOR, why=f"the line allows less than a cycle in {STEPS_MAX} steps")
+    return replace(advice, fit=Fit.POSSIBLE, why=f"{advice.why}; made for large language models on one text")
 
 
 def _federated(inputs: AdviceInputs) -> Advice:
@@ -398,6 +434,7 @@ def _slow(cost: RoundCost) -> str:
 
 STRATEGIES: tuple[Callable[[AdviceInputs], Advice], ...] = (
     _gossip,
+    _diloco,
     _federated,
     _allreduce,
     _parameter_server,

@@ -82,6 +82,9 @@ trust_option = click.option(
     "--trust", "trusted", multiple=True, metavar="MODULE:NAME", help="Let the swarm run this local module."
 )
 strategy_option = click.option("--strategy", default="gossip", show_default=True, help="How peers cooperate.")
+planned_strategy_option = click.option(
+    "--strategy", metavar="TEXT", help="How peers cooperate.  [default: gossip; diloco for a large `text`]"
+)
 codec_option = click.option(
     "--codec",
     type=click.Choice(["auto", "f32", "bf16", "int8"]),

@@ -22,7 +22,6 @@ from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.swarms import OwnData, SwarmFolder, Swarms, new_seed
 from p2ptrain.daemon.trainer import local_settings
 from p2ptrain.net.trust.identity import Identity
-from p2ptrain.planning.costs import UPLINK
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import SHARED, Manifest
 from p2ptrain.strategies import node_setup
@@ -68,10 +67,11 @@ def swarm_for(
     settings: tuple[str, ...],
     data: str | None,
     creating: Sequence[str] = (),
+    strategy: str | None = None,
 ) -> str:
     """Return the id of the swarm to start. The same options resume a swarm; different ones create a new one.
 
-    `creating` holds further options for `swarm create`.
+    `creating` holds further options for `swarm create`. Without `strategy`, any will do.
 
     Raises:
         ConfigError: the settings or the data do not fit the swarm.
@@ -80,12 +80,19 @@ def swarm_for(
     if swarm is None and task is not None:
         same_task = [other for other in swarms.all() if other.manifest().task == task]
         matches = [other for other in same_task if _matches(other, path, settings)]
+        matches = [other for other in matches if strategy in (None, other.manifest().strategy)]
         latest = max(matches, key=lambda other: other.record().joined_at, default=None)
-        folder = latest or _create(home, task, settings, path, creating)
+        named = [f"--strategy={strategy}"] if strategy else []
+        folder = latest or _create(home, task, settings, path, [*creating, *named])
     elif swarm is None and not swarms.all():
         raise ConfigError("no task was given", "add `--task text`, `--task pictures` or `--task table`")
     else:
         folder = swarms.find(swarm)
+        if strategy not in (None, folder.manifest().strategy):
+            raise ConfigError(
+                f"`{folder.manifest().name}` has another strategy, which cannot be changed",
+                "use `--task` without SWARM to create a new swarm",
+            )
         if settings and sorted(settings) != sorted(folder.own_data().typed):
             raise ConfigError(
                 "a swarm's settings, and whether it shares its data, cannot be changed",
@@ -183,17 +190,18 @@ def _with_derived_settings(
     return replace(manifest, task_config=settings)
 
 
-def planned(manifest: Manifest, config: Config, tokens: int | None, uplink: float | None) -> Manifest:
-    """Plan a run on this computer. For `tokens` and `uplink`, see `Wishes`."""
+def planned(
+    manifest: Manifest, config: Config, tokens: int | None, uplink: float, *, has_strategy: bool
+) -> Manifest:
+    """Plan a run on this computer. For the arguments after `config`, see `Wishes`."""
     load_torch()
     from p2ptrain.planning.hardware import this_computer
     from p2ptrain.planning.plan import Wishes, with_plan
 
     local = Setup(task=manifest.task, **local_settings(config))
     with waiting("planning the run"):
-        return with_plan(
-            manifest, this_computer(local), local, Wishes(tokens=tokens, uplink=uplink or UPLINK)
-        )
+        wishes = Wishes(tokens=tokens, uplink=uplink, has_strategy=has_strategy)
+        return with_plan(manifest, this_computer(local), local, wishes)
 
 
 def confirm_sharing(task: str, path: str, yes: bool) -> None:

@@ -6,7 +6,8 @@ from p2ptrain.control.progress import rounded
 from p2ptrain.daemon import settings
 from p2ptrain.daemon.config import Config
 from p2ptrain.daemon.home import Home
-from p2ptrain.planning.costs import Costs
+from p2ptrain.planning import rounds
+from p2ptrain.planning.costs import UPLINK, Costs
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import clean
@@ -16,7 +17,9 @@ from p2ptrain.trainer.data.folders import HUB_PREFIX
 BUDGET = "limits.budget"
 
 
-def founder_lines(manifest: Manifest, config: Config, computers: int = 4) -> list[str]:
+def founder_lines(
+    manifest: Manifest, config: Config, computers: int = 4, uplink: float = UPLINK
+) -> list[str]:
     """Describe a manifest's plan, for one computer, for two and for `computers`."""
     assert manifest.plan is not None
     plan, costs, task = manifest.plan, Costs(manifest), manifest.task_config
@@ -28,6 +31,8 @@ def founder_lines(manifest: Manifest, config: Config, computers: int = 4) -> lis
         ("length", _length(manifest)),
         ("step", f"{lasting(plan.step_s)} on {plan.device}"),
     ]
+    if manifest.task == "text":
+        rows += [("strategy", manifest.strategy + _reason(manifest, uplink))]
     if manifest.tokens:
         times = (
             f"{_hours(costs.seconds(count))} with {count} such computers" for count in sorted({2, computers})
@@ -42,7 +47,7 @@ def founder_lines(manifest: Manifest, config: Config, computers: int = 4) -> lis
         whole = f"{human_bytes(sent)} in a pair's whole run, " if (sent := costs.sent(2)) else ""
         rows += [
             ("traffic", f"none alone; each way {whole}at most {human_bytes(costs.sent_per_day)} a day"),
-            ("exchanges", f"{human_bytes(costs.exchange_bytes)} every {lasting(costs.interval_s)}"),
+            ("exchanges", _exchanges(costs, computers)),
         ]
     else:
         rows += [("traffic", f"none alone; with partners, up to {_limit(config.limits.budget)}")]
@@ -50,6 +55,28 @@ def founder_lines(manifest: Manifest, config: Config, computers: int = 4) -> lis
         rows += [("data", f"each of a pair downloads {human_bytes(costs.downloaded_data(2))}")]
     rows += [("disk", human_bytes(costs.disk(config.limits.data)))]
     return _indented(rows)
+
+
+def _reason(manifest: Manifest, uplink: float) -> str:
+    """Explain the strategy if it is the one that a plan would choose."""
+    assert manifest.plan is not None
+    facts = manifest.plan.parameters, manifest.plan.step_s, uplink
+    bits, is_large = rounds.bits_per_step(*facts), rounds.is_large(*facts)
+    if is_large and manifest.strategy == "gossip" and manifest.task_config.get("data", "own") == "own":
+        return ", as members bring their own files; with --share-data, it would be diloco"
+    if manifest.strategy != ("diloco" if is_large else "gossip"):
+        return ""
+    carried = f"{bits:.2g}" if bits < 10 else f"{bits:.0f}"
+    needed = rounds.DILOCO_BELOW_BITS
+    return f", as the uplink carries {carried} bits per parameter and step; gossip needs {needed:g}"
+
+
+def _exchanges(costs: Costs, computers: int) -> str:
+    pair, many = (
+        f"{human_bytes(costs.exchanged(count))} every {lasting(costs.interval_s(count))}"
+        for count in (2, computers)
+    )
+    return pair if pair == many else f"{pair} in a pair; {many} with {computers} computers"
 
 
 def member_lines(manifest: Manifest, config: Config) -> list[str]:
@@ -73,13 +100,17 @@ def member_lines(manifest: Manifest, config: Config) -> list[str]:
     if manifest.plan is None:
         return _indented([*rows, *(("downloads", one) for one in downloads)])
     costs, plan = Costs(manifest), manifest.plan
-    downloads.append(f"{human_bytes(4 * plan.parameters)} of weights")
+    has_rounds = manifest.strategy == "diloco"
+    downloads.append(f"{'up to ' * has_rounds}{human_bytes(costs.joining_bytes)} of weights")
     if manifest.shares_data:
         downloads.append(
             f"up to {human_bytes(costs.downloaded_data(1))} of data, piece by piece as you train"
         )
     rows += [("" if at else "downloads", one) for at, one in enumerate(downloads)]
     rows.append(("disk", f"about {human_bytes(costs.disk(config.limits.data))}"))
+    if has_rounds:
+        memory = human_bytes(rounds.MEMORY_BYTES * plan.parameters)
+        rows.append(("memory", f"{memory} for the shared weights, besides what training needs"))
     took = f"; the founder's {plan.device} needs {_hours(costs.seconds(1))}" if costs.seconds(1) else ""
     shorter = " alone, and every member shortens that" if manifest.tokens else ""
     return _indented([*rows, ("time", f"{_length(manifest)}{took}{shorter}; leave at any time")])

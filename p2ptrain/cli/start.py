@@ -11,6 +11,7 @@ from p2ptrain.cli.options import (
     DURATION,
     NATURAL,
     RATE,
+    planned_strategy_option,
     set_option,
     share_data_option,
     swarm_data_option,
@@ -44,6 +45,7 @@ PAUSE_HINT = "try 15m, 3h, until 22:00 or until resumed"
 @click.option("--top", is_flag=True, help="Run in the background and open `p2ptrain top`.")
 @click.option("--paused", is_flag=True, help="Start with training paused.")
 @click.option("--task", metavar="TASK", help="Task to train; creates a swarm if none matches.")
+@planned_strategy_option
 @swarm_data_option
 @share_data_option
 @set_option
@@ -73,7 +75,7 @@ def start(
     """Train in SWARM (default: the one joined last).
 
     If you have no swarm yet, this creates a personal one and trains alone until others join. For a text,
-    it chooses the model's size and the run's length, and prints that plan.
+    it chooses the model's size, the run's length and the strategy, and prints that plan.
     """
     if top:
         require_terminal()
@@ -116,7 +118,7 @@ def _prepare_swarm(
     goal = {name: int(options[name]) for name in ("steps", "tokens") if options[name] is not None}
     if len(goal) > 1:
         raise click.UsageError("give --steps or --tokens, not both.")
-    if not (data or goal or options["task_set"] or options["share_data"] or options["server"]):
+    if not (data or goal or any(options[name] for name in ("task_set", "share_data", "server", "strategy"))):
         return swarm
     from p2ptrain.cli import own_data
     from p2ptrain.cli.foreground import DEFAULT_TASK
@@ -129,7 +131,9 @@ def _prepare_swarm(
     typed = own_data.typed_settings(options["task_set"], path, shares=options["share_data"])
     creating = ["--plan", *(f"--{name}={count}" for name, count in goal.items())]
     creating += [*["--yes"] * options["yes"], *([f"--device={device}"] if device else [])]
-    folder = find_swarm(home, own_data.swarm_for(home, swarm, task, typed, data, creating))
+    folder = find_swarm(
+        home, own_data.swarm_for(home, swarm, task, typed, data, creating, options["strategy"])
+    )
     if goal and (folder.manifest().steps, folder.manifest().tokens) != (
         goal.get("steps", 0),
         goal.get("tokens", 0),

@@ -30,10 +30,10 @@ from p2ptrain.cli.options import (
     manifest_fields,
     parse_settings,
     partition_options,
+    planned_strategy_option,
     share_data_option,
     split_settings,
     spread_set_option,
-    strategy_option,
     strategy_set_option,
     swarm_data_option,
     swarm_option,
@@ -53,6 +53,7 @@ from p2ptrain.cli.output import (
 from p2ptrain.cli.succession import owner, succession, vote
 from p2ptrain.control.formatting import human_seconds
 from p2ptrain.daemon.home import Home, lock_home
+from p2ptrain.planning.costs import UPLINK
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import AUTO, SHARED, Manifest
 from p2ptrain.protocol.types import clean, peer_text, short
@@ -74,7 +75,7 @@ def swarm() -> None:
 
 @swarm.command(epilog="\b\nExample:\n  p2ptrain swarm create --task digits --strategy restart --name friends")
 @click.option("--task", default="fashion", show_default=True, help="What to train.")
-@strategy_option
+@planned_strategy_option
 @click.option("--name", help="Name of the swarm.  [default: the task's name]")
 @any_set_option
 @swarm_data_option
@@ -96,13 +97,13 @@ def swarm() -> None:
 @yes_option
 @click.option("--agreed", is_flag=True, hidden=True, help="`start` has asked about sharing.")
 @pass_home
-def create(home: Home, /, task: str, strategy: str, name: str | None, **options: Any) -> None:
+def create(home: Home, /, task: str, name: str | None, **options: Any) -> None:
     """Create a swarm. This computer admits its members."""
     from p2ptrain.cli import own_data, plan
     from p2ptrain.daemon.swarms import OwnData, own_identity
     from p2ptrain.trainer.task import check_known, is_file_task
 
-    identity = own_identity(home)
+    identity, strategy = own_identity(home), options["strategy"] or "gossip"
     allow_local_import(task)
     check_known(task)
     allow_local_import(strategy)
@@ -135,7 +136,11 @@ def create(home: Home, /, task: str, strategy: str, name: str | None, **options:
     folder = own_data.create_swarm(home, identity, manifest, OwnData(path, typed), options["epochs"], planner)
     folder.show(options["visible"])
     if planner is not None:  # shown even with `-q`, which `start` uses
-        warn("\n".join(["the plan:", *plan.founder_lines(folder.manifest(), settings_or_defaults(home))]))
+        lines = plan.founder_lines(
+            folder.manifest(), settings_or_defaults(home), uplink=options["up"] or UPLINK
+        )
+        warn("\n".join(["the plan:", *lines]))
+        strategy = folder.manifest().strategy
         plan.set_budget(home, plan.budget_for(home, folder.manifest()))
         if note := plan.budget_note(folder.manifest(), settings_or_defaults(home)):
             warn(note[0])
@@ -160,7 +165,10 @@ def _planner(
     config = replace(
         config, training=replace(config.training, device=options["device"] or config.training.device)
     )
-    return partial(planned, config=config, tokens=tokens and int(tokens), uplink=options["up"])
+    uplink, has_strategy = options["up"] or UPLINK, options["strategy"] is not None
+    return partial(
+        planned, config=config, tokens=tokens and int(tokens), uplink=uplink, has_strategy=has_strategy
+    )
 
 
 @swarm.command("list", epilog="\b\nExample:\n  p2ptrain swarm list")

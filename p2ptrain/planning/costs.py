@@ -2,6 +2,7 @@
 
 from math import ceil, inf, log2
 
+from p2ptrain.planning import rounds
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.strategy.pacing import BURST, DAY_S
@@ -22,6 +23,9 @@ WEIGHT_COPIES = 18
 """Disk space, in float32 copies of the weights: two checkpoints with optimiser state, and those offered to
 members (measured)."""
 
+ROUNDS_COPIES = 18
+"""The same for `diloco`: checkpoints with the shared weights too, means for replay, and a snapshot."""
+
 FIRST_DATA_BYTES = 5 * 10**6
 """The held-out data and the first shards."""
 
@@ -29,12 +33,27 @@ LOGS_BYTES = 60 * 10**6
 
 
 class Costs:
-    """Estimates for computers like the founder's that train all the time. The manifest must have a plan."""
+    """Estimates for computers like the founder's that train all the time. The manifest must have a plan.
+
+    An exchange of `diloco` is a cycle through all fragments. `exchange_bytes` is that of a large swarm.
+    """
 
     def __init__(self, manifest: Manifest) -> None:
         assert manifest.plan is not None
         self._manifest, self._plan = manifest, manifest.plan
-        self.exchange_bytes = self._plan.parameters * bytes_per_value(manifest)
+        self._has_rounds = manifest.strategy == "diloco"
+        self.exchange_bytes = self.exchanged(None)
+
+    def exchanged(self, computers: int | None) -> float:
+        """What a member sends in one exchange. None stands for any number of computers."""
+        if self._has_rounds:
+            return rounds.cycle_bytes(self._plan.parameters, computers)
+        return self._plan.parameters * bytes_per_value(self._manifest)
+
+    @property
+    def joining_bytes(self) -> int:
+        """The most that a newcomer downloads to get the weights."""
+        return self._plan.parameters * (rounds.CATCH_UP_BYTES if self._has_rounds else 4)
 
     def steps(self, computers: int) -> float | None:
         """Each member's steps; None if the run has no planned length."""
@@ -43,26 +62,37 @@ class Costs:
     def seconds(self, computers: int) -> Seconds | None:
         """The duration of the whole run."""
         training_s = self._training_s(computers)
-        return training_s and START_S + training_s + self._final_bytes(computers) / UPLINK
+        return training_s and START_S + training_s + self._final_s(computers)
 
     def _training_s(self, computers: int) -> Seconds | None:
         overhead, steps = TOGETHER_OVERHEAD if computers > 1 else ALONE_OVERHEAD, self.steps(computers)
         return steps and steps * self._plan.step_s * overhead
 
-    def _final_bytes(self, computers: int) -> int:
+    def _final_s(self, computers: int) -> Seconds:
+        if self._has_rounds and computers > 1:
+            return self._cycle_s(computers)
+        return self._final_bytes(computers) / UPLINK
+
+    def _final_bytes(self, computers: int) -> float:
+        if self._has_rounds:
+            return self.exchanged(computers)
         return FINAL_EXCHANGES * ceil(log2(computers)) * 4 * self._plan.parameters
 
-    @property
-    def interval_s(self) -> Seconds:
+    def interval_s(self, computers: int) -> Seconds:
         """The time between exchanges; 0 if members set their own pace."""
-        return max(self._plan.exchange_s, self._plan.exchange_steps * self._plan.step_s)
+        by_steps = self._plan.exchange_steps * self._plan.step_s
+        return max(by_steps, self._cycle_s(computers) if self._has_rounds else self._plan.exchange_s)
+
+    def _cycle_s(self, computers: int) -> Seconds:
+        """Fewer members send less in a cycle, so the same traffic allows shorter ones."""
+        return max(self._plan.exchange_s * (1 - 1 / computers), computers * rounds.CYCLE_S_PER_MEMBER)
 
     def sent(self, computers: int) -> float | None:
         """Weights that a member sends over the whole run, and also receives; None if that is not planned."""
         seconds = self._training_s(computers)
-        if seconds is None or not self.interval_s:
+        if seconds is None or not self.interval_s(computers):
             return None
-        return self.exchange_bytes * seconds / self.interval_s + self._final_bytes(computers)
+        return self.exchanged(computers) * seconds / self.interval_s(computers) + self._final_bytes(computers)
 
     @property
     def sent_per_day(self) -> float | None:
@@ -87,7 +117,8 @@ class Costs:
         """What a member sends if it takes all the steps, in at most the time that the founder needs alone."""
         by_steps = (self.steps(1) or inf) / max(1, self._plan.exchange_steps)
         by_time = (self.seconds(1) or inf) / self._plan.exchange_s
-        return self.exchange_bytes * min(by_steps, by_time) + self._final_bytes(2)
+        final_bytes = self.exchange_bytes if self._has_rounds else self._final_bytes(2)
+        return self.exchange_bytes * min(by_steps, by_time) + final_bytes
 
     def downloaded_data(self, computers: int) -> float:
         """The swarm's data that a member fetches over the whole run, if it has room to keep it."""
@@ -98,7 +129,7 @@ class Costs:
         """The disk space that a member needs. A cap of 0 is none."""
         data = min(self.downloaded_data(1), data_cap_bytes or inf)
         return (
-            WEIGHT_COPIES * 4 * self._plan.parameters
+            (ROUNDS_COPIES if self._has_rounds else WEIGHT_COPIES) * 4 * self._plan.parameters
             + _number(self._manifest, "base_bytes")
             + data
             + LOGS_BYTES

@@ -7,11 +7,13 @@ from statistics import median
 from msgspec import Struct
 from msgspec.structs import replace
 
+from p2ptrain.planning import rounds
 from p2ptrain.planning import text as text_plan
 from p2ptrain.planning.costs import UPLINK, bytes_per_value
 from p2ptrain.planning.hardware import Hardware
 from p2ptrain.protocol.manifest import SHARED, Manifest, Plan, Settings, read_settings
 from p2ptrain.protocol.types import Seconds
+from p2ptrain.strategies import diloco
 from p2ptrain.strategies.gossip.config import USUAL_STEPS
 from p2ptrain.tasks import text
 from p2ptrain.trainer import device
@@ -21,11 +23,17 @@ from p2ptrain.trainer.task import find, user_code, with_source
 from p2ptrain.trainer.training.autotune import tune
 from p2ptrain.trainer.training.trainer import Trainer
 
+COUNT_TOKENS = ("gossip", "diloco")
+"""The other strategies count each member's steps."""
+
 LINE_SHARE = 0.5
-"""Exchanges take at most this share of it, which leaves room for a video call."""
+"""The exchanges of `gossip` take at most this share of the uplink, which leaves room for a video call."""
 
 EXCHANGE_STEPS_MIN, EXCHANGE_MIN_S = 16, 1.0
 """An exchange costs the trainer about half a step and the daemon 15 ms, so more would slow training."""
+
+EXCHANGE_STEPS_MAX = 10**6
+"""The most that a `Plan` can hold."""
 
 TRIAL_S: Seconds = 2.0
 TRIAL_STEP_MAX_S: Seconds = 10.0
@@ -48,12 +56,14 @@ class Wishes(Struct, frozen=True, kw_only=True):
     uplink: each member's upload speed in bytes a second.
     has_text: whether `--data` was given. Without it, the plan assumes plenty of text.
     is_final: whether the swarm will be created, so that its settings must be complete.
+    has_strategy: whether the user named one. If not, the plan chooses one for the task `text`.
     """
 
     tokens: int | None = None
     uplink: float = UPLINK
     has_text: bool = True
     is_final: bool = True
+    has_strategy: bool = True
 
 
 def with_plan(manifest: Manifest, hardware: Hardware, local: Setup, wishes: Wishes) -> Manifest:
@@ -78,8 +88,11 @@ def with_plan(manifest: Manifest, hardware: Hardware, local: Setup, wishes: Wish
         plan = replace(
             plan, step_bytes=stored / text_bytes * text_plan.BYTES_PER_TOKEN * manifest.step_tokens
         )
+    is_free = not (wishes.has_strategy or manifest.strategy_config or cfg.data == "own")
+    if is_free and rounds.is_large(plan.parameters, plan.step_s, wishes.uplink):
+        manifest = replace(manifest, strategy="diloco")
     plan = with_exchanges(plan, manifest, wishes.uplink)
-    if tokens and manifest.strategy != "gossip" and wishes.tokens is None:  # the others count steps
+    if tokens and manifest.strategy not in COUNT_TOKENS and wishes.tokens is None:
         manifest, tokens = replace(manifest, steps=-(-tokens // manifest.step_tokens)), 0
     manifest = replace(manifest, tokens=tokens, plan=plan)
     manifest.check()
@@ -88,6 +101,11 @@ def with_plan(manifest: Manifest, hardware: Hardware, local: Setup, wishes: Wish
 
 def with_exchanges(plan: Plan, manifest: Manifest, uplink: float) -> Plan:
     """Say how far apart the exchanges of a swarm that trains on text are. `--like` simulates this too."""
+    if manifest.strategy == "diloco":
+        settings = read_settings(diloco.Config, manifest.strategy_config, "the strategy `diloco`")
+        steps = min(settings.interval, EXCHANGE_STEPS_MAX)
+        sending_s = rounds.sending_s(plan.parameters, uplink)
+        return replace(plan, exchange_s=max(sending_s, EXCHANGE_MIN_S), exchange_steps=steps)
     if manifest.strategy != "gossip" or manifest.strategy_config.get("exchange_steps"):
         return plan
     steps = USUAL_STEPS if manifest.task_config.get("data", "own") == "own" else EXCHANGE_STEPS_MIN

@@ -73,6 +73,13 @@ def test_gossip_is_best_on_home_connections() -> None:
     assert best(weights_bytes=1e8) == "gossip"
 
 
+def test_diloco_is_best_only_for_a_large_model_on_one_text() -> None:
+    assert best(weights_bytes=1e8, shares_text=True) == "diloco"
+    assert best(weights_bytes=1e6, shares_text=True) == "gossip"
+    assert advice(weights_bytes=1e8)["diloco"].fit is Fit.POSSIBLE
+    assert advice(weights_bytes=1e11)["diloco"].fit is Fit.POOR
+
+
 def test_slower_links_get_longer_rounds() -> None:
     fast, slow = advice(up=1.25e8, down=1.25e8)["allreduce"], advice()["allreduce"]
     assert fast.settings == {}

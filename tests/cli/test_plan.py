@@ -10,7 +10,7 @@ from p2ptrain.daemon.config import Config, load_config
 from p2ptrain.daemon.home import Home
 from p2ptrain.planning import hardware, plan
 from p2ptrain.planning import text as text_plan
-from p2ptrain.planning.costs import Costs
+from p2ptrain.planning.costs import START_S, Costs
 from p2ptrain.planning.hardware import Hardware, named_card
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.inputs import Trained
@@ -105,11 +105,48 @@ def test_members_of_any_speed_keep_the_plans_distance_between_exchanges(step_s, 
 
 def test_advise_plans_a_large_model_without_building_it(home, monkeypatch):
     monkeypatch.setattr(Llama, "__init__", None)
-    planned = home.call("advise", "text", "--gpu", "RTX 3060", "--json").json["plan"]
+    words = "advise", "text", "--gpu", "RTX 3060", "--strategy", "gossip"
+    planned = home.call(*words, "--json").json["plan"]
     assert (planned["size"], planned["tokens"]) == ("125m", 2_500_000_000)
     assert planned["seconds"]["2"] < 0.6 * planned["seconds"]["1"]
     assert planned["sent_per_day"] == pytest.approx(0.5 * 2.5e6 * 86_400)
-    assert "limits.budget = 144GB" in home.call("advise", "text", "--gpu", "RTX 3060").out
+    assert "limits.budget = 144GB" in home.call(*words).out
+
+
+def test_the_plan_chooses_diloco_where_the_line_is_too_slow_for_gossip(home):
+    def advised(*words):
+        return home.call("advise", "text", "--gpu", "RTX 3060", *words)
+
+    reply = advised("--json").json
+    assert reply["plan"]["strategy"] == reply["advice"][0]["strategy"] == "diloco"
+    assert reply["plan"]["sent_per_day"] == pytest.approx(0.78 * 2.5e6 * 86_400)
+    assert reply["next"].endswith("--tokens 2.5B --strategy diloco")
+    assert "diloco, as the uplink carries 0.16 bits per parameter and step" in advised().out
+    assert "strategy     gossip, as" in advised("--up", "10Gbit", "--down", "10Gbit").out
+    assert "gossip, as members bring their own files" in advised("--set", "data=own").out
+    assert "did you mean `diloco`" in advised("--strategy", "dilocco").err
+
+
+@pytest.mark.parametrize(
+    ("words", "strategy"),
+    [((), "diloco"), (("--strategy", "gossip"), "gossip"), (("--set", "exchange_steps=9"), "gossip")],
+)
+@pytest.mark.usefixtures("laptop")
+def test_a_named_strategy_or_its_setting_overrides_the_plans_choice(home, tmp_path, words, strategy):
+    sharing = "--data", write_story(tmp_path / "a.txt"), "--share-data", "--yes"
+    created = home.call("swarm", "create", "--task", "text", *sharing, "--up", "1Mbit", *words)
+    assert f"strategy {strategy}" in created.out + created.err
+    assert (home.folder.manifest().strategy, home.folder.manifest().steps) == (strategy, 0)
+    assert "another strategy" in home.call("start", "--strategy", "restart").err
+
+
+def test_cycles_of_diloco_cost_a_pair_half_and_end_with_one_more():
+    costs = Costs(replace(LARGE, strategy="diloco"))
+    assert costs.exchanged(2) == costs.exchange_bytes / 2 == pytest.approx(32.2e6, rel=0.01)
+    assert (costs.sent(1), costs.interval_s(2), costs.interval_s(200)) == (0, 50, 200)
+    assert costs.sent(2) == pytest.approx(costs.exchanged(2) * (costs.seconds(2) - START_S) / 50)
+    lines = "\n".join(shown.member_lines(replace(LARGE, strategy="diloco"), Config()))
+    assert all(fact in lines for fact in ("up to 750 MB of weights", "1.0 GB for the shared weights"))
 
 
 @pytest.mark.usefixtures("laptop")

@@ -1,0 +1,42 @@
+"""When a plan prefers `diloco` to `gossip`, and what its cycles cost. Does not import torch."""
+
+from p2ptrain.protocol.types import Seconds
+
+DILOCO_BELOW_BITS = 2.0
+"""With fewer bits of uplink per parameter and step, `gossip` exchanges too rarely to do as well."""
+
+CYCLE_BYTES = 0.5 * 1.03
+"""Per parameter in a large swarm: a contribution and a mean in 2 bits each, with scales and messages."""
+
+CYCLE_STEPS_MIN = 16
+CYCLE_S_PER_MEMBER: Seconds = 1.0
+"""A cycle is never shorter than either."""
+
+LINE_USE = 0.78
+"""The share of the uplink that rounds fill on average."""
+
+CATCH_UP_BYTES = 6
+"""Per parameter: a snapshot of the shared weights, or the most means that members keep for replay."""
+
+MEMORY_BYTES = 8
+"""Per parameter: the shared weights and their momentum."""
+
+
+def bits_per_step(parameters: float, step_s: Seconds, uplink: float) -> float:
+    """Return the bits per parameter that an uplink, in bytes a second, carries during one step."""
+    return 8 * uplink * step_s / max(1, parameters)
+
+
+def is_large(parameters: float, step_s: Seconds, uplink: float) -> bool:
+    """Return whether a model is too large for `gossip` to do as well as `diloco`."""
+    return bits_per_step(parameters, step_s, uplink) < DILOCO_BELOW_BITS
+
+
+def cycle_bytes(parameters: float, computers: int | None = None) -> float:
+    """Return what a member sends in a cycle; its own slice stays at home. None gives the upper bound."""
+    return CYCLE_BYTES * parameters * (1 - 1 / computers if computers else 1)
+
+
+def sending_s(parameters: float, uplink: float, computers: int | None = None) -> Seconds:
+    """Return the length of the shortest cycle that an uplink allows."""
+    return cycle_bytes(parameters, computers) / (LINE_USE * uplink)
