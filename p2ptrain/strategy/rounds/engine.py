@@ -249,7 +249,7 @@ class Rounds:
                 self._included_at = self._ctx.now
             if history.tip.round == self._expected:
                 self._ask()
-            elif me in record.members:
+            elif me in record.members or len(record.members) == 1:  # solo rounds last while it keeps up
                 self._out.send(sender, self._ready())
         self._aggregator.on_record(record)
         self._contributor.on_record(record)
