@@ -28,6 +28,9 @@ Values = npt.NDArray[np.float32]
 BLOCK = 1024
 """Values that share two magnitudes, which adds 1.6 % to their size."""
 
+NO_VALUES = b"\0"
+"""A narrow slice of a tiny model can be empty, but a piece cannot."""
+
 MAGNITUDE_MAX = 1e15
 """Larger values could overflow when they are squared and summed."""
 
@@ -44,6 +47,8 @@ def two_bits(values: Values) -> bytes:
 
     The layout is both magnitudes of each block as bfloat16, then the sign bits, then the bits for "large".
     """
+    if not len(values):
+        return NO_VALUES
     count, blocks = len(values), -(-len(values) // BLOCK)
     sizes = np.zeros((blocks, min(count, BLOCK)), np.float32)
     np.abs(values, out=sizes.reshape(-1)[:count])
@@ -59,6 +64,8 @@ def two_bits(values: Values) -> bytes:
 
 def decode(data: bytes | memoryview, count: int) -> Values:
     """Return the `count` values that `two_bits` encoded. Raises WeightsError if the data cannot be that."""
+    if not count and data == NO_VALUES:
+        return np.zeros(0, np.float32)
     blocks, width, plane = -(-count // BLOCK), min(count, BLOCK), -(-count // 8)
     if len(data) != 4 * blocks + 2 * plane:
         raise WeightsError(f"{len(data)} bytes are not a slice of {count} values")
