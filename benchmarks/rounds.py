@@ -20,21 +20,25 @@ from statistics import mean, median, quantiles
 from typing import NamedTuple
 
 import click
+import psutil
 
 from benchmarks.joining import laboratory, size_of
 from p2ptrain.cli.local_swarm import CONFIG, LocalDaemon
 from p2ptrain.control.api import Status
 from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.journal import events
+from p2ptrain.daemon.swarms import Swarms
+from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.inputs import Trained
 from p2ptrain.protocol.validation import Count
+from p2ptrain.strategies import diloco
 from tests.net import nat_lab
 from tests.net.namespaces import inside
 
 LINE = ("root", "tbf", "rate", "20mbit", "burst", "16kb", "latency", "300ms")
 """The queue is as long as a home router's, so that a full line shows in the ping."""
 
-TASK, BATCH, FRAGMENTS = "tests.daemon.drifting:task", 16, 8
+TASK, BATCH, FRAGMENTS = "tests.daemon.drifting:task", 16, diloco.Config().fragments
 POLL_S, PING_S, PATIENCE_S = 0.25, 0.05, 900.0
 
 SETTINGS = CONFIG.replace('listen = "127.0.0.1"', "map_port = false").replace(
@@ -77,6 +81,16 @@ class Member(LocalDaemon):
         return (int(found[-1][0]), found[-1][1]) if found else (0, "")
 
     @property
+    def journal(self) -> Path:
+        return Swarms(Home(self.home).swarms).find(None).journal
+
+    @property
+    def cpu_s(self) -> tuple[float, ...]:
+        """Of the daemon and of its trainer; 0 for one that has exited."""
+        pids = self.seen.pid, self.seen.trainer_pid
+        return tuple(sum(psutil.Process(pid).cpu_times()[:2]) if pid else 0.0 for pid in pids)
+
+    @property
     def wire_bytes(self) -> int:
         """What the computer has sent, with all headers and acknowledgements."""
         shown = json.loads(self.computer.now("ip", "-s", "-j", "link", "show", "eth0"))
@@ -112,8 +126,9 @@ def swarm(members: Sequence[Member], logs: Path | None, *words: object) -> Itera
 
 
 def _copy_log(member: Member, logs: Path) -> None:
-    with suppress(OSError):
+    with suppress(OSError, P2PTrainError):
         shutil.copy(Home(member.home).log, logs / f"{member.home.name}.log")
+        shutil.copy(member.journal, logs / f"{member.home.name}.journal")
 
 
 @contextmanager
@@ -179,7 +194,7 @@ def traffic(before: Sequence[Mark], after: Sequence[Mark], parameters: int) -> d
 
 def share_in_steps(member: Member, step_s: float) -> float:
     """Return the share of a stopped member's last run that it waited for its imagined GPU."""
-    found = events(next(member.home.glob("swarms/*/journal")))
+    found = events(member.journal)
     (began, first), *_, (ended, last) = [(at, one) for at, one in found if isinstance(one, Trained)]
     return round((last.samples - first.samples) / BATCH * step_s / (ended - began), 3)
 
@@ -189,7 +204,7 @@ def main() -> None:
     pass
 
 
-logs_option = click.option("--logs", type=click.Path(path_type=Path), help="Keep the daemons' logs here.")
+logs_option = click.option("--logs", type=click.Path(path_type=Path), help="Keep logs and journals here.")
 
 
 @main.command()
@@ -214,8 +229,10 @@ def line(
         with swarm(members, logs, "--task", TASK, "--strategy", "diloco", "--steps", steps, *settings):
             wait(members, lambda one: one.shared[0])
             first, victim = marks_after(members, 1), members[-1]
+            cpu_before = members[0].cpu_s
             with pinging(members[2].computer, lab.internet) as pings:
                 steady = marks_after(members, cycles)
+            cpu_s = [new - old for old, new in zip(cpu_before, members[0].cpu_s, strict=True)]
             click.echo(members[2].command("status") + members[2].command("peers"), err=True)
             victim.kill()
             marks_after(members[:-1], 1)
@@ -232,6 +249,7 @@ def line(
             "steady": traffic(first, steady, parameters),
             "with_the_return": traffic(first, last, parameters),
             "ping_ms": {"median": round(median(pings), 1), "p95": round(quantiles(pings, n=20)[-1], 1)},
+            "cores_of_daemon_and_trainer": [round(one / (steady[0].at - first[0].at), 3) for one in cpu_s],
             "back_in_rounds_s": round(back_s),
             "disk_mb": disk,
             "ends": [f"round {one.shared[0]}: {one.shared[1]}" for one in members],
