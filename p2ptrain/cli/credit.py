@@ -6,7 +6,7 @@ import click
 
 from p2ptrain.cli.context import find_swarm, node_identity, pass_home
 from p2ptrain.cli.output import confirm, json_option, say, table, warn, write_json
-from p2ptrain.control.formatting import human_bytes, human_seconds, is_helper
+from p2ptrain.control.formatting import checked, human_bytes, human_seconds, is_helper
 from p2ptrain.control.svg import badge
 from p2ptrain.daemon.config import load_config
 from p2ptrain.daemon.credit import CreditFiles, read_checked, write_checked
@@ -41,8 +41,8 @@ def credit(
 ) -> None:
     """Show what members have contributed.
 
-    Other members time how long they keep taking in your work, and sign for it. To opt out, run
-    `p2ptrain config set credit false`.
+    Other members time how long they keep taking in your work, spot-check it if they can, and sign for it.
+    To opt out, run `p2ptrain config set credit false`.
     """
     if click.get_current_context().invoked_subcommand:
         return
@@ -52,20 +52,29 @@ def credit(
         return row.weeks.get(everyone.week, Figures()) if week else row.total
 
     rows = [row for row in everyone.rows if card in (None, row.card)]
-    rows.sort(key=lambda row: -figures(row).training_s)
+    rows.sort(key=lambda row: (-figures(row).checked, -figures(row).training_s))
     if json_file is not None:
         write_json({"week": everyone.week, "own": own, "rows": rows}, json_file)
         return
-    _show_own(own)
+    is_checked = any(row.total.checked for row in everyone.rows)
+    _show_own(own, is_checked)
     helpers, rows = [row for row in rows if is_helper(row)], [row for row in rows if not is_helper(row)]
     lines = [
-        [str(place), row.name + " (you)" * (row == own.row), row.id[:8], row.card, *_cells(figures(row))]
+        [
+            str(place),
+            row.name + " (you)" * (row == own.row),
+            row.id[:8],
+            row.card,
+            *_cells(figures(row), is_checked),
+        ]
         for place, row in enumerate(rows, start=1)
         if show_all or place <= ROWS_SHOWN or row == own.row
     ]
     title = f"members in {everyone.week}" if week else "members in total"
-    heading = ["", title, "id", "card", *COLUMNS]
-    click.echo("\n" + (table([heading, *lines], "r   rrrr") if rows else "no members to list"))
+    heading = ["", title, "id", "card", *["checked"] * is_checked, *COLUMNS]
+    click.echo(
+        "\n" + (table([heading, *lines], "r   rrrr" + "r" * is_checked) if rows else "no members to list")
+    )
     if len(lines) < len(rows):
         say(f"{len(rows) - len(lines)} more; --all lists them")
     if helpers:
@@ -174,14 +183,16 @@ def _files(folder: SwarmFolder) -> CreditFiles:
 def _read(home: Home, folder: SwarmFolder) -> tuple[OwnCredit, CreditTable]:
     """Read what the daemon last saved, so that the command also works without it."""
     files, unix_s = _files(folder), wall_clock().timestamp()
-    store = CreditStore(BOOTSTRAP_BYTES_MAX, saved=files.records())
+    store = CreditStore(
+        BOOTSTRAP_BYTES_MAX, saved=files.records(), example_tokens=folder.manifest().example_tokens
+    )
     collector = CreditCollector(files.book(), store, None, lambda: unix_s)
     collector.name, collector.enabled = node_identity(home)[0], load_config(home.config).credit
     collector.record()
     return collector.view(0.0), store.table(unix_s, folder.revoked().__contains__)
 
 
-def _show_own(own: OwnCredit) -> None:
+def _show_own(own: OwnCredit, is_checked: bool) -> None:
     row = own.row
     if own.moved_to:
         click.echo(f"your credit has moved to the computer {own.moved_to[:8]}")
@@ -191,13 +202,18 @@ def _show_own(own: OwnCredit) -> None:
         click.echo("no credit yet: it starts when this computer trains with another member")
     else:
         periods = [*row.weeks.items(), ("total", row.total)]
-        click.echo(
-            table([["your credit", *COLUMNS], *([name, *_cells(one)] for name, one in periods)], " rrrr")
-        )
+        heading = ["your credit", *["checked"] * is_checked, *COLUMNS]
+        lines = [[name, *_cells(one, is_checked)] for name, one in periods]
+        click.echo(table([heading, *lines], " rrrr" + "r" * is_checked))
         if row.unconfirmed_s:
             say(f"another {human_seconds(row.unconfirmed_s)} of training has fewer than three witnesses")
 
 
-def _cells(figures: Figures) -> list[str]:
+def _cells(figures: Figures, is_checked: bool = False) -> list[str]:
     times = map(human_seconds, (figures.training_s, figures.online_s))
-    return [*times, f"{figures.examples:,}", human_bytes(figures.served_bytes)]
+    return [
+        *[checked(figures)] * is_checked,
+        *times,
+        f"{figures.examples:,}",
+        human_bytes(figures.served_bytes),
+    ]

@@ -13,7 +13,7 @@ from p2ptrain.control.claims import limit as limit
 from p2ptrain.control.claims import speed as speed
 from p2ptrain.control.claims import times_as_fast as times_as_fast
 from p2ptrain.node.lifecycle import NodeView
-from p2ptrain.swarm.credit import CreditRow, OwnCredit
+from p2ptrain.swarm.credit import CreditRow, Figures, OwnCredit
 
 T = TypeVar("T")
 
@@ -125,10 +125,27 @@ def credit(own: OwnCredit | None, facts_max: int = 3) -> str:
     if own.row is None:
         return "peers have taken in your work; figures follow" if own.taken_in else ""
     total = own.row.total
-    facts = [f"{human_seconds(total.training_s)} of training"] if total.training_s else []
+    facts = [f"{checked(total)} checked"] if total.checked else []
+    facts += [f"{human_seconds(total.training_s)} of training"] if total.training_s else []
     facts += [f"{human_bytes(total.served_bytes)} served"] if total.served_bytes else []
     facts.append(f"{human_seconds(total.online_s)} online")
     return ", ".join(facts[:facts_max]) + ("" if own.row.confirmed else " (unconfirmed)")
+
+
+def checked(figures: Figures) -> str:
+    """Format the work that passed spot checks, as in `2.5 million tokens`."""
+    if figures.checked_tokens:
+        return f"{rounded(figures.checked_tokens)} tokens"
+    return f"{rounded(figures.checked)} examples" if figures.checked else "0"
+
+
+def rounded(count: int) -> str:
+    """Format a count, from a million to three significant digits."""
+    value = float(f"{count:.3g}")
+    for size, word in ((1e12, "trillion"), (1e9, "billion"), (1e6, "million")):
+        if value >= size:
+            return f"{value / size:g} {word}"
+    return f"{count:,}"
 
 
 def is_helper(row: CreditRow) -> bool:

@@ -5,6 +5,7 @@ from datetime import datetime, timedelta
 
 from p2ptrain.control.api import Progress, Status
 from p2ptrain.control.formatting import human_seconds, number, percent
+from p2ptrain.control.formatting import rounded as rounded
 
 TEXT_TASKS = ("text", "shakespeare")
 """Their loss is the cross-entropy of a token in nats, whose exponential is the perplexity."""
@@ -28,15 +29,6 @@ def progress_of(status: Status) -> Progress:
         is_text=status.swarm.task in TEXT_TASKS,
         is_finished=node.state == "finished",
     )
-
-
-def rounded(count: int) -> str:
-    """Format a count, from a million to three significant digits."""
-    value = float(f"{count:.3g}")
-    for size, word in ((1e12, "trillion"), (1e9, "billion"), (1e6, "million")):
-        if value >= size:
-            return f"{value / size:g} {word}"
-    return f"{count:,}"
 
 
 def share_done(progress: Progress) -> str:

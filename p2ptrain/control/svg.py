@@ -8,7 +8,7 @@ from itertools import groupby
 from markupsafe import Markup
 from msgspec import Struct
 
-from p2ptrain.control.formatting import display_width, human_seconds
+from p2ptrain.control.formatting import checked, display_width, human_seconds
 from p2ptrain.protocol.types import clean
 from p2ptrain.swarm.credit import CreditRow
 
@@ -209,7 +209,9 @@ def _short(value: float) -> str:
 def badge(row: CreditRow, swarm: str) -> str:
     """Return an image that needs no script, style sheet or other file."""
     label = f"{clean(row.name)} in {clean(swarm)}"
-    value = f"{human_seconds(row.total.training_s)} of training{'' if row.confirmed else ' (unconfirmed)'}"
+    total = row.total
+    value = f"{checked(total)} checked" if total.checked else f"{human_seconds(total.training_s)} of training"
+    value += "" if row.confirmed else " (unconfirmed)"
     title, left = escape(f"{label}: {value}"), _width(label)
     return (
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{left + _width(value)}" height="20" role="img" '

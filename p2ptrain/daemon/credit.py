@@ -162,7 +162,8 @@ class CreditService:
         self._trains, self._devices = trains, devices
         self._files = CreditFiles(folder, identity, logger.warning)
         bytes_max, setup = MEMBER_BYTES_MAX if trains else BOOTSTRAP_BYTES_MAX, driver.node.setup
-        self._store = CreditStore(bytes_max, folder.record().boots, self._files.records())
+        tokens = setup.manifest.example_tokens
+        self._store = CreditStore(bytes_max, folder.record().boots, self._files.records(), tokens)
         self._collector = CreditCollector(self._files.book(), self._store, setup.settings, _unix_s)
         self._refresh()
         self._background = Background()

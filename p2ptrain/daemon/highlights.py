@@ -145,7 +145,9 @@ def summarise(before: Tally, after: Tally, milestones: tuple[Milestone, ...]) ->
         facts.append(f"accuracy went from {100 * old:.1f} % to {100 * new:.1f} %")
     if after.samples > before.samples:
         facts.append(f"this computer trained on {after.samples - before.samples:,} examples")
-    if (examples := after.credit.examples - before.credit.examples) > 0:
+    if (examples := after.credit.checked - before.credit.checked) > 0:
+        facts.append(f"{examples:,} of your examples passed peers' checks")
+    elif (examples := after.credit.examples - before.credit.examples) > 0:
         facts.append(f"peers credited you with {examples:,} examples")
     elif (served := after.credit.served_bytes - before.credit.served_bytes) > 0:
         facts.append(f"peers downloaded {human_bytes(served)} of weights from you")

@@ -103,6 +103,12 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         return 0
 
     @property
+    def example_tokens(self) -> int:
+        """Tokens in one example; 0 if `step_tokens` is."""
+        context = self.task_config.get("context")
+        return context if self.step_tokens and isinstance(context, int) else 0
+
+    @property
     def swarm_steps(self) -> int:
         """The steps of all members together that reach `tokens`; 0 without that goal."""
         return -(-self.tokens // self.step_tokens) if self.step_tokens else 0

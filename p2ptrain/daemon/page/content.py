@@ -121,6 +121,7 @@ def _template() -> jinja2.Template:
     )
     environment.filters.update(
         text=_text,
+        checked=formatting.checked,
         rounded=progress.rounded,
         perplexity=progress.perplexity,
         image_url=_image_url,

@@ -10,17 +10,21 @@ CARDS = ("none", "cpu", "apple", "gpu", "gpu-small", "gpu-medium", "gpu-large")
 
 
 class Figures(Struct, frozen=True, gc=False):
-    """The two times are credit. The two amounts cannot be verified, and affect no rank.
+    """Checked work and the two times are credit. The rest cannot be verified, and affects no rank.
 
     examples: trained on, by the member's own count.
     served_bytes: the weights that peers say they downloaded.
     training_s: the part of `online_s` in which peers kept taking in new weights from the member.
+    checked: the examples that passed other members' spot checks; 0 in a swarm that has none.
+    checked_tokens: the same in tokens; 0 unless the task is `text`.
     """
 
     examples: int = 0
     online_s: int = 0
     served_bytes: int = 0
     training_s: int = 0
+    checked: int = 0
+    checked_tokens: int = 0
 
 
 class CreditRow(Struct, frozen=True, gc=False):
@@ -29,7 +33,7 @@ class CreditRow(Struct, frozen=True, gc=False):
     id: names the credit, whatever the member's name or computer. `peer` is its present computer.
     card: the card class that the member declares. It affects no figure.
     weeks: recent ISO weeks in UTC, such as `2026-W52`.
-    confirmed: whether the times have three witnesses. In a swarm too small for that, they have one.
+    confirmed: whether the credit has three witnesses. In a swarm too small for that, they have one.
     unconfirmed_s: training time beyond a confirmed `total` that has fewer witnesses.
     """
 
@@ -44,7 +48,7 @@ class CreditRow(Struct, frozen=True, gc=False):
 
 
 class CreditTable(Struct, frozen=True):
-    """The current week, and the members' credit with the most training time first."""
+    """The current week, and the members' credit with the most checked work, then training time, first."""
 
     week: str
     rows: tuple[CreditRow, ...] = ()

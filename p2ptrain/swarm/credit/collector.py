@@ -157,7 +157,8 @@ def _best_of(newest_first: dict[bytes, Receipt]) -> list[bytes]:
     week = max((period for receipt in receipts for period in receipt.tallies), default=TOTAL)
     for period in (TOTAL, week, week - 1):
         columns = zip(*[receipt.tallies.get(period, NOTHING) for receipt in receipts], strict=True)
-        for values, signers in zip(columns, SIGNERS, strict=False):
+        *rest, checked = list(zip(columns, SIGNERS, strict=False)) or [((0,), 0)]
+        for values, signers in (checked, *rest):  # the first is sure to find room
             needed = min(signers, len(values) - values.count(0))
             least = sorted(values)[-needed]
             if (missing := needed - sum(values[one] >= least for one in chosen)) > 0:

@@ -7,7 +7,7 @@ each time, so two dishonest witnesses cannot lift it above what an honest one si
 import hashlib
 from calendar import isleap
 from collections.abc import Callable, Iterable, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import chain, islice
 from typing import Annotated, NamedTuple, TypeVar
 
@@ -53,15 +53,20 @@ Chain = Annotated[bytes, Meta(max_length=limits.CERTIFICATE_BYTES_MAX)]
 
 
 class Tally(NamedTuple):
-    """One period's running totals. `allowed_ms` is how far `training_ms` may run, and is 0 for a week."""
+    """One period's running totals. `allowed_ms` is how far `training_ms` may run, and is 0 for a week.
+
+    `checked` counts the examples that passed spot checks. It is not sent while it is 0, so that members who
+    do not know it can read the receipts of every swarm that they can join.
+    """
 
     training_ms: Natural = 0
     online_ms: Natural = 0
     allowed_ms: Natural = 0
     served_bytes: Natural = 0
+    checked: Natural = 0
 
 
-SIGNERS = Tally(QUORUM, QUORUM, 1, 1)
+SIGNERS = Tally(QUORUM, QUORUM, 1, 1, QUORUM)
 """The witnesses needed for each total. Under a coordinator, only one peer receives a member's weights."""
 
 NOTHING = Tally()
@@ -172,6 +177,9 @@ class CreditCodec:
         self.open_receipt = lru_cache(maxsize=128)(self._open_receipt)
 
     def sign(self, statement: CreditStatement) -> bytes:
+        if isinstance(statement, Receipt):
+            sent = {period: one if one.checked else one[:-1] for period, one in statement.tallies.items()}
+            statement = msgspec.structs.replace(statement, tallies=sent)
         body = msgspec.msgpack.encode(statement)
         return self._signer.sign(DOMAINS[type(statement)] + self._swarm + body) + body
 
@@ -242,25 +250,28 @@ def week_name(week: int) -> str:
     return f"{year}-W{day // 7 + 1:02}"
 
 
-def row_of(proven: ProvenRecord, *, confirmed: bool) -> CreditRow:
+def row_of(proven: ProvenRecord, *, confirmed: bool, example_tokens: int = 0) -> CreditRow:
     record, signed = proven.record, proven.signed.values()
     furthest = largest(*(one.get(TOTAL, NOTHING) for one in signed))
     claimed_s = furthest.training_ms // 1000 if furthest.allowed_ms else 0
 
-    def figures(period: int, training_s_max: int) -> Figures:
+    def figures(period: int, training_s_max: int, checked_max: int) -> Figures:
         tallies = (one.get(period, NOTHING) for one in signed)
         tally = confirmed_by(signed, period) if confirmed else largest(*tallies)
+        checked = min(tally.checked, checked_max)
         return Figures(
             examples=record.trained.get(period, 0),
             online_s=tally.online_ms // 1000,
             served_bytes=min(tally.served_bytes, record.sent.get(period, 0)),
             training_s=min(tally.training_ms // 1000, training_s_max),
+            checked=checked,
+            checked_tokens=min(FIGURE_MAX, checked * example_tokens),
         )
 
-    total, weeks = figures(TOTAL, claimed_s), {}
+    total, weeks = figures(TOTAL, claimed_s, FIGURE_MAX), {}
     for week in sorted(dict.fromkeys(chain(*signed))):
         if week != TOTAL and is_kept(week, week_of(record.at)):
-            weeks[week_name(week)] = figures(week, total.training_s)
+            weeks[week_name(week)] = figures(week, total.training_s, total.checked)
     more = claimed_s - total.training_s
     card = record.card if record.card in CARDS else "none"
     origin, peer = peer_text(proven.origin), peer_text(record.author)
@@ -270,7 +281,10 @@ def row_of(proven: ProvenRecord, *, confirmed: bool) -> CreditRow:
 class CreditStore:
     """Records by author. `cursor` counts the changes, whose order does not affect the table."""
 
-    def __init__(self, bytes_max: int, boot: int = 0, saved: Iterable[StoredRecord] = ()) -> None:
+    def __init__(
+        self, bytes_max: int, boot: int = 0, saved: Iterable[StoredRecord] = (), example_tokens: int = 0
+    ) -> None:
+        self._row_of = partial(row_of, example_tokens=example_tokens)
         self.cursor = self.size_bytes = 0
         self.records: dict[PeerId, StoredRecord] = {}
         self._bytes_max, self._boot = bytes_max, boot
@@ -288,7 +302,7 @@ class CreditStore:
         """Store a record if it is its author's newest."""
         record, digest = proven.record, hashlib.blake2b(proven.raw, digest_size=16).digest()
         if self.lacks(version := RecordVersion(record.author, record.serial, digest)):
-            rows = row_of(proven, confirmed=True), row_of(proven, confirmed=False)
+            rows = self._row_of(proven, confirmed=True), self._row_of(proven, confirmed=False)
             self._put(StoredRecord(version, len(record.transfers), record.hidden, *rows, proven.raw))
 
     def changes(self, last: StoreChanges) -> StoreChanges:
@@ -344,5 +358,5 @@ class CreditStore:
             self._remove(ranked.pop().version.author)
 
 
-def _rank(row: CreditRow) -> tuple[int, int, str]:
-    return -row.total.training_s, -row.total.online_s, row.id
+def _rank(row: CreditRow) -> tuple[int, int, int, str]:
+    return -row.total.checked, -row.total.training_s, -row.total.online_s, row.id

@@ -1,18 +1,32 @@
 """Times other members by this node's clock, and records what it receives from each.
 
 Downloaded weights are followed through every `Combine`. They are taken in once they reach the local weights
-or are published as part of a result, so strategies need no code for credit.
+or are published as part of a result, so strategies need no code for credit. Pieces of shared weights are
+taken in by `Aggregate` and `Apply`.
 """
 
 import math
 from collections.abc import Callable, Iterable
 from itertools import chain
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, get_args
 
 from msgspec import Struct
 
 from p2ptrain.protocol import inputs, limits
-from p2ptrain.protocol.effects import Adopt, Combine, Effect, Fetch, Note, Publish, Reduce, Stage
+from p2ptrain.protocol.audit import Vouch
+from p2ptrain.protocol.effects import (
+    Adopt,
+    Aggregate,
+    Apply,
+    Combine,
+    Effect,
+    Fetch,
+    Note,
+    Publish,
+    Pull,
+    Reduce,
+    Stage,
+)
 from p2ptrain.protocol.messages import News
 from p2ptrain.protocol.types import OWN, PeerId, Ref, Seconds, remember
 from p2ptrain.swarm.credit.records import (
@@ -21,6 +35,7 @@ from p2ptrain.swarm.credit.records import (
     NOTHING,
     TOTAL,
     WEEK_S,
+    Counts,
     ProvenRecord,
     Tallies,
     Tally,
@@ -43,11 +58,15 @@ SLOWEST_BYTES_PER_MS = 25
 """A large model gets the time to send it at this rate instead, which is under half of the default budget."""
 
 
+Request = Fetch | Pull | Reduce | Stage | Aggregate
+
+
 class Debt(Struct):
     """What a peer has given since its last receipt, and when it was last told so."""
 
     is_taken_in: bool = False
     served_bytes: int = 0
+    checked: int = 0
     told_at: Seconds = -math.inf
 
 
@@ -61,6 +80,7 @@ class WorkMeter:
 
     Attributes:
         finished_at: when this node's run ended. Without a trainer it cannot tell, and times no training.
+        waiting: each peer's examples that this node has seen but not judged yet.
     """
 
     def __init__(
@@ -71,11 +91,12 @@ class WorkMeter:
         owes: Callable[[PeerId, Debt], None],
     ) -> None:
         self.debts: dict[PeerId, Debt] = {}
+        self.waiting: dict[PeerId, int] = {}
         self.finished_at = -math.inf
         self.now: Seconds = 0.0
         self.me, self._trained, self._owes = me, trained, owes
         self._blob_bytes = self._samples = 0
-        self._requests: dict[str, Fetch | Reduce | Stage] = {}
+        self._requests: dict[str, Request] = {}
         self._seen: dict[Ref, None] = {}
         self._authors: dict[Ref, tuple[PeerId, ...]] = {}
         """Of weights that have arrived but are not taken in yet."""
@@ -86,11 +107,15 @@ class WorkMeter:
             inputs.Trained: self._on_trained,
             inputs.Staged: self._on_staged,
             inputs.Fetched: self._on_fetched,
+            inputs.Pulled: self._on_pulled,
+            inputs.Encoded: self._on_encoded,
             inputs.Published: lambda event: remember(self._seen, event.blob, None, TRACKED_MAX),
             inputs.Reduced: self._on_reduced,
-            **dict.fromkeys((Fetch, Reduce, Stage), self._on_request),
+            **dict.fromkeys(get_args(Request), self._on_request),
             **dict.fromkeys((Adopt, Publish), lambda effect: self._use(self._sources_of([effect.ref]))),
             Combine: self._on_combine,
+            Apply: self._on_apply,
+            Vouch: self._on_vouch,
             Note: self._on_note,
         }
         if is_search:
@@ -119,8 +144,8 @@ class WorkMeter:
         if note.event == "finished":
             self.finished_at = self.now
 
-    def _on_request(self, effect: Fetch | Reduce | Stage) -> None:
-        key = effect.blob if isinstance(effect, Fetch) else effect.tag
+    def _on_request(self, effect: Request) -> None:
+        key = effect.blob if isinstance(effect, Fetch | Pull) else effect.tag
         remember(self._requests, key, effect, TRACKED_MAX)
 
     def _on_fetched(self, event: inputs.Fetched) -> None:
@@ -130,6 +155,28 @@ class WorkMeter:
         remember(self._seen, event.blob, None, TRACKED_MAX)
         remember(self._authors, event.blob, fetch.sources[:1], TRACKED_MAX)
         self._owe(event.source, served_bytes=fetch.size_bytes)
+
+    def _on_pulled(self, event: inputs.Pulled) -> None:
+        pull = self._requests.pop(event.blob, None)
+        if isinstance(pull, Pull) and pull.sources and event.blob not in self._seen:
+            remember(self._seen, event.blob, None, TRACKED_MAX)
+            remember(self._authors, event.blob, pull.sources[:1], TRACKED_MAX)
+            self._owe(pull.sources[0], served_bytes=pull.size_bytes)
+
+    def _on_encoded(self, event: inputs.Encoded) -> None:
+        mean = self._requests.pop(event.tag, None)
+        if isinstance(mean, Aggregate):
+            self._use(self._sources_of(mean.parts[at][1] for at in event.used))
+
+    def _on_apply(self, effect: Apply) -> None:
+        if effect.has_sent:  # a member that catches up takes old means from whoever has them
+            self._use(self._sources_of(blob for _, blob in effect.means))
+
+    def _on_vouch(self, effect: Vouch) -> None:
+        for work in effect.work:
+            remember(self.waiting, work.peer, work.waiting, TRACKED_MAX)
+            if work.passed:
+                self._owe(work.peer, checked=work.passed)
 
     def _on_reduced(self, event: inputs.Reduced) -> None:
         ring = self._requests.pop(event.tag, None)
@@ -175,13 +222,16 @@ class WorkMeter:
             for author in self._authors.pop(source):
                 self._owe(author, is_taken_in=True)
 
-    def _owe(self, peer: PeerId, *, is_taken_in: bool = False, served_bytes: int = 0) -> None:
+    def _owe(
+        self, peer: PeerId, *, is_taken_in: bool = False, served_bytes: int = 0, checked: int = 0
+    ) -> None:
         if peer == self.me:
             return
         debt = self.debts.get(peer) or Debt()
         if is_taken_in and not debt.is_taken_in:
             debt.is_taken_in, debt.told_at = True, -math.inf
         debt.served_bytes += served_bytes
+        debt.checked += checked
         remember(self.debts, peer, debt, TRACKED_MAX)
         self._owes(peer, debt)
 
@@ -202,6 +252,7 @@ class Witness:
     def __init__(self, meter: WorkMeter) -> None:
         self._meter = meter
         self._last: dict[PeerId, LastReceipt] = {}
+        self._checked: dict[tuple[PeerId, PeerId], Counts] = {}
 
     def forget(self, peer: PeerId) -> None:
         """Stop the clock for a peer that is not connected."""
@@ -216,6 +267,9 @@ class Witness:
         debt = meter.debts.pop(peer, Debt())
         periods = sorted(dict.fromkeys(chain((TOTAL, week), *proven.signed.values())))
         tallies = {one: baseline(proven.signed, meter.me, one) for one in periods if is_kept(one, week)}
+        checked = self._add_checked(
+            proven, {one: tallies[one].checked for one in (TOTAL, week)}, debt.checked
+        )
         own = last.tallies.get(TOTAL, NOTHING)
         allowed_ms = max(own.allowed_ms, tallies[TOTAL].allowed_ms)
         if debt.is_taken_in:
@@ -234,6 +288,7 @@ class Witness:
                 max(shown.online_ms, before.online_ms + int(1000 * (end - start))),
                 allowed_ms,
                 max(shown.served_bytes, before.served_bytes) + served_bytes,
+                max(shown.checked, checked.get(period, 0)),
             )
             tallies[period] = Tally(*[min(FIGURE_MAX, total) for total in totals])
 
@@ -243,3 +298,15 @@ class Witness:
             advance(week - 1, since, monday, 0)
         remember(self._last, peer, LastReceipt(proven.origin, now, tallies), TRACKED_MAX)
         return tallies
+
+    def _add_checked(self, proven: ProvenRecord, shown: Counts, more: int) -> Counts:
+        """Return this witness's own sums of the examples that passed.
+
+        Work passes late and in lumps, which other witnesses may have signed for already. So a sum catches up
+        with what is `shown` only as far as nothing of that still waits here.
+        """
+        key = proven.record.author, proven.origin
+        before, waiting = self._checked.get(key, {}), self._meter.waiting.get(key[0], 0)
+        sums = {one: max(before.get(one, 0) + more, total - waiting) for one, total in shown.items()}
+        remember(self._checked, key, sums, TRACKED_MAX)
+        return sums

@@ -255,10 +255,19 @@ class Selection:
 
 
 class TrainingSelection(Selection):
-    """A peer's training examples. They may change between rounds, but their number does not."""
+    """A peer's training examples. They may change between rounds, but their number does not.
 
-    def __init__(self, source: BatchLoader, partition: Partition | GroupedPartition) -> None:
+    part_of: returns any slot's indices in the `source`; None if they change.
+    """
+
+    def __init__(
+        self,
+        source: BatchLoader,
+        partition: Partition | GroupedPartition,
+        part_of: Callable[[int], Tensor] | None = None,
+    ) -> None:
         super().__init__(source, partition.training(0))
+        self.source, self.part_of = source, part_of
         self._partition = partition
         self.balance = partition.balance
 
@@ -273,6 +282,7 @@ class StreamSelection(Selection):
     def __init__(self, stream: ShardStream, device: torch.device, collate: Collate | None) -> None:
         super().__init__(BatchLoader(stream, device, collate), torch.arange(0))
         self._stream, self._position = stream, 0
+        self.data, self.device, self.collate = stream.data, device, collate
 
     def __len__(self) -> int:
         return len(self._stream)
@@ -324,18 +334,22 @@ def split(
     test = BatchLoader(load(task, cfg, "test"), device, task.collate)
     labels = train.labels() if setup.by_class else None
     groups, holds_out = train.groups, task.validation is None
-    partition = (
-        Partition(len(train), setup, setup.slot, labels, holds_out)
-        if groups is None
-        else GroupedPartition(groups, setup, setup.slot, labels, holds_out)
-    )
+
+    def partition_of(slot: int) -> Partition | GroupedPartition:
+        if groups is None:
+            return Partition(len(train), setup, slot, labels, holds_out)
+        return GroupedPartition(groups, setup, slot, labels, holds_out)
+
+    def part_of(slot: int) -> Tensor:
+        return (partition_of(slot) if (slot - setup.slot) % setup.parts else partition).training()
+
+    partition = partition_of(setup.slot)
     everything = alike = permutation(len(test), "test", setup.seed)
     if labels is not None:
         alike = everything[match_frequencies(test.labels()[everything], labels[partition.training()])]
     validation = Selection(train, partition.validation) if holds_out else shuffled("validation")
-    return Splits(
-        TrainingSelection(train, partition), validation, Selection(test, everything), Selection(test, alike)
-    )
+    training = TrainingSelection(train, partition, part_of if setup.formation == "static" else None)
+    return Splits(training, validation, Selection(test, everything), Selection(test, alike))
 
 
 def load(task: Task, cfg: Any, split: str) -> Examples:

@@ -99,7 +99,7 @@ class ShardStream:
     """One member's examples by their position in its `ShardOrder`. `notify` gets messages for the user."""
 
     def __init__(self, data: ShardedData, seed: int, slot: int, notify: Callable[[str], None]) -> None:
-        self._data, self._notify = data, notify
+        self.data, self._notify = data, notify
         self._order = ShardOrder(data.counts.tolist(), seed, slot, data.mix)
         self._changed = Condition()
         self._wanted: Sequence[int] = ()
@@ -129,7 +129,7 @@ class ShardStream:
             P2PTrainError: no shard can be used.
         """
         with self._changed:
-            self._wanted = self._order.shards(first, last, max(1, AHEAD // self._data.mix))
+            self._wanted = self._order.shards(first, last, max(1, AHEAD // self.data.mix))
             self._held = {shard: self._held[shard] for shard in self._wanted if shard in self._held}
             if len(self._held) < len(self._wanted) and not self._is_loading:
                 self._is_loading, self._error = True, None
@@ -160,7 +160,7 @@ class ShardStream:
         deadline = time.monotonic() + (PATIENCE_S if waits and not self._is_replacing else 0.0)
         while True:
             try:
-                rows, self._is_replacing = self._data.open(shard), False
+                rows, self._is_replacing = self.data.open(shard), False
                 return rows
             except (supply.UnavailableError, ManifestError) as error:
                 is_invalid = isinstance(error, ManifestError)
@@ -171,9 +171,9 @@ class ShardStream:
             time.sleep(RETRY_S)
 
     def _spare(self, shard: int, cause: ConfigError | ManifestError) -> Rows | None:
-        for other in self._data.spares(shard):
+        for other in self.data.spares(shard):
             try:
-                rows = self._data.open(other)
+                rows = self.data.open(other)
             except (supply.UnavailableError, ManifestError):
                 continue
             self._notify(f"training on shard {other} in place of shard {shard}: {cause.message}")

@@ -12,6 +12,7 @@ from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.inputs import Layer
 from p2ptrain.protocol.types import Ranges
 from p2ptrain.trainer import recipe as recipes
+from p2ptrain.trainer.data.assigned import assigned_data
 from p2ptrain.trainer.data.loader import Selection
 from p2ptrain.trainer.device import CapturedGradient, FindGradient
 from p2ptrain.trainer.layers import LayerChain, model_input
@@ -37,6 +38,7 @@ from p2ptrain.trainer.training.step_rules import (
     StepRule,
     strip_prefix,
 )
+from p2ptrain.trainer.weights.evaluate import evaluating
 from p2ptrain.trainer.weights.vector import Vector
 
 PREFETCH_STEPS = 2
@@ -60,6 +62,7 @@ class Trainer:
     Attributes:
         net: the model, left in training mode.
         find_gradient: accumulates a prepared batch's gradient, possibly through a CUDA graph.
+        assigned: finds other members' examples; None if that is impossible.
         batch_size: the task's examples per step. A `Train` may ask for another number.
         step: optimiser steps this node has taken in total.
         lr_scale: multiplies the task's learning rate.
@@ -84,6 +87,8 @@ class Trainer:
         size = self._recipe.batch_size
         self._order = examples.batch_order(size, setup.seed, setup.slot)
         self.batch_size, self.epoch_steps = self._order.batch_size, self._order.epoch_steps
+        is_own = task.inspect is not None and getattr(cfg, "data", "own") == "own"
+        self.assigned = None if is_own else assigned_data(examples, setup.seed, size)
         randomness.reseed(derive_seed("start", setup.seed))
         self.net = task.model(cfg).to(device)
         self.net.train()
@@ -336,6 +341,14 @@ class Trainer:
         loss = loss if weight == 1.0 else loss * weight
         loss.backward()  # type: ignore[no-untyped-call]
         return loss.detach()
+
+    def gradient_of(self, batch: Any) -> Tensor:
+        """Return a batch's gradient until the next step. Evaluation mode keeps the buffers unchanged."""
+        self.vector.gradient.zero_()
+        with evaluating(self.net), torch.enable_grad():
+            self.add_gradient(self._task.prepared(self._cfg, batch, False))
+        self.vector.settle()
+        return self.vector.gradient
 
     def mean_loss(self, batch: Any, net: nn.Module) -> Tensor:
         """Return the task's mean loss for `net` on a prepared batch."""

@@ -1,0 +1,48 @@
+"""The effects of the spot check, which tests whether members trained on their assigned examples."""
+
+from msgspec import Struct
+
+from p2ptrain.protocol.effects import Effect, Span
+from p2ptrain.protocol.types import BlobId, PeerId
+
+
+class Claim(Struct, frozen=True):
+    """A member says that its pieces come from training on `count` examples of its order, from `first` on.
+
+    pieces: one for each slice of the `Audit`; None where it sent none.
+    slot: whoever passes the effect to the trainer fills this in from the member's certificate.
+    """
+
+    peer: PeerId
+    first: int
+    count: int
+    pieces: tuple[BlobId | None, ...]
+    slot: int | None = None
+
+
+class Audit(Effect, frozen=True):
+    """Compare pieces with the gradient of one claimed example each, and of `controls` others.
+
+    Reply: `Audited`. `slices` holds a fragment and a span each. The same `seed` draws the same examples.
+    """
+
+    tag: str
+    seed: int
+    fragments: int
+    slices: tuple[tuple[int, Span], ...]
+    claims: tuple[Claim, ...]
+    controls: int
+
+
+class Work(Struct, frozen=True):
+    """A member's examples that have just passed, and those that still wait for a verdict."""
+
+    peer: PeerId
+    passed: int
+    waiting: int
+
+
+class Vouch(Effect, frozen=True):
+    """Put this work on the next receipts. Credit only observes it, so there is nothing to carry out."""
+
+    work: tuple[Work, ...]
