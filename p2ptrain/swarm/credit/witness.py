@@ -13,7 +13,6 @@ from typing import Any, NamedTuple, get_args
 from msgspec import Struct
 
 from p2ptrain.protocol import inputs, limits
-from p2ptrain.protocol.audit import Vouch
 from p2ptrain.protocol.effects import (
     Adopt,
     Aggregate,
@@ -28,6 +27,7 @@ from p2ptrain.protocol.effects import (
     Stage,
 )
 from p2ptrain.protocol.messages import News
+from p2ptrain.protocol.spot_check import Vouch
 from p2ptrain.protocol.types import OWN, PeerId, Ref, Seconds, remember
 from p2ptrain.swarm.credit.records import (
     FIGURE_MAX,

@@ -121,5 +121,5 @@ class AssignedShards:
         if supply.daemon is None:
             load()
         else:
-            Thread(target=load, name="audit", daemon=True).start()
+            Thread(target=load, name="spot check", daemon=True).start()
         return loaded

@@ -8,8 +8,8 @@ import pytest
 from p2ptrain.control import formatting
 from p2ptrain.control.svg import badge
 from p2ptrain.protocol import inputs
-from p2ptrain.protocol.audit import Vouch, Work
 from p2ptrain.protocol.effects import WHOLE, Aggregate, Apply, Pull
+from p2ptrain.protocol.spot_check import Vouch, Work
 from p2ptrain.protocol.types import peer_text
 from p2ptrain.swarm.credit import Figures
 from p2ptrain.swarm.credit.records import SIGNATURE_BYTES, TOTAL, CreditStore, Tally

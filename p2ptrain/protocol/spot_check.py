@@ -9,7 +9,7 @@ from p2ptrain.protocol.types import BlobId, PeerId
 class Claim(Struct, frozen=True):
     """A member says that its pieces come from training on `count` examples of its order, from `first` on.
 
-    pieces: one for each slice of the `Audit`; None where it sent none.
+    pieces: one for each slice of the `SpotCheck`; None where it sent none.
     slot: whoever passes the effect to the trainer fills this in from the member's certificate.
     """
 
@@ -20,10 +20,10 @@ class Claim(Struct, frozen=True):
     slot: int | None = None
 
 
-class Audit(Effect, frozen=True):
+class SpotCheck(Effect, frozen=True):
     """Compare pieces with the gradient of one claimed example each, and of `controls` others.
 
-    Reply: `Audited`. `slices` holds a fragment and a span each. The same `seed` draws the same examples.
+    Reply: `SpotChecked`. `slices` holds a fragment and a span each. The same `seed` draws the same examples.
     """
 
     tag: str
