@@ -8,7 +8,7 @@ from itertools import islice
 
 from p2ptrain.daemon.logs import logger
 from p2ptrain.daemon.swarms import SwarmFolder
-from p2ptrain.net.trust.certificates import SwarmVerifier
+from p2ptrain.net.trust.certificates import SwarmVerifier, read_chain
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import RemoteProtocolError
 from p2ptrain.protocol.messages import Contact, Message
@@ -82,6 +82,10 @@ class ContactBook:
             contact = self._opener.open_statement(self._raw[peer]).message
             return contact if isinstance(contact, Contact) else None
         return None
+
+    def slot_of(self, peer: PeerId) -> int | None:
+        """Return the slot in a peer's certificate, which decides its examples."""
+        return read_chain(contact.certificate).slot if (contact := self.of(peer)) else None
 
     def name(self, prefix: str) -> str:
         """Return the name of the peer with this id prefix, or an empty string."""

@@ -43,6 +43,7 @@ from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.messages import Contact
 from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.signed_envelope import VERSION, Opener, Sealer, version_of
+from p2ptrain.protocol.spot_check import SpotCheck, Vouch
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds, plural, short
 from p2ptrain.trainer.data.row_names import pack, unpack
 from p2ptrain.trainer.process.messages import ExportRowNames
@@ -97,6 +98,7 @@ class Driver:
     Attributes:
         on_connect: called when a peer connects.
         on_disconnect: called with the reason when a connection closes or a dial fails.
+        slot_of: returns the slot in a peer's certificate, if that is known.
         observers: each is called with every input and its effects.
     """
 
@@ -114,6 +116,7 @@ class Driver:
         self.trainer: TrainerProcess
         self.on_connect: Callable[[PeerId], None] = lambda _: None
         self.on_disconnect: Callable[[PeerId, str], None] = lambda *_: None
+        self.slot_of: Callable[[PeerId], int | None] = lambda _: None
         self.observers: list[Callable[[Seconds, Input, list[Effect]], None]] = []
         self._sealer = sealer
         self._opener = opener
@@ -152,6 +155,8 @@ class Driver:
             Remember: self._store_contact,
             SetTimer: self._set_timer,
             Note: self._note,
+            SpotCheck: lambda effect: self._to_trainer(effect.with_slots(self.slot_of)),
+            Vouch: lambda _: None,
         }
 
     # -- inputs --------------------------------------------------------------------------------------

@@ -31,7 +31,16 @@ EVENT_CHARS_MAX = 500
 
 logger = logging.getLogger("p2ptrain")
 
-QUIET = ("saved", "averaged", "shared", "exchange_failed", "peer_down", "fetch_failed", "checked")
+QUIET = (
+    "saved",
+    "averaged",
+    "shared",
+    "exchange_failed",
+    "peer_down",
+    "fetch_failed",
+    "checked",
+    "spot_checked",
+)
 """Routine events, which are logged but not shown in the terminal."""
 
 ACTIVITY = ("saved", "averaged", "shared", "peer_down", "checked")
@@ -171,6 +180,7 @@ SENTENCES: Mapping[str, tuple[str, ...]] = {
     "identity_used_elsewhere": ("another computer is using this node's identity",),
     "trainer_ready": ("the trainer is ready: {parameters} parameters, step {step}",),
     "trainer_lost": ("the trainer exited: {reason}",),
+    "spot_checked": ("spot-checked other members' work: {scores}",),
     "saved": ("saved step {step}",),
     "tested": ("on test data: loss {loss}, accuracy {accuracy}",),
     "thinned": ("out of disk space: deleted {count} older sets of weights kept for peers",),

@@ -34,6 +34,7 @@ from p2ptrain.protocol.effects import (
 from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import Contact, Report
+from p2ptrain.protocol.spot_check import SpotCheck
 from p2ptrain.protocol.types import OWN, PeerId
 from p2ptrain.strategy.contract import Context, Event, Rules, Strategy, tested_on
 from p2ptrain.strategy.speedup import Transferred
@@ -152,7 +153,7 @@ class StrategyRunner:
         is_training = self.state is State.TRAINING
         return [effect] if is_training else self._to_strategy(inputs.LearnFailed(effect.tag, self.state))
 
-    def _ask_trainer(self, effect: TrainerRequest | SharedRequest) -> list[Effect]:
+    def _ask_trainer(self, effect: TrainerRequest | SharedRequest | SpotCheck) -> list[Effect]:
         if not self._has_trainer:
             return self._to_strategy(inputs.LearnFailed(effect.tag, TRAINER_STOPPED))
         self.trainer_lifetime.used_at = self._context.now
@@ -221,7 +222,7 @@ class StrategyRunner:
 GRANTS: dict[type[Effect], Callable[[StrategyRunner, Any], list[Effect]]] = {
     Train: StrategyRunner._train,
     Stage: StrategyRunner._take_stage,
-    **dict.fromkeys(get_args(TrainerRequest | SharedRequest), StrategyRunner._ask_trainer),
+    **dict.fromkeys(get_args(TrainerRequest | SharedRequest | SpotCheck), StrategyRunner._ask_trainer),
     Fetch: StrategyRunner._fetch,
     Drop: lambda node, effect: node._blobs.drop(effect.blob),
     Reduce: StrategyRunner._reduce,

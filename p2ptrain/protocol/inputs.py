@@ -114,6 +114,7 @@ class TrainerReady(Input, frozen=True, omit_defaults=True):
         that another peer supplies.
     is_muon: whether the optimiser is Muon, whose steps have a fixed length.
     batch: the task's examples per step; 0 if the trainer ignores `Train.batch`.
+    can_check: whether it can find the examples that other members are assigned, for a `SpotCheck`.
     """
 
     step: int
@@ -128,6 +129,7 @@ class TrainerReady(Input, frozen=True, omit_defaults=True):
     has_answers: bool = True
     is_muon: bool = False
     batch: int = 0
+    can_check: bool = False
 
 
 class TrainerLost(Input, frozen=True):
@@ -268,6 +270,19 @@ class Checked(Input, frozen=True):
 
     tag: str
     has_passed: bool
+
+
+class SpotChecked(Input, frozen=True):
+    """A score for each claim: about 0 without training on its examples, and None if those cannot be had.
+
+    seconds: spent on gradients and downloads.
+    is_waiting: shards are still downloading, so there are no scores. Repeat the effect later.
+    """
+
+    tag: str
+    scores: tuple[float | None, ...] = ()
+    seconds: Seconds = 0.0
+    is_waiting: bool = False
 
 
 class LearnFailed(Input, frozen=True):

@@ -1,6 +1,9 @@
 """The effects of the spot check, which tests whether members trained on their assigned examples."""
 
+from collections.abc import Callable
+
 from msgspec import Struct
+from msgspec.structs import replace
 
 from p2ptrain.protocol.effects import Effect, Span
 from p2ptrain.protocol.types import BlobId, PeerId
@@ -21,7 +24,7 @@ class Claim(Struct, frozen=True):
 
 
 class SpotCheck(Effect, frozen=True):
-    """Compare pieces with the gradient of one claimed example each, and of `controls` others.
+    """Compare pieces with the gradient of one claimed example each, and of 3 or more `controls`.
 
     Reply: `SpotChecked`. `slices` holds a fragment and a span each. The same `seed` draws the same examples.
     """
@@ -32,6 +35,9 @@ class SpotCheck(Effect, frozen=True):
     slices: tuple[tuple[int, Span], ...]
     claims: tuple[Claim, ...]
     controls: int
+
+    def with_slots(self, slot_of: Callable[[PeerId], int | None]) -> "SpotCheck":
+        return replace(self, claims=tuple(replace(one, slot=slot_of(one.peer)) for one in self.claims))
 
 
 class Work(Struct, frozen=True):

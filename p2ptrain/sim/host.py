@@ -22,6 +22,7 @@ from p2ptrain.protocol.signed_envelope import (
     Verified,
     remember,
 )
+from p2ptrain.protocol.spot_check import Vouch
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds, SwarmId
 from p2ptrain.sim.faults import Faults, claim
 from p2ptrain.sim.likeness import enlarged
@@ -321,6 +322,7 @@ LOCAL_HANDLERS: Handlers = {
     Note: Host._note,
     Sign: Host._sign,
     Drop: Host._drop,
+    Vouch: lambda *_: None,
     Remember: Host._remember,
 }
 """Effects go to the trainer by default. `World` adds the handlers that involve other hosts."""

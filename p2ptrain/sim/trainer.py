@@ -26,6 +26,7 @@ from p2ptrain.protocol.effects import (
     is_mixing,
 )
 from p2ptrain.protocol.inputs import Evaluated, Input, Layer, Trained, TrainerReady
+from p2ptrain.protocol.spot_check import SpotCheck
 from p2ptrain.protocol.types import OWN, BlobId, Ranges, Ref, Seconds, Slot
 from p2ptrain.sim.faults import Poison
 
@@ -161,7 +162,7 @@ class SimTrainer:
             self._fragments = effect.fragments
         if self._todo and touches_own(effect):
             self._catch_up(now)
-        if self._deferred and type(effect) not in (Train, Halt, Drop, Discard):
+        if self._deferred and type(effect) not in (Train, Halt, Drop, Discard, SpotCheck):
             self._run_deferred(math.inf)
         if type(effect) is Train:
             self._since = self._since if self._todo else now
@@ -177,6 +178,8 @@ class SimTrainer:
                 self._finish()
         else:
             delay = self._evaluation_s(effect) if type(effect) is Evaluate else 0.0
+            if type(effect) is SpotCheck:
+                delay = self.whole_step_s * (len(effect.claims) + effect.controls) / max(1, self._ready.batch)
             self._mixing_s += delay if delay and is_mixing(effect) else 0.0
             reply = self._learner.perform(effect)
             if type(reply) is Evaluated and reply.examples:

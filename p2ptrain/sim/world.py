@@ -20,6 +20,7 @@ from p2ptrain.protocol.effects import Dial, Fetch, Halt, Hangup, Pull, Reduce, S
 from p2ptrain.protocol.inputs import Budgeted, FetchFailed, PeerDown, PeerUp
 from p2ptrain.protocol.messages import Message
 from p2ptrain.protocol.signed_envelope import ENVELOPE_BYTES, MessageCodec, StatementCache, Verified
+from p2ptrain.protocol.spot_check import SpotCheck
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds
 from p2ptrain.sim.collectives import SimPipelines, SimRings
 from p2ptrain.sim.faults import RUBBISH_SHARE, Faults, poison_of
@@ -114,6 +115,7 @@ class World(Timeline):
             Fetch: self._on_fetch,
             Pull: self.transfers.start,
             Throttle: lambda host, effect: self.transfers.uplink(host).throttle(effect.bytes_per_s),
+            SpotCheck: lambda host, effect: host.learn(effect.with_slots(lambda it: self.hosts[it].number)),
             Halt: self._on_halt,
             Dial: lambda host, effect: self.connect(host, effect.peer),
             Hangup: lambda host, effect: self.hang_up(host, effect.peer),

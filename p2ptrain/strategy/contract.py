@@ -32,6 +32,7 @@ from p2ptrain.protocol.inputs import (
     Reduced,
     ReduceFailed,
     Shared,
+    SpotChecked,
     Staged,
     TimerFired,
     Trained,
@@ -87,6 +88,7 @@ Event = (
     | Reduced
     | ReduceFailed
     | Shared
+    | SpotChecked
     | Staged
     | TimerFired
     | Told

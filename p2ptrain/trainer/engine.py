@@ -17,6 +17,7 @@ from p2ptrain.protocol import effects, inputs, limits
 from p2ptrain.protocol.effects import OptimizerState
 from p2ptrain.protocol.errors import P2PTrainError, WeightsError
 from p2ptrain.protocol.manifest import AUTO
+from p2ptrain.protocol.spot_check import SpotCheck
 from p2ptrain.protocol.types import OWN, BlobId, Ref, Seconds, Slot
 from p2ptrain.trainer.data.loader import Selection
 from p2ptrain.trainer.data.row_names import are_names, unpack
@@ -30,6 +31,7 @@ from p2ptrain.trainer.shared.weights import PREFIX as SHARED
 from p2ptrain.trainer.shared.weights import SharedWeights
 from p2ptrain.trainer.training.autotune import tune
 from p2ptrain.trainer.training.pipeline_stage import PipelineStage, start_stage
+from p2ptrain.trainer.training.spot_check import begin_spot_check
 from p2ptrain.trainer.training.step_rules import resolve_guide
 from p2ptrain.trainer.training.trainer import Trainer
 from p2ptrain.trainer.weights import packing
@@ -145,6 +147,7 @@ class Engine:
         lacks_labels = self._columns is not None and not self._columns.has_answers
         own = self._trainer if isinstance(self._trainer, Trainer) else None
         is_muon, batch = (own.is_muon, own.batch_size) if own else (False, 0)
+        ready = msgspec.structs.replace(ready, can_check=own is not None and own.assigned is not None)
         return msgspec.structs.replace(ready, has_answers=not lacks_labels, is_muon=is_muon, batch=batch)
 
     def perform(self, effect: TrainerEffect) -> Outcome | None:
@@ -260,6 +263,9 @@ class Engine:
         self._trainer.vector.settle()
         if isinstance(effect, effects.SharedEffect):
             return self.shared.begin(effect)
+        if isinstance(effect, SpotCheck):
+            job = begin_spot_check(self._trainer, effect, self.shared.read_piece, self._clock)
+            return lambda: _or_failed(effect, job)
         self.shared.settle(waits=not isinstance(effect, effects.Train | effects.Halt | effects.Drop))
         match effect:
             case effects.Fresh():

@@ -9,6 +9,7 @@ from p2ptrain.protocol.inputs import Encoded
 from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.types import PeerId, Seconds, remember
 from p2ptrain.strategy.contract import Told
+from p2ptrain.strategy.rounds.judge import Delivery, Judge
 from p2ptrain.strategy.rounds.member import Member
 from p2ptrain.strategy.rounds.messages import (
     CONTRIBUTION_BYTES_MAX,
@@ -30,6 +31,11 @@ class Part:
     examples: int
     update: Piece
     raw: bytes
+    samples: int
+
+    @property
+    def delivery(self) -> Delivery:
+        return Delivery(self.update, self.examples, self.samples)
 
 
 @dataclass
@@ -54,6 +60,7 @@ class Aggregator:
         self._duty: Duty | None = None
         self._early: dict[PeerId, tuple[Told, Contribution]] = {}
         self._proofs: dict[int, Proof] = {}
+        self._judge = Judge(member)
 
     def on_record(self, record: Record) -> None:
         ctx, early = self._ctx, self._early
@@ -81,7 +88,8 @@ class Aggregator:
         if update is None or not member.fits(update, slice_) or len(told.raw) > CONTRIBUTION_BYTES_MAX:
             return self._on_delivered(duty, sender, None, False)
         duty.awaited[sender] = True
-        then = partial(self._on_delivered, duty, sender, Part(max(1, message.examples), update, told.raw))
+        part = Part(max(1, message.examples), update, told.raw, message.samples)
+        then = partial(self._on_delivered, duty, sender, part)
         return member.pieces.pull(update, [sender], duty.record.deadline_s + 1, member.proof_rounds, then)
 
     def on_peer_down(self, peer: PeerId) -> None:
@@ -125,6 +133,8 @@ class Aggregator:
         own, carried = duty.parts.get(me), tuple(duty.parts[peer].raw for peer in senders if peer != me)
         proof = Proof(record.round, mean, own and own.update, own.examples if own else 0, carried)
         remember(self._proofs, record.round, proof, member.proof_rounds)
+        delivered = {senders[at]: duty.parts[senders[at]].delivery for at in used}
+        self._judge.on_mean(record, record.slices[duty.index].span, delivered)
         holds = bits_of([record.members.index(senders[at]) for at in used])
         examples = min(sum(duty.parts[senders[at]].examples for at in used), 2**53)
         self._out.send(

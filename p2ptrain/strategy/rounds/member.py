@@ -67,13 +67,22 @@ class Member:
     history: History
     work: Work = field(default_factory=Work)
     since: list[int] = field(default_factory=list)
+    can_check: bool = False
 
     @classmethod
     def of(cls, ctx: Context, rule: Rule, ready: TrainerReady) -> "Member":
         fragments, out = max(1, min(rule.fragments, ready.parameters // FRAGMENT_VALUES_MIN)), Outbox(ctx.me)
         history = History(REPLAY_CYCLES * fragments)
         return cls(
-            ctx, rule, ready.parameters, fragments, out, Pieces(ctx, out), history, since=[0] * fragments
+            ctx,
+            rule,
+            ready.parameters,
+            fragments,
+            out,
+            Pieces(ctx, out),
+            history,
+            since=[0] * fragments,
+            can_check=ready.can_check,
         )
 
     @property

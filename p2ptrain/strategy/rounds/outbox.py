@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from p2ptrain.protocol.effects import Effect, Evaluate, Send, SetTimer, SharedRequest
 from p2ptrain.protocol.inputs import Input, TimerFired
 from p2ptrain.protocol.messages import Message
+from p2ptrain.protocol.spot_check import SpotCheck
 from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.strategy.contract import Event, Told
 
@@ -37,7 +38,9 @@ class Outbox:
         else:
             self._effects.append(Send(to, message))
 
-    def ask(self, effect: SharedRequest | Evaluate, kind: type[T], then: Callable[[T | None], None]) -> None:
+    def ask(
+        self, effect: SharedRequest | Evaluate | SpotCheck, kind: type[T], then: Callable[[T | None], None]
+    ) -> None:
         """Give a request a tag of its own. `then` gets the trainer's reply, or None if it failed."""
         self._count += 1
         tag = f"{TAG}{self._count}"

@@ -20,18 +20,16 @@ from p2ptrain.trainer.data.loader import (
     StreamSelection,
     TrainingSelection,
 )
-from p2ptrain.trainer.seeds import derive_seed
 from p2ptrain.trainer.shards import supply
 from p2ptrain.trainer.shards.order import Place, ShardOrder
 from p2ptrain.trainer.shards.stream import Rows, ShardedData
 
 
 class Wanted(NamedTuple):
-    """The example at a `position` of a slot's order; or, with a `control` seed, a random one like it."""
+    """The example at a `position` of a slot's order."""
 
     slot: int
     position: int
-    control: int | None = None
 
 
 class Found(NamedTuple):
@@ -68,14 +66,12 @@ class AssignedParts:
         return Found([self._take(parts[one.slot], one) for one in wanted])
 
     def _take(self, part: Tensor, one: Wanted) -> Any:
-        if one.control is not None:
-            return self._source.take(part[[derive_seed("control", one.control) % len(part)]])
         order = BatchOrder(len(part), self._batch_size, self._seed, one.slot)
         return self._source.take(part[order.run(one.position, 1)])
 
 
 class AssignedShards:
-    """The swarm's shards. A control comes from its example's shard: it is alike, and needs no download."""
+    """The swarm's shards, which a thread fetches. None is replaced by another."""
 
     def __init__(self, data: ShardedData, seed: int, device: torch.device, collate: Collate | None) -> None:
         self._data, self._seed, self._device, self._collate = data, seed, device, collate
@@ -93,11 +89,9 @@ class AssignedShards:
         return Found([self._take(rows.get(place.shard), place) for place in places], seconds)
 
     def _place(self, one: Wanted) -> Place:
-        counts = self._data.counts
-        place = ShardOrder(counts.tolist(), self._seed, one.slot, self._data.mix).place(one.position)
-        if one.control is None:
-            return place
-        return place._replace(row=derive_seed("control", one.control) % int(counts[place.shard]))
+        return ShardOrder(self._data.counts.tolist(), self._seed, one.slot, self._data.mix).place(
+            one.position
+        )
 
     def _take(self, rows: Rows | None, place: Place) -> Any:
         if rows is None:

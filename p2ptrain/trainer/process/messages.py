@@ -40,12 +40,14 @@ from p2ptrain.protocol.inputs import (
     Published,
     Saved,
     Shared,
+    SpotChecked,
     Staged,
     Trained,
     TrainerReady,
 )
 from p2ptrain.protocol.manifest import CLASSES, KEEP, Formation, Manifest, Settings
 from p2ptrain.protocol.messages import Natural
+from p2ptrain.protocol.spot_check import SpotCheck
 from p2ptrain.protocol.types import BlobId, Ranges, Ref, Slot
 
 HEAD_BYTES = 4
@@ -62,10 +64,10 @@ Duty = Annotated[float, Meta(gt=0, le=1)]
 
 TrainerEffect = (
     Fresh | Train | Stage | Halt | Evaluate | Combine | Adopt | Publish | Match | Checkpoint | Drop
-) | SharedEffect
+) | (SharedEffect | SpotCheck)
 Outcome = (
     TrainerReady | Trained | Staged | Evaluated | Combined | Adopted | Published | Saved | LearnFailed
-) | (Shared | Encoded | Checked)
+) | (Shared | Encoded | Checked | SpotChecked)
 """The node inputs that an engine produces."""
 
 _encoder = msgspec.msgpack.Encoder()

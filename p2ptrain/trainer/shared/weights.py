@@ -93,6 +93,9 @@ class SharedWeights:
     def _is_busy(self) -> bool:
         return bool(self._queue) or self._lock.locked()
 
+    def read_piece(self, blob: BlobId) -> bytes:
+        return self._pieces.read(blob)
+
     def state(self) -> dict[str, Any]:
         """Return arrays for a checkpoint, which later steps do not change. All jobs must be settled."""
         arrays: dict[str, Any] = {}
