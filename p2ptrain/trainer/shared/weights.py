@@ -101,6 +101,9 @@ class SharedWeights:
             self.settle()
             yield
 
+    def read_piece(self, blob: BlobId) -> bytes:
+        return self._pieces.read(blob)
+
     def state(self) -> dict[str, Any]:
         """Return arrays for a checkpoint, which later steps do not change. Call it while `settled`."""
         arrays: dict[str, Any] = {}
