@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from p2ptrain.daemon.page import server
 from p2ptrain.daemon.page.content import PageFacts, render
 from p2ptrain.daemon.page.summary import AgreedProgress, CurvePoint
-from p2ptrain.swarm.credit import CreditRow
+from p2ptrain.swarm.credit import CreditRow, Figures
 from tests.page.helpers import HOSTILE, facts_with, fetch, jpeg, serving
 
 PLAIN = facts_with("plain")
@@ -85,6 +85,12 @@ def test_a_bootstrap_has_no_row_among_those_that_train() -> None:
     rows = (*PLAIN.credit.rows, CreditRow("b" * 52, "b" * 52, "the-server", "none"))
     table, _, rest = html(replace(PLAIN, credit=replace(PLAIN.credit, rows=rows))).partition("</table>")
     assert ("the-server" in table, "the-server" in rest) == (False, True)
+
+
+def test_checked_work_is_shown_only_where_there_is_some() -> None:
+    row = replace(PLAIN.credit.rows[0], total=Figures(checked=50_000, checked_tokens=3_200_000))
+    assert "3.2 million tokens" in html(replace(PLAIN, credit=replace(PLAIN.credit, rows=(row,))))
+    assert "Checked" not in html(PLAIN)
 
 
 def test_a_public_invite_needs_no_script() -> None:

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from p2ptrain.cli import bench, simulated
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol.effects import Note
+from p2ptrain.protocol.inputs import Checked
 from p2ptrain.protocol.spot_check import SpotCheck
 from p2ptrain.protocol.types import short
 from p2ptrain.sim.faults import Poison
@@ -51,6 +52,8 @@ def train(scenario: Scenario, cheats: list[str]) -> Training:
     world = build(scenario, partial(TorchLearner, scenario.manifest))
     for cheat, host in zip(reversed(cheats), reversed(world.hosts.values()), strict=False):
         CHEATS[cheat](host, world)
+        # An honest screen would soon refuse the means, which no longer resemble the member's own updates.
+        host.learner._engine.shared._screen = lambda effect: Checked(effect.tag, True)
     return record(world, time_limit(scenario))
 
 

@@ -117,7 +117,8 @@ class Judge:
         held = [piece for pieces in case.pieces for piece in pieces.values()]
         for piece in filter(member.pieces.holds, held):
             member.pieces.keep(piece.blob, member.proof_rounds)
-        if case.is_asking or (0 <= turn < member.fragments - 1 and len(case.slices) < member.fragments):
+        # Rounds overlap, so one may come a little late. One from far back belongs to another history.
+        if case.is_asking or (abs(turn) < member.fragments - 1 and len(case.slices) < member.fragments):
             return None
         case.asked_at = self._ctx.now if case.asked_at is None else case.asked_at
         if self._ctx.now - case.asked_at > PATIENCE_S or not all(map(member.pieces.holds, held)):

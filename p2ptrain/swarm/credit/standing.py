@@ -6,8 +6,8 @@ from statistics import median_high
 EXPECTED, SCORE_MAX = 0.8, 3.5
 """A score adds its excess over the first to the evidence. It counts up to the second, whatever the model."""
 
-FAILED, PASSED, EVIDENCE_MAX = -1.0, 2.5, 6.0
-"""Bounds and threshold of the evidence. They are near, so that a change of conduct soon shows."""
+FAILED, PASSED, EVIDENCE_MAX = -4.0, 2.5, 6.0
+"""Bounds and threshold of the evidence. The floor outlasts the weak scores of a run's first steps (measured)."""
 
 SLACK = 2
 """Work passes at up to this many times the examples per round that were checked."""
