@@ -7,7 +7,7 @@ EXPECTED, SCORE_MAX = 0.8, 3.5
 """A score adds its excess over the first to the evidence. It counts up to the second, whatever the model."""
 
 FAILED, PASSED, EVIDENCE_MAX = -4.0, 2.5, 6.0
-"""Bounds and threshold of the evidence. The floor outlasts the weak scores of a run's first steps (measured)."""
+"""Bounds and threshold of the evidence. The floor outlasts a run's weak first scores (measured)."""
 
 SLACK = 2
 """Work passes at up to this many times the examples per round that were checked."""

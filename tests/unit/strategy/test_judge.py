@@ -26,7 +26,7 @@ def scored(effect, _):
 def judged(answer=scored, can_check=True, start=0, **agreed):
     """Return the examples that passed and the checks that were asked for, in rounds of a second."""
     ctx = SimpleNamespace(me=ME, now=0.0, rng=Random(1), manifest=Manifest(name="j", task="text", **agreed))
-    member = Member.of(ctx, Config(), TrainerReady(0, 0, 1000, 1000, can_check=can_check))
+    member = Member.of(ctx, Config(fragments=8), TrainerReady(0, 0, 1000, 1000, can_check=can_check))
     judge, passed, checks, gone = Judge(member), Counter(), [], set()
     for number in range(ROUNDS):
         ctx.now, member.work.samples = float(number), PACE * number

@@ -5,13 +5,14 @@ from random import Random
 import msgspec
 import pytest
 
+from p2ptrain.cli.credit import _show_own
 from p2ptrain.control import formatting
 from p2ptrain.control.svg import badge
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import WHOLE, Aggregate, Apply, Pull
 from p2ptrain.protocol.spot_check import Vouch, Work
 from p2ptrain.protocol.types import peer_text
-from p2ptrain.swarm.credit import Figures
+from p2ptrain.swarm.credit import Figures, OwnCredit
 from p2ptrain.swarm.credit.records import SIGNATURE_BYTES, TOTAL, CreditStore, Tally
 from p2ptrain.swarm.credit.standing import Standing
 from tests.sim.credit import codec_of
@@ -76,7 +77,7 @@ def test_new_judges_continue_the_total():
     assert [one.checked for one in (row.total, *row.weeks.values())] == [200, 200]
 
 
-def test_checked_work_decides_the_rank_and_is_shown_in_tokens():
+def test_checked_work_decides_the_rank_and_is_shown_in_tokens(capsys):
     idle, busy = Tally(9000, 9000, 9000), Tally(1000, 1000, 1000, 0, 50_000)
     store = CreditStore(2**20, example_tokens=64)
     for member, tally in ((ME, idle), (A, busy)):
@@ -85,6 +86,9 @@ def test_checked_work_decides_the_rank_and_is_shown_in_tokens():
     first, second = store.table(0).rows
     assert (first.peer, formatting.checked(second.total)) == (peer_text(A), "0")
     assert "3.2 million tokens checked" in badge(first, "swarm")
+    assert formatting.credit(OwnCredit(row=first), facts_max=1) == "3.2 million tokens checked"
+    _show_own(OwnCredit(row=first), True)
+    assert capsys.readouterr().out.split()[2:3] == ["checked"]
 
 
 def test_other_swarms_keep_their_formats():
