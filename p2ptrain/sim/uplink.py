@@ -26,7 +26,7 @@ class Uplink:
 
     def __init__(self, world: Environment, host: Host) -> None:
         self._world, self._host = world, host
-        self._rate = world.faults.upload or UNLIMITED
+        self.line = self._rate = world.faults.upload or UNLIMITED
         self._given, self._since = 0.0, world.now
         self._flows: list[tuple[float, int, Flow]] = []
         self._order = count()
@@ -39,7 +39,7 @@ class Uplink:
     def throttle(self, bytes_per_s: float) -> None:
         """Cap the total rate; 0 leaves only the speed of the line."""
         self._advance()
-        self._rate = min(self._world.faults.upload or UNLIMITED, bytes_per_s or UNLIMITED)
+        self._rate = min(self.line, bytes_per_s or UNLIMITED)
         self._schedule()
 
     def start(self, size_bytes: int, on_sent: Callable[[], None]) -> Flow:

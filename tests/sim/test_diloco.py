@@ -114,29 +114,33 @@ def test_a_lone_member_sends_and_encodes_nothing():
 
 
 def test_a_budget_lengthens_rounds_once_its_burst_is_used():
-    them = Swarm(3, 4000, budget=5 * 10**9).until(1000)
+    them = Swarm(3, 900, like=LIKE // 20, budget=10**9).until(1)
+    for host in them.hosts:
+        host.node._context.pacing.budget.spend(1, 0.25e9)
+    them.until(400)
     before = [host.bytes_sent for host in them.hosts]
-    them.until(4000)
-    refill = 0.75 * 5e9 / 86_400
+    them.until(900)
+    refill = 0.75 * 1e9 / 86_400
     for host, sent in zip(them.hosts, before, strict=True):
-        assert 0.6 * refill < (host.bytes_sent - sent) / 3000 < 1.4 * refill
-    assert all(min(held(record)) == 3 for record in them.between(1500, 4000))
+        assert 0.6 * refill < (host.bytes_sent - sent) / 500 < 1.4 * refill
+    assert all(min(held(record)) == 3 for record in them.between(500, 900))
 
 
 def test_batches_follow_speeds_so_that_all_take_the_same_steps():
     them = Swarm(speeds=(2.0, 1.0, 0.5, 0.5)).until(60)
     before = [(host.learner.step, host.learner.samples) for host in them.hosts]
+    work = them.records[-1][1].work
     them.until(160)
     for host, (step, samples), batch in zip(them.hosts, before, (8, 4, 2, 2), strict=True):
         steps = host.learner.step - step
         assert (steps, host.learner.samples - samples) == (pytest.approx(100, abs=6), batch * steps)
-    assert them.records[-1][1].work == pytest.approx(4 * BATCH * 140, rel=0.15)
+    assert them.records[-1][1].work - work == pytest.approx(4 * BATCH * 100, rel=0.15)
 
 
 def test_slices_follow_the_lines_and_a_slow_line_holds_nobody_up():
     them = Swarm(5).until(0.1)
     for host, line in zip(them.hosts, (4 * LINE, LINE, LINE, LINE, LINE / 5), strict=True):
-        them.world.transfers.uplink(host).rate = line
+        them.world.transfers.uplink(host).line = line
         host.feed(inputs.Budgeted(0, 0.0, line))
     them.until(180)
     shares = Counter()
@@ -215,11 +219,11 @@ def test_a_newcomer_gets_a_lone_founders_work_without_a_snapshot_and_without_spo
 
 
 def test_after_a_partition_the_history_with_more_work_wins():
-    them = Swarm(5, 400, like=LIKE // 10).until(40)
+    them = Swarm(5, 330, like=LIKE // 10).until(180)
     few = [them.leader, them.followers[0]]
     them.world.cut_off(host.peer for host in few)
-    them.until(140)
-    assert {len(record.members) for record in them.between(100, 140)} == {2, 3}
+    them.until(230)
+    assert {len(record.members) for record in them.between(215, 230)} == {2, 3}
     them.world.cut_off([])
     assert them.agrees()
     assert [host for host in them.hosts if "caught_up" in host.note_counts] == sorted(
@@ -228,7 +232,7 @@ def test_after_a_partition_the_history_with_more_work_wins():
 
 
 def test_a_member_whose_shared_weights_differ_notices_and_mends_them():
-    them = Swarm(3, 300, like=LIKE // 10).until(50)
+    them = Swarm(3, 300, like=LIKE // 10).until(200)
     odd = them.followers[0]
     odd.learner._shared._shared[1] = odd.learner._shared._shared[1] * 1.000001
     assert them.agrees()

@@ -1,5 +1,6 @@
 """Sends a member's update to the aggregators, as far as its line and its budget allow."""
 
+import math
 from functools import partial
 
 from p2ptrain.protocol.effects import WHOLE, Encode, Throttle
@@ -56,13 +57,16 @@ class Contributor:
         member, history = self._member, self._member.history
         due, self._due = self._due, []
         for record in filter(member.is_open, [] if self._ctx.paused else due):
-            if history.applied.round < record.round - member.fragments + member.overlap:
+            fragment, digest = record.round % member.fragments, history.digest(record.round) or b""
+            missing = record.round - member.fragments + member.overlap - history.applied.round
+            if missing > member.overlap:  # the aggregators should not wait
+                self._on_encoded(record, digest, None)
+            elif missing > 0:
                 self._due.append(record)
-                continue
-            fragment = record.round % member.fragments
-            digest = self._sent[fragment] = history.digest(record.round) or b""
-            effect = Encode("", fragment, tuple(one.span for one in record.slices))
-            self._out.ask(effect, Encoded, partial(self._on_encoded, record, digest))
+            else:
+                self._sent[fragment] = digest
+                effect = Encode("", fragment, tuple(one.span for one in record.slices))
+                self._out.ask(effect, Encoded, partial(self._on_encoded, record, digest))
 
     def _on_encoded(self, record: Record, digest: bytes, reply: Encoded | None) -> None:
         member, ctx, fragment = self._member, self._ctx, record.round % self._member.fragments
@@ -71,12 +75,14 @@ class Contributor:
         own = sum(one.end - one.begin for one in record.slices if one.aggregator == ctx.me) / WHOLE
         spent = own * member.fragment_bytes * (len(record.members) - 1)
         allowance = self._refilled()
+        in_time = self._throttle * record.deadline_s / (1 + member.overlap) or math.inf
         for index, one in enumerate(record.slices):
             update = pieces[index] if index < len(pieces) else None
             if update is not None:
                 member.pieces.keep(update.blob, member.proof_rounds)
                 size_bytes = update.size_bytes * (one.aggregator != ctx.me)
-                is_affordable = not size_bytes or spent + size_bytes <= allowance or member.work.is_done
+                most = in_time if member.work.is_done else min(in_time, allowance)
+                is_affordable = not size_bytes or spent + size_bytes <= most
                 update = update if is_affordable and (examples or len(record.members) == 1) else None
                 spent += size_bytes if update else 0
             contribution = Contribution(record.round, digest, index, update, examples, samples)

@@ -89,7 +89,15 @@ class Rounds:
 
     @property
     def is_catching_up(self) -> bool:
-        """Whether the member follows a leader but has no part in its rounds yet, so steps would be lost."""
+        """Whether the member is left out for so long that its steps would be lost."""
+        record, history = self.record, self._history
+        is_far = history.tip.round - history.applied.round > 2 * self.member.fragments
+        return self._is_left_out and (
+            is_far or record is None or len(record.members) in (1, messages.MEMBERS_MAX)
+        )
+
+    @property
+    def _is_left_out(self) -> bool:
         record = self.record
         return not self._election.leads and (record is None or self._ctx.me not in record.members)
 
@@ -107,7 +115,7 @@ class Rounds:
         round_, digest = self._replica.check
         if self._testing is not None:
             return f"downloading the shared weights, {self._testing.snapshot.size_bytes / 1e6:,.0f} MB"
-        if self.is_catching_up:
+        if self._is_left_out:
             return f"catching up with the swarm, at round {round_:,}"
         return f"round {round_:,}, shared weights {digest.hex()[:8]}" if self.record else ""
 
@@ -176,7 +184,9 @@ class Rounds:
             self._leader.start_if_due()
             return self._look_around()
         usual_s = record.wait_s + record.deadline_s / 2 if record and not election.leads else 0.0
-        if self._testing is None and (self.is_catching_up or now - election.heard >= usual_s):
+        if self._testing is not None:
+            self._out.send(election.other, self._ready())  # so that the run does not end without it
+        elif self._is_left_out or now - election.heard >= usual_s:
             self._ask()
         return None
 
@@ -186,7 +196,7 @@ class Rounds:
             return
         allowed_s = SILENT_S + (record.wait_s + 1.5 * record.deadline_s if record else 0.0)
         is_silent = self._testing is None and now - max(election.heard, self._replica.moved_at) > allowed_s
-        is_left_out = self.is_catching_up and now - self._included_at > LEFT_OUT_S + 8 * allowed_s
+        is_left_out = self._is_left_out and now - self._included_at > LEFT_OUT_S + 8 * allowed_s
         if is_silent or is_left_out or not election.accepts(election.other):
             self._leave(shuns=is_left_out)
             self._look_around()
@@ -249,7 +259,7 @@ class Rounds:
                 self._included_at = self._ctx.now
             if history.tip.round == self._expected:
                 self._ask()
-            elif me in record.members or len(record.members) == 1:  # solo rounds last while it keeps up
+            elif history.tip.round > self._expected or me in record.members or len(record.members) == 1:
                 self._out.send(sender, self._ready())
         self._aggregator.on_record(record)
         self._contributor.on_record(record)
@@ -266,6 +276,8 @@ class Rounds:
         if is_linked:
             self._resend(sender, ready)
             return leader.start_if_due()
+        if not ready.wants:
+            return None
         if not leader.is_active and leader.long_work:  # its shared weights are far behind its local ones
             return self._open(Position(work=history.tip.work + self.member.unsent))
         if offer := self._snapshots.offer:

@@ -24,7 +24,7 @@ Each such cycle halves what is left, and seven take less than half of the bytes 
 PATIENCE_MAX = 64.0
 """Deadlines grow by up to this factor while contributions arrive too late."""
 
-SETTLE_MIN_S, SETTLE_SHARE = 30.0, 0.25
+SETTLE_MIN_S, SETTLE_SHARE = 120.0, 0.25
 """A leader without steps left waits for the others this long, or for this share of its running time."""
 
 
@@ -255,5 +255,5 @@ class Leader:
             return False
         self._done_at = min(self._done_at, now)
         patience_s = max(SETTLE_MIN_S, SETTLE_SHARE * (self._done_at - self._started))
-        is_common = bool(self._ctx.count.goal)
-        return is_common or all(one.is_done for one in claims.values()) or now > self._done_at + patience_s
+        are_done = all(peer in claims and claims[peer].is_done for peer in self.followers.audience())
+        return bool(self._ctx.count.goal) or are_done or now > self._done_at + patience_s

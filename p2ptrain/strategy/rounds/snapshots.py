@@ -9,7 +9,6 @@ from p2ptrain.protocol.effects import Accuse, Evaluate, ReadShared, WriteSnapsho
 from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.inputs import Combined, Encoded, Evaluated
 from p2ptrain.protocol.types import OWN, PeerId
-from p2ptrain.strategy.bookkeeping import finite_or_inf
 from p2ptrain.strategy.finalisation import claim_limit
 from p2ptrain.strategy.progress import SNAPSHOT
 from p2ptrain.strategy.rounds.member import Member
@@ -62,7 +61,18 @@ class Snapshots:
 
     def test(self, leader: PeerId, offer: Snapshot, then: Callable[[bool], None]) -> None:
         """Download and evaluate a leader's snapshot. `then` learns whether to follow that leader."""
-        member, piece = self._member, offer.snapshot
+        if offer.snapshot.size_bytes > 6.1 * self._member.parameters + 64:
+            return then(False)
+        # The local weights are evaluated now, because only they improve during the download.
+        return self._out.ask(Evaluate("", (OWN,)), Evaluated, partial(self._download, leader, offer, then))
+
+    def _download(
+        self, leader: PeerId, offer: Snapshot, then: Callable[[bool], None], own: Evaluated | None
+    ) -> None:
+        piece, limit = offer.snapshot, math.inf
+        # With other data than the swarm's, the local weights may always look better here.
+        if own is not None and math.isfinite(own.losses[0]) and self._ctx.manifest.has_common_measure:
+            limit = claim_limit(own.losses[0], TOLERANCE, own.errors[0])
 
         def on_pulled(has_arrived: bool) -> None:
             if not has_arrived:
@@ -73,22 +83,11 @@ class Snapshots:
             if reply is None:
                 self._out.add(Accuse(leader, Offence.BAD_WEIGHTS, "a snapshot that does not fit the model"))
                 return then(False)
-            return self._out.ask(Evaluate("", (SNAPSHOT, OWN)), Evaluated, on_evaluated)
+            return self._out.ask(Evaluate("", (SNAPSHOT,)), Evaluated, on_evaluated)
 
         def on_evaluated(reply: Evaluated | None) -> None:
-            if reply is None:
-                return then(False)
-            theirs, own = finite_or_inf(reply.losses[:2])
-            # With other data than the swarm's, the local weights may always look better here.
-            limit = (
-                claim_limit(own, TOLERANCE, reply.errors[0])
-                if self._ctx.manifest.has_common_measure
-                else math.inf
-            )
-            return then(math.isfinite(theirs) and theirs <= limit)
+            then(reply is not None and math.isfinite(reply.losses[0]) and reply.losses[0] <= limit)
 
-        if piece.size_bytes > 6.1 * member.parameters + 64:
-            return then(False)
         sources = [leader, *offer.sources[:WRITERS]]
         self._ctx.rng.shuffle(sources)
-        return member.pieces.pull(piece, sources, 30 + piece.size_bytes / limits.UPLOAD_MIN, 1, on_pulled)
+        self._member.pieces.pull(piece, sources, 30 + piece.size_bytes / limits.UPLOAD_MIN, 1, on_pulled)
