@@ -1,6 +1,7 @@
 """Measures the credit that members earn under spot checks, with a real learner.
 
-    python -m tests.sim.checked_credit text --data scale.txt --set data=shared --like 125M --peers 7 --steps 500
+    python -m tests.sim.checked_credit text --data scale.txt --set data=shared --like 125M
+        --upload 20Mbit --latency 25ms --peers 7 --steps 500 --speeds 1,1,1,0.5,1,1,1 --seed 1
 
 It takes the arguments of `bench together`. The last three members cheat, if there are at least seven: they
 echo the last mean, send noise, and copy member 0's current update. Otherwise only the last one echoes.

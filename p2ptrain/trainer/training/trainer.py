@@ -344,7 +344,7 @@ class Trainer:
 
     def coming(self, count: int) -> list[Any]:
         """Return the next examples, each as a batch of its own, without moving on."""
-        return [self._examples.take(one) for one in self._order.run(self.samples, count).split(1)]
+        return [self._examples.take(one) for one in split_batch(self._order.run(self.samples, count), count)]
 
     def gradient_of(self, batch: Any) -> Tensor:
         """Return a batch's gradient until the next step. Evaluation mode keeps the buffers unchanged."""
