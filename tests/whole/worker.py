@@ -8,6 +8,7 @@ import asyncio
 import math
 import os
 import struct
+from collections.abc import Iterator, MutableMapping
 from contextlib import suppress
 from pathlib import Path
 from random import Random
@@ -15,6 +16,7 @@ from typing import Any
 
 import msgspec
 
+from p2ptrain.net.blobs.server import PIECES
 from p2ptrain.protocol.effects import Checkpoint, Effect, Publish
 from p2ptrain.protocol.inputs import Input, LearnFailed, Published, Saved, TrainerReady
 from p2ptrain.protocol.types import BlobId, Ref, Seconds, hash_blob
@@ -57,6 +59,32 @@ class _Blobs:
         return blob
 
 
+class _Pieces(MutableMapping[BlobId, bytes]):
+    """The pieces of rounds, in the folder that the daemon serves."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+
+    def __getitem__(self, blob: BlobId) -> bytes:
+        try:
+            return (self._folder / blob).read_bytes()
+        except FileNotFoundError:
+            raise KeyError(blob) from None
+
+    def __setitem__(self, blob: BlobId, data: bytes) -> None:
+        self._folder.mkdir(exist_ok=True)
+        (self._folder / blob).write_bytes(data)
+
+    def __delitem__(self, blob: BlobId) -> None:
+        (self._folder / blob).unlink()
+
+    def __iter__(self) -> Iterator[BlobId]:
+        return (BlobId(Ref(path.name)) for path in sorted(self._folder.glob("*")))
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+
 class _Learner(ToyLearner):
     """Keeps weights and checkpoint in files."""
 
@@ -66,6 +94,7 @@ class _Learner(ToyLearner):
         self._files = _Blobs(Path(setup.blob_folder))
         self._checkpoint = Path(setup.checkpoint_folder) / "toy"
         super().__init__(setup.seed, setup.peer_seed, self._files)  # type: ignore[arg-type]
+        self.pieces = _Pieces(self._files.folder / PIECES)  # type: ignore[assignment]
         if self._checkpoint.exists():
             self._saved = msgspec.msgpack.decode(self._checkpoint.read_bytes(), type=Saving)
 
