@@ -192,11 +192,24 @@ def traffic(before: Sequence[Mark], after: Sequence[Mark], parameters: int) -> d
     }
 
 
-def share_in_steps(member: Member, step_s: float) -> float:
-    """Return the share of a stopped member's last run that it waited for its imagined GPU."""
-    found = events(member.journal)
-    (began, first), *_, (ended, last) = [(at, one) for at, one in found if isinstance(one, Trained)]
-    return round((last.samples - first.samples) / BATCH * step_s / (ended - began), 3)
+def shares_of_time(member: Member, step_s: float) -> tuple[float, float]:
+    """Return the shares of a stopped member's last run in steps, and in their wait for the imagined GPU."""
+    found = [(at, one) for at, one in events(member.journal) if isinstance(one, Trained)]
+    (began, first), (ended, last) = found[0], found[-1]
+    in_steps_s = sum(one.seconds for _, one in found[1:])
+    waited_s = (last.samples - first.samples) / BATCH * step_s
+    return round(in_steps_s / (ended - began), 3), round(waited_s / (ended - began), 3)
+
+
+def kill_and_return(members: Sequence[Member]) -> float:
+    """Keep the last member away for a cycle, and return the seconds from its start until it trains along."""
+    *others, victim = members
+    victim.kill()
+    marks_after(others, 1)
+    began = time.monotonic()
+    victim.start()
+    wait([victim], lambda one: one.seen.node.activity.startswith("round") or one.finished)
+    return time.monotonic() - began
 
 
 @click.group()
@@ -211,11 +224,18 @@ logs_option = click.option("--logs", type=click.Path(path_type=Path), help="Keep
 @click.option("--millions", default=40, help="Parameters.")
 @click.option("--step-time", "step_s", default=0.5)
 @click.option("--steps", default=600)
-@click.option("--cycles", default=6, help="Cycles to measure before a member is killed.")
+@click.option("--cycles", default=6, help="Cycles to measure after the return.")
+@click.option("--kill-after", default=1, help="Cycles before a member is killed.")
 @click.option("--nat", nargs=2, default=("port-preserving", "symmetric"), help="Two routers' kinds.")
 @logs_option
 def line(
-    millions: int, step_s: float, steps: int, cycles: int, nat: tuple[str, str], logs: Path | None
+    millions: int,
+    step_s: float,
+    steps: int,
+    cycles: int,
+    kill_after: int,
+    nat: tuple[str, str],
+    logs: Path | None,
 ) -> None:
     """Four members on lines of 20 Mbit/s, two of them behind NAT. One is killed and returns."""
     with laboratory() as (lab, folder):
@@ -228,32 +248,31 @@ def line(
         settings = f"--set=millions={millions}", f"--set=step_s={step_s}"
         with swarm(members, logs, "--task", TASK, "--strategy", "diloco", "--steps", steps, *settings):
             wait(members, lambda one: one.shared[0])
-            first, victim = marks_after(members, 1), members[-1]
-            cpu_before = members[0].cpu_s
+            first = marks_after(members, kill_after)
+            back_s = kill_and_return(members)
+            settled, cpu_before = marks_after(members, 2), members[0].cpu_s
             with pinging(members[2].computer, lab.internet) as pings:
                 steady = marks_after(members, cycles)
             cpu_s = [new - old for old, new in zip(cpu_before, members[0].cpu_s, strict=True)]
             click.echo(members[2].command("status") + members[2].command("peers"), err=True)
-            victim.kill()
-            marks_after(members[:-1], 1)
-            returned, missed = time.monotonic(), members[0].shared[0]
-            victim.start()
-            wait([victim], lambda one: one.shared[0] > missed or one.finished)
-            back_s = time.monotonic() - returned
             wait(members, lambda one: one.finished)
             last, parameters = [mark(one) for one in members], members[0].seen.node.parameters
             disk = [round(size_of(one.home) / 1e6) for one in members]
+        shares = [shares_of_time(one, step_s) for one in members]
         result = {
             "parameters": parameters,
-            "share_in_steps": [share_in_steps(one, step_s) for one in members],
-            "steady": traffic(first, steady, parameters),
+            "share_in_steps": [in_steps for in_steps, _ in shares],
+            "share_waiting_for_the_gpu": [waiting for _, waiting in shares],
+            "steady": traffic(settled, steady, parameters),
             "with_the_return": traffic(first, last, parameters),
             "ping_ms": {"median": round(median(pings), 1), "p95": round(quantiles(pings, n=20)[-1], 1)},
-            "cores_of_daemon_and_trainer": [round(one / (steady[0].at - first[0].at), 3) for one in cpu_s],
+            "cores_of_daemon_and_trainer": [round(one / (steady[0].at - settled[0].at), 3) for one in cpu_s],
             "back_in_rounds_s": round(back_s),
             "disk_mb": disk,
-            "ends": [f"round {one.shared[0]}: {one.shared[1]}" for one in members],
-            "same_hash": len({one.shared[1] for one in members}) == 1,
+            "ends": [
+                f"round {one.shared[0]}: {one.shared[1][:8]}, {one.seen.node.reason}" for one in members
+            ],
+            "same_hash": len({(one.shared[1], one.seen.node.reason) for one in members}) == 1,
         }
     click.echo(json.dumps(result, indent=1))
 

@@ -23,8 +23,8 @@ WEIGHT_COPIES = 18
 """Disk space, in float32 copies of the weights: two checkpoints with optimiser state, and those offered to
 members (measured)."""
 
-ROUNDS_COPIES = 18
-"""The same for `diloco`: checkpoints with the shared weights too, means for replay, and a snapshot."""
+ROUNDS_COPIES = WEIGHT_COPIES + 7
+"""`diloco` adds the shared weights and their momentum to each checkpoint, means to replay, and a snapshot."""
 
 FIRST_DATA_BYTES = 5 * 10**6
 """The held-out data and the first shards."""
