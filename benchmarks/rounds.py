@@ -313,7 +313,7 @@ def train(count: int, tokens: int, logs: Path | None, words: Sequence[object]) -
 @main.command()
 @click.option("--data", type=click.Path(exists=True, path_type=Path, resolve_path=True), required=True)
 @click.option("--tokens", default="1M", help="For the daemon that is alone.")
-@click.option("--factors", nargs=2, default=(1.0, 1.25), help="The two runs of the pair take this many more.")
+@click.option("--factors", nargs=2, default=(1.1, 1.4), help="Multiples of --tokens for the pair's runs.")
 @click.option("--strategy", default="diloco")
 @click.option("--set", "settings", multiple=True, default=("size=1m",))
 @logs_option
@@ -338,6 +338,7 @@ def pair(
         "alone": alone._asdict(),
         "pairs": [short._asdict(), long._asdict()],
         "is_extrapolated": not 0 <= between <= 1,
+        "multiple_of_tokens": round(factors[0] * (factors[1] / factors[0]) ** between, 2),
         "share_of_time": round(share, 3),
         "speedup": round(1 / share, 2),
         "status_over_measured": long.speedup and round(long.speedup * share, 2),

@@ -122,7 +122,7 @@ def gossip(swarm: SwarmSpec, exchanges: int = 1) -> RoundCost:
 def diloco(swarm: SwarmSpec, parameters: float) -> RoundCost:
     """Model a cycle of sharded means in 2 bits. It lasts as long as the line needs, and training goes on."""
     sending_s = rounds.sending_s(parameters, swarm.slower, swarm.peers)
-    cycle_s = max(rounds.CYCLE_STEPS_MIN * swarm.step_s, sending_s, swarm.peers * rounds.CYCLE_S_PER_MEMBER)
+    cycle_s = max(rounds.CYCLE_STEPS_MIN * swarm.step_s, sending_s, rounds.shortest_s(swarm.peers))
     return RoundCost(cycle_s, sending_s, rounds.cycle_bytes(parameters, swarm.peers), overlaps=True)
 
 

@@ -46,7 +46,7 @@ QUIET = (
 ACTIVITY = ("saved", "averaged", "shared", "peer_down", "checked")
 """Routine events that front ends still show, as signs of activity."""
 
-PEER_FIELDS = ("peer", "from", "silent")
+PEER_FIELDS = ("peer", "from", "silent", "leader")
 """Note fields that hold the prefix of a peer id."""
 
 
@@ -193,7 +193,13 @@ SENTENCES: Mapping[str, tuple[str, ...]] = {
     "exchange_failed": ("the exchange with {peer} failed: {reason}",),
     "averaged": ("averaged with {peer}: loss {loss}", "averaged across {peers} peers: loss {loss}"),
     "refused": ("rejected {peer}'s weights: loss {mixed}", "rejected an average: loss {loss}, was {before}"),
-    "caught_up": ("caught up with the swarm: loss {loss}, was {before}",),
+    "caught_up": (
+        "caught up with the swarm: loss {loss}, was {before}",
+        "took the shared weights of round {round} from {from}",
+    ),
+    "left_history": ("left the swarm's rounds to catch up anew: {reason}",),
+    "refused_round": ("refused a round that {leader} led: a mean was {mean}",),
+    "wrong_mean": ("{peer} sent a wrong mean in round {round}",),
     "checked": ("checked {peer}'s weights: loss {loss}, claimed {claimed}",),
     "restarted": ("restarted ({how}) at step {step}",),
     "adopted": ("adopted the weights of {from}: loss {loss}",),

@@ -85,7 +85,7 @@ class Costs:
 
     def _cycle_s(self, computers: int) -> Seconds:
         """Fewer members send less in a cycle, so the same traffic allows shorter ones."""
-        return max(self._plan.exchange_s * (1 - 1 / computers), computers * rounds.CYCLE_S_PER_MEMBER)
+        return max(self._plan.exchange_s * (1 - 1 / computers), rounds.shortest_s(computers))
 
     def sent(self, computers: int) -> float | None:
         """Weights that a member sends over the whole run, and also receives; None if that is not planned."""

@@ -9,8 +9,8 @@ CYCLE_BYTES = 0.5 * 1.03
 """Per parameter in a large swarm: a contribution and a mean in 2 bits each, with scales and messages."""
 
 CYCLE_STEPS_MIN = 16
-CYCLE_S_PER_MEMBER: Seconds = 1.0
-"""A cycle is never shorter than either."""
+CYCLE_MIN_S, CYCLE_S_PER_MEMBER = 4.0, 1.0
+"""With the default settings, a cycle is never shorter than any of these."""
 
 LINE_USE = 0.78
 """The share of the uplink that rounds fill on average."""
@@ -35,6 +35,11 @@ def is_large(parameters: float, step_s: Seconds, uplink: float) -> bool:
 def cycle_bytes(parameters: float, computers: int | None = None) -> float:
     """Return what a member sends in a cycle; its own slice stays at home. None gives the upper bound."""
     return CYCLE_BYTES * parameters * (1 - 1 / computers if computers else 1)
+
+
+def shortest_s(computers: int) -> Seconds:
+    """Return the length of a cycle if neither the line nor the steps hold it up."""
+    return max(CYCLE_MIN_S, computers * CYCLE_S_PER_MEMBER)
 
 
 def sending_s(parameters: float, uplink: float, computers: int | None = None) -> Seconds:

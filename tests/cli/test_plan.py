@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from p2ptrain.cli import plan as shown
 from p2ptrain.daemon.config import Config, load_config
 from p2ptrain.daemon.home import Home
-from p2ptrain.planning import hardware, plan
+from p2ptrain.planning import hardware, plan, rounds
 from p2ptrain.planning import text as text_plan
 from p2ptrain.planning.costs import START_S, Costs
 from p2ptrain.planning.hardware import Hardware, named_card
@@ -16,7 +16,9 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.inputs import Trained
 from p2ptrain.protocol.manifest import Manifest, Plan, decode_manifest
 from p2ptrain.protocol.validation import Count
+from p2ptrain.strategies import diloco
 from p2ptrain.strategy.pacing import Budget, Pacing
+from p2ptrain.strategy.rounds import schedule
 from p2ptrain.tasks import text
 from p2ptrain.tasks.models.gpt import SIZES, Llama
 from tests.own_files import own_cache, write_story  # noqa: F401
@@ -138,6 +140,13 @@ def test_a_named_strategy_or_its_setting_overrides_the_plans_choice(home, tmp_pa
     assert f"strategy {strategy}" in created.out + created.err
     assert (home.folder.manifest().strategy, home.folder.manifest().steps) == (strategy, 0)
     assert "another strategy" in home.call("start", "--strategy", "restart").err
+
+
+def test_the_plan_knows_the_shortest_cycle_of_diloco():
+    config = diloco.Config()
+    assert config.interval == rounds.CYCLE_STEPS_MIN
+    assert rounds.shortest_s(2) == config.fragments * schedule.ROUND_MIN_S
+    assert rounds.shortest_s(64) == 64 * schedule.CYCLE_S_PER_MEMBER
 
 
 def test_cycles_of_diloco_cost_a_pair_half_and_end_with_one_more():
