@@ -20,5 +20,6 @@ def test_a_founder_and_a_newcomer_end_with_the_same_shared_weights(homes):
         assert not status.notes.get("peer_charged")
         assert "the uplink to" in member.log
         ends.append(re.findall(r"shared round=(\d+) hash=(\w+)", member.log)[-1])
+        assert ends[-1][1][:8] in status.node.activity
     assert ends[0] == ends[1]
     assert int(ends[0][0]) >= 4

@@ -117,7 +117,8 @@ class Rounds:
             return f"downloading the shared weights, {self._testing.snapshot.size_bytes / 1e6:,.0f} MB"
         if self._is_left_out:
             return f"catching up with the swarm, at round {round_:,}"
-        return f"round {round_:,}, shared weights {digest.hex()[:8]}" if self.record else ""
+        is_shared = self.record is not None or self.has_ended
+        return f"round {round_:,}, shared weights {digest.hex()[:8]}" if is_shared else ""
 
     def start_over(self, why: str) -> None:
         """Give up the leader, and begin a history of the local weights."""
