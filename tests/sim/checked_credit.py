@@ -1,6 +1,7 @@
 """Measures the credit that members earn under spot checks, with a real learner.
 
-    python -m tests.sim.checked_credit text --data scale.txt --like 125M --peers 8 --steps 1500 --seed 1
+    python -m tests.sim.checked_credit text --data scale.txt --set data=shared --like 125M
+        --upload 20Mbit --latency 25ms --peers 7 --steps 500 --speeds 1,1,1,0.5,1,1,1 --seed 1
 
 It takes the arguments of `bench together`. The last three members cheat, if there are at least seven: they
 echo the last mean, send noise, and copy member 0's current update. Otherwise only the last one echoes.
@@ -17,6 +18,7 @@ from msgspec.structs import replace
 from p2ptrain.cli import bench, simulated
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol.effects import Note
+from p2ptrain.protocol.inputs import Checked
 from p2ptrain.protocol.spot_check import SpotCheck
 from p2ptrain.protocol.types import short
 from p2ptrain.sim.faults import Poison
@@ -51,6 +53,8 @@ def train(scenario: Scenario, cheats: list[str]) -> Training:
     world = build(scenario, partial(TorchLearner, scenario.manifest))
     for cheat, host in zip(reversed(cheats), reversed(world.hosts.values()), strict=False):
         CHEATS[cheat](host, world)
+        # An honest screen would soon refuse the means, which no longer resemble the member's own updates.
+        host.learner._engine.shared._screen = lambda effect: Checked(effect.tag, True)
     return record(world, time_limit(scenario))
 
 
