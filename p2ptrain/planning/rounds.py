@@ -12,7 +12,7 @@ CYCLE_STEPS_MIN = 16
 CYCLE_MIN_S, CYCLE_S_PER_MEMBER = 4.0, 1.0
 """With the default settings, a cycle is never shorter than any of these."""
 
-LINE_USE = 0.78
+LINE_USE = 0.84
 """The share of the uplink that rounds fill on average."""
 
 CATCH_UP_BYTES = 6

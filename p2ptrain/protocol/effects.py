@@ -379,14 +379,14 @@ class Aggregate(Effect, frozen=True):
 class Screen(Effect, frozen=True):
     """Test cheaply whether a mean looks like earlier ones, and like the own update. Reply: `Checked`.
 
-    has_sent: whether the fragment's last `Encode` is an update to compare with.
+    cosine: the least that an honest mean has with the fragment's last `Encode`; None if there is none.
     """
 
     tag: str
     fragment: int
     span: Span
     mean: BlobId
-    has_sent: bool
+    cosine: float | None
 
 
 class Apply(Effect, frozen=True):

@@ -162,13 +162,14 @@ class Strategy:
                 return []
             self._has_finished = True
             return [Finish("all steps done; every member has the same shared weights")]
+        work.is_done = own.is_done(ctx) or self._left_s(ctx, rounds) <= rounds.last_cycle_s
         if not own.is_done(ctx):
             return [] if self._is_training or rounds.is_catching_up else [self._train(ctx, rounds.record)]
         if self._is_training:
             return []
-        effects = [] if work.is_done else own.tell()
-        work.is_done, self._done_at = True, min(self._done_at, ctx.now)
-        if rounds.has_ended and not rounds.member.unsent:
+        effects = own.tell() if self._done_at == math.inf else []
+        self._done_at = min(self._done_at, ctx.now)
+        if rounds.has_ended:
             self._is_ending = True
             rounds.stop()
             return [*effects, ReadShared("result", OWN), *own.look("last")]
@@ -179,6 +180,13 @@ class Strategy:
             rounds.stop()
             return [*effects, *own.look("last")]
         return effects
+
+    def _left_s(self, ctx: Context, rounds: Rounds) -> Seconds:
+        """Return how long this member will go on training with others; inf if that is not known."""
+        record = rounds.record
+        if record is None or not record.step_s or not rounds.member.goal:
+            return math.inf
+        return self._own.steps_left(ctx, 0) * record.step_s / (len(record.members) if ctx.count.goal else 1)
 
     def _train(self, ctx: Context, record: Record | None) -> Effect:
         self._is_training = True

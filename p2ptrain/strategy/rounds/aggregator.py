@@ -109,7 +109,7 @@ class Aggregator:
         others = len(duty.record.members) - 1
         if not duty.awaited:
             self._close(duty)
-        elif not duty.has_quorum and 3 * len(duty.parts.keys() - {self._ctx.me}) >= others:
+        elif not duty.has_quorum and 3 * (len(duty.parts) - (self._ctx.me in duty.parts)) >= others:
             duty.has_quorum, spent_s = True, self._ctx.now - duty.began
             self._close_in(duty, cut_off_s(spent_s, duty.record.deadline_s, 0.5) - spent_s)
 

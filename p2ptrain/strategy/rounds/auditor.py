@@ -12,7 +12,7 @@ from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.types import PeerId, Seconds, short
 from p2ptrain.strategy.contract import Told
 from p2ptrain.strategy.rounds.member import Member
-from p2ptrain.strategy.rounds.messages import Challenge, Contribution, Mean, Proof, Record
+from p2ptrain.strategy.rounds.messages import Challenge, Contribution, Mean, Proof, Record, has_bit
 
 ASK_AGAIN_S: Seconds = 2.0
 ASKS = 5
@@ -59,8 +59,23 @@ class Auditor:
                 return then(Verdict.RIGHT)
             return self.audit(round_, mean, then)
 
-        effect = Screen("", round_ % self._member.fragments, mean.slice.span, mean.piece.blob, has_sent)
+        cosine = self._cosine(round_, mean) if has_sent else None
+        effect = Screen("", round_ % self._member.fragments, mean.slice.span, mean.piece.blob, cosine)
         return self._out.ask(effect, Checked, on_screened)
+
+    def _cosine(self, round_: int, mean: Mean) -> float:
+        """Return the cosine of a mean and this member's update, were all updates unrelated.
+
+        If the mean holds most members but not this one, their tests must do.
+        """
+        opening, me, step_s = self._member.history.record(round_), self._ctx.me, self._member.work.step_s
+        if opening is None or me not in opening.members:
+            return 0.0
+        held = max(1, int.from_bytes(mean.holds).bit_count())
+        if not has_bit(mean.holds, opening.members.index(me)) and 2 * held > len(opening.members):
+            return 0.0
+        share = min(1.0, opening.step_s / step_s) if step_s and opening.step_s else 1.0
+        return float(share / len(opening.members) ** 0.5)
 
     def audit(self, round_: int, mean: Mean, then: Callable[[Verdict], None]) -> None:
         """Recompute a mean that is stored here, and accuse its aggregator if it is wrong."""

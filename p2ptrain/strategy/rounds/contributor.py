@@ -22,6 +22,7 @@ class Contributor:
     def __init__(self, member: Member) -> None:
         self._member, self._ctx, self._out = member, member.ctx, member.out
         self._sent: dict[int, bytes] = {}
+        self._offered: dict[int, bytes] = {}
         self._due: list[Record] = []
         self._throttle = 0.0
         self._allowance = self._allowance_max = SAVED_ROUNDS * 2.1 * member.fragment_bytes
@@ -36,6 +37,10 @@ class Contributor:
     def has_sent(self, round_: int, digest: bytes | None) -> bool:
         """Return whether the last update of a round's fragment was for the record with this digest."""
         return digest is not None and self._sent.get(round_ % self._member.fragments) == digest
+
+    def has_offered(self, round_: int, digest: bytes | None) -> bool:
+        """Return whether that update also went to the aggregators, in full."""
+        return self.has_sent(round_, digest) and self._offered.get(round_ % self._member.fragments) == digest
 
     def forget(self) -> None:
         self._sent, self._due = {}, []
@@ -74,7 +79,7 @@ class Contributor:
         examples, member.since[fragment] = max(0, samples - member.since[fragment]), samples
         own = sum(one.end - one.begin for one in record.slices if one.aggregator == ctx.me) / WHOLE
         spent = own * member.fragment_bytes * (len(record.members) - 1)
-        allowance = self._refilled()
+        allowance, self._offered[fragment] = self._refilled(), digest
         in_time = self._throttle * record.deadline_s / (1 + member.overlap) or math.inf
         for index, one in enumerate(record.slices):
             update = pieces[index] if index < len(pieces) else None
@@ -85,6 +90,8 @@ class Contributor:
                 is_affordable = not size_bytes or spent + size_bytes <= most
                 update = update if is_affordable and (examples or len(record.members) == 1) else None
                 spent += size_bytes if update else 0
+            if update is None:
+                self._offered.pop(fragment, None)
             contribution = Contribution(record.round, digest, index, update, examples, samples)
             self._out.send(one.aggregator, contribution)
         self._allowance = max(allowance - spent, -self._allowance_max)

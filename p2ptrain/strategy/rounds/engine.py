@@ -7,7 +7,7 @@ from p2ptrain.protocol.effects import Effect, Note
 from p2ptrain.protocol.inputs import PeerDown, Pulled, PullFailed, TrainerReady
 from p2ptrain.protocol.types import PeerId, Seconds, short
 from p2ptrain.strategy.contract import Context, Event, Told
-from p2ptrain.strategy.rounds import messages
+from p2ptrain.strategy.rounds import messages, schedule
 from p2ptrain.strategy.rounds.aggregator import Aggregator
 from p2ptrain.strategy.rounds.auditor import Auditor, Verdict
 from p2ptrain.strategy.rounds.contributor import Contributor
@@ -107,9 +107,20 @@ class Rounds:
 
     @property
     def has_ended(self) -> bool:
-        """Whether the shared weights are the result of the run."""
+        """Whether the shared weights are the result of the run, and this member has not gone on for long."""
         applied, goal = self._history.applied, self.member.goal
-        return self._replica.is_open and 0 < goal == applied.ended and self._replica.check[0] == applied.round
+        is_applied = self._replica.is_open and self._replica.check[0] == applied.round
+        return is_applied and 0 < goal == applied.ended and not self._leader.long_work
+
+    @property
+    def last_cycle_s(self) -> Seconds:
+        """How long the last cycle will take, at least. It begins that early, or all would idle through it.
+
+        The few steps that it misses have the lowest learning rate of the run.
+        """
+        members, member = len(self.record.members) if self.record else 1, self.member
+        size_bytes = member.fragments * schedule.sent_bytes(member.fragment_bytes, members, members)
+        return size_bytes / max(self._contributor.rate, schedule.USUAL_RATE)
 
     def describe(self) -> str:
         round_, digest = self._replica.check

@@ -83,7 +83,8 @@ class Leader:
     def start_if_due(self) -> None:
         """Open the first round once a follower has been able to take part for a while."""
         now, history = self._ctx.now, self._member.history
-        if self._open or history.applied != history.tip or len(self.followers.roster()) == 1:
+        has_ended = 0 < self._member.goal == history.tip.ended and self._member.work.is_done
+        if self._open or has_ended or history.applied != history.tip or len(self.followers.roster()) == 1:
             self._gathers_until = math.inf
         elif self._gathers_until == math.inf:
             self._gathers_until = now + GATHER_S
@@ -227,7 +228,7 @@ class Leader:
         size_bytes = schedule.sent_bytes(member.fragment_bytes, len(roster), slices)
         size_bytes *= max(1, len(claims) - len(roster))  # a solo round goes to every follower
         rate = schedule.usual([claims[peer].rate for peer in roster])
-        round_s = size_bytes / rate if rate and not is_final else 0.0
+        round_s = size_bytes / (max(rate, schedule.USUAL_RATE) if is_final else rate) if rate else 0.0
         if len(roster) > 1 and not is_final:
             cycle_s = max(member.rule.interval * step_s, schedule.CYCLE_S_PER_MEMBER * len(roster))
             # The plan's cycle is that of a large swarm. Fewer members send less in each.

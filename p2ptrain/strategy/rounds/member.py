@@ -45,6 +45,7 @@ class Work:
 
     batch: the task's examples per step.
     step_s: the time of a step with that batch; 0 if not known.
+    is_done: whether its last steps take no longer than a last cycle would.
     """
 
     step: int = 0

@@ -134,7 +134,7 @@ class Ready(Message, frozen=True):
     wants: it asks for the records that follow.
     rate: the bytes a second that it can send; 0 if it does not know.
     step_s: its time for a step with the task's batch; 0 if it does not know.
-    is_done: it has no steps left.
+    is_done: it is ready for the last cycle.
     """
 
     round: Natural

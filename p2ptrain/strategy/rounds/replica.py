@@ -82,8 +82,7 @@ class Replica:
 
     def has_trained(self, round_: int) -> bool:
         """Return whether this member has a fresh update for a round, to compare its means with."""
-        history = self._member.history
-        return not self._member.work.is_done and self._contributor.has_sent(round_, history.digest(round_))
+        return self._contributor.has_offered(round_, self._member.history.digest(round_))
 
     def advance(self) -> None:
         """Download what the next records need, and apply the first that is complete."""

@@ -10,9 +10,9 @@ from p2ptrain.trainer.shared.rule import Values
 SLACK = 1.02
 """A mean may be this much further from the exact one than a local encoding is. Sums round differently."""
 
-NORM_MAX, COSINE_MIN, DIRECTED_MIN = 3.0, 0.1, 256
-"""An honest mean is no longer than a member's own update and points along it. The latter shows only in a
-slice with enough values."""
+NORM_MAX, CHANCE = 3.0, 3.0
+"""An honest mean is no longer than a member's own update and points along it. The latter is tested only
+where it would show by this many standard deviations."""
 
 
 class Mean(NamedTuple):
@@ -51,9 +51,11 @@ def encodes(claimed: bytes, exact: Values | None) -> bool:
     return rule.norm(values - exact) <= SLACK * rule.norm(own - exact) + 2**-7 * rule.norm(exact)
 
 
-def is_plausible(mean: Values, own: Values | None, usual_rms: float) -> bool:
+def is_plausible(mean: Values, own: Values | None, usual_rms: float, cosine: float) -> bool:
     """Return whether a mean looks honest beside this member's update and earlier means; 0 if none."""
     usual = max(usual_rms * len(mean) ** 0.5, 0.0 if own is None else rule.norm(own))
     if usual and rule.norm(mean) > NORM_MAX * usual:
         return False
-    return own is None or len(mean) < DIRECTED_MIN or not own.any() or rule.cosine(mean, own) >= COSINE_MIN
+    if own is None or not own.any() or cosine * len(mean) ** 0.5 < CHANCE:
+        return True
+    return rule.cosine(mean, own) >= cosine / 2

@@ -167,10 +167,12 @@ class SharedWeights:
 
     def _screen(self, effect: effects.Screen) -> Reply:
         mean = means.valid(self._pieces.read(effect.mean), self._count(effect.fragment, effect.span))
-        sent = self._sent.get(effect.fragment) if effect.has_sent else None
+        sent = self._sent.get(effect.fragment) if effect.cosine is not None else None
         own = None if sent is None else sent[self._fragments.slice(effect.fragment, effect.span)]
         usual_rms = self._usual_rms.get(effect.fragment, 0.0)
-        return Checked(effect.tag, mean is not None and means.is_plausible(mean, own, usual_rms))
+        return Checked(
+            effect.tag, mean is not None and means.is_plausible(mean, own, usual_rms, effect.cosine or 0.0)
+        )
 
     def _apply_in_turn(self, effect: effects.Apply) -> Reply:
         try:
