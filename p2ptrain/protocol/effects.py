@@ -86,8 +86,8 @@ class Fetch(Effect, frozen=True):
 class Pull(Effect, frozen=True):
     """Download a `Piece`. Reply: `Pulled` or `PullFailed`.
 
-    Unlike `Fetch`, only its hash is checked, any number may run at once, and it stays until `Discard` or a
-    restart of the trainer. Sources are tried in order; a large piece comes from several at once.
+    Unlike `Fetch`, only its hash is checked, any number may run at once, and it stays until `Discard` or
+    `OpenShared`. Sources are tried in order; a large piece comes from several at once.
     """
 
     blob: BlobId
@@ -346,6 +346,11 @@ class OpenShared(Effect, frozen=True):
 
     They come from the `snapshot`, which also replaces the local weights; or else from the checkpoint, unless
     `is_fresh`; or else from the local weights. A `label` is any bytes, and is saved with them.
+
+    A checkpoint has them as they were a few `Apply` earlier, in case no other member has applied those.
+
+    rewinds: undo those few now.
+    keeps: delete all pieces but these. None deletes nothing.
     """
 
     tag: str
@@ -353,6 +358,8 @@ class OpenShared(Effect, frozen=True):
     is_fresh: bool = False
     snapshot: BlobId | None = None
     label: bytes = b""
+    rewinds: bool = False
+    keeps: tuple[BlobId, ...] | None = None
 
 
 class Encode(Effect, frozen=True):
@@ -389,18 +396,29 @@ class Screen(Effect, frozen=True):
     cosine: float | None
 
 
+class LocalChange(StrEnum):
+    """What `Apply` does with the difference between a fragment's local and shared weights."""
+
+    SENT = "sent"
+    """The last `Encode` was for these means, so only the rest is kept."""
+    KEEP = "keep"
+    DROP = "drop"
+
+
 class Apply(Effect, frozen=True):
     """Take the outer step on some slices of a fragment, and move the local weights along. Reply: `Shared`.
 
-    has_sent: whether the fragment's last `Encode` was for these means. If not, local changes are dropped.
+    is_last: nothing up to here will be undone; see `OpenShared`.
     """
 
     tag: str
     fragment: int
     means: tuple[tuple[Span, BlobId], ...]
+    rate: float
     momentum: float
-    has_sent: bool
+    change: LocalChange
     label: bytes
+    is_last: bool = False
 
 
 class WriteSnapshot(Effect, frozen=True):

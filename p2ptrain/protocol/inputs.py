@@ -244,11 +244,15 @@ class Staged(Input, frozen=True, omit_defaults=True):
 
 
 class Shared(Input, frozen=True):
-    """The shared weights now have this label, and this SHA-256 `digest`."""
+    """The shared weights now have this label, and this SHA-256 `digest`.
+
+    kept: those of `OpenShared.keeps` that are stored and whole.
+    """
 
     tag: str
     label: bytes
     digest: bytes
+    kept: tuple[BlobId, ...] = ()
 
 
 class Encoded(Input, frozen=True):
@@ -266,10 +270,11 @@ class Encoded(Input, frozen=True):
 
 
 class Checked(Input, frozen=True):
-    """The result of a test of a piece."""
+    """The result of a test of a piece. `is_harmless`: it failed `Screen` by its direction alone."""
 
     tag: str
     has_passed: bool
+    is_harmless: bool = False
 
 
 class SpotChecked(Input, frozen=True):

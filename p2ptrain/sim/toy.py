@@ -158,7 +158,6 @@ class ToyLearner:
     def ready(self) -> TrainerReady:
         self._own, self._step, self._lr_scale, memory = self._saved
         self._shared, self._extra_samples = None, self._saved_extra
-        self.pieces.clear()
         return TrainerReady(
             self._step, self.samples, SIZE, _PACK.size, memory, SIZE, LAYERS, part=self._part, batch=BATCH
         )

@@ -22,12 +22,12 @@ from p2ptrain.strategy import progress
 from p2ptrain.strategy.contract import Context, Event
 from p2ptrain.strategy.finalisation import Finalisation, PositiveInt
 from p2ptrain.strategy.progress import Progress
-from p2ptrain.strategy.rounds.engine import Rounds
+from p2ptrain.strategy.rounds.engine import Rounds, RoundsMemory
 from p2ptrain.strategy.rounds.gauges import LossWatch, RoundGauges
 from p2ptrain.strategy.rounds.messages import MESSAGES as MESSAGES
 from p2ptrain.strategy.rounds.messages import Record
 
-MOMENTUM_MAX, HORIZONS, RATE_POWER = 0.8, 10, 0.25
+RATE_GAIN, MOMENTUM_MAX, HORIZONS, RATE_POWER = 0.5, 0.8, 10, 0.25
 """See `Config.momentum` and `rate` (measured on the scale model)."""
 
 TRAIN_S: Seconds = 2.0
@@ -47,35 +47,38 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True):
 
     fragments: the parts of the model that travel in turn. More arrive sooner, but leave the line idle more.
     interval: the fewest steps before a fragment travels again. A slow line or a budget makes it longer.
-    outer_momentum: by default it follows from the members and the interval.
+    outer_rate, outer_momentum: by default they follow from the members and the interval.
     scale_lr: whether the learning rate grows with the outer momentum.
     scale_batch: whether a member's batch follows its speed.
     """
 
     fragments: Annotated[int, Meta(ge=1, le=64)] = 16
     interval: PositiveInt = 16
+    outer_rate: Annotated[float, Meta(gt=0, le=2)] | None = None
     outer_momentum: Annotated[float, Meta(ge=0, le=0.99)] | None = None
     scale_lr: bool = True
     scale_batch: bool = True
 
-    def momentum(self, members: int, interval: float, steps: float) -> float:
-        """Return the outer momentum. A mean of more members has less noise and bears a longer step.
+    def outer(self, members: int, interval: float, steps: float) -> tuple[float, float]:
+        """Return the outer rate and momentum. A mean of more members has less noise and bears a longer step.
 
         But momentum remembers `interval / (1 - momentum)` steps, and a run must be many times that.
         """
-        if self.outer_momentum is not None and members > 1:
-            return self.outer_momentum
-        return max(0.0, min(MOMENTUM_MAX * (1 - 1 / members), 1 - HORIZONS * interval / steps))
+        momentum = max(0.0, min(MOMENTUM_MAX * (1 - 1 / members), 1 - HORIZONS * interval / steps))
+        if members == 1:
+            return 1.0, 0.0
+        rate = 1 + RATE_GAIN * (1 - 1 / members)
+        return self.outer_rate or rate, momentum if self.outer_momentum is None else self.outer_momentum
 
     def rate(self, momentum: float) -> float:
         return float((1 - momentum) ** -RATE_POWER) if self.scale_lr else 1.0
 
 
 class Memory(Struct, frozen=True):
-    """State that survives a restart, beside the shared weights. For `since`, see `Member`."""
+    """State that survives a restart."""
 
     progress: bytes = b""
-    since: list[int] = []
+    rounds: RoundsMemory | None = None
     first_loss: float | None = None
 
 
@@ -90,8 +93,8 @@ class Strategy:
         self._rate, self._done_at = 1.0, math.inf
 
     def memory(self) -> bytes:
-        since = self._rounds.member.since if self._rounds else []
-        return msgspec.msgpack.encode(Memory(self._own.memory(), since, self._watch.first))
+        rounds = self._rounds and self._rounds.memory()
+        return msgspec.msgpack.encode(Memory(self._own.memory(), rounds, self._watch.first))
 
     def activity(self) -> str:
         if self._finalisation is not None:
@@ -104,9 +107,7 @@ class Strategy:
         rounds = self._rounds = Rounds(ctx, self._config, ready, self._on_applied)
         self._gauges = RoundGauges(rounds.member, ready, scales_batch=self._config.scale_batch)
         self._watch.first = memory.first_loss
-        if len(memory.since) == rounds.member.fragments:
-            rounds.member.since = memory.since
-        rounds.start(is_fresh=not memory.since)
+        rounds.start(memory.rounds)
         return [*rounds.handle(None), *self._own.look_if_due(ctx, REPORT_S), *self._go_on(ctx, rounds)]
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:

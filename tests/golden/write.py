@@ -88,7 +88,8 @@ STRATEGIES: dict[str, dict[str, Message]] = {
         "diloco-record": rounds.Record(
             round=9,
             parent=bytes(32),
-            means=(rounds.Mean(rounds.Slice(AUTHOR, 0, 4096), PIECE, b"\x03"),),
+            means=(rounds.Mean(rounds.Slice(AUTHOR, 0, 4096), PIECE, b"\x03", 224),),
+            rate=1.2,
             momentum=0.4,
             work=1280,
             ended=0,
@@ -104,7 +105,7 @@ STRATEGIES: dict[str, dict[str, Message]] = {
         ),
         "diloco-bid": rounds.Bid(1280, 9, 1, False),
         "diloco-redirect": rounds.Redirect(AUTHOR),
-        "diloco-ready": rounds.Ready(9, bytes(32), 8, True, 2.1e6, 1.0, 40, False),
+        "diloco-ready": rounds.Ready(9, bytes(32), 8, True, False, 2.1e6, 1.0, 40, False),
         "diloco-snapshot": rounds.Snapshot(PIECE, rounds.Position(9, bytes(32), 1280, 0), (AUTHOR,)),
         "diloco-contribution": rounds.Contribution(9, bytes(32), 1, PIECE, 112, 640),
         "diloco-aggregated": rounds.Aggregated(9, PIECE, b"\x03", 224, 0),

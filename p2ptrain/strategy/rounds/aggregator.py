@@ -51,6 +51,7 @@ class Duty:
     began: Seconds
     awaited: dict[PeerId, bool]
     parts: dict[PeerId, Part] = field(default_factory=dict)
+    heard: dict[PeerId, None] = field(default_factory=dict)
     has_quorum: bool = False
 
 
@@ -65,6 +66,9 @@ class Aggregator:
     def on_record(self, record: Record) -> None:
         ctx, early, self._early = self._ctx, self._early, {}
         self._duties = {at: one for at, one in self._duties.items() if self._member.is_open(one.record)}
+        for duty in list(self._duties.values()):  # the leader has learnt that these are gone
+            for peer in [peer for peer in duty.awaited if peer not in record.members]:
+                self._on_delivered(duty, peer, None, False)
         index = next((at for at, one in enumerate(record.slices) if one.aggregator == ctx.me), None)
         if index is None:
             self._early = {key: one for key, one in early.items() if key[1] > record.round}
@@ -83,8 +87,9 @@ class Aggregator:
             return remember(self._early, (sender, message.round), (told, message), 2 * MEMBERS_MAX)
         if duty is None or (message.digest, message.index) != (duty.digest, duty.index):
             return None
-        if duty.awaited.get(sender, True):
+        if sender not in duty.record.members or sender in duty.heard:
             return None
+        duty.heard[sender], duty.awaited[sender] = None, False  # it may have seemed to be away
         update, slice_ = message.update, duty.record.slices[duty.index]
         if update is None or not member.fits(update, slice_) or len(told.raw) > CONTRIBUTION_BYTES_MAX:
             return self._on_delivered(duty, sender, None, False)

@@ -13,6 +13,7 @@ from p2ptrain.protocol.types import PeerId, Seconds, short
 from p2ptrain.strategy.contract import Told
 from p2ptrain.strategy.rounds.member import Member
 from p2ptrain.strategy.rounds.messages import Challenge, Contribution, Mean, Proof, Record, has_bit
+from p2ptrain.strategy.rounds.schedule import UNLIKE_MAX
 
 ASK_AGAIN_S: Seconds = 2.0
 ASKS = 5
@@ -49,33 +50,47 @@ class Auditor:
     def is_busy(self) -> bool:
         return bool(self._audits)
 
-    def screen(self, round_: int, mean: Mean, has_sent: bool, then: Callable[[Verdict], None]) -> None:
-        """Test a mean that is stored here, and audit it only if it does not look honest."""
+    def screen(
+        self,
+        round_: int,
+        mean: Mean,
+        offered: int,
+        then: Callable[[Verdict], None],
+        suspect: Callable[[], None] | None = None,
+    ) -> None:
+        """Test a mean that is stored here, and audit it only if it does not look honest.
+
+        `offered` is the examples behind this member's own update, or 0. If `suspect` is given, a mean that is
+        harmless passes, and that is called in place of the audit.
+        """
         if mean.slice.aggregator == self._ctx.me:
             return then(Verdict.RIGHT)
 
         def on_screened(reply: Checked | None) -> None:
-            if reply is not None and reply.has_passed:
-                return then(Verdict.RIGHT)
-            return self.audit(round_, mean, then)
+            if reply is None or not (reply.has_passed or (suspect and reply.is_harmless)):
+                return self.audit(round_, mean, then)
+            if suspect and not reply.has_passed:
+                suspect()
+            return then(Verdict.RIGHT)
 
-        cosine = self._cosine(round_, mean) if has_sent else None
+        cosine = self._cosine(round_, mean, offered) if offered else None
         effect = Screen("", round_ % self._member.fragments, mean.slice.span, mean.piece.blob, cosine)
         return self._out.ask(effect, Checked, on_screened)
 
-    def _cosine(self, round_: int, mean: Mean) -> float:
+    def _cosine(self, round_: int, mean: Mean, offered: int) -> float:
         """Return the cosine of a mean and this member's update, were all updates unrelated.
 
         If the mean holds most members but not this one, their tests must do.
         """
-        opening, me, step_s = self._member.history.record(round_), self._ctx.me, self._member.work.step_s
+        opening, me = self._member.history.record(round_), self._ctx.me
         if opening is None or me not in opening.members:
             return 0.0
-        held = max(1, int.from_bytes(mean.holds).bit_count())
-        if not has_bit(mean.holds, opening.members.index(me)) and 2 * held > len(opening.members):
+        members, held = len(opening.members), int.from_bytes(mean.holds).bit_count()
+        if not has_bit(mean.holds, opening.members.index(me)) and 2 * held > members:
             return 0.0
-        share = min(1.0, opening.step_s / step_s) if step_s and opening.step_s else 1.0
-        return float(share / len(opening.members) ** 0.5)
+        # Fewer examples give an update less weight, and also less length.
+        share = min(max(offered * held / max(1, mean.examples), 1 / UNLIKE_MAX), 1.0)
+        return float(share**1.5 / members**0.5)
 
     def audit(self, round_: int, mean: Mean, then: Callable[[Verdict], None]) -> None:
         """Recompute a mean that is stored here, and accuse its aggregator if it is wrong."""

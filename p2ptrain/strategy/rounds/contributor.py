@@ -22,7 +22,7 @@ class Contributor:
     def __init__(self, member: Member) -> None:
         self._member, self._ctx, self._out = member, member.ctx, member.out
         self._sent: dict[int, bytes] = {}
-        self._offered: dict[int, bytes] = {}
+        self._offered: dict[int, tuple[bytes, int]] = {}
         self._due: list[Record] = []
         self._throttle = 0.0
         self._allowance = self._allowance_max = SAVED_ROUNDS * 2.1 * member.fragment_bytes
@@ -38,9 +38,10 @@ class Contributor:
         """Return whether the last update of a round's fragment was for the record with this digest."""
         return digest is not None and self._sent.get(round_ % self._member.fragments) == digest
 
-    def has_offered(self, round_: int, digest: bytes | None) -> bool:
-        """Return whether that update also went to the aggregators, in full."""
-        return self.has_sent(round_, digest) and self._offered.get(round_ % self._member.fragments) == digest
+    def offered(self, round_: int, digest: bytes | None) -> int:
+        """Return the examples behind that update if it went to all aggregators, or else 0."""
+        sent, examples = self._offered.get(round_ % self._member.fragments, (None, 0))
+        return examples if self.has_sent(round_, digest) and sent == digest else 0
 
     def forget(self) -> None:
         self._sent, self._due = {}, []
@@ -79,7 +80,7 @@ class Contributor:
         examples, member.since[fragment] = max(0, samples - member.since[fragment]), samples
         own = sum(one.end - one.begin for one in record.slices if one.aggregator == ctx.me) / WHOLE
         spent = own * member.fragment_bytes * (len(record.members) - 1)
-        allowance, self._offered[fragment] = self._refilled(), digest
+        allowance, self._offered[fragment] = self._refilled(), (digest, examples)
         in_time = self._throttle * record.deadline_s / (1 + member.overlap) or math.inf
         for index, one in enumerate(record.slices):
             update = pieces[index] if index < len(pieces) else None

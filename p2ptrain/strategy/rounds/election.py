@@ -13,6 +13,8 @@ from p2ptrain.protocol.types import PeerId, Seconds, remember
 from p2ptrain.strategy.rounds.member import Member
 from p2ptrain.strategy.rounds.messages import MEMBERS_MAX, Bid, Redirect
 
+BIDS = 6
+
 SHUN_FIRST_S, SHUN_MAX_S = 10.0, 3600.0
 """How long a leader that failed a member is not tried again."""
 
@@ -23,6 +25,7 @@ class Election:
     leader: this member itself, unless it follows another.
     candidate: a leader with more work, which this member is trying.
     heard: when either last showed progress.
+    newest: the latest round that either has named. Records from long before it are only replayed.
 
     Args:
         unsent: returns the work that counts for this member beyond its history.
@@ -34,6 +37,7 @@ class Election:
         self._unsent, self._on_candidate = unsent, on_candidate
         self.leader, self.heard = member.ctx.me, member.ctx.now
         self.candidate: PeerId | None = None
+        self.newest = 0
         self._seniors: tuple[PeerId, ...] = ()
         self._shunned: dict[PeerId, tuple[int, Seconds]] = {}
 
@@ -58,19 +62,20 @@ class Election:
             count = self._shunned.get(other, (0, 0.0))[0]
             until = self._ctx.now + backoff(count, SHUN_FIRST_S, SHUN_MAX_S)
             remember(self._shunned, other, (count + 1, until), limits.PEERS_MAX)
-        self.leader, self.candidate = self._ctx.me, None
+        self.leader, self.candidate, self.newest = self._ctx.me, None, 0
 
     def on_members(self, members: tuple[PeerId, ...]) -> None:
         self._seniors = members if len(members) > 1 else self._seniors
 
-    def look_around(self, followers: list[PeerId]) -> None:
-        """Bid to a random outsider and, without followers, to those that all others will ask too."""
+    def look_around(self, followers: list[PeerId], *, is_active: bool) -> None:
+        """Bid to a random outsider. Before a first round, bid to many, so that no two histories begin."""
         ctx = self._ctx
         outsiders = [peer for peer in ctx.active_partners() if peer not in followers and self.accepts(peer)]
         if outsiders:
             obvious = [*(peer for peer in self._seniors if peer in outsiders), outsiders[0]]
-            for peer in dict.fromkeys([*([] if followers else obvious[:2]), ctx.rng.choice(outsiders)]):
-                self._out.send(peer, self._bid(is_reply=False))
+            drawn = ctx.rng.sample(outsiders, 1 if is_active else min(BIDS, len(outsiders)))
+            for peer in dict.fromkeys([*([] if is_active else obvious[:2]), *drawn]):
+                self.bid_to(peer)
 
     def on_bid(self, sender: PeerId, bid: Bid, *, is_active: bool) -> None:
         other, own = self.other, self._bid(is_reply=True)
@@ -79,14 +84,17 @@ class Election:
                 self._out.send(sender, Redirect(other))
         elif _strength(bid, sender) > _strength(own, self._ctx.me):
             if other is None and self.accepts(sender):
-                self.candidate, self.heard = sender, self._ctx.now
+                self.candidate, self.heard, self.newest = sender, self._ctx.now, bid.round
                 self._on_candidate()
         elif not bid.is_reply:
             self._out.send(sender, own)
 
     def on_redirect(self, message: Redirect) -> None:
         if self.other is None and self.accepts(message.leader):
-            self._out.send(message.leader, self._bid(is_reply=False))
+            self.bid_to(message.leader)
+
+    def bid_to(self, peer: PeerId) -> None:
+        self._out.send(peer, self._bid(is_reply=False))
 
     def _bid(self, *, is_reply: bool) -> Bid:
         me, tip = self._ctx.me, self._member.history.tip

@@ -2,10 +2,14 @@
 
 from collections.abc import Callable
 from functools import partial
+from itertools import accumulate
 
+from msgspec import Struct
+
+from p2ptrain.protocol import limits
 from p2ptrain.protocol.effects import Effect, Note
 from p2ptrain.protocol.inputs import PeerDown, Pulled, PullFailed, TrainerReady
-from p2ptrain.protocol.types import PeerId, Seconds, short
+from p2ptrain.protocol.types import PeerId, Seconds, remember, short
 from p2ptrain.strategy.contract import Context, Event, Told
 from p2ptrain.strategy.rounds import messages, schedule
 from p2ptrain.strategy.rounds.aggregator import Aggregator
@@ -14,7 +18,7 @@ from p2ptrain.strategy.rounds.contributor import Contributor
 from p2ptrain.strategy.rounds.election import Election
 from p2ptrain.strategy.rounds.leader import Leader
 from p2ptrain.strategy.rounds.member import Member, Rule
-from p2ptrain.strategy.rounds.messages import Complaint, Position, Ready, Record, Redirect, Snapshot
+from p2ptrain.strategy.rounds.messages import Complaint, Mean, Position, Ready, Record, Redirect, Snapshot
 from p2ptrain.strategy.rounds.replica import Replica
 from p2ptrain.strategy.rounds.snapshots import WRITERS, Snapshots
 
@@ -32,6 +36,17 @@ AUDIT_CYCLES = 4
 """A member audits one random mean in this many cycles, which adds 2 % to the traffic."""
 
 
+MEMORY_BYTES = limits.MEMORY_BYTES_MAX // 2
+
+
+class RoundsMemory(Struct, frozen=True):
+    """State that survives a restart, beside the shared weights. See `Member`."""
+
+    since: list[int]
+    reached: int
+    records: list[Record]
+
+
 class Rounds:
     """One member's rounds. `on_applied` is called with each record once it is in the weights."""
 
@@ -46,14 +61,31 @@ class Rounds:
         self._leader = Leader(member, self._replica, self._auditor, self._ready)
         self._election = Election(member, lambda: self._leader.long_work, self._ask)
         self._testing: Snapshot | None = None
+        self._early: dict[int, Record] = {}
+        self._rewound: Position | None = None
         self._expected = 0
         self._included_at: Seconds = ctx.now
         self._is_opening = self._has_stopped = False
 
-    def start(self, *, is_fresh: bool) -> None:
-        """Resume the checkpoint's history or, if there is none or `is_fresh`, begin one."""
-        self._open(Position(work=self.member.work.samples) if is_fresh else None)
+    def start(self, memory: RoundsMemory | None) -> None:
+        """Resume the checkpoint's history, or begin one."""
+        if memory is None or len(memory.since) != self.member.fragments:
+            self._begin_history(self.member.work.samples)
+        else:
+            self.member.since, self.member.reached = memory.since, memory.reached
+            self._replica.resume(memory.records, self._opening(self._look_around))
         self._out.after("tick", TICK_S, self._on_tick)
+
+    def memory(self) -> RoundsMemory:
+        records = self._history.records[::-1]
+        sizes = accumulate(
+            120 * len(one.means) + 45 * len(one.slices) + 35 * len(one.members) + 150 for one in records
+        )
+        return RoundsMemory(
+            self.member.since,
+            self.member.reached,
+            records[: sum(size <= MEMORY_BYTES for size in sizes)][::-1],
+        )
 
     def stop(self) -> None:
         """Leave the weights alone from now on. Members that have missed the last records still get them."""
@@ -131,35 +163,40 @@ class Rounds:
         is_shared = self.record is not None or self.has_ended
         return f"round {round_:,}, shared weights {digest.hex()[:8]}" if is_shared else ""
 
-    def start_over(self, why: str) -> None:
+    def start_over(self, why: str, *, shuns: bool = True) -> None:
         """Give up the leader, and begin a history of the local weights."""
         self._out.add(Note("left_history", {"reason": why}))
-        self._leave(shuns=True)
-        self._open(Position(work=self._history.applied.work))
+        self._leave(shuns=shuns)
+        self._begin_history(self._history.applied.work)
 
-    def _open(
-        self, position: Position | None, snapshot: Snapshot | None = None, leader: PeerId | None = None
-    ) -> None:
+    def _begin_history(self, work: int) -> None:
+        self._replica.restart(Position(work=work), None, self._opening(self._look_around))
+
+    def _opening(self, then: Callable[[], None]) -> Callable[[bool], None]:
+        """Stop leading until the shared weights are set up, and return what to call then."""
+
         def on_opened(has_worked: bool) -> None:
             self._is_opening = False
-            if snapshot is not None:
-                self.member.pieces.drop(snapshot.snapshot.blob)
-            if has_worked and leader is not None:
-                self._out.add(Note("caught_up", {"from": short(leader), "round": self._history.tip.round}))
-                self._follow(leader)
-                self._ask()
-            elif has_worked:
-                self._look_around()
+            if has_worked:
+                then()
 
         self._leader.resign()
         self._is_opening = True
-        self._replica.open(on_opened, position, snapshot and snapshot.snapshot)
+        return on_opened
 
     def _ready(self, *, wants: bool = False) -> Ready:
         tip, work = self._history.tip, self.member.work
         rate, step_s = min(self._contributor.rate, 1e12), min(work.step_s, messages.WAIT_MAX_S)
         return Ready(
-            tip.round, tip.digest, self._history.applied.round, wants, rate, step_s, work.step, work.is_done
+            tip.round,
+            tip.digest,
+            self._history.applied.round,
+            wants,
+            self._election.leads,
+            rate,
+            step_s,
+            work.step,
+            work.is_done,
         )
 
     def _ask(self) -> None:
@@ -171,13 +208,14 @@ class Rounds:
     def _follow(self, leader: PeerId) -> None:
         self._leader.resign()
         self._election.follow(leader)
+        self._replica.leader = leader
         self._included_at = self._ctx.now
 
     def _leave(self, *, shuns: bool = False) -> None:
         if not self._election.leads:
             self._replica.drop_unapplied()
         self._election.leave(shuns=shuns)
-        self._testing = None
+        self._testing, self._early = None, {}
 
     # -- time ------------------------------------------------------------------------------------------
 
@@ -188,7 +226,7 @@ class Rounds:
             self._leader.resign()
             return self._leave()
         if not self._replica.is_open:
-            return None if self._is_opening else self._open(Position(work=self._history.applied.work))
+            return None if self._is_opening else self._begin_history(self._history.applied.work)
         self._replica.advance()
         self._watch_leader()
         record = self.record
@@ -215,7 +253,7 @@ class Rounds:
 
     def _look_around(self) -> None:
         if self._replica.is_open and self._election.other is None and not self._ctx.paused:
-            self._election.look_around(self._leader.followers.audience())
+            self._election.look_around(self._leader.followers.audience(), is_active=self._leader.is_active)
 
     # -- messages ------------------------------------------------------------------------------------
 
@@ -234,14 +272,15 @@ class Rounds:
                 self._leader.on_aggregated(sender, message)
             case messages.Bid():
                 self._leader.on_left(sender)
+                if sender == election.leader:  # it has restarted, or lost this member
+                    self._leave()
                 election.on_bid(sender, message, is_active=self._leader.is_active)
             case Redirect():
                 if sender == election.other:
                     self._leave()
                 election.on_redirect(message)
-            case Snapshot() if sender == election.other and self._testing is None:
-                self._testing = message
-                self._snapshots.test(sender, message, partial(self._on_tested, sender, message))
+            case Snapshot() if sender == election.candidate and self._testing is None:
+                self._on_snapshot(sender, message)
             case messages.Challenge():
                 self._aggregator.on_challenge(sender, message)
             case messages.Proof():
@@ -250,33 +289,37 @@ class Rounds:
                 self._audit(self._history.record(message.round + self.member.overlap), message.aggregator)
 
     def _on_record(self, sender: PeerId, record: Record) -> None:
-        election, history, me = self._election, self._history, self._ctx.me
+        election, history = self._election, self._history
         # A leader with rounds of its own changes history only for a snapshot that it has tested.
         is_tried = sender == election.candidate and not self._leader.is_active and self._testing is None
-        if not (sender == election.leader or is_tried) or not record.is_sound:
+        if not (sender == election.leader or is_tried) or record.round <= history.tip.round:
             return
-        if not history.is_extended_by(record):
-            if record.round > history.tip.round and history.tip.round >= self._expected:
-                self._ask()
+        if not record.is_sound or not all(self.member.fits(mean.piece, mean.slice) for mean in record.means):
             return
-        if not all(self.member.fits(mean.piece, mean.slice) for mean in record.means):
-            return
-        if is_tried:
-            self._follow(sender)
-        history.add(record)
-        election.on_members(record.members)
-        if sender != me:
-            election.heard = self._ctx.now
-            if me in record.members or history.tip.round - history.applied.round > self.member.fragments:
-                self._included_at = self._ctx.now
-            if history.tip.round == self._expected:
-                self._ask()
-            elif history.tip.round > self._expected or me in record.members or len(record.members) == 1:
-                self._out.send(sender, self._ready())
-        self._aggregator.on_record(record)
-        self._contributor.on_record(record)
+        remember(self._early, record.round, record, 2 * RECORDS_AT_ONCE)
+        election.newest = max(election.newest, record.round)
+        while (next_ := self._early.pop(history.tip.round + 1, None)) and history.is_extended_by(next_):
+            if sender != election.leader:
+                self._follow(sender)
+            self._add(next_)
+        if sender != self._ctx.me and history.tip.round >= self._expected and self._early:
+            self._ask()
         self._replica.advance()
         self._leader.go_on()
+
+    def _add(self, record: Record) -> None:
+        election, history, ctx = self._election, self._history, self._ctx
+        history.add(record)
+        election.on_members(record.members)
+        election.heard = ctx.now
+        if ctx.me in record.members or history.tip.round - history.applied.round > self.member.fragments:
+            self._included_at = ctx.now
+        if history.tip.round == self._expected < election.newest:
+            self._ask()
+        is_recent = record.round > election.newest - self.member.overlap
+        if record.members[0] == election.leader and (election.leads or is_recent):
+            self._aggregator.on_record(record)
+            self._contributor.on_record(record)
 
     def _on_ready(self, sender: PeerId, ready: Ready) -> None:
         leader, history, other = self._leader, self._history, self._election.other
@@ -288,10 +331,12 @@ class Rounds:
         if is_linked:
             self._resend(sender, ready)
             return leader.start_if_due()
+        if not ready.is_trying:
+            return self._election.bid_to(sender)
         if not ready.wants:
             return None
         if not leader.is_active and leader.long_work:  # its shared weights are far behind its local ones
-            return self._open(Position(work=history.tip.work + self.member.unsent))
+            return self._begin_history(history.tip.work + self.member.unsent)
         if offer := self._snapshots.offer:
             return self._out.send(sender, offer)
         if leader.is_active:
@@ -306,14 +351,35 @@ class Rounds:
                 if record := self._history.record(round_):
                     self._out.send(peer, record)
 
+    def _on_snapshot(self, leader: PeerId, offer: Snapshot) -> None:
+        """The histories differ. Perhaps only their last records do, so go back before any download."""
+        if (
+            self._leader.is_active
+            or self._history.applied == self._rewound
+            or not self._history.applied.round
+        ):
+            self._testing = offer
+            return self._snapshots.test(leader, offer, partial(self._on_tested, leader, offer))
+        return self._rewind()
+
+    def _rewind(self) -> None:
+        def on_rewound() -> None:
+            self._rewound = self._history.applied
+            self._ask()
+
+        self._replica.rewind(self._opening(on_rewound))
+
     def _on_tested(self, leader: PeerId, offer: Snapshot, is_good: bool) -> None:
-        is_current = offer is self._testing
-        if is_current:
+        def on_taken() -> None:
+            self._out.add(Note("caught_up", {"from": short(leader), "round": offer.position.round}))
+            self._follow(leader)
+            self._ask()
+
+        if offer is self._testing:
             self._leave(shuns=not is_good)
-        if is_current and is_good:
-            self._open(offer.position, offer, leader)
-        else:
-            self.member.pieces.drop(offer.snapshot.blob)
+            if is_good:
+                self._replica.restart(offer.position, offer.snapshot, self._opening(on_taken))
+        self.member.pieces.drop(offer.snapshot.blob)
 
     # -- the replica's news ----------------------------------------------------------------------------
 
@@ -337,10 +403,18 @@ class Rounds:
         self._leave(shuns=True)
         self._look_around()
 
+    def on_suspicious(self, record: Record, mean: Mean) -> None:
+        self._audit(record, mean.slice.aggregator)
+
+    def on_applying(self) -> None:
+        if (
+            not self._election.leads
+            and self._history.tip.round - self._history.applied.round <= self.member.fragments
+        ):
+            self._out.send(self._election.leader, self._ready())
+
     def on_lost(self, why: str) -> None:
-        self._out.add(Note("left_history", {"reason": why}))
-        self._leave()
-        self._open(Position(work=self._history.applied.work))
+        self.start_over(why, shuns=False)
 
     def _audit(self, closing: Record | None, aggregator: PeerId) -> None:
         """Recompute one mean of a recent record, and tell the leader if it is wrong."""

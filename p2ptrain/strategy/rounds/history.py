@@ -1,5 +1,7 @@
 """The chain of records that leads to a member's shared weights, and the records that it has yet to apply."""
 
+from collections.abc import Sequence
+
 from p2ptrain.strategy.rounds.messages import Position, Record
 
 
@@ -18,6 +20,19 @@ class History:
         self.applied = self.tip = position
         self._records: dict[int, Record] = {}
         self._positions = {position.round: position}
+
+    def rewind(self, position: Position, records: Sequence[Record]) -> None:
+        """Restart at a position, and keep those of some consecutive records that lead up to it."""
+        self.restart(position)
+        for record in reversed(records):
+            found, later = record.position(), self._records.get(record.round + 1)
+            if found == position or (later is not None and later.parent == found.digest):
+                self._records[record.round], self._positions[record.round] = record, found
+        self._records = dict(sorted(self._records.items()))
+
+    @property
+    def records(self) -> list[Record]:
+        return list(self._records.values())
 
     def record(self, round_: int) -> Record | None:
         return self._records.get(round_)

@@ -21,6 +21,9 @@ LONG_CYCLES, SOLO_CYCLES_MAX = 2, 7
 """Work of more than two cycles is too much for one update of 2 bits, so the leader first sends it alone.
 Each such cycle halves what is left, and seven take less than half of the bytes of a snapshot."""
 
+BEHIND_MAX = 4
+"""Rounds slow down for at most this many members that catch up, or as many as take part."""
+
 PATIENCE_MAX = 64.0
 """Deadlines grow by up to this factor while contributions arrive too late."""
 
@@ -37,7 +40,7 @@ class OpenRound:
     awaited: dict[Slice, bool]
     is_final: bool
     means: dict[Slice, Mean] = field(default_factory=dict)
-    examples: list[int] = field(default_factory=list)
+    excused: list[Slice] = field(default_factory=list)
     late: int = 0
     has_quorum: bool = False
     is_complete: bool = False
@@ -52,7 +55,7 @@ class Leader:
         self._member, self._ctx, self._out = member, member.ctx, member.out
         self._replica, self._auditor, self._ready = replica, auditor, ready
         self._started, self._done_at = member.ctx.now, math.inf
-        self._patience, self._round_s = 1.0, 0.0
+        self._patience = 1.0
         self.resign()
 
     def resign(self) -> None:
@@ -68,16 +71,9 @@ class Leader:
         return bool(self._open)
 
     @property
-    def cycle_examples(self) -> float:
-        """What this member trains on in a cycle."""
-        member, step_s = self._member, self._member.work.step_s
-        steps = self._round_s * member.fragments / step_s if step_s else 0.0
-        return max(steps, member.rule.interval) * member.work.batch
-
-    @property
     def long_work(self) -> int:
         """The examples trained on alone, rounded down so that two members can compare them; usually 0."""
-        unit = math.ceil(LONG_CYCLES * self.cycle_examples)
+        unit = math.ceil(LONG_CYCLES * self._member.cycle_examples)
         return self._member.unsent // unit * unit
 
     def start_if_due(self) -> None:
@@ -90,7 +86,7 @@ class Leader:
             self._gathers_until = now + GATHER_S
         elif now >= self._gathers_until:
             if self.long_work:
-                cycles = 1 + math.ceil(math.log2(self._member.unsent / self.cycle_examples))
+                cycles = 1 + math.ceil(math.log2(self._member.unsent / self._member.cycle_examples))
                 self._solo_rounds = min(cycles, SOLO_CYCLES_MAX) * self._member.fragments
             self._final_rounds = 0
             self._publish()
@@ -114,13 +110,13 @@ class Leader:
         open_.awaited[slice_] = True
         open_.late += 2 * message.late >= len(open_.record.members)
         if message.result is None or not member.fits(message.result, slice_):
-            return self._on_verdict(open_, slice_, None, 0, Verdict.UNPROVEN)
-        mean = Mean(slice_, message.result, message.holds)
-        judged = partial(self._on_verdict, open_, slice_, mean, message.examples)
+            return self._on_verdict(open_, slice_, None, Verdict.UNPROVEN)
+        mean = Mean(slice_, message.result, message.holds, message.examples)
+        judged = partial(self._on_verdict, open_, slice_, mean)
 
         def on_pulled(has_arrived: bool) -> None:
             if has_arrived and self._is_waiting(open_):
-                self._auditor.screen(message.round, mean, self._replica.has_trained(message.round), judged)
+                self._auditor.screen(message.round, mean, self._replica.offered(message.round), judged)
             else:
                 judged(Verdict.UNPROVEN)
 
@@ -137,19 +133,17 @@ class Leader:
         self.followers.forget(peer)
         for open_ in list(self._open.values()):
             for slice_ in [one for one in open_.awaited if one.aggregator == peer]:
-                self._on_verdict(open_, slice_, None, 0, Verdict.UNPROVEN)
+                open_.excused.append(slice_)
+                self._on_verdict(open_, slice_, None, Verdict.UNPROVEN)
 
     def _is_waiting(self, open_: OpenRound) -> bool:
         return self._open.get(open_.record.round) is open_ and not open_.is_complete
 
-    def _on_verdict(
-        self, open_: OpenRound, slice_: Slice, mean: Mean | None, examples: int, verdict: Verdict
-    ) -> None:
+    def _on_verdict(self, open_: OpenRound, slice_: Slice, mean: Mean | None, verdict: Verdict) -> None:
         if not self._is_waiting(open_) or open_.awaited.pop(slice_, None) is None:
             return
         if mean is not None and verdict is Verdict.RIGHT:
             open_.means[slice_] = mean
-            open_.examples.append(examples)
         if not open_.awaited:
             self._complete(open_)
         elif not open_.has_quorum and 2 * len(open_.means) >= len(open_.record.slices):
@@ -166,7 +160,7 @@ class Leader:
         open_.is_complete, slices = True, open_.record.slices
         is_hasty = 2 * (open_.late + sum(open_.awaited.values())) >= len(slices) or not open_.means
         self._patience = min(max(self._patience * (1.3 if is_hasty else 0.8), 1.0), PATIENCE_MAX)
-        self.followers.judge(slices, open_.means)
+        self.followers.judge([one for one in slices if one not in open_.excused], open_.means)
         self.go_on()
 
     # -- the next record -----------------------------------------------------------------------------
@@ -186,13 +180,14 @@ class Leader:
         round_s, deadline_s = self._times(claims, roster, len(slices), step_s, is_final)
         wait_s = min(max(before.began + round_s - now, 0.0), WAIT_MAX_S) if before else 0.0
         means = [closed.means[one] for one in closed.record.slices if one in closed.means] if closed else []
-        examples = median_low(closed.examples or [0]) if closed else 0
-        checked, check = self._replica.check
+        examples = median_low([mean.examples for mean in means] or [0])
+        (checked, check), (rate, momentum) = self._replica.check, self._outer(closed, step_s)
         record = Record(
             round=tip.round + 1,
             parent=tip.digest,
             means=tuple(means),
-            momentum=self._momentum(closed, step_s),
+            rate=rate,
+            momentum=momentum,
             work=min(tip.work + examples // member.fragments, 2**53),
             ended=member.goal if is_last and not self._open else 0,
             members=tuple(roster),
@@ -217,16 +212,17 @@ class Leader:
         self._open[record.round] = open_
         self._complete_in(open_, record.wait_s + 1.5 * record.deadline_s)
         if before is not None and len(record.members) > 1:
-            apart_s = min(open_.began - before.began, 4 * self._round_s or math.inf)
-            self._round_s += (apart_s - self._round_s) * (0.1 if self._round_s else 1.0)
+            apart_s = min(open_.began - before.began, 4 * self._member.round_s or math.inf)
+            self._member.round_s += (apart_s - self._member.round_s) * (0.1 if self._member.round_s else 1.0)
 
     def _times(
         self, claims: dict[PeerId, Ready], roster: list[PeerId], slices: int, step_s: Seconds, is_final: bool
     ) -> tuple[Seconds, Seconds]:
         """Return the least time from the last round's start to the next one's, and the latter's deadline."""
         member, plan = self._member, self._ctx.manifest.plan
-        size_bytes = schedule.sent_bytes(member.fragment_bytes, len(roster), slices)
-        size_bytes *= max(1, len(claims) - len(roster))  # a solo round goes to every follower
+        # Those that catch up need the old means too, or they would never arrive.
+        behind = min(len(self.followers.audience()) + 1 - len(claims), max(BEHIND_MAX, len(claims)))
+        size_bytes = schedule.sent_bytes(member.fragment_bytes, len(claims) + 2 * behind, slices)
         rate = schedule.usual([claims[peer].rate for peer in roster])
         round_s = size_bytes / (max(rate, schedule.USUAL_RATE) if is_final else rate) if rate else 0.0
         if len(roster) > 1 and not is_final:
@@ -240,15 +236,15 @@ class Leader:
             2 * (sending_s + step_s + 1) * self._patience, WAIT_MAX_S
         )
 
-    def _momentum(self, closed: OpenRound | None, step_s: Seconds) -> float:
+    def _outer(self, closed: OpenRound | None, step_s: Seconds) -> tuple[float, float]:
         if closed is None or closed.is_final or not closed.means:
-            return 0.0  # the result is the members' mean, not a point ahead of it
+            return 1.0, 0.0  # the result is the members' mean, not a point ahead of it
         member, manifest = self._member, self._ctx.manifest
         held = median_low(int.from_bytes(mean.holds).bit_count() for mean in closed.means.values())
         members = max(1, min(held, len(closed.record.members)))
-        interval = self._round_s * member.fragments / step_s if step_s else member.rule.interval
+        interval = self._member.round_s * member.fragments / step_s if step_s else member.rule.interval
         steps = manifest.steps or manifest.swarm_steps / members or math.inf
-        return member.rule.momentum(members, interval, steps)
+        return member.rule.outer(members, interval, steps)
 
     def _is_over(self, claims: dict[PeerId, Ready]) -> bool:
         now = self._ctx.now

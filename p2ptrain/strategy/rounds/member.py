@@ -12,6 +12,7 @@ from p2ptrain.strategy.rounds.history import History
 from p2ptrain.strategy.rounds.messages import Record, Slice
 from p2ptrain.strategy.rounds.outbox import Outbox
 from p2ptrain.strategy.rounds.pieces import Pieces
+from p2ptrain.strategy.rounds.schedule import USUAL_RATE
 
 REPLAY_CYCLES = 32
 """Means are kept this long: 8 bytes per parameter, a little more than a snapshot."""
@@ -35,8 +36,8 @@ class Rule(Protocol):
     @property
     def interval(self) -> int: ...
 
-    def momentum(self, members: int, interval: float, steps: float) -> float:
-        """Return the outer momentum, given the steps in a cycle and in the whole run."""
+    def outer(self, members: int, interval: float, steps: float) -> tuple[float, float]:
+        """Return the outer rate and momentum, given the steps in a cycle and in the whole run."""
 
 
 @dataclass
@@ -57,7 +58,12 @@ class Work:
 
 @dataclass
 class Member:
-    """since: for each fragment, `Work.samples` when it was last sent or replaced."""
+    """One member's state.
+
+    since: for each fragment, `Work.samples` when it was last sent or replaced.
+    reached: the last round that has moved the local weights. It is ahead of the history after a rewind.
+    round_s: the time between rounds while this member led.
+    """
 
     ctx: Context
     rule: Rule
@@ -68,6 +74,8 @@ class Member:
     history: History
     work: Work = field(default_factory=Work)
     since: list[int] = field(default_factory=list)
+    reached: int = 0
+    round_s: Seconds = 0.0
     can_check: bool = False
 
     @classmethod
@@ -115,6 +123,13 @@ class Member:
     @property
     def proof_rounds(self) -> int:
         return PROOF_CYCLES * max(self.fragments, 8)
+
+    @property
+    def cycle_examples(self) -> float:
+        """What this member trains on in a cycle."""
+        round_s = max(self.round_s, 2 * self.fragment_bytes / USUAL_RATE)
+        steps = round_s * self.fragments / self.work.step_s if self.work.step_s else 0.0
+        return max(steps, self.rule.interval) * self.work.batch
 
     @property
     def unsent(self) -> int:

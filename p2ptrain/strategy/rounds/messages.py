@@ -59,13 +59,15 @@ class Mean(Struct, frozen=True, array_like=True, gc=False):
     slice: Slice
     piece: Piece
     holds: MemberBits
+    examples: Natural
 
 
 class Record(Message, frozen=True):
     """The leader opens a round and closes an earlier one. Each record names the one before it by hash.
 
     round: the round that it opens, for the fragment `round % fragments`.
-    means, momentum: the result of the round that it closes; see `Member.closed_by`.
+    means: the result of the round that it closes; see `Member.closed_by`.
+    rate, momentum: of the outer step on them.
     work, ended: see `Position`.
     members: who takes part, the leader first and then by seniority.
     slices: empty if no round is opened, because the leader is alone or the run has ended.
@@ -79,6 +81,7 @@ class Record(Message, frozen=True):
     round: Natural
     parent: Digest
     means: Annotated[tuple[Mean, ...], Meta(max_length=SLICES_MAX)]
+    rate: Annotated[float, Meta(ge=0, le=2)]
     momentum: Share
     work: Natural
     ended: Natural
@@ -127,11 +130,12 @@ class Redirect(Message, frozen=True):
 
 
 class Ready(Message, frozen=True):
-    """A member tells its leader where it is, after each record and when one is overdue.
+    """A member tells its leader where it is, whenever it applies a record and when one is overdue.
 
     round, digest: its last record.
     applied: the last record that is in its weights.
     wants: it asks for the records that follow.
+    is_trying: it does not follow this leader yet, and would take a snapshot to do so.
     rate: the bytes a second that it can send; 0 if it does not know.
     step_s: its time for a step with the task's batch; 0 if it does not know.
     is_done: it is ready for the last cycle.
@@ -141,6 +145,7 @@ class Ready(Message, frozen=True):
     digest: Digest
     applied: Natural
     wants: bool
+    is_trying: bool
     rate: Annotated[float, Meta(ge=0, le=1e12)]
     step_s: Duration
     step: Natural

@@ -1,16 +1,16 @@
 """Keeps a member's shared weights in step with its history: pulls each record's means and applies them."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
 import msgspec
 
-from p2ptrain.protocol.effects import Apply, Note, OpenShared
+from p2ptrain.protocol.effects import Apply, LocalChange, Note, OpenShared
 from p2ptrain.protocol.inputs import Shared
 from p2ptrain.protocol.messages import Piece
-from p2ptrain.protocol.types import PeerId, Seconds, remember
+from p2ptrain.protocol.types import Seconds, remember
 from p2ptrain.strategy.rounds.auditor import Auditor, Verdict
 from p2ptrain.strategy.rounds.contributor import Contributor
 from p2ptrain.strategy.rounds.member import Member
@@ -18,6 +18,8 @@ from p2ptrain.strategy.rounds.messages import Mean, Position, Record
 
 AHEAD = 4
 """Records whose means are downloaded at once."""
+
+KEPT_CYCLES = 2
 
 PULLS_MAX, PULL_AGAIN_S = 4, 1.0
 """A mean that nobody sends this many times is lost, and the member needs a snapshot."""
@@ -30,6 +32,12 @@ class Listener(Protocol):
     def on_refused(self, verdict: Verdict) -> None:
         """The leader's next record has a mean that looks dishonest and was not proved right."""
 
+    def on_suspicious(self, record: Record, mean: Mean) -> None:
+        """A mean looks dishonest, but is too small to do harm once."""
+
+    def on_applying(self) -> None:
+        """The trainer has been asked to apply a record."""
+
     def on_lost(self, why: str) -> None:
         """The shared weights cannot follow the history, or differ from the leader's."""
 
@@ -41,24 +49,46 @@ class Download:
 
 
 class Replica:
-    """check: the last applied round, and the hash of the shared weights after it."""
+    """Applies records in order.
+
+    leader: the member that this one last followed.
+    check: the last applied round, and the hash of the shared weights after it.
+    """
 
     def __init__(
         self, member: Member, contributor: Contributor, auditor: Auditor, listener: Listener
     ) -> None:
         self._member, self._ctx, self._out = member, member.ctx, member.out
         self._contributor, self._auditor, self._listener = contributor, auditor, listener
-        self.is_open = False
+        self.is_open, self.leader = False, member.ctx.me
         self.check = (0, b"")
         self.moved_at: Seconds = 0.0
         self._hashes: dict[int, bytes] = {}
         self._downloads: dict[int, Download] = {}
         self._applying: Record | None = None
 
-    def open(
-        self, then: Callable[[bool], None], position: Position | None = None, snapshot: Piece | None = None
-    ) -> None:
-        """Resume the checkpoint's history, or start at `position` from a snapshot or the local weights."""
+    def resume(self, records: Sequence[Record], then: Callable[[bool], None]) -> None:
+        """Continue the checkpoint's history. Its last records and their means stay, for others to replay."""
+        keeps = tuple(mean.piece.blob for record in records for mean in record.means)
+        self._open(
+            OpenShared("", self._member.fragments, label=_label(Position()), keeps=keeps), records, then
+        )
+
+    def rewind(self, then: Callable[[bool], None]) -> None:
+        """Undo the last few records."""
+        self._open(OpenShared("", self._member.fragments, rewinds=True), self._member.history.records, then)
+
+    def restart(self, position: Position, snapshot: Piece | None, then: Callable[[bool], None]) -> None:
+        """Start at a position, from a snapshot or else from the local weights."""
+        member = self._member
+        member.since, member.reached = [member.work.samples] * member.fragments, position.round
+        keeps = None if self.check[1] else ()  # the first time, delete what the last run has left
+        effect = OpenShared(
+            "", member.fragments, True, snapshot and snapshot.blob, _label(position), keeps=keeps
+        )
+        self._open(effect, (), then)
+
+    def _open(self, effect: OpenShared, records: Sequence[Record], then: Callable[[bool], None]) -> None:
         member = self._member
         self.is_open, self._downloads, self._applying = False, {}, None
         self._contributor.forget()
@@ -66,23 +96,24 @@ class Replica:
         def on_opened(reply: Shared | None) -> None:
             if reply is not None:
                 found = msgspec.msgpack.decode(reply.label, type=Position)
-                member.history.restart(found if found.digest else Position(0, reply.digest, found.work))
+                member.history.rewind(
+                    found if found.digest else Position(0, reply.digest, found.work), records
+                )
                 self.is_open, self.check = True, (found.round, reply.digest)
                 self._hashes = {found.round: reply.digest}
-                if position is not None:
-                    member.since = [member.work.samples] * member.fragments
+                for blob in reply.kept:
+                    member.pieces.keep(blob, member.history.length // 2)
             then(reply is not None)
 
-        label, blob = msgspec.msgpack.encode(position or Position()), snapshot and snapshot.blob
-        self._out.ask(OpenShared("", member.fragments, position is not None, blob, label), Shared, on_opened)
+        self._out.ask(effect, Shared, on_opened)
 
     def drop_unapplied(self) -> None:
         self._member.history.drop_unapplied()
         self._downloads = {}
 
-    def has_trained(self, round_: int) -> bool:
-        """Return whether this member has a fresh update for a round, to compare its means with."""
-        return self._contributor.has_offered(round_, self._member.history.digest(round_))
+    def offered(self, round_: int) -> int:
+        """Return the examples behind this member's update for a round; 0 if it has none to compare with."""
+        return self._contributor.offered(round_, self._member.history.digest(round_))
 
     def advance(self) -> None:
         """Download what the next records need, and apply the first that is complete."""
@@ -94,7 +125,7 @@ class Replica:
                     self._pull(download, mean, 1)
                 download.missing -= 1
         first = self._downloads.get(history.applied.round + 1)
-        if first is not None and first.missing == 0 and self._applying is None and not self._ctx.paused:
+        if first is not None and not (first.missing or self._applying or self._ctx.paused):
             self._apply(self._downloads.pop(first.record.round).record)
 
     def _is_wanted(self, download: Download) -> bool:
@@ -104,17 +135,15 @@ class Replica:
         member, record = self._member, download.record
         if not self._is_wanted(download):
             return
-        others = self._ctx.rng.sample(record.members, min(2, len(record.members)))
-        sources = [mean.slice.aggregator, *others, record.members[0], *self._known_holders()]
+        known = record.members if count == 1 else self._ctx.trusted_partners()
+        others = self._ctx.rng.sample(known, min(2 * count, len(known)))
+        sources = [mean.slice.aggregator, *others, record.members[0], self.leader]
+        if self._member.history.tip.round - record.round > member.overlap:  # by now most members have it
+            self._ctx.rng.shuffle(sources)
         then = partial(self._on_pulled, download, mean, count)
         member.pieces.pull(
             mean.piece, sources, count * 4 * record.deadline_s + 5, member.history.length, then
         )
-
-    def _known_holders(self) -> list[PeerId]:
-        """The authors of an old record may have left."""
-        latest = self._member.history.latest
-        return list(latest.members[:2]) if latest else []
 
     def _on_pulled(self, download: Download, mean: Mean, count: int, has_arrived: bool) -> None:
         record, round_ = download.record, self._member.closed_by(download.record)
@@ -125,8 +154,11 @@ class Replica:
             self._out.after(f"pull:{record.round}:{mean.slice.begin}", count * PULL_AGAIN_S, again)
         elif not has_arrived:
             self._listener.on_lost("nobody sends the mean of a round")
-        elif record.members[0] != self._ctx.me and self.has_trained(round_):
-            self._auditor.screen(round_, mean, True, partial(self._on_verdict, download))
+        elif record.members[0] != self._ctx.me and self.offered(round_):
+            suspect = partial(self._listener.on_suspicious, record, mean)
+            self._auditor.screen(
+                round_, mean, self.offered(round_), partial(self._on_verdict, download), suspect
+            )
         else:  # the leader has screened it, and so have the members that took part
             self._on_verdict(download, Verdict.RIGHT)
 
@@ -142,14 +174,36 @@ class Replica:
     def _apply(self, record: Record) -> None:
         member, round_ = self._member, self._member.closed_by(record)
         fragment = round_ % member.fragments
-        has_sent = self._contributor.has_sent(round_, member.history.digest(round_))
-        if record.means and not has_sent:
+        change = self._change(record, round_)
+        member.reached = max(member.reached, record.round)
+        if record.means and change is LocalChange.DROP:
             member.since[fragment] = member.work.samples
-        self._applying, label = record, msgspec.msgpack.encode(member.history.advance())
+        self._applying, label = record, _label(member.history.advance())
         means = tuple((mean.slice.span, mean.piece.blob) for mean in record.means)
-        effect = Apply("", fragment, means, record.momentum, has_sent, label)
+        effect = Apply("", fragment, means, record.rate, record.momentum, change, label, bool(record.ended))
         self._out.ask(effect, Shared, partial(self._on_applied, record))
+        self._listener.on_applying()
         self._contributor.contribute()
+
+    def _change(self, record: Record, round_: int) -> LocalChange:
+        """Keep recent work that missed its round, for the next. Old work is in the means by now."""
+        member, history = self._member, self._member.history
+        if self._contributor.has_sent(round_, history.digest(round_)):
+            return LocalChange.SENT
+        opening, unsent = (
+            history.record(round_),
+            member.work.samples - member.since[round_ % member.fragments],
+        )
+        is_recent = unsent <= KEPT_CYCLES * member.cycle_examples
+        is_recent &= history.tip.round - record.round <= KEPT_CYCLES * member.fragments
+        is_shared = (
+            opening is not None and len(opening.members) > 1
+        )  # a lone leader's work replaces all other
+        return (
+            LocalChange.KEEP
+            if is_recent and is_shared and record.round > member.reached
+            else LocalChange.DROP
+        )
 
     def _on_applied(self, record: Record, reply: Shared | None) -> None:
         member = self._member
@@ -167,3 +221,7 @@ class Replica:
             self._out.add(Note("shared", {"round": record.round, "hash": reply.digest.hex()}))
         self._listener.on_applied(record)
         return self.advance()
+
+
+def _label(position: Position) -> bytes:
+    return msgspec.msgpack.encode(position)

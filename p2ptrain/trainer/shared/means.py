@@ -51,11 +51,17 @@ def encodes(claimed: bytes, exact: Values | None) -> bool:
     return rule.norm(values - exact) <= SLACK * rule.norm(own - exact) + 2**-7 * rule.norm(exact)
 
 
-def is_plausible(mean: Values, own: Values | None, usual_rms: float, cosine: float) -> bool:
-    """Return whether a mean looks honest beside this member's update and earlier means; 0 if none."""
-    usual = max(usual_rms * len(mean) ** 0.5, 0.0 if own is None else rule.norm(own))
-    if usual and rule.norm(mean) > NORM_MAX * usual:
-        return False
+def is_bounded(mean: Values, own: Values | None, usual_rms: float) -> bool:
+    """Return whether a mean is about as long as earlier ones, 0 if none, or as this member's update."""
+    own_norm = (
+        0.0 if own is None else rule.norm(own) * (1 if usual_rms else NORM_MAX)
+    )  # it may have few steps
+    usual = max(usual_rms * len(mean) ** 0.5, own_norm)
+    return not usual or rule.norm(mean) <= NORM_MAX * usual
+
+
+def points_along(mean: Values, own: Values | None, cosine: float) -> bool:
+    """Return whether a mean has at least half of the expected cosine with this member's update."""
     if own is None or not own.any() or cosine * len(mean) ** 0.5 < CHANCE:
         return True
     return rule.cosine(mean, own) >= cosine / 2

@@ -1,4 +1,4 @@
-"""Stores the pieces of rounds. They live for minutes and a restart drops them, so nothing is synced."""
+"""Stores the pieces of rounds. A restart verifies those that it keeps, so nothing is synced."""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -8,7 +8,7 @@ from typing import Protocol
 
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.messages import Piece
-from p2ptrain.protocol.types import BlobId, hash_blob
+from p2ptrain.protocol.types import BlobId, Ref, hash_blob
 
 FOLDER = "pieces"
 """Inside the folder of blobs."""
@@ -28,11 +28,25 @@ class PieceStore(Protocol):
     def drop(self, blob: BlobId) -> None:
         """Delete a piece if it exists."""
 
+    def names(self) -> list[BlobId]:
+        """List all that is stored, including unfinished files."""
+
+
+def keep_only(store: PieceStore, wanted: Sequence[BlobId]) -> tuple[BlobId, ...]:
+    """Delete all but the wanted pieces that match their ids, and return those."""
+    is_wanted, kept = dict.fromkeys(wanted), []
+    for blob in store.names():
+        with suppress(PieceMissingError):
+            if blob in is_wanted and hash_blob(store.read(blob)) == blob:
+                kept.append(blob)
+                continue
+        store.drop(blob)
+    return tuple(kept)
+
 
 class MemoryPieces:
     def __init__(self, held: dict[BlobId, bytes]) -> None:
         self._held = held
-        held.clear()
 
     def put(self, parts: Sequence[bytes | memoryview]) -> Piece:
         data = b"".join(parts)
@@ -47,15 +61,18 @@ class MemoryPieces:
     def drop(self, blob: BlobId) -> None:
         self._held.pop(blob, None)
 
+    def names(self) -> list[BlobId]:
+        return list(self._held)
+
 
 class FolderPieces:
     """Files named by their ids, which the daemon also serves and downloads to."""
 
     def __init__(self, blobs: Path) -> None:
         self._folder = blobs / FOLDER
-        for leftover in self._folder.glob("*"):
-            with suppress(OSError):
-                leftover.unlink()
+
+    def names(self) -> list[BlobId]:
+        return [BlobId(Ref(file.name)) for file in self._folder.glob("*")]
 
     def put(self, parts: Sequence[bytes | memoryview]) -> Piece:
         data, part = b"".join(parts), self._folder / f"{get_ident()}.writing"

@@ -4,7 +4,7 @@ For each slice of a fragment:
 
     update = two_bits(local - shared)                 on every member
     mean   = two_bits(robust_mean(all updates))       on the slice's aggregator
-    step   = outer_step(velocity, mean, momentum)     on every member
+    step   = outer_step(velocity, mean)               on every member
     shared += step
     local  += step - update
 
@@ -107,15 +107,11 @@ def robust_mean(updates: Sequence[Values], examples: Sequence[int]) -> tuple[Val
     return _weighted_sum(updates, shares), used
 
 
-def outer_step(velocity: Values, mean: Values, momentum: float) -> Values:
-    """Return a step of Nesterov momentum with a rate of 1, and update `velocity` in place.
-
-    The velocity is rounded to bfloat16, which makes snapshots a quarter smaller.
-    """
+def outer_step(velocity: Values, mean: Values, rate: float, momentum: float) -> Values:
+    """Return a step of Nesterov momentum, and update `velocity` in place."""
     velocity += mean
     velocity *= np.float32(momentum)
-    velocity[:] = from_bfloat16(to_bfloat16(velocity))
-    return mean + velocity
+    return np.float32(rate) * (mean + velocity)
 
 
 def _weighted_sum(updates: Sequence[Values], weights: Sequence[float]) -> Values:

@@ -7,18 +7,21 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from threading import Lock
-from typing import Any, assert_never
+from typing import Any, NamedTuple, assert_never
 
 import numpy as np
+import numpy.typing as npt
+from msgspec.structs import replace
 
 from p2ptrain.protocol import effects
+from p2ptrain.protocol.effects import LocalChange
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.inputs import Checked, Combined, Encoded, LearnFailed, Shared
 from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.types import OWN, BlobId
 from p2ptrain.trainer.shared import means, rule
 from p2ptrain.trainer.shared.fragments import Fragments, LocalWeights
-from p2ptrain.trainer.shared.pieces import FolderPieces, PieceStore
+from p2ptrain.trainer.shared.pieces import FolderPieces, PieceStore, keep_only
 from p2ptrain.trainer.shared.rule import Values
 
 Reply = Shared | Encoded | Checked | Combined | LearnFailed | None
@@ -34,8 +37,25 @@ IMMEDIATE = (*STATELESS, effects.Apply, effects.WriteSnapshot, effects.Discard)
 """These do not read the local weights, so another thread may begin them in the middle of a step."""
 
 
+UNDO = 6
+"""`Apply` can be undone this many times. A member that has applied a record which the others dropped, because
+its leader died, would otherwise need a whole snapshot."""
+
+Bits = npt.NDArray[np.uint16]
+
+
+class Before(NamedTuple):
+    """A fragment and the label before an `Apply`. No array is ever changed in place."""
+
+    fragment: int
+    shared: Values
+    velocity: Bits
+    digest: bytes
+    label: bytes
+
+
 class SharedWeights:
-    """One member's shared weights and outer momentum: 8 bytes per value.
+    """One member's shared weights and outer momentum: 6 bytes per value, and 2 more to undo.
 
     Training waits only while a fragment is copied or added to. `begin` returns the rest as a job for another
     thread, and `settle` brings the results into the local weights.
@@ -57,7 +77,7 @@ class SharedWeights:
         if saved:
             count, self._label = (len(saved) - 1) // 2, saved[f"{PREFIX}label"][1:].tobytes()
             shared = [saved[f"{PREFIX}{at}/weights"].copy() for at in range(count)]
-            self._hold(shared, [rule.from_bfloat16(saved[f"{PREFIX}{at}/velocity"]) for at in range(count)])
+            self._hold(shared, [saved[f"{PREFIX}{at}/velocity"].view("<u2").copy() for at in range(count)])
 
     @classmethod
     def beside(cls, blobs: Path, local: LocalWeights, saved: Mapping[str, Any]) -> "SharedWeights":
@@ -107,11 +127,20 @@ class SharedWeights:
     def state(self) -> dict[str, Any]:
         """Return arrays for a checkpoint, which later steps do not change. Call it while `settled`."""
         arrays: dict[str, Any] = {}
-        for at, (shared, velocity) in enumerate(zip(self._shared, self._velocity, strict=True)):
-            arrays[f"{PREFIX}{at}/weights"] = shared
-            arrays[f"{PREFIX}{at}/velocity"] = rule.to_bfloat16(velocity).view(np.int16)
-        label = np.frombuffer(bytearray(b"\0" + self._label), np.uint8)  # a tensor must not be empty
-        return arrays | {f"{PREFIX}label": label} if arrays else {}
+        before = {one.fragment: one for one in reversed(self._undo)}
+        for at in range(len(self._shared)):
+            one = before.get(at) or self._now(at)
+            arrays[f"{PREFIX}{at}/weights"], arrays[f"{PREFIX}{at}/velocity"] = (
+                one.shared,
+                one.velocity.view(np.int16),
+            )
+        label = b"\0" + (self._undo[0].label if self._undo else self._label)  # a tensor must not be empty
+        return arrays | {f"{PREFIX}label": np.frombuffer(bytearray(label), np.uint8)} if arrays else {}
+
+    def _now(self, fragment: int) -> Before:
+        return Before(
+            fragment, self._shared[fragment], self._velocity[fragment], self._digests[fragment], self._label
+        )
 
     def _begin(self, effect: effects.SharedEffect) -> Reply | Job:
         if isinstance(effect, effects.Discard):
@@ -169,10 +198,9 @@ class SharedWeights:
         mean = means.valid(self._pieces.read(effect.mean), self._count(effect.fragment, effect.span))
         sent = self._sent.get(effect.fragment) if effect.cosine is not None else None
         own = None if sent is None else sent[self._fragments.slice(effect.fragment, effect.span)]
-        usual_rms = self._usual_rms.get(effect.fragment, 0.0)
-        return Checked(
-            effect.tag, mean is not None and means.is_plausible(mean, own, usual_rms, effect.cosine or 0.0)
-        )
+        if mean is None or not means.is_bounded(mean, own, self._usual_rms):
+            return Checked(effect.tag, False)
+        return Checked(effect.tag, means.points_along(mean, own, effect.cosine or 0.0), is_harmless=True)
 
     def _apply_in_turn(self, effect: effects.Apply) -> Reply:
         try:
@@ -187,21 +215,23 @@ class SharedWeights:
             for span, blob in effect.means
         ]
         update = self._sent.pop(at, None)
+        self._undo.append(self._now(at))
         if slices:
-            steps, velocity = np.zeros_like(self._shared[at]), self._velocity[at]
+            steps, velocity = np.zeros_like(self._shared[at]), rule.from_bfloat16(self._velocity[at])
             for where, mean in slices:
-                steps[where] = rule.outer_step(velocity[where], mean, effect.momentum)
-            self._shared[at] = self._shared[at] + steps  # a checkpoint may be writing the old array
+                steps[where] = rule.outer_step(velocity[where], mean, effect.rate, effect.momentum)
+            self._shared[at], self._velocity[at] = self._shared[at] + steps, rule.to_bfloat16(velocity)
             self._digests[at] = hashlib.sha256(self._shared[at].data).digest()
             rms = max(rule.norm(mean) / max(1, len(mean)) ** 0.5 for _, mean in slices)
-            self._usual_rms[at] = max(rms, 0.5 * self._usual_rms.get(at, 0.0))
-            if update is None or not effect.has_sent:
-                self._moves.append((at, self._shared[at], False))
-            else:
+            self._usual_rms = max(rms, 0.95 * self._usual_rms)
+            if update is not None and effect.change is LocalChange.SENT:
                 for where, _ in slices:  # a slice without a mean keeps its update for the next round
                     steps[where] -= update[where]
-                self._moves.append((at, steps, True))
+            is_kept = effect.change is not LocalChange.DROP
+            self._moves.append((at, steps if is_kept else self._shared[at], is_kept))
         self._label = effect.label
+        if effect.is_last:
+            self._undo.clear()
         return self._described(effect.tag)
 
     def _put_update(self, fragment: int, span: effects.Span, data: bytes) -> Piece:
@@ -230,9 +260,12 @@ class SharedWeights:
             self.settle()
         elif effect.is_fresh or len(self._shared) != effect.fragments:
             shared = [self._local.read(fragments, at) for at in range(fragments.count)]
-            self._hold(_finite(shared), [np.zeros_like(values) for values in shared])
+            self._hold(_finite(shared), [np.zeros(len(values), "<u2") for values in shared])
             self._label = effect.label
-        return self._described(effect.tag)
+        while effect.rewinds and self._undo:
+            at, self._shared[at], self._velocity[at], self._digests[at], self._label = self._undo.pop()
+        kept = () if effect.keeps is None else keep_only(self._pieces, effect.keeps)
+        return replace(self._described(effect.tag), kept=kept)
 
     def _read(self, effect: effects.ReadShared) -> Reply:
         blob, fragments = effect.snapshot, self._fragments
@@ -249,26 +282,30 @@ class SharedWeights:
         """The layout is each fragment's weights as float32, then its velocity as bfloat16 unless all is 0."""
         parts = [values.data.cast("B") for values in self._shared]
         if any(values.any() for values in self._velocity):
-            parts += [rule.to_bfloat16(values).data.cast("B") for values in self._velocity]
+            parts += [bits.data.cast("B") for bits in self._velocity]
         return Encoded(effect.tag, (self._pieces.put(parts),))
 
-    def _read_snapshot(self, blob: BlobId, fragments: Fragments) -> tuple[list[Values], list[Values]]:
+    def _read_snapshot(self, blob: BlobId, fragments: Fragments) -> tuple[list[Values], list[Bits]]:
         data, count = self._pieces.read(blob), fragments.values
         if len(data) not in (4 * count, 6 * count):
             raise WeightsError(f"{len(data)} bytes are not a snapshot of this model")
         ends = np.cumsum([fragments.size(at) for at in range(fragments.count - 1)], dtype=int)
-        shared = np.frombuffer(data, "<f4", count).astype(np.float32)
+        shared = np.frombuffer(data, "<f4", count)
         bits = (
             np.frombuffer(data, "<u2", offset=4 * count) if len(data) > 4 * count else np.zeros(count, "<u2")
         )
-        return _finite(np.split(shared, ends)), _finite(np.split(rule.from_bfloat16(bits), ends))
+        _finite([shared, rule.from_bfloat16(bits)])
+        return [part.copy() for part in np.split(shared, ends)], [
+            part.copy() for part in np.split(bits, ends)
+        ]
 
-    def _hold(self, shared: list[Values], velocity: list[Values]) -> None:
+    def _hold(self, shared: list[Values], velocity: list[Bits]) -> None:
         self._shared, self._velocity = shared, velocity
         self._fragments = Fragments(self._local.values, max(1, len(shared)))
         self._digests = [hashlib.sha256(values.data).digest() for values in shared]
         self._sent: dict[int, Values] = {}
-        self._usual_rms: dict[int, float] = {}
+        self._usual_rms = 0.0
+        self._undo: deque[Before] = deque(maxlen=min(UNDO, len(shared)))
 
     def _described(self, tag: str) -> Shared:
         return Shared(tag, self._label, hashlib.sha256(b"".join(self._digests)).digest())
