@@ -18,6 +18,7 @@ from p2ptrain.protocol.effects import (
     Evaluate,
     Guide,
     Halt,
+    LocalChange,
     OpenShared,
     Screen,
     Split,
@@ -192,7 +193,10 @@ class SimTrainer:
 
     def _defer(self, now: Seconds, effect: Encode | Apply) -> None:
         """As in the real trainer, the local weights are read and moved only between steps."""
-        due = self._step_end(now + self._work_s(effect) if type(effect) is Apply else now)
+        due = now + self._work_s(effect) if type(effect) is Apply else now
+        # The real trainer replies before it moves them, so a replay is not held to one record per step.
+        is_replayed = type(effect) is Apply and effect.change is not LocalChange.SENT
+        due = due if is_replayed else self._step_end(due)
         due = max([due, *(at for at, one in self._deferred if one.fragment == effect.fragment)])
         self._deferred.append((due, effect))
         self._wake(due - now + ROUNDING * self._step_s, DEFERRED)

@@ -27,7 +27,7 @@ from p2ptrain.strategy.rounds.gauges import LossWatch, RoundGauges
 from p2ptrain.strategy.rounds.messages import MESSAGES as MESSAGES
 from p2ptrain.strategy.rounds.messages import Record
 
-RATE_GAIN, MOMENTUM_MAX, HORIZONS, RATE_POWER = 0.5, 0.8, 10, 0.25
+RATE_GAIN, MOMENTUM_MAX, HORIZONS, RATE_POWER = 0.4, 0.72, 10, 0.25
 """See `Config.momentum` and `rate` (measured on the scale model)."""
 
 TRAIN_S: Seconds = 2.0

@@ -16,8 +16,8 @@ from p2ptrain.strategy.rounds.contributor import Contributor
 from p2ptrain.strategy.rounds.member import Member
 from p2ptrain.strategy.rounds.messages import Mean, Position, Record
 
-AHEAD = 4
-"""Records whose means are downloaded at once."""
+AHEAD = 2
+"""Records whose means are downloaded at once. More would crowd the open rounds off the senders' lines."""
 
 KEPT_CYCLES = 2
 
@@ -135,11 +135,11 @@ class Replica:
         member, record = self._member, download.record
         if not self._is_wanted(download):
             return
-        known = record.members if count == 1 else self._ctx.trusted_partners()
-        others = self._ctx.rng.sample(known, min(2 * count, len(known)))
-        sources = [mean.slice.aggregator, *others, record.members[0], self.leader]
-        if self._member.history.tip.round - record.round > member.overlap:  # by now most members have it
-            self._ctx.rng.shuffle(sources)
+        # Most members have an old mean by now, and its aggregator's line is needed for new ones.
+        is_new = member.history.tip.round - record.round <= member.overlap
+        known = (member.history.latest or record).members if count == 1 else self._ctx.trusted_partners()
+        others = self._ctx.rng.sample(known, min(3 * count, len(known)))
+        sources = [*([mean.slice.aggregator, record.members[0]] if is_new else []), *others, self.leader]
         then = partial(self._on_pulled, download, mean, count)
         member.pieces.pull(
             mean.piece, sources, count * 4 * record.deadline_s + 5, member.history.length, then
