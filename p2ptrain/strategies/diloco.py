@@ -93,7 +93,7 @@ class Strategy:
         self._rate, self._done_at = 1.0, math.inf
 
     def memory(self) -> bytes:
-        rounds = self._rounds and self._rounds.memory()
+        rounds = self._rounds.memory() if self._rounds else None
         return msgspec.msgpack.encode(Memory(self._own.memory(), rounds, self._watch.first))
 
     def activity(self) -> str:

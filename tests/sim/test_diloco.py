@@ -151,11 +151,12 @@ def test_slices_follow_the_lines_and_a_slow_line_holds_nobody_up():
     assert any(5 in held(record) for record in records), "the slow line's work is used as far as it arrives"
 
 
-@pytest.mark.parametrize(
-    ("members", "interval", "momentum"), [(1, 24, 0), (2, 24, 0.4), (8, 24, 0.7), (8, 150, 0.5), (8, 600, 0)]
-)
-def test_momentum_follows_the_members_and_the_interval(members, interval, momentum):
-    assert Config().momentum(members, interval, 3000) == pytest.approx(momentum)
+def test_the_outer_step_grows_with_the_members_and_momentum_fades_in_a_run_of_few_cycles():
+    alone, pair, eight = (Config().outer(members, 24, 3000) for members in (1, 2, 8))
+    assert alone == (1, 0)
+    assert 1 < pair[0] < eight[0] < 1.5
+    assert 0 < pair[1] < eight[1] < 0.8
+    assert 0 == Config().outer(8, 600, 3000)[1] < Config().outer(8, 150, 3000)[1] < eight[1]
 
 
 def test_status_shows_the_interval_and_the_hash():
@@ -183,6 +184,28 @@ def test_a_lost_member_costs_at_most_its_open_rounds_and_replays_when_it_returns
     lost.start()
     assert them.agrees()
     assert them.count("caught_up") == them.count("left_history") == 0
+
+
+def test_a_leader_that_dies_with_a_record_that_nobody_could_apply_comes_back_without_a_snapshot():
+    them = Swarm().until(60)
+    lost, count = them.leader, len(them.records)
+    them.world.run_until(lambda: len(them.records) > count, 100, every=0.01)
+    them.until(them.world.now + 0.1).world.cut_off([lost.peer])
+    them.until(them.world.now + 6)  # it applies the record and saves a checkpoint
+    lost.crash()
+    them.world.cut_off([])
+    them.until(110)
+    assert max(Counter(record.round for _, record in them.records).values()) == 2
+    lost.start()
+    assert them.agrees()
+    assert them.count("caught_up") == 0
+
+
+@pytest.mark.parametrize("seed", first_of(range(2, 8), 1))
+def test_most_work_survives_when_each_member_crashes_every_minute(seed):
+    them = Swarm(6, 1000, faults={"churn": 0.2}, settings={"fragments": 16}, seed=seed).until(300)
+    work = max(record.work for _, record in them.records)
+    assert work > 0.6 * sum(host.learner.samples for host in them.hosts), f"seed {seed}"
 
 
 def test_a_member_that_missed_too_much_takes_a_snapshot_from_several(monkeypatch):
@@ -270,7 +293,7 @@ def test_liars_do_little_harm_and_no_honest_member_is_excluded(role, poison):
 
 @pytest.mark.byzantine
 def test_a_leader_that_lets_its_own_false_mean_pass_is_replaced():
-    them = Swarm(5, 200).until(40)
+    them = Swarm(5, 100, settings={"fragments": 16}).until(40)
     liar = them.leader
     with_liars([liar], "aggregator", Poison.SCALE, them)
     worst = []

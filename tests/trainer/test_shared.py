@@ -16,7 +16,7 @@ from p2ptrain.protocol.types import OWN
 from p2ptrain.sim.torch_learner import TorchLearner
 from p2ptrain.trainer.shared import means, rule
 from p2ptrain.trainer.shared.fragments import Fragments
-from p2ptrain.trainer.shared.pieces import FolderPieces, PieceMissingError
+from p2ptrain.trainer.shared.pieces import FolderPieces, keep_only
 
 ALL = (0, WHOLE)
 
@@ -66,19 +66,19 @@ def test_the_outer_step_has_the_same_bits_everywhere():
     data = b"\x80\x3a\x20\x3b" + hashlib.shake_128(b"p2ptrain").digest(250)
     velocity, shared = np.zeros(1000, np.float32), np.arange(1000, dtype=np.float32) / np.float32(999)
     for momentum in (0.4, 0.7, 0.75):
-        shared += rule.outer_step(velocity, rule.decode(data, 1000), momentum)
-    assert hashlib.sha256(shared.tobytes()).hexdigest()[:16] == "b28910a63c7e150f"
+        shared += rule.outer_step(velocity, rule.decode(data, 1000), 1.35, momentum)
+    assert hashlib.sha256(shared.tobytes()).hexdigest()[:16] == "843ca022ddd7f644"
 
 
 def test_the_outer_step_is_nesterov_momentum():
     weights = torch.zeros(100, requires_grad=True)
-    optimizer = torch.optim.SGD([weights], lr=1.0, momentum=0.7, nesterov=True)
+    optimizer = torch.optim.SGD([weights], lr=1.3, momentum=0.7, nesterov=True)
     shared, velocity = np.zeros(100, np.float32), np.zeros(100, np.float32)
     for seed in range(5):
         weights.grad = torch.from_numpy(-normal(100, seed))
         optimizer.step()
-        shared += rule.outer_step(velocity, normal(100, seed), 0.7)
-    assert shared == pytest.approx(weights.detach().numpy(), abs=0.03)
+        shared += rule.outer_step(velocity, normal(100, seed), 1.3, 0.7)
+    assert shared == pytest.approx(weights.detach().numpy(), abs=1e-4)
 
 
 # -- the mean ----------------------------------------------------------------------------------------
@@ -134,12 +134,12 @@ def test_fragments_cover_every_value_once_and_are_about_equal(values, count):
     assert len(parts[-1]) <= 1.25 * len(parts[0])
 
 
-def test_a_restart_empties_the_folder_of_pieces(tmp_path):
+def test_a_restart_keeps_only_the_wanted_pieces_that_are_whole(tmp_path):
     pieces = FolderPieces(tmp_path)
-    piece = pieces.put([b"one", b"two"])
-    assert (pieces.read(piece.blob), piece.size_bytes) == (b"onetwo", 6)
-    with pytest.raises(PieceMissingError):
-        FolderPieces(tmp_path).read(piece.blob)
+    good, torn, _ = (pieces.put([b"one", name]).blob for name in (b"good", b"torn", b"old"))
+    (tmp_path / "pieces" / torn).write_bytes(b"one")
+    assert keep_only(FolderPieces(tmp_path), [good, torn, "0" * 64]) == (good,)
+    assert (pieces.names(), pieces.read(good)) == ([good], b"onegood")
 
 
 # -- a real model ------------------------------------------------------------------------------------
@@ -156,7 +156,7 @@ def local(one):
     return one.contribution(OWN, ()).numpy()
 
 
-def exchange(members, fragment, momentum=0.5):
+def exchange(members, fragment, momentum=0.5, is_last=False):
     pieces = [one.perform(Encode("", fragment, (ALL,))).pieces[0].blob for one in members]
     for one in members:
         members[0].pieces |= one.pieces
@@ -165,7 +165,7 @@ def exchange(members, fragment, momentum=0.5):
     )
     for one in members:
         one.pieces[mean] = members[0].pieces[mean]
-    return Apply("", fragment, ((ALL, mean),), momentum, True, b"label")
+    return Apply("", fragment, ((ALL, mean),), 1.0, momentum, effects.LocalChange.SENT, b"label", is_last)
 
 
 def test_members_end_with_the_same_shared_weights_and_keep_the_steps_taken_meanwhile():
@@ -231,3 +231,19 @@ def test_jobs_take_effect_in_order_whichever_thread_runs_them():
     jobs = [one._engine.begin(effect) for effect in (apply, effects.WriteSnapshot(""), Encode("", 0, (ALL,)))]
     with ThreadPoolExecutor(3) as threads:
         assert list(threads.map(lambda job: job(), jobs[::-1]))[::-1] == expected
+
+
+def test_a_checkpoint_and_a_rewind_undo_the_last_rounds_unless_the_run_has_ended():
+    one = learner()
+    digests = []
+    for round_ in range(5):
+        one.perform(Train(2))
+        digests.append(one.perform(exchange([one], round_ % 2)).digest)
+    one.perform(effects.Checkpoint(b""))
+    assert one.perform(OpenShared("", 2, rewinds=True)).digest == digests[2]  # one cycle at most
+    one.ready()
+    assert one.perform(OpenShared("", 2)).digest == digests[2]
+    last = one.perform(exchange([one], 1, is_last=True)).digest
+    one.perform(effects.Checkpoint(b""))
+    one.ready()
+    assert one.perform(OpenShared("", 2)).digest == last

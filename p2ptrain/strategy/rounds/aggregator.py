@@ -140,7 +140,7 @@ class Aggregator:
         if mean is not None:
             member.pieces.keep(mean.blob, member.proof_rounds)
         own, carried = duty.parts.get(me), tuple(duty.parts[peer].raw for peer in senders if peer != me)
-        proof = Proof(record.round, mean, own and own.update, own.examples if own else 0, carried)
+        proof = Proof(record.round, mean, own.update if own else None, own.examples if own else 0, carried)
         remember(self._proofs, record.round, proof, member.proof_rounds)
         delivered = {senders[at]: duty.parts[senders[at]].delivery for at in used}
         self._judge.on_mean(record, record.slices[duty.index].span, delivered)

@@ -50,7 +50,7 @@ class Followers:
 
     def ready(self, peer: PeerId) -> Ready | None:
         follower = self._known.get(peer)
-        return follower and follower.ready
+        return follower.ready if follower else None
 
     def audience(self) -> list[PeerId]:
         """Return the followers that get new records."""

@@ -39,7 +39,7 @@ class History:
 
     def digest(self, round_: int) -> bytes | None:
         position = self._positions.get(round_)
-        return position and position.digest
+        return position.digest if position else None
 
     @property
     def latest(self) -> Record | None:

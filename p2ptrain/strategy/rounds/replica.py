@@ -84,7 +84,7 @@ class Replica:
         member.since, member.reached = [member.work.samples] * member.fragments, position.round
         keeps = None if self.check[1] else ()  # the first time, delete what the last run has left
         effect = OpenShared(
-            "", member.fragments, True, snapshot and snapshot.blob, _label(position), keeps=keeps
+            "", member.fragments, True, snapshot.blob if snapshot else None, _label(position), keeps=keeps
         )
         self._open(effect, (), then)
 

@@ -20,6 +20,7 @@ from p2ptrain.protocol.effects import (
     Combine,
     Effect,
     Fetch,
+    LocalChange,
     Note,
     Publish,
     Pull,
@@ -169,7 +170,9 @@ class WorkMeter:
             self._use(self._sources_of(mean.parts[at][1] for at in event.used))
 
     def _on_apply(self, effect: Apply) -> None:
-        if effect.has_sent:  # a member that catches up takes old means from whoever has them
+        if (
+            effect.change is LocalChange.SENT
+        ):  # a member that catches up takes old means from whoever has them
             self._use(self._sources_of(blob for _, blob in effect.means))
 
     def _on_vouch(self, effect: Vouch) -> None:

@@ -9,7 +9,7 @@ from p2ptrain.cli.credit import _show_own
 from p2ptrain.control import formatting
 from p2ptrain.control.svg import badge
 from p2ptrain.protocol import inputs
-from p2ptrain.protocol.effects import WHOLE, Aggregate, Apply, Pull
+from p2ptrain.protocol.effects import WHOLE, Aggregate, Apply, LocalChange, Pull
 from p2ptrain.protocol.spot_check import Vouch, Work
 from p2ptrain.protocol.types import peer_text
 from p2ptrain.swarm.credit import Figures, OwnCredit
@@ -103,8 +103,8 @@ def test_other_swarms_keep_their_formats():
     [
         (Aggregate("m", 0, (0, WHOLE), ((1, BLOB),)), (0,), True),
         (Aggregate("m", 0, (0, WHOLE), ((1, BLOB),)), (), False),
-        (Apply("a", 0, (((0, WHOLE), BLOB),), 0.5, True, b""), (), True),
-        (Apply("a", 0, (((0, WHOLE), BLOB),), 0.5, False, b""), (), False),
+        (Apply("a", 0, (((0, WHOLE), BLOB),), 1.0, 0.5, LocalChange.SENT, b""), (), True),
+        (Apply("a", 0, (((0, WHOLE), BLOB),), 1.0, 0.5, LocalChange.DROP, b""), (), False),
     ],
 )
 def test_pieces_are_taken_in_when_they_are_used(effect, used, is_taken_in):
