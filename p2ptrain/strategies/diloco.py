@@ -9,13 +9,14 @@ Use it when the model is too large for `gossip` to exchange often.
 """
 
 import math
+from enum import Enum, auto
 from typing import Annotated
 
 import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from p2ptrain.protocol.effects import Adopt, Effect, Finish, OptimizerState, ReadShared
+from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Finish, OptimizerState, ReadShared
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published, Trained, TrainerReady
 from p2ptrain.protocol.types import OWN, Seconds
 from p2ptrain.strategy import progress
@@ -27,13 +28,16 @@ from p2ptrain.strategy.rounds.gauges import LossWatch, RoundGauges
 from p2ptrain.strategy.rounds.messages import MESSAGES as MESSAGES
 from p2ptrain.strategy.rounds.messages import Record
 
-RATE_GAIN, MOMENTUM_MAX, HORIZONS, RATE_POWER = 0.4, 0.72, 10, 0.25
+RATE_GAIN, MOMENTUM_MAX, HORIZONS, RATE_POWER = 0.55, 0.72, 10, 0.25
 """See `Config.momentum` and `rate` (measured on the scale model)."""
 
 TRAIN_S: Seconds = 2.0
 """Steps are requested for this long at a time."""
 
 REPORT_S, TOLERANCE = 5.0, 0.1
+
+CLEARLY = 0.02
+"""A member takes the shared result unless its own weights have a loss that is lower by this share."""
 
 ROUND_STEPS = 50
 """Data that is divided anew changes this often, and a member that lags by more takes the others' rate."""
@@ -67,8 +71,8 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True):
         momentum = max(0.0, min(MOMENTUM_MAX * (1 - 1 / members), 1 - HORIZONS * interval / steps))
         if members == 1:
             return 1.0, 0.0
-        rate = 1 + RATE_GAIN * (1 - 1 / members)
-        return self.outer_rate or rate, momentum if self.outer_momentum is None else self.outer_momentum
+        momentum = momentum if self.outer_momentum is None else self.outer_momentum
+        return self.outer_rate or 1 + RATE_GAIN * momentum, momentum
 
     def rate(self, momentum: float) -> float:
         return float((1 - momentum) ** -RATE_POWER) if self.scale_lr else 1.0
@@ -82,22 +86,33 @@ class Memory(Struct, frozen=True):
     first_loss: float | None = None
 
 
+class Phase(Enum):
+    TRAINING = auto()
+    COMPARING = auto()
+    """The run has ended, but this member went on for long: its own weights may be better."""
+    MEASURING = auto()
+    SAVING = auto()
+    CHOOSING = auto()
+    """The shared weights are not the result, so the best of all members' results is."""
+    FINISHED = auto()
+
+
 class Strategy:
     """Trains all the time, and leaves the exchange to `Rounds`."""
 
     def __init__(self, config: Config) -> None:
         self._config, self._own, self._watch = config, Progress(), LossWatch()
         self._rounds: Rounds | None = None
-        self._finalisation: Finalisation | None = None
-        self._is_training = self._is_ending = self._is_measured = self._has_finished = False
-        self._rate, self._done_at = 1.0, math.inf
+        self._finalisation = Finalisation(0.0, TOLERANCE)
+        self._phase, self._is_training = Phase.TRAINING, False
+        self._rate, self._done_at, self._tag = 1.0, math.inf, "own"
 
     def memory(self) -> bytes:
         rounds = self._rounds.memory() if self._rounds else None
         return msgspec.msgpack.encode(Memory(self._own.memory(), rounds, self._watch.first))
 
     def activity(self) -> str:
-        if self._finalisation is not None:
+        if self._phase is Phase.CHOOSING:
             return "choosing the best result"
         return (self._rounds and self._rounds.describe()) or "training alone"
 
@@ -114,30 +129,47 @@ class Strategy:
         rounds, own = self._rounds, self._own
         assert rounds is not None
         effects = rounds.handle(event)
-        if self._finalisation is not None:
-            return effects + (
-                [] if self._finalisation.is_over else self._finalisation.settle(ctx, event, own)
-            )
-        if self._has_finished:
+        if self._phase is Phase.CHOOSING:
+            effects += self._finalisation.settle(ctx, event, own)
+            self._phase = Phase.FINISHED if self._finalisation.is_over else self._phase
+            return effects
+        if self._phase is Phase.FINISHED:
             return effects
         match event:
             case Trained():
                 effects += self._on_trained(ctx, rounds, event)
-            case Evaluated(tag="own" | "last"):
-                effects += (own.propose() or own.tell()) if own.measure(event) else []
-                self._is_measured = event.tag == "last"
+            case Evaluated() if event.tag == self._tag:
+                if own.measure(event):
+                    effects += ([] if rounds.member.has_borrowed_slot else own.propose()) or own.tell()
             case Published(tag=progress.TAG) | LearnFailed(tag=progress.TAG):
                 effects += own.on_kept(event)
-            case LearnFailed(tag="last"):
-                self._is_measured = True
-        return effects + self._go_on(ctx, rounds)
+        return effects + (
+            self._go_on(ctx, rounds) if self._phase is Phase.TRAINING else self._end(rounds, event)
+        )
+
+    def _end(self, rounds: Rounds, event: Event) -> list[Effect]:
+        match self._phase, event:
+            case Phase.COMPARING, Evaluated(tag="compare", losses=(shared, own, *_)):
+                return self._take_result(rounds, is_shared=not own + CLEARLY * abs(own) < shared)
+            case Phase.COMPARING, LearnFailed(tag="compare"):
+                return self._take_result(rounds, is_shared=False)
+            case Phase.MEASURING, Evaluated(tag="last") | LearnFailed(tag="last"):
+                self._phase = Phase.SAVING
+        if self._phase is not Phase.SAVING or self._own.keep.is_writing:
+            return []
+        self._phase = Phase.FINISHED
+        return [Finish("all steps done; the result is the shared weights")]
+
+    def _take_result(self, rounds: Rounds, *, is_shared: bool) -> list[Effect]:
+        self._phase = Phase.MEASURING if is_shared else Phase.CHOOSING
+        return [*([ReadShared("result", OWN)] if is_shared else []), *self._look(rounds, "last")]
 
     def _on_trained(self, ctx: Context, rounds: Rounds, event: Trained) -> list[Effect]:
         own, steps = self._own, event.step - self._own.step
         self._is_training = False
         own.take(event)
         self._gauges.on_trained(event, rounds.record)
-        if steps <= 0 or self._is_ending:
+        if steps <= 0 or self._phase is not Phase.TRAINING:
             return []
         if not math.isfinite(event.loss) and rounds.record is not None:
             reset = Adopt("back", OWN, OptimizerState.RESET, max(progress.LR_SCALE_MIN, own.lr_scale / 2))
@@ -149,7 +181,11 @@ class Strategy:
             if is_spoilt:
                 rounds.start_over("the loss has risen far above its best")
             return effects + rounds.handle(None)
-        return own.look_if_due(ctx, REPORT_S) or self._gauges.report_if_due(own)
+        return self._look(rounds, "own") if own.is_due_in(ctx, REPORT_S) else self._gauges.report_if_due(own)
+
+    def _look(self, rounds: Rounds, tag: str) -> list[Effect]:
+        rounds.member.has_borrowed_slot, self._tag = False, tag
+        return self._own.look(tag)
 
     def _on_applied(self, record: Record) -> None:
         self._rate = self._config.rate(record.momentum) if record.means else self._rate
@@ -158,11 +194,6 @@ class Strategy:
     def _go_on(self, ctx: Context, rounds: Rounds) -> list[Effect]:
         """Take more steps, or end the run."""
         own, work = self._own, rounds.member.work
-        if self._is_ending:
-            if not self._is_measured or own.keep.is_writing:
-                return []
-            self._has_finished = True
-            return [Finish("all steps done; every member has the same shared weights")]
         work.is_done = own.is_done(ctx) or self._left_s(ctx, rounds) <= rounds.last_cycle_s
         if not own.is_done(ctx):
             return [] if self._is_training or rounds.is_catching_up else [self._train(ctx, rounds.record)]
@@ -170,17 +201,16 @@ class Strategy:
             return []
         effects = own.tell() if self._done_at == math.inf else []
         self._done_at = min(self._done_at, ctx.now)
-        if rounds.has_ended:
-            self._is_ending = True
-            rounds.stop()
-            return [*effects, ReadShared("result", OWN), *own.look("last")]
         if not rounds.is_alone:
             self._done_at = ctx.now
-        elif not ctx.active_partners() or ctx.now - self._done_at > LONELY_S:
-            self._finalisation = Finalisation(0.0, TOLERANCE)
-            rounds.stop()
-            return [*effects, *own.look("last")]
-        return effects
+        is_lonely = rounds.is_alone and (not ctx.active_partners() or ctx.now - self._done_at > LONELY_S)
+        if not (rounds.has_ended or is_lonely):
+            return effects
+        rounds.stop()
+        if rounds.has_ended and rounds.has_gone_on:
+            self._phase, self._tag, shared = Phase.COMPARING, "", progress.SNAPSHOT
+            return [*effects, ReadShared("shared", shared), Evaluate("compare", (shared, OWN))]
+        return effects + self._take_result(rounds, is_shared=rounds.has_ended)
 
     def _left_s(self, ctx: Context, rounds: Rounds) -> Seconds:
         """Return how long this member will go on training with others; inf if that is not known."""

@@ -172,11 +172,11 @@ def test_status_shows_the_interval_and_the_hash():
 
 @pytest.mark.parametrize("who", ["leader", "aggregator"])
 def test_a_lost_member_costs_at_most_its_open_rounds_and_replays_when_it_returns(who):
-    them = Swarm().until(61)
+    them = Swarm(4, 350).until(181)
     lost = them.leader if who == "leader" else them.followers[0]
     lost.crash()
-    them.until(130)
-    records = them.between(55, 130)
+    them.until(250)
+    records = them.between(175, 250)
     assert (
         sum(sum(one.slice.end - one.slice.begin for one in record.means) < WHOLE for record in records) <= 2
     )

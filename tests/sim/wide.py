@@ -50,6 +50,7 @@ class WideLearner:
                 self._slots[effect.out] = sum(np.float32(by) * self._find(ref) for by, ref in effect.terms)
             case effects.Adopt():
                 self.own = self._find(effect.ref).copy()
+                return inputs.Adopted(effect.tag)
             case effects.Publish():
                 blob = hashlib.md5(self._find(effect.ref).data).hexdigest() * 2
                 self._blobs[blob] = self._find(effect.ref).copy()

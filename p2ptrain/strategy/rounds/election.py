@@ -13,7 +13,7 @@ from p2ptrain.protocol.types import PeerId, Seconds, remember
 from p2ptrain.strategy.rounds.member import Member
 from p2ptrain.strategy.rounds.messages import MEMBERS_MAX, Bid, Redirect
 
-BIDS = 6
+BIDS, BID_AGAIN_S = 6, 1.0
 
 SHUN_FIRST_S, SHUN_MAX_S = 10.0, 3600.0
 """How long a leader that failed a member is not tried again."""
@@ -38,6 +38,7 @@ class Election:
         self.leader, self.heard = member.ctx.me, member.ctx.now
         self.candidate: PeerId | None = None
         self.newest = 0
+        self._bid_at: dict[PeerId, Seconds] = {}
         self._seniors: tuple[PeerId, ...] = ()
         self._shunned: dict[PeerId, tuple[int, Seconds]] = {}
 
@@ -94,7 +95,11 @@ class Election:
             self.bid_to(message.leader)
 
     def bid_to(self, peer: PeerId) -> None:
-        self._out.send(peer, self._bid(is_reply=False))
+        if (
+            self._ctx.now - self._bid_at.get(peer, -BID_AGAIN_S) >= BID_AGAIN_S
+        ):  # many may name the same leader
+            remember(self._bid_at, peer, self._ctx.now, MEMBERS_MAX)
+            self._out.send(peer, self._bid(is_reply=False))
 
     def _bid(self, *, is_reply: bool) -> Bid:
         me, tip = self._ctx.me, self._member.history.tip

@@ -139,10 +139,15 @@ class Rounds:
 
     @property
     def has_ended(self) -> bool:
-        """Whether the shared weights are the result of the run, and this member has not gone on for long."""
+        """Whether the shared weights are the result of the run."""
         applied, goal = self._history.applied, self.member.goal
         is_applied = self._replica.is_open and self._replica.check[0] == applied.round
-        return is_applied and 0 < goal == applied.ended and not self._leader.long_work
+        return is_applied and 0 < goal == applied.ended
+
+    @property
+    def has_gone_on(self) -> bool:
+        """Whether the member has trained for long since its last round."""
+        return self._leader.long_work > 0
 
     @property
     def last_cycle_s(self) -> Seconds:
@@ -152,7 +157,8 @@ class Rounds:
         """
         members, member = len(self.record.members) if self.record else 1, self.member
         size_bytes = member.fragments * schedule.sent_bytes(member.fragment_bytes, members, members)
-        return size_bytes / max(self._contributor.rate, schedule.USUAL_RATE)
+        sending_s = size_bytes / max(self._contributor.rate, schedule.USUAL_RATE)
+        return max(sending_s, schedule.CYCLE_S_PER_MEMBER * members)
 
     def describe(self) -> str:
         round_, digest = self._replica.check

@@ -27,8 +27,8 @@ BEHIND_MAX = 4
 PATIENCE_MAX = 64.0
 """Deadlines grow by up to this factor while contributions arrive too late."""
 
-SETTLE_MIN_S, SETTLE_SHARE = 120.0, 0.25
-"""A leader without steps left waits for the others this long, or for this share of its running time."""
+SETTLE_S: Seconds = 120.0
+"""The end of a run waits this long at most, for members that catch up or have steps left."""
 
 
 @dataclass
@@ -54,7 +54,7 @@ class Leader:
     ) -> None:
         self._member, self._ctx, self._out = member, member.ctx, member.out
         self._replica, self._auditor, self._ready = replica, auditor, ready
-        self._started, self._done_at = member.ctx.now, math.inf
+        self._done_at = math.inf
         self._patience = 1.0
         self.resign()
 
@@ -79,8 +79,9 @@ class Leader:
     def start_if_due(self) -> None:
         """Open the first round once a follower has been able to take part for a while."""
         now, history = self._ctx.now, self._member.history
-        has_ended = 0 < self._member.goal == history.tip.ended and self._member.work.is_done
-        if self._open or has_ended or history.applied != history.tip or len(self.followers.roster()) == 1:
+        claims = self._claims()
+        has_ended = 0 < self._member.goal == history.tip.ended and any(one.is_done for one in claims.values())
+        if self._open or has_ended or history.applied != history.tip or len(claims) == 1:
             self._gathers_until = math.inf
         elif self._gathers_until == math.inf:
             self._gathers_until = now + GATHER_S
@@ -165,12 +166,16 @@ class Leader:
 
     # -- the next record -----------------------------------------------------------------------------
 
+    def _claims(self) -> dict[PeerId, Ready]:
+        """Return what each member that can take part says of itself, in the order of the roster."""
+        return {peer: self.followers.ready(peer) or self._ready() for peer in self.followers.roster()}
+
     def _publish(self) -> None:
         member, tip, now = self._member, self._member.history.tip, self._ctx.now
         before = self._open.get(tip.round)
         closed = self._open.pop(tip.round + 1 - member.overlap, None)
-        roster = self.followers.roster()
-        claims = {peer: self.followers.ready(peer) or self._ready() for peer in roster}
+        claims = self._claims()
+        roster = list(claims)
         is_last = self._final_rounds >= member.fragments
         goes_on, is_final = len(roster) > 1 and not is_last, self._is_over(claims)
         if goes_on and self._solo_rounds:
@@ -225,11 +230,11 @@ class Leader:
         size_bytes = schedule.sent_bytes(member.fragment_bytes, len(claims) + 2 * behind, slices)
         rate = schedule.usual([claims[peer].rate for peer in roster])
         round_s = size_bytes / (max(rate, schedule.USUAL_RATE) if is_final else rate) if rate else 0.0
+        round_s = max(round_s, schedule.CYCLE_S_PER_MEMBER * len(roster) / member.fragments)
         if len(roster) > 1 and not is_final:
-            cycle_s = max(member.rule.interval * step_s, schedule.CYCLE_S_PER_MEMBER * len(roster))
             # The plan's cycle is that of a large swarm. Fewer members send less in each.
             planned_s = plan.exchange_s * (1 - 1 / len(roster)) if plan else 0.0
-            round_s = max(round_s, max(cycle_s, planned_s) / member.fragments)
+            round_s = max(round_s, max(member.rule.interval * step_s, planned_s) / member.fragments)
         # A rate may be that of a budget, which delays rounds but does not slow their transfers.
         sending_s = member.overlap * size_bytes / max(rate, schedule.USUAL_RATE)
         return max(round_s, schedule.ROUND_MIN_S), min(
@@ -247,10 +252,11 @@ class Leader:
         return member.rule.outer(members, interval, steps)
 
     def _is_over(self, claims: dict[PeerId, Ready]) -> bool:
-        now = self._ctx.now
-        if not self._member.work.is_done:
-            return False
-        self._done_at = min(self._done_at, now)
-        patience_s = max(SETTLE_MIN_S, SETTLE_SHARE * (self._done_at - self._started))
-        are_done = all(peer in claims and claims[peer].is_done for peer in self.followers.audience())
-        return bool(self._ctx.count.goal) or are_done or now > self._done_at + patience_s
+        """End once most members are done: the few that are left would pull the result towards their own."""
+        now, is_done = self._ctx.now, self._member.work.is_done
+        if is_done and self._ctx.count.goal:
+            return True
+        is_most = 2 * sum(one.is_done for one in claims.values()) + is_done > len(claims)
+        self._done_at = min(self._done_at, now) if is_most or is_done else math.inf
+        is_anyone_behind = len(self.followers.audience()) + 1 > len(claims)
+        return (is_most and not is_anyone_behind) or now > self._done_at + SETTLE_S

@@ -63,6 +63,7 @@ class Member:
     since: for each fragment, `Work.samples` when it was last sent or replaced.
     reached: the last round that has moved the local weights. It is ahead of the history after a rewind.
     round_s: the time between rounds while this member led.
+    has_borrowed_slot: whether other weights have replaced those of the last `Progress.look`.
     """
 
     ctx: Context
@@ -76,6 +77,7 @@ class Member:
     since: list[int] = field(default_factory=list)
     reached: int = 0
     round_s: Seconds = 0.0
+    has_borrowed_slot: bool = False
     can_check: bool = False
 
     @classmethod

@@ -69,7 +69,7 @@ class Snapshots:
     def _download(
         self, leader: PeerId, offer: Snapshot, then: Callable[[bool], None], own: Evaluated | None
     ) -> None:
-        piece, limit = offer.snapshot, math.inf
+        piece, limit, reads = offer.snapshot, math.inf, list[Combined | None]()
         # With other data than the swarm's, the local weights may always look better here.
         if own is not None and math.isfinite(own.losses[0]) and self._ctx.manifest.has_common_measure:
             limit = claim_limit(own.losses[0], TOLERANCE, own.errors[0])
@@ -77,16 +77,16 @@ class Snapshots:
         def on_pulled(has_arrived: bool) -> None:
             if not has_arrived:
                 return then(False)
-            return self._out.ask(ReadShared("", SNAPSHOT, piece.blob), Combined, on_read)
-
-        def on_read(reply: Combined | None) -> None:
-            if reply is None:
-                self._out.add(Accuse(leader, Offence.BAD_WEIGHTS, "a snapshot that does not fit the model"))
-                return then(False)
+            # The slot is borrowed from `Progress`, so both are requested at once.
+            self._member.has_borrowed_slot = True
+            self._out.ask(ReadShared("", SNAPSHOT, piece.blob), Combined, reads.append)
             return self._out.ask(Evaluate("", (SNAPSHOT,)), Evaluated, on_evaluated)
 
         def on_evaluated(reply: Evaluated | None) -> None:
-            then(reply is not None and math.isfinite(reply.losses[0]) and reply.losses[0] <= limit)
+            if reads == [None]:
+                self._out.add(Accuse(leader, Offence.BAD_WEIGHTS, "a snapshot that does not fit the model"))
+            loss = reply.losses[0] if reply is not None and any(reads) else math.nan
+            then(math.isfinite(loss) and loss <= limit)
 
         sources = [leader, *offer.sources[:WRITERS]]
         self._ctx.rng.shuffle(sources)

@@ -170,9 +170,7 @@ class WorkMeter:
             self._use(self._sources_of(mean.parts[at][1] for at in event.used))
 
     def _on_apply(self, effect: Apply) -> None:
-        if (
-            effect.change is LocalChange.SENT
-        ):  # a member that catches up takes old means from whoever has them
+        if effect.change is LocalChange.SENT:  # old means come from whoever has them
             self._use(self._sources_of(blob for _, blob in effect.means))
 
     def _on_vouch(self, effect: Vouch) -> None:
