@@ -104,7 +104,7 @@ class Strategy:
         self._config, self._own, self._watch = config, Progress(), LossWatch()
         self._rounds: Rounds | None = None
         self._finalisation = Finalisation(0.0, TOLERANCE)
-        self._phase, self._is_training = Phase.TRAINING, False
+        self._phase, self._is_training, self._has_diverged = Phase.TRAINING, False, False
         self._rate, self._done_at, self._tag = 1.0, math.inf, "own"
 
     def memory(self) -> bytes:
@@ -171,11 +171,14 @@ class Strategy:
         self._gauges.on_trained(event, rounds.record)
         if steps <= 0 or self._phase is not Phase.TRAINING:
             return []
-        if not math.isfinite(event.loss) and rounds.record is not None:
+        had_diverged, self._has_diverged = self._has_diverged, not math.isfinite(event.loss)
+        if self._has_diverged and not had_diverged and rounds.record is not None:
             reset = Adopt("back", OWN, OptimizerState.RESET, max(progress.LR_SCALE_MIN, own.lr_scale / 2))
             return [own.diverge(), ReadShared("back", OWN), reset]
-        is_spoilt = self._watch.is_spoilt(steps, event.loss) and rounds.record is not None
-        if is_spoilt or not math.isfinite(event.loss):
+        is_spoilt = (
+            self._watch.is_spoilt(steps, event.loss) or self._has_diverged
+        ) and rounds.record is not None
+        if is_spoilt or self._has_diverged:
             effects = own.recover(ctx, ctx.manifest.seed)
             self._watch.forget()
             if is_spoilt:

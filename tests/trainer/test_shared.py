@@ -33,12 +33,12 @@ def honest(members, count=4096):
 # -- the codec ---------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("count", [0, 1, 7, 8, 1023, 1024, 1025, 5000])
+@pytest.mark.parametrize("count", [0, 1, 7, 8, 2047, 2048, 2049, 5000])
 def test_two_bits_keep_signs_and_most_of_the_length(count):
     values = normal(count) * np.linspace(1e-6, 1e-3, count, dtype=np.float32)
     data = rule.two_bits(values)
     decoded = rule.decode(data, count)
-    assert len(data) <= count / 4 * 1.016 + 6
+    assert len(data) <= count / 4 * 1.008 + 6
     assert (np.sign(decoded) == np.sign(values)).all()
     assert rule.norm(decoded - values) <= 0.6 * rule.norm(values)
 

@@ -20,7 +20,7 @@ REPLAY_CYCLES = 32
 PROOF_CYCLES = 1
 """Contributions are kept this long, so that members can check the means."""
 
-FRAGMENT_VALUES_MIN, OVERLAP = 4, 2
+FRAGMENT_VALUES_MIN, OVERLAP = 4, 3
 
 
 class Rule(Protocol):
@@ -99,7 +99,7 @@ class Member:
     @property
     def overlap(self) -> int:
         """The rounds that are open at once, so that the line is busy while members compute and wait."""
-        return min(OVERLAP, self.fragments)
+        return min(OVERLAP, max(2, self.fragments // 4), self.fragments)
 
     def is_open(self, record: Record) -> bool:
         """Return whether a record is in the history and its round has not been closed."""

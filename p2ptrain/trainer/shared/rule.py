@@ -25,8 +25,8 @@ from p2ptrain.protocol.errors import WeightsError
 
 Values = npt.NDArray[np.float32]
 
-BLOCK = 1024
-"""Values that share two magnitudes, which adds 1.6 % to their size."""
+BLOCK = 2048
+"""Values that share two magnitudes, which adds 0.8 % to their size."""
 
 NO_VALUES = b"\0"
 """A narrow slice of a tiny model can be empty, but a piece cannot."""

@@ -71,7 +71,7 @@ class SharedWeights:
         self._lock = Lock()
         self._queue: deque[Callable[[], None]] = deque()
         self._moves: deque[tuple[int, Values, bool]] = deque()
-        self._label = b""
+        self._label, self._usual_rms = b"", 0.0
         self._applying: list[int] = []
         self._hold([], [])
         if saved:
@@ -304,7 +304,7 @@ class SharedWeights:
         self._fragments = Fragments(self._local.values, max(1, len(shared)))
         self._digests = [hashlib.sha256(values.data).digest() for values in shared]
         self._sent: dict[int, Values] = {}
-        self._usual_rms: float = 0.0
+        self._usual_rms = 0.0
         self._undo: deque[Before] = deque(maxlen=min(UNDO, len(shared)))
 
     def _described(self, tag: str) -> Shared:
