@@ -12,6 +12,9 @@ from p2ptrain.strategy.rounds.messages import SLICES_MAX, Slice
 USUAL_RATE = 0.85 * 20e6 / 8
 """Bytes a second that a deadline assumes of members that do not know their line."""
 
+OVERHEAD = 1.04
+"""For magnitudes, audits and headers. Rounds that come faster than the line carries them only queue up."""
+
 SHARE_MAX = 8.0
 """Rates are claims, so no slice is larger than this many usual ones."""
 
@@ -56,7 +59,7 @@ def common_step_s(claims: Sequence[Seconds]) -> Seconds:
 
 def sent_bytes(fragment_bytes: float, members: int, slices: int) -> float:
     """Return what an aggregator uploads in a round: its update, and its mean to all others."""
-    return fragment_bytes * (max(slices, 1) - 1 + max(members - 1, 1)) / max(slices, 1)
+    return OVERHEAD * fragment_bytes * (max(slices, 1) - 1 + max(members - 1, 1)) / max(slices, 1)
 
 
 def cut_off_s(quorum_s: Seconds, deadline_s: Seconds, least: float) -> Seconds:
