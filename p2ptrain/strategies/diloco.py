@@ -28,8 +28,11 @@ from p2ptrain.strategy.rounds.gauges import LossWatch, RoundGauges
 from p2ptrain.strategy.rounds.messages import MESSAGES as MESSAGES
 from p2ptrain.strategy.rounds.messages import Record
 
-RATE_GAIN, MOMENTUM_MAX, HORIZONS, RATE_POWER = 0.55, 0.72, 10, 0.25
-"""See `Config.momentum` and `rate` (measured on the scale model)."""
+RATE_GAIN, MOMENTUM_MAX, HORIZONS = 0.55, 0.72, 10
+"""See `Config.outer` (measured on the scale model)."""
+
+SCALED_FROM, RATE_POWER = 8, 0.25
+"""Momentum can hardly grow beyond that many members, so the learning rate does (from a prototype)."""
 
 TRAIN_S: Seconds = 2.0
 """Steps are requested for this long at a time."""
@@ -52,7 +55,7 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True):
     fragments: the parts of the model that travel in turn. More arrive sooner, but leave the line idle more.
     interval: the fewest steps before a fragment travels again. A slow line or a budget makes it longer.
     outer_rate, outer_momentum: by default they follow from the members and the interval.
-    scale_lr: whether the learning rate grows with the outer momentum.
+    scale_lr: whether the learning rate grows in a large swarm.
     scale_batch: whether a member's batch follows its speed.
     """
 
@@ -74,8 +77,9 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True):
         momentum = momentum if self.outer_momentum is None else self.outer_momentum
         return self.outer_rate or 1 + RATE_GAIN * momentum, momentum
 
-    def rate(self, momentum: float) -> float:
-        return float((1 - momentum) ** -RATE_POWER) if self.scale_lr else 1.0
+    def rate(self, members: int) -> float:
+        """Return the factor for the task's learning rate."""
+        return float(max(1.0, members / SCALED_FROM) ** RATE_POWER) if self.scale_lr else 1.0
 
 
 class Memory(Struct, frozen=True):
@@ -105,7 +109,7 @@ class Strategy:
         self._rounds: Rounds | None = None
         self._finalisation = Finalisation(0.0, TOLERANCE)
         self._phase, self._is_training, self._has_diverged = Phase.TRAINING, False, False
-        self._rate, self._done_at, self._tag = 1.0, math.inf, "own"
+        self._done_at, self._tag = math.inf, "own"
 
     def memory(self) -> bytes:
         rounds = self._rounds.memory() if self._rounds else None
@@ -191,7 +195,6 @@ class Strategy:
         return self._own.look(tag)
 
     def _on_applied(self, record: Record) -> None:
-        self._rate = self._config.rate(record.momentum) if record.means else self._rate
         self._gauges.on_applied(record)
 
     def _go_on(self, ctx: Context, rounds: Rounds) -> list[Effect]:
@@ -234,5 +237,5 @@ class Strategy:
             ahead=max(train.ahead, lag if lag > ROUND_STEPS else 0),
             gain=1.0 if record else None,
             batch=batch,
-            rate=self._rate if record else 1.0,
+            rate=self._config.rate(len(record.members)) if record else 1.0,
         )

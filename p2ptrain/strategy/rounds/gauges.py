@@ -16,7 +16,7 @@ from p2ptrain.strategy.rounds.schedule import UNLIKE_MAX
 RESIZE = 1.2
 """The batch changes only if it is off by more than this factor, so that noise does not move it."""
 
-DRIFT_STEPS = 250
+DRIFT_STEPS = 150
 """With this many steps in a cycle, averaging removes half of the noise (fitted to the scale model)."""
 
 REPORT_S: Seconds = 30.0
