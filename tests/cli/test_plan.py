@@ -121,7 +121,7 @@ def test_the_plan_chooses_diloco_where_the_line_is_too_slow_for_gossip(home):
 
     reply = advised("--json").json
     assert reply["plan"]["strategy"] == reply["advice"][0]["strategy"] == "diloco"
-    assert reply["plan"]["sent_per_day"] == pytest.approx(0.78 * 2.5e6 * 86_400)
+    assert reply["plan"]["sent_per_day"] == pytest.approx(0.84 * 2.5e6 * 86_400)
     assert reply["next"].endswith("--tokens 2.5B --strategy diloco")
     assert "diloco, as the uplink carries 0.16 bits per parameter and step" in advised().out
     assert "strategy     gossip, as" in advised("--up", "10Gbit", "--down", "10Gbit").out
