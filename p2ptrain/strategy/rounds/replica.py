@@ -19,8 +19,8 @@ from p2ptrain.strategy.rounds.messages import Mean, Position, Record
 AHEAD = 2
 """Records whose means are downloaded at once. More would crowd the open rounds off the senders' lines."""
 
-KEPT_CYCLES = 4
-"""In usual cycles, which take half as long as those of a swarm whose members keep catching up."""
+KEPT_CYCLES = 3
+"""In usual cycles, which are shorter than those of a swarm whose members keep catching up."""
 
 PULLS_MAX, PULL_AGAIN_S = 4, 1.0
 """A mean that nobody sends this many times is lost, and the member needs a snapshot."""
