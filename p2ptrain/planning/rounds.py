@@ -1,6 +1,7 @@
 """When a plan prefers `diloco` to `gossip`, and what its cycles cost. Does not import torch."""
 
 from p2ptrain.protocol.types import Seconds
+from p2ptrain.strategy.rounds.schedule import CYCLE_S_PER_MEMBER
 
 DILOCO_BELOW_BITS = 2.0
 """With fewer bits of uplink per parameter and step, `gossip` exchanges too rarely to do as well."""
@@ -9,14 +10,14 @@ CYCLE_BYTES = 0.5 * 1.03
 """Per parameter in a large swarm: a contribution and a mean in 2 bits each, with scales and messages."""
 
 CYCLE_STEPS_MIN = 16
-CYCLE_MIN_S, CYCLE_S_PER_MEMBER = 4.0, 1.0
-"""With the default settings, a cycle is never shorter than any of these."""
+CYCLE_MIN_S = 4.0
+"""With the default settings, a cycle is never shorter than either."""
 
 LINE_USE = 0.84
 """The share of the uplink that rounds fill on average."""
 
 CATCH_UP_BYTES = 6
-"""Per parameter: a snapshot of the shared weights, or the most means that members keep for replay."""
+"""Per parameter: a snapshot of the shared weights."""
 
 MEMORY_BYTES = 8
 """Per parameter: the shared weights and their momentum."""

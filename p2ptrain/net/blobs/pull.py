@@ -1,6 +1,6 @@
 """Downloads the pieces of rounds: many small blobs, each in one request on a connection that stays open.
 
-A piece is verified as a whole and is not flushed to the disk, because none outlives the trainer.
+A piece is verified as a whole and is not flushed to the disk, because a restart verifies those it keeps.
 """
 
 import asyncio
