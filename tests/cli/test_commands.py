@@ -92,7 +92,8 @@ KNOWN |= {("invite",): KNOWN["invite", "make"], ("peers",): KNOWN["peers", "list
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_docs_mention_only_commands_and_options_that_exist(page: Path) -> None:
     """Placeholder values are not checked."""
-    parts = page.read_text().split("```")  # every second one is a block of commands
+    text = re.sub(r" \\\n\s*", " ", page.read_text())  # a command may go on in the next line
+    parts = text.split("```")  # every second one is a block of commands
     mentioned = re.findall(r"`p2ptrain ([a-z][^`]*[^` ])`", "".join(parts[::2]))
     mentioned += re.findall(r"^(?:.*(?:&&|\$) )?p2ptrain ([a-z].*)", "\n".join(parts[1::2]), re.MULTILINE)
     for line in mentioned:
