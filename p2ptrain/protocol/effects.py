@@ -350,7 +350,7 @@ class OpenShared(Effect, frozen=True):
     A checkpoint has them as they were a few `Apply` earlier, in case no other member has applied those.
 
     rewinds: undo those few now.
-    keeps: delete all pieces but these. None deletes nothing.
+    sweeps: list the pieces that an earlier run has left, and delete those that are not whole.
     """
 
     tag: str
@@ -359,7 +359,7 @@ class OpenShared(Effect, frozen=True):
     snapshot: BlobId | None = None
     label: bytes = b""
     rewinds: bool = False
-    keeps: tuple[BlobId, ...] | None = None
+    sweeps: bool = False
 
 
 class Encode(Effect, frozen=True):

@@ -246,13 +246,13 @@ class Staged(Input, frozen=True, omit_defaults=True):
 class Shared(Input, frozen=True):
     """The shared weights now have this label, and this SHA-256 `digest`.
 
-    kept: those of `OpenShared.keeps` that are stored and whole.
+    found: the pieces that `OpenShared.sweeps` has found whole.
     """
 
     tag: str
     label: bytes
     digest: bytes
-    kept: tuple[BlobId, ...] = ()
+    found: tuple[BlobId, ...] = ()
 
 
 class Encoded(Input, frozen=True):

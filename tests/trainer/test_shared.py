@@ -16,7 +16,7 @@ from p2ptrain.protocol.types import OWN
 from p2ptrain.sim.torch_learner import TorchLearner
 from p2ptrain.trainer.shared import means, rule
 from p2ptrain.trainer.shared.fragments import Fragments
-from p2ptrain.trainer.shared.pieces import FolderPieces, keep_only
+from p2ptrain.trainer.shared.pieces import FolderPieces, sweep
 
 ALL = (0, WHOLE)
 
@@ -134,11 +134,11 @@ def test_fragments_cover_every_value_once_and_are_about_equal(values, count):
     assert len(parts[-1]) <= 1.25 * len(parts[0])
 
 
-def test_a_restart_keeps_only_the_wanted_pieces_that_are_whole(tmp_path):
+def test_a_restart_keeps_only_the_pieces_that_are_whole(tmp_path):
     pieces = FolderPieces(tmp_path)
-    good, torn, _ = (pieces.put([b"one", name]).blob for name in (b"good", b"torn", b"old"))
+    good, torn = (pieces.put([b"one", name]).blob for name in (b"good", b"torn"))
     (tmp_path / "pieces" / torn).write_bytes(b"one")
-    assert keep_only(FolderPieces(tmp_path), [good, torn, "0" * 64]) == (good,)
+    assert sweep(FolderPieces(tmp_path)) == (good,)
     assert (pieces.names(), pieces.read(good)) == ([good], b"onegood")
 
 

@@ -14,6 +14,7 @@ def answer(own: Following, sender: PeerId, ready: Ready) -> None:
         return None
     if is_linked:
         resend(own, sender, ready)
+        leader.go_on()
         return leader.start_if_due()
     if not ready.is_trying:
         return own.election.bid_to(sender)

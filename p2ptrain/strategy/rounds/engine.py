@@ -34,6 +34,7 @@ class RoundsMemory(Struct, frozen=True):
 
     since: list[int]
     reached: int
+    followed: int
     records: list[Record]
 
 
@@ -58,7 +59,8 @@ class Rounds:
         if memory is None or len(memory.since) != self.member.fragments:
             self._own.begin_history(self.member.work.samples)
         else:
-            self.member.since, self.member.reached = memory.since, memory.reached
+            member = self.member
+            member.since, member.reached, member.followed = memory.since, memory.reached, memory.followed
             self._own.resume(memory.records)
         self._out.after("tick", TICK_S, self._on_tick)
 
@@ -70,6 +72,7 @@ class Rounds:
         return RoundsMemory(
             self.member.since,
             self.member.reached,
+            self.member.followed,
             records[: sum(size <= MEMORY_BYTES for size in sizes)][::-1],
         )
 

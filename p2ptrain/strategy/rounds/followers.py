@@ -1,5 +1,6 @@
 """What a leader knows of the members that follow it: who can take part, and who deserves a slice."""
 
+import math
 from collections.abc import Collection
 from dataclasses import dataclass
 
@@ -66,6 +67,12 @@ class Followers:
         latest = self._member.history.latest
         seniors = [peer for peer in latest.members if peer in able] if latest else []
         return list(dict.fromkeys([self._ctx.me, *seniors, *able]))[:MEMBERS_MAX]
+
+    @property
+    def furthest(self) -> float:
+        """The last round that any follower has applied; inf if there is none."""
+        known = (self._known[peer] for peer in self.audience())
+        return max((one.ready.applied for one in known if one.is_linked), default=math.inf)
 
     def _keeps_up(self, follower: Follower) -> bool:
         member, ready = self._member, follower.ready

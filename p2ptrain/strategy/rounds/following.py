@@ -94,6 +94,7 @@ class Following:
         self.watch_leader()
         record = self.record
         if election.other is None:
+            self.leader.go_on()
             self.leader.start_if_due()
             return self._look_around()
         usual_s = record.wait_s + record.deadline_s / 2 if record and not election.leads else 0.0
@@ -188,6 +189,8 @@ class Following:
         history.add(record)
         election.on_members(record.members)
         election.heard = ctx.now
+        if not election.leads:
+            self.member.followed = self.member.work.samples
         if ctx.me in record.members or history.tip.round - history.applied.round > self.member.fragments:
             self._included_at = ctx.now
         if history.tip.round == self._expected < election.newest:

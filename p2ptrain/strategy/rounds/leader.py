@@ -24,6 +24,10 @@ Each such cycle halves what is left, and seven take less than half of the bytes 
 BEHIND_MAX = 4
 """Rounds slow down for at most this many members that catch up, or as many as take part."""
 
+AHEAD_MAX, HOLD_MAX_S = 4, 10.0
+"""The leader waits, up to that long for each record, while it is this many ahead of every follower. Its line
+would be the only source of the means, and if it were lost it could not undo what the others have dropped."""
+
 PATIENCE_MAX = 64.0
 """Deadlines grow by up to this factor while contributions arrive too late."""
 
@@ -63,6 +67,7 @@ class Leader:
         self.wants_snapshot = False
         self._open: dict[int, OpenRound] = {}
         self._published = 0
+        self._held_at: Seconds = math.inf
         self._gathers_until: Seconds = math.inf
         self._solo_rounds = self._final_rounds = 0
 
@@ -96,7 +101,10 @@ class Leader:
         """Publish the next record if the round that it closes is complete."""
         tip = self._member.history.tip.round
         due = self._open.get(tip + 1 - self._member.overlap)
-        if self._open and self._published == tip and (due is None or due.is_complete):
+        if not self._open or self._published != tip or not (due is None or due.is_complete):
+            return
+        self._held_at = min(self._held_at, self._ctx.now)
+        if tip - self.followers.furthest < AHEAD_MAX or self._ctx.now - self._held_at > HOLD_MAX_S:
             self._publish()
 
     # -- completing a round --------------------------------------------------------------------------
@@ -205,7 +213,7 @@ class Leader:
             check=check,
             wants_snapshot=self.wants_snapshot,
         )
-        self.wants_snapshot, self._published = False, record.round
+        self.wants_snapshot, self._published, self._held_at = False, record.round, math.inf
         if slices:
             self._final_rounds = self._final_rounds + 1 if is_final else 0
             self._begin(OpenRound(record, now + wait_s, dict.fromkeys(slices, False), is_final), before)

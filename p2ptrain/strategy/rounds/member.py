@@ -62,6 +62,7 @@ class Member:
 
     since: for each fragment, `Work.samples` when it was last sent or replaced.
     reached: the last round that has moved the local weights. It is ahead of the history after a rewind.
+    followed: `Work.samples` when the last record of another leader came.
     round_s: the time between rounds while this member led.
     has_borrowed_slot: whether other weights have replaced those of the last `Progress.look`.
     """
@@ -76,6 +77,7 @@ class Member:
     work: Work = field(default_factory=Work)
     since: list[int] = field(default_factory=list)
     reached: int = 0
+    followed: int = 0
     round_s: Seconds = 0.0
     has_borrowed_slot: bool = False
     can_check: bool = False
@@ -135,8 +137,8 @@ class Member:
 
     @property
     def unsent(self) -> int:
-        """Examples that the member has trained on since its last round."""
-        return max(0, self.work.samples - max(self.since))
+        """Examples that the member has trained on alone, since its last round."""
+        return max(0, self.work.samples - max(self.followed, *self.since))
 
     def fits(self, piece: Piece, slice_: Slice) -> bool:
         """Return whether a piece is about the size of its slice, so that a peer cannot clog the line."""

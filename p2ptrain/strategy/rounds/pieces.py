@@ -27,13 +27,25 @@ class Pieces:
         self._ctx, self._out = ctx, out
         self._now = 0
         self._expiry: dict[BlobId, int] = {}
+        self._found: dict[BlobId, None] = {}
         self._downloads: dict[BlobId, Download] = {}
 
     def holds(self, piece: Piece) -> bool:
-        return piece.blob in self._expiry
+        return piece.blob in self._expiry or piece.blob in self._found
+
+    def on_found(self, blobs: Iterable[BlobId]) -> None:
+        """Hold what an earlier run has left. The means since its checkpoint need not be downloaded again."""
+        self._found |= dict.fromkeys(blob for blob in blobs if blob not in self._expiry)
+
+    def drop_found(self) -> None:
+        """Delete those of them that were not needed."""
+        if self._found:
+            self._out.add(Discard(tuple(self._found)))
+        self._found = {}
 
     def keep(self, blob: BlobId, rounds: int) -> None:
         """Keep a piece that is here for at least this many more rounds."""
+        self._found.pop(blob, None)
         self._expiry[blob] = max(self._expiry.get(blob, 0), self._now + rounds)
 
     def pull(

@@ -14,13 +14,16 @@ from p2ptrain.protocol.types import Seconds, remember
 from p2ptrain.strategy.rounds.auditor import Auditor, Verdict
 from p2ptrain.strategy.rounds.contributor import Contributor
 from p2ptrain.strategy.rounds.member import Member
-from p2ptrain.strategy.rounds.messages import Mean, Position, Record
+from p2ptrain.strategy.rounds.messages import Mean, Position, Record, has_bit
 
-AHEAD = 2
-"""Records whose means are downloaded at once. More would crowd the open rounds off the senders' lines."""
+AHEAD = 6
+"""Records whose means are downloaded at once. With fewer, a member that returns hardly gains on the rest."""
 
 KEPT_CYCLES = 3
 """In usual cycles, which are shorter than those of a swarm whose members keep catching up."""
+
+SOURCES = 5
+"""Members that are asked for an old mean before the leader is. Those that catch up have many of them too."""
 
 PULLS_MAX, PULL_AGAIN_S = 4, 1.0
 """A mean that nobody sends this many times is lost, and the member needs a snapshot."""
@@ -70,10 +73,8 @@ class Replica:
 
     def resume(self, records: Sequence[Record], then: Callable[[bool], None]) -> None:
         """Continue the checkpoint's history. Its last records and their means stay, for others to replay."""
-        keeps = tuple(mean.piece.blob for record in records for mean in record.means)
-        self._open(
-            OpenShared("", self._member.fragments, label=_label(Position()), keeps=keeps), records, then
-        )
+        effect = OpenShared("", self._member.fragments, label=_label(Position()), sweeps=True)
+        self._open(effect, records, then)
 
     def rewind(self, then: Callable[[bool], None]) -> None:
         """Undo the last few records."""
@@ -83,10 +84,8 @@ class Replica:
         """Start at a position, from a snapshot or else from the local weights."""
         member = self._member
         member.since, member.reached = [member.work.samples] * member.fragments, position.round
-        keeps = None if self.check[1] else ()  # the first time, delete what the last run has left
-        effect = OpenShared(
-            "", member.fragments, True, snapshot.blob if snapshot else None, _label(position), keeps=keeps
-        )
+        blob, is_first = snapshot.blob if snapshot else None, not self.check[1]
+        effect = OpenShared("", member.fragments, True, blob, _label(position), sweeps=is_first)
         self._open(effect, (), then)
 
     def _open(self, effect: OpenShared, records: Sequence[Record], then: Callable[[bool], None]) -> None:
@@ -102,8 +101,10 @@ class Replica:
                 )
                 self.is_open, self.check = True, (found.round, reply.digest)
                 self._hashes = {found.round: reply.digest}
-                for blob in reply.kept:
-                    member.pieces.keep(blob, member.history.length // 2)
+                member.pieces.on_found(reply.found)
+                for mean in (mean for record in records for mean in record.means):
+                    if member.pieces.holds(mean.piece):
+                        member.pieces.keep(mean.piece.blob, member.history.length // 2)
             then(reply is not None)
 
         self._out.ask(effect, Shared, on_opened)
@@ -138,8 +139,8 @@ class Replica:
             return
         # Most members have an old mean by now, and its aggregator's line is needed for new ones.
         is_new = member.history.tip.round - record.round <= member.overlap
-        known = (member.history.latest or record).members if count == 1 else self._ctx.trusted_partners()
-        others = self._ctx.rng.sample(known, min(3 * count, len(known)))
+        known = [peer for peer in self._ctx.trusted_partners() if peer != self.leader]
+        others = self._ctx.rng.sample(known, min(SOURCES * count, len(known)))
         sources = [*([mean.slice.aggregator, record.members[0]] if is_new else []), *others, self.leader]
         then = partial(self._on_pulled, download, mean, count)
         member.pieces.pull(
@@ -191,20 +192,18 @@ class Replica:
         member, history = self._member, self._member.history
         if self._contributor.has_sent(round_, history.digest(round_)):
             return LocalChange.SENT
-        opening, unsent = (
-            history.record(round_),
-            member.work.samples - member.since[round_ % member.fragments],
+        opening, me = history.record(round_), self._ctx.me
+        if opening is None or len(opening.members) == 1:  # a lone leader's work replaces all other
+            return LocalChange.DROP
+        # A checkpoint can hold work that the member sent before it crashed.
+        was_sent = me in opening.members and any(
+            has_bit(mean.holds, opening.members.index(me)) for mean in record.means
         )
+        unsent = member.work.samples - member.since[round_ % member.fragments]
         is_recent = unsent <= KEPT_CYCLES * member.cycle_examples
         is_recent &= history.tip.round - record.round <= KEPT_CYCLES * member.fragments
-        is_shared = (
-            opening is not None and len(opening.members) > 1
-        )  # a lone leader's work replaces all other
-        return (
-            LocalChange.KEEP
-            if is_recent and is_shared and record.round > member.reached
-            else LocalChange.DROP
-        )
+        is_new = record.round > member.reached and not was_sent
+        return LocalChange.KEEP if is_recent and is_new else LocalChange.DROP
 
     def _on_applied(self, record: Record, reply: Shared | None) -> None:
         member = self._member
@@ -218,6 +217,8 @@ class Replica:
         self.check = record.round, reply.digest
         remember(self._hashes, record.round, reply.digest, member.history.length)
         member.pieces.advance()
+        if self.offered(member.closed_by(record)):
+            member.pieces.drop_found()  # the member has caught up
         if record.round % member.fragments == 0 or record.ended:
             self._out.add(Note("shared", {"round": record.round, "hash": reply.digest.hex()}))
         self._listener.on_applied(record)

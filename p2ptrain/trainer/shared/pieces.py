@@ -1,4 +1,4 @@
-"""Stores the pieces of rounds. A restart verifies those that it keeps, so nothing is synced."""
+"""Stores the pieces of rounds. A restart verifies them, so nothing is synced."""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -32,12 +32,12 @@ class PieceStore(Protocol):
         """List all that is stored, including unfinished files."""
 
 
-def keep_only(store: PieceStore, wanted: Sequence[BlobId]) -> tuple[BlobId, ...]:
-    """Delete all but the wanted pieces that match their ids, and return those."""
-    is_wanted, kept = dict.fromkeys(wanted), []
+def sweep(store: PieceStore) -> tuple[BlobId, ...]:
+    """Delete the pieces that do not match their ids, and return the others."""
+    kept = []
     for blob in store.names():
         with suppress(PieceMissingError):
-            if blob in is_wanted and hash_blob(store.read(blob)) == blob:
+            if hash_blob(store.read(blob)) == blob:
                 kept.append(blob)
                 continue
         store.drop(blob)

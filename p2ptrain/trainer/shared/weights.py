@@ -21,7 +21,7 @@ from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.types import OWN, BlobId
 from p2ptrain.trainer.shared import means, rule
 from p2ptrain.trainer.shared.fragments import Fragments, LocalWeights
-from p2ptrain.trainer.shared.pieces import FolderPieces, PieceStore, keep_only
+from p2ptrain.trainer.shared.pieces import FolderPieces, PieceStore, sweep
 from p2ptrain.trainer.shared.rule import Values
 
 Reply = Shared | Encoded | Checked | Combined | LearnFailed | None
@@ -264,8 +264,7 @@ class SharedWeights:
             self._label = effect.label
         while effect.rewinds and self._undo:
             at, self._shared[at], self._velocity[at], self._digests[at], self._label = self._undo.pop()
-        kept = () if effect.keeps is None else keep_only(self._pieces, effect.keeps)
-        return replace(self._described(effect.tag), kept=kept)
+        return replace(self._described(effect.tag), found=sweep(self._pieces) if effect.sweeps else ())
 
     def _read(self, effect: effects.ReadShared) -> Reply:
         blob, fragments = effect.snapshot, self._fragments
