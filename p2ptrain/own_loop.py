@@ -97,7 +97,7 @@ class Attached:
             logger.warning("%s", notice)
         self.slot = self._setup.slot
         tunes = loop.start == START_FOUNDER and loop.vector.is_mostly_frozen
-        self._gain, self._reported_gain = LoopGain(loop.optimizer, tunes), False
+        self._gain, self._reported_gain = LoopGain(loop.optimizer if tunes else None), False
         self._was_done, self._had_peers = self.done, False
         self._result = loop.vector.state(CPU) if self.done else None
         self._result_step = self.steps
@@ -333,7 +333,6 @@ class Attached:
             return self._send(LearnFailed("train", error.message))
         self._trainer.check_frozen()
         self._gain.gain = effect.gain
-        self._gain.set_rate(effect.rate)
         if (effect.gain or 1) > 1 and not self._reported_gain:
             self._reported_gain = True
             logger.warning(

@@ -164,7 +164,7 @@ class Train(Effect, frozen=True, omit_defaults=True):
         weights or, with a goal in tokens, by all other members.
     apart: the usual steps between exchanges; 0 if unknown.
     batch: examples per step; 0 for the task's `batch_size`. Any sizes go through the same order of examples.
-    rate: multiplies the learning rate.
+    members: under `diloco`, how many members share the weights, even if only one; otherwise 0.
     """
 
     steps: int
@@ -174,7 +174,7 @@ class Train(Effect, frozen=True, omit_defaults=True):
     ahead: int = 0
     apart: int = 0
     batch: int = 0
-    rate: float = 1.0
+    members: int = 0
 
 
 class Halt(Effect, frozen=True):

@@ -1,7 +1,8 @@
 """One computer's test loss by the length of its run, measured once and kept in the user's cache.
 
 The learning rate decays over a planned number of steps, so each point is a run of its own. The points are a
-factor of 2 apart, and each is the best of a few learning rates.
+factor of 2 apart, and each is the best of a few learning rates. Muon has the settings that `diloco` gives it,
+because those help one computer too.
 """
 
 import hashlib
@@ -25,7 +26,7 @@ from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.data.loader import load, summary
 from p2ptrain.trainer.task import find, settings_of
 
-VERSION = 1
+VERSION = 2
 """Raise this when a change to training makes the cached losses wrong."""
 
 SEED = 1
@@ -137,7 +138,7 @@ class SoloCurve:
         learner = TorchLearner(alone, 0)
         for done in range(0, steps, REPORT_STEPS):
             self._progress(f"one computer at the rate {rate:g}, step {done} of {steps}")
-            learner.perform(Train(min(REPORT_STEPS, steps - done)))
+            learner.perform(Train(min(REPORT_STEPS, steps - done), members=1))
         loss = learner.score()[0]
         return loss if math.isfinite(loss) else math.inf
 

@@ -28,11 +28,8 @@ from p2ptrain.strategy.rounds.gauges import LossWatch, RoundGauges
 from p2ptrain.strategy.rounds.messages import MESSAGES as MESSAGES
 from p2ptrain.strategy.rounds.messages import Record
 
-RATE_GAIN, MOMENTUM_MAX, HORIZONS = 0.55, 0.72, 10
+RATE_GAIN, MOMENTUM_MAX, MOMENTUM_SLOPE, HORIZONS = 0.55, 0.75, 1.1, 10
 """See `Config.outer` (measured on the scale model)."""
-
-SCALED_FROM, RATE_POWER = 8, 0.25
-"""Momentum can hardly grow beyond that many members, so the learning rate does (from a prototype)."""
 
 TRAIN_S: Seconds = 2.0
 """Steps are requested for this long at a time."""
@@ -55,7 +52,7 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True):
     fragments: the parts of the model that travel in turn. More arrive sooner, but leave the line idle more.
     interval: the fewest steps before a fragment travels again. A slow line or a budget makes it longer.
     outer_rate, outer_momentum: by default they follow from the members and the interval.
-    scale_lr: whether the learning rate grows in a large swarm.
+    scale_lr: whether the learning rate decays less with more members.
     scale_batch: whether a member's batch follows its speed.
     """
 
@@ -71,15 +68,11 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True):
 
         But momentum remembers `interval / (1 - momentum)` steps, and a run must be many times that.
         """
-        momentum = max(0.0, min(MOMENTUM_MAX * (1 - 1 / members), 1 - HORIZONS * interval / steps))
+        momentum = max(0.0, min(MOMENTUM_MAX - MOMENTUM_SLOPE / members, 1 - HORIZONS * interval / steps))
         if members == 1:
             return 1.0, 0.0
         momentum = momentum if self.outer_momentum is None else self.outer_momentum
         return self.outer_rate or 1 + RATE_GAIN * momentum, momentum
-
-    def rate(self, members: int) -> float:
-        """Return the factor for the task's learning rate."""
-        return float(max(1.0, members / SCALED_FROM) ** RATE_POWER) if self.scale_lr else 1.0
 
 
 class Memory(Struct, frozen=True):
@@ -237,5 +230,5 @@ class Strategy:
             ahead=max(train.ahead, lag if lag > ROUND_STEPS else 0),
             gain=1.0 if record else None,
             batch=batch,
-            rate=self._config.rate(len(record.members)) if record else 1.0,
+            members=len(record.members) if record and self._config.scale_lr else 1,
         )

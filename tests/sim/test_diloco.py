@@ -208,6 +208,36 @@ def test_most_work_survives_when_each_member_crashes_every_minute(seed):
     assert work > 0.6 * sum(host.learner.samples for host in them.hosts), f"seed {seed}"
 
 
+@pytest.mark.parametrize("seed", first_of(range(1, 5), 1))
+def test_members_that_return_take_part_again_soon(seed):
+    them, alive = Swarm(8, 1000, faults={"churn": 0.2}, settings={"fragments": 16}, seed=seed), []
+    for second in range(100, 300, 5):
+        alive.append(len(them.until(second).honest))
+    taking_part = fmean(len(record.members) for record in them.between(100, 300))
+    assert taking_part > 0.8 * fmean(alive), f"seed {seed}"
+
+
+def test_after_a_crash_a_member_downloads_no_mean_again_and_deletes_what_it_does_not_need():
+    them, pulled = Swarm(3, 400).until(60), []
+    lost = them.followers[0]
+    saved = lost.learner._saved
+    them.until(100)
+    lost.crash()
+    lost.learner._saved, held_before = saved, set(lost.learner.pieces)
+    them.world.observers.append(
+        lambda host, _: pulled.extend(
+            one.blob for one in host.effects if host is lost and isinstance(one, effects.Pull)
+        )
+    )
+    lost.start()
+    them.until(160)
+    assert pulled
+    assert not held_before & set(pulled)
+    assert held_before & set(lost.learner.pieces) <= {
+        mean.piece.blob for _, record in them.records for mean in record.means
+    }
+
+
 def test_a_member_that_missed_too_much_takes_a_snapshot_from_several(monkeypatch):
     monkeypatch.setattr(member, "REPLAY_CYCLES", 8)
     them, sources = Swarm(4, 500, like=LIKE // 10).until(20), []

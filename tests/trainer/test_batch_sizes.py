@@ -1,4 +1,4 @@
-"""A strategy chooses each step's batch and rate, and the member still follows one order of examples."""
+"""A strategy chooses each step's batch, and the member still follows one order of examples."""
 
 import pytest
 import torch
@@ -6,7 +6,9 @@ from torch import nn
 
 from p2ptrain.protocol.effects import Checkpoint, Train
 from p2ptrain.trainer.data.loader import BatchOrder
-from p2ptrain.trainer.training.learning_rate import LoopGain
+from p2ptrain.trainer.recipe import Recipe
+from p2ptrain.trainer.training import optimizer as optimizers
+from p2ptrain.trainer.training.learning_rate import schedule_factor, take_inner_step
 from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints
 from tests.trainer.fake_gpu import Gpu, plugged_in
 from tests.trainer.helpers import weights
@@ -74,21 +76,18 @@ def test_a_graph_serves_multiples_of_its_batch(engine):
         assert gpu.counts["replays"] == 4
 
 
-def test_the_rate_scales_a_step(engine):
-    whole, half = engine(), engine()
-    start = weights(whole)
-    whole.perform(Train(1))
-    half.perform(Train(1, rate=0.5))
-    torch.testing.assert_close(weights(whole) - start, 2 * (weights(half) - start))
+def test_a_member_of_rounds_doubles_the_rate_of_muons_adamw_part_and_leaves_no_setting_behind():
+    moved = []
+    for step in (optimizers.take_step, take_inner_step):
+        bias = nn.Parameter(torch.zeros(3))
+        bias.grad, muon = torch.ones(3), optimizers.Muon([{"params": [bias]}], lr=0.1)
+        step(muon, [0.1], 1.0)
+        moved.append(bias.detach())
+        assert muon.param_groups[0]["lead"] == 0
+    torch.testing.assert_close(moved[1], 2 * moved[0])
 
 
-def test_the_rate_applies_to_a_loop_that_takes_no_gain():
-    weight = nn.Parameter(torch.zeros(1))
-    weight.grad, optimizer = torch.ones(1), torch.optim.SGD([weight], lr=1.0)
-    hooks = LoopGain(optimizer, takes_gain=False)
-    hooks.gain = 4.0
-    for rate, expected in ((1.0, -1), (2.0, -3), (1.0, -4)):
-        hooks.set_rate(rate)
-        optimizer.step()
-        assert (weight.item(), optimizer.param_groups[0]["lr"]) == (expected, 1.0)
-    assert hooks.signal.take() is None
+@pytest.mark.parametrize(("members", "final"), [(0, 0.1), (1, 0.1), (4, 0.2), (16, 0.4), (128, 0.5)])
+def test_the_rate_decays_less_with_more_members(members, final):
+    assert schedule_factor(Recipe(), 100, 100, members=members) == pytest.approx(final)
+    assert schedule_factor(Recipe(lr_final=0.8), 100, 100, members=members) == pytest.approx(0.8)

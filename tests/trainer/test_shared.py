@@ -172,16 +172,27 @@ def test_members_end_with_the_same_shared_weights_and_keep_the_steps_taken_meanw
     members = [learner(0), learner(1)]
     for one in members:
         one.perform(Train(5))
-    apply, sent = exchange(members, 0), local(members[0])
-    members[0].perform(Train(3))
-    meanwhile = local(members[0]) - sent
-    idle = learner(0)
+    apply, sent = exchange(members, 0), local(members[1])
+    members[1].perform(Train(3))
+    meanwhile = local(members[1]) - sent
+    idle = learner(1)
     idle.perform(Train(5))
     idle.perform(Encode("", 0, (ALL,)))
     idle.pieces |= members[0].pieces
     assert len({one.perform(apply).digest for one in (*members, idle)}) == 1
     assert not np.allclose(local(idle), sent)
-    assert local(members[0]) - local(idle) == pytest.approx(meanwhile, abs=1e-6)
+    assert local(members[1]) - local(idle) == pytest.approx(meanwhile, abs=1e-6)
+
+
+def test_a_pair_loses_nothing_to_the_two_bits_of_its_mean():
+    members = [learner(0), learner(1)]
+    for one in members:
+        one.perform(Train(5))
+    before, apply = [local(one) for one in members], exchange(members, 0, 0.0)
+    for one in members:
+        one.perform(apply)
+    assert not np.allclose(local(members[0]), before[0])
+    assert sum(map(local, members)) == pytest.approx(sum(before), abs=1e-6)
 
 
 def test_what_two_bits_drop_is_sent_later():

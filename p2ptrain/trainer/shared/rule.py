@@ -9,7 +9,7 @@ For each slice of a fragment:
     local  += step - update
 
 The last line keeps the steps taken meanwhile. It also keeps what two bits could not express, which is sent
-next time: error feedback that needs no buffer.
+next time: error feedback that needs no buffer. An aggregator also keeps `owed` of its mean in that way.
 
 All arrays are float32 of shape (values,). `decode` and `outer_step` must give the same bits on every
 computer, so this is numpy on the CPU, where each operation is rounded by itself. Torch may fuse them.
@@ -105,6 +105,14 @@ def robust_mean(updates: Sequence[Values], examples: Sequence[int]) -> tuple[Val
     weights = [min(count, most) * is_used for count, is_used in zip(examples, used, strict=True)]
     shares = [scale * weight / sum(weights) for scale, weight in zip(scales, weights, strict=True)]
     return _weighted_sum(updates, shares), used
+
+
+def owed(mean: Values, sent: Values, members: int) -> Values:
+    """Return what an aggregator adds to its local weights for the part of a mean that two bits have lost.
+
+    Its next update counts once in `members`. Above two, making up for all would disturb its own training.
+    """
+    return np.float32(min(members, 2)) * (mean - sent)
 
 
 def outer_step(velocity: Values, mean: Values, rate: float, momentum: float) -> Values:

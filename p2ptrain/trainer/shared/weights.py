@@ -31,7 +31,7 @@ PREFIX = "shared/"
 """Of these arrays' names in a checkpoint."""
 
 STATELESS = (effects.Aggregate, effects.Screen)
-"""These change nothing, so their jobs run in any order."""
+"""These change no weights, so their jobs run in any order."""
 
 IMMEDIATE = (*STATELESS, effects.Apply, effects.WriteSnapshot, effects.Discard)
 """These do not read the local weights, so another thread may begin them in the middle of a step."""
@@ -191,8 +191,13 @@ class SharedWeights:
         mean = means.mean_of(parts, self._count(effect.fragment, effect.span))
         if effect.claimed is not None:
             return Checked(effect.tag, means.encodes(self._pieces.read(effect.claimed), mean.values))
-        pieces = () if mean.values is None else (self._put_mean(mean.values),)
-        return Encoded(effect.tag, pieces, mean.used, mean.invalid)
+        if mean.values is None:
+            return Encoded(effect.tag, (), mean.used, mean.invalid)
+        piece = self._put_mean(mean.values)
+        sent = means.valid(self._pieces.read(piece.blob), len(mean.values))
+        if sent is not None:
+            self._owed[effect.fragment] = piece.blob, rule.owed(mean.values, sent, len(mean.used))
+        return Encoded(effect.tag, (piece,), mean.used, mean.invalid)
 
     def _screen(self, effect: effects.Screen) -> Reply:
         mean = means.valid(self._pieces.read(effect.mean), self._count(effect.fragment, effect.span))
@@ -214,7 +219,7 @@ class SharedWeights:
             (self._fragments.slice(at, span), rule.decode(self._pieces.read(blob), self._count(at, span)))
             for span, blob in effect.means
         ]
-        update = self._sent.pop(at, None)
+        update, (own_mean, owed) = self._sent.pop(at, None), self._owed.pop(at, (None, None))
         self._undo.append(self._now(at))
         if slices:
             steps, velocity = np.zeros_like(self._shared[at]), rule.from_bfloat16(self._velocity[at])
@@ -225,8 +230,11 @@ class SharedWeights:
             rms = max(rule.norm(mean) / max(1, len(mean)) ** 0.5 for _, mean in slices)
             self._usual_rms = max(rms, 0.95 * self._usual_rms)
             if update is not None and effect.change is LocalChange.SENT:
-                for where, _ in slices:  # a slice without a mean keeps its update for the next round
+                # A slice without a mean keeps its update for the next round.
+                for (where, _), (_, blob) in zip(slices, effect.means, strict=True):
                     steps[where] -= update[where]
+                    if blob == own_mean and owed is not None and len(owed) == len(steps[where]):
+                        steps[where] += owed
             is_kept = effect.change is not LocalChange.DROP
             self._moves.append((at, steps if is_kept else self._shared[at], is_kept))
         self._label = effect.label
@@ -303,6 +311,7 @@ class SharedWeights:
         self._fragments = Fragments(self._local.values, max(1, len(shared)))
         self._digests = [hashlib.sha256(values.data).digest() for values in shared]
         self._sent: dict[int, Values] = {}
+        self._owed: dict[int, tuple[BlobId, Values]] = {}
         self._usual_rms = 0.0
         self._undo: deque[Before] = deque(maxlen=min(UNDO, len(shared)))
 

@@ -7,12 +7,11 @@ which is as fast in the long run and gives the members' noise time to cancel.
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from math import cos, isfinite, pi
+from math import cos, isfinite, pi, sqrt
 from typing import Any
 
 import torch
 from torch import Tensor, optim
-from torch.utils.hooks import RemovableHandle
 
 from p2ptrain.trainer.recipe import Recipe
 from p2ptrain.trainer.training import optimizer as optimizers
@@ -38,6 +37,13 @@ noise, so the mean of n members at n times the rate has the drift and noise of n
 LEAD_MAX = 4.0
 """Long momentum oscillates. Extra weight on the newest gradient, up to this, damps it, as in quasi-hyperbolic
 momentum (Ma 2019, arXiv 1810.06801; the value is measured)."""
+
+INNER_LEAD, INNER_ADAM_RATE = 3.0, 2.0
+"""Muon's lead under `diloco`, and the factor for the rate of its AdamW part. With less lag, members undo
+sooner what an outer step has overshot (measured on the scale model)."""
+
+FINAL_MAX = 0.5
+"""Members do not raise the last learning rate above this share of the first."""
 
 SLOW_STEPS, SLOW_EXCHANGES = 15, 2
 """Slow momentum averages over this many steps or exchanges, whichever is longer (measured)."""
@@ -74,6 +80,18 @@ def take_step(optimizer: optim.Optimizer, rates: list[float | None], rate: float
         for parameter in group["params"] if is_heavy_ball else ():
             parameter.detach().sub_(parameter.grad, alpha=lead * group["lr"])
         group.update(settings)
+
+
+def take_inner_step(optimizer: optim.Optimizer, rates: list[float | None], rate: float) -> None:
+    """Take a step as `optimizer.take_step` does, with Muon's settings for `diloco`."""
+    if type(optimizer) is not Muon:
+        return optimizers.take_step(optimizer, rates, rate)
+    for group, base in zip(optimizer.param_groups, rates, strict=True):
+        factor = 1.0 if group["orthogonal"] else INNER_ADAM_RATE
+        group["lr"], group["lead"] = (base or 0.0) * rate * factor, INNER_LEAD
+    optimizer.step()
+    for group in optimizer.param_groups:
+        group["lead"] = 0.0
 
 
 class SlowMomentum:
@@ -146,27 +164,14 @@ class GradientSignal:
 class LoopGain:
     """Scales a custom loop's learning rate through optimiser hooks, invisibly to its scheduler.
 
-    takes_gain: whether `gain` applies. Otherwise the optimiser is left alone until a rate is set.
-    gain: see `Train`. signal: measured while a gain applies.
+    gain: see `Train`. signal: measured while a gain is set.
     """
 
-    def __init__(self, optimizer: optim.Optimizer | None, takes_gain: bool = True) -> None:
+    def __init__(self, optimizer: optim.Optimizer | None) -> None:
         self.gain: float | None = None
-        self._optimizer, self._takes_gain, self._rate = optimizer, takes_gain, 1.0
         self.signal = GradientSignal()
         self._rates: list[tuple[dict[str, Any], Any]] = []
-        self._hooks: list[RemovableHandle] = []
-        if takes_gain:
-            self._add_hooks()
-
-    def set_rate(self, rate: float) -> None:
-        """Multiply the learning rate by `rate` from the next step on."""
-        self._rate = rate
-        if rate != 1 and not self._hooks:
-            self._add_hooks()
-
-    def _add_hooks(self) -> None:
-        optimizer = self._optimizer
+        self._hooks = []
         if isinstance(optimizer, optim.Optimizer) and hasattr(optimizer, "_optimizer_step_pre_hooks"):
             self._hooks.append(optimizer.register_step_pre_hook(self._before))
             self._hooks.append(optimizer.register_step_post_hook(self._after))
@@ -180,13 +185,12 @@ class LoopGain:
     def _before(self, optimizer: optim.Optimizer, *_: object) -> None:
         self._restore()  # the last step may have raised
         self._rates = [(group, group["lr"]) for group in optimizer.param_groups if group.get("lr")]
-        gain = min(self.gain or 1.0, TUNING_GAIN_MAX) if self._takes_gain else 1.0
         for group, rate in self._rates:
-            group["lr"] = rate * gain * self._rate
+            group["lr"] = rate * min(self.gain or 1.0, TUNING_GAIN_MAX)
 
     def _after(self, optimizer: optim.Optimizer, *_: object) -> None:
         self._restore()
-        if self._takes_gain and self.gain is not None:
+        if self.gain is not None:
             found = (one.grad for group in optimizer.param_groups for one in group["params"])
             if gradients := [one.flatten() for one in found if one is not None and not one.is_sparse]:
                 self.signal.see(torch.cat(gradients))
@@ -197,25 +201,26 @@ class LoopGain:
             group["lr"] = rate
 
 
-def schedule_factor(recipe: Recipe, step: int, steps: int, ahead: int = 0) -> float:
+def schedule_factor(recipe: Recipe, step: int, steps: int, ahead: int = 0, members: int = 0) -> float:
     """Return the learning rate factor, from 0 to 1, after `step` of `steps` steps.
 
     The schedule decays from 1 to `lr_final` and is multiplied by the warm-up. If `steps` is 0, it does not
     decay. `ahead` advances the decay but not the warm-up, which a new optimiser still needs.
+
+    The decay is there to remove noise. So does the mean of n `members`, whose last rate is √n times higher.
     """
-    return _warmup_factor(step, recipe.warmup) * _decay_factor(
-        recipe, min(1.0, (step + ahead) / steps) if steps else 0.0
-    )
+    final = max(recipe.lr_final, min(recipe.lr_final * sqrt(members), FINAL_MAX))
+    progress = min(1.0, (step + ahead) / steps) if steps else 0.0
+    return _warmup_factor(step, recipe.warmup) * _decay_factor(recipe.schedule, final, progress)
 
 
 def _warmup_factor(step: int, warmup: int) -> float:
     return min(1.0, (step + 1) / warmup) if warmup else 1.0
 
 
-def _decay_factor(recipe: Recipe, progress: float) -> float:
+def _decay_factor(schedule: str, final: float, progress: float) -> float:
     """Return the schedule's factor at `progress`, which runs from 0 to 1."""
-    final = recipe.lr_final
-    match recipe.schedule:
+    match schedule:
         case "linear":
             return 1.0 - (1.0 - final) * progress
         case "cosine":

@@ -193,8 +193,9 @@ class Trainer:
             self.signal.see(self.vector.gradient)
         if self._recipe.clip:
             learning_rate.clip(self.vector.gradient, self._recipe.clip)
-        factor = learning_rate.schedule_factor(self._recipe, self.step, self._setup.steps, self.request.ahead)
-        step(self.lr_scale * factor * self.request.rate)
+        request, steps = self.request, self._setup.steps
+        factor = learning_rate.schedule_factor(self._recipe, self.step, steps, request.ahead, request.members)
+        step(self.lr_scale * factor)
         self._surplus += self._size - self.batch_size
         self.step += 1
         self._prefetch()
@@ -254,6 +255,8 @@ class Trainer:
 
     def use_optimizer(self, rate: float) -> None:
         """Update all weights. `rate` scales the learning rate."""
+        if self.request.members:
+            return learning_rate.take_inner_step(self._optimizer, self._rates, rate)
         gain = self.request.gain or 1.0
         if self.vector.is_mostly_frozen:
             rate, gain = rate * min(gain, learning_rate.TUNING_GAIN_MAX), 1.0
