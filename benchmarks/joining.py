@@ -225,18 +225,21 @@ def corpus_size(data: Path) -> None:
 @click.option("--tokens", default="3M")
 @click.option("--set", "settings", multiple=True)
 @click.option("--computers", type=click.IntRange(1, 2), default=2)
-def plan(data: Path, tokens: str, settings: tuple[str, ...], computers: int) -> None:
+@click.option("--strategy", help="By default the plan chooses.")
+def plan(data: Path, tokens: str, settings: tuple[str, ...], computers: int, strategy: str | None) -> None:
     """Compare a plan's time, traffic and disk space with a whole run."""
     with laboratory() as (lab, folder):
         users = [User(lab, folder, *one) for one in (("ann", "mapper"), ("bob", "symmetric"))[:computers]]
         words = "--data", data, "--share-data", "--tokens", tokens, *(f"--set={one}" for one in settings)
-        users[0].run("start", "-d", "--task", "text", *words, answers="y\n")
+        chosen = ("--strategy", strategy) if strategy else ()
+        users[0].run("start", "-d", "--task", "text", *words, *chosen, answers="y\n")
         began, costs = time.monotonic(), Costs(users[0].manifest)
         for user in users[1:]:
             users[0].until(lambda status: "5.5.5" in str(status.addresses))
             user.run("join", users[0].run("invite").strip(), answers="y\n")
         ends = [user.until(lambda status: status.node.state == "finished", 86_400) for user in users]
         result = {
+            "strategy": users[0].manifest.strategy,
             "planned_s": round(costs.seconds(computers) or 0),
             "took_s": round(time.monotonic() - began),
             "planned_mb_each_way": round((costs.sent(computers) or 0) / 1e6, 1),
@@ -246,7 +249,7 @@ def plan(data: Path, tokens: str, settings: tuple[str, ...], computers: int) -> 
             "planned_disk_mb": round(costs.disk(0) / 1e6),
             "disk_mb": [round(size_of(user.home) / 1e6) for user in users],
             "steps": [one.node.step for one in ends],
-            "test_loss": [one.node.test_loss for one in ends],
+            "loss": [one.node.loss for one in ends],
         }
         for user in users:
             user.run("status")

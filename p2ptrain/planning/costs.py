@@ -6,6 +6,7 @@ from p2ptrain.planning import rounds
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.strategy.pacing import BURST, DAY_S
+from p2ptrain.strategy.progress import MEASURING_SHARE
 
 UPLINK = 20e6 / 8
 """Bytes a second of the home line that a plan assumes."""
@@ -15,6 +16,15 @@ START_S: Seconds = 10.0
 
 ALONE_OVERHEAD, TOGETHER_OVERHEAD = 1.02, 1.08
 """Evaluations and checkpoints; and with partners, exchanges too (measured)."""
+
+EXCHANGE_TOKENS = 400
+"""An exchange computes as long as a step with this many tokens (measured on a CPU). Both grow with the
+parameters, so it matters only if steps are small."""
+
+VALIDATION_EXAMPLES, TUNING_EXAMPLES = 64, 16
+"""Of the task `text`, from scratch and with a pretrained model. Each takes a third of training on it."""
+
+FIRST_EVALUATION_S: Seconds = 5.0
 
 FINAL_EXCHANGES = 3
 """In float32, for each doubling of the members: the default of gossip's `consensus`."""
@@ -62,7 +72,22 @@ class Costs:
     def seconds(self, computers: int) -> Seconds | None:
         """The duration of the whole run."""
         training_s = self._training_s(computers)
-        return training_s and START_S + training_s + self._final_s(computers)
+        if not training_s:
+            return None
+        return START_S + training_s + self._pauses_s(computers, training_s) + self._final_s(computers)
+
+    def _pauses_s(self, computers: int, training_s: Seconds) -> Seconds:
+        """The work of a text's run that does not grow with the batch: exchanges and the first evaluations."""
+        manifest, step_s, batch = self._manifest, self._plan.step_s, _number(self._manifest, "batch_size")
+        if not (manifest.step_tokens and batch):
+            return 0.0
+        interval_s = self.interval_s(computers) if computers > 1 else 0.0
+        exchanges = training_s / interval_s if interval_s else 0.0
+        examples = TUNING_EXAMPLES if manifest.task_config.get("model") else VALIDATION_EXAMPLES
+        evaluation_s = step_s * examples / batch / 3
+        # The time between evaluations doubles until they take their usual share; see `Progress.is_due`.
+        doublings = log2(1 + min(training_s, evaluation_s / MEASURING_SHARE) / FIRST_EVALUATION_S)
+        return exchanges * step_s * EXCHANGE_TOKENS / manifest.step_tokens + (2 + doublings) * evaluation_s
 
     def _training_s(self, computers: int) -> Seconds | None:
         overhead, steps = TOGETHER_OVERHEAD if computers > 1 else ALONE_OVERHEAD, self.steps(computers)
@@ -92,6 +117,8 @@ class Costs:
         seconds = self._training_s(computers)
         if seconds is None or not self.interval_s(computers):
             return None
+        if self.interval_s(computers) > self._plan.exchange_steps * self._plan.step_s:
+            seconds += self._pauses_s(computers, seconds)  # the clock sets the pace, and not the steps
         return self.exchanged(computers) * seconds / self.interval_s(computers) + self._final_bytes(computers)
 
     @property

@@ -10,7 +10,7 @@ from p2ptrain.daemon.config import Config, load_config
 from p2ptrain.daemon.home import Home
 from p2ptrain.planning import hardware, plan, rounds
 from p2ptrain.planning import text as text_plan
-from p2ptrain.planning.costs import START_S, Costs
+from p2ptrain.planning.costs import START_S, TUNING_EXAMPLES, VALIDATION_EXAMPLES, Costs
 from p2ptrain.planning.hardware import Hardware, named_card
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.inputs import Trained
@@ -147,6 +147,22 @@ def test_the_plan_knows_the_shortest_cycle_of_diloco():
     assert config.interval == rounds.CYCLE_STEPS_MIN
     assert rounds.shortest_s(2) == config.fragments * schedule.ROUND_MIN_S
     assert rounds.shortest_s(64) == 64 * schedule.CYCLE_S_PER_MEMBER
+
+
+def test_tiny_steps_leave_more_of_the_time_to_exchanges_and_evaluations():
+    def overhead(context, batch_size):
+        settings = LARGE.task_config | {"context": context, "batch_size": batch_size}
+        plan = replace(LARGE.plan, step_s=1.0, exchange_s=1.0, exchange_steps=16)
+        tokens = 1000 * context * batch_size
+        costs = Costs(replace(LARGE, strategy="diloco", task_config=settings, plan=plan, tokens=tokens))
+        return costs.seconds(2) / costs.steps(2)
+
+    assert overhead(1024, 16) < 1.15 < 1.35 < overhead(32, 4)
+
+
+def test_the_plan_knows_how_many_examples_an_evaluation_has():
+    held = (text._held_examples(text.Config(model=model), "validation") for model in ("", "a/b"))
+    assert tuple(held) == (VALIDATION_EXAMPLES, TUNING_EXAMPLES)
 
 
 def test_cycles_of_diloco_cost_a_pair_half_and_end_with_one_more():
