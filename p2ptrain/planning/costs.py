@@ -113,13 +113,15 @@ class Costs:
         return max(self._plan.exchange_s * (1 - 1 / computers), rounds.shortest_s(computers))
 
     def sent(self, computers: int) -> float | None:
-        """Weights that a member sends over the whole run, and also receives; None if that is not planned."""
+        """What a member sends for exchanges over the whole run, and also receives; None if not planned."""
         seconds = self._training_s(computers)
         if seconds is None or not self.interval_s(computers):
             return None
         if self.interval_s(computers) > self._plan.exchange_steps * self._plan.step_s:
             seconds += self._pauses_s(computers, seconds)  # the clock sets the pace, and not the steps
-        return self.exchanged(computers) * seconds / self.interval_s(computers) + self._final_bytes(computers)
+        tests = rounds.testing_bytes(seconds) if self._has_rounds and computers > 1 else 0.0
+        exchanges = seconds / self.interval_s(computers)
+        return self.exchanged(computers) * exchanges + self._final_bytes(computers) + tests
 
     @property
     def sent_per_day(self) -> float | None:

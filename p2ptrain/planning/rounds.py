@@ -23,6 +23,15 @@ MEMORY_BYTES = 8
 """Per parameter: the shared weights and their momentum."""
 
 
+TEST_BYTES = 1.4e6
+"""What a test of a usual uplink sends."""
+
+
+def testing_bytes(run_s: Seconds) -> float:
+    """Return what a member sends to measure its uplink: twice at the start, and then every hour."""
+    return TEST_BYTES * (2 + run_s // 3600)
+
+
 def bits_per_step(parameters: float, step_s: Seconds, uplink: float) -> float:
     """Return the bits per parameter that an uplink, in bytes a second, carries during one step."""
     return 8 * uplink * step_s / max(1, parameters)

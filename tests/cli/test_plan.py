@@ -169,7 +169,8 @@ def test_cycles_of_diloco_cost_a_pair_half_and_end_with_one_more():
     costs = Costs(replace(LARGE, strategy="diloco"))
     assert costs.exchanged(2) == costs.exchange_bytes / 2 == pytest.approx(32.2e6, rel=0.01)
     assert (costs.sent(1), costs.interval_s(2), costs.interval_s(200)) == (0, 50, 200)
-    assert costs.sent(2) == pytest.approx(costs.exchanged(2) * (costs.seconds(2) - START_S) / 50)
+    run_s = costs.seconds(2) - START_S
+    assert costs.sent(2) == pytest.approx(costs.exchanged(2) * run_s / 50 + rounds.testing_bytes(run_s))
     lines = "\n".join(shown.member_lines(replace(LARGE, strategy="diloco"), Config()))
     assert all(fact in lines for fact in ("up to 750 MB of weights", "1.0 GB for the shared weights"))
 
