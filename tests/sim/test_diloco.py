@@ -377,3 +377,19 @@ def test_no_altered_message_breaks_a_member(seed):
     ended(them, f"seed {seed}")
     assert max(them.losses()) < 0.5
     assert them.charged() <= {short(liar.peer)}
+
+
+def test_records_that_a_restart_undoes_leave_the_local_weights_alone():
+    them, changes = Swarm(3, 400).until(100), []
+    lost = them.followers[0]
+    lost.crash()
+    them.world.observers.append(
+        lambda host, _: changes.extend(
+            one.change for one in host.effects if host is lost and isinstance(one, effects.Apply)
+        )
+    )
+    lost.start()
+    them.until(130)
+    assert changes[:FRAGMENTS] == [effects.LocalChange.TAKEN] * FRAGMENTS
+    assert effects.LocalChange.TAKEN not in changes[FRAGMENTS:]
+    assert them.agrees()

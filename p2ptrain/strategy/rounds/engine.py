@@ -36,6 +36,7 @@ class RoundsMemory(Struct, frozen=True):
     reached: int
     followed: int
     records: list[Record]
+    moved: dict[int, bytes] = {}
 
 
 class Rounds:
@@ -61,6 +62,7 @@ class Rounds:
         else:
             member = self.member
             member.since, member.reached, member.followed = memory.since, memory.reached, memory.followed
+            member.moved = memory.moved
             self._own.resume(memory.records)
         self._out.after("tick", TICK_S, self._on_tick)
 
@@ -74,6 +76,7 @@ class Rounds:
             self.member.reached,
             self.member.followed,
             records[: sum(size <= MEMORY_BYTES for size in sizes)][::-1],
+            self.member.moved,
         )
 
     def stop(self) -> None:

@@ -62,6 +62,7 @@ class Member:
 
     since: for each fragment, `Work.samples` when it was last sent or replaced.
     reached: the last round that has moved the local weights. It is ahead of the history after a rewind.
+    moved: for each fragment, the digest of the last record that has moved its local weights.
     followed: `Work.samples` when the last record of another leader came.
     round_s: the time between rounds while this member led.
     has_borrowed_slot: whether other weights have replaced those of the last `Progress.look`.
@@ -77,6 +78,7 @@ class Member:
     work: Work = field(default_factory=Work)
     since: list[int] = field(default_factory=list)
     reached: int = 0
+    moved: dict[int, bytes] = field(default_factory=dict)
     followed: int = 0
     round_s: Seconds = 0.0
     has_borrowed_slot: bool = False

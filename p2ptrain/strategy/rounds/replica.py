@@ -84,6 +84,7 @@ class Replica:
         """Start at a position, from a snapshot or else from the local weights."""
         member = self._member
         member.since, member.reached = [member.work.samples] * member.fragments, position.round
+        member.moved = {}
         blob, is_first = snapshot.blob if snapshot else None, not self.check[1]
         effect = OpenShared("", member.fragments, True, blob, _label(position), sweeps=is_first)
         self._open(effect, (), then)
@@ -180,7 +181,8 @@ class Replica:
         member.reached = max(member.reached, record.round)
         if record.means and change is LocalChange.DROP:
             member.since[fragment] = member.work.samples
-        self._applying, label = record, _label(member.history.advance())
+        position = member.history.advance()
+        self._applying, label, member.moved[fragment] = record, _label(position), position.digest
         means = tuple((mean.slice.span, mean.piece.blob) for mean in record.means)
         effect = Apply("", fragment, means, record.rate, record.momentum, change, label, bool(record.ended))
         self._out.ask(effect, Shared, partial(self._on_applied, record))
@@ -190,6 +192,8 @@ class Replica:
     def _change(self, record: Record, round_: int) -> LocalChange:
         """Keep recent work that missed its round, for the next. Old work is in the means by now."""
         member, history = self._member, self._member.history
+        if member.moved.get(round_ % member.fragments) == history.digest(record.round):
+            return LocalChange.TAKEN
         if self._contributor.has_sent(round_, history.digest(round_)):
             return LocalChange.SENT
         opening, me = history.record(round_), self._ctx.me

@@ -236,7 +236,8 @@ class SharedWeights:
                     if blob == own_mean and owed is not None and len(owed) == len(steps[where]):
                         steps[where] += owed
             is_kept = effect.change is not LocalChange.DROP
-            self._moves.append((at, steps if is_kept else self._shared[at], is_kept))
+            if effect.change is not LocalChange.TAKEN:
+                self._moves.append((at, steps if is_kept else self._shared[at], is_kept))
         self._label = effect.label
         if effect.is_last:
             self._undo.clear()
