@@ -374,6 +374,7 @@ class Aggregate(Effect, frozen=True):
     """Write the robust mean of members' pieces, given with their examples. Reply: `Encoded`.
 
     claimed: write nothing, but test whether this piece is that mean. The reply is then `Checked`.
+    doubted: the indices of parts that are compared with the others, but left out.
     """
 
     tag: str
@@ -381,6 +382,7 @@ class Aggregate(Effect, frozen=True):
     span: Span
     parts: tuple[tuple[int, BlobId], ...]
     claimed: BlobId | None = None
+    doubted: tuple[int, ...] = ()
 
 
 class Screen(Effect, frozen=True):

@@ -259,6 +259,7 @@ class Encoded(Input, frozen=True):
     """Peers can pull these pieces.
 
     used, invalid: for `Aggregate`, the indices of the parts that are in the mean, and that are malformed.
+    agreements: for `Aggregate`, parts' indices with how well they agree with the others; see `rule.py`.
     samples: for `Encode`, this node's running total at that moment.
     """
 
@@ -267,6 +268,7 @@ class Encoded(Input, frozen=True):
     used: tuple[int, ...] = ()
     invalid: tuple[int, ...] = ()
     samples: int = 0
+    agreements: tuple[tuple[int, float], ...] = ()
 
 
 class Checked(Input, frozen=True):

@@ -9,6 +9,7 @@ from p2ptrain.protocol.inputs import Encoded
 from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.types import PeerId, Seconds, remember
 from p2ptrain.strategy.contract import Told
+from p2ptrain.strategy.rounds.agreement import Agreement
 from p2ptrain.strategy.rounds.judge import Delivery, Judge
 from p2ptrain.strategy.rounds.member import Member
 from p2ptrain.strategy.rounds.messages import (
@@ -61,7 +62,7 @@ class Aggregator:
         self._duties: dict[int, Duty] = {}
         self._early: dict[tuple[PeerId, int], tuple[Told, Contribution]] = {}
         self._proofs: dict[int, Proof] = {}
-        self._judge = Judge(member)
+        self._judge, self._agreement = Judge(member), Agreement()
 
     def on_record(self, record: Record) -> None:
         ctx, early, self._early = self._ctx, self._early, {}
@@ -128,10 +129,14 @@ class Aggregator:
         record = self._duties.pop(duty.record.round).record
         senders = [peer for peer in record.members if peer in duty.parts]
         parts = tuple((duty.parts[peer].examples, duty.parts[peer].update.blob) for peer in senders)
-        effect = Aggregate("", record.round % self._member.fragments, record.slices[duty.index].span, parts)
-        self._out.ask(effect, Encoded, partial(self._on_aggregated, duty, senders))
+        doubted = tuple(map(senders.index, self._agreement.doubted(senders)))
+        fragment, span = record.round % self._member.fragments, record.slices[duty.index].span
+        effect = Aggregate("", fragment, span, parts, doubted=doubted)
+        self._out.ask(effect, Encoded, partial(self._on_aggregated, duty, senders, doubted))
 
-    def _on_aggregated(self, duty: Duty, senders: list[PeerId], reply: Encoded | None) -> None:
+    def _on_aggregated(
+        self, duty: Duty, senders: list[PeerId], doubted: tuple[int, ...], reply: Encoded | None
+    ) -> None:
         member, record, me = self._member, duty.record, self._ctx.me
         mean, used = (reply.pieces[0], reply.used) if reply and reply.pieces else (None, ())
         for at in reply.invalid if reply else ():
@@ -139,7 +144,9 @@ class Aggregator:
                 self._out.add(Accuse(senders[at], Offence.BAD_WEIGHTS, "an update that is not valid"))
         if mean is not None:
             member.pieces.keep(mean.blob, member.proof_rounds)
-        own, carried = duty.parts.get(me), tuple(duty.parts[peer].raw for peer in senders if peer != me)
+        self._agreement.add({senders[at]: score for at, score in (reply.agreements if reply else ())})
+        counted = {peer: duty.parts[peer] for at, peer in enumerate(senders) if at not in doubted}
+        own, carried = counted.get(me), tuple(part.raw for peer, part in counted.items() if peer != me)
         proof = Proof(record.round, mean, own.update if own else None, own.examples if own else 0, carried)
         remember(self._proofs, record.round, proof, member.proof_rounds)
         delivered = {senders[at]: duty.parts[senders[at]].delivery for at in used}

@@ -8,7 +8,7 @@ from msgspec import Struct
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.effects import Effect
 from p2ptrain.protocol.inputs import PeerDown, Pulled, PullFailed, TrainerReady
-from p2ptrain.protocol.types import Seconds
+from p2ptrain.protocol.types import PeerId, Seconds, remember
 from p2ptrain.strategy.contract import Context, Event, Told
 from p2ptrain.strategy.rounds import answers, messages, schedule
 from p2ptrain.strategy.rounds.aggregator import Aggregator
@@ -22,7 +22,8 @@ from p2ptrain.strategy.rounds.snapshots import WRITERS
 TICK_S: Seconds = 1.5
 
 AUDIT_CYCLES = 4
-"""A member audits one random mean in this many cycles, which adds 2 % to the traffic."""
+"""A member audits one mean in this many cycles, at a random time and of each aggregator in turn. That adds
+2 % to the traffic."""
 
 
 MEMORY_BYTES = limits.MEMORY_BYTES_MAX // 2
@@ -54,6 +55,7 @@ class Rounds:
         )
         self._leader, self._replica = own.leader, own.replica
         self._has_stopped = False
+        self._audited: dict[PeerId, int] = {}
 
     def start(self, memory: RoundsMemory | None) -> None:
         """Resume the checkpoint's history, or begin one."""
@@ -196,10 +198,9 @@ class Rounds:
         ctx, is_current = self._ctx, self._history.tip.round - record.round <= 2 * self.member.overlap
         if record.wants_snapshot and ctx.me in record.members[:WRITERS]:
             self._own.snapshots.write(record.members[:WRITERS])
-        if (
-            is_current
-            and record.means
-            and ctx.rng.random() * AUDIT_CYCLES * max(self.member.fragments, 8) < 1
-        ):
-            self._own.audit(record, ctx.rng.choice(record.means).slice.aggregator)
+        others = [mean.slice.aggregator for mean in record.means if mean.slice.aggregator != ctx.me]
+        if is_current and others and ctx.rng.random() * AUDIT_CYCLES * max(self.member.fragments, 8) < 1:
+            chosen = min(others, key=lambda peer: (self._audited.get(peer, 0), ctx.rng.random()))
+            remember(self._audited, chosen, record.round, messages.MEMBERS_MAX)
+            self._own.audit(record, chosen)
         self._tell(record)

@@ -16,24 +16,28 @@ where it would show by this many standard deviations."""
 
 
 class Mean(NamedTuple):
-    """values: None if no piece is valid. used, invalid: the indices of such pieces."""
+    """values: None if no piece is valid. used, invalid: the indices of such pieces. See `Encoded`."""
 
     values: Values | None
     used: tuple[int, ...]
     invalid: tuple[int, ...]
+    agreements: tuple[tuple[int, float], ...] = ()
 
 
-def mean_of(parts: Sequence[tuple[int, bytes]], count: int) -> Mean:
-    """Combine (examples, piece) pairs for a slice of `count` values."""
+def mean_of(parts: Sequence[tuple[int, bytes]], count: int, doubted: Sequence[int] = ()) -> Mean:
+    """Combine (examples, piece) pairs for a slice of `count` values, except those at `doubted`."""
     updates = {}
     for at, (_, piece) in enumerate(parts):
         if (update := valid(piece, count)) is not None:
             updates[at] = update
     invalid = tuple(at for at in range(len(parts)) if at not in updates)
-    if not updates:
+    counted = [at for at in updates if at not in doubted]
+    if not counted:
         return Mean(None, (), invalid)
-    values, used = rule.robust_mean(list(updates.values()), [parts[at][0] for at in updates])
-    return Mean(values, tuple(at for at, is_used in zip(updates, used, strict=True) if is_used), invalid)
+    values, used = rule.robust_mean([updates[at] for at in counted], [parts[at][0] for at in counted])
+    scores = rule.agreements(list(updates.values()), [at in counted for at in updates]) if parts[2:] else []
+    kept = tuple(at for at, is_used in zip(counted, used, strict=True) if is_used)
+    return Mean(values, kept, invalid, tuple(zip(updates, scores, strict=False)))
 
 
 def valid(piece: bytes, count: int) -> Values | None:

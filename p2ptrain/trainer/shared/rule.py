@@ -107,6 +107,16 @@ def robust_mean(updates: Sequence[Values], examples: Sequence[int]) -> tuple[Val
     return _weighted_sum(updates, shares), used
 
 
+def agreements(updates: Sequence[Values], trusted: Sequence[bool]) -> list[float]:
+    """Return each update's cosine with the trusted others, in standard deviations of an unrelated one's."""
+    scales = [is_trusted / (norm(one) or 1.0) for one, is_trusted in zip(updates, trusted, strict=True)]
+    total = _weighted_sum(updates, scales)
+    return [
+        cosine(one, total - np.float32(by) * one) * len(one) ** 0.5
+        for one, by in zip(updates, scales, strict=True)
+    ]
+
+
 def owed(mean: Values, sent: Values, members: int) -> Values:
     """Return what an aggregator adds to its local weights for the part of a mean that two bits have lost.
 

@@ -76,8 +76,8 @@ class SharedWeights:
         self._hold([], [])
         if saved:
             count, self._label = (len(saved) - 1) // 2, saved[f"{PREFIX}label"][1:].tobytes()
-            shared = [saved[f"{PREFIX}{at}/weights"].copy() for at in range(count)]
-            self._hold(shared, [saved[f"{PREFIX}{at}/velocity"].view("<u2").copy() for at in range(count)])
+            shared = [saved[f"{PREFIX}{at}/weights"] for at in range(count)]
+            self._hold(shared, [saved[f"{PREFIX}{at}/velocity"].view("<u2") for at in range(count)])
 
     @classmethod
     def beside(cls, blobs: Path, local: LocalWeights, saved: Mapping[str, Any]) -> "SharedWeights":
@@ -188,7 +188,7 @@ class SharedWeights:
 
     def _aggregate(self, effect: effects.Aggregate) -> Reply:
         parts = [(examples, self._pieces.read(blob)) for examples, blob in effect.parts]
-        mean = means.mean_of(parts, self._count(effect.fragment, effect.span))
+        mean = means.mean_of(parts, self._count(effect.fragment, effect.span), effect.doubted)
         if effect.claimed is not None:
             return Checked(effect.tag, means.encodes(self._pieces.read(effect.claimed), mean.values))
         if mean.values is None:
@@ -197,7 +197,7 @@ class SharedWeights:
         sent = means.valid(self._pieces.read(piece.blob), len(mean.values))
         if sent is not None:
             self._owed[effect.fragment] = piece.blob, rule.owed(mean.values, sent, len(mean.used))
-        return Encoded(effect.tag, (piece,), mean.used, mean.invalid)
+        return Encoded(effect.tag, (piece,), mean.used, mean.invalid, agreements=mean.agreements)
 
     def _screen(self, effect: effects.Screen) -> Reply:
         mean = means.valid(self._pieces.read(effect.mean), self._count(effect.fragment, effect.span))
