@@ -2,14 +2,13 @@
 
 import hashlib
 import re
-from array import array
-from dataclasses import dataclass
-from functools import lru_cache, partial
-from itertools import islice
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
@@ -17,9 +16,12 @@ from torch.utils.data import Dataset, TensorDataset
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import GIB
 from p2ptrain.protocol.manifest import SHARED, Settings
+from p2ptrain.protocol.types import clean
 from p2ptrain.tasks import own_files, shared_data
-from p2ptrain.tasks.own_files import OwnFilesConfig, listed, notify
+from p2ptrain.tasks.own_files import OwnFilesConfig, csv_file, listed, notify
 from p2ptrain.tasks.own_files import table as sheet
+from p2ptrain.tasks.own_files.cells import decimal_mark, normalise_cell
+from p2ptrain.tasks.own_files.parsed import ParsedCache
 from p2ptrain.tasks.own_files.table import CLIP, ColumnSpec, ParsedColumn, TableSchema, column_key
 from p2ptrain.tasks.shared_data import hub_files, tensors
 from p2ptrain.trainer import losses, result, swarm_files
@@ -109,28 +111,25 @@ class Config(OwnFilesConfig):
         own_files.check_range("dropout", self.dropout, 0, 0.9)
 
 
+def _own_file(cfg: Config) -> Path:
+    return csv_file.find(hub_files.download_table(cfg.source) if cfg.source else folders.user_data())
+
+
 def _own_table(cfg: Config) -> dict[str, ParsedColumn]:
-    file = hub_files.download_table(cfg.source) if cfg.source else folders.user_data()
-    return _read(file, str(cfg.target), file.stat().st_mtime_ns)
-
-
-@lru_cache(maxsize=1)
-def _read(file: Path, target: str, _changed: int) -> dict[str, ParsedColumn]:
-    columns, separator = sheet.read(file, target)
-    if (rows := len(columns[column_key(target)].codes)) < ROWS_MIN:
+    file, target = _own_file(cfg), str(cfg.target)
+    columns, separator = csv_file.read(file, target)
+    if (rows := len(columns[column_key(target)].cells)) < ROWS_MIN:
         raise ConfigError(
             f"{file} has {rows} rows, but training needs at least {ROWS_MIN}", "use a longer table"
         )
-    texts = (
-        sheet.normalise_cell(text)
-        for one in columns.values()
-        for text in islice(one.texts, sheet.SAMPLE_CELLS)
-    )
-    decimal = sheet.decimal_mark(texts) or ("." if separator == "," else "")
-    return {name: ParsedColumn(one, decimal) for name, one in columns.items()}
+    first = {name: sheet.first_distinct(one.cells) for name, one in columns.items()}
+    texts = (normalise_cell(text) for some in first.values() for text in some)
+    decimal = decimal_mark(texts) or ("." if separator == "," else "")
+    return {name: ParsedColumn(one, decimal, first[name]) for name, one in columns.items()}
 
 
 def inspect(cfg: Config) -> Settings:
+    cache = ParsedCache(_own_file(cfg))
     table, target_key = _own_table(cfg), column_key(str(cfg.target))
     ignored = {column_key(name) for name in cfg.ignore.split(",")} - {""}
     if unknown := listed(sorted(ignored - table.keys())):
@@ -162,7 +161,7 @@ def inspect(cfg: Config) -> Settings:
     names = [one.name for one in schema.inputs]
     shared = _share(rows) if cfg.data == SHARED else {}
     shared |= hub_files.settings_of(cfg.source) if cfg.source else {}
-    return shared | {
+    settings = shared | {
         "schema": swarm_files.current().put_json(schema),
         "about": f"{about} from {listed(names)}",
         "columns": own_files.joined(names, "columns"),
@@ -170,11 +169,20 @@ def inspect(cfg: Config) -> Settings:
         "weight_decay": cfg.weight_decay or min(0.03, DECAY_ROWS / len(rows)),
         "digest": _digest(table, names, target_key) if cfg.data == "same" else "",
     }
+    if cfg.data != SHARED:
+        cache.save(_cache_key(replace(cfg, **settings)), rows)  # type: ignore[arg-type]
+    csv_file.release(table)
+    return settings
+
+
+def _cache_key(cfg: Config) -> str:
+    """The schema's hash stands for the columns, their encodings and the labels."""
+    return f"{cfg.schema} {cfg.target} {cfg.digest if cfg.data == 'same' else ''}"
 
 
 def _share(rows: Tensor) -> Settings:
     """Store the values that the model sees. Other columns, such as names, stay with the founder."""
-    splits = {split: _numbers(len(rows), split) for split in ("train", "validation", "test")}
+    splits = {split: _numbers(len(rows), split).tolist() for split in ("train", "validation", "test")}
     splits["test"] = splits["test"][:: 1 + len(splits["test"]) * rows[0].nbytes // SHARED_TEST_BYTES_MAX]
     index = tensors.build_index(
         splits, rows[0].nbytes, lambda at: (tensors.rows_to_bytes(rows[list(at)]), len(at))
@@ -183,9 +191,12 @@ def _share(rows: Tensor) -> Settings:
 
 
 def compare(cfg: Config) -> None:
-    if cfg.data == SHARED:
-        return
-    table, target_key, names = _own_table(cfg), column_key(str(cfg.target)), cfg.columns.split("\n")
+    if cfg.data != SHARED:
+        _compare(cfg, _own_table(cfg))
+
+
+def _compare(cfg: Config, table: dict[str, ParsedColumn]) -> None:
+    target_key, names = column_key(str(cfg.target)), cfg.columns.split("\n")
     if lacking := listed(name for name in names if column_key(name) not in table):
         raise ConfigError(f"the columns differ: this table lacks {lacking}", "add or rename them")
     if cfg.classes and (
@@ -217,28 +228,39 @@ def _schema(cfg: Config) -> TableSchema:
 
 def _rows(table: dict[str, ParsedColumn], schema: TableSchema, *, quietly: bool = False) -> Tensor:
     """Return the rows that have a target: float32 of shape (rows, columns), with the target last."""
-    read = (table[column_key(one.name)].read(one, quietly=quietly) for one in (*schema.inputs, schema.target))
-    rows = torch.stack([torch.from_numpy(one).float() for one in read], 1)
+    columns = (*schema.inputs, schema.target)
+    rows = torch.empty(len(columns), len(table[column_key(schema.target.name)])).T
+    for at, one in enumerate(columns):
+        rows[:, at] = torch.from_numpy(table[column_key(one.name)].read(one, quietly=quietly))
     if 4 * len(rows) * sum(one.width for one in schema.inputs) > INPUT_BYTES_MAX:
-        raise ConfigError("the table would take over 4 GiB of memory", sheet.SUBSET_HINT)
+        raise ConfigError("the table would take over 4 GiB of memory", csv_file.SUBSET_HINT)
     lacks = rows[:, -1].isnan()
     if lacks.any() and not quietly:
         notify(f"left out {int(lacks.sum()):,} rows without `{schema.target.name}`")
-    return rows[~lacks]
+    return rows[~lacks] if lacks.any() else rows
 
 
 def data(cfg: Config, split: str) -> Dataset[Any]:
-    compare(cfg)
-    schema = _schema(cfg)
     if cfg.data == SHARED:
-        return shared_data.dataset(cfg, split, partial(_open_shard, cfg, schema))
-    rows = _rows(_own_table(cfg), schema, quietly=split != "train" or swarm_files.ask_daemon is None)
-    return _examples(cfg, schema, rows[_numbers(len(rows), split)])
+        return shared_data.dataset(cfg, split, partial(_open_shard, cfg, _schema(cfg)))
+    columns = _own_rows(cfg).T.numpy()
+    chosen = columns.take(_numbers(columns.shape[1], split), 1)
+    return _examples(cfg, _schema(cfg), torch.from_numpy(chosen).T)
 
 
-def _numbers(count: int, split: str) -> list[int]:
+def _own_rows(cfg: Config) -> Tensor:
+    cache = ParsedCache(_own_file(cfg))
+    if (rows := cache.load(_cache_key(cfg))) is None:
+        _compare(cfg, table := _own_table(cfg))
+        rows = _rows(table, _schema(cfg), quietly=swarm_files.ask_daemon is None)
+        cache.save(_cache_key(cfg), rows)
+        csv_file.release(table)
+    return rows
+
+
+def _numbers(count: int, split: str) -> npt.NDArray[np.int64]:
     """Return the numbers of a split's rows."""
-    numbers = [at for at in range(count) if own_files.split_of(at) == split]
+    numbers = own_files.numbers_of(split, count)
     return numbers[:: 1 + len(numbers) // VALIDATION_MAX] if split == "validation" else numbers
 
 
@@ -289,7 +311,7 @@ def sample(net: nn.Module, cfg: Config, prompt: str) -> str:
         raise ConfigError("a row is written as `name=value, name=value`", f"the columns are: {names}")
     row = []
     for column in schema.inputs:
-        cell = sheet.RawColumn(column.name, {given.get(column_key(column.name), ""): 0}, array("i", [0]))
+        cell = csv_file.RawColumn.of(column.name, clean(given.get(column_key(column.name), ""), 1000))
         row.append(ParsedColumn(cell, ".").read(column)[0])
     scores, target = (
         net(sheet.encode_rows(schema, next(net.parameters()).new_tensor([row])))[0],

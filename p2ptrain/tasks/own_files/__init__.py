@@ -3,6 +3,9 @@
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+import numpy as np
+import numpy.typing as npt
+
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.manifest import SHARED
 from p2ptrain.protocol.types import clean
@@ -10,6 +13,8 @@ from p2ptrain.tasks.loaders.download import write_stderr
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.recipe import Recipe
 from p2ptrain.trainer.task import added_setting
+
+SPLITS, GOLDEN = ("train", "validation", "test"), 0.6180339887498949
 
 LISTED = 8
 NAMES_BYTES_MAX = 24_000
@@ -103,9 +108,17 @@ def notify(line: str) -> None:
     write_stderr(f"{clean(line, 1000)}\n")
 
 
+def numbers_of(split: str, count: int) -> npt.NDArray[np.int64]:
+    """Return all numbers below `count` that `split_of` gives to a split."""
+    shares = np.modf(np.arange(count) * GOLDEN)[0]
+    kinds = (shares < 0.1) + 2 * ((shares > 0.5) & (shares < 0.6))
+    kinds[:3] = range(min(3, count))
+    return np.flatnonzero(kinds == SPLITS.index(split))
+
+
 def split_of(number: int) -> str:
     """Return the split of the n-th example. Validation and test each get a tenth, with no fixed period."""
     if number < 3:
-        return ("train", "validation", "test")[number]
-    share = number * 0.6180339887498949 % 1
+        return SPLITS[number]
+    share = number * GOLDEN % 1
     return "validation" if share < 0.1 else "test" if 0.5 < share < 0.6 else "train"
