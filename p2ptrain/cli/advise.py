@@ -311,13 +311,12 @@ def _estimate_gpt_sizes(hardware: "Hardware", bandwidth: float) -> list[GptEstim
     """`bandwidth` is in bytes per second."""
     from p2ptrain.tasks.models.gpt import SIZES
     from p2ptrain.tasks.text import Config as TextConfig
-    from p2ptrain.trainer.training.micro_batches import EXAMPLES_MIN
 
     found = []
     for name, size in SIZES.items():
-        memory = size.memory_bytes(EXAMPLES_MIN)
+        memory = size.memory_bytes(1)
         card = next(gb for gb in CARDS_GB if memory <= gb * GIB)
-        train_s = USUAL_STEPS * hardware.step_s(size, TextConfig().batch_size)
+        train_s = USUAL_STEPS * hardware.step_s(size, TextConfig(size=name).batch_size)
         found.append(GptEstimate(name, size.parameters, memory, card, train_s, size.parameters / bandwidth))
     return found
 

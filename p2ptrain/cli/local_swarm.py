@@ -72,10 +72,10 @@ class LocalDaemon:
         home.mkdir()
         (home / "config.toml").write_text(config)
 
-    def command(self, *args: str) -> str:
+    def command(self, *args: str, timeout_s: float = COMMAND_S) -> str:
         """Run a command in this home and return its output. Raise P2PTrainError if it fails."""
         argv = [sys.executable, "-m", "p2ptrain", "--home", str(self.home), *args]
-        done = subprocess.run(argv, capture_output=True, encoding="utf-8", timeout=COMMAND_S, check=False)
+        done = subprocess.run(argv, capture_output=True, encoding="utf-8", timeout=timeout_s, check=False)
         if done.returncode:
             raise P2PTrainError(f"`p2ptrain {' '.join(args)[:60]}` failed: {done.stderr.strip()}")
         return done.stdout

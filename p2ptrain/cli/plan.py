@@ -61,13 +61,16 @@ def _reason(manifest: Manifest, uplink: float) -> str:
     """Explain the strategy if it is the one that a plan would choose."""
     assert manifest.plan is not None
     facts = manifest.plan.parameters, manifest.plan.step_s, uplink
-    bits, is_large = rounds.bits_per_step(*facts), rounds.is_large(*facts)
+    bits = rounds.bits_per_step(*facts)
+    is_large = rounds.is_large(*facts, is_pretrained=bool(manifest.task_config.get("model")))
     if is_large and manifest.strategy == "gossip" and manifest.task_config.get("data", "own") == "own":
         return ", as members bring their own files; with --share-data, it would be diloco"
     if manifest.strategy != ("diloco" if is_large else "gossip"):
         return ""
     carried = f"{bits:.2g}" if bits < 10 else f"{bits:.0f}"
     needed = rounds.DILOCO_BELOW_BITS
+    if is_large and bits >= needed:
+        return ", as a GPT of this size learns faster with it than with gossip"
     return f", as the uplink carries {carried} bits per parameter and step; gossip needs {needed:g}"
 
 

@@ -18,6 +18,7 @@ from msgspec import Struct
 from p2ptrain.cli.output import LINE_CHARS_MAX, QUIET
 from p2ptrain.control.formatting import human_seconds
 from p2ptrain.protocol.types import clean
+from p2ptrain.trainer import activity as trainer_activity
 
 SILENCE_S = 1.0
 """Users suspect a hang after 2 s of silence, and Python's start-up takes part of that."""
@@ -98,7 +99,8 @@ class StatusLine:
             activity = self._activities[-1] if self._activities else Activity(self._what(), self._started)
             if self._is_mid_line or not activity.what or self._is_quiet():
                 return
-            what, elapsed = clean(activity.what, LINE_CHARS_MAX), f" … {human_seconds(now - activity.since)}"
+            what = "; ".join(filter(None, (activity.what, trainer_activity.current())))
+            what, elapsed = clean(what, LINE_CHARS_MAX), f" … {human_seconds(now - activity.since)}"
             if not self.is_live:
                 self._last_output = now
                 self._write(f"{what}{elapsed}\n")

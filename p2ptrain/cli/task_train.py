@@ -114,6 +114,8 @@ def run(
     use_data(data)
     settings = parse_settings(task_set)
     setup = Setup(task=name, task_config=settings, seed=seed, peer_seed=seed, steps=steps or 0, device=device)
+    if name == "text":  # other tasks stay exact, so that a seed always gives the same result
+        setup = replace(setup, precision="auto", compile="auto")
     with waiting("loading the task"):
         trainer = SoloRun(setup)
     if steps is None and seconds is None:

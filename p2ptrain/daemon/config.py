@@ -88,12 +88,13 @@ class TrainingSettings(Struct, frozen=True, forbid_unknown_fields=True):
         Meta(description="`auto`, `cpu`, `cuda:0`, `mps`; several GPUs: `cuda:0,cuda:1`, `cuda:all`"),
     ] = "auto"
     precision: Annotated[
-        Literal["auto", "f32", "tf32", "bf16"],
+        Literal["auto", "f32", "tf32", "bf16", "fp16"],
         Meta(description="precision of matrix products and activations, not weights; `auto`: the fastest"),
     ] = "auto"
     compile: Annotated[
-        bool, Meta(description="compile the model; takes minutes and needs a C++ compiler")
-    ] = False
+        bool | Literal["auto"],
+        Meta(description="compile the model with a C++ compiler; `auto`: a language model, if it pays"),
+    ] = "auto"
     data: Annotated[
         str,
         Meta(description="data set folders, separated as in PATH; empty: use P2PTRAIN_DATA"),

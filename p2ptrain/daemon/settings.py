@@ -7,7 +7,7 @@ import os
 import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, Literal, get_args, get_origin
+from typing import Any, Literal, Union, get_args, get_origin
 
 import tomlkit
 from msgspec import Meta
@@ -187,4 +187,6 @@ def _choices(kind: Any) -> tuple[str, ...]:
     """Return the possible values of a boolean or literal setting."""
     if kind is bool:
         return "true", "false"
+    if get_origin(kind) is Union:
+        return tuple(choice for one in get_args(kind) for choice in _choices(one))
     return tuple(map(in_toml, get_args(kind))) if get_origin(kind) is Literal else ()

@@ -169,6 +169,10 @@ class StatusReporter:
             node = _with_saved_progress(node, self._last_point)
         if problem and node.state in (State.STARTING, State.TRAINING, State.SERVING):
             node = replace(node, reason=problem, partners=None)
+        elif (busy := self._parts.trainer.activity) and node.state in (State.STARTING, State.RECOVERING):
+            node = replace(node, reason=busy)
+        elif busy and node.state == State.TRAINING:
+            node = replace(node, activity="; ".join(filter(None, (node.activity, busy))))
         is_cut_off = node.peers and not any(one.connected for one in node.peers)
         if node.partners is not None and self._parts.network.is_offline:
             node = replace(node, reason="alone: this computer has no network; check cable or Wi-Fi")

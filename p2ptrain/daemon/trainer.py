@@ -60,6 +60,7 @@ class TrainerProcess:
     Attributes:
         devices: the model's devices, once reported.
         warning: why a GPU is not being used.
+        activity: what has been keeping the trainer busy for some seconds, if anything.
         writes_text: whether the model can be asked for a whole sentence.
         memory_failures: how often the process ran out of memory since the last training step.
         was_unloaded: whether the last process exited because it was asked to.
@@ -73,7 +74,7 @@ class TrainerProcess:
         self, setup: messages.Setup, feed: Callable[[Input], None], log: Callable[[str], None]
     ) -> None:
         self.devices: tuple[messages.DeviceInfo, ...] = ()
-        self.warning = self._gpu = ""
+        self.warning = self.activity = self._gpu = ""
         self.describe_data: Callable[[str], None] = lambda _: None
         self.fetch: Callable[[messages.FileRequest], object] = lambda _: None
         self.fetch_shard: Callable[[str], object] = lambda _: None
@@ -250,6 +251,7 @@ class TrainerProcess:
             raise
         finally:
             stderr.cancel()
+            self.activity = ""
             self._fail_pending("the trainer died before replying")
         self.memory_failures += code == KILLED and not (reason or self._unloading)
         return reason or self._describe_exit(code)
@@ -286,6 +288,8 @@ class TrainerProcess:
                         self.on_hashed(reply.blob, reply.size_bytes, reply.digests)
                     case messages.TrainerNotice(text=text):
                         self._log(text)
+                    case messages.TrainerActivity():
+                        self.activity = reply.text
                     case messages.Crashed():
                         self.memory_failures += reply.lacks_memory
                         return f"{reply.reason}; {reply.hint}" if reply.hint else reply.reason

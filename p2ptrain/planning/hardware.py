@@ -35,7 +35,7 @@ CARDS = {
     "RTX 5090": (104.8, 1792, 32),
 }
 """Peak float32 TFLOP/s, memory bandwidth in GB/s, and memory in GiB. From RTX 30 on, bf16 is twice
-as fast."""
+as fast. On RTX 20, fp16 is four times as fast."""
 
 BYTES_PER_ACTIVATION, BYTES_PER_PARAMETER = 18.6, 149.0
 """Memory traffic of a step besides its matrix products (counted at `125m`)."""
@@ -63,14 +63,18 @@ class Hardware(Struct, frozen=True, kw_only=True):
 
     def step_s(self, size: LlamaSize, examples: int, optimizer: str = "muon") -> Seconds:
         """Estimate the time of a step."""
-        tokens, width = examples * size.context, size.width
-        matrices = size.layers * (4 * 6 * width**3 + 3 * (4 * width**2 * size.hidden + 2 * width**3))
-        matrices *= optimizer == "muon"
+        tokens, in_muon = examples * size.context, muon_flops(size) * (optimizer == "muon")
         moved = BYTES_PER_ACTIVATION * tokens * size.activations + BYTES_PER_PARAMETER * size.parameters
-        products_s = (
-            tokens * flops_per_token(size) / self.flops + MUON_ITERATIONS * matrices / self.muon_flops
-        )
+        products_s = tokens * flops_per_token(size) / self.flops + in_muon / self.muon_flops
         return self.given_step_s or products_s + moved / self.bytes_per_s
+
+
+def muon_flops(size: LlamaSize) -> float:
+    """Of one step: four square and three wide matrices in each layer."""
+    width = size.width
+    return (
+        MUON_ITERATIONS * size.layers * (4 * 6 * width**3 + 3 * (4 * width**2 * size.hidden + 2 * width**3))
+    )
 
 
 def flops_per_token(size: LlamaSize) -> float:
@@ -89,12 +93,13 @@ def named_card(text: str) -> Hardware:
         hint = f"give --step-time, or choose from: {', '.join(CARDS)}"
         raise ConfigError(f"the card `{clean(text)}` is not known", hint)
     tflops, gb_per_s, gib = CARDS[name]
-    has_bf16 = int(key(name)[:2]) >= 30
+    series = int(key(name)[:2])
+    has_bf16 = series >= 30
     return Hardware(
         name=name,
         memory_bytes=gib * GIB,
-        flops=tflops * 1e12 * (2 if has_bf16 else 1),
-        muon_flops=tflops * 1e12,
+        flops=tflops * 1e12 * (2 if has_bf16 else 4 if series == 20 else 1),
+        muon_flops=tflops * 1e12 * (2 if has_bf16 else 1),
         bytes_per_s=gb_per_s * 1e9,
     )
 

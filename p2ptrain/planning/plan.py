@@ -21,7 +21,9 @@ from p2ptrain.trainer.learner import parts_of_task
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import find, user_code, with_source
 from p2ptrain.trainer.training.autotune import tune
+from p2ptrain.trainer.training.precision import fastest_precision
 from p2ptrain.trainer.training.trainer import Trainer
+from p2ptrain.trainer.training.tuner import Tuner
 
 COUNT_TOKENS = ("gossip", "diloco")
 """The other strategies count each member's steps."""
@@ -89,7 +91,9 @@ def with_plan(manifest: Manifest, hardware: Hardware, local: Setup, wishes: Wish
             plan, step_bytes=stored / text_bytes * text_plan.BYTES_PER_TOKEN * manifest.step_tokens
         )
     is_free = not (wishes.has_strategy or manifest.strategy_config or cfg.data == "own")
-    if is_free and rounds.is_large(plan.parameters, plan.step_s, wishes.uplink):
+    if is_free and rounds.is_large(
+        plan.parameters, plan.step_s, wishes.uplink, is_pretrained=bool(cfg.model)
+    ):
         manifest = replace(manifest, strategy="diloco")
     plan = with_exchanges(plan, manifest, wishes.uplink)
     if tokens and manifest.strategy not in COUNT_TOKENS and wishes.tokens is None:
@@ -120,8 +124,9 @@ def _from_scratch(
     text_bytes, sample = (survey.text_bytes, survey.sample) if survey else (AMPLE_BYTES, None)
     name = text_plan.choose_size(cfg, hardware, text_bytes, sample, wishes.tokens or 0)
     size = text_plan.shape(name, cfg, hardware, sample)
-    chosen: Settings = {"size": name, "context": size.context, "batch_size": cfg.batch_size}
-    manifest = replace(manifest, task_config=manifest.task_config | chosen)
+    settings: Settings = manifest.task_config | {"size": name, "context": size.context}
+    cfg = read_settings(text.Config, settings, "the task text")  # the usual batch follows from those
+    manifest = replace(manifest, task_config=settings | {"batch_size": cfg.batch_size})
     parameters = size.parameters + size.vocabulary * size.width * (not cfg.tied)
     step_s = hardware.step_s(size, cfg.batch_size, cfg.optimizer)
     plan = Plan(parameters=parameters, device=hardware.name, step_s=step_s)
@@ -168,10 +173,19 @@ def _time_steps(trainer: Trainer, setup: Setup) -> Seconds:
     def step() -> None:
         float(trainer.take_step())  # reading the loss waits for a GPU
 
+    if trainer.decoder.layers:  # as its tuner begins
+        trainer.manner.bf16 |= (
+            setup.precision == "auto" and fastest_precision(trainer.manner.device) == "bf16"
+        )
     first_s = device.time_step(step)
     if first_s > TRIAL_S:  # tuning would take a minute
         return first_s if first_s > 3 * TRIAL_STEP_MAX_S else device.time_step(step)
-    tune(trainer, replace(setup, compile=False))
+    if trainer.decoder.layers:
+        tuner = Tuner(trainer, replace(setup, compile=False))
+        while not tuner.is_settled:
+            tuner.take_step()
+    else:
+        tune(trainer, replace(setup, compile=False))
     end, times = time.perf_counter() + TRIAL_S, list[Seconds]()
     while len(times) < 2 or time.perf_counter() < end:
         times.append(device.time_step(step))

@@ -6,6 +6,10 @@ from p2ptrain.strategy.rounds.schedule import CYCLE_S_PER_MEMBER
 DILOCO_BELOW_BITS = 2.0
 """With fewer bits of uplink per parameter and step, `gossip` exchanges too rarely to do as well."""
 
+DILOCO_FROM_PARAMETERS = 10**7
+"""A GPT from scratch learns faster with `diloco` on any line (measured). A smaller one keeps `gossip`, whose
+members need not all reach each other."""
+
 CYCLE_BYTES = 0.5 * 1.03
 """Per parameter in a large swarm: a contribution and a mean in 2 bits each, with scales and messages."""
 
@@ -37,8 +41,10 @@ def bits_per_step(parameters: float, step_s: Seconds, uplink: float) -> float:
     return 8 * uplink * step_s / max(1, parameters)
 
 
-def is_large(parameters: float, step_s: Seconds, uplink: float) -> bool:
+def is_large(parameters: float, step_s: Seconds, uplink: float, *, is_pretrained: bool = False) -> bool:
     """Return whether a model is too large for `gossip` to do as well as `diloco`."""
+    if parameters >= DILOCO_FROM_PARAMETERS and not is_pretrained:
+        return True
     return bits_per_step(parameters, step_s, uplink) < DILOCO_BELOW_BITS
 
 

@@ -5,10 +5,9 @@ from math import ceil, log2
 from p2ptrain.planning.hardware import Hardware
 from p2ptrain.protocol.limits import MIB
 from p2ptrain.protocol.types import Seconds
-from p2ptrain.tasks.models.gpt import SIZES, LlamaSize, size_named
+from p2ptrain.tasks.models.gpt import SIZES, LlamaSize
 from p2ptrain.tasks.own_files.corpus import END, Corpus
 from p2ptrain.tasks.text import Config
-from p2ptrain.trainer.training.micro_batches import EXAMPLES_MIN
 
 TOKENS_PER_PARAMETER = 20
 """The best use of a given amount of computation (Hoffmann 2022, arXiv 2203.15556)."""
@@ -40,9 +39,8 @@ def choose_size(
     def suits(name: str) -> bool:
         size = shape(name, cfg, hardware, sample)
         needed = TOKENS_PER_PARAMETER * size.parameters
-        seconds = (
-            needed / (cfg.batch_size * size.context) * hardware.step_s(size, cfg.batch_size, cfg.optimizer)
-        )
+        batch = max(cfg.batch_size, size.step_tokens // size.context)
+        seconds = needed / (batch * size.context) * hardware.step_s(size, batch, cfg.optimizer)
         return (
             needed <= available and fits(size, hardware) and bool(tokens or seconds <= _seconds_max(hardware))
         )
@@ -52,7 +50,7 @@ def choose_size(
 
 def shape(name: str, cfg: Config, hardware: Hardware, sample: Corpus | None) -> LlamaSize:
     """Return a size with its context: twice the usual on a GPU with room, but not far beyond a document."""
-    size = size_named(name)
+    size = cfg.size_named(name)
     longer = size._replace(context=2 * size.context)
     context = (longer if hardware.is_gpu and fits(longer, hardware) else size).context
     return size._replace(context=cfg.context or min(context, _useful_context(sample)))
@@ -75,7 +73,7 @@ def choose_tokens(
 
 
 def fits(size: LlamaSize, hardware: Hardware) -> bool:
-    return size.memory_bytes(EXAMPLES_MIN) <= hardware.memory_bytes
+    return size.memory_bytes(1) <= hardware.memory_bytes
 
 
 def _seconds_max(hardware: Hardware) -> Seconds:

@@ -31,6 +31,9 @@ Slot = NewType("Slot", Ref)
 OWN = Slot(Ref("own"))
 """The local weights, which are being trained."""
 
+SNAPSHOT = Slot(Ref("snapshot"))
+"""A copy that is evaluated while training goes on. Checkpoints leave it out."""
+
 Ranges = tuple[tuple[int, int], ...]
 """Half-open index ranges in the weight vector. An empty tuple selects everything."""
 

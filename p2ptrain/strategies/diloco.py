@@ -16,7 +16,7 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Finish, OptimizerState, ReadShared
+from p2ptrain.protocol.effects import Adopt, Drop, Effect, Evaluate, Finish, OptimizerState, ReadShared
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published, Trained, TrainerReady
 from p2ptrain.protocol.types import OWN, Seconds
 from p2ptrain.strategy import progress
@@ -139,7 +139,10 @@ class Strategy:
                 if own.measure(event):
                     effects += ([] if rounds.member.has_borrowed_slot else own.propose()) or own.tell()
             case Published(tag=progress.TAG) | LearnFailed(tag=progress.TAG):
+                before = own.keep.offer
                 effects += own.on_kept(event)
+                if before is not None and before != own.keep.offer:  # rounds never need earlier weights
+                    effects.append(Drop(before.blob))
         return effects + (
             self._go_on(ctx, rounds) if self._phase is Phase.TRAINING else self._end(rounds, event)
         )

@@ -18,19 +18,18 @@ from p2ptrain.protocol.effects import (
 )
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published, Staged, Trained, TrainerReady
 from p2ptrain.protocol.messages import Offer, Report
-from p2ptrain.protocol.types import OWN, Ref, Seconds, Slot
+from p2ptrain.protocol.types import OWN, Ref, Seconds
+from p2ptrain.protocol.types import SNAPSHOT as SNAPSHOT
 from p2ptrain.strategy.bookkeeping import copy_to
 from p2ptrain.strategy.contract import Context
 
 TAG = "keep"
 
-MEASURING_SHARE = 0.005
-"""The share of time spent on evaluation for reports (guess)."""
+MEASURING_SHARE, EARLY_SHARE = 0.005, 0.015
+"""The share of time spent on evaluation for reports, and the most at the start of a run (guess)."""
 
 TARGET_SHARE = 0.03
 """The same share when a target loss must be noticed promptly (guess)."""
-
-SNAPSHOT = Slot(Ref("snapshot"))
 
 LR_SCALE_MIN = 1 / 64
 """The lowest learning rate factor, whether reached by halving or adopted from a peer (guess)."""
@@ -101,13 +100,13 @@ class Progress:
     def is_due(self, now: Seconds, every_s: Seconds, share: float = MEASURING_SHARE) -> bool:
         """Return whether to evaluate again: every `every_s`, as long as that takes under `share` of the time.
 
-        The cost never delays a report by more than the time run so far, so users see the start of the curve.
+        Early on the intervals only double, within `EARLY_SHARE`, so that users see the start of the curve.
         """
         if self._reported is None:
             self._began = self._reported = now
             return True
         affordable_s = min(self._measuring_s / share, self._reported - self._began)
-        if now - self._reported < max(every_s, affordable_s):
+        if now - self._reported < max(every_s, affordable_s, self._measuring_s / max(share, EARLY_SHARE)):
             return False
         self._reported = now
         return True

@@ -2,7 +2,6 @@
 
 import os
 import shutil
-import warnings
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from pathlib import Path
@@ -14,18 +13,20 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from p2ptrain.control.formatting import human_bytes
-from p2ptrain.protocol.errors import ConfigError, ManifestError
+from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.manifest import SHARED, Settings
-from p2ptrain.protocol.types import TURN, clean
+from p2ptrain.protocol.types import TURN
 from p2ptrain.tasks import shared_data
-from p2ptrain.tasks.models.gpt import SCALE, SIZES, Llama, size_named
+from p2ptrain.tasks.models import pretrained
+from p2ptrain.tasks.models.gpt import SCALE, SIZES, Llama, LlamaSize, size_named
+from p2ptrain.tasks.models.pretrained import config_of as config_of
+from p2ptrain.tasks.models.pretrained import tokenizer_of, tokenizer_settings
 from p2ptrain.tasks.own_files import (
     PretrainedConfig,
     check_choice,
     check_range,
     check_same,
     hub,
-    listed,
     notify,
 )
 from p2ptrain.tasks.own_files.corpus import (
@@ -43,12 +44,13 @@ from p2ptrain.tasks.shared_data import hub_files
 from p2ptrain.tasks.shared_data.hub_survey import survey_hub
 from p2ptrain.tasks.shared_data.hub_text import HubText
 from p2ptrain.tasks.shared_data.text import Survey, Windows, build_index
-from p2ptrain.trainer import result, swarm_files
+from p2ptrain.trainer import losses, result, swarm_files
 from p2ptrain.trainer.data import folders
-from p2ptrain.trainer.libraries import check_installed, require
+from p2ptrain.trainer.layers import ModelProxy
+from p2ptrain.trainer.libraries import check_installed
 from p2ptrain.trainer.shards import supply
 from p2ptrain.trainer.shards.index import load_index
-from p2ptrain.trainer.task import Task
+from p2ptrain.trainer.task import Task, added_setting
 
 SHORT_BYTES = 5 * 10**6
 VALIDATION_BATCHES, TEST_BATCHES = 4, 16
@@ -57,11 +59,10 @@ VALIDATION_BATCHES, TEST_BATCHES = 4, 16
 SCALE_TEST_EXAMPLES = 1024
 """Speedups are read off the scale model's test loss, where 0.01 is 4 % of a speedup (measured)."""
 
-F32_BYTES_MAX = 10**9
-"""A larger base model keeps its stored dtype. A smaller one becomes float32, which is fast on CPUs."""
+EVALUATED_MAX = 16
+"""Examples that are evaluated at once."""
 
-UNSAFE = ("implementation", "auto_map", "kernel", "transformers_weights", "quantization", "custom_")
-"""Config keys containing these words can make transformers load other code or files."""
+EDITION = 2
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -74,7 +75,10 @@ class Config(PretrainedConfig):
     field: the text field in JSON Lines or Parquet; by default `text`, `messages` or another common name.
     tied: share the input and output embeddings of a GPT from scratch; `pipeline` needs them untied.
     optimizer: by default `muon` from scratch, and `adamw` for a `model`.
-    batch_size: examples per step; 0 uses 16 from scratch, and 4 for a `model`.
+    batch_size: examples per step; 0 uses 16 from scratch, more from `125m` on, and 4 for a `model`.
+    bits: 4 quantises the base model of `lora`, and 16 forbids it; by default members do if memory is short.
+    edition: of a GPT from scratch: 1 is a Llama; 2, the default, normalises queries and keys as Qwen3 does,
+        and has a quicker Muon.
     """
 
     size: str = ""
@@ -86,16 +90,22 @@ class Config(PretrainedConfig):
     batch_size: int = 0
     clip: float = 1.0
     warmup: int = 10
+    bits: int = added_setting(0)
+    edition: int = added_setting(0)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "optimizer", self.optimizer or ("adamw" if self.model else "muon"))
-        object.__setattr__(self, "batch_size", self.batch_size or (4 if self.model else 16))
         object.__setattr__(self, "size", self.size.lower())
+        object.__setattr__(self, "batch_size", self.batch_size or self._usual_batch())
         super().__post_init__()
         if self.size != SCALE:
             check_choice("size", self.size, ("", *SIZES))
         check_range("lora", self.lora, 0, 1024)
         check_range("context", self.context, 0, 32768)
+        check_choice("bits", str(self.bits), ("0", "4", "16"))
+        check_range("edition", self.edition, 0, EDITION)
+        if self.bits and not self.lora:
+            raise ManifestError("only the frozen base of `lora` can have fewer `bits`", "add `--set lora=16`")
         if self.lora and not self.model:
             raise ManifestError("`lora` needs a pretrained model", "add `--set model=NAME`")
         if self.label_smoothing:
@@ -103,12 +113,31 @@ class Config(PretrainedConfig):
         if self.size and self.model:
             raise ManifestError("`size` is for a GPT from scratch", "leave out `size` or `model`")
 
+    @property
+    def has_quick_muon(self) -> bool:
+        """Whether this is edition 2. A swarm that names none is older, and the scale model stays as it is."""
+        is_new = not (self.schema or self.model or self.size == SCALE)
+        return self.edition == EDITION if self.edition else is_new
+
+    @property
+    def evaluated_at_once(self) -> int:
+        return min(self.batch_size, EVALUATED_MAX)
+
+    def size_named(self, name: str) -> LlamaSize:
+        """Return a GPT's usual dimensions in this edition."""
+        return size_named(name)._replace(qk_norm=self.has_quick_muon)
+
+    def _usual_batch(self) -> int:
+        size = SIZES.get(self.size) if self.has_quick_muon else None
+        usual = 4 if self.model else 16
+        return max(usual, size.step_tokens // (self.context or size.context)) if size else usual
+
 
 def inspect(cfg: Config) -> Settings:
     """Pin the model, or train a tokeniser; either way the tokeniser is the schema."""
     store = swarm_files.current()
     if cfg.model:
-        check_installed("transformers", *["peft"] * bool(cfg.lora))
+        _check_libraries(cfg)
         found: dict[str, Any] = hub.pin(cfg)
         cfg = replace(cfg, **found)
         folder = hub.folder_of(cfg)
@@ -125,14 +154,14 @@ def inspect(cfg: Config) -> Settings:
         surveyed = survey(cfg)
         name = cfg.size or ("1m" if surveyed.text_bytes < SHORT_BYTES else "5m")
         tokenizer = train_tokenizer(surveyed.sample, size_named(name).vocabulary)
-        size = size_named(name)._replace(vocabulary=tokenizer.get_vocab_size())
+        size = cfg.size_named(name)._replace(vocabulary=tokenizer.get_vocab_size())
         found = {
             "schema": store.put([tokenizer.to_str().encode()]),
             "about": f"a GPT of {size.parameters:,} parameters from scratch, with {size.vocabulary:,} tokens",
             "size": name,
             "context": cfg.context or size.context,
             "lr": cfg.lr or (size.lr if cfg.optimizer == "muon" else 0.0),
-        }
+        } | ({"edition": EDITION} if cfg.has_quick_muon else {})
     notify(f"{human_bytes(surveyed.text_bytes)} of text: {found['about']}")
     found["batch_size"] = cfg.batch_size
     if cfg.data == SHARED:
@@ -145,9 +174,13 @@ def inspect(cfg: Config) -> Settings:
 
 def compare(cfg: Config) -> None:
     if cfg.model:
-        check_installed("transformers", *["peft"] * bool(cfg.lora))
+        _check_libraries(cfg)
     if cfg.data != SHARED:
         check_same(cfg, _plain_corpus(cfg).digest)
+
+
+def _check_libraries(cfg: Config) -> None:
+    check_installed("transformers", *["peft"] * bool(cfg.lora), *["bitsandbytes"] * (cfg.bits == 4))
 
 
 def survey(cfg: Config) -> Survey:
@@ -223,19 +256,34 @@ def data(cfg: Config, split: str) -> Any:
 
 def model(cfg: Config) -> nn.Module:
     if cfg.model:
-        net: nn.Module = _load_pretrained(cfg)
+        net: nn.Module = pretrained.load(cfg, cfg.lora, cfg.bits)
         return net
     vocabulary = read_tokenizer(_tokenizer_file(cfg)).get_vocab_size()
-    return Llama(size_named(cfg.size)._replace(vocabulary=vocabulary, context=cfg.context), tied=cfg.tied)
+    return Llama(cfg.size_named(cfg.size)._replace(vocabulary=vocabulary, context=cfg.context), tied=cfg.tied)
 
 
 def loss(net: nn.Module, batch: Tensor) -> tuple[Tensor, dict[str, Tensor]]:
     """Return each example's cross-entropy in nats per token. `batch` is int64 (examples, context + 1)."""
     inputs, targets = batch[:, :-1], batch[:, 1:]
+    nats, likeliest = _next_token(net, inputs, targets.flatten())
+    if torch.is_grad_enabled():
+        return nats.view(inputs.shape).mean(1), {}
+    return nats.view(inputs.shape).mean(1), {
+        "accuracy": (likeliest.view_as(targets) == targets).float().mean(1)
+    }
+
+
+def _next_token(net: Any, inputs: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
+    """See `losses.next_token`. A stand-in for the model, as in a pipeline, must be called as a whole."""
+    if type(net) is Llama:
+        return losses.next_token(net.model(inputs).flatten(0, 1), net.lm_head.weight, targets)
+    if not isinstance(net, ModelProxy) and getattr(net, "has_plain_head", False):
+        hidden = pretrained.hidden_states(net, inputs).flatten(0, 1)
+        return losses.next_token(hidden, net.get_output_embeddings().weight, targets)
     scores = net(input_ids=inputs, use_cache=False).logits if hasattr(net, "generate") else net(inputs)
-    losses = cross_entropy(scores.flatten(0, 1).float(), targets.flatten(), reduction="none")
-    correct = {} if torch.is_grad_enabled() else {"accuracy": (scores.argmax(2) == targets).float().mean(1)}
-    return losses.view(inputs.shape).mean(1), correct
+    scores = scores.flatten(0, 1).float()
+    likeliest = targets[:0] if torch.is_grad_enabled() else scores.argmax(1)
+    return cross_entropy(scores, targets, reduction="none"), likeliest
 
 
 def sample(net: nn.Module, cfg: Config, prompt: str) -> str:
@@ -271,7 +319,7 @@ def export(net: nn.Module, cfg: Config, form: str, folder: Path) -> str:
         )
         result.write_json(net.transformers_config(), folder / "config.json")
     else:
-        _export_pretrained(net, cfg, form, folder)
+        pretrained.export(net, cfg, form, folder)
     shutil.copyfile(_tokenizer_file(cfg), folder / "tokenizer.json")
     usual = {
         "tokenizer_class": "PreTrainedTokenizerFast",
@@ -279,106 +327,6 @@ def export(net: nn.Module, cfg: Config, form: str, folder: Path) -> str:
     }
     result.write_json(usual | _special_tokens(cfg), folder / "tokenizer_config.json")
     return ""
-
-
-# -- pretrained models -----------------------------------------------------------------------------
-
-
-def config_of(folder: Path) -> dict[str, Any]:
-    """Read a model's config without its unsafe keys. Raises ConfigError if the model is unsupported."""
-    config = hub.read_json(folder / "config.json")
-    kinds = [str(one) for one in config.get("architectures") or []]
-    if "model_type" not in config or not all(one.endswith(("ForCausalLM", "LMHeadModel")) for one in kinds):
-        raise ConfigError(
-            f"this is not a causal language model: {listed(kinds)}", "try HuggingFaceTB/SmolLM2-135M"
-        )
-    if config.get("quantization_config"):
-        raise ConfigError("this model is quantised", "use the unquantised original")
-    if not (folder / "tokenizer.json").exists():
-        raise ConfigError("this model has no tokenizer.json", "save its tokeniser with `save_pretrained`")
-    return dict(_without_unsafe_keys(config))
-
-
-def _without_unsafe_keys(value: Any) -> Any:
-    if not isinstance(value, dict):
-        return value
-    return {
-        name: _without_unsafe_keys(one)
-        for name, one in value.items()
-        if not name.startswith("_") and (type(one) is int or not any(word in name for word in UNSAFE))
-    }
-
-
-def _load_pretrained(cfg: Config) -> Any:
-    """Load the swarm's model. A non-zero `lora` freezes it and adds adapters to all linear layers.
-
-    Raises:
-        ConfigError: a library is missing, or transformers does not support the architecture.
-    """
-    folder, transformers = hub.folder_of(cfg), require("transformers")
-    settings, rank = config_of(folder), cfg.lora
-    if settings["model_type"] not in transformers.CONFIG_MAPPING:
-        raise ConfigError(
-            f"transformers lacks `{clean(str(settings['model_type']))}`, and a model's own code is never run",
-            "update transformers, or choose another model",
-        )
-    transformers.logging.disable_progress_bar()
-    net = transformers.AutoModelForCausalLM.from_pretrained(
-        folder,
-        config=transformers.CONFIG_MAPPING[settings["model_type"]].from_dict(settings),
-        dtype="auto" if rank and cfg.base_bytes > F32_BYTES_MAX else torch.float32,
-        use_safetensors=True,
-        trust_remote_code=False,
-        local_files_only=True,
-    )
-    net.name_or_path = net.config.name_or_path = cfg.model
-    if not rank:
-        return net
-    peft = require("peft")
-    lora = peft.LoraConfig(r=rank, lora_alpha=2 * rank, target_modules="all-linear", task_type="CAUSAL_LM")
-    with warnings.catch_warnings(action="ignore"):  # peft warns when it adjusts to GPT-2's layers
-        return peft.get_peft_model(net, lora, revision=cfg.revision or None)
-
-
-@lru_cache(maxsize=2)
-def tokenizer_settings(folder: Path) -> dict[str, str]:
-    """Return the special tokens, always including `eos_token`, and the `chat_template` if there is one."""
-    given, found = hub.read_json(folder / "tokenizer_config.json"), dict[str, str]()
-    if (folder / "chat_template.jinja").exists():
-        given["chat_template"] = (folder / "chat_template.jinja").read_text("utf-8", "replace")
-    for name in ("bos_token", "eos_token", "unk_token", "pad_token", "chat_template"):
-        value = given[name].get("content") if isinstance(given.get(name), dict) else given.get(name)
-        found |= {name: value} if isinstance(value, str) else {}
-    if "eos_token" not in found:
-        number = config_of(folder).get("eos_token_id") or 0
-        tokenizer = read_tokenizer(folder / "tokenizer.json")
-        found["eos_token"] = tokenizer.id_to_token(number[0] if isinstance(number, list) else number) or "\n"
-    return found
-
-
-@lru_cache(maxsize=2)
-def tokenizer_of(folder: Path) -> Any:
-    """Return the model's tokeniser, wrapped for transformers."""
-    inner = read_tokenizer(folder / "tokenizer.json")
-    return require("transformers").PreTrainedTokenizerFast(
-        tokenizer_object=inner, **tokenizer_settings(folder)
-    )
-
-
-def _export_pretrained(net: Any, cfg: PretrainedConfig, form: str, folder: Path) -> None:
-    """Write the adapters, or the whole model. The latter merges any adapters into `net`."""
-    has_adapters = hasattr(net, "merge_and_unload")
-    result.check_form(form, "transformers", *(["peft"] if has_adapters else []))
-    if form == "peft":
-        if not cfg.revision:  # the base model is not on the hub, so point peft to the local copy
-            net.active_peft_config.base_model_name_or_path = str(hub.folder_of(cfg))
-        net.save_pretrained(folder, save_embedding_layers=False)
-        return
-    whole = net.merge_and_unload() if has_adapters else net
-    if form == result.STATE_DICT:
-        result.write_weights(whole.state_dict(), folder)
-    else:
-        whole.save_pretrained(folder)
 
 
 task = Task(

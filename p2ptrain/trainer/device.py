@@ -1,8 +1,10 @@
 """Chooses the device and the number of CPU threads, and wraps CUDA side streams and graphs."""
 
+import ctypes
+import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from math import inf
 from typing import Any
 
@@ -10,7 +12,7 @@ import torch
 from torch import Tensor
 
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.protocol.limits import GIB
+from p2ptrain.protocol.limits import GIB, MIB
 from p2ptrain.trainer.process.hardware import CHOICES, torch_names
 from p2ptrain.trainer.process.messages import DeviceInfo
 from p2ptrain.trainer.task import first_line
@@ -27,6 +29,9 @@ GAIN = 0.9
 
 WARM_UP = 3
 """Warm-up runs before capture. Torch requires them on a separate stream."""
+
+M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3
+"""From glibc's malloc.h."""
 
 FindGradient = Callable[[Any], Tensor]
 """Accumulates a prepared batch's gradient and returns its mean loss as a scalar."""
@@ -122,6 +127,22 @@ def describe(device: torch.device) -> str:
         return "Apple GPU"
     threads = torch.get_num_threads()
     return f"CPU, {threads} thread{'s' if threads > 1 else ''}"
+
+
+def keep_freed_memory() -> None:
+    """Set what `MALLOC_ENVIRONMENT` sets for the daemon's trainer, in a process that is already running."""
+    if sys.platform == "linux":
+        with suppress(OSError, AttributeError):  # only glibc has this
+            mallopt = ctypes.CDLL(None).mallopt
+            mallopt(M_MMAP_THRESHOLD, 32 * MIB)
+            mallopt(M_TRIM_THRESHOLD, 2 * GIB - 1)
+
+
+def release_freed_memory() -> None:
+    """Return to the system what glibc has kept, after work that needed more than steps will."""
+    if sys.platform == "linux":
+        with suppress(OSError, AttributeError):
+            ctypes.CDLL(None).malloc_trim(0)
 
 
 def set_fastest_threads(step: Callable[[], object], threads_max: int) -> None:

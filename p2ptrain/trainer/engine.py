@@ -18,7 +18,8 @@ from p2ptrain.protocol.effects import OptimizerState
 from p2ptrain.protocol.errors import P2PTrainError, WeightsError
 from p2ptrain.protocol.manifest import AUTO
 from p2ptrain.protocol.spot_check import SpotCheck
-from p2ptrain.protocol.types import OWN, BlobId, Ref, Seconds, Slot
+from p2ptrain.protocol.types import OWN, SNAPSHOT, BlobId, Ref, Seconds, Slot
+from p2ptrain.trainer.activity import doing
 from p2ptrain.trainer.data.loader import Selection
 from p2ptrain.trainer.data.row_names import are_names, unpack
 from p2ptrain.trainer.device import SideStream, set_fastest_threads
@@ -34,6 +35,7 @@ from p2ptrain.trainer.training.pipeline_stage import PipelineStage, start_stage
 from p2ptrain.trainer.training.spot_check import begin_spot_check
 from p2ptrain.trainer.training.step_rules import resolve_guide
 from p2ptrain.trainer.training.trainer import Trainer
+from p2ptrain.trainer.training.tuner import Tuner
 from p2ptrain.trainer.weights import packing
 from p2ptrain.trainer.weights import vector as vector_ops
 from p2ptrain.trainer.weights.averaging import combine
@@ -44,7 +46,8 @@ from p2ptrain.trainer.weights.checkpoint import (
     CheckpointState,
     MemoryCheckpoints,
 )
-from p2ptrain.trainer.weights.evaluate import difference_error
+from p2ptrain.trainer.weights.comparison import compare
+from p2ptrain.trainer.weights.evaluate import Score, difference_error
 from p2ptrain.trainer.weights.local import ModelWeights
 from p2ptrain.trainer.weights.store import WeightStore, storage_device
 
@@ -82,6 +85,7 @@ class Engine:
 
     Attributes:
         part: the active pipeline stage. The caller drives it and clears it when it has finished.
+        tuner: takes a language model's steps, once `tune` has been called.
         balance: see `partition.balance_of`; None if classes are ignored.
         notices: messages for the user. The caller removes those it has shown.
         show, data, gallery, sentence: see `LearnerParts`.
@@ -110,6 +114,7 @@ class Engine:
         self._blobs, self._clock = blobs, clock
         self._checkpoints = checkpoints or MemoryCheckpoints()
         self._run: TrainRun | None = None
+        self.tuner: Tuner | None = None
         self._mixing_s: Seconds = 0.0
         self.part: PipelineStage | None = None
         self._side_stream = SideStream(self.device)
@@ -125,11 +130,8 @@ class Engine:
         self.notices += notices
         if state is not None:
             self._resume(state)
-        saved = (
-            {name: one.numpy() for name, one in state.tensors.items() if name.startswith(SHARED)}
-            if state
-            else {}
-        )
+        tensors = state.tensors if state else {}
+        saved = {name: tensors[name].numpy() for name in tensors if name.startswith(SHARED)}
         self.shared = share(ModelWeights(vector, self.weights, lambda: self._trainer.samples), saved)
 
     def ready(self) -> inputs.TrainerReady:
@@ -179,7 +181,7 @@ class Engine:
         with self._randomness.borrowed():
             for _ in range(run.left if steps is None else min(run.left, steps)):
                 self.shared.settle()
-                run.loss_sum += self._trainer.take_step()
+                run.loss_sum += (self.tuner or self._trainer).take_step()
                 run.taken += 1
                 run.left -= 1
                 if self._clock() - started >= seconds or (seconds < math.inf and self.waits_for_data):
@@ -201,7 +203,11 @@ class Engine:
     def tune(self, setup: Setup) -> None:
         """Autotune, leaving the training state unchanged. Raises ConfigError if memory is too limited."""
         trainer = self._trainer
-        if isinstance(trainer, Trainer):
+        if isinstance(trainer, Trainer) and trainer.decoder.layers:
+            if self.device.type == "cpu" and not setup.threads and not trainer.is_large:
+                self.choose_threads()
+            self.tuner = Tuner(trainer, setup)
+        elif isinstance(trainer, Trainer):
             self._dry_run(lambda: self.notices.extend(tune(trainer, setup)))
 
     @property
@@ -217,7 +223,7 @@ class Engine:
         """Run trial steps, then restore the training state."""
         trainer = self._trainer
         state, step = trainer.state(), trainer.step
-        with self._randomness.borrowed():
+        with self._randomness.borrowed(), doing("finding the fastest way to train"):
             act()
             trainer.restore(*state)
         trainer.step = step
@@ -343,26 +349,17 @@ class Engine:
         return inputs.Combined(effect.tag)
 
     def _evaluate(self, effect: effects.Evaluate) -> Outcome:
-        started = self._clock()
-        own, refs = self.weights.own(), self.weights.refs
-        vector_ops.check_ranges(effect.ranges, len(own))
         examples: Selection = getattr(self._splits, effect.split.value)
-        examples = examples.first(effect.examples_max)
-        scores, distances = [], []
-        first = None if effect.origin is None else own if effect.origin == OWN else refs.get(effect.origin)
+        examples, vector, started = examples.first(effect.examples_max), self._trainer.vector, self._clock()
+
+        def score() -> Score:
+            self._randomness.reseed(derive_seed("evaluate", self._seed))
+            return self._evaluator.score(examples)
+
         with self._randomness.borrowed():
-            try:
-                for ref in effect.refs:
-                    vector = (
-                        own if ref == OWN else vector_ops.overlay_ranges(own, effect.ranges, refs.get(ref))
-                    )
-                    self._trainer.vector.load(vector)
-                    self._randomness.reseed(derive_seed("evaluate", self._seed))
-                    scores.append(self._evaluator.score(examples))
-                    first = vector if first is None else first
-                    distances.append(packing.norm(vector - first))
-            finally:
-                self._trainer.vector.load(own)
+            scores, distances = compare(
+                effect, vector, self.weights, score, is_mid_step=self.part is not None
+            )
         losses, _, accuracies, *_ = zip(*scores, strict=True) if scores else ((), (), ())
         errors = tuple(score.noise for score in scores)
         differences = tuple(difference_error(scores[0], score) for score in scores)
@@ -380,6 +377,8 @@ class Engine:
         coefficients = [coefficient for coefficient, _ in effect.terms]
         vectors = [vector_ops.take_ranges(self.weights.read(ref), ranges) for _, ref in effect.terms]
         trained = vector_ops.count_values(vector_ops.clip_ranges(ranges, 0, spec.trainable))
+        if effect.out == SNAPSHOT and not effect.ranges:  # or the old and the new would both be in memory
+            self.weights.refs.slots.pop(SNAPSHOT, None)
         combined = combine(effect.rule, coefficients, vectors, trained)
         if effect.out == OWN:
             vector_ops.put_ranges(self._trainer.vector.flat, ranges, combined)
@@ -415,16 +414,17 @@ class Engine:
 
     def _checkpoint(self, effect: effects.Checkpoint) -> Job:
         started, trainer, self._memory = self._clock(), self._trainer, effect.memory
-        tensors, numbers = trainer.state()
-        tensors |= {f"{_SLOT}{name}": vector for name, vector in self.weights.refs.slots.items()}
-        tensors |= {name: torch.from_numpy(array) for name, array in self.shared.state().items()}
+        live, numbers = trainer.state(copies=False) if isinstance(trainer, Trainer) else trainer.state()
+        slots = {f"{_SLOT}{name}": one for name, one in self.weights.refs.slots.items() if name != SNAPSHOT}
+        fixed = slots | {name: torch.from_numpy(array) for name, array in self.shared.state().items()}
         facts = CheckpointInfo(self._fingerprint, trainer.step, trainer.lr_scale, effect.memory, numbers)
+        with doing("saving a checkpoint"):
+            finish = self._checkpoints.begin(CheckpointState(facts, live | fixed), live.keys())
         event = self._side_stream.now()
 
         def save() -> Outcome:
             with self._side_stream.after(event):
-                state = CheckpointState(facts, {name: tensor.cpu() for name, tensor in tensors.items()})
-            self._checkpoints.save(state)
+                finish()
             return inputs.Saved(facts.step, self._clock() - started)
 
         return lambda: _or_failed(effect, save)
@@ -435,9 +435,10 @@ class Engine:
             trainer.restore(state.tensors, state.facts.numbers)
         trainer.step, trainer.lr_scale = state.facts.step, state.facts.lr_scale
         self._memory = state.facts.memory
-        for name, vector in state.tensors.items():
+        for name in state.tensors:
             if name.startswith(_SLOT):
-                self.weights.refs.put(Slot(Ref(name.removeprefix(_SLOT))), vector.to(self.weights.home))
+                slot = Slot(Ref(name.removeprefix(_SLOT)))
+                self.weights.refs.put(slot, state.tensors[name].to(self.weights.home))
 
 
 def _or_failed(effect: TrainerEffect, act: Callable[[], _T]) -> _T | inputs.LearnFailed:

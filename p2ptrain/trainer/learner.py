@@ -1,6 +1,6 @@
 """Assembles what an engine drives: a trainer, an evaluator and their data."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -9,6 +9,7 @@ from torch import Tensor
 
 from p2ptrain.protocol.inputs import Layer
 from p2ptrain.trainer import device
+from p2ptrain.trainer.activity import doing
 from p2ptrain.trainer.data.loader import Selection, Splits, load, split, summary
 from p2ptrain.trainer.process.messages import SampleReply, Setup
 from p2ptrain.trainer.result import gallery_reply, sample, whole_sentence
@@ -54,7 +55,7 @@ class TrainerLike(Protocol):
 
     def state(self) -> TrainingState: ...
 
-    def restore(self, tensors: dict[str, Tensor], numbers: dict[str, Number]) -> None: ...
+    def restore(self, tensors: Mapping[str, Tensor], numbers: dict[str, Number]) -> None: ...
 
 
 class EvaluatorLike(Protocol):
@@ -109,9 +110,11 @@ def parts_of_task(setup: Setup) -> LearnerParts:
     with randomness.borrowed():
         columns = VerticalTask(task, cfg, primary, setup) if setup.columns else None
         task = task if columns is None else columns.task
-        splits = split(task, cfg, primary, setup, notices.append) if columns is None else columns.splits
+        with doing("reading the data"):
+            splits = split(task, cfg, primary, setup, notices.append) if columns is None else columns.splits
         trainer = Trainer(task, cfg, setup, primary, randomness, splits.training, notices.append)
-        evaluator = Evaluator(trainer.net, task, cfg, splits.validation.take(slice(2)), trainer.manner)
+        with doing("trying the model on two examples"):
+            evaluator = Evaluator(trainer.net, task, cfg, splits.validation.take(slice(2)), trainer.manner)
         if columns is not None:
             columns.bind(trainer.net)
     if splits.training.balance is not None:

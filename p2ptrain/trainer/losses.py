@@ -1,7 +1,16 @@
 """Losses that many tasks share."""
 
+from contextlib import nullcontext
+from typing import Any
+
+import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, one_hot
+
+LOGITS_AT_ONCE = 1 << 25
+CPU_LOGITS_AT_ONCE = 1 << 22
+TOKENS_MIN = 128
+"""The size of a chunk. With fewer tokens, reading the output layer would take longer than multiplying."""
 
 
 def classification(net: nn.Module, batch: tuple[Tensor, Tensor]) -> tuple[Tensor, dict[str, Tensor]]:
@@ -24,3 +33,69 @@ def smoothed(labels: Tensor, classes: int, share: float) -> Tensor:
     `labels` is int64 of any shape. The result has an extra dimension of size `classes`.
     """
     return one_hot(labels, classes) * (1 - share) + share / classes
+
+
+def next_token(hidden: Tensor, weight: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
+    """Apply an output layer and the cross-entropy in chunks, so that the logits never exist in full.
+
+    Args:
+        hidden: shape (tokens, width).
+        weight: shape (vocabulary, width).
+        targets: int64, shape (tokens,).
+
+    Returns:
+        Each token's loss in nats, and the likeliest token, which is found only without gradients.
+    """
+    kind = hidden.device.type
+    dtype = torch.get_autocast_dtype(kind) if _is_autocast(kind) else weight.dtype
+    with torch.autocast(kind, enabled=False) if _is_autocast(kind) else nullcontext():
+        hidden, weight = hidden.to(dtype), weight.to(dtype)
+        if torch.is_grad_enabled():
+            return _NextToken.apply(hidden, weight, targets), targets[:0]  # type: ignore[no-untyped-call]
+        found = []
+        for part in _chunks(hidden, weight):
+            logits = hidden[part] @ weight.T
+            found.append((cross_entropy(logits.float(), targets[part], reduction="none"), logits.argmax(1)))
+        return torch.cat([losses for losses, _ in found]), torch.cat([best for _, best in found])
+
+
+def _is_autocast(kind: str) -> bool:
+    return torch.amp.autocast_mode.is_autocast_available(kind) and torch.is_autocast_enabled(kind)
+
+
+def _chunks(hidden: Tensor, weight: Tensor) -> list[slice]:
+    logits = CPU_LOGITS_AT_ONCE if hidden.device.type == "cpu" else LOGITS_AT_ONCE
+    size = max(TOKENS_MIN, logits // len(weight))
+    return [slice(at, at + size) for at in range(0, len(hidden), size)]
+
+
+class _NextToken(torch.autograd.Function):
+    """A token's gradient in its logits is its softmax, less 1 at the target, so nothing is computed twice.
+
+    That error is kept in the weight's type for the weight's gradient, and not at all if the weight is frozen.
+    """
+
+    @staticmethod
+    def forward(ctx: Any, hidden: Tensor, weight: Tensor, targets: Tensor) -> Tensor:
+        losses, slopes, errors = [], [], []
+        for part in _chunks(hidden, weight):
+            logs = (hidden[part] @ weight.T).log_softmax(1, dtype=torch.float32)
+            right = logs.gather(1, targets[part, None])
+            error = logs.exp_().scatter_(1, targets[part, None], right.expm1()).to(weight.dtype)
+            losses.append(-right[:, 0])
+            slopes.append(error @ weight)
+            errors += [error] if ctx.needs_input_grad[1] else []
+        ctx.parts = _chunks(hidden, weight)
+        ctx.save_for_backward(torch.cat(slopes), hidden if errors else None, *errors)
+        return torch.cat(losses)
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, Tensor | None, None]:
+        (slopes, hidden, *errors), factors, total = ctx.saved_tensors, gradients[0][:, None], None
+        for part, error in zip(ctx.parts, errors, strict=False):
+            scaled = (hidden[part] * factors[part]).to(error.dtype)
+            if total is not None and error.dtype == torch.float32:
+                total.addmm_(error.T, scaled)
+            else:  # 16 bits are too few to sum many chunks
+                total = (error.T @ scaled).float() if total is None else total.add_(error.T @ scaled)
+        return (slopes * factors).to(slopes.dtype), total, None

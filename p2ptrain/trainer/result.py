@@ -26,10 +26,12 @@ from torch import Tensor, nn
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.protocol.manifest import Settings
 from p2ptrain.protocol.types import TURN, Seconds
+from p2ptrain.trainer.activity import doing
 from p2ptrain.trainer.data import loader
 from p2ptrain.trainer.data.loader import BatchLoader, Selection
 from p2ptrain.trainer.device import choose_all
 from p2ptrain.trainer.process.messages import IMAGES_MAX, SampleReply, Setup
+from p2ptrain.trainer.room import room_for
 from p2ptrain.trainer.seeds import Randomness, derive_seed
 from p2ptrain.trainer.task import Task, find, user_code
 from p2ptrain.trainer.training.precision import compute_mode
@@ -222,7 +224,7 @@ class TrainedModel:
     def load_checkpoint(self, folder: Path) -> None:
         """Load the latest checkpoint, even during training. Raises WeightsError if there is no usable one."""
         digest = fingerprint(self.task, self.cfg, self.setup.seed, self.vector.spec)
-        state = peek(folder, digest)
+        state = peek(folder, digest, ("weights", "counter/"))
         self.vector.restore(state.tensors)
         self.step = state.facts.step
 
@@ -296,7 +298,8 @@ def build(setup: Setup) -> TrainedModel:
     randomness = Randomness(device)
     with randomness.borrowed(), user_code("the model cannot be built"):
         randomness.reseed(derive_seed("start", setup.seed))
-        net = task.model(cfg).to(device)
+        with doing("building the model"), room_for(device, replace(setup, precision="auto")):
+            net = task.model(cfg).to(device)
     return TrainedModel(task, cfg, setup, device, net, Vector(net, with_frozen=setup.format == 1))
 
 

@@ -22,7 +22,7 @@ from p2ptrain.protocol.types import OWN, Seconds
 from p2ptrain.trainer import recipe as recipes
 from p2ptrain.trainer import result
 from p2ptrain.trainer.data.loader import load_cached, split
-from p2ptrain.trainer.device import describe
+from p2ptrain.trainer.device import describe, keep_freed_memory
 from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.learner import parts_of_task
 from p2ptrain.trainer.process.messages import Setup
@@ -38,7 +38,7 @@ SLICE_S = 0.25
 """Training time between progress reports."""
 
 EVAL_EXAMPLES = 1000
-EVAL_SHARE = 0.1
+EVAL_SHARE = 0.015
 EVAL_EVERY_S = 2.0
 """Validation: the number of examples, the maximum share of the time, and the minimum interval."""
 
@@ -79,11 +79,16 @@ class SoloRun:
 
     def __init__(self, setup: Setup) -> None:
         self._setup = setup
+        keep_freed_memory()
         with user_code("the task cannot be trained"):
             self.parts = parts_of_task(setup)
             self.engine = Engine(setup, MemoryBlobs(), build=lambda _: self.parts)
-        if setup.threads == 0 and self.engine.device.type == "cpu":
-            with user_code("training fails"):
+        trainer = self.parts.trainer
+        assert isinstance(trainer, Trainer)
+        with user_code("training fails"):
+            if trainer.decoder.layers and setup.precision == "auto":
+                self.engine.tune(setup)
+            elif setup.threads == 0 and self.engine.device.type == "cpu":
                 self.engine.choose_threads()
         self.device = describe(self.engine.device)
         self.notices = self.engine.notices
@@ -108,8 +113,16 @@ class SoloRun:
 
     def result(self) -> TrainedModel:
         """Return the model with its current weights."""
-        made, trainer = result.build(self._setup), self.parts.trainer
-        made.vector.restore(trainer.vector.state())
+        trainer, setup = self.parts.trainer, self._setup
+        assert isinstance(trainer, Trainer)
+        if trainer.vector.is_mostly_frozen:  # a second copy of the base may not fit
+            task = find(setup.task, setup.format)
+            cfg = task.configure(setup.task_config)
+            return TrainedModel(
+                task, cfg, setup, self.parts.device, trainer.net, trainer.vector, trainer.step
+            )
+        made = result.build(setup)
+        made.vector.restore(trainer.vector.state(copies=False))
         made.step = trainer.step
         return made
 

@@ -133,7 +133,7 @@ def test_the_parameter_count_is_exact():
 
 def test_advise_reports_the_gpu_memory_needed():
     sizes = p2ptrain("advise", "text", "--up", "8Mbit", "--json", "-").json["sizes"]
-    assert [one["card_gb"] for one in sizes] == [4, 4, 4, 4, 8, 16]
+    assert [one["card_gb"] for one in sizes] == [4, 4, 4, 4, 4, 8]
     assert sizes[0]["send_s"] == pytest.approx(1.0, rel=0.05)
 
 

@@ -18,7 +18,7 @@ from p2ptrain.trainer.recipe import SCHEDULES, Recipe
 from p2ptrain.trainer.task import find
 from p2ptrain.trainer.training import learning_rate
 from p2ptrain.trainer.training.learning_rate import clip, schedule_factor
-from p2ptrain.trainer.training.optimizer import ADAMW_BETAS, Muon, muon_groups
+from p2ptrain.trainer.training.muon import ADAMW_BETAS, Muon, muon_groups
 from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints, fingerprint
 
 

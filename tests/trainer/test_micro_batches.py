@@ -98,7 +98,7 @@ def metered(engine, monkeypatch):
         return step()
 
     monkeypatch.setattr(trainer, "take_step", take_step)
-    monkeypatch.setattr(micro_batches, "_peak_bytes", lambda: peaks[-1] * 2**30)
+    monkeypatch.setattr(micro_batches, "peak_bytes", lambda: peaks[-1] * 2**30)
     one.peaks = peaks
     return one
 
@@ -115,7 +115,7 @@ def test_the_cpu_memory_limit_is_never_exceeded(metered, gb, pieces):
 
 
 def test_too_little_memory_is_explained(metered):
-    words = r"1\.3 GB.*1GiB"
+    words = r"1\.2 GB.*1GiB"
     with pytest.raises(ConfigError, match=words) as refused:
         metered.tune(Setup(task="toys:plain", threads=1, memory=2**30))
-    assert '"1.6GB" or more' in refused.value.hint
+    assert '"1.4GB" or more' in refused.value.hint

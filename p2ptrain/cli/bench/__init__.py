@@ -18,6 +18,7 @@ from p2ptrain.cli.options import (
     RATE,
     any_set_option,
     data_option,
+    parse_settings,
     strategy_option,
     strategy_set_option,
 )
@@ -294,7 +295,16 @@ def bench_ring(peers: int, size: int, mbit: float, rounds: int, json_file: str |
     _print_medians(figures, rounds, f"{size} MB among {peers} peers", lines, json_file)
 
 
-@bench.command(epilog="\b\nExample:\n  p2ptrain bench train --model cnn --seconds 10 --rounds 1")
+@bench.command(
+    epilog="\b\nExamples:\n  p2ptrain bench train --task text\n"
+    "  p2ptrain bench train --model cnn --seconds 10 --rounds 1"
+)
+@click.option("--task", type=click.Choice(["text"]), help="Train a language model instead of image models.")
+@click.option("--set", "settings", multiple=True, metavar="NAME=VALUE", help="Change a setting of `text`.")
+@click.option("--data", type=click.Path(exists=True, resolve_path=True), help="[default: random text]")
+@click.option("--strategy", help="For `text`.  [default: as the plan chooses]")
+@click.option("--members", type=click.IntRange(1, 16), help="For `text`.  [default: 2; 1 on a GPU]")
+@click.option("--steps", type=click.IntRange(0), help="Of the daemons, for `text`; 0: none.  [default: 48]")
 @click.option(
     "--model",
     "models",
@@ -307,16 +317,28 @@ def bench_ring(peers: int, size: int, mbit: float, rounds: int, json_file: str |
 )
 @click.option("--rounds", type=click.IntRange(1, 1000), default=3, show_default=True, help="Number of turns.")
 @click.option("--device", default="auto", show_default=True, help="Device to train on.")
-@click.option("--precision", type=click.Choice(["f32", "bf16"]), help="[default: bf16 on a GPU, else f32]")
+@click.option(
+    "--precision",
+    type=click.Choice(["f32", "bf16"]),
+    help="[default: for text the fastest; else bf16 on a GPU]",
+)
 @json_option
-def train(json_file: str | None, models: tuple[str, ...], **options: Any) -> None:
+def train(json_file: str | None, task: str | None, models: tuple[str, ...], **options: Any) -> None:
     """Compare training speed with plain PyTorch loops.
 
     Two daemons that exchange weights take turns with two plain loops. The images are random, so only
     throughput is measured.
+
+    With --task text it also prints peak memory, and checks the device's results against the CPU's. Paste that
+    into a bug report. The size is 125m on a GPU, and 5m on a CPU.
     """
     from p2ptrain.cli.bench.training import TrainingBenchmark, measure, workloads
 
+    of_text = {name: options.pop(name) for name in ("settings", "data", "strategy", "members", "steps")}
+    if task and not models:
+        return _train_text(json_file, **of_text, **options)
+    if task or any(value not in (None, ()) for value in of_text.values()):
+        raise click.UsageError("--model is for images; --set, --data and their like need --task text")
     done = {}
     for workload in workloads(models, **options):
         say(f"{workload.name}: {workload.rounds} turns of {workload.seconds:.0f} s for daemons and for loops")
@@ -324,6 +346,21 @@ def train(json_file: str | None, models: tuple[str, ...], **options: Any) -> Non
             done[workload.name] = measure(Path(folder), workload)
     figures = TrainingBenchmark(min(speed.over_plain_loop for speed in done.values()), done)
     print_result(figures, _training_table(done), json_file, is_costly=True)
+    return None
+
+
+def _train_text(json_file: str | None, settings: tuple[str, ...], **options: Any) -> None:
+    from p2ptrain.cli.bench.text import STEPS, TextWorkload, format_result, measure
+    from p2ptrain.trainer.device import choose
+
+    on_gpu = choose(options["device"]).type != "cpu"
+    if not {"size", "model"} & parse_settings(settings).keys():
+        settings = (f"size={'125m' if on_gpu else '5m'}", *settings)
+    usual = {"members": 1 if on_gpu else 2, "precision": "auto", "steps": STEPS}
+    options |= {name: value for name, value in usual.items() if options[name] is None}
+    with tempfile.TemporaryDirectory(prefix="p2ptrain-bench-") as folder:
+        figures = measure(Path(folder), TextWorkload(settings=settings, **options))
+    print_result(figures, format_result(figures), json_file, is_costly=True)
 
 
 def _training_table(done: "dict[str, TrainingSpeed]") -> str:

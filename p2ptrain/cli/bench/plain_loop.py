@@ -129,14 +129,19 @@ class PlainLoop:
 
     def peak(self) -> float:
         """Measure the device's peak operations per second."""
-        size = PEAK_SIZE.get(self.device.type, PEAK_SIZE["cpu"])
-        matrix = torch.randn(size, size, device=self.device, dtype=self.dtype)
+        return matrix_peak(self.device, self.dtype)
 
-        def multiply() -> None:
-            matrix @ matrix
-            synchronise(self.device)
 
-        return float(2 * size**3 / best_step_time(multiply, PEAK_S))
+def matrix_peak(device: torch.device, dtype: torch.dtype) -> float:
+    """Measure the operations per second of a large matrix product."""
+    size = PEAK_SIZE.get(device.type, PEAK_SIZE["cpu"])
+    matrix = torch.randn(size, size, device=device, dtype=dtype)
+
+    def multiply() -> None:
+        matrix @ matrix
+        synchronise(device)
+
+    return float(2 * size**3 / best_step_time(multiply, PEAK_S))
 
 
 def main() -> None:

@@ -1,7 +1,8 @@
 """Two decoder-only transformers.
 
 `Gpt` is a small pre-norm GPT (Radford 2019). `Llama` has rotary positions, RMS norm, SwiGLU and no biases
-(Touvron 2023, arXiv 2302.13971). Its tensor names match the Llama of transformers, which loads them directly.
+(Touvron 2023, arXiv 2302.13971). With normalised queries and keys it is a Qwen3. Its tensor names match those
+models of transformers, which loads them directly.
 """
 
 from math import sqrt
@@ -17,6 +18,9 @@ INIT_STD = 0.02
 """Standard deviation of the initial weights (Radford 2019)."""
 
 HEAD_WIDTH, THETA, EPSILON = 64, 10_000.0, 1e-5
+
+DEVICE_COPIES, BASE_BYTES = 4, 500 * 10**6
+"""The weights, their gradient, the optimiser's state and its temporary values; and torch itself."""
 
 
 class Gpt(nn.Module):
@@ -114,13 +118,15 @@ def generate(net: Gpt, tokens: list[int], count: int, temperature: float = 0.8) 
 
 
 class LlamaSize(NamedTuple):
-    """The dimensions of a `Llama`, and a suitable learning rate."""
+    """The dimensions of a `Llama`, and a suitable learning rate and number of tokens in a step."""
 
     width: int
     layers: int
     vocabulary: int
     context: int
     lr: float
+    step_tokens: int = 0
+    qk_norm: bool = False
 
     @property
     def hidden(self) -> int:
@@ -130,16 +136,18 @@ class LlamaSize(NamedTuple):
     @property
     def parameters(self) -> int:
         """The parameter count with tied embeddings."""
-        return self.width * (self.vocabulary + 1 + self.layers * (4 * self.width + 3 * self.hidden + 2))
+        layer = self.width * (4 * self.width + 3 * self.hidden + 2) + 2 * HEAD_WIDTH * self.qk_norm
+        return self.width * (self.vocabulary + 1) + self.layers * layer
 
     @property
     def activations(self) -> int:
         """The number of values that the backward pass needs for each token."""
-        return self.layers * (12 * self.width + 4 * self.hidden) + 3 * self.vocabulary
+        return self.layers * ((12 + 2 * self.qk_norm) * self.width + 4 * self.hidden) + self.vocabulary
 
     def memory_bytes(self, sequences: int) -> int:
-        """Estimate GPU memory in float32: 7 copies of the weights in a swarm, activations and CUDA itself."""
-        return 4 * (7 * self.parameters + sequences * self.context * self.activations) + 500 * 10**6
+        """Estimate a device's memory for micro-batches of this size; see docs/SPEED.md."""
+        values = DEVICE_COPIES * self.parameters + sequences * self.context * self.activations
+        return 4 * values + BASE_BYTES
 
 
 SIZES = {
@@ -147,10 +155,11 @@ SIZES = {
     "5m": LlamaSize(256, 5, 4096, 128, 3e-3),
     "15m": LlamaSize(384, 7, 8192, 256, 2e-3),
     "40m": LlamaSize(512, 10, 16384, 512, 2e-3),
-    "125m": LlamaSize(768, 14, 32768, 512, 1e-3),
-    "350m": LlamaSize(1024, 25, 32768, 512, 1e-3),
+    "125m": LlamaSize(768, 14, 32768, 512, 1e-3, 32768),
+    "350m": LlamaSize(1024, 25, 32768, 512, 1e-3, 65536),
 }
-"""The learning rates of the larger sizes are guesses."""
+"""The learning rates of the larger sizes are guesses. Their steps are long enough for Muon to take under a
+tenth, and eight members' steps add up to about the best batch (Bergsma 2025, arXiv 2505.13738)."""
 
 SCALE, SCALE_SIZE = "140k", LlamaSize(64, 2, 512, 64, 8e-3)
 """The scale model stands in for a large one in simulations. It is too small to use, so no plan offers it."""
@@ -169,6 +178,8 @@ class LlamaBlock(nn.Module):
         width, hidden = size.width, size.hidden
         self.input_layernorm = nn.RMSNorm(width, EPSILON)
         self.self_attn = nn.ModuleDict({f"{name}_proj": nn.Linear(width, width, False) for name in "qkvo"})
+        for name in "qk" if size.qk_norm else "":
+            self.self_attn[f"{name}_norm"] = nn.RMSNorm(HEAD_WIDTH, EPSILON)
         self.post_attention_layernorm = nn.RMSNorm(width, EPSILON)
         shapes = {"gate_proj": (width, hidden), "up_proj": (width, hidden), "down_proj": (hidden, width)}
         self.mlp = nn.ModuleDict({name: nn.Linear(*shape, False) for name, shape in shapes.items()})
@@ -184,7 +195,7 @@ class LlamaBlock(nn.Module):
             for name in "qkv"
         )
         mixed = scaled_dot_product_attention(
-            self._rotate(queries), self._rotate(keys), values, is_causal=True
+            self._rotate(queries, "q_norm"), self._rotate(keys, "k_norm"), values, is_causal=True
         )
         hidden = hidden + self.self_attn["o_proj"](mixed.transpose(1, 2).flatten(2))
         normed = self.post_attention_layernorm(hidden)
@@ -193,13 +204,16 @@ class LlamaBlock(nn.Module):
         )
         return hidden + added
 
-    def _rotate(self, heads: Tensor) -> Tensor:
+    def _rotate(self, heads: Tensor, norm: str) -> Tensor:
         length = heads.shape[2]
+        heads = self.self_attn[norm](heads.float()) if norm in self.self_attn else heads
         return heads * self.cos[:length] + heads.roll(HEAD_WIDTH // 2, 3) * self.sin[:length]
 
 
 class Llama(nn.Module):
     """Maps int64 tokens (examples, at most `context`) to next-token logits (examples, tokens, vocabulary)."""
+
+    _no_split_modules = ("LlamaBlock",)
 
     def __init__(self, size: LlamaSize, *, tied: bool = True) -> None:
         super().__init__()
@@ -224,13 +238,15 @@ class Llama(nn.Module):
         """Return the model's `config.json`. Token 0 ends a document."""
         size = self.size
         return {
-            "architectures": ["LlamaForCausalLM"],
-            "model_type": "llama",
+            "architectures": ["Qwen3ForCausalLM" if size.qk_norm else "LlamaForCausalLM"],
+            "model_type": "qwen3" if size.qk_norm else "llama",
             "vocab_size": size.vocabulary,
             "hidden_size": size.width,
             "intermediate_size": size.hidden,
             "num_hidden_layers": size.layers,
             "num_attention_heads": size.width // HEAD_WIDTH,
+            "num_key_value_heads": size.width // HEAD_WIDTH,
+            "head_dim": HEAD_WIDTH,
             "max_position_embeddings": size.context,
             "rms_norm_eps": EPSILON,
             "rope_theta": THETA,

@@ -275,7 +275,7 @@ class UserLoopTrainer:
         tensors |= {f"optimizer/{name}": tensor for name, tensor in saved.items()}
         return tensors, values
 
-    def restore(self, tensors: dict[str, Tensor], values: dict[str, Number]) -> None:
+    def restore(self, tensors: Mapping[str, Tensor], values: dict[str, Number]) -> None:
         """Load what `state` returned. An optimiser of a different type starts afresh."""
         self.vector.restore(tensors)
         self.samples = int(tensors["samples"])

@@ -106,6 +106,7 @@ class Setup(PartitionPlan, frozen=True, forbid_unknown_fields=True, kw_only=True
     device: `auto` or a torch device name.
     threads: CPU threads for the process; 0 picks the fastest.
     precision: `auto` picks the fastest.
+    compile: `auto` compiles a language model if that pays.
     memory, gpu_memory: limits in bytes for CPU training and for each GPU; 0 for none.
     duty: the fraction of time that the device works.
     data: dataset folders (see `data/folders.py`); empty to use the environment.
@@ -125,8 +126,8 @@ class Setup(PartitionPlan, frozen=True, forbid_unknown_fields=True, kw_only=True
     format: int = 2
     device: str = "auto"
     threads: Natural = 0
-    precision: Literal["auto", "f32", "tf32", "bf16"] = "f32"
-    compile: bool = False
+    precision: Literal["auto", "f32", "tf32", "bf16", "fp16"] = "f32"
+    compile: bool | Literal["auto"] = False
     memory: Natural = 0
     gpu_memory: Natural = 0
     duty: Duty = 1.0
@@ -345,6 +346,12 @@ class TrainerNotice(Struct, frozen=True, tag=True):
     text: str
 
 
+class TrainerActivity(Struct, frozen=True, tag=True):
+    """What the trainer has been busy with for some seconds; empty once that is over."""
+
+    text: str
+
+
 class Crashed(Struct, frozen=True, tag=True):
     """The trainer is exiting with an error. `hint` may be empty."""
 
@@ -365,6 +372,7 @@ TrainerReply = (
     | FileRequest
     | ShardRequest
     | TrainerNotice
+    | TrainerActivity
     | Crashed
 )
 

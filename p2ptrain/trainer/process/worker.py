@@ -24,7 +24,7 @@ from p2ptrain.protocol.effects import SharedEffect
 from p2ptrain.protocol.errors import P2PTrainError, WeightsError
 from p2ptrain.protocol.inputs import Staged
 from p2ptrain.protocol.types import BlobId, Seconds
-from p2ptrain.trainer import swarm_files
+from p2ptrain.trainer import activity, swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.device import choose_all, describe, identify, synchronise, unused_gpu
 from p2ptrain.trainer.engine import Engine
@@ -47,8 +47,8 @@ SLICE_S: Seconds = 0.03
 TICK_S: Seconds = 0.1
 """The period of the duty cycle. A screen that stutters this briefly stays usable (guess)."""
 
-
 DATA_POLL_S: Seconds = 0.02
+ACTIVITY_S: Seconds = 0.7
 
 _SENDING = threading.Lock()
 
@@ -294,6 +294,14 @@ class TrainerWorker:
                 self._send(item.result())
 
 
+def _report_activity(send: Callable[[messages.TrainerReply], None]) -> None:
+    said = ""
+    while True:
+        time.sleep(ACTIVITY_S)
+        if (text := activity.current()) != said:
+            send(messages.TrainerActivity(said := text))
+
+
 def _check_blob(blob: BlobId, check: Callable[[], None]) -> messages.TrainerReply:
     try:
         check()
@@ -316,6 +324,7 @@ def main() -> int:
         folders.set_user_data(setup.own_data)
         swarm_files.use(setup.file_folder)
         swarm_files.ask_daemon = send
+        threading.Thread(target=_report_activity, args=(send,), daemon=True).start()
         worker = TrainerWorker(setup, reading, send)
         gc.freeze()
         gc.set_threshold(700)  # Python's default

@@ -1,4 +1,4 @@
-"""Finds the fastest way to train a model on this computer by timing trial steps."""
+"""Finds the fastest way to train a model by timing trial steps. Language models have `tuner.py` instead."""
 
 import time
 from collections.abc import Callable
@@ -29,7 +29,7 @@ def tune(trainer: Trainer, setup: Setup) -> list[str]:
     if mode.device.type == "cpu":
         if setup.memory:
             fit_to_memory(trainer.pieces, trainer.take_step, setup.memory)
-        if trainer.is_large and not (setup.compile or cpu_has_bf16()):  # trials would take a minute
+        if trainer.is_large and not (setup.compile is True or cpu_has_bf16()):  # trials would take a minute
             mode.channels_last = has_conv2d(trainer.net)
             return []
         if setup.threads == 0 and not trainer.is_large:
@@ -38,7 +38,7 @@ def tune(trainer: Trainer, setup: Setup) -> list[str]:
             mode.channels_last = _is_faster(trainer, "channels_last", 1.0)
         if setup.precision == "auto" and cpu_has_bf16():
             mode.bf16 = _is_faster(trainer, "bf16", GAIN)
-    if setup.compile:
+    if setup.compile is True:
         return _compile(trainer)
     if mode.device.type == "cuda" and trainer.pieces.count == 1:
         return _capture(trainer)

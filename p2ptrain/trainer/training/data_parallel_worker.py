@@ -38,7 +38,9 @@ class ReplicaWorker:
         assert isinstance(parts.trainer, Trainer)
         self._trainer, self._examples = parts.trainer, parts.splits.training
         self._randomness = parts.randomness
-        if replica.setup.compile:
+        if replica.setup.compile is True and self._trainer.decoder.layers:
+            self._trainer.decoder.is_compiled = True
+        elif replica.setup.compile is True:
             self._trainer.net.compile()
         ready.write(b"+")
         ready.flush()

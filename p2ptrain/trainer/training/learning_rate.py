@@ -38,10 +38,6 @@ LEAD_MAX = 4.0
 """Long momentum oscillates. Extra weight on the newest gradient, up to this, damps it, as in quasi-hyperbolic
 momentum (Ma 2019, arXiv 1810.06801; the value is measured)."""
 
-INNER_LEAD, INNER_ADAM_RATE = 3.0, 2.0
-"""Muon's lead under `diloco`, and the factor for the rate of its AdamW part. With less lag, members undo
-sooner what an outer step has overshot (measured on the scale model)."""
-
 FINAL_MAX = 0.5
 """Members do not raise the last learning rate above this share of the first."""
 
@@ -83,15 +79,10 @@ def take_step(optimizer: optim.Optimizer, rates: list[float | None], rate: float
 
 
 def take_inner_step(optimizer: optim.Optimizer, rates: list[float | None], rate: float) -> None:
-    """Take a step as `optimizer.take_step` does, with Muon's settings for `diloco`."""
-    if type(optimizer) is not Muon:
-        return optimizers.take_step(optimizer, rates, rate)
-    for group, base in zip(optimizer.param_groups, rates, strict=True):
-        factor = 1.0 if group["orthogonal"] else INNER_ADAM_RATE
-        group["lr"], group["lead"] = (base or 0.0) * rate * factor, INNER_LEAD
-    optimizer.step()
-    for group in optimizer.param_groups:
-        group["lead"] = 0.0
+    """Take a step under `diloco`. Muon is always quick, so it soon undoes what an outer step has overshot."""
+    if type(optimizer) is Muon:
+        optimizer.is_quick = True
+    optimizers.take_step(optimizer, rates, rate)
 
 
 class SlowMomentum:
@@ -124,15 +115,14 @@ class SlowMomentum:
         weights.lerp_(mean, (gain**-SLOW_POWER - 1) / (horizon - 1))
         distance.copy_(torch.dist(weights, mean))
 
-    def state(self) -> dict[str, Tensor]:
-        return {name: tensor.clone() for name, tensor in self._state.items()}
+    def state(self, *, copies: bool = True) -> dict[str, Tensor]:
+        return {name: tensor.clone() if copies else tensor for name, tensor in self._state.items()}
 
     def restore(self, tensors: Mapping[str, Tensor]) -> None:
         """Load what `state` returned, ignoring other keys."""
         device = self._weights.device
-        self._state = {
-            name: one.to(device, copy=True) for name, one in tensors.items() if name.startswith("slow/")
-        }
+        names = [name for name in tensors if name.startswith("slow/")]
+        self._state = {name: tensors[name].to(device, copy=True) for name in names}
 
 
 class GradientSignal:

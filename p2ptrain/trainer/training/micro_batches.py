@@ -21,6 +21,9 @@ T = TypeVar("T")
 EXAMPLES_MIN = 2
 """Batch norm needs two examples to compute a variance."""
 
+FIRST_TOKENS = 512
+"""A language model starts with micro-batches of about this size, which keeps a CPU busy (measured)."""
+
 UNPAGED = 0.95
 """Usable share of free memory on a GPU that pages. Libraries allocate outside torch too (guess)."""
 
@@ -101,7 +104,12 @@ class MicroBatches:
     """Tracks the number of micro-batches, doubling it whenever memory runs out.
 
     Micro-batches are weighted by size, so the gradient is unchanged except for rounding and batch norm.
-    `release` is called when memory runs out, to free anything held for whole batches.
+
+    Attributes:
+        count_min: the fewest that the task allows.
+        failures: how often memory has run out.
+        release: called then, to free anything held for whole batches.
+        economise: the last resort, when the smallest micro-batch does not fit. Returns whether it can help.
     """
 
     def __init__(
@@ -111,12 +119,18 @@ class MicroBatches:
         self._device = device
         self._notify = notify
         self.release: Callable[[], None] = lambda: None
+        self.economise: Callable[[], bool] = lambda: False
         self._normalises = any(isinstance(module, _BatchNorm) for module in net.modules())
-        self.count = self.at_most(count)
+        self.count = self.count_min = self.at_most(count)
+        self.failures = 0
 
     @property
     def count_max(self) -> int:
-        return max(1, self._batch_size // EXAMPLES_MIN)
+        return max(1, self._batch_size // EXAMPLES_MIN) if self._normalises else self._batch_size
+
+    def start_small(self, context: int) -> None:
+        """Begin with `FIRST_TOKENS`, given the tokens of an example. A whole batch may be far too large."""
+        self.count = max(self.count, min(self._batch_size * context // FIRST_TOKENS, self.count_max))
 
     def at_most(self, count: int) -> int:
         """Cap `count` so that batch norm gets two examples per micro-batch."""
@@ -139,10 +153,12 @@ class MicroBatches:
             try:
                 return work(self.count)
             except (RuntimeError, MemoryError) as error:
-                if not is_out_of_memory(error) or self.count >= self.count_max:
+                if not is_out_of_memory(error) or (self.count >= self.count_max and not self.economise()):
                     raise
             # Outside the handler, the traceback and the tensors it held have been freed.
-            self.cut(2 * self.count, _describe_full(self._device))
+            self.failures += 1
+            if self.count < self.count_max:
+                self.cut(2 * self.count, _describe_full(self._device))
             self.release()
             if self._device.type == "cuda":
                 torch.cuda.empty_cache()
@@ -166,32 +182,41 @@ def fit_to_memory(batches: MicroBatches, step: Callable[[], object], max_bytes: 
     """
     least = batches.count
     count = batches.count = batches.count_max
-    _reset_peak()
-    before = _peak_bytes()
+    reset_peak()
+    before = peak_bytes()
     step()
-    peak = _peak_bytes()
-    if peak > max_bytes:
-        raise MemoryLimitError(
-            f"training takes {peak / 1e9:.1f} GB here, more than `memory` under [limits]: {Size(max_bytes)}",
-            f'set it to "{1.2 * peak / 1e9:.1f}GB" or more, or to 0',
-        )
+    peak = peak_bytes()
+    check_limit(peak, max_bytes)
     expected = peak - before
     while count > least and peak + expected < max_bytes:
         count = batches.count = max(least, count // 2)
         step()
-        before, peak = peak, _peak_bytes()
+        before, peak = peak, peak_bytes()
         expected = 2 * (peak - before)
     if count > least:
         batches.cut(count, f"`memory` under [limits] is {Size(max_bytes)}")
 
 
-def _reset_peak() -> None:
+def check_limit(needed_bytes: float, max_bytes: int) -> None:
+    """Raise MemoryLimitError if training on the CPU needs more than a limit that is not 0."""
+    if 0 < max_bytes < needed_bytes:
+        raise MemoryLimitError(
+            f"training takes {needed_bytes / 1e9:.1f} GB here, more than `memory` under [limits]: "
+            f"{Size(max_bytes)}",
+            f'set it to "{1.2 * needed_bytes / 1e9:.1f}GB" or more, or to 0',
+        )
+
+
+def reset_peak() -> None:
     """Reset the peak memory counter, if the OS allows it: loading may have used more than training."""
     with suppress(OSError):
         Path("/proc/self/clear_refs").write_bytes(b"5")
 
 
-def _peak_bytes() -> int:
+def peak_bytes() -> int:
+    """Return the most memory that this process has had resident."""
+    with suppress(OSError, IndexError):  # on Linux, `getrusage` may still report the parent's peak
+        return int(Path("/proc/self/status").read_text().split("VmHWM:")[1].split()[0]) * 1024
     if sys.platform == "win32":
         return int(psutil.Process().memory_info().peak_wset)
     import resource

@@ -1,9 +1,8 @@
-"""Builds optimisers, including Muon, and saves and restores their state."""
+"""Builds optimisers, and saves and restores their state."""
 
 import sys
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import wraps
-from math import sqrt
 from typing import Any
 from zlib import crc32
 
@@ -14,19 +13,10 @@ from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.trainer import recipe as recipes
 from p2ptrain.trainer.recipe import Recipe
 from p2ptrain.trainer.task import Task
+from p2ptrain.trainer.training.muon import Muon as Muon
+from p2ptrain.trainer.training.muon import muon_groups as muon_groups
+from p2ptrain.trainer.training.muon import orthogonalised as orthogonalised
 from p2ptrain.trainer.weights.vector import Vector
-
-POLYNOMIAL = (3.4445, -4.775, 2.0315)
-ITERATIONS = 5
-MUON_MOMENTUM = 0.95
-"""All three as in Jordan 2024 and in torch."""
-
-ADAMW_BETAS = (0.9, 0.99)
-RMS = 0.2
-"""Root mean square of a typical AdamW update (Liu 2025)."""
-
-EPSILON = 1e-8
-_WITH_MATRIX = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d)
 
 ADAMW_DECAY = 0.01
 """As in torch and Loshchilov 2019. Without decay, AdamW is Adam."""
@@ -67,6 +57,8 @@ def build(
     optimizer = (
         task.optimizer(net, cfg) if task.optimizer is not None else _from_recipe(recipes.of(task, cfg), net)
     )
+    if type(optimizer) is Muon:
+        optimizer.is_quick = getattr(cfg, "has_quick_muon", False)
     if type(optimizer) not in _ELEMENTWISE:
         return optimizer
     groups = [
@@ -163,14 +155,16 @@ def _flat_slices(
     return slices
 
 
-def state(optimizer: optim.Optimizer, device: torch.device | None = None) -> TrainingState:
-    """Copy the optimiser's state, to `device` if given. Raises ManifestError if it cannot be saved."""
+def state(
+    optimizer: optim.Optimizer, device: torch.device | None = None, *, copies: bool = True
+) -> TrainingState:
+    """Return the optimiser's state, on `device` if given. Raises ManifestError if it cannot be saved."""
     tensors: dict[str, Tensor] = {}
     scalars: dict[str, Number] = {_KIND + type(optimizer).__name__: _layout(optimizer)}
     for index, saved in optimizer.state_dict()["state"].items():
         for name, value in saved.items():
             if isinstance(value, Tensor):
-                tensors[f"{index}/{name}"] = value.detach().to(device or value.device, copy=True)
+                tensors[f"{index}/{name}"] = value.detach().to(device or value.device, copy=copies)
             elif isinstance(value, Number):
                 scalars[f"{index}/{name}"] = value
             else:
@@ -218,83 +212,3 @@ def _scalars_to_cpu(optimizer: optim.Optimizer, saved: dict[int, dict[str, Any]]
             values = saved.get(index, {})
             counts = {name: v.cpu() for name, v in values.items() if isinstance(v, Tensor) and v.ndim == 0}
             optimizer.state[parameter].update(counts)
-
-
-def muon_groups(net: nn.Module) -> list[dict[str, Any]]:
-    """Split the trained parameters: embeddings, the output layer and vectors first, then hidden matrices."""
-    outer = [module.weight for module in net.modules() if isinstance(module, nn.Embedding | nn.EmbeddingBag)]
-    outer += [module.weight for module in net.modules() if isinstance(module, _WITH_MATRIX)][-1:]
-    groups: dict[bool, list[nn.Parameter]] = {False: [], True: []}
-    for parameter in net.parameters():
-        if parameter.requires_grad:
-            is_matrix = parameter.ndim > 1 and len(parameter) > 1
-            groups[is_matrix and not any(parameter is one for one in outer)].append(parameter)
-    return [{"params": found, "orthogonal": is_hidden} for is_hidden, found in groups.items()]
-
-
-class Muon(optim.Optimizer):
-    """Muon for groups marked `orthogonal` and AdamW for the rest, both with decoupled weight decay.
-
-    Muon replaces a matrix's momentum with the nearest orthogonal matrix (Jordan 2024). Updates are scaled to
-    match AdamW's (Liu 2025, arXiv 2502.16982), so one learning rate serves both.
-
-    A group's `lead` adds the newest gradient to the update this many more times, as in quasi-hyperbolic
-    momentum.
-
-    `torch.optim.Muon` takes the same steps, but rejects convolutions and always computes in bf16, which is 23
-    times slower on a CPU without bf16 instructions (measured, 512 x 128).
-    """
-
-    def __init__(self, groups: Iterable[dict[str, Any]], lr: float = 1e-3, weight_decay: float = 0.0) -> None:
-        defaults = {"lr": lr, "weight_decay": weight_decay, "momentum": MUON_MOMENTUM, "orthogonal": False}
-        super().__init__(groups, defaults | {"lead": 0.0})
-
-    @torch.no_grad()
-    def step(self) -> None:  # type: ignore[override]  # the trainer passes no closure
-        for group in self.param_groups:
-            trained = [parameter for parameter in group["params"] if parameter.grad is not None]
-            updates = (
-                self._muon(trained, group)
-                if group["orthogonal"]
-                else ((one, _adam(self.state[one], one.grad, group["lead"])) for one in trained)
-            )
-            for parameter, update in updates:
-                parameter.mul_(1 - group["lr"] * group["weight_decay"]).sub_(update, alpha=group["lr"])
-
-    def _muon(self, trained: list[Any], group: dict[str, Any]) -> Iterator[tuple[Tensor, Tensor]]:
-        """Yield each parameter with its update. Matrices of the same shape are batched."""
-        alike: dict[torch.Size, list[tuple[Tensor, Tensor]]] = {}
-        for parameter in trained:
-            state, gradient = self.state[parameter], parameter.grad
-            if not state:
-                state["mean"] = torch.zeros_like(gradient)
-            mean = state["mean"].lerp_(gradient, 1 - group["momentum"])
-            matrix = mean.lerp(gradient, (1 + group["lead"]) * (1 - MUON_MOMENTUM)).flatten(1)
-            alike.setdefault(matrix.shape, []).append((parameter, matrix))
-        for shape, pairs in alike.items():
-            updates = orthogonalised(torch.stack([matrix for _, matrix in pairs]))
-            updates.mul_(RMS * sqrt(max(shape)))
-            for (parameter, _), update in zip(pairs, updates, strict=True):
-                yield parameter, update.reshape(parameter.shape)
-
-
-def _adam(state: dict[str, Any], gradient: Tensor, lead: float) -> Tensor:
-    if not state:
-        state.update(step=0, mean=torch.zeros_like(gradient), square=torch.zeros_like(gradient))
-    state["step"] += 1
-    first, second = ADAMW_BETAS
-    mean: Tensor = state["mean"].lerp_(gradient, 1 - first) / (1 - first ** state["step"])
-    square = state["square"].lerp_(gradient.square(), 1 - second) / (1 - second ** state["step"])
-    return mean.lerp_(gradient, lead * (1 - first)).div_(square.sqrt_().add_(EPSILON))
-
-
-def orthogonalised(matrices: Tensor) -> Tensor:
-    """Bring all singular values near 1 by Newton-Schulz iteration. Shape (count, rows, columns), float32."""
-    if matrices.shape[1] > matrices.shape[2]:
-        return orthogonalised(matrices.mT.contiguous()).mT  # the wide form has the smaller Gram matrix
-    linear, cubic, quintic = POLYNOMIAL
-    wide: Tensor = matrices / torch.linalg.matrix_norm(matrices, keepdim=True).clamp_min(EPSILON)
-    for _ in range(ITERATIONS):
-        gram = wide.bmm(wide.mT)
-        wide = wide.baddbmm(gram.baddbmm(gram, gram, beta=cubic, alpha=quintic), wide, beta=linear)
-    return wide

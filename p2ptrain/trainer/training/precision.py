@@ -12,19 +12,30 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.conv import _ConvNd
 
+from p2ptrain.trainer.training.decoder import decoder_layers
+
 T = TypeVar("T")
 
-BF16_CAPABILITY = 8
-"""The first NVIDIA compute capability with native bf16. Older GPUs emulate it slowly."""
+BF16_CAPABILITY, FP16_CAPABILITY = 8, 7
+"""The first NVIDIA compute capabilities with tensor cores for these types. GTX 16 cards have none."""
+
+SCALE_FIRST, SCALE_STEPS = 2.0**16, 2000
+"""The first loss scale, and the steps without overflow after which it doubles, as in torch's `GradScaler`."""
 
 
 @dataclass
 class ComputeMode:
-    """Whether a model runs under bf16 autocast, and whether images are stored channels-last."""
+    """Whether a model runs under bf16 or fp16 autocast, and whether images are stored channels-last."""
 
     device: torch.device
     bf16: bool = False
     channels_last: bool = False
+    fp16: bool = False
+
+    @property
+    def dtype(self) -> torch.dtype:
+        """Of matrix products."""
+        return torch.bfloat16 if self.bf16 else torch.float16 if self.fp16 else torch.float32
 
     def apply(self, function: Callable[[nn.Module, Any], T], net: nn.Module, batch: Any) -> T:
         """Call a task's `loss` or `evaluate` with a prepared batch on the device."""
@@ -38,29 +49,72 @@ class ComputeMode:
         return self._call(function, net, batch)
 
     def _call(self, function: Callable[[nn.Module, Any], T], net: nn.Module, batch: Any) -> T:
-        if not self.bf16:
+        if self.dtype == torch.float32:
             return function(net, batch)
-        with torch.autocast(self.device.type, torch.bfloat16):
+        with torch.autocast(self.device.type, self.dtype):
             return function(net, batch)
 
     def __str__(self) -> str:
         """Return a suffix for the device's description."""
-        return ", in bf16" if self.bf16 else ""
+        return ", in bf16" if self.bf16 else ", in fp16" if self.fp16 else ""
+
+
+class LossScale:
+    """Keeps small gradients from vanishing in fp16 (Micikevicius 2018, arXiv 1710.03740).
+
+    A gradient that overflows is computed again at a lower scale, so no step is skipped.
+    """
+
+    def __init__(self, mode: ComputeMode, notify: Callable[[str], None]) -> None:
+        self._mode, self._notify = mode, notify
+        self._scale, self._steps = SCALE_FIRST, 0
+
+    @property
+    def factor(self) -> float:
+        """Multiplies the loss before the backward pass."""
+        return self._scale if self._mode.fp16 else 1.0
+
+    def unscaled(self, find: Callable[[], Tensor], gradient: Tensor) -> Tensor:
+        """Call `find`, which fills `gradient` and returns the loss. In fp16 this waits for the device."""
+        while self._mode.fp16:
+            loss = find()
+            if bool(gradient.div_(self._scale).sum().isfinite()):
+                self._steps += 1
+                self._scale *= 1 if self._steps % SCALE_STEPS else 2
+                return loss
+            self._scale, self._steps = self._scale / 4, 0
+            if self._scale < 1 or not bool(loss.isfinite()):
+                self._mode.fp16 = False
+                self._notify("training goes on in f32, because this model's values are too large for fp16")
+        return find()
 
 
 def compute_mode(device: torch.device, net: nn.Module, precision: str) -> ComputeMode:
-    """Return the initial compute mode. On a CPU this is the safe one, which `autotune` may improve.
+    """Return the initial compute mode. On a CPU this is the safe one, which tuning may improve.
 
-    `precision` is `auto`, `f32` (exact), `tf32` (tensor cores multiply with 11 bits instead of 24) or `bf16`
-    (autocast, with tf32 for whatever stays float32).
+    `precision` is `auto`, `f32` (exact), `tf32` (tensor cores multiply with 11 bits instead of 24), or `bf16`
+    or `fp16` (autocast, with tf32 for whatever stays float32).
     """
     on_cuda = device.type == "cuda"
+    if on_cuda and precision == "auto":
+        precision = fastest_precision(device)
+        # Loss scaling waits for the GPU at every step, which would cost a small model more than it gains.
+        precision = "f32" if precision == "fp16" and not decoder_layers(net) else precision
     if on_cuda:
-        fast = torch.cuda.get_device_capability(device)[0] >= BF16_CAPABILITY or torch.version.hip is not None
-        precision = ("bf16" if fast else "f32") if precision == "auto" else precision
         torch.backends.cudnn.allow_tf32 = precision != "f32"
         torch.set_float32_matmul_precision("highest" if precision == "f32" else "high")
-    return ComputeMode(device, precision == "bf16", on_cuda and has_conv2d(net))
+    return ComputeMode(device, precision == "bf16", on_cuda and has_conv2d(net), precision == "fp16")
+
+
+def fastest_precision(device: torch.device) -> str:
+    """Return `bf16` or `fp16` if the device has instructions for it, or else `f32`."""
+    if device.type != "cuda":
+        return "bf16" if device.type == "cpu" and cpu_has_bf16() else "f32"
+    capability = torch.cuda.get_device_capability(device)[0]
+    if capability >= BF16_CAPABILITY or torch.version.hip is not None:
+        return "bf16"
+    has_tensor_cores = capability == FP16_CAPABILITY and "GTX" not in torch.cuda.get_device_name(device)
+    return "fp16" if has_tensor_cores else "f32"
 
 
 def has_conv2d(net: nn.Module) -> bool:

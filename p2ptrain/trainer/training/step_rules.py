@@ -151,7 +151,7 @@ class LayerwiseState:
 
 def strip_prefix(prefix: str, values: Mapping[str, T]) -> dict[str, T]:
     """Return the entries whose keys have this prefix, with the prefix removed."""
-    return {name.removeprefix(prefix): value for name, value in values.items() if name.startswith(prefix)}
+    return {name.removeprefix(prefix): values[name] for name in values if name.startswith(prefix)}
 
 
 class _Mean(nn.Module):

@@ -1,7 +1,8 @@
 """The training step, which depends only on the weights, the optimiser's state and the position."""
 
-from collections.abc import Callable
-from functools import cached_property
+from collections.abc import Callable, Mapping
+from contextlib import nullcontext
+from functools import cached_property, partial
 from typing import Any
 
 import torch
@@ -12,16 +13,19 @@ from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.inputs import Layer
 from p2ptrain.protocol.types import Ranges
 from p2ptrain.trainer import recipe as recipes
+from p2ptrain.trainer.activity import doing
 from p2ptrain.trainer.data.assigned import assigned_data
 from p2ptrain.trainer.data.loader import Selection
 from p2ptrain.trainer.device import CapturedGradient, FindGradient
 from p2ptrain.trainer.layers import LayerChain, model_input
 from p2ptrain.trainer.process.messages import Setup
+from p2ptrain.trainer.room import room_for
 from p2ptrain.trainer.seeds import Randomness, derive_seed
 from p2ptrain.trainer.task import Task
 from p2ptrain.trainer.training import learning_rate
 from p2ptrain.trainer.training import optimizer as optimizers
 from p2ptrain.trainer.training.data_parallel import DeviceGroup, ReplicaStep
+from p2ptrain.trainer.training.decoder import Decoder
 from p2ptrain.trainer.training.micro_batches import (
     EXAMPLES_MIN,
     MicroBatches,
@@ -29,7 +33,7 @@ from p2ptrain.trainer.training.micro_batches import (
     split_batch,
 )
 from p2ptrain.trainer.training.optimizer import Muon, Number, TrainingState
-from p2ptrain.trainer.training.precision import compute_mode
+from p2ptrain.trainer.training.precision import LossScale, compute_mode
 from p2ptrain.trainer.training.step_rules import (
     PREFIX,
     Guidance,
@@ -64,6 +68,7 @@ class Trainer:
         find_gradient: accumulates a prepared batch's gradient, possibly through a CUDA graph.
         assigned: finds other members' examples; None if that is impossible.
         batch_size: the task's examples per step. A `Train` may ask for another number.
+        context: a language model's tokens per example; 0 if not known.
         step: optimiser steps this node has taken in total.
         lr_scale: multiplies the task's learning rate.
         request: the latest `Train`, which says how to scale the steps.
@@ -90,13 +95,17 @@ class Trainer:
         is_own = task.inspect is not None and getattr(cfg, "data", "own") == "own"
         self.assigned = None if is_own else assigned_data(examples, setup.seed, size)
         randomness.reseed(derive_seed("start", setup.seed))
-        self.net = task.model(cfg).to(device)
+        with doing("building the model"), room_for(device, setup):
+            self.net = task.model(cfg).to(device)
         self.net.train()
         self.vector = Vector(self.net, with_frozen=setup.format == 1)
         self.manner = compute_mode(device, self.net, setup.precision)
         self.pieces = MicroBatches(self._recipe.accumulate, self._order.batch_size, self.net, device, notify)
         self.find_gradient: FindGradient = self.add_gradient
-        self.pieces.release = self.drop_graph
+        self.pieces.release, self.pieces.economise = self.drop_graph, self.recompute
+        self.decoder, self._scale, self.notify = Decoder(self.net), LossScale(self.manner, notify), notify
+        self.context: int = getattr(cfg, "context", 0) if self.decoder.layers else 0
+        self.pieces.start_small(self.context)
         self.group = DeviceGroup()
         self.step = self._surplus = 0
         self.lr_scale = 1.0
@@ -157,6 +166,8 @@ class Trainer:
                 "training on several devices supports only plain gradient steps",
                 "name one device as `device` under [training]",
             )
+        if guidance is not None and guidance.local:
+            self.manner.fp16 = False  # the gradient of a head is not unscaled
         if guidance is None or guidance.layers is None:
             self._rule = StepRule(self.vector, guidance)
         else:
@@ -174,11 +185,21 @@ class Trainer:
             while not self.group.reduce(self.vector.gradient, loss):
                 loss = self.pieces.run_with_retry(self._find_gradient)
         self.vector.settle()
+        if type(self._optimizer) is Muon:  # fp16 has too little range for it
+            self._optimizer.dtype = torch.bfloat16 if self.manner.bf16 else torch.float32
         rule.add_pull()
         self._use_gradient(rule.step if isinstance(rule, LayerRule) else self.use_optimizer)
         rule.add_shift()
         self._version = self.vector.flat._version
         return loss
+
+    def recompute(self) -> bool:
+        """Keep fewer activations from now on. Return False if that is not possible."""
+        if self.decoder.recomputes or not self.decoder.layers:
+            return False
+        self.decoder.recomputes = True
+        self.notify("activations are computed twice to save memory, which makes steps about a third slower")
+        return True
 
     def _start_replicas(self) -> None:
         mode, has_changed = self.manner, self.vector.flat._version != self._version
@@ -203,6 +224,7 @@ class Trainer:
     # -- steps driven by a pipeline stage ------------------------------------------------------------
 
     def begin_step(self) -> None:
+        self.manner.fp16 = False  # all stages would have to agree on a loss scale
         self.randomness.reseed(derive_seed("step", self._setup.peer_seed, self.step))
         self.vector.gradient.zero_()
 
@@ -263,17 +285,17 @@ class Trainer:
         with self._slow.added(gain if self.is_muon else 1.0, self.request.apart):
             learning_rate.take_step(self._optimizer, self._rates, rate, gain)
 
-    def state(self) -> TrainingState:
-        """Return a copy of the training state, on the device."""
-        saved, scalars = optimizers.state(self._optimizer)
+    def state(self, *, copies: bool = True) -> TrainingState:
+        """Return the training state, on the device. Without `copies` it holds until the weights change."""
+        saved, scalars = optimizers.state(self._optimizer, copies=copies)
         tensors, plain = self.blocks.state()
-        tensors |= self.vector.state() | self._slow.state()
+        tensors |= self.vector.state(copies=copies) | self._slow.state(copies=copies)
         tensors |= {f"optimizer/{name}": tensor for name, tensor in saved.items()}
         if self._surplus:
             tensors[SURPLUS] = torch.tensor(self._surplus)
         return tensors, scalars | plain
 
-    def restore(self, tensors: dict[str, Tensor], scalars: dict[str, Number]) -> None:
+    def restore(self, tensors: Mapping[str, Tensor], scalars: dict[str, Number]) -> None:
         """Load what `state` returned. The caller sets `step` and `lr_scale`."""
         self.vector.restore(tensors)
         self._slow.restore(tensors)
@@ -314,6 +336,10 @@ class Trainer:
 
     def _find_gradient(self, pieces: int) -> Tensor:
         """Compute this step's gradient in `pieces` micro-batches and return the mean loss."""
+        with self.decoder.applied() if self._rule.net is None else nullcontext():
+            return self._scale.unscaled(partial(self._sum_gradients, pieces), self.vector.gradient)
+
+    def _sum_gradients(self, pieces: int) -> Tensor:
         self.randomness.reseed(derive_seed("step", self._setup.peer_seed, self.step, *self.group.salt))
         self.vector.gradient.zero_()
         self._rule.zero_grad()
@@ -325,11 +351,12 @@ class Trainer:
         is_graph = isinstance(self.find_gradient, CapturedGradient) and self._rule.net is None
         if is_graph and len(parts) > 1 and len(share) == len(parts) * self.batch_size:
             return self._replay(parts, self.batch_size / len(positions))
-        for piece in parts:
-            batch = self._prepared(piece)
-            if len(piece) == len(positions) and self._rule.net is None:
-                return self.find_gradient(batch)
-            losses.append(self.add_gradient(batch, len(piece) / len(positions), self._rule.net))
+        if len(parts[0]) == len(positions) and self._rule.net is None:
+            return self.find_gradient(self._prepared(parts[0]))
+        with doing(f"step {self.step + 1:,}", len(parts)) as activity:
+            for activity.done, piece in enumerate(parts):
+                weight = len(piece) / len(positions)
+                losses.append(self.add_gradient(self._prepared(piece), weight, self._rule.net))
         return torch.stack(losses).sum()
 
     def _replay(self, parts: tuple[Tensor, ...], weight: float) -> Tensor:
@@ -342,7 +369,7 @@ class Trainer:
         """Backpropagate a prepared batch's weighted loss and return it. `net` replaces the model."""
         loss = self.mean_loss(batch, self.net if net is None else net)
         loss = loss if weight == 1.0 else loss * weight
-        loss.backward()  # type: ignore[no-untyped-call]
+        (loss * self._scale.factor if self.manner.fp16 else loss).backward()  # type: ignore[no-untyped-call]
         return loss.detach()
 
     def coming(self, count: int) -> list[Any]:
@@ -351,9 +378,13 @@ class Trainer:
 
     def gradient_of(self, batch: Any) -> Tensor:
         """Return a batch's gradient until the next step. Evaluation mode keeps the buffers unchanged."""
-        self.vector.gradient.zero_()
-        with evaluating(self.net), torch.enable_grad():
-            self.add_gradient(self._task.prepared(self._cfg, batch, False))
+
+        def find() -> Tensor:
+            self.vector.gradient.zero_()
+            return self.add_gradient(self._task.prepared(self._cfg, batch, False))
+
+        with evaluating(self.net), torch.enable_grad(), self.decoder.applied(compiles=False):
+            self._scale.unscaled(find, self.vector.gradient)
         self.vector.settle()
         return self.vector.gradient
 

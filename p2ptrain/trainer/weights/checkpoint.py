@@ -1,12 +1,13 @@
 """Crash-safe checkpoints from which training resumes exactly.
 
 A checkpoint is a safetensors file whose metadata holds `CheckpointInfo` as JSON and a SHA-256 of that and the
-tensors. The previous checkpoint is kept in case the latest is unreadable.
+tensors. Unless it is large, the previous checkpoint is kept in case the latest is unreadable.
 """
 
 import hashlib
 import os
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
@@ -14,13 +15,15 @@ from typing import Any, Protocol
 import msgspec
 import safetensors
 from msgspec import Struct
-from safetensors.torch import save_file
 from torch import Tensor
 
 from p2ptrain.protocol.errors import WeightsError
+from p2ptrain.protocol.limits import MIB
+from p2ptrain.trainer.activity import Activity, doing
 from p2ptrain.trainer.task import Task, settings_of
 from p2ptrain.trainer.training.optimizer import Number
-from p2ptrain.trainer.weights.vector import VectorSpec, raw_bytes
+from p2ptrain.trainer.weights.tensor_file import TensorFile, TensorWriter
+from p2ptrain.trainer.weights.vector import VectorSpec
 
 LATEST = "checkpoint.safetensors"
 PREVIOUS = "checkpoint.previous.safetensors"
@@ -29,6 +32,8 @@ REFUSED_PREVIOUS = "checkpoint.refused.previous.safetensors"
 PART = "checkpoint.part"
 UNFINISHED = ".tmp*"
 """Temporary files of safetensors, as large as a checkpoint, which a killed process leaves behind."""
+
+LARGE_BYTES = 256 * MIB
 
 
 class CheckpointInfo(Struct, frozen=True, forbid_unknown_fields=True):
@@ -43,10 +48,10 @@ class CheckpointInfo(Struct, frozen=True, forbid_unknown_fields=True):
 
 @dataclass(frozen=True)
 class CheckpointState:
-    """A checkpoint in memory. Its tensors are read-only."""
+    """A checkpoint. Its tensors are read-only, and each look-up may read one from a file."""
 
     facts: CheckpointInfo
-    tensors: dict[str, Tensor]
+    tensors: Mapping[str, Tensor]
 
 
 def fingerprint(task: Task, cfg: Any, seed: int, spec: VectorSpec) -> str:
@@ -58,6 +63,9 @@ def fingerprint(task: Task, cfg: Any, seed: int, spec: VectorSpec) -> str:
 class Checkpoints(Protocol):
     def save(self, state: CheckpointState) -> None:
         """Replace the latest state. Raises WeightsError on failure."""
+
+    def begin(self, state: CheckpointState, changing: Collection[str]) -> Callable[[], None]:
+        """Like `save`, but take only the tensors that training changes. Any thread may do the rest."""
 
     def load(self, fingerprint: str) -> tuple[CheckpointState | None, list[str]]:
         """Return the latest usable state, and notices about unusable ones."""
@@ -72,6 +80,10 @@ class MemoryCheckpoints:
     def save(self, state: CheckpointState) -> None:
         self._state = state
 
+    def begin(self, state: CheckpointState, changing: Collection[str]) -> Callable[[], None]:
+        tensors = {name: one.to("cpu", copy=name in changing) for name, one in state.tensors.items()}
+        return lambda: self.save(CheckpointState(state.facts, tensors))
+
     def load(self, fingerprint: str) -> tuple[CheckpointState | None, list[str]]:
         fits = self._state is not None and self._state.facts.fingerprint == fingerprint
         return (self._state if fits else None), []
@@ -79,31 +91,50 @@ class MemoryCheckpoints:
 
 class FolderCheckpoints:
     def __init__(self, folder: Path) -> None:
-        self._folder = folder
+        self._folder, self._count = folder, 0
         folder.mkdir(parents=True, exist_ok=True)
-        for leftover in (folder / PART, *folder.glob(UNFINISHED)):
+        for leftover in (*folder.glob(f"*{PART}"), *folder.glob(UNFINISHED)):
             with suppress(OSError):
                 leftover.unlink(missing_ok=True)
 
     def save(self, state: CheckpointState) -> None:
+        self.begin(state, ())()
+
+    def begin(self, state: CheckpointState, changing: Collection[str]) -> Callable[[], None]:
         """Write to a temporary file, and rename it once it is on disk."""
-        part, latest = self._folder / PART, self._folder / LATEST
-        text = msgspec.json.encode(state.facts)
-        metadata = {"facts": text.decode(), "sha256": _digest(text, state.tensors)}
-        tensors = {name: tensor.contiguous() for name, tensor in state.tensors.items()}
-        try:
-            save_file(tensors, part, metadata)
-            _flush(part)
-            if latest.exists():
-                latest.replace(self._folder / PREVIOUS)
-            part.replace(latest)
-            _flush_folder(self._folder)
-        except (OSError, safetensors.SafetensorError) as error:
+        part, self._count = self._folder / f"{self._count or ''}{PART}", self._count + 1
+        text, rest = msgspec.json.encode(state.facts), dict(state.tensors)
+        is_large = sum(one.nbytes for one in rest.values()) > LARGE_BYTES
+        metadata = {"facts": text.decode(), "sha256": "0" * 64}
+        with ExitStack() as stack, _explained(part):
+            file = stack.enter_context(part.open("wb"))
+            writer = TensorWriter(file, rest, metadata)
+            for name in changing:
+                writer.write(name, rest.pop(name))
+            stack.pop_all()
+
+        def finish() -> None:
+            with _explained(part):
+                with file:
+                    while rest:
+                        writer.write(*rest.popitem())
+                    file.flush()
+                    writer.write_header(metadata | {"sha256": _digest(text, TensorFile(part))})
+                    file.flush()
+                    os.fsync(file.fileno())
+                self._install(part, keeps_previous=not is_large)
+
+        return finish
+
+    def _install(self, part: Path, *, keeps_previous: bool) -> None:
+        latest, previous = self._folder / LATEST, self._folder / PREVIOUS
+        if latest.exists():
+            latest.replace(previous)
+        part.replace(latest)
+        _flush_folder(self._folder)
+        if not keeps_previous:
             with suppress(OSError):
-                part.unlink(missing_ok=True)  # free the space on a full disk
-            raise WeightsError(
-                f"the checkpoint could not be written: {error}", "free some disk space"
-            ) from error
+                previous.unlink()
 
     def load(self, fingerprint: str) -> tuple[CheckpointState | None, list[str]]:
         """Read the latest checkpoint, or else the previous one. Unusable files are renamed, not deleted."""
@@ -120,46 +151,60 @@ class FolderCheckpoints:
         return None, notices
 
 
-def peek(folder: Path, fingerprint: str) -> CheckpointState:
-    """Read the latest usable state without changing files, even during a save. Raises WeightsError."""
+def peek(folder: Path, fingerprint: str, prefixes: tuple[str, ...] = ("",)) -> CheckpointState:
+    """Read the latest usable state without changing files, even during a save. Raises WeightsError.
+
+    Only the tensors whose names begin with one of `prefixes` are returned.
+    """
     failure = WeightsError("no checkpoint has been saved yet", "run `p2ptrain start` to train")
     for path in (folder / LATEST, folder / PREVIOUS, folder / LATEST):
         try:
-            return _read(path, fingerprint)
-        except WeightsError as error:
-            failure = error if path.exists() else failure
+            before, state = path.stat(), _read(path, fingerprint)
+            tensors = {name: state.tensors[name] for name in state.tensors if name.startswith(prefixes)}
+            if os.path.samestat(before, path.stat()):  # or a save has replaced the file meanwhile
+                return CheckpointState(state.facts, tensors)
+        except (WeightsError, OSError) as error:
+            failure = error if isinstance(error, WeightsError) and path.exists() else failure
     raise failure
 
 
 def _read(path: Path, fingerprint: str) -> CheckpointState:
     try:
-        with safetensors.safe_open(path, framework="pt") as file:
-            metadata = file.metadata() or {}
-            tensors = {name: file.get_tensor(name).clone() for name in file.keys()}  # noqa: SIM118 - no mapping
-        text = metadata["facts"].encode()
+        tensors = TensorFile(path)
+        text = tensors.metadata["facts"].encode()
         facts = msgspec.json.decode(text, type=CheckpointInfo)
-    except (OSError, KeyError, safetensors.SafetensorError, msgspec.DecodeError, UnicodeError) as error:
+        with doing("reading the last checkpoint", len(tensors)) as activity:
+            digest = _digest(text, tensors, activity)
+    except (OSError, KeyError, ValueError, safetensors.SafetensorError, msgspec.DecodeError) as error:
         raise WeightsError(f"the checkpoint {path.name} cannot be read: {error}") from error
-    if metadata.get("sha256") != _digest(text, tensors):
+    if tensors.metadata.get("sha256") != digest:
         raise WeightsError(f"the checkpoint {path.name} is damaged")
     if facts.fingerprint != fingerprint:
         raise WeightsError(f"the checkpoint {path.name} belongs to another task or task version")
     return CheckpointState(facts, tensors)
 
 
-def _digest(text: bytes, tensors: dict[str, Tensor]) -> str:
+def _digest(text: bytes, tensors: TensorFile, activity: Activity | None = None) -> str:
     """Hash a checkpoint's contents to detect disk corruption."""
     digest = hashlib.sha256(text)
     for name in sorted(tensors):
-        tensor = tensors[name]
-        digest.update(f"\0{name}\0{tensor.dtype}\0{tuple(tensor.shape)}\0".encode())
-        digest.update(raw_bytes(tensor))
+        dtype, shape = tensors.kind(name)
+        digest.update(f"\0{name}\0{dtype}\0{shape}\0".encode())
+        for chunk in tensors.chunks(name):
+            digest.update(chunk)
+        if activity is not None:
+            activity.done += 1
     return digest.hexdigest()
 
 
-def _flush(path: Path) -> None:
-    with path.open("rb+") as file:
-        os.fsync(file.fileno())
+@contextmanager
+def _explained(part: Path) -> Iterator[None]:
+    try:
+        yield
+    except (OSError, WeightsError, safetensors.SafetensorError) as error:
+        with suppress(OSError):
+            part.unlink(missing_ok=True)  # free the space on a full disk
+        raise WeightsError(f"the checkpoint could not be written: {error}", "free some disk space") from error
 
 
 def _flush_folder(folder: Path) -> None:

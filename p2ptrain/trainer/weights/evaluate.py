@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from p2ptrain.trainer.activity import doing
 from p2ptrain.trainer.data.loader import Selection
 from p2ptrain.trainer.task import Task
 from p2ptrain.trainer.training.micro_batches import is_out_of_memory
@@ -78,8 +79,9 @@ class Evaluator:
 
     def _score(self, examples: Selection) -> Score:
         losses, accuracies = list[_Weighted](), list[_Weighted]()
-        with evaluating(self._net):
+        with evaluating(self._net), doing("evaluating", len(examples)) as activity:
             for begin in range(0, len(examples), self._batch_size):
+                activity.done = begin
                 end = min(begin + self._batch_size, len(examples))
                 loss, metrics = self._results(examples.take(slice(begin, end)))
                 losses.append(_weighted(loss, end - begin))

@@ -114,11 +114,11 @@ class Vector:
         self.settle()
         self.flat.copy_(values)
 
-    def state(self, device: torch.device | None = None) -> dict[str, Tensor]:
-        """Copy the weights and counters, to `device` if given."""
+    def state(self, device: torch.device | None = None, *, copies: bool = True) -> dict[str, Tensor]:
+        """Return the weights and counters, on `device` if given."""
         self.settle()
         tensors = {"weights": self.flat} | {f"counter/{name}": one for name, one in self.counters.items()}
-        return {name: one.to(device or one.device, copy=True) for name, one in tensors.items()}
+        return {name: one.to(device or one.device, copy=copies) for name, one in tensors.items()}
 
     def restore(self, tensors: Mapping[str, Tensor]) -> None:
         """Load what `state` returned, ignoring other keys."""
@@ -153,7 +153,8 @@ def _named_state(net: nn.Module, frozen: Mapping[str, Tensor]) -> tuple[dict[str
     persistent = net.state_dict(keep_vars=True)
     parameters = sorted(net.named_parameters(), key=lambda named: not named[1].requires_grad)
     buffers = [(name, buffer) for name, buffer in net.named_buffers() if name in persistent]
-    of_base = {one.dtype for one in frozen.values()} - {torch.float32}
+    of_base = {one.dtype for one in frozen.values()} | ({torch.bfloat16, torch.float16} if frozen else set())
+    of_base -= {torch.float32}
     counters = {name: one for name, one in buffers if not _is_fractional(one) or one.dtype in of_base}
     floats = {
         name: one for name, one in [*parameters, *buffers] if name not in frozen and name not in counters

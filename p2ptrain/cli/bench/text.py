@@ -1,0 +1,280 @@
+"""Compares the speed and memory of language model training with those of a plain PyTorch loop.
+
+The plain loop takes turns with the loop of `task run`. Daemons then train without a break, because a pause
+would end their rounds, between two more turns of the plain loop. All their overhead counts against them.
+"""
+
+import contextlib
+import os
+import platform
+import random
+import time
+from pathlib import Path
+from statistics import fmean, median
+
+import psutil
+import torch
+from msgspec import Struct
+from msgspec.structs import replace
+
+from p2ptrain.cli.bench.text_loops import TextProfile, TextTurn
+from p2ptrain.cli.local_swarm import CONFIG, BaselinePipe, LocalDaemon, sigterm_as_interrupt
+from p2ptrain.cli.output import table
+from p2ptrain.cli.progress import poll, waiting
+from p2ptrain.control.formatting import human_bytes, percent
+from p2ptrain.daemon.home import Home
+from p2ptrain.daemon.journal import events
+from p2ptrain.daemon.swarms import SwarmFolder, Swarms
+from p2ptrain.protocol import inputs
+from p2ptrain.protocol.errors import P2PTrainError
+from p2ptrain.protocol.types import Seconds
+from p2ptrain.trainer.device import choose
+from p2ptrain.trainer.process.messages import Setup
+from p2ptrain.trainer.training.tuner import TUNED
+
+STEPS = 48
+"""Three exchanges, at the least."""
+
+TIMEOUT_S: Seconds = 3600.0
+POLL_S: Seconds = 1.0
+
+TEXT_WORDS, VOCABULARY = 1_000_000, 60_000
+"""Random text that is enough for the largest tokeniser."""
+
+LOSS_ERROR_MAX, COSINE_MIN = 0.02, 0.7
+"""Rounding in 16 bits stays well within these, and a wrong kernel does not (guess)."""
+
+
+class TextWorkload(Struct, frozen=True, kw_only=True):
+    """members: the copies of everything that run at once. seconds, rounds: of the loops' turns."""
+
+    settings: tuple[str, ...]
+    data: str | None
+    strategy: str | None
+    device: str
+    precision: str
+    members: int
+    seconds: Seconds
+    rounds: int
+    steps: int
+
+
+class TextSpeed(Struct, frozen=True, kw_only=True):
+    """One member's figures.
+
+    over_plain_loop: the ratio of tokens a second.
+    utilisation: the model's operations as a share of the device's peak in a matrix product.
+    memory_bytes: the peak in the device's memory; for daemons always in the computer's, for the trainer.
+    """
+
+    tokens_per_s: float
+    over_plain_loop: float
+    utilisation: float
+    memory_bytes: int
+    choices: str
+
+
+class TextBenchmark(Struct, frozen=True, kw_only=True):
+    """daemon: None if it was left out. home_bytes: a daemon's folder at its largest. See `TextProfile`."""
+
+    about: str
+    system: str
+    plain: TextSpeed
+    alone: TextSpeed
+    daemon: TextSpeed | None
+    home_bytes: int
+    peak_flops: float
+    loss_error: float
+    cosine: float
+    agrees_with_cpu: bool
+
+
+def measure(folder: Path, workload: TextWorkload) -> TextBenchmark:
+    """Raises P2PTrainError if training fails."""
+    threads = max(1, (psutil.cpu_count(logical=False) or os.cpu_count() or 1) // workload.members)
+    with sigterm_as_interrupt(), contextlib.ExitStack() as stack:
+        config = _config(workload, threads)
+        members = [LocalDaemon(folder / f"peer{slot}", config) for slot in range(workload.members)]
+        setup, about = _create_swarm(members[0], workload, folder, threads)
+        with contextlib.ExitStack() as loops:
+            with waiting("tuning p2ptrain's loop, which can take some minutes"):
+                ours, our_profile = _start_loops(loops, "ours", setup, workload.members)
+            with waiting("tuning and compiling the plain loop, which can take some minutes"):
+                plain, profile = _start_loops(stack, "plain", setup, workload.members)
+            with waiting(f"{workload.rounds} turns of each loop"):
+                turns = [
+                    (_turn(plain, workload.seconds), _turn(ours, workload.seconds))
+                    for _ in range(workload.rounds)
+                ]
+        ratio = median(_rate(own) / _rate(theirs) for theirs, own in turns)
+        daemon, home_bytes = None, 0
+        if workload.steps:
+            before = _rate(_turn(plain, workload.seconds))
+            own, choices, home_bytes = _train_daemons(members, workload.steps, setup)
+            around = fmean([before, _rate(_turn(plain, workload.seconds))])
+            daemon = _speed([own], _rate(own) / around, profile, choices)
+    with contextlib.ExitStack() as stack, waiting("checking the results against the CPU's"):
+        is_compiled = "compiled" in our_profile.choices.partition(";")[0]
+        checked = _start_loops(stack, "check", replace(setup, compile=is_compiled), 1)[1]
+    return TextBenchmark(
+        about=about,
+        system=f"{workload.members} on {profile.device}; torch {torch.__version__}, {platform.platform()}",
+        plain=_speed([one for one, _ in turns], 1.0, profile, profile.choices),
+        alone=_speed([one for _, one in turns], ratio, profile, our_profile.choices),
+        daemon=daemon,
+        home_bytes=home_bytes,
+        peak_flops=profile.peak,
+        loss_error=checked.loss_error,
+        cosine=checked.cosine,
+        agrees_with_cpu=checked.loss_error <= LOSS_ERROR_MAX and checked.cosine >= COSINE_MIN,
+    )
+
+
+def _config(workload: TextWorkload, threads: int) -> str:
+    others = CONFIG.partition("[training]")[0].replace("threads = 1", f"threads = {threads}\nbudget = 0")
+    return f'{others}[training]\ndevice = "{choose(workload.device)}"\nprecision = "{workload.precision}"\n'
+
+
+def _folder_of(member: LocalDaemon) -> SwarmFolder:
+    return Swarms(Home(member.home).swarms).find(None)
+
+
+def _create_swarm(
+    founder: LocalDaemon, workload: TextWorkload, folder: Path, threads: int
+) -> tuple[Setup, str]:
+    """Return the setup that the loops share with the swarm's trainers, and its description."""
+    data = workload.data or str(_write_text(folder / "random.txt"))
+    words = ["--task", "text", "--data", data, "--share-data", "--yes", "--seed", "1", "--tokens", "1000G"]
+    words += [f"--set={one}" for one in workload.settings]
+    words += ["--strategy", workload.strategy] if workload.strategy else []
+    with waiting("preparing the text"):
+        founder.command("swarm", "create", *words, timeout_s=TIMEOUT_S)
+    manifest = (swarm := _folder_of(founder)).manifest()
+    local = {"device": workload.device, "precision": workload.precision, "threads": threads}
+    setup = Setup.of(manifest, **local, compile="auto", file_folder=str(swarm.files), costs=False)
+    settings = manifest.task_config
+    return setup, f"{settings['about']}; {manifest.step_tokens:,} tokens a step; {manifest.strategy}"
+
+
+def _write_text(file: Path) -> Path:
+    rng = random.Random(0)
+    words = ["".join(rng.choices("etaoinshrdlucmfwyp", k=rng.randint(2, 8))) for _ in range(VOCABULARY)]
+    drawn = rng.choices(words, [1 / (rank + 100) for rank in range(VOCABULARY)], k=TEXT_WORDS)
+    file.write_text("\n".join(" ".join(drawn[at : at + 12]) for at in range(0, TEXT_WORDS, 12)), "utf-8")
+    return file
+
+
+def _start_loops(
+    stack: contextlib.ExitStack, kind: str, setup: Setup, count: int
+) -> tuple[list[BaselinePipe], TextProfile]:
+    loops = [BaselinePipe.start(stack, ("-m", "p2ptrain.cli.bench.text_loops", kind)) for _ in range(count)]
+    for loop in loops:
+        loop.send(setup)
+    profiles = [loop.receive(TextProfile) for loop in loops]
+    return loops, profiles[0]
+
+
+def _turn(loops: list[BaselinePipe], seconds: Seconds) -> TextTurn:
+    for loop in loops:
+        loop.send(seconds)
+    return _mean([loop.receive(TextTurn) for loop in loops])
+
+
+def _mean(turns: list[TextTurn]) -> TextTurn:
+    tokens, seconds = sum(one.tokens for one in turns), sum(one.seconds for one in turns)
+    return TextTurn(tokens, seconds, max(one.memory_bytes for one in turns))
+
+
+def _rate(turn: TextTurn) -> float:
+    return turn.tokens / turn.seconds
+
+
+def _speed(turns: list[TextTurn], ratio: float, profile: TextProfile, choices: str) -> TextSpeed:
+    rate = median(map(_rate, turns))
+    return TextSpeed(
+        tokens_per_s=rate,
+        over_plain_loop=ratio,
+        utilisation=rate * profile.flops / profile.peak,
+        memory_bytes=max(one.memory_bytes for one in turns),
+        choices=choices,
+    )
+
+
+def _train_daemons(members: list[LocalDaemon], steps: int, setup: Setup) -> tuple[TextTurn, str, int]:
+    """Time some steps after the trainers have tuned themselves. Also return their choices and disk space."""
+    memory_bytes = home_bytes = 0
+
+    def watch(first: int) -> bool:
+        nonlocal memory_bytes, home_bytes
+        time.sleep(POLL_S)
+        for member in filter(LocalDaemon.look, members):
+            assert member.status is not None
+            with contextlib.suppress(psutil.Error, OSError):
+                memory_bytes = max(
+                    memory_bytes, _resident_peak(member.status.trainer_pid or member.status.pid)
+                )
+                home_bytes = max(home_bytes, sum(one.stat().st_size for one in member.home.rglob("*")))
+        return all(_choices(one) and one.step >= first for one in members)
+
+    with contextlib.ExitStack() as stack, waiting("training with daemons") as activity:
+        for member in members:
+            stack.callback(member.stop)
+            if member is not members[0]:
+                member.command("join", members[0].invite(), "--yes", "--trust", "text")
+            member.start()
+        is_tuned = poll(lambda: watch(0), TIMEOUT_S)
+        first = max(member.step for member in members)
+        activity.what = f"timing {steps} steps of the daemons"
+        if not (is_tuned and poll(lambda: watch(first + steps), TIMEOUT_S)):
+            raise P2PTrainError("the daemons did not train in time")
+    turns = []
+    for member in members:
+        (began, start), *_, (ended, end) = (one for one in _steps(member) if one[1].step >= first)
+        tokens = (end.samples - start.samples) * int(setup.task_config["context"] or 0)
+        turns.append(TextTurn(tokens, ended - began, memory_bytes))
+    return _mean(turns), _choices(members[0]), home_bytes
+
+
+def _resident_peak(pid: int) -> int:
+    """Only Linux and Windows record the peak. Elsewhere, a short one may be missed."""
+    with contextlib.suppress(OSError, IndexError):
+        return int(Path(f"/proc/{pid}/status").read_text().split("VmHWM:")[1].split()[0]) * 1024
+    info = psutil.Process(pid).memory_info()
+    return int(getattr(info, "peak_wset", info.rss))
+
+
+def _choices(member: LocalDaemon) -> str:
+    log = Home(member.home).log.read_text("utf-8", "replace")
+    return log.rpartition(TUNED)[2].partition("\n")[0] if TUNED in log else ""
+
+
+def _steps(member: LocalDaemon) -> list[tuple[Seconds, inputs.Trained]]:
+    found = events(_folder_of(member).journal)
+    return [(now, one) for now, one in found if isinstance(one, inputs.Trained)]
+
+
+def format_result(result: TextBenchmark) -> str:
+    speeds = {"plain loop": result.plain, "task run": result.alone, "daemon": result.daemon}
+    rows = [
+        [
+            name,
+            f"{one.tokens_per_s:,.0f}",
+            f"{one.over_plain_loop:.3f}",
+            percent(one.utilisation),
+            human_bytes(one.memory_bytes),
+            one.choices,
+        ]
+        for name, one in speeds.items()
+        if one is not None
+    ]
+    verdict = "agree" if result.agrees_with_cpu else "DO NOT AGREE; please report this"
+    lines = [
+        result.about,
+        table([["", "TOKENS/S", "RATIO", "OF PEAK", "MEMORY", "CHOICES"], *rows], right=" rrrr "),
+        f"peak: {result.peak_flops / 1e9:,.0f} GFLOP/s in a matrix product"
+        + (f"; a daemon's folder: {human_bytes(result.home_bytes)}" if result.daemon else ""),
+        f"against float32 on the CPU: losses differ by {result.loss_error:.1e}, "
+        f"cosine of the steps {result.cosine:.4f}; they {verdict}",
+        result.system,
+    ]
+    return "\n".join(lines)

@@ -1,0 +1,210 @@
+"""Loads a pretrained language model in a form that fits the device, and exports it."""
+
+import math
+import warnings
+from functools import lru_cache
+from pathlib import Path
+from typing import Any
+
+import safetensors
+import torch
+from torch import Tensor, nn
+
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.types import clean
+from p2ptrain.tasks.own_files import PretrainedConfig, hub, listed, notify
+from p2ptrain.tasks.own_files.corpus import read_tokenizer
+from p2ptrain.trainer import result, room
+from p2ptrain.trainer.libraries import require
+from p2ptrain.trainer.room import Room
+
+F32_BYTES_MAX = 10**9
+"""A base model with smaller files is always float32. A larger one has the type that the device uses."""
+
+BASE_SHARE = 0.75
+"""A base model that would take more than this share of the memory is quantised."""
+
+UNSAFE = ("implementation", "auto_map", "kernel", "transformers_weights", "quantization", "custom_")
+"""Config keys containing these words can make transformers load other code or files."""
+
+
+def config_of(folder: Path) -> dict[str, Any]:
+    """Read a model's config without its unsafe keys. Raises ConfigError if the model is unsupported."""
+    config = hub.read_json(folder / "config.json")
+    kinds = [str(one) for one in config.get("architectures") or []]
+    if "model_type" not in config or not all(one.endswith(("ForCausalLM", "LMHeadModel")) for one in kinds):
+        raise ConfigError(
+            f"this is not a causal language model: {listed(kinds)}", "try HuggingFaceTB/SmolLM2-135M"
+        )
+    if config.get("quantization_config"):
+        raise ConfigError("this model is quantised", "use the unquantised original")
+    if not (folder / "tokenizer.json").exists():
+        raise ConfigError("this model has no tokenizer.json", "save its tokeniser with `save_pretrained`")
+    return dict(_without_unsafe_keys(config))
+
+
+def _without_unsafe_keys(value: Any) -> Any:
+    if not isinstance(value, dict):
+        return value
+    return {
+        name: _without_unsafe_keys(one)
+        for name, one in value.items()
+        if not name.startswith("_") and (type(one) is int or not any(word in name for word in UNSAFE))
+    }
+
+
+def load(cfg: PretrainedConfig, rank: int, bits: int) -> Any:
+    """Load the swarm's model. A `rank` above 0 freezes it and adds adapters to all linear layers.
+
+    `bits` is 4 to quantise the frozen weights as in QLoRA (Dettmers 2023, arXiv 2305.14314), 16 not to, and 0
+    to do so if they do not fit. The adapters are float32 in any case, so members can differ in this.
+
+    Raises:
+        ConfigError: a library is missing, or transformers does not support the architecture.
+    """
+    here, is_large = room.current(), bool(rank) and cfg.base_bytes > F32_BYTES_MAX
+    dtype = here.dtype if is_large else torch.float32
+    size_bytes = _count_values(hub.folder_of(cfg)) * dtype.itemsize
+    if rank and not bits and size_bytes > BASE_SHARE * here.memory_bytes:
+        notify(f"the base model is held in 4 bits, because {size_bytes / 1e9:.1f} GB would not fit")
+        bits = 4
+    with torch.random.fork_rng(devices=[]):  # the adapters start alike however the base is loaded
+        net = _base(cfg, dtype, here if bits == 4 else None)
+    if is_large:
+        _restore_buffer_types(net, _stored_dtype(cfg))
+    net.has_plain_head = _has_plain_head(net)
+    return _with_adapters(net, cfg, rank) if rank else net
+
+
+def _count_values(folder: Path) -> int:
+    count = 0
+    for path in folder.glob("*.safetensors"):
+        with safetensors.safe_open(path, framework="pt") as file:
+            count += sum(math.prod(file.get_slice(name).get_shape()) for name in file.keys())  # noqa: SIM118
+    return count
+
+
+def _stored_dtype(cfg: PretrainedConfig) -> torch.dtype:
+    settings = config_of(hub.folder_of(cfg))
+    name = settings.get("dtype") or settings.get("torch_dtype")
+    return torch.bfloat16 if name == "bfloat16" else torch.float16 if name == "float16" else torch.float32
+
+
+def _base(cfg: PretrainedConfig, dtype: torch.dtype, quantised_in: Room | None = None) -> Any:
+    folder, transformers = hub.folder_of(cfg), require("transformers")
+    settings, options = config_of(folder), {}
+    if settings["model_type"] not in transformers.CONFIG_MAPPING:
+        raise ConfigError(
+            f"transformers lacks `{clean(str(settings['model_type']))}`, and a model's own code is never run",
+            "update transformers, or choose another model",
+        )
+    if quantised_in is not None:
+        require("bitsandbytes")
+        options["device_map"] = {"": quantised_in.device}  # it is quantised on its way there
+        options["quantization_config"] = transformers.BitsAndBytesConfig(
+            load_in_4bit=True,
+            bnb_4bit_quant_type="nf4",
+            bnb_4bit_use_double_quant=True,
+            bnb_4bit_compute_dtype=quantised_in.dtype,
+        )
+    transformers.logging.disable_progress_bar()
+    net = transformers.AutoModelForCausalLM.from_pretrained(
+        folder,
+        config=transformers.CONFIG_MAPPING[settings["model_type"]].from_dict(settings),
+        dtype=dtype,
+        use_safetensors=True,
+        trust_remote_code=False,
+        local_files_only=True,
+        **options,
+    )
+    for module in net.modules():
+        # With such a CPU, bitsandbytes 0.51 repacks a layer at its first evaluation, for inference only.
+        if hasattr(module, "support_avx512bf16_for_cpu"):
+            module.support_avx512bf16_for_cpu = False
+    net.name_or_path = net.config.name_or_path = cfg.model
+    return net
+
+
+def _restore_buffer_types(net: nn.Module, stored: torch.dtype) -> None:
+    """Only float32 buffers are exchanged, so their type must not depend on the member."""
+    saved = {id(one) for one in net.state_dict(keep_vars=True).values()}
+    for module in net.modules():
+        for name, buffer in module._buffers.items():
+            if buffer is not None and id(buffer) in saved and buffer.is_floating_point():
+                module._buffers[name] = buffer.to(stored)
+
+
+@torch.no_grad()
+def _has_plain_head(net: Any) -> bool:
+    """Return whether the logits are the output layer's matrix product, without a bias, scale or cap."""
+    tokens, head = torch.tensor([[0, 1]], device=net.device), net.get_output_embeddings()
+    if type(head) is not nn.Linear or head.bias is not None:
+        return False
+    try:
+        return torch.equal(head(hidden_states(net, tokens)), net(input_ids=tokens, use_cache=False).logits)
+    except (AttributeError, TypeError, RuntimeError):  # its parts are arranged otherwise
+        return False
+
+
+def hidden_states(net: Any, tokens: Tensor) -> Tensor:
+    """Return the output layer's input, of shape (examples, tokens, width)."""
+    states: Tensor = net.get_decoder()(input_ids=tokens, use_cache=False).last_hidden_state
+    return states
+
+
+def _with_adapters(net: Any, cfg: PretrainedConfig, rank: int) -> Any:
+    peft = require("peft")
+    lora = peft.LoraConfig(r=rank, lora_alpha=2 * rank, target_modules="all-linear", task_type="CAUSAL_LM")
+    with warnings.catch_warnings(action="ignore"):  # peft warns when it adjusts to GPT-2's layers
+        return peft.get_peft_model(net, lora, revision=cfg.revision or None)
+
+
+@lru_cache(maxsize=2)
+def tokenizer_settings(folder: Path) -> dict[str, str]:
+    """Return the special tokens, always including `eos_token`, and the `chat_template` if there is one."""
+    given, found = hub.read_json(folder / "tokenizer_config.json"), dict[str, str]()
+    if (folder / "chat_template.jinja").exists():
+        given["chat_template"] = (folder / "chat_template.jinja").read_text("utf-8", "replace")
+    for name in ("bos_token", "eos_token", "unk_token", "pad_token", "chat_template"):
+        value = given[name].get("content") if isinstance(given.get(name), dict) else given.get(name)
+        found |= {name: value} if isinstance(value, str) else {}
+    if "eos_token" not in found:
+        number = config_of(folder).get("eos_token_id") or 0
+        tokenizer = read_tokenizer(folder / "tokenizer.json")
+        found["eos_token"] = tokenizer.id_to_token(number[0] if isinstance(number, list) else number) or "\n"
+    return found
+
+
+@lru_cache(maxsize=2)
+def tokenizer_of(folder: Path) -> Any:
+    """Return the model's tokeniser, wrapped for transformers."""
+    inner = read_tokenizer(folder / "tokenizer.json")
+    return require("transformers").PreTrainedTokenizerFast(
+        tokenizer_object=inner, **tokenizer_settings(folder)
+    )
+
+
+def export(net: Any, cfg: PretrainedConfig, form: str, folder: Path) -> None:
+    """Write the adapters, or the whole model. The latter may merge the adapters into `net`."""
+    has_adapters = hasattr(net, "merge_and_unload")
+    result.check_form(form, "transformers", *(["peft"] if has_adapters else []))
+    if form == "peft":
+        if not cfg.revision:  # the base model is not on the hub, so point peft to the local copy
+            net.active_peft_config.base_model_name_or_path = str(hub.folder_of(cfg))
+        net.save_pretrained(folder, save_embedding_layers=False)
+        return
+    whole = _merged(net, cfg) if has_adapters else net
+    if form == result.STATE_DICT:
+        result.write_weights(whole.state_dict(), folder)
+    else:
+        whole.save_pretrained(folder)
+
+
+def _merged(net: Any, cfg: PretrainedConfig) -> Any:
+    """Add the adapters to the original weights, whatever form those had in this member's training."""
+    dtype = _stored_dtype(cfg) if cfg.base_bytes > F32_BYTES_MAX else torch.float32
+    if getattr(net, "is_loaded_in_4bit", False) or net.dtype != dtype:
+        adapters = {name: one.detach() for name, one in net.named_parameters() if one.requires_grad}
+        net = _with_adapters(_base(cfg, dtype), cfg, net.active_peft_config.r)
+        net.load_state_dict(adapters, strict=False)
+    return net.merge_and_unload()

@@ -1,0 +1,59 @@
+"""Compiles a language model's repeated layers, or recomputes their activations to save memory.
+
+One compiled layer serves all, so compiling takes as long for a deep model as for a shallow one. Only training
+steps are affected: evaluation, sampling and tracing see the plain model, and never wait for the compiler.
+"""
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cached_property, partial
+from typing import Any
+
+import torch
+from platformdirs import user_cache_path
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+
+def decoder_layers(net: nn.Module) -> list[nn.Module]:
+    """Return the modules whose classes a model names in `_no_split_modules`, as in transformers."""
+    if not any(isinstance(module, nn.Embedding) for module in net.modules()):
+        return []
+    names = getattr(net, "_no_split_modules", None) or ()
+    return [module for module in net.modules() if type(module).__name__ in names]
+
+
+def keep_compiled_code() -> None:
+    """Torch's own cache is in a temporary folder, and its pool of compilers would take a gigabyte."""
+    os.environ.setdefault(
+        "TORCHINDUCTOR_CACHE_DIR", str(user_cache_path("p2ptrain", appauthor=False) / "compiled")
+    )
+    os.environ.setdefault("TORCHINDUCTOR_COMPILE_THREADS", "1")
+
+
+class Decoder:
+    """How the layers run in a training step. `layers` is empty unless the model is a language model."""
+
+    def __init__(self, net: nn.Module) -> None:
+        self.layers = decoder_layers(net)
+        self.is_compiled = self.recomputes = False
+
+    @cached_property
+    def _compiled(self) -> list[Callable[..., Any]]:
+        return [torch.compile(layer._call_impl) for layer in self.layers]
+
+    @contextmanager
+    def applied(self, *, compiles: bool = True) -> Iterator[None]:
+        compiles = compiles and self.is_compiled
+        layers = self.layers if compiles or self.recomputes else []
+        for at, layer in enumerate(layers):
+            call = self._compiled[at] if compiles else layer._call_impl
+            layer._compiled_call_impl = (
+                partial(checkpoint, call, use_reentrant=False) if self.recomputes else call
+            )
+        try:
+            yield
+        finally:
+            for layer in layers:
+                layer._compiled_call_impl = None

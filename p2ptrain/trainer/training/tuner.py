@@ -1,0 +1,260 @@
+"""Tunes a language model's step while it trains: precision, micro-batches and compilation.
+
+A trial changes one choice for the next few steps, and keeps it if they are faster. Those steps count, so
+tuning needs neither a copy of the weights nor time before the first step. The choices are remembered.
+"""
+
+import hashlib
+import time
+from collections.abc import Callable, Generator
+from contextlib import suppress
+from math import inf
+from pathlib import Path
+
+import msgspec
+import psutil
+import torch
+from msgspec import Struct
+from msgspec.structs import replace
+from platformdirs import user_cache_path
+from torch import Tensor
+
+from p2ptrain.protocol.types import Seconds
+from p2ptrain.trainer.activity import doing
+from p2ptrain.trainer.device import describe, release_freed_memory, synchronise
+from p2ptrain.trainer.process.messages import Setup
+from p2ptrain.trainer.task import first_line
+from p2ptrain.trainer.training import micro_batches
+from p2ptrain.trainer.training.decoder import keep_compiled_code
+from p2ptrain.trainer.training.precision import cpu_has_bf16
+from p2ptrain.trainer.training.trainer import Trainer
+
+TRIAL_STEPS, TRIAL_S = 3, 10.0
+"""A trial takes the best of this many steps, or of those that fit into this time."""
+
+GAIN = 0.98
+"""A larger micro-batch costs memory, so it must cut the step time to this share."""
+
+COMPILE_S, CACHED_S = 60.0, 15.0
+SAVED = {"cpu": 0.05, "cuda": 0.3}
+"""What compiling costs at first and later, and the share of a step that it saves. Measured on a CPU; for a
+GPU it is the share of the memory traffic that fusing removes (guess)."""
+
+REGROW_S: Seconds = 600.0
+"""After memory has run out, larger micro-batches are tried this much later, and then ever more rarely."""
+
+TUNED = "tuned: "
+"""Begins the notice at the end of a search."""
+
+Search = Generator[None, None, Seconds]
+"""Yields for each step that it needs, and returns the seconds per example of the choices that it leaves."""
+
+
+class Choices(Struct, frozen=True):
+    """compiles: whether compiling has proved faster; None if it was never tried."""
+
+    count: int
+    bf16: bool
+    recomputes: bool
+    compiles: bool | None = None
+
+
+class Tuner:
+    """Takes a trainer's steps. Those raise MemoryLimitError if a limit on the CPU's memory is too low."""
+
+    def __init__(self, trainer: Trainer, setup: Setup, clock: Callable[[], Seconds] | None = None) -> None:
+        self._trainer, self._setup, self._device = trainer, setup, trainer.manner.device
+        self._on_cpu = self._device.type == "cpu"
+        # Other programs hardly change the time that this thread gets from the CPU.
+        self._clock = clock or (time.thread_time if self._on_cpu else time.perf_counter)
+        self._file = _file_of(trainer, setup)
+        self._is_timing, self._is_compiling = True, False
+        self._example_s = self._step_s = self._trained_s = 0.0
+        self._compiles: bool | None = None
+        self._idle_bytes = 0
+        self._search = self._tune()
+        next(self._search)
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether no trial is running."""
+        return not self._is_timing
+
+    def __str__(self) -> str:
+        trainer = self._trainer
+        size, decoder = -(-trainer.batch_size // trainer.pieces.count), trainer.decoder
+        words = [f"micro-batches of {size}{trainer.manner}", "compiled" * decoder.is_compiled]
+        return ", ".join(filter(None, [*words, "activations computed twice" * decoder.recomputes]))
+
+    def take_step(self) -> Tensor:
+        trainer, began = self._trainer, self._clock()
+        samples, loss = trainer.samples, self._step()
+        if self._is_timing:
+            synchronise(self._device)
+            self._step_s = self._clock() - began
+            self._example_s = self._step_s / (trainer.samples - samples)
+        self._trained_s += self._step_s
+        next(self._search)
+        return loss
+
+    def _step(self) -> Tensor:
+        trainer = self._trainer
+        try:
+            if not self._is_compiling:
+                return trainer.take_step()
+            with doing("compiling the model, which takes " + ("seconds" if self._compiles else "a minute")):
+                return trainer.take_step()
+        except RuntimeError as error:  # includes all compiler errors
+            if not trainer.decoder.is_compiled or micro_batches.is_out_of_memory(error):
+                raise
+            trainer.decoder.is_compiled = False
+            trainer.notify(f"the model is not compiled: {first_line(error)}")
+        finally:
+            self._is_compiling = False
+        return trainer.take_step()
+
+    # -- the search ------------------------------------------------------------------------------------
+
+    def _tune(self) -> Search:
+        pieces, is_known = self._trainer.pieces, self._recall()
+        if self._on_cpu and self._setup.memory and not is_known:
+            pieces.count = pieces.count_max
+        yield from self._first_step()
+        best_s = yield from self._measure(self._example_s if self._step_s > TRIAL_S else inf)
+        if self._on_cpu and self._setup.precision == "auto" and cpu_has_bf16() and not is_known:
+            best_s = yield from self._try(best_s, self._trainer.manner, "bf16", False)
+        if not (is_known and self._on_cpu):  # a GPU may have had less room last time
+            best_s = yield from self._grow(best_s)
+        failures, regrow_s, regrow_at, may_compile = 0, REGROW_S, inf, self._may_compile()
+        while True:
+            self._remember()
+            while self._trained_s < regrow_at and pieces.failures == failures:
+                if may_compile and self._compiling_pays():
+                    break
+                self._settle()
+                yield
+            if pieces.failures > failures:
+                failures, regrow_at, regrow_s = pieces.failures, self._trained_s + regrow_s, 2 * regrow_s
+            elif self._trained_s >= regrow_at:
+                regrow_at, best_s = inf, (yield from self._measure())
+                best_s = yield from self._try(best_s, self._trainer.decoder, "recomputes", False)
+                best_s = yield from self._grow(best_s)
+            else:
+                may_compile, best_s = False, (yield from self._compile(best_s))
+
+    def _settle(self) -> None:
+        if self._is_timing:
+            self._is_timing = False
+            release_freed_memory()
+            self._trainer.notify(f"{TUNED}{self}")
+
+    def _first_step(self) -> Generator[None, None, None]:
+        """An operating system kills a process that is too large, so the CPU's limit is checked by hand."""
+        limit = self._setup.memory if self._on_cpu else 0
+        micro_batches.reset_peak()
+        self._idle_bytes = micro_batches.peak_bytes()
+        yield
+        if 0 < limit < micro_batches.peak_bytes() and self._trainer.recompute():
+            micro_batches.reset_peak()
+            yield
+        micro_batches.check_limit(micro_batches.peak_bytes(), limit)
+
+    def _measure(self, best_s: Seconds = inf) -> Search:
+        self._is_timing, began = True, self._trained_s
+        for _ in range(TRIAL_STEPS if best_s == inf else 0):
+            yield
+            best_s = min(best_s, self._example_s)
+            if self._trained_s - began > TRIAL_S:
+                break
+        return best_s
+
+    def _try(self, best_s: Seconds, owner: object, name: str, value: object, gain: float = 1.0) -> Search:
+        before, failures = getattr(owner, name), self._trainer.pieces.failures
+        if before == value:
+            return best_s
+        setattr(owner, name, value)
+        seconds = yield from self._measure()
+        if self._trainer.pieces.failures > failures:  # the retry has chosen what fits
+            return best_s
+        if seconds >= gain * best_s:
+            setattr(owner, name, before)
+            return best_s
+        return seconds
+
+    def _grow(self, best_s: Seconds) -> Search:
+        """Double the micro-batch while that is faster. This also stops where Windows begins to page."""
+        pieces = self._trainer.pieces
+        while pieces.count > pieces.count_min and self._has_room():
+            count = max(pieces.count_min, -(-pieces.count // 2))
+            best_s = yield from self._try(best_s, pieces, "count", count, GAIN)
+            if pieces.count != count:
+                break
+        return best_s
+
+    def _has_room(self) -> bool:
+        """Return whether twice the activations would fit a CPU's memory. A GPU says so when they do not."""
+        if not self._on_cpu:
+            return True
+        peak, free = micro_batches.peak_bytes(), psutil.virtual_memory().available
+        more = peak - self._idle_bytes
+        return more < free / 2 and (not self._setup.memory or peak + more < self._setup.memory)
+
+    def _may_compile(self) -> bool:
+        wish = self._setup.compile
+        if wish is True or not wish:
+            return bool(wish)
+        # The compiler takes a third of a gigabyte, and other devices would not be any faster.
+        has_room = self._has_room() and self._trainer.group.size == 1
+        return has_room and self._compiles is not False and self._device.type in SAVED
+
+    def _compiling_pays(self) -> bool:
+        """A run of unknown length is expected to go on for as long as it has."""
+        trainer, steps = self._trainer, self._setup.steps
+        left = (steps - trainer.step - trainer.request.ahead) / max(1, trainer.request.members)
+        left_s = left * self._step_s if steps else self._trained_s
+        cost_s = CACHED_S if self._compiles else COMPILE_S
+        return self._setup.compile is True or left_s * SAVED[self._device.type] > cost_s
+
+    def _compile(self, best_s: Seconds) -> Search:
+        decoder = self._trainer.decoder
+        keep_compiled_code()
+        decoder.is_compiled = self._is_compiling = self._is_timing = True
+        yield
+        if not decoder.is_compiled:  # there may be a compiler next time
+            return (yield from self._measure())
+        seconds = yield from self._measure()
+        self._compiles = bool(self._compiles) or seconds < best_s
+        decoder.is_compiled = self._compiles or self._setup.compile is True
+        return min(seconds, best_s)
+
+    # -- memory of earlier runs ------------------------------------------------------------------------
+
+    def _recall(self) -> bool:
+        """Start from the last run's choices, and return whether there are any."""
+        trainer = self._trainer
+        trainer.manner.bf16 |= self._on_cpu and self._setup.precision == "auto" and cpu_has_bf16()
+        try:
+            known = msgspec.json.decode(self._file.read_bytes(), type=Choices)
+        except (OSError, ValueError, msgspec.DecodeError):
+            return False
+        trainer.pieces.count = min(max(known.count, trainer.pieces.count_min), trainer.pieces.count_max)
+        trainer.manner.bf16, trainer.decoder.recomputes = known.bf16, known.recomputes and self._on_cpu
+        self._compiles = known.compiles
+        return True
+
+    def _remember(self) -> None:
+        trainer = self._trainer
+        choices = Choices(trainer.pieces.count, trainer.manner.bf16, trainer.decoder.recomputes)
+        with suppress(OSError):
+            self._file.parent.mkdir(parents=True, exist_ok=True)
+            self._file.write_bytes(msgspec.json.encode(replace(choices, compiles=self._compiles)))
+
+
+def _file_of(trainer: Trainer, setup: Setup) -> Path:
+    """Return a file whose name stands for all that the best choices depend on."""
+    model = [(tuple(one.shape), str(one.dtype), one.requires_grad) for one in trainer.net.parameters()]
+    batch = trainer.batch_size, trainer.context, trainer.pieces.count_min
+    limits = setup.precision, setup.memory, setup.gpu_memory
+    key = repr((model, batch, limits, describe(trainer.manner.device), torch.__version__))
+    name = hashlib.sha256(key.encode()).hexdigest()[:24]
+    return user_cache_path("p2ptrain", appauthor=False) / "tuned" / f"{name}.json"
