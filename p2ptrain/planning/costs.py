@@ -33,8 +33,8 @@ WEIGHT_COPIES = 18
 """Disk space, in float32 copies of the weights: two checkpoints with optimiser state, and those offered to
 members (measured)."""
 
-ROUNDS_COPIES = WEIGHT_COPIES + 7
-"""`diloco` adds the shared weights and their momentum to each checkpoint, means to replay, and a snapshot."""
+ROUNDS_COPIES = 14
+"""Under `diloco`: two checkpoints, the best weights, means to replay and snapshots; see docs/TRAINING.md."""
 
 FIRST_DATA_BYTES = 5 * 10**6
 """The held-out data and the first shards."""

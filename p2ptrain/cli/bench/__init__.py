@@ -303,6 +303,7 @@ def bench_ring(peers: int, size: int, mbit: float, rounds: int, json_file: str |
 @click.option("--set", "settings", multiple=True, metavar="NAME=VALUE", help="Change a setting of `text`.")
 @click.option("--data", type=click.Path(exists=True, resolve_path=True), help="[default: random text]")
 @click.option("--strategy", help="For `text`.  [default: as the plan chooses]")
+@click.option("--no-compile", is_flag=True, default=None, help="For `text`: compile neither loop.")
 @click.option("--members", type=click.IntRange(1, 16), help="For `text`.  [default: 2; 1 on a GPU]")
 @click.option("--steps", type=click.IntRange(0), help="Of the daemons, for `text`; 0: none.  [default: 48]")
 @click.option(
@@ -334,7 +335,8 @@ def train(json_file: str | None, task: str | None, models: tuple[str, ...], **op
     """
     from p2ptrain.cli.bench.training import TrainingBenchmark, measure, workloads
 
-    of_text = {name: options.pop(name) for name in ("settings", "data", "strategy", "members", "steps")}
+    names = "settings", "data", "strategy", "members", "steps", "no_compile"
+    of_text = {name: options.pop(name) for name in names}
     if task and not models:
         return _train_text(json_file, **of_text, **options)
     if task or any(value not in (None, ()) for value in of_text.values()):
@@ -356,7 +358,7 @@ def _train_text(json_file: str | None, settings: tuple[str, ...], **options: Any
     on_gpu = choose(options["device"]).type != "cpu"
     if not {"size", "model"} & parse_settings(settings).keys():
         settings = (f"size={'125m' if on_gpu else '5m'}", *settings)
-    usual = {"members": 1 if on_gpu else 2, "precision": "auto", "steps": STEPS}
+    usual = {"members": 1 if on_gpu else 2, "precision": "auto", "steps": STEPS, "no_compile": False}
     options |= {name: value for name, value in usual.items() if options[name] is None}
     with tempfile.TemporaryDirectory(prefix="p2ptrain-bench-") as folder:
         figures = measure(Path(folder), TextWorkload(settings=settings, **options))

@@ -1,7 +1,7 @@
 """Compares the speed and memory of language model training with those of a plain PyTorch loop.
 
 The plain loop takes turns with the loop of `task run`. Daemons then train without a break, because a pause
-would end their rounds, between two more turns of the plain loop. All their overhead counts against them.
+would end their rounds, between two turns of the plain loop. All their overhead counts against them.
 """
 
 import contextlib
@@ -36,7 +36,7 @@ STEPS = 48
 """Three exchanges, at the least."""
 
 TIMEOUT_S: Seconds = 3600.0
-POLL_S: Seconds = 1.0
+POLL_S: Seconds = 3.0
 
 TEXT_WORDS, VOCABULARY = 1_000_000, 60_000
 """Random text that is enough for the largest tokeniser."""
@@ -57,6 +57,7 @@ class TextWorkload(Struct, frozen=True, kw_only=True):
     seconds: Seconds
     rounds: int
     steps: int
+    no_compile: bool
 
 
 class TextSpeed(Struct, frozen=True, kw_only=True):
@@ -103,15 +104,16 @@ def measure(folder: Path, workload: TextWorkload) -> TextBenchmark:
                 plain, profile = _start_loops(stack, "plain", setup, workload.members)
             with waiting(f"{workload.rounds} turns of each loop"):
                 turns = [
-                    (_turn(plain, workload.seconds), _turn(ours, workload.seconds))
+                    (_turn(ours, workload.seconds), _turn(plain, workload.seconds))[::-1]
                     for _ in range(workload.rounds)
                 ]
         ratio = median(_rate(own) / _rate(theirs) for theirs, own in turns)
         daemon, home_bytes = None, 0
         if workload.steps:
-            before = _rate(_turn(plain, workload.seconds))
+            before = _rate(turns[-1][0])
             own, choices, home_bytes = _train_daemons(members, workload.steps, setup)
-            around = fmean([before, _rate(_turn(plain, workload.seconds))])
+            with waiting("a last turn of the plain loop"):
+                around = fmean([before, _rate(_turn(plain, workload.seconds))])
             daemon = _speed([own], _rate(own) / around, profile, choices)
     with contextlib.ExitStack() as stack, waiting("checking the results against the CPU's"):
         is_compiled = "compiled" in our_profile.choices.partition(";")[0]
@@ -132,7 +134,8 @@ def measure(folder: Path, workload: TextWorkload) -> TextBenchmark:
 
 def _config(workload: TextWorkload, threads: int) -> str:
     others = CONFIG.partition("[training]")[0].replace("threads = 1", f"threads = {threads}\nbudget = 0")
-    return f'{others}[training]\ndevice = "{choose(workload.device)}"\nprecision = "{workload.precision}"\n'
+    training = f'device = "{choose(workload.device)}"\nprecision = "{workload.precision}"\n'
+    return f"{others}[training]\n{training}" + "compile = false\n" * workload.no_compile
 
 
 def _folder_of(member: LocalDaemon) -> SwarmFolder:
@@ -151,7 +154,8 @@ def _create_swarm(
         founder.command("swarm", "create", *words, timeout_s=TIMEOUT_S)
     manifest = (swarm := _folder_of(founder)).manifest()
     local = {"device": workload.device, "precision": workload.precision, "threads": threads}
-    setup = Setup.of(manifest, **local, compile="auto", file_folder=str(swarm.files), costs=False)
+    local["compile"] = False if workload.no_compile else "auto"
+    setup = Setup.of(manifest, **local, file_folder=str(swarm.files), costs=False)
     settings = manifest.task_config
     return setup, f"{settings['about']}; {manifest.step_tokens:,} tokens a step; {manifest.strategy}"
 

@@ -91,7 +91,7 @@ class PlainTextLoop:
         self._optimizers = self._build_optimizers()
         self._scaler = torch.amp.GradScaler(self.device.type, enabled=self._dtype == torch.float16)
         self._loss: Callable[[Tensor], Tensor] = self._eager_loss
-        self._size = 1
+        self._size, self._compiles = 1, bool(setup.compile)
 
     def _build_optimizers(self) -> list[torch.optim.Optimizer]:
         others, matrices = muon_groups(self._net)
@@ -142,16 +142,21 @@ class PlainTextLoop:
         most = max(1, CPU_TOKENS_MAX // self._cfg.context) if is_cpu else batch
         sizes = [size for size in (2**power for power in range(11)) if batch % size == 0 and size <= most]
         eager_s, self._size = min((self._example_s(size), size) for size in sizes)
-        self._loss, compiled = torch.compile(self._eager_loss), "compiled"
-        try:
-            if self._example_s(self._size) >= eager_s:
-                self._loss, compiled = self._eager_loss, "faster without compiling"
-        except RuntimeError as error:
-            self._loss, compiled = self._eager_loss, f"not compiled: {first_line(error)}"
+        compiled = self._compile(eager_s) if self._compiles else "not compiled"
         choices = f"micro-batches of {self._size}, {str(self._dtype).removeprefix('torch.')}, {compiled}"
         return TextProfile(
             describe(self.device), choices, self._flops(), matrix_peak(self.device, self._dtype)
         )
+
+    def _compile(self, eager_s: Seconds) -> str:
+        self._loss, outcome = torch.compile(self._eager_loss), "faster without compiling"
+        try:
+            if self._example_s(self._size) < eager_s:
+                return "compiled"
+        except RuntimeError as error:
+            outcome = f"not compiled: {first_line(error)}"
+        self._loss = self._eager_loss
+        return outcome
 
     def _flops(self) -> float:
         """Count as Kaplan 2020 does. A frozen matrix needs no gradient of its own, which saves a third."""

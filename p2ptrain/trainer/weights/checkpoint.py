@@ -33,7 +33,7 @@ PART = "checkpoint.part"
 UNFINISHED = ".tmp*"
 """Temporary files of safetensors, as large as a checkpoint, which a killed process leaves behind."""
 
-LARGE_BYTES = 256 * MIB
+LARGE_BYTES = 64 * MIB
 
 
 class CheckpointInfo(Struct, frozen=True, forbid_unknown_fields=True):
