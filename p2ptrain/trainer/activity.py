@@ -22,6 +22,10 @@ class Activity:
     done: float = 0.0
     since: Seconds = field(default_factory=time.monotonic)
 
+    @property
+    def is_long(self) -> bool:
+        return time.monotonic() - self.since >= NOTICEABLE_S
+
     def __str__(self) -> str:
         return f"{self.what}, {min(int(100 * self.done / self.total), 99)} %" if self.total else self.what
 
@@ -42,6 +46,6 @@ def doing(what: str, total: float = 0) -> Iterator[Activity]:
 def current() -> str:
     """Describe the outermost activity that has taken long, and how far its innermost part is; or nothing."""
     running = list(_running)
-    if not running or time.monotonic() - running[0].since < NOTICEABLE_S:
+    if not running or not running[0].is_long:
         return ""
     return ": ".join(map(str, dict.fromkeys([running[0], running[-1]])))

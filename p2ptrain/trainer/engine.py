@@ -6,6 +6,7 @@ An engine has no thread. The worker process drives one in real time, the simulat
 import math
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, TypeVar, assert_never
 
@@ -34,7 +35,7 @@ from p2ptrain.trainer.training.autotune import tune
 from p2ptrain.trainer.training.pipeline_stage import PipelineStage, start_stage
 from p2ptrain.trainer.training.spot_check import begin_spot_check
 from p2ptrain.trainer.training.step_rules import resolve_guide
-from p2ptrain.trainer.training.trainer import Trainer
+from p2ptrain.trainer.training.trainer import StepAbandonedError, Trainer
 from p2ptrain.trainer.training.tuner import Tuner
 from p2ptrain.trainer.weights import packing
 from p2ptrain.trainer.weights import vector as vector_ops
@@ -178,7 +179,7 @@ class Engine:
         if run is None:
             return None
         started = self._clock()
-        with self._randomness.borrowed():
+        with self._randomness.borrowed(), suppress(StepAbandonedError):
             for _ in range(run.left if steps is None else min(run.left, steps)):
                 self.shared.settle()
                 run.loss_sum += (self.tuner or self._trainer).take_step()
@@ -188,6 +189,11 @@ class Engine:
                     break
         run.seconds += self._clock() - started
         return None if run.left else self._finish()
+
+    def halt_when(self, is_halting: Callable[[], bool]) -> None:
+        """Give up a long step when this is true, so that a `Halt` need not wait for its end."""
+        if isinstance(self._trainer, Trainer):
+            self._trainer.is_halting = is_halting
 
     def guide(self, guide: effects.Guide | None) -> None:
         """Set the step rule. Raises WeightsError if it is unsupported or its weights are gone."""

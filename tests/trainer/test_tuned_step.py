@@ -13,7 +13,7 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from p2ptrain.planning import hardware
 from p2ptrain.planning import text as text_plan
-from p2ptrain.protocol.effects import Evaluate, Train
+from p2ptrain.protocol.effects import Evaluate, Halt, Train
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import OWN
 from p2ptrain.tasks import text
@@ -288,6 +288,17 @@ def test_a_slow_step_says_how_far_it_is(gpt, monkeypatch):
     one.perform(Train(1))
     assert seen == [f"step 1, {share} %" for share in (0, 25, 50, 75)]
     assert activity.current() == ""
+
+
+def test_a_halt_ends_a_long_step_early_and_the_step_is_taken_again(gpt, monkeypatch):
+    monkeypatch.setattr(activity, "NOTICEABLE_S", 0)
+    one, other = (gpt(task_config={"batch_size": 4}) for _ in range(2))
+    one.halt_when(iter([False] * 6 + [True] + [False] * 4).__next__)
+    assert one.perform(Train(2)) is None
+    assert one.perform(Halt()).step == 1
+    one.perform(Train(1))
+    other.perform(Train(2))
+    assert torch.equal(weights(one), weights(other))
 
 
 # -- the large sizes -----------------------------------------------------------------------------------

@@ -20,7 +20,7 @@ from typing import Any, BinaryIO
 
 import torch
 
-from p2ptrain.protocol.effects import SharedEffect
+from p2ptrain.protocol.effects import Halt, SharedEffect
 from p2ptrain.protocol.errors import P2PTrainError, WeightsError
 from p2ptrain.protocol.inputs import Staged
 from p2ptrain.protocol.types import BlobId, Seconds
@@ -143,6 +143,7 @@ class TrainerWorker:
         self._checks = ThreadPoolExecutor(1, "checks")
         self._rounds, self._means = ThreadPoolExecutor(1, "rounds"), ThreadPoolExecutor(1, "means")
         self._is_serving = False
+        self._halts_read = self._halts_done = 0
         self._framer: StageFramer | None = None
         self._link = supply.daemon = supply.DaemonLink(send)
         threading.Thread(target=self._read, daemon=True).start()  # the first step may need a shard
@@ -157,6 +158,7 @@ class TrainerWorker:
         """Work until `Quit`, or until the daemon is gone."""
         engine = self._engine
         engine.tune(self._setup)
+        engine.halt_when(lambda: self._halts_read > self._halts_done)
         self._threads = torch.get_num_threads()
         engine.notices.append(f"training on {describe(engine.device)}{engine.manner}")
         self._send_notices()
@@ -168,6 +170,7 @@ class TrainerWorker:
         while True:
             item = self._next()
             started = time.perf_counter()
+            self._halts_done += isinstance(item, Halt)
             if isinstance(item, messages.Quit):
                 return self._finish_writing()
             if item is None:
@@ -233,9 +236,11 @@ class TrainerWorker:
                     thread.submit(self._engine.shared.begin(command)).add_done_callback(self._reply)
                 else:
                     self._items.put(command)
+                    self._halts_read += isinstance(command, Halt | messages.Quit)
         finally:
             self._link.close()
             self._items.put(messages.Quit())
+            self._halts_read += 1
 
     def _handle(self, item: messages.Command | Future[Any]) -> None:
         match item:

@@ -58,6 +58,10 @@ SURPLUS = "surplus"
 """Names the examples taken beyond step × batch size in the saved state. It is left out while it is 0."""
 
 
+class StepAbandonedError(Exception):
+    """A step was given up between two micro-batches. Nothing has changed."""
+
+
 class Trainer:
     """Holds the model, its optimiser and its position in the data.
 
@@ -68,6 +72,7 @@ class Trainer:
         find_gradient: accumulates a prepared batch's gradient, possibly through a CUDA graph.
         assigned: finds other members' examples; None if that is impossible.
         batch_size: the task's examples per step. A `Train` may ask for another number.
+        is_halting: whether the user is waiting for training to stop, which ends a long step early.
         context: a language model's tokens per example; 0 if not known.
         step: optimiser steps this node has taken in total.
         lr_scale: multiplies the task's learning rate.
@@ -107,6 +112,7 @@ class Trainer:
         self.context: int = getattr(cfg, "context", 0) if self.decoder.layers else 0
         self.pieces.start_small(self.context)
         self.group = DeviceGroup()
+        self.is_halting: Callable[[], bool] = lambda: False
         self.step = self._surplus = 0
         self.lr_scale = 1.0
         self.request = Train(0)
@@ -355,6 +361,8 @@ class Trainer:
             return self.find_gradient(self._prepared(parts[0]))
         with doing(f"step {self.step + 1:,}", len(parts)) as activity:
             for activity.done, piece in enumerate(parts):
+                if self.group.size == 1 and activity.is_long and self.is_halting():
+                    raise StepAbandonedError
                 weight = len(piece) / len(positions)
                 losses.append(self.add_gradient(self._prepared(piece), weight, self._rule.net))
         return torch.stack(losses).sum()
