@@ -27,7 +27,7 @@ __all__ = ["Node", "NodeSetup"]
 CHECKPOINT_TIMER = "checkpoint"
 CHECKPOINT_MIN_S: Seconds = 5.0
 CHECKPOINT_MAX_S: Seconds = 300.0
-CHECKPOINT_SHARE = 0.01
+CHECKPOINT_SHARE = 0.02
 """The fraction of time to spend on checkpoints, within the two intervals above (guess)."""
 
 

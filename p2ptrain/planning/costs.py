@@ -6,7 +6,7 @@ from p2ptrain.planning import rounds
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.strategy.pacing import BURST, DAY_S
-from p2ptrain.strategy.progress import EARLY_SHARE, MEASURING_SHARE
+from p2ptrain.strategy.progress import EARLY_SHARE, MEASURING_SHARE, QUICK_S
 
 UPLINK = 20e6 / 8
 """Bytes a second of the home line that a plan assumes."""
@@ -86,7 +86,7 @@ class Costs:
         examples = TUNING_EXAMPLES if manifest.task_config.get("model") else VALIDATION_EXAMPLES
         evaluation_s = step_s * examples / batch / 3
         # The time between evaluations doubles until they take their usual share; see `Progress.is_due`.
-        first_s = max(FIRST_EVALUATION_S, evaluation_s / EARLY_SHARE)
+        first_s = max(FIRST_EVALUATION_S, (evaluation_s - QUICK_S) / EARLY_SHARE)
         doublings = log2(1 + min(training_s, evaluation_s / MEASURING_SHARE) / first_s)
         return exchanges * step_s * EXCHANGE_TOKENS / manifest.step_tokens + (2 + doublings) * evaluation_s
 

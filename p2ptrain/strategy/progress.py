@@ -28,6 +28,9 @@ TAG = "keep"
 MEASURING_SHARE, EARLY_SHARE = 0.005, 0.015
 """The share of time spent on evaluation for reports, and the most at the start of a run (guess)."""
 
+QUICK_S: Seconds = 1.0
+"""This much of an early evaluation does not count, because all of them together add only seconds."""
+
 TARGET_SHARE = 0.03
 """The same share when a target loss must be noticed promptly (guess)."""
 
@@ -106,7 +109,8 @@ class Progress:
             self._began = self._reported = now
             return True
         affordable_s = min(self._measuring_s / share, self._reported - self._began)
-        if now - self._reported < max(every_s, affordable_s, self._measuring_s / max(share, EARLY_SHARE)):
+        least_s = (self._measuring_s - QUICK_S) / max(share, EARLY_SHARE)
+        if now - self._reported < max(every_s, affordable_s, least_s):
             return False
         self._reported = now
         return True

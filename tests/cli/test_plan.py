@@ -51,7 +51,7 @@ def laptop(monkeypatch):
     [
         (named_card("GeForce RTX 3060"), 1e12, "125m"),
         (named_card("rtx4090"), 1e12, "350m"),
-        (named_card("2060"), 1e12, "40m"),
+        (named_card("2060"), 1e12, "125m"),
         (named_card("RTX 4090"), 1e8, "5m"),
         (named_card("RTX 4090"), 1e4, "1m"),
         (LAPTOP, 1e12, "5m"),
@@ -70,9 +70,10 @@ def test_what_the_user_gives_is_kept():
 
 
 def test_a_named_card_gives_the_counted_step_time():
-    """An operation count on fake tensors gave 602 and 133 ms."""
-    assert named_card("RTX 3060").step_s(SIZES["125m"], 16) == pytest.approx(0.602, rel=0.05)
-    assert named_card("RTX 4090").step_s(SIZES["125m"], 16) == pytest.approx(0.133, rel=0.05)
+    """An operation count on fake tensors gave 602 and 133 ms with Muon in TF32. In bf16 it is twice as fast."""
+    for name, step_s in (("RTX 3060", 0.602), ("RTX 4090", 0.133)):
+        in_tf32 = replace(card := named_card(name), muon_flops=card.muon_flops / 2)
+        assert in_tf32.step_s(SIZES["125m"], 16) == pytest.approx(step_s, rel=0.05)
     with pytest.raises(ConfigError, match="RTX 3060"):
         named_card("RTX 3069")
 
@@ -123,8 +124,9 @@ def test_the_plan_chooses_diloco_where_the_line_is_too_slow_for_gossip(home):
     assert reply["plan"]["strategy"] == reply["advice"][0]["strategy"] == "diloco"
     assert reply["plan"]["sent_per_day"] == pytest.approx(0.84 * 2.5e6 * 86_400)
     assert reply["next"].endswith("--tokens 2.5B --strategy diloco")
-    assert "diloco, as the uplink carries 0.16 bits per parameter and step" in advised().out
-    assert "strategy     gossip, as" in advised("--up", "10Gbit", "--down", "10Gbit").out
+    assert "diloco, as the uplink carries 0.27 bits per parameter and step" in advised().out
+    assert "strategy     gossip, as" in advised("--up", "10Gbit", "--down", "10Gbit", "--set", "size=5m").out
+    assert "diloco, as a GPT of this size" in advised("--up", "10Gbit", "--down", "10Gbit").out
     assert "gossip, as members bring their own files" in advised("--set", "data=own").out
     assert "did you mean `diloco`" in advised("--strategy", "dilocco").err
 
@@ -172,7 +174,7 @@ def test_cycles_of_diloco_cost_a_pair_half_and_end_with_one_more():
     run_s = costs.seconds(2) - START_S
     assert costs.sent(2) == pytest.approx(costs.exchanged(2) * run_s / 50 + rounds.testing_bytes(run_s))
     lines = "\n".join(shown.member_lines(replace(LARGE, strategy="diloco"), Config()))
-    assert all(fact in lines for fact in ("up to 750 MB of weights", "1.0 GB for the shared weights"))
+    assert all(fact in lines for fact in ("up to 750 MB of weights", "1.6 GB for the shared weights"))
 
 
 @pytest.mark.usefixtures("laptop")

@@ -32,7 +32,7 @@ def write(home: Home, text: str | bytes) -> None:
         ('[network]\nlisten = "home"', ["invalid", "network.listen", "`home`"]),
         ("[limits]\nthreads = -1", ["invalid", "limits.threads"]),
         ("[limits]\nthreads = 1.5", ["invalid", "limits.threads"]),
-        ('[training]\nprecision = "fp16"', ["invalid", "training.precision"]),
+        ('[training]\nprecision = "fp8"', ["invalid", "training.precision"]),
         ("[limits]\nduty = 0.0", ["invalid", "limits.duty", "1%"]),
         ("[limits.in_use]\nduyt = 0.5", ["`limits.in_use.duyt`", "did you mean `limits.in_use.duty`?"]),
         ("[limits]\ndisk = 20", ["invalid", '"20GB"', "limits.disk"]),

@@ -361,7 +361,7 @@ class Trainer:
             return self.find_gradient(self._prepared(parts[0]))
         with doing(f"step {self.step + 1:,}", len(parts)) as activity:
             for activity.done, piece in enumerate(parts):
-                if self.group.size == 1 and activity.is_long and self.is_halting():
+                if self.group.size == 1 and self.is_halting() and activity.is_long:
                     raise StepAbandonedError
                 weight = len(piece) / len(positions)
                 losses.append(self.add_gradient(self._prepared(piece), weight, self._rule.net))
