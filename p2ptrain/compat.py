@@ -1,4 +1,4 @@
-"""Keeps the import paths of version 0.1 working. `compat.toml` lists what moved."""
+"""Keeps the import paths of released versions working. `compat.toml` lists what moved."""
 
 import importlib
 import sys
@@ -11,7 +11,7 @@ from typing import Any
 
 @cache
 def moved() -> dict[str, Any]:
-    """Return the tables `modules` and `names` of compat.toml."""
+    """Return the tables `modules`, `names` and `split` of compat.toml."""
     import tomllib  # only old programs pay for it
 
     return tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
@@ -44,6 +44,30 @@ class _Alias(ModuleType):
             super().__setattr__(name, value)
         else:
             setattr(*self._locate(name), value)
+
+
+class _Split(ModuleType):
+    """A module that still exists. Names that it lacks are looked for in those that were split off from it."""
+
+    def _owner(self, name: str) -> ModuleType | None:
+        if name.startswith("_") or name in vars(self):
+            return None
+        parts = moved()["split"][self.__name__.removeprefix("p2ptrain.")]
+        modules = (importlib.import_module(f"p2ptrain.{part}") for part in parts)
+        return next((module for module in modules if name in vars(module)), None)
+
+    def __getattr__(self, name: str) -> Any:
+        if (owner := self._owner(name)) is None:
+            raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
+        return getattr(owner, name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        ModuleType.__setattr__(self._owner(name) or self, name, value)
+
+
+def keep_moved_names(module: str) -> None:
+    """Call this at the end of each module in the table `split`."""
+    sys.modules[module].__class__ = _Split
 
 
 class _Finder:

@@ -12,6 +12,7 @@ from tokenizers import Tokenizer
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
+from p2ptrain.compat import keep_moved_names
 from p2ptrain.control.formatting import human_bytes
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.manifest import SHARED, Settings
@@ -73,7 +74,7 @@ class Config(PretrainedConfig):
     lora: rank of the LoRA adapters on a frozen `model`; 0 trains all its weights.
     context: tokens per example; 0 uses the default for `size`, or 128 for a `model`.
     field: the text field in JSON Lines or Parquet; by default `text`, `messages` or another common name.
-    tied: share the input and output embeddings of a GPT from scratch; `pipeline` needs them untied.
+    tied: share the input and output embeddings of a GPT from scratch; `pipeline` unties them.
     optimizer: by default `muon` from scratch, and `adamw` for a `model`.
     batch_size: examples per step; 0 uses 16 from scratch, more from `125m` on, and 4 for a `model`.
     bits: 4 quantises the base model of `lora`, and 16 forbids it; by default members do if memory is short.
@@ -343,3 +344,6 @@ task = Task(
     compare=compare,
     export=export,
 )
+
+
+keep_moved_names(__name__)

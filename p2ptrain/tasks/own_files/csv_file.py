@@ -50,6 +50,15 @@ class RawColumn(NamedTuple):
     def of(cls, name: str, *texts: str) -> "RawColumn":
         return cls(name, pa.chunked_array([texts], pa.string()))
 
+    @property
+    def texts(self) -> dict[str, int]:
+        """The number of each distinct cell. This and `codes` are for released programs."""
+        return {text: code for code, text in enumerate(self.cells.unique().to_pylist())}
+
+    @property
+    def codes(self) -> list[int]:
+        return list(map(self.texts.__getitem__, self.cells.to_pylist()))
+
 
 class _IrregularError(Exception):
     """Arrow cannot split this file, or would do so otherwise than `csv`."""

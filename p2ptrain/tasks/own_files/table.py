@@ -21,6 +21,7 @@ import torch
 from msgspec import Struct
 from torch import Tensor
 
+from p2ptrain.compat import keep_moved_names
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks.own_files import listed, notify
 from p2ptrain.tasks.own_files.cells import CHARS_MAX, PLAIN, decimal_mark, normalise_cell, parse_dates, tidy
@@ -262,3 +263,6 @@ def encode_rows(schema: TableSchema, rows: Tensor) -> Tensor:
             torch.nan_to_num(values, out=out[0]).clamp_(-CLIP, CLIP)
             torch.ne(values, values, out=out[1])
     return inputs.T
+
+
+keep_moved_names(__name__)
