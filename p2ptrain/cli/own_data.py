@@ -162,7 +162,8 @@ def create_swarm(
     with TemporaryDirectory(prefix="founding-", dir=home.path) as staging:
         swarm_files.use(files := Path(staging, "files"))
         try:
-            manifest = with_steps(_with_derived_settings(manifest, own, plan), epochs)
+            derive = _with_pipeline_settings if manifest.strategy == "pipeline" else _with_derived_settings
+            manifest = with_steps(derive(manifest, own, plan), epochs)
         finally:
             swarm_files.use("")
         node_setup(manifest, identity.peer)
@@ -172,6 +173,15 @@ def create_swarm(
     if own != OwnData():
         folder.save_own_data(own)
     return folder
+
+
+def _with_pipeline_settings(
+    manifest: Manifest, own: OwnData, plan: Callable[[Manifest], Manifest] | None
+) -> Manifest:
+    load_torch()
+    from p2ptrain.planning.pipeline import with_split, with_untied_embeddings
+
+    return with_split(_with_derived_settings(with_untied_embeddings(manifest), own, plan))
 
 
 def _with_derived_settings(

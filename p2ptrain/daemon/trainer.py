@@ -17,9 +17,10 @@ from p2ptrain.protocol.effects import Stage
 from p2ptrain.protocol.errors import LocalProtocolError, P2PTrainError
 from p2ptrain.protocol.inputs import Input, LearnFailed, Staged, Trained, TrainerLost
 from p2ptrain.protocol.limits import GIB, MIB
-from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.manifest import Manifest, read_settings
 from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.types import BlobId, Seconds
+from p2ptrain.strategies.pipeline import protocol as pipeline
 from p2ptrain.trainer.process import messages
 
 RETRY_FIRST_S: Seconds = 1.0
@@ -373,6 +374,13 @@ def local_settings(config: Config) -> dict[str, Any]:
     }
 
 
+def _split(manifest: Manifest) -> int:
+    if manifest.strategy != "pipeline":
+        return 0
+    settings = read_settings(pipeline.Config, manifest.strategy_config, "the strategy `pipeline`")
+    return settings.micro if settings.split else 0
+
+
 def trainer_setup(manifest: Manifest, config: Config, folder: SwarmFolder) -> messages.Setup:
     own = "" if manifest.shares_data else folder.own_data().path
     return messages.Setup.of(
@@ -382,6 +390,7 @@ def trainer_setup(manifest: Manifest, config: Config, folder: SwarmFolder) -> me
         **local_settings(config),
         data=os.pathsep.join(filter(None, (own, config.training.data))),
         own_data=own,
+        split=_split(manifest),
         file_folder=str(folder.files),
         blob_folder=str(folder.blobs),
         checkpoint_folder=str(folder.checkpoint),

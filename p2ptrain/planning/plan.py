@@ -22,7 +22,7 @@ from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import find, user_code, with_source
 from p2ptrain.trainer.training.autotune import tune
 from p2ptrain.trainer.training.precision import fastest_precision
-from p2ptrain.trainer.training.trainer import Trainer
+from p2ptrain.trainer.training.trainer import LARGE, Trainer
 from p2ptrain.trainer.training.tuner import Tuner
 
 COUNT_TOKENS = ("gossip", "diloco")
@@ -131,6 +131,8 @@ def _from_scratch(
     step_s = hardware.step_s(size, cfg.batch_size, cfg.optimizer)
     plan = Plan(parameters=parameters, device=hardware.name, step_s=step_s)
     is_timed = survey and hardware.is_here and not hardware.given_step_s and step_s <= TRIAL_STEP_MAX_S
+    if manifest.strategy == "pipeline" and parameters >= LARGE:  # it need not fit this computer
+        is_timed = False
     if wishes.is_final or is_timed:
         manifest = _completed(manifest)
     return manifest, _trial(manifest, hardware, local) if is_timed else plan, text_bytes

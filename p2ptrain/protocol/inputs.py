@@ -115,6 +115,7 @@ class TrainerReady(Input, frozen=True, omit_defaults=True):
     is_muon: whether the optimiser is Muon, whose steps have a fixed length.
     batch: the task's examples per step; 0 if the trainer ignores `Train.batch`.
     can_check: whether it can find the examples that other members are assigned, for a `SpotCheck`.
+    room, layer_bytes: if the model is split, the bytes of memory for a stage, and what each layer needs.
     """
 
     step: int
@@ -130,6 +131,8 @@ class TrainerReady(Input, frozen=True, omit_defaults=True):
     is_muon: bool = False
     batch: int = 0
     can_check: bool = False
+    room: int = 0
+    layer_bytes: tuple[int, ...] = ()
 
 
 class TrainerLost(Input, frozen=True):
@@ -231,6 +234,8 @@ class Staged(Input, frozen=True, omit_defaults=True):
     seconds: compute time, excluding waits for other stages.
     reason: why the stage ended early; empty if it completed.
     silent: the neighbour that sent nothing or sent unusable data, if any.
+    room: as in `TrainerReady`. It shrinks when a stage has not fitted.
+    validation, accuracy: a split model's, at the end. They are only as true as the other stages are honest.
     """
 
     tag: str
@@ -241,6 +246,9 @@ class Staged(Input, frozen=True, omit_defaults=True):
     seconds: Seconds
     reason: str = ""
     silent: PeerId | None = None
+    room: int = 0
+    validation: float | None = None
+    accuracy: float | None = None
 
 
 class Shared(Input, frozen=True):

@@ -3,7 +3,7 @@
 import math
 import zlib
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import cached_property, partial
 
 import torch
@@ -50,7 +50,8 @@ class PoisonedBlobs(MemoryBlobs):
         self.seen: deque[Tensor] = deque(maxlen=SEEN_MAX)
         self.trained = 0
 
-    def put(self, parts: Sequence[Buffer]) -> tuple[BlobId, int]:
+    def put(self, parts: Iterable[Buffer]) -> tuple[BlobId, int]:
+        parts = tuple(parts)
         if self.poison is None or are_names(parts[0]):
             return super().put(parts)
         header, fixed, trained = parts

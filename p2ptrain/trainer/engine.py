@@ -39,7 +39,6 @@ from p2ptrain.trainer.training.trainer import StepAbandonedError, Trainer
 from p2ptrain.trainer.training.tuner import Tuner
 from p2ptrain.trainer.weights import packing
 from p2ptrain.trainer.weights import vector as vector_ops
-from p2ptrain.trainer.weights.averaging import combine
 from p2ptrain.trainer.weights.blobs import BlobStorage
 from p2ptrain.trainer.weights.checkpoint import (
     CheckpointInfo,
@@ -120,8 +119,7 @@ class Engine:
         self.part: PipelineStage | None = None
         self._side_stream = SideStream(self.device)
         vector = self._trainer.vector
-        home = parts.home or storage_device(self.device, vector.flat)
-        self.weights = WeightStore(vector, blobs, setup.codec, home, self._side_stream)
+        self.weights = self._store(setup, parts)
         if self._columns is not None:
             self.weights.usual_norm = self._columns.usual_norm
         self._memory = b""
@@ -134,6 +132,10 @@ class Engine:
         tensors = state.tensors if state else {}
         saved = {name: tensors[name].numpy() for name in tensors if name.startswith(SHARED)}
         self.shared = share(ModelWeights(vector, self.weights, lambda: self._trainer.samples), saved)
+
+    def _store(self, setup: Setup, parts: LearnerParts) -> WeightStore:
+        home = parts.home or storage_device(self.device, parts.trainer.vector.flat)
+        return WeightStore(parts.trainer.vector, self._blobs, setup.codec, home, self._side_stream)
 
     def ready(self) -> inputs.TrainerReady:
         """Describe the model and the point from which training resumes."""
@@ -169,7 +171,7 @@ class Engine:
         fails. Failures become a `LearnFailed` with the effect's tag, or else its name.
         """
         started = self._clock()
-        outcome = _or_failed(effect, lambda: self._begin(effect))
+        outcome = or_failed(effect, lambda: self._begin(effect))
         self._mixing_s += self._clock() - started if effects.is_mixing(effect) else 0.0
         return outcome
 
@@ -277,7 +279,7 @@ class Engine:
             return self.shared.begin(effect)
         if isinstance(effect, SpotCheck):
             job = begin_spot_check(self._trainer, effect, self.shared.read_piece, self._clock)
-            return lambda: _or_failed(effect, job)
+            return lambda: or_failed(effect, job)
         self.shared.settle(waits=not isinstance(effect, effects.Train | effects.Halt | effects.Drop))
         match effect:
             case effects.Fresh():
@@ -285,7 +287,7 @@ class Engine:
             case effects.Train():
                 self._train(effect)
             case effects.Stage():
-                self.part = start_stage(self._trainer, self._splits.training, effect, self._clock)
+                self.part = self._stage(effect)
             case effects.Halt():
                 part, self.part = self.part, None
                 if part is not None:
@@ -334,6 +336,9 @@ class Engine:
             self._trainer.request = effect
         self._splits.training.set_round(effect.round)
 
+    def _stage(self, effect: effects.Stage) -> PipelineStage:
+        return start_stage(self._trainer, self._splits.training, effect, self._clock)
+
     def _finish(self) -> inputs.Trained:
         run, self._run = self._run, None
         assert run is not None
@@ -356,16 +361,14 @@ class Engine:
 
     def _evaluate(self, effect: effects.Evaluate) -> Outcome:
         examples: Selection = getattr(self._splits, effect.split.value)
-        examples, vector, started = examples.first(effect.examples_max), self._trainer.vector, self._clock()
+        examples, started = examples.first(effect.examples_max), self._clock()
 
         def score() -> Score:
             self._randomness.reseed(derive_seed("evaluate", self._seed))
             return self._evaluator.score(examples)
 
         with self._randomness.borrowed():
-            scores, distances = compare(
-                effect, vector, self.weights, score, is_mid_step=self.part is not None
-            )
+            scores, distances = self._compare(effect, score)
         losses, _, accuracies, *_ = zip(*scores, strict=True) if scores else ((), (), ())
         errors = tuple(score.noise for score in scores)
         differences = tuple(difference_error(scores[0], score) for score in scores)
@@ -374,22 +377,15 @@ class Engine:
             effect.tag, losses, errors, accuracies, tuple(distances), len(examples), seconds, differences
         )
 
+    def _compare(
+        self, effect: effects.Evaluate, score: Callable[[], Score]
+    ) -> tuple[list[Score], list[float]]:
+        return compare(effect, self._trainer.vector, self.weights, score, is_mid_step=self.part is not None)
+
     def _combine(self, effect: effects.Combine) -> Outcome | None:
         if len(effect.terms) > limits.TERMS_MAX:
             raise WeightsError(f"{len(effect.terms)} terms in one combination, more than {limits.TERMS_MAX}")
-        spec = self._trainer.vector.spec
-        vector_ops.check_ranges(effect.ranges, spec.count)
-        ranges = effect.ranges or ((0, spec.count),)
-        coefficients = [coefficient for coefficient, _ in effect.terms]
-        vectors = [vector_ops.take_ranges(self.weights.read(ref), ranges) for _, ref in effect.terms]
-        trained = vector_ops.count_values(vector_ops.clip_ranges(ranges, 0, spec.trainable))
-        if effect.out == SNAPSHOT and not effect.ranges:  # or the old and the new would both be in memory
-            self.weights.refs.slots.pop(SNAPSHOT, None)
-        combined = combine(effect.rule, coefficients, vectors, trained)
-        if effect.out == OWN:
-            vector_ops.put_ranges(self._trainer.vector.flat, ranges, combined)
-        else:
-            self.weights.refs.change(effect.out, ranges, combined, spec.count)
+        self.weights.combine(effect)
         return None if effect.quiet else inputs.Combined(effect.tag)
 
     def _adopt(self, effect: effects.Adopt) -> Outcome:
@@ -416,13 +412,14 @@ class Engine:
             blob, size_bytes = self._blobs.put(parts)
             return inputs.Published(effect.tag, blob, size_bytes)
 
-        return lambda: _or_failed(effect, write)
+        return lambda: or_failed(effect, write)
 
     def _checkpoint(self, effect: effects.Checkpoint) -> Job:
         started, trainer, self._memory = self._clock(), self._trainer, effect.memory
         live, numbers = trainer.state(copies=False) if isinstance(trainer, Trainer) else trainer.state()
-        slots = {f"{_SLOT}{name}": one for name, one in self.weights.refs.slots.items() if name != SNAPSHOT}
-        fixed = slots | {name: torch.from_numpy(array) for name, array in self.shared.state().items()}
+        fixed = self._saved_slots() | {
+            name: torch.from_numpy(array) for name, array in self.shared.state().items()
+        }
         facts = CheckpointInfo(self._fingerprint, trainer.step, trainer.lr_scale, effect.memory, numbers)
         with doing("saving a checkpoint"):
             finish = self._checkpoints.begin(CheckpointState(facts, live | fixed), live.keys())
@@ -433,7 +430,10 @@ class Engine:
                 finish()
             return inputs.Saved(facts.step, self._clock() - started)
 
-        return lambda: _or_failed(effect, save)
+        return lambda: or_failed(effect, save)
+
+    def _saved_slots(self) -> dict[str, Tensor]:
+        return {f"{_SLOT}{name}": one for name, one in self.weights.refs.slots.items() if name != SNAPSHOT}
 
     def _resume(self, state: CheckpointState) -> None:
         trainer = self._trainer
@@ -447,7 +447,7 @@ class Engine:
                 self.weights.refs.put(slot, state.tensors[name].to(self.weights.home))
 
 
-def _or_failed(effect: TrainerEffect, act: Callable[[], _T]) -> _T | inputs.LearnFailed:
+def or_failed(effect: TrainerEffect, act: Callable[[], _T]) -> _T | inputs.LearnFailed:
     """Call `act`, turning an expected error into a `LearnFailed` reply."""
     try:
         return act()

@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from msgspec import Struct
 from torch import Tensor, fx, nn
+from torch.autograd.graph import saved_tensors_hooks
 from torch.func import functional_call
 from torch.fx.node import Argument, map_arg
 from torch.utils.flop_counter import FlopCounterMode
@@ -215,13 +216,13 @@ class GraphSegment(Struct):
 
 
 class LayerChain:
-    """A model's layers and the modules that compute them, for training mode only.
+    """A model's layers and the modules that compute them, in the mode that the model is in.
 
     Running all layers is bit-identical to calling the model, including random draws, gradients and
     statistics, because they share its modules and weights.
 
     Args:
-        net: in training mode, with its tensors in the vector that `spec` describes.
+        net: its tensors are in the vector that `spec` describes.
         example: the model's input for a few examples.
         opaque: why the model must stay one layer; empty if it may be split.
 
@@ -266,6 +267,11 @@ class LayerChain:
         """Each layer's output shape for the example; empty if unknown."""
         return self._measured[1]
 
+    @property
+    def saved_bytes(self) -> list[int]:
+        """The activations that each layer keeps of the example for the backward pass; empty if unknown."""
+        return self._measured[2]
+
     def run(self, x: Tensor, first: int = 0, last: int | None = None) -> Tensor:
         """Run the layers `first:last`."""
         for piece in self.pieces[first:last]:
@@ -298,37 +304,47 @@ class LayerChain:
                 return
 
     @cached_property
-    def _measured(self) -> tuple[list[int], list[torch.Size]]:
-        """Each layer's FLOPs and output shape; empty if they cannot be determined."""
+    def _measured(self) -> tuple[list[int], list[torch.Size], list[int]]:
+        """Each layer's FLOPs, output shape and saved bytes; empty if they cannot be determined."""
         if self._example is None:
-            return [], []
-        x, costs, shapes = self._example.to("meta"), [], []
+            return [], [], []
+        x, costs, shapes, sizes = self._example.to("meta"), [], [], []
         saved = AttributeSnapshot(self._net)
         try:
             with uncompiled(self._net), user_code("the model cannot run on the meta device"):
                 for at, piece in enumerate(self.pieces):
-                    x, cost = _count_flops(piece, x, at > 0)
+                    x, cost, size = _count_flops(piece, x, at > 0)
+                    sizes.append(size)
                     costs.append(cost)
                     shapes.append(x.shape)
         except P2PTrainError:
-            return [], []
+            return [], [], []
         finally:
             saved.restore()
-        return costs, shapes
+        return costs, shapes, sizes
 
 
-def _count_flops(piece: nn.Module, x: Tensor, needs_gradient: bool) -> tuple[Tensor, int]:
-    """Return a module's output and its forward and backward FLOPs."""
+def _count_flops(piece: nn.Module, x: Tensor, needs_gradient: bool) -> tuple[Tensor, int, int]:
+    """Return a module's output, its forward and backward FLOPs, and the bytes of activations between them."""
     tensors = [*piece.named_parameters(), *piece.named_buffers()]
     own = {name: torch.empty_like(one, device="meta") for name, one in tensors}
     for name, one in tensors:
         own[name].requires_grad_(one.requires_grad)
     x = x.detach().requires_grad_(needs_gradient and x.is_floating_point())
-    with FlopCounterMode(display=False) as counter:
+    saved: dict[int, Tensor] = {}
+
+    def keep(tensor: Tensor) -> Tensor:
+        base = tensor if tensor._base is None else tensor._base
+        saved[id(base)] = base
+        return tensor
+
+    with FlopCounterMode(display=False) as counter, saved_tensors_hooks(keep, lambda tensor: tensor):
         result: Tensor = functional_call(piece, own, (x,))
         if result.requires_grad:
             result.backward(torch.empty_like(result))  # type: ignore[no-untyped-call]
-    return result.detach(), counter.get_total_flops()
+    for one in own.values():
+        saved.pop(id(one), None)
+    return result.detach(), counter.get_total_flops(), sum(one.nbytes for one in saved.values())
 
 
 def _entries_by_id(net: nn.Module, spec: VectorSpec) -> dict[int, TensorSpec]:
@@ -382,7 +398,7 @@ class ModelProxy(nn.Module):
 def model_input(loss: Callable[[nn.Module, Any], Any], net: nn.Module, batch: Any) -> Tensor | None:
     """Return the tensor that a loss passes to the model, or None unless it passes exactly one.
 
-    Errors in the loss are ignored here; they surface in training.
+    Errors in the loss are ignored here, unless memory is full; they surface in training.
     """
 
     def stop(*args: Any, **kwargs: Any) -> Any:
@@ -394,8 +410,9 @@ def model_input(loss: Callable[[nn.Module, Any], Any], net: nn.Module, batch: An
     except _ModelCalled as entered:
         args, kwargs = entered.args
         return args[0] if len(args) == 1 and not kwargs and isinstance(args[0], Tensor) else None
-    except P2PTrainError:
-        return None
+    except P2PTrainError as error:
+        if isinstance(error.__cause__, torch.OutOfMemoryError):
+            raise error.__cause__ from None
     return None
 
 

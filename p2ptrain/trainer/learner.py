@@ -30,9 +30,11 @@ from p2ptrain.trainer.weights.vector import Vector
 class TrainerLike(Protocol):
     """Implemented by `Trainer`, and by `UserLoopTrainer` for custom loops."""
 
-    vector: Vector
     step: int
     lr_scale: float
+
+    @property
+    def vector(self) -> Vector: ...
 
     @property
     def samples(self) -> int: ...
@@ -93,7 +95,7 @@ class LearnerParts:
     sentence: Callable[[str], tuple[int, str]] | None = None
 
 
-def parts_of_task(setup: Setup) -> LearnerParts:
+def parts_of_task(setup: Setup, kind: type[Trainer] = Trainer) -> LearnerParts:
     """Build the task's model and load its data. See `Engine` for the errors."""
     task = find(setup.task, setup.format)
     cfg = task.configure(setup.task_config)
@@ -112,9 +114,10 @@ def parts_of_task(setup: Setup) -> LearnerParts:
         task = task if columns is None else columns.task
         with doing("reading the data"):
             splits = split(task, cfg, primary, setup, notices.append) if columns is None else columns.splits
-        trainer = Trainer(task, cfg, setup, primary, randomness, splits.training, notices.append)
-        with doing("trying the model on two examples"):
-            evaluator = Evaluator(trainer.net, task, cfg, splits.validation.take(slice(2)), trainer.manner)
+        trainer = kind(task, cfg, setup, primary, randomness, splits.training, notices.append)
+        with doing("trying the model on two examples"), trainer.whole_model():
+            probe = splits.validation.take(slice(2))
+            evaluator = Evaluator(trainer.net, task, cfg, probe, trainer.manner, trainer.evaluated_max)
         if columns is not None:
             columns.bind(trainer.net)
     if splits.training.balance is not None:
@@ -124,11 +127,11 @@ def parts_of_task(setup: Setup) -> LearnerParts:
     digest = fingerprint(task, cfg, setup.seed, trainer.vector.spec)
 
     def show(prompt: str) -> tuple[int, str]:
-        with randomness.borrowed():
+        with randomness.borrowed(), trainer.whole_model():
             return trainer.step, sample(task, cfg, trainer.net, prompt)
 
     def gallery() -> SampleReply | None:
-        with randomness.borrowed():
+        with randomness.borrowed(), trainer.whole_model():
             return gallery_reply(task, cfg, trainer.net, trainer.step)
 
     def text() -> str:

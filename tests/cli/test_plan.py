@@ -70,7 +70,7 @@ def test_what_the_user_gives_is_kept():
 
 
 def test_a_named_card_gives_the_counted_step_time():
-    """An operation count on fake tensors gave 602 and 133 ms with Muon in TF32. In bf16 it is twice as fast."""
+    """An operation count on fake tensors gave 602 and 133 ms with Muon in TF32. bf16 is twice as fast."""
     for name, step_s in (("RTX 3060", 0.602), ("RTX 4090", 0.133)):
         in_tf32 = replace(card := named_card(name), muon_flops=card.muon_flops / 2)
         assert in_tf32.step_s(SIZES["125m"], 16) == pytest.approx(step_s, rel=0.05)

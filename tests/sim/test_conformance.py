@@ -34,6 +34,7 @@ def test_requirement(strategy: str, requirement: Requirement) -> None:
 
 
 @every_strategy
+@pytest.mark.timeout(600)  # `diloco` takes 100 s of a slow core
 @pytest.mark.parametrize("reports_apart", first_of([4, 1], 1))
 def test_any_peer_may_die_after_any_message(strategy: str, reports_apart: int) -> None:
     works_by_reports = strategy in ("polytope", "restart")

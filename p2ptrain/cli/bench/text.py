@@ -215,7 +215,7 @@ def _train_daemons(members: list[LocalDaemon], steps: int, setup: Setup) -> tupl
             assert member.status is not None
             with contextlib.suppress(psutil.Error, OSError):
                 memory_bytes = max(
-                    memory_bytes, _resident_peak(member.status.trainer_pid or member.status.pid)
+                    memory_bytes, resident_peak(member.status.trainer_pid or member.status.pid)
                 )
                 home_bytes = max(home_bytes, sum(one.stat().st_size for one in member.home.rglob("*")))
         return all(_choices(one) and one.step >= first for one in members)
@@ -239,7 +239,7 @@ def _train_daemons(members: list[LocalDaemon], steps: int, setup: Setup) -> tupl
     return _mean(turns), _choices(members[0]), home_bytes
 
 
-def _resident_peak(pid: int) -> int:
+def resident_peak(pid: int) -> int:
     """Only Linux and Windows record the peak. Elsewhere, a short one may be missed."""
     with contextlib.suppress(OSError, IndexError):
         return int(Path(f"/proc/{pid}/status").read_text().split("VmHWM:")[1].split()[0]) * 1024

@@ -7,6 +7,8 @@ evaluates the result. The next round starts from it, with every member moved on 
 fails, its pipeline stops at that step: the others submit what they have, its layers stay as they were, and
 the next round runs without it. If the coordinator fails, another member takes over.
 
+With `split`, a member holds only its stage in memory, and the whole model only on disk.
+
 Gradients are not delayed. Up to rounding, a pipeline takes the same steps as one peer with all layers, and n
 peers wait 2 (n - 1) latencies per step. Delayed gradients would wait less but lose accuracy: on MNIST, 0.953
 at 8 steps of delay and 0.90 to 0.92 at 40 (measured). Source: GPipe, 1811.06965.
@@ -31,7 +33,7 @@ from p2ptrain.protocol.effects import (
 )
 from p2ptrain.protocol.messages import Message, Offer
 from p2ptrain.protocol.types import OWN, BlobId, Seconds
-from p2ptrain.strategies.pipeline.coordinator import BAD, DEADLINE_S, NEW, CoordinatorLink, is_within
+from p2ptrain.strategies.pipeline.coordinator import BAD, NEW, CoordinatorLink, is_within, longest_round_s
 from p2ptrain.strategies.pipeline.protocol import Config, Elsewhere, Ready, Round, StageJob
 from p2ptrain.strategies.pipeline.stage_assignment import pace_of
 from p2ptrain.strategy import progress
@@ -97,6 +99,7 @@ class Strategy(BaseStrategy[Phase]):
         self._base: Offer | None = None
         self._incoming: Offer | None = None
         self._failures = self._refused = self._round = 0
+        self._room = self._model_bytes = 0
         self._tag = RequestTags()
         self._part: StageJob | None = None
         self._pace: Seconds = 0.0
@@ -108,8 +111,9 @@ class Strategy(BaseStrategy[Phase]):
     def start(self, ctx: Context, ready: inputs.TrainerReady) -> list[Effect]:
         self._own.resume(ctx, ready)
         self._layers = ready.layers or (inputs.Layer((), 1.0),)
-        self._link = CoordinatorLink(self._config, self._layers)
-        self._ready = Ready(0, step=self._own.step)
+        self._link = CoordinatorLink(self._config, self._layers, ready.layer_bytes)
+        self._room, self._model_bytes = ready.room, sum(ready.layer_bytes)
+        self._ready = Ready(0, step=self._own.step, room=ready.room)
         return [*self._become_idle(ctx), *self._follow_plans(ctx)]
 
     def activity(self) -> str:
@@ -117,6 +121,9 @@ class Strategy(BaseStrategy[Phase]):
         doing = str(self._phase)
         if self._phase is Phase.STAGE:
             doing = f"training layers {first + 1} to {last} of {len(self._layers)}"
+        elif self._lacks_members:
+            share = self._room / self._model_bytes
+            doing = f"waiting for more members: {share:.0%} of the model fits into memory"
         return doing if self._link.coordinator is None else f"{doing}, and coordinating"
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
@@ -159,6 +166,15 @@ class Strategy(BaseStrategy[Phase]):
     def _is_idle(self) -> bool:
         return self._phase in (Phase.ASK, Phase.LAST)
 
+    @property
+    def _fits_alone(self) -> bool:
+        return self._room >= self._model_bytes
+
+    @property
+    def _lacks_members(self) -> bool:
+        is_stuck = self._phase is Phase.ASK and self._plan is not None and not self._plan.lines
+        return is_stuck and not self._fits_alone
+
     def _ask(self, ctx: Context) -> list[Effect]:
         """Run the election, and keep reporting as idle until there is work."""
         wait_s, link = self._config.ask_again_s, self._link
@@ -166,22 +182,28 @@ class Strategy(BaseStrategy[Phase]):
             link.coordinator = None
             return [SetTimer("ask", wait_s)]
         effects = link.go_on(ctx)
+        has_ended = self._lacks_members and not all(map(ctx.still_trains, ctx.trusted_partners()))
+        if has_ended and self._plan is not None and self._plan is link.plan:
+            self._advance(STEPS_DONE)  # too few are left for the steps that this member has missed
+            self._idle_since = ctx.now
+            effects += self._follow(ctx, self._plan)
         if self._failures:
             effects += self._fetch(ctx)
         if self._is_idle or link.coordinator is not None:
             effects += link.watch(ctx, self._ready)
         if self._is_idle:
             effects += link.report(ctx, self._ready)
-        if self._phase is Phase.LAST and ctx.now - self._idle_since > DEADLINE_S[1]:
+        if self._phase is Phase.LAST and ctx.now - self._idle_since > longest_round_s(self._config):
             effects += self._own.look("last")
         responsive = link.coordinator is None and link.is_responsive(ctx.now, POLL_FACTOR * wait_s)
         return [*effects, SetTimer("ask", wait_s * (POLL_FACTOR if responsive else 1))]
 
     def _follow_plans(self, ctx: Context) -> list[Effect]:
         """Follow the newest plan."""
-        if self._phase is Phase.ASK and self._refused >= REFUSALS_MAX:
+        can_go_alone = self._phase is Phase.ASK and self._fits_alone
+        if can_go_alone and self._refused >= REFUSALS_MAX:
             return self._train_alone(ctx, "repeated bad weights")
-        if self._phase is Phase.ASK and not self._link.election.is_fit and ctx.is_alone():
+        if can_go_alone and not self._link.election.is_fit and ctx.is_alone():
             return self._train_alone(ctx, "alone and unable to publish")
         effects: list[Effect] = []
         while self._link.plan is not None and self._link.plan is not self._plan:
@@ -304,7 +326,9 @@ class Strategy(BaseStrategy[Phase]):
     def _prepare_report(self, taken: int = 0) -> None:
         """Prepare the report on this round, in which `taken` steps were completed."""
         base, size_bytes = (self._base.blob, self._base.size_bytes) if self._base else (None, 0)
-        self._ready = Ready(0, self._round, self._own.step, base, size_bytes, taken, self._pace)
+        self._ready = Ready(
+            0, self._round, self._own.step, base, size_bytes, taken, self._pace, room=self._room
+        )
 
     # -- training the stage ------------------------------------------------------------------------
 
@@ -319,7 +343,7 @@ class Strategy(BaseStrategy[Phase]):
         late_s = max(
             RENDEZVOUS_FACTOR * (ctx.now - self._planned), self._rendezvous_share * fetch_s(size_bytes)
         )
-        return [self._stage(self._config.silence_s + min(late_s, DEADLINE_S[1]))]
+        return [self._stage(self._config.silence_s + min(late_s, longest_round_s(self._config)))]
 
     def _stage(self, meet_s: Seconds) -> Train | Stage:
         """Request the steps. A single stage trains normally, so the model need not be divisible."""
@@ -341,6 +365,7 @@ class Strategy(BaseStrategy[Phase]):
 
     def _on_staged(self, ctx: Context, event: inputs.Staged) -> list[Effect]:
         self._own.take(event)
+        self._room = event.room or self._room
         self._prepare_report()
         notes: list[Effect] = []
         if event.reason:
@@ -354,6 +379,9 @@ class Strategy(BaseStrategy[Phase]):
         self._pace = pace_of(self._layers, self._block, event) or self._pace
         self._prepare_report(taken=event.taken)
         self._must_reset = False
+        if event.validation is not None and self._own.keep.offer is not None:  # which alone can meet a target
+            self._own.loss, self._own.accuracy = event.validation, event.accuracy
+            notes += self._own.tell()
         self._advance("steps taken")
         self._piece = self._piece_loss = None
         tag, ranges = self._tag("piece"), ranges_of(self._layers, self._block)

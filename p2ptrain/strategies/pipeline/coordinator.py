@@ -5,6 +5,7 @@ published as the start of the next round. One message describes a whole round, s
 """
 
 import math
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 
@@ -13,7 +14,7 @@ from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, Layer, Lea
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Seconds
 from p2ptrain.strategies.pipeline.protocol import PIPELINES_MAX, Config, Elsewhere, Ready, Round
-from p2ptrain.strategies.pipeline.stage_assignment import IdlePeer, assign_stages
+from p2ptrain.strategies.pipeline.stage_assignment import IdlePeer, Pipeline, assign_stages
 from p2ptrain.strategy.bookkeeping import offer_of, offered
 from p2ptrain.strategy.catch_up import ROUND_MAX
 from p2ptrain.strategy.contract import Context, Event
@@ -34,6 +35,9 @@ NEW = (1.1, 0.02)
 DEADLINE_S = (60.0, 600.0)
 """The bounds of a round's deadline (guess)."""
 
+SPLIT_ROUND_S = 4 * 3600.0
+"""The upper bound for a split model, whose weights alone can take half an hour on a home line."""
+
 SLACK = 3.0
 """The deadline is at least this multiple of the expected compute time (guess)."""
 
@@ -46,10 +50,18 @@ TIMEOUT_S = 15.0
 """The coordinator's timeout. It covers 15 requests, of which half may be lost (guess)."""
 
 
+def longest_round_s(config: Config) -> Seconds:
+    return SPLIT_ROUND_S if config.split else DEADLINE_S[1]
+
+
 def is_within(now: float, best: float, limit: tuple[float, float]) -> bool:
     """Return whether a loss is finite and within a limit of the best, if that is known."""
     most = limit[0] * abs(best) + limit[1] if math.isfinite(best) else math.inf
     return math.isfinite(now) and now <= most
+
+
+def _work(lines: Sequence[Pipeline]) -> float:
+    return max((line.steps / len(line.places) for line in lines), default=0.0)
 
 
 class PipelineCoordinator:
@@ -59,11 +71,13 @@ class PipelineCoordinator:
     cannot_write: publishing failed, so another member must coordinate.
     """
 
-    def __init__(self, config: Config, layers: tuple[Layer, ...], now: Seconds, term: int) -> None:
+    def __init__(
+        self, config: Config, layers: tuple[Layer, ...], now: Seconds, term: int, sizes: tuple[int, ...] = ()
+    ) -> None:
         self.plan: Round | None = None
         self.cannot_write = False
         self._config, self._layers, self._term = config, layers, term
-        self._costs = [layer.cost for layer in layers]
+        self._costs, self._sizes = [layer.cost for layer in layers], sizes
         self._ready: dict[PeerId, Ready] = {}
         self._counted: dict[PeerId, None] = {}
         self._base: Offer | None = None
@@ -73,7 +87,7 @@ class PipelineCoordinator:
         self._downloads: DownloadQueue[BlockUpdate] = DownloadQueue()
         self._writing = False
         self._loss = math.inf
-        self._deadline = AdaptiveDeadline(*DEADLINE_S)
+        self._deadline = AdaptiveDeadline(DEADLINE_S[0], longest_round_s(config))
         self._since = now
         self._delayed_until = now
 
@@ -142,7 +156,7 @@ class PipelineCoordinator:
         lines = self.plan.lines if self.plan else ()
         paces = {peer: ready.pace for peer, ready in self._ready.items()}
         times = (line.steps * max(paces.get(place.peer, 0.0) for place in line.places) for line in lines)
-        return min(max(times, default=0.0), DEADLINE_S[1])
+        return min(max(times, default=0.0), longest_round_s(self._config))
 
     def _delay(self, ctx: Context) -> None:
         self._merge, self._delayed_until = None, ctx.now + self._config.ask_again_s
@@ -180,20 +194,24 @@ class PipelineCoordinator:
         return [ctx.fetch(peer, self._asked)]
 
     def _begin(self, ctx: Context) -> list[Effect]:
-        """Arrange the idle members into pipelines. If none has steps left, announce an empty plan."""
+        """Arrange the idle members into pipelines. If there can be none, announce an empty plan."""
         steps, before, base = ctx.manifest.steps, self.plan, self._base
         assert base is not None
         workers = [
-            IdlePeer(peer, (steps or ROUND_MAX) - ready.step, max(ready.pace, 0.0))
+            IdlePeer(peer, (steps or ROUND_MAX) - ready.step, max(ready.pace, 0.0), ready.room)
             for peer, ready in sorted(self._ready.items())
             if ctx.can_take_part(peer) and not 0 < steps <= ready.step
         ]
-        if not workers and before is not None and not before.lines:
-            return []
         rounds = [ready.round for ready in self._ready.values()]
         number = max([*rounds, before.round if before else 0])
         round_steps = ctx.pacing.round_steps(ctx, self._config.round_steps)
-        lines = assign_stages(workers[:PIPELINES_MAX], self._costs, self._config.stages, round_steps, number)
+        lines = assign_stages(
+            workers[:PIPELINES_MAX], self._costs, self._config.stages, round_steps, number, self._sizes
+        )
+        if not lines and before is not None and not before.lines:
+            return []
+        if self._config.split and before is not None and _work(lines) > _work(before.lines):
+            self._deadline = AdaptiveDeadline(DEADLINE_S[0], SPLIT_ROUND_S)  # earlier rounds were shorter
         number = min(number + 1, ROUND_MAX)
         return self._open(ctx, Round(self._term, number, base.blob, base.size_bytes, tuple(lines)))
 
@@ -274,11 +292,11 @@ class CoordinatorLink:
     coordinator: set while this node coordinates.
     """
 
-    def __init__(self, config: Config, layers: tuple[Layer, ...]) -> None:
+    def __init__(self, config: Config, layers: tuple[Layer, ...], sizes: tuple[int, ...] = ()) -> None:
         self.plan: Round | None = None
         self.coordinator: PipelineCoordinator | None = None
         self.election = LeaderElection()
-        self._config, self._layers = config, layers
+        self._config, self._layers, self._sizes = config, layers, sizes
         self._answered = False  # since this member became idle
 
     @property
@@ -301,7 +319,9 @@ class CoordinatorLink:
         if not election.watch(ctx, TIMEOUT_S, lambda peer: peer != ctx.me or election.is_fit):
             self.coordinator = None
         elif self.coordinator is None:
-            self.coordinator = PipelineCoordinator(self._config, self._layers, ctx.now, election.term)
+            self.coordinator = PipelineCoordinator(
+                self._config, self._layers, ctx.now, election.term, self._sizes
+            )
             if self.plan is not None and self.plan.base == ready.base:  # already checked and adopted
                 effects = self.coordinator.resume(ctx, self.plan)
             else:  # any partner that knows a later term redirects this node

@@ -13,7 +13,7 @@ from p2ptrain.strategies.pipeline.stage_assignment import STAGES_MAX, Pipeline
 from p2ptrain.strategy.finalisation import Positive, PositiveInt
 from p2ptrain.strategy.layer_blocks import Block, BlockConfig
 
-PIPELINES_MAX = 512
+PIPELINES_MAX, MICRO_MAX = 512, 256
 
 Size = Annotated[int, Meta(ge=0, le=limits.BLOB_BYTES_MAX)]
 
@@ -21,18 +21,20 @@ Size = Annotated[int, Meta(ge=0, le=limits.BLOB_BYTES_MAX)]
 class Config(BlockConfig, frozen=True, kw_only=True):
     """Settings shared by the whole swarm. Defaults are guesses, except those taken from other strategies.
 
-    stages: the most peers in a pipeline; each adds two latencies to every step.
+    stages: the most peers in a pipeline, unless memory needs more; each adds two latencies to every step.
     round_steps: optimiser steps per round, after which all layers are merged.
     micro: micro-batches per batch; more of them reduce idle time.
     codec: the format of activations and gradients; bf16 takes half the bytes of f32, int8 a quarter.
     silence_s: the timeout for a silent peer in a pipeline.
+    split: members hold only their stage in memory. `swarm create` chooses this from 10 million parameters.
     """
 
     stages: Annotated[int, Meta(ge=1, le=STAGES_MAX)] = 2
     round_steps: PositiveInt = 50
-    micro: Annotated[int, Meta(ge=1, le=256)] = 4
+    micro: Annotated[int, Meta(ge=1, le=MICRO_MAX)] = 4
     codec: Literal["f32", "bf16", "int8"] = "bf16"
     silence_s: Positive = 5.0
+    split: bool = False
 
 
 class StageJob(Struct, frozen=True):
@@ -77,6 +79,7 @@ class Ready(Message, frozen=True):
     taken: its steps in that round.
     pace: its seconds per step with all layers; 0 if unknown.
     piece, piece_bytes, loss: its trained layers, and the loss of the model with them.
+    room: its bytes of memory for a stage; 0 if it holds the whole model.
     """
 
     term: Natural
@@ -89,6 +92,7 @@ class Ready(Message, frozen=True):
     piece: BlobName | None = None
     piece_bytes: Size = 0
     loss: Number = 0.0
+    room: Natural = 0
 
 
 class Elsewhere(Message, frozen=True):

@@ -112,6 +112,7 @@ class Setup(PartitionPlan, frozen=True, forbid_unknown_fields=True, kw_only=True
     data: dataset folders (see `data/folders.py`); empty to use the environment.
     file_folder: see `swarm_files.py`.
     own_data: the user's file or folder for this swarm.
+    split: hold only a pipeline's stage in memory, for this many micro-batches a step; 0 holds all layers.
     """
 
     task: str
@@ -136,6 +137,7 @@ class Setup(PartitionPlan, frozen=True, forbid_unknown_fields=True, kw_only=True
     checkpoint_folder: str = ""
     file_folder: str = ""
     own_data: str = ""
+    split: Natural = 0
 
     @classmethod
     def of(cls, manifest: Manifest, **local: Any) -> "Setup":

@@ -33,6 +33,7 @@ from p2ptrain.trainer.process.messages import ignore_signals, take_pipes
 from p2ptrain.trainer.result import sample_reply
 from p2ptrain.trainer.shards import supply
 from p2ptrain.trainer.shared.weights import IMMEDIATE, STATELESS, SharedWeights
+from p2ptrain.trainer.split.engine import SplitEngine
 from p2ptrain.trainer.training.micro_batches import MemoryLimitError, is_out_of_memory, limit_gpu_memory
 from p2ptrain.trainer.training.pipeline_stage import PipelineStage
 from p2ptrain.trainer.weights.blobs import FolderBlobs
@@ -147,10 +148,11 @@ class TrainerWorker:
         self._framer: StageFramer | None = None
         self._link = supply.daemon = supply.DaemonLink(send)
         threading.Thread(target=self._read, daemon=True).start()  # the first step may need a shard
-        self._engine = Engine(
+        checkpoints = FolderCheckpoints(Path(setup.checkpoint_folder))
+        self._engine = (SplitEngine if setup.split else Engine)(
             setup,
             FolderBlobs(Path(setup.blob_folder), send),
-            FolderCheckpoints(Path(setup.checkpoint_folder)),
+            checkpoints,
             share=partial(SharedWeights.beside, Path(setup.blob_folder)),
         )
 
@@ -210,6 +212,7 @@ class TrainerWorker:
             self._send(message)
         if stage.answer is not None:
             self._engine.part = self._framer = None
+            self._send_notices()
 
     def _train(self) -> None:
         if self._engine.part is not None:

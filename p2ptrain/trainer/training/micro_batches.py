@@ -107,6 +107,7 @@ class MicroBatches:
 
     Attributes:
         count_min: the fewest that the task allows.
+        normalises: whether the model has batch norm.
         failures: how often memory has run out.
         release: called then, to free anything held for whole batches.
         economise: the last resort, when the smallest micro-batch does not fit. Returns whether it can help.
@@ -120,13 +121,13 @@ class MicroBatches:
         self._notify = notify
         self.release: Callable[[], None] = lambda: None
         self.economise: Callable[[], bool] = lambda: False
-        self._normalises = any(isinstance(module, _BatchNorm) for module in net.modules())
+        self.normalises = any(isinstance(module, _BatchNorm) for module in net.modules())
         self.count = self.count_min = self.at_most(count)
         self.failures = 0
 
     @property
     def count_max(self) -> int:
-        return max(1, self._batch_size // EXAMPLES_MIN) if self._normalises else self._batch_size
+        return max(1, self._batch_size // EXAMPLES_MIN) if self.normalises else self._batch_size
 
     def start_small(self, context: int) -> None:
         """Begin with `FIRST_TOKENS`, given the tokens of an example. A whole batch may be far too large."""
@@ -134,17 +135,17 @@ class MicroBatches:
 
     def at_most(self, count: int) -> int:
         """Cap `count` so that batch norm gets two examples per micro-batch."""
-        return min(count, self.count_max) if self._normalises else count
+        return min(count, self.count_max) if self.normalises else count
 
     def least(self, devices: int) -> int:
         """Return the smallest batch that works, which is never more than the task's."""
-        return min(self._batch_size, EXAMPLES_MIN * devices) if self._normalises else 1
+        return min(self._batch_size, EXAMPLES_MIN * devices) if self.normalises else 1
 
     def split(self, share: Tensor, count: int, size: int) -> tuple[Tensor, ...]:
         """Split a device's share of `size` examples as finely as `count` splits the task's batch."""
         if size != self._batch_size:
             count = -(-count * size // self._batch_size)
-            count = min(count, len(share) // EXAMPLES_MIN) if self._normalises else count
+            count = min(count, len(share) // EXAMPLES_MIN) if self.normalises else count
         return split_batch(share, count)
 
     def run_with_retry(self, work: Callable[[int], T]) -> T:
@@ -167,7 +168,7 @@ class MicroBatches:
         """Set the number of micro-batches and tell the user why."""
         self.count = min(count, self.count_max)
         size = -(-self._batch_size // self.count)
-        seen = f"; batch norm sees {size} examples at once" if self._normalises else ""
+        seen = f"; batch norm sees {size} examples at once" if self.normalises else ""
         self._notify(f"batches of {self._batch_size} in {self.count} micro-batches: {reason}{seen}")
 
 

@@ -9,6 +9,7 @@ from zlib import crc32
 import torch
 from torch import Tensor, nn, optim
 
+from p2ptrain.compat import keep_moved_names
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.trainer import recipe as recipes
 from p2ptrain.trainer.recipe import Recipe
@@ -53,12 +54,7 @@ def build(
     An elementwise optimiser gets slices of the flat vector, split at `borders`, instead of single tensors.
     The result is the same, but Adam on 20 narrow layers takes 74 us instead of 646 (measured, one thread).
     """
-    _avoid_compiler_import()
-    optimizer = (
-        task.optimizer(net, cfg) if task.optimizer is not None else _from_recipe(recipes.of(task, cfg), net)
-    )
-    if type(optimizer) is Muon:
-        optimizer.is_quick = getattr(cfg, "has_quick_muon", False)
+    optimizer = per_tensor(task, cfg, net)
     if type(optimizer) not in _ELEMENTWISE:
         return optimizer
     groups = [
@@ -66,6 +62,17 @@ def build(
     ]
     remade: optim.Optimizer = type(optimizer)(groups)  # type: ignore[call-arg]  # all have defaults
     return remade
+
+
+def per_tensor(task: Task, cfg: Any, net: nn.Module) -> optim.Optimizer:
+    """Like `build`, for the model's own tensors."""
+    _avoid_compiler_import()
+    optimizer = (
+        task.optimizer(net, cfg) if task.optimizer is not None else _from_recipe(recipes.of(task, cfg), net)
+    )
+    if type(optimizer) is Muon:
+        optimizer.is_quick = getattr(cfg, "has_quick_muon", False)
+    return optimizer
 
 
 def _avoid_compiler_import() -> None:
@@ -179,7 +186,13 @@ def state(
     return tensors, scalars
 
 
-def restore(optimizer: optim.Optimizer, tensors: Mapping[str, Tensor], scalars: Mapping[str, Number]) -> None:
+def restore(
+    optimizer: optim.Optimizer,
+    tensors: Mapping[str, Tensor],
+    scalars: Mapping[str, Number],
+    *,
+    copies: bool = True,
+) -> None:
     """Load what `state` returned. Does nothing if the optimiser's type or parameters differ."""
     kinds = {name: layout for name, layout in scalars.items() if name.startswith(_KIND)}
     if kinds and kinds.get(_KIND + type(optimizer).__name__) not in (_layout(optimizer), True):
@@ -191,7 +204,7 @@ def restore(optimizer: optim.Optimizer, tensors: Mapping[str, Tensor], scalars: 
         if prefix.startswith(_GROUP):
             groups[int(prefix.removeprefix(_GROUP))][name] = value
         elif key not in kinds:
-            own = value.clone() if isinstance(value, Tensor) else value
+            own = value.clone() if isinstance(value, Tensor) and copies else value
             saved.setdefault(int(prefix), {})[name] = own
     optimizer.load_state_dict({"state": saved, "param_groups": groups})
     if type(optimizer) in _ELEMENTWISE:
@@ -212,3 +225,6 @@ def _scalars_to_cpu(optimizer: optim.Optimizer, saved: dict[int, dict[str, Any]]
             values = saved.get(index, {})
             counts = {name: v.cpu() for name, v in values.items() if isinstance(v, Tensor) and v.ndim == 0}
             optimizer.state[parameter].update(counts)
+
+
+keep_moved_names(__name__)

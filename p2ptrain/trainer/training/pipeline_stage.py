@@ -49,6 +49,9 @@ encode_frame = msgspec.msgpack.encode
 
 TEMPLATE_EXAMPLES = 2
 
+IN_FLIGHT_MAX = 8
+"""Micro-batches that wait for their gradient: one for each stage of the longest pipeline."""
+
 FRAME_BYTES_MAX = 256 * MIB
 """The limit for activations of unknown shape (guess)."""
 
@@ -225,11 +228,13 @@ class PipelineStage:
         classes = chain.shapes[-1][-1] if chain.shapes else 0
         self._unpacker = BatchUnpacker(self._template, classes)
         self._seconds: Seconds = 0.0
+        self._count_max = effect.micro
         self._begin_step()
 
     @property
     def has_work(self) -> bool:
-        return self.answer is None and any([*self._inbox.values(), self._batches])
+        has_room = len(self._pending) < min(self._effect.micro, IN_FLIGHT_MAX)
+        return self.answer is None and (any(self._inbox.values()) or (bool(self._batches) and has_room))
 
     def receive(self, side: PipelineSide, frame: bytes) -> None:
         """Queue a neighbour's frame. Sending more than one step's worth ends the stage."""
@@ -293,12 +298,15 @@ class PipelineStage:
         self._count = -1
         self._batches: deque[tuple[int, Any, float]] = deque()
         if self.taken == self._effect.steps:
-            return self._finish("", None)
+            return self._after_steps()
         self._trainer.begin_step()
         if self._is_first:
             pieces = self._trainer.micro_batches(self._effect.micro)
             self._count = len(pieces)
             self._batches += [(index, *piece) for index, piece in enumerate(pieces)]
+
+    def _after_steps(self) -> None:
+        self._finish("", None)
 
     def _end_step(self) -> None:
         if not math.isfinite(self.loss_sum):
@@ -341,7 +349,7 @@ class PipelineStage:
         if not isinstance(frame, ForwardFrame) or (frame.step, frame.index) != (self.taken, self._next):
             raise WeightsError("a frame out of order")
         count = frame.count if self._next == 0 else self._count
-        if frame.count != count or not frame.index < count <= self._effect.micro:
+        if frame.count != count or not frame.index < count <= self._count_max:
             raise WeightsError("more micro-batches than agreed")
         self._check_shape(frame.shape)
         stage_input = decode_tensor(frame.numbers, frame.shape, self._codec, self._trainer.vector.flat.device)
@@ -382,8 +390,7 @@ class PipelineStage:
         loss.backward()  # type: ignore[no-untyped-call]
         self._send_backward(index, stage_input, float(loss.detach()))
 
-    def _backward(self, data: bytes) -> None:
-        """Backpropagate the next stage's gradient through the local layers."""
+    def _answered(self, data: bytes) -> tuple[BackwardFrame, PendingMicroBatch]:
         frame = decode_frame(data)
         if (
             not isinstance(frame, BackwardFrame)
@@ -391,7 +398,11 @@ class PipelineStage:
             or frame.index not in self._pending
         ):
             raise WeightsError("an unexpected gradient")
-        pending = self._pending.pop(frame.index)
+        return frame, self._pending.pop(frame.index)
+
+    def _backward(self, data: bytes) -> None:
+        """Backpropagate the next stage's gradient through the local layers."""
+        frame, pending = self._answered(data)
         if frame.shape != tuple(pending.output.shape):
             raise WeightsError(f"a gradient of shape {frame.shape} instead of {tuple(pending.output.shape)}")
         if not math.isfinite(frame.loss):

@@ -1,7 +1,7 @@
 """The training step, which depends only on the weights, the optimiser's state and the position."""
 
 from collections.abc import Callable, Mapping
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property, partial
 from typing import Any
 
@@ -101,9 +101,7 @@ class Trainer:
         self.assigned = None if is_own else assigned_data(examples, setup.seed, size)
         randomness.reseed(derive_seed("start", setup.seed))
         with doing("building the model"), room_for(device, setup):
-            self.net = task.model(cfg).to(device)
-        self.net.train()
-        self.vector = Vector(self.net, with_frozen=setup.format == 1)
+            self.net, self.vector = self._build(device)
         self.manner = compute_mode(device, self.net, setup.precision)
         self.pieces = MicroBatches(self._recipe.accumulate, self._order.batch_size, self.net, device, notify)
         self.find_gradient: FindGradient = self.add_gradient
@@ -126,6 +124,26 @@ class Trainer:
         )
         self._rule = StepRule(self.vector)
         self.reset_optimizer()
+
+    def _build(self, device: torch.device) -> tuple[nn.Module, Vector]:
+        net = self._task.model(self._cfg).to(device)
+        net.train()  # which may freeze parameters
+        return net, Vector(net, with_frozen=self._setup.format == 1)
+
+    def _build_optimizer(self) -> torch.optim.Optimizer:
+        return optimizers.build(self._task, self._cfg, self.net, self.vector)
+
+    def _restore_optimizer(self, tensors: Mapping[str, Tensor], scalars: dict[str, Number]) -> None:
+        optimizers.restore(self._optimizer, tensors, scalars)
+
+    def whole_model(self) -> AbstractContextManager[None]:
+        """Let `net` be called without gradients, even if it is split."""
+        return nullcontext()
+
+    @property
+    def evaluated_max(self) -> int:
+        """The most examples to evaluate at once; 0 for any number."""
+        return 0
 
     @cached_property
     def chain(self) -> LayerChain:
@@ -191,8 +209,6 @@ class Trainer:
             while not self.group.reduce(self.vector.gradient, loss):
                 loss = self.pieces.run_with_retry(self._find_gradient)
         self.vector.settle()
-        if type(self._optimizer) is Muon:  # fp16 has too little range for it
-            self._optimizer.dtype = torch.bfloat16 if self.manner.bf16 else torch.float32
         rule.add_pull()
         self._use_gradient(rule.step if isinstance(rule, LayerRule) else self.use_optimizer)
         rule.add_shift()
@@ -276,13 +292,15 @@ class Trainer:
         return Vector(self._task.model(self._cfg), gradients=False, with_frozen=self._setup.format == 1)
 
     def reset_optimizer(self) -> None:
-        self._optimizer = optimizers.build(self._task, self._cfg, self.net, self.vector)
+        self._optimizer = self._build_optimizer()
         self._rates = optimizers.rates(self._optimizer)
         self._slow = learning_rate.SlowMomentum(self.vector.flat[: self.vector.spec.trainable])
         self.blocks.reset_optimizer()
 
     def use_optimizer(self, rate: float) -> None:
         """Update all weights. `rate` scales the learning rate."""
+        if type(self._optimizer) is Muon:  # fp16 has too little range for it
+            self._optimizer.dtype = torch.bfloat16 if self.manner.bf16 else torch.float32
         if self.request.members:
             return learning_rate.take_inner_step(self._optimizer, self._rates, rate)
         gain = self.request.gain or 1.0
@@ -307,7 +325,7 @@ class Trainer:
         self._slow.restore(tensors)
         self._surplus = int(tensors.get(SURPLUS, 0))
         own = {name: number for name, number in scalars.items() if not name.startswith(PREFIX)}
-        optimizers.restore(self._optimizer, strip_prefix("optimizer/", tensors), own)
+        self._restore_optimizer(strip_prefix("optimizer/", tensors), own)
         self.blocks.restore(tensors, scalars)
 
     def capture(self) -> None:

@@ -3,7 +3,7 @@
 import mmap
 import os
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import Protocol
@@ -27,7 +27,7 @@ class BlobMissingError(WeightsError):
 class BlobStorage(Protocol):
     """A content-addressed store."""
 
-    def put(self, pieces: Sequence[Buffer]) -> tuple[BlobId, int]:
+    def put(self, pieces: Iterable[Buffer]) -> tuple[BlobId, int]:
         """Store the concatenated pieces and return their id and size. Raises WeightsError on failure."""
 
     def open(self, blob: BlobId) -> AbstractContextManager[memoryview]:
@@ -41,7 +41,7 @@ class MemoryBlobs:
     def __init__(self) -> None:
         self._held: dict[BlobId, bytes] = {}
 
-    def put(self, pieces: Sequence[Buffer]) -> tuple[BlobId, int]:
+    def put(self, pieces: Iterable[Buffer]) -> tuple[BlobId, int]:
         data = b"".join(pieces)
         blob = hash_blob(data)
         self._held[blob] = data
@@ -72,7 +72,7 @@ class FolderBlobs:
         for leftover in folder.glob(f"*{_PART}"):
             leftover.unlink(missing_ok=True)
 
-    def put(self, pieces: Sequence[Buffer]) -> tuple[BlobId, int]:
+    def put(self, pieces: Iterable[Buffer]) -> tuple[BlobId, int]:
         part = self._folder / f"{os.getpid()}{_PART}"
         try:
             with part.open("wb+") as file:

@@ -3,18 +3,15 @@
 import math
 from collections.abc import Callable
 
-import torch
 from torch import Tensor
 
 from p2ptrain.protocol.effects import Evaluate
 from p2ptrain.protocol.types import OWN
-from p2ptrain.trainer.weights import packing
+from p2ptrain.trainer.weights import disk, packing
 from p2ptrain.trainer.weights import vector as vector_ops
 from p2ptrain.trainer.weights.evaluate import Score
 from p2ptrain.trainer.weights.store import WeightStore
 from p2ptrain.trainer.weights.vector import Vector
-
-AT_ONCE = 1 << 22
 
 
 def compare(
@@ -33,12 +30,12 @@ def compare(
             vector.load(values)
             scores.append(score())
             first = values if first is None else first
-            distances.append(_distance(values, first))
+            distances.append(distance(values, first))
     finally:
         vector.load(own)
     return scores, distances
 
 
-def _distance(one: Tensor, other: Tensor) -> float:
-    parts = zip(torch.split(one, AT_ONCE), torch.split(other, AT_ONCE), strict=True)
+def distance(one: Tensor, other: Tensor) -> float:
+    parts = disk.chunks(one, other)
     return math.hypot(*(packing.norm(ours - theirs.to(ours.device)) for ours, theirs in parts))

@@ -58,7 +58,13 @@ class Evaluator:
     """
 
     def __init__(
-        self, net: nn.Module, task: Task, cfg: Any, probe: Any, mode: ComputeMode | None = None
+        self,
+        net: nn.Module,
+        task: Task,
+        cfg: Any,
+        probe: Any,
+        mode: ComputeMode | None = None,
+        batch_max: int = 0,
     ) -> None:
         self._net, self._task, self._cfg = net, task, cfg
         self._mode = mode or ComputeMode(torch.device("cpu"))
@@ -66,6 +72,7 @@ class Evaluator:
         with evaluating(net):
             loss, _ = self._results(probe)
         self._batch_size = getattr(cfg, "evaluated_at_once", 0) or (BATCH_LARGE if loss.ndim else BATCH_SMALL)
+        self._batch_size = min(self._batch_size, batch_max or self._batch_size)
 
     def score(self, examples: Selection) -> Score:
         """Evaluate on at least one example. Halves the batch size for good if memory runs out."""

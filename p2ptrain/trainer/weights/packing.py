@@ -28,7 +28,7 @@ from p2ptrain.protocol.errors import ManifestError, WeightsError
 from p2ptrain.protocol.manifest import AUTO
 from p2ptrain.protocol.types import BlobId, Ranges, Ref
 from p2ptrain.trainer.swarm_files import reference_of
-from p2ptrain.trainer.weights import codecs
+from p2ptrain.trainer.weights import codecs, disk
 from p2ptrain.trainer.weights.blobs import BlobMissingError, Buffer
 from p2ptrain.trainer.weights.codecs import CODECS, Codec
 from p2ptrain.trainer.weights.vector import (
@@ -137,16 +137,16 @@ def encode(
     if base is None and not (encoding.whole or sparse):
         raise WeightsError(f"`{codec}` can only encode deltas", "name the base of the delta")
     begin = header(spec, codec, None if base is None else base.blob, ranges)
-    trained_ranges, fixed_ranges = _split(spec, ranges)
+    trained_ranges, fixed_ranges = split_ranges(spec, ranges)
     trained, fixed = take_ranges(vector, trained_ranges), take_ranges(vector, fixed_ranges)
     if base is not None:
         trained = trained - take_ranges(base.vector, trained_ranges).to(trained.device)
     if not math.isfinite(norm(fixed)):
-        raise _diverged()
+        raise diverged()
     try:
         data = encoding.encode(trained.contiguous()) if len(trained) else trained
     except WeightsError:
-        raise _diverged() from None
+        raise diverged() from None
     return begin, raw_bytes(fixed), raw_bytes(data)
 
 
@@ -189,20 +189,15 @@ def decode(
     expects = codec == AUTO or (encoding.whole if kind.ranges else kind.codec in (codec, EXACT))
     if (find is None and base is not None) or (base is None and not expects):
         raise WeightsError(f"unexpected {'delta' if base else 'weights'} with the codec `{kind.codec}`")
-    expected = header(spec, *kind)
-    size_bytes = len(expected) + _body_bytes(spec, encoding, kind.ranges)
-    if len(data) != size_bytes:
-        raise WeightsError(f"weights of {len(data)} bytes instead of {size_bytes}")
-    if bytes(data[: len(expected)]) != expected:
-        raise WeightsError("weights of another model, or in another format")
-    trained_ranges, fixed_ranges = _split(spec, kind.ranges)
-    at = len(expected) + 4 * count_values(fixed_ranges)
-    fixed = _tensor(data[len(expected) : at]).view(torch.float32)
+    start = check_header(data, spec, kind)
+    trained_ranges, fixed_ranges = split_ranges(spec, kind.ranges)
+    at = start + 4 * count_values(fixed_ranges)
+    fixed = _tensor(data[start:at]).view(torch.float32)
     count = count_values(trained_ranges)
     trained = encoding.decode(_tensor(data[at:]), count) if count else torch.empty(0)
     whole = None
     if base is not None and find is not None:
-        _check_norm(trained, 2 * norm_max)
+        check_norm(norm(trained), 2 * norm_max)
         whole = _base(find, base)
         trained += take_ranges(whole, trained_ranges).to(trained.device)
     if kind.ranges:
@@ -211,15 +206,27 @@ def decode(
         put_ranges(vector, fixed_ranges, fixed)
     else:
         vector = torch.cat([trained, fixed]) if len(fixed) else trained
-    _check_norm(vector, norm_max)
+    check_norm(norm(vector), norm_max)
     return vector
+
+
+def check_header(data: Buffer, spec: VectorSpec, kind: BlobKind) -> int:
+    """Return where a blob's values start. Raises WeightsError unless its header and size fit the model."""
+    expected = header(spec, *kind)
+    size_bytes = len(expected) + _body_bytes(spec, codecs.find(kind.codec), kind.ranges)
+    if len(data) != size_bytes:
+        raise WeightsError(f"weights of {len(data)} bytes instead of {size_bytes}")
+    if bytes(data[: len(expected)]) != expected:
+        raise WeightsError("weights of another model, or in another format")
+    return len(expected)
 
 
 def norm(vector: Tensor) -> float:
     """Return the L2 norm in double precision. It is finite exactly when every value is."""
     if vector.device.type == "cuda":
         return float(torch.linalg.vector_norm(vector, dtype=torch.float64))
-    pieces = (piece.double() for piece in torch.split(vector.cpu(), AT_ONCE))
+    parts = disk.chunks(vector.cpu(), size=32 * AT_ONCE)
+    pieces = (piece.double() for (part,) in parts for piece in torch.split(part, AT_ONCE))
     return math.sqrt(sum(float(torch.dot(piece, piece)) for piece in pieces))
 
 
@@ -228,8 +235,7 @@ def norm_limit(own: float) -> float:
     return NORM_FACTOR * (1.0 + own)
 
 
-def _check_norm(vector: Tensor, norm_max: float) -> None:
-    length = norm(vector)
+def check_norm(length: float, norm_max: float) -> None:
     if not math.isfinite(length):
         raise WeightsError("weights that are not finite")
     if length > norm_max:
@@ -250,14 +256,14 @@ def _metadata(codec: str, base: BlobId | None, ranges: Ranges) -> bytes:
     return msgspec.json.encode({"__metadata__": metadata})[:-1]
 
 
-def _split(spec: VectorSpec, ranges: Ranges) -> tuple[Ranges, Ranges]:
+def split_ranges(spec: VectorSpec, ranges: Ranges) -> tuple[Ranges, Ranges]:
     """Split ranges, or the whole vector if there are none, into trained and untrained ranges."""
     ranges = ranges or ((0, spec.count),)
     return clip_ranges(ranges, 0, spec.trainable), clip_ranges(ranges, spec.trainable, spec.count)
 
 
 def _body_bytes(spec: VectorSpec, codec: Codec, ranges: Ranges) -> int:
-    trained, fixed = map(count_values, _split(spec, ranges))
+    trained, fixed = map(count_values, split_ranges(spec, ranges))
     return 4 * fixed + (codecs.size(codec, trained) if trained else 0)
 
 
@@ -275,7 +281,7 @@ def _tensors(spec: VectorSpec, codec: Codec) -> Iterator[_HeaderEntry]:
 
 def _partial_tensors(spec: VectorSpec, codec: Codec, ranges: Ranges) -> Iterator[_HeaderEntry]:
     """Yield the tensors of a partial blob, whose ranges need not align with the model's tensors."""
-    trained, fixed = map(count_values, _split(spec, ranges))
+    trained, fixed = map(count_values, split_ranges(spec, ranges))
     if fixed:
         yield ".fixed", "F32", (fixed,), 4 * fixed
     for section in codec.parts(trained) if trained else ():
@@ -291,7 +297,7 @@ def _tensor(data: Buffer) -> Tensor:
     return tensor
 
 
-def _diverged() -> WeightsError:
+def diverged() -> WeightsError:
     return WeightsError("the weights are not finite: training diverged", "lower the learning rate")
 
 

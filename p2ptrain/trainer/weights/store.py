@@ -11,14 +11,16 @@ import torch
 from torch import Tensor
 
 from p2ptrain.protocol import limits
+from p2ptrain.protocol.effects import Combine
 from p2ptrain.protocol.errors import WeightsError
-from p2ptrain.protocol.types import OWN, BlobId, Ranges, Ref, Slot, is_blob
+from p2ptrain.protocol.types import OWN, SNAPSHOT, BlobId, Ranges, Ref, Slot, is_blob
 from p2ptrain.trainer.data.row_names import pack
 from p2ptrain.trainer.device import SideStream
 from p2ptrain.trainer.process import messages
 from p2ptrain.trainer.training.micro_batches import free_bytes
 from p2ptrain.trainer.weights import packing
 from p2ptrain.trainer.weights import vector as vector_ops
+from p2ptrain.trainer.weights.averaging import combine
 from p2ptrain.trainer.weights.blobs import BlobStorage
 from p2ptrain.trainer.weights.vector import Vector
 
@@ -134,6 +136,22 @@ class WeightStore:
         if not length <= self._norm_limit():
             raise WeightsError(f"weights with norm {length:.3g}")
         self.refs.change(out, ranges, values.to(self.home), count)
+
+    def combine(self, effect: Combine) -> None:
+        """Raises WeightsError if the effect is invalid, or its weights are missing."""
+        spec = self._vector.spec
+        vector_ops.check_ranges(effect.ranges, spec.count)
+        ranges = effect.ranges or ((0, spec.count),)
+        coefficients = [coefficient for coefficient, _ in effect.terms]
+        vectors = [vector_ops.take_ranges(self.read(ref), ranges) for _, ref in effect.terms]
+        trained = vector_ops.count_values(vector_ops.clip_ranges(ranges, 0, spec.trainable))
+        if effect.out == SNAPSHOT and not effect.ranges:  # or the old and the new would both be in memory
+            self.refs.slots.pop(SNAPSHOT, None)
+        combined = combine(effect.rule, coefficients, vectors, trained)
+        if effect.out == OWN:
+            vector_ops.put_ranges(self._vector.flat, ranges, combined)
+        else:
+            self.refs.change(effect.out, ranges, combined, spec.count)
 
     def accept(self, blob: BlobId) -> None:
         """See `Engine.accept`."""

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.limits import MIB
+from p2ptrain.trainer.weights import disk
 from p2ptrain.trainer.weights.vector import raw_bytes
 
 CHUNK_BYTES = 8 * MIB
@@ -55,10 +56,14 @@ class TensorFile(Mapping[str, Tensor]):
 
     def __getitem__(self, name: str) -> Tensor:
         dtype, shape = self.kind(name)
-        tensor = torch.empty(shape, dtype=dtype, device="cpu")
+        return self.read_into(name, torch.empty(shape, dtype=dtype, device="cpu"))
+
+    def read_into(self, name: str, tensor: Tensor) -> Tensor:
+        """Fill a contiguous tensor of the right kind on the CPU, and return it."""
         with self._path.open("rb") as file:
             file.seek(self._start + self._header[name]["data_offsets"][0])
-            file.readinto(raw_bytes(tensor))
+            for (part,) in disk.chunks(tensor):
+                file.readinto(raw_bytes(part))
         return tensor
 
     def kind(self, name: str) -> tuple[torch.dtype, tuple[int, ...]]:
@@ -102,5 +107,5 @@ class TensorWriter:
 
     def write(self, name: str, tensor: Tensor) -> None:
         self._file.seek(self._start + self._offsets[name])
-        for part in torch.split(tensor.detach().reshape(-1), CHUNK_BYTES // tensor.element_size()):
+        for (part,) in disk.chunks(tensor):
             self._file.write(raw_bytes(part))

@@ -1,7 +1,7 @@
 """A model's parameters and buffers as one flat vector, and operations on ranges of it."""
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import cached_property
 from math import prod
 
@@ -53,6 +53,7 @@ class Vector:
     Args:
         gradients: whether to flatten the gradients too.
         with_frozen: whether to include frozen parameters, and so to exchange and save them.
+        allocate: returns the flat tensor for a count, if it is not to be on the model's device.
 
     Attributes:
         flat: float32 of shape (spec.count,), on the model's device.
@@ -61,14 +62,21 @@ class Vector:
         frozen: the excluded parameters, of any dtype.
     """
 
-    def __init__(self, net: nn.Module, *, gradients: bool = True, with_frozen: bool = False) -> None:
+    def __init__(
+        self,
+        net: nn.Module,
+        *,
+        gradients: bool = True,
+        with_frozen: bool = False,
+        allocate: Callable[[int], Tensor] | None = None,
+    ) -> None:
         self.frozen = {
             name: one for name, one in net.named_parameters() if not (one.requires_grad or with_frozen)
         }
         floats, self.counters = _named_state(net, self.frozen)
         self.spec = _lay_out(floats)
         device = next(iter(floats.values())).device
-        self.flat = torch.empty(self.spec.count, device=device)
+        self.flat = allocate(self.spec.count) if allocate else torch.empty(self.spec.count, device=device)
         self.gradient = torch.zeros(self.spec.trainable if gradients else 0, device=device)
         self._parameters: list[tuple[nn.Parameter, Tensor, int]] = []
         homes = {id(counter): counter for counter in self.counters.values()}
