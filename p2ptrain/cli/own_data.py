@@ -5,6 +5,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from itertools import count
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -159,7 +160,7 @@ def create_swarm(
     folders.set_user_data(own.path)
     if own.path and epochs and not folders.hub_data():
         folders.use(own.path)
-    with TemporaryDirectory(prefix="founding-", dir=home.path) as staging:
+    with TemporaryDirectory(prefix="founding-", dir=home.path) as staging, _reading_ahead(manifest, own):
         swarm_files.use(files := Path(staging, "files"))
         try:
             derive = _with_pipeline_settings if manifest.strategy == "pipeline" else _with_derived_settings
@@ -173,6 +174,14 @@ def create_swarm(
     if own != OwnData():
         folder.save_own_data(own)
     return folder
+
+
+def _reading_ahead(manifest: Manifest, own: OwnData) -> AbstractContextManager[None]:
+    if manifest.task != "table":
+        return nullcontext()
+    from p2ptrain.tasks.own_files import csv_file
+
+    return csv_file.reading_ahead(Path(own.path), str(manifest.task_config.get("target", "")))
 
 
 def _with_pipeline_settings(

@@ -26,6 +26,7 @@ from p2ptrain.tasks.own_files.table import CLIP, ColumnSpec, ParsedColumn, Table
 from p2ptrain.tasks.shared_data import hub_files, tensors
 from p2ptrain.trainer import losses, result, swarm_files
 from p2ptrain.trainer.data import folders
+from p2ptrain.trainer.device import keep_freed_memory
 from p2ptrain.trainer.shards.stream import Rows
 from p2ptrain.trainer.task import Task
 
@@ -129,6 +130,7 @@ def _own_table(cfg: Config) -> dict[str, ParsedColumn]:
 
 
 def inspect(cfg: Config) -> Settings:
+    keep_freed_memory()  # each column needs the same temporary arrays
     cache = ParsedCache(_own_file(cfg))
     table, target_key = _own_table(cfg), column_key(str(cfg.target))
     ignored = {column_key(name) for name in cfg.ignore.split(",")} - {""}

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from p2ptrain.cli import plan as shown
 from p2ptrain.daemon.config import Config, load_config
 from p2ptrain.daemon.home import Home
+from p2ptrain.daemon.trainer import trainer_setup
 from p2ptrain.planning import hardware, plan, rounds
 from p2ptrain.planning import text as text_plan
 from p2ptrain.planning.costs import START_S, TUNING_EXAMPLES, VALIDATION_EXAMPLES, Costs
@@ -226,3 +227,18 @@ def test_joining_states_the_costs_and_sets_the_budget_unless_the_user_chose_one(
     assert load_config(fresh.config).limits.budget == Costs(LARGE).budget
     assert shown.budget_for(careful, LARGE) == 0
     assert "the plan needs 144GB" in shown.traffic(LARGE, load_config(careful.config), 0)
+
+
+@pytest.mark.parametrize(
+    ("words", "micro"),
+    [
+        (("--set", "size=15m"), 8),
+        (("--set", "size=1m"), 0),
+        (("--set", "size=1m", "--strategy-set", "split=true"), 4),
+        (("--set", "size=15m", "--set", "tied=true"), 0),
+    ],
+)
+def test_a_new_pipeline_splits_a_large_model(home, tmp_path, words, micro):
+    task = "--task", "text", "--data", write_story(tmp_path / "a.txt")
+    assert home.call("swarm", "create", *task, "--strategy", "pipeline", *words).code == 0
+    assert trainer_setup(home.folder.manifest(), Config(), home.folder).split == micro

@@ -1,7 +1,8 @@
 """Compares the speed and memory of language model training with those of a plain PyTorch loop.
 
-The plain loop takes turns with the loop of `task run`. Daemons then train without a break, because a pause
-would end their rounds, between two turns of the plain loop. All their overhead counts against them.
+The plain loop takes turns with the loop of `task run`, and then with daemons. All their overhead counts.
+A CPU's speed drifts by more than they differ, so there the turns last half a second. A GPU would work on
+while its process is suspended, so its daemons train without a break, before a last turn of the plain loop.
 """
 
 import contextlib
@@ -9,8 +10,11 @@ import os
 import platform
 import random
 import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from statistics import fmean, median
+from statistics import median
+from threading import Event
 
 import psutil
 import torch
@@ -18,6 +22,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from p2ptrain.cli.bench.text_loops import TextProfile, TextTurn
+from p2ptrain.cli.bench.time_slices import alternating
 from p2ptrain.cli.local_swarm import CONFIG, BaselinePipe, LocalDaemon, sigterm_as_interrupt
 from p2ptrain.cli.output import table
 from p2ptrain.cli.progress import poll, waiting
@@ -59,6 +64,14 @@ class TextWorkload(Struct, frozen=True, kw_only=True):
     steps: int
     no_compile: bool
 
+    @property
+    def is_sliced(self) -> bool:
+        return choose(self.device).type == "cpu"
+
+
+Loops = dict[int, BaselinePipe]
+"""By process id."""
+
 
 class TextSpeed(Struct, frozen=True, kw_only=True):
     """One member's figures.
@@ -99,25 +112,19 @@ def measure(folder: Path, workload: TextWorkload) -> TextBenchmark:
         setup, about = _create_swarm(members[0], workload, folder, threads)
         with contextlib.ExitStack() as loops:
             with waiting("tuning p2ptrain's loop, which can take some minutes"):
-                ours, our_profile = _start_loops(loops, "ours", setup, workload.members)
+                ours, our_profile = start_loops(loops, "ours", setup, workload.members)
             with waiting("tuning and compiling the plain loop, which can take some minutes"):
-                plain, profile = _start_loops(stack, "plain", setup, workload.members)
+                plain, profile = start_loops(stack, "plain", setup, workload.members)
             with waiting(f"{workload.rounds} turns of each loop"):
-                turns = [
-                    (_turn(ours, workload.seconds), _turn(plain, workload.seconds))[::-1]
-                    for _ in range(workload.rounds)
-                ]
+                turns = [_turns(plain, ours, workload) for _ in range(workload.rounds)]
         ratio = median(_rate(own) / _rate(theirs) for theirs, own in turns)
         daemon, home_bytes = None, 0
         if workload.steps:
-            before = _rate(turns[-1][0])
-            own, choices, home_bytes = _train_daemons(members, workload.steps, setup)
-            with waiting("a last turn of the plain loop"):
-                around = fmean([before, _rate(_turn(plain, workload.seconds))])
-            daemon = _speed([own], _rate(own) / around, profile, choices)
+            own, theirs, choices, home_bytes = _train_daemons(members, plain, workload, setup)
+            daemon = _speed([own], _rate(own) / _rate(theirs), profile, choices)
     with contextlib.ExitStack() as stack, waiting("checking the results against the CPU's"):
         is_compiled = "compiled" in our_profile.choices.partition(";")[0]
-        checked = _start_loops(stack, "check", replace(setup, compile=is_compiled), 1)[1]
+        checked = start_loops(stack, "check", replace(setup, compile=is_compiled), 1)[1]
     return TextBenchmark(
         about=about,
         system=f"{workload.members} on {profile.device}; torch {torch.__version__}, {platform.platform()}",
@@ -168,20 +175,31 @@ def _write_text(file: Path) -> Path:
     return file
 
 
-def _start_loops(
+def start_loops(
     stack: contextlib.ExitStack, kind: str, setup: Setup, count: int
-) -> tuple[list[BaselinePipe], TextProfile]:
+) -> tuple[Loops, TextProfile]:
     loops = [BaselinePipe.start(stack, ("-m", "p2ptrain.cli.bench.text_loops", kind)) for _ in range(count)]
     for loop in loops:
         loop.send(setup)
     profiles = [loop.receive(TextProfile) for loop in loops]
-    return loops, profiles[0]
+    return {one.pid: loop for one, loop in zip(profiles, loops, strict=True)}, profiles[0]
 
 
-def _turn(loops: list[BaselinePipe], seconds: Seconds) -> TextTurn:
-    for loop in loops:
+def take_turn(loops: Loops, seconds: Seconds) -> TextTurn:
+    for loop in loops.values():
         loop.send(seconds)
-    return _mean([loop.receive(TextTurn) for loop in loops])
+    return _mean([loop.receive(TextTurn) for loop in loops.values()])
+
+
+def _turns(plain: Loops, ours: Loops, workload: TextWorkload) -> list[TextTurn]:
+    if not workload.is_sliced:
+        return [take_turn(loops, workload.seconds) for loops in (plain, ours)]
+    with ThreadPoolExecutor(2) as threads, alternating(list(plain), list(ours)):
+        return [_halved(one) for one in threads.map(take_turn, (plain, ours), [2 * workload.seconds] * 2)]
+
+
+def _halved(turn: TextTurn) -> TextTurn:
+    return replace(turn, seconds=turn.seconds / 2)
 
 
 def _mean(turns: list[TextTurn]) -> TextTurn:
@@ -204,8 +222,11 @@ def _speed(turns: list[TextTurn], ratio: float, profile: TextProfile, choices: s
     )
 
 
-def _train_daemons(members: list[LocalDaemon], steps: int, setup: Setup) -> tuple[TextTurn, str, int]:
-    """Time some steps after the trainers have tuned themselves. Also return their choices and disk space."""
+def _train_daemons(
+    members: list[LocalDaemon], plain: Loops, workload: TextWorkload, setup: Setup
+) -> tuple[TextTurn, TextTurn, str, int]:
+    """Time tuned daemons and the plain loop. Also return the daemons' choices and disk space."""
+    steps, theirs = workload.steps, list[TextTurn]()
     memory_bytes = home_bytes = 0
 
     def watch(first: int) -> bool:
@@ -227,16 +248,52 @@ def _train_daemons(members: list[LocalDaemon], steps: int, setup: Setup) -> tupl
                 member.command("join", members[0].invite(), "--yes", "--trust", "text")
             member.start()
         is_tuned = poll(lambda: watch(0), TIMEOUT_S)
-        first = max(member.step for member in members)
         activity.what = f"timing {steps} steps of the daemons"
-        if not (is_tuned and poll(lambda: watch(first + steps), TIMEOUT_S)):
-            raise P2PTrainError("the daemons did not train in time")
-    turns = []
+        with (
+            _beside(plain, members, workload.seconds, theirs)
+            if workload.is_sliced
+            else contextlib.nullcontext()
+        ):
+            first, since = max(member.step for member in members), time.monotonic()
+            if not (is_tuned and poll(lambda: watch(first + steps), TIMEOUT_S)):
+                raise P2PTrainError("the daemons did not train in time")
+            until = time.monotonic()
+    turns, in_steps_s = [], 0.0
     for member in members:
-        (began, start), *_, (ended, end) = (one for one in _steps(member) if one[1].step >= first)
+        timed = [one for one in _steps(member) if since <= one[0] <= until]
+        if len(timed) < 2:
+            raise P2PTrainError("the daemons took too few steps to be timed", "give more --steps")
+        (began, start), (ended, end) = timed[0], timed[-1]
+        in_steps_s += sum(one.seconds for _, one in timed[1:])
         tokens = (end.samples - start.samples) * int(setup.task_config["context"] or 0)
         turns.append(TextTurn(tokens, ended - began, memory_bytes))
-    return _mean(turns), _choices(members[0]), home_bytes
+    turn = _mean(turns)
+    choices = f"{_choices(members[0])}; {in_steps_s / turn.seconds:.1%} of the time in steps"
+    if workload.is_sliced:
+        return _halved(turn), _halved(_mean(theirs)), choices, home_bytes
+    with waiting("a last turn of the plain loop"):
+        return turn, take_turn(plain, workload.seconds), choices, home_bytes
+
+
+@contextlib.contextmanager
+def _beside(
+    plain: Loops, members: list[LocalDaemon], seconds: Seconds, turns: list[TextTurn]
+) -> Iterator[None]:
+    """Let the plain loops alternate with the daemons, and collect their turns."""
+    pids = [pid for one in members if one.status for pid in (one.status.pid, one.status.trainer_pid) if pid]
+    is_over = Event()
+
+    def train(pid: int) -> None:
+        while not is_over.is_set():
+            turns.append(take_turn({pid: plain[pid]}, seconds))
+
+    with alternating(list(plain), pids), ThreadPoolExecutor(len(plain)) as threads:
+        running = threads.map(train, plain)
+        try:
+            yield
+        finally:
+            is_over.set()
+        list(running)
 
 
 def resident_peak(pid: int) -> int:

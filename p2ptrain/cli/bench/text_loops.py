@@ -13,7 +13,7 @@ from math import inf
 from typing import Any
 
 import torch
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 from torch import Tensor, nn
 from torch.nn.functional import cosine_similarity, cross_entropy
@@ -67,6 +67,7 @@ class TextProfile(Struct, frozen=True):
     peak: float = 0.0
     loss_error: float = 0.0
     cosine: float = 1.0
+    pid: int = field(default_factory=os.getpid)
 
 
 class TextTurn(Struct, frozen=True):

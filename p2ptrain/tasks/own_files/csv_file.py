@@ -7,9 +7,11 @@ length or quotes are odd, and can say in which line.
 import csv
 import io
 import re
+import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
 from itertools import islice
 from pathlib import Path
 from typing import IO, Any, NamedTuple
@@ -34,7 +36,10 @@ SUBSET_HINT = "train on a subset"
 
 SUMS = ("total", "grand total", "sum")
 
-BLOCK_BYTES, BLOCK_CELLS = 4 * MIB, 200_000
+SWITCH_S = 1e-4
+"""Each call of Arrow must wait this long to get the GIL back from a busy thread."""
+
+BLOCK_BYTES, BLOCK_CELLS = 2 * MIB, 200_000
 
 Block = list[Any]
 """Some rows, as an Arrow array of strings for each cell of the header."""
@@ -60,6 +65,9 @@ class RawColumn(NamedTuple):
         return list(map(self.texts.__getitem__, self.cells.to_pylist()))
 
 
+_ahead: dict[tuple[Path, str, int], Future[tuple[dict[str, RawColumn], str]]] = {}
+
+
 class _IrregularError(Exception):
     """Arrow cannot split this file, or would do so otherwise than `csv`."""
 
@@ -78,10 +86,31 @@ def read(source: Path, target: str) -> tuple[dict[str, RawColumn], str]:
     Raises:
         ConfigError: there is no such row, the file is too large, or a row does not match the header.
     """
+    file = find(source)
+    begun = _ahead.pop((file, target, file.stat().st_mtime_ns), None) if _ahead else None
+    return begun.result() if begun else _read_any(file, target)
+
+
+@contextmanager
+def reading_ahead(source: Path, target: str) -> Iterator[None]:
+    """Begin the next `read` on another core, while this one imports torch."""
+    before = sys.getswitchinterval()
+    sys.setswitchinterval(SWITCH_S)
     try:
-        return _read(find(source), target, is_regular=True)
+        with ThreadPoolExecutor(1) as thread:
+            if source.is_file():
+                _ahead[source, target, source.stat().st_mtime_ns] = thread.submit(_read_any, source, target)
+            yield
+    finally:
+        _ahead.clear()
+        sys.setswitchinterval(before)
+
+
+def _read_any(file: Path, target: str) -> tuple[dict[str, RawColumn], str]:
+    try:
+        return _read(file, target, is_regular=True)
     except _IrregularError:
-        return _read(find(source), target, is_regular=False)
+        return _read(file, target, is_regular=False)
 
 
 def release(columns: dict[str, Any]) -> None:

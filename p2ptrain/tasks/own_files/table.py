@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import cached_property
+from itertools import accumulate
 from math import isfinite, nan
 from typing import Any, Literal, NamedTuple
 
@@ -150,7 +151,7 @@ class ParsedColumn:
         return ColumnSpec(self.name, "category", categories=tuple(spelt[one] for one in sorted(kept)))
 
     def read(self, column: ColumnSpec, *, quietly: bool = False) -> Floats:
-        """Return each row's standard score or category index; NaN if it is missing or unknown.
+        """Return each row's standard score or category index; NaN if it is missing or unknown. Read-only.
 
         Raises:
             ConfigError: the values are ambiguous, or their type does not match the swarm's schema.
@@ -170,6 +171,8 @@ class ParsedColumn:
         if count and not quietly:
             what = "rare or unknown categories" if column.kind == "category" else f"not {column.kind}s"
             notify(f"`{self.name}`: treating {count:,} of its cells as empty ({what}): {shown}")
+        if (column.mean, column.std) == (0, 1):
+            return found.rows
         scores = found.rows - column.mean
         return np.divide(scores, column.std, out=scores)
 
@@ -219,9 +222,15 @@ class ParsedColumn:
 
     @cached_property
     def _numbers(self) -> Values:
-        with ThreadPoolExecutor(min(THREADS, self._cells.num_chunks) or 1) as threads:  # Arrow frees the GIL
-            rows = np.concatenate([np.zeros(0), *threads.map(self._plain_numbers, self._cells.chunks)])
-        is_other = ~(np.abs(rows) < 1e100)
+        rows, chunks = np.empty(len(self)), self._cells.chunks
+        is_other = np.empty(len(self), bool)
+
+        def parse(cells: Any, end: int) -> None:
+            found = rows[end - len(cells) : end] = self._plain_numbers(cells)
+            is_other[end - len(cells) : end] = ~(np.abs(found) < 1e100)
+
+        with ThreadPoolExecutor(THREADS) as threads:  # Arrow frees the GIL
+            list(threads.map(parse, chunks, accumulate(map(len, chunks))))
         if not is_other.any():
             return Values(rows, 0, [])
         others = Values.of(Distinct.of(self._cells.filter(is_other)), self._parse_numbers)

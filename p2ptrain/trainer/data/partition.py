@@ -46,6 +46,8 @@ UNASSIGNED = -1
 
 def ranks(values: Tensor) -> Tensor:
     """Return how many equal values precede each value: int64, shape (count,)."""
+    if not values.any():  # as with one part
+        return torch.arange(len(values))
     order = values.argsort(stable=True)
     row, numbers = values[order], torch.arange(len(values))
     begins = torch.where(row == row.roll(1), 0, numbers)

@@ -35,6 +35,9 @@ TRIAL_STEPS, TRIAL_S = 3, 10.0
 GAIN = 0.98
 """A larger micro-batch costs memory, so it must cut the step time to this share."""
 
+SLOWER = 1.08
+"""Compiled code is given up only if several trials are this much slower, since a busy PC's speed drifts."""
+
 COMPILE_S, CACHED_S = 60.0, 15.0
 SAVED = {"cpu": 0.05, "cuda": 0.3}
 """What compiling costs at first and later, and the share of a step that it saves. Measured on a CPU; for a
@@ -51,7 +54,7 @@ Search = Generator[None, None, Seconds]
 
 
 class Choices(Struct, frozen=True):
-    """compiles: whether compiling has proved faster; None if it was never tried."""
+    """compiles: whether compiling has proved useful; None if it was never tried."""
 
     count: int
     bf16: bool
@@ -222,8 +225,10 @@ class Tuner:
         yield
         if not decoder.is_compiled:  # there may be a compiler next time
             return (yield from self._measure())
-        seconds = yield from self._measure()
-        self._compiles = bool(self._compiles) or seconds < best_s
+        for _ in range(TRIAL_STEPS):
+            if (seconds := (yield from self._measure())) < SLOWER * best_s:
+                break
+        self._compiles = bool(self._compiles) or seconds < SLOWER * best_s
         decoder.is_compiled = self._compiles or self._setup.compile is True
         return min(seconds, best_s)
 
