@@ -43,8 +43,7 @@ def main(data: Path, size: str, count: int, cycles: int, logs: Path | None) -> N
         words = "--task=text", "--data", data, "--share-data", "--yes", "--steps=100", f"--set=size={size}"
         with swarm(members, logs, *words, *SHORT):
             wait(members, lambda one: watch(one).shared[0] >= cycles * FRAGMENTS, 1.0)
-            step = members[0].step
-            wait(members[:1], lambda one: watch(one).seen.node.saved_step > step)
+            wait(members[:1], lambda one: watch(one).seen.node.saved_step > 0, 1.0)
             wait(members, watch)
             peaks["weights"] = 4 * members[0].seen.node.parameters
         found = Swarms(Home(members[0].home).swarms).find(None)

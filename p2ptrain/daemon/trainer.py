@@ -45,9 +45,14 @@ KILLED = -9
 T = TypeVar("T")
 StageReply = messages.StreamSend | Staged | LearnFailed
 
-MALLOC_ENVIRONMENT = {"MALLOC_MMAP_THRESHOLD_": str(32 * MIB), "MALLOC_TRIM_THRESHOLD_": str(16 * GIB)}
+MALLOC_ENVIRONMENT = {
+    "MALLOC_MMAP_THRESHOLD_": str(32 * MIB),
+    "MALLOC_TRIM_THRESHOLD_": str(16 * GIB),
+    "MALLOC_ARENA_MAX": "1",
+}
 """Makes glibc keep freed tensor memory. Otherwise it is returned and zeroed again at every step, which costs
-ResNet-20 a tenth of its time (measured). Every glibc version accepts 32 MiB."""
+ResNet-20 a tenth of its time (measured). Every glibc version accepts 32 MiB. With one arena, the threads
+reuse what each other has freed."""
 
 
 class TrainerProcess:

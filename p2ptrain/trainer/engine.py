@@ -135,7 +135,9 @@ class Engine:
 
     def _store(self, setup: Setup, parts: LearnerParts) -> WeightStore:
         home = parts.home or storage_device(self.device, parts.trainer.vector.flat)
-        return WeightStore(parts.trainer.vector, self._blobs, setup.codec, home, self._side_stream)
+        return WeightStore(
+            parts.trainer.vector, self._blobs, setup.codec, home, self._side_stream, setup.checkpoint_folder
+        )
 
     def ready(self) -> inputs.TrainerReady:
         """Describe the model and the point from which training resumes."""
@@ -171,7 +173,7 @@ class Engine:
         fails. Failures become a `LearnFailed` with the effect's tag, or else its name.
         """
         started = self._clock()
-        outcome = or_failed(effect, lambda: self._begin(effect))
+        outcome = _or_failed(effect, lambda: self._begin(effect))
         self._mixing_s += self._clock() - started if effects.is_mixing(effect) else 0.0
         return outcome
 
@@ -279,7 +281,7 @@ class Engine:
             return self.shared.begin(effect)
         if isinstance(effect, SpotCheck):
             job = begin_spot_check(self._trainer, effect, self.shared.read_piece, self._clock)
-            return lambda: or_failed(effect, job)
+            return lambda: _or_failed(effect, job)
         self.shared.settle(waits=not isinstance(effect, effects.Train | effects.Halt | effects.Drop))
         match effect:
             case effects.Fresh():
@@ -407,12 +409,16 @@ class Engine:
         event = self._side_stream.now()  # last: the base may just have been decoded on the device
 
         def write() -> Outcome:
+            if self.weights.is_streamed(effect):
+                return inputs.Published(
+                    effect.tag, *self._blobs.put(packing.stream(vector, spec, effect.ranges))
+                )
             with self._side_stream.after(event):
                 parts = packing.encode(vector, spec, codec, base, effect.ranges, sparse=self._codec == AUTO)
             blob, size_bytes = self._blobs.put(parts)
             return inputs.Published(effect.tag, blob, size_bytes)
 
-        return lambda: or_failed(effect, write)
+        return lambda: _or_failed(effect, write)
 
     def _checkpoint(self, effect: effects.Checkpoint) -> Job:
         started, trainer, self._memory = self._clock(), self._trainer, effect.memory
@@ -430,7 +436,7 @@ class Engine:
                 finish()
             return inputs.Saved(facts.step, self._clock() - started)
 
-        return lambda: or_failed(effect, save)
+        return lambda: _or_failed(effect, save)
 
     def _saved_slots(self) -> dict[str, Tensor]:
         return {f"{_SLOT}{name}": one for name, one in self.weights.refs.slots.items() if name != SNAPSHOT}
@@ -447,7 +453,7 @@ class Engine:
                 self.weights.refs.put(slot, state.tensors[name].to(self.weights.home))
 
 
-def or_failed(effect: TrainerEffect, act: Callable[[], _T]) -> _T | inputs.LearnFailed:
+def _or_failed(effect: TrainerEffect, act: Callable[[], _T]) -> _T | inputs.LearnFailed:
     """Call `act`, turning an expected error into a `LearnFailed` reply."""
     try:
         return act()

@@ -12,8 +12,9 @@ from torch.utils.data import TensorDataset
 from p2ptrain.protocol.effects import Adopt, Checkpoint, Combine, Evaluate, Publish, Stage, Train
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.inputs import LearnFailed
-from p2ptrain.protocol.types import OWN
+from p2ptrain.protocol.types import OWN, SNAPSHOT
 from p2ptrain.sim.torch_learner import pump
+from p2ptrain.strategy.bookkeeping import copy_to
 from p2ptrain.strategy.layer_blocks import ranges_of
 from p2ptrain.tasks import text
 from p2ptrain.tasks.models.gpt import Llama, LlamaSize
@@ -24,7 +25,7 @@ from p2ptrain.trainer.split import memory
 from p2ptrain.trainer.split.engine import SplitEngine
 from p2ptrain.trainer.task import Task
 from p2ptrain.trainer.training.micro_batches import peak_bytes, reset_peak
-from p2ptrain.trainer.weights import disk
+from p2ptrain.trainer.weights import disk, store
 from p2ptrain.trainer.weights.blobs import FolderBlobs
 from p2ptrain.trainer.weights.checkpoint import FolderCheckpoints
 from tests.helpers import peer
@@ -157,3 +158,16 @@ def test_bad_weights_are_refused(member):
 def test_a_disk_that_cannot_be_written_is_named(tmp_path):
     with pytest.raises(WeightsError, match="could not be written"):
         disk.zeros(str(tmp_path / "gone"), 10)
+
+
+def test_a_whole_model_keeps_a_large_snapshot_on_disk(member, monkeypatch):
+    small, files = member(Engine, **NORMALISED), []
+    monkeypatch.setattr(store, "ON_DISK_BYTES", 0)
+    monkeypatch.setattr(disk, "track", files.append)
+    large = member(Engine, **NORMALISED)
+    for one in (small, large):
+        one.perform(copy_to("c", SNAPSHOT, OWN))
+        one.perform(Train(1))
+    assert len(files) == 1
+    assert small.perform(Publish("p", SNAPSHOT)) == large.perform(Publish("p", SNAPSHOT))
+    assert len({one.perform(Evaluate("e", (SNAPSHOT, OWN))).losses for one in (small, large)}) == 1

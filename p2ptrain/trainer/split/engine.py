@@ -10,7 +10,7 @@ from torch import Tensor
 from p2ptrain.protocol import effects, inputs
 from p2ptrain.protocol.errors import ConfigError, WeightsError
 from p2ptrain.trainer.device import choose_all
-from p2ptrain.trainer.engine import Engine, Job, or_failed
+from p2ptrain.trainer.engine import Engine, Job
 from p2ptrain.trainer.learner import LearnerParts, parts_of_task
 from p2ptrain.trainer.process.messages import Outcome, Setup, TrainerEffect
 from p2ptrain.trainer.split.stage import SplitStage
@@ -77,10 +77,6 @@ class SplitEngine(Engine):
                 scores.append(score())
         origins = vectors if effect.origin is None else [self.weights.read(effect.origin)]
         return scores, [distance(values, origins[0]) for values in vectors]
-
-    def _publish(self, effect: effects.Publish) -> Job:
-        pieces = self.weights.encode(effect.ref, effect.ranges)
-        return lambda: or_failed(effect, lambda: inputs.Published(effect.tag, *self._blobs.put(pieces)))
 
     def _saved_slots(self) -> dict[str, Tensor]:
         """Each round fills its slots anew."""

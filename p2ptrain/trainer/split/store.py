@@ -7,24 +7,24 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor
 
-from p2ptrain.protocol.effects import Combine
+from p2ptrain.protocol.effects import Combine, Publish
 from p2ptrain.protocol.errors import WeightsError
-from p2ptrain.protocol.types import OWN, BlobId, Ranges, Ref
+from p2ptrain.protocol.types import OWN, BlobId, Ranges
 from p2ptrain.trainer.device import SideStream
 from p2ptrain.trainer.split.vector import SplitVector
 from p2ptrain.trainer.weights import disk, packing
 from p2ptrain.trainer.weights.averaging import combine
-from p2ptrain.trainer.weights.blobs import BlobStorage, Buffer
+from p2ptrain.trainer.weights.blobs import BlobStorage
 from p2ptrain.trainer.weights.store import WeightStore
-from p2ptrain.trainer.weights.vector import check_ranges, raw_bytes
+from p2ptrain.trainer.weights.vector import check_ranges
 
 CPU = torch.device("cpu")
 
 
 class DiskStore(WeightStore):
     def __init__(self, vector: SplitVector, blobs: BlobStorage, folder: str) -> None:
-        super().__init__(vector, blobs, packing.EXACT, CPU, SideStream(CPU))
-        self._folder, self._spec = folder, vector.spec
+        super().__init__(vector, blobs, packing.EXACT, CPU, SideStream(CPU), folder)
+        self._spec = vector.spec
 
     def own(self) -> Tensor:
         return disk.copy(self._zeros(), self._vector.flat)
@@ -36,22 +36,12 @@ class DiskStore(WeightStore):
         vectors, before = [self.read(ref) for _, ref in effect.terms], self.refs.slots.get(effect.out)
         # The old vector may still be on its way into a blob.
         out = disk.copy(self._zeros(), before) if effect.ranges and before is not None else self._zeros()
-        for target, *parts in self._chunks(effect.ranges, out, *vectors):
+        for target, *parts in packing.chunks(self._spec, effect.ranges, out, *vectors):
             target.copy_(combine(effect.rule, [coefficient for coefficient, _ in effect.terms], parts))
         self.refs.put(effect.out, out)
 
-    def encode(self, ref: Ref, ranges: Ranges) -> Iterator[Buffer]:
-        """Return the bytes of a blob, which any thread may read. Raises WeightsError."""
-        vector = self.own() if ref == OWN else self.refs.get(ref)
-        header = packing.header(self._spec, packing.EXACT, None, ranges)
-        if not all(math.isfinite(packing.norm(part)) for (part,) in self._chunks(ranges, vector)):
-            raise packing.diverged()
-
-        def pieces() -> Iterator[Buffer]:
-            yield header
-            yield from (raw_bytes(part) for (part,) in self._chunks(ranges, vector))
-
-        return pieces()
+    def is_streamed(self, effect: Publish) -> bool:
+        return True
 
     def begin_accept(self, blob: BlobId) -> Callable[[], None]:
         """A blob is checked without a copy, so that a full disk is not blamed on its author."""
@@ -76,7 +66,7 @@ class DiskStore(WeightStore):
         """Pair the chunks of a vector with a blob's values for them."""
 
         def read(at: int, ranges: Ranges) -> Iterator[tuple[Tensor, Tensor]]:
-            for (target,) in self._chunks(ranges, vector):
+            for (target,) in packing.chunks(self._spec, ranges, vector):
                 values = bytearray(content[at : (at := at + target.nbytes)])
                 yield target, torch.frombuffer(values, dtype=torch.float32)
 
@@ -86,12 +76,6 @@ class DiskStore(WeightStore):
             if kind is None or kind.codec != packing.EXACT or kind.base is not None:
                 raise WeightsError("weights in another format")
             yield read(packing.check_header(content, self._spec, kind), kind.ranges)
-
-    def _chunks(self, ranges: Ranges, *vectors: Tensor) -> Iterator[tuple[Tensor, ...]]:
-        """Go through these ranges, or all values, in the order of a blob."""
-        trained, fixed = packing.split_ranges(self._spec, ranges)
-        for begin, end in (*fixed, *trained):
-            yield from disk.chunks(*(one[begin:end] for one in vectors))
 
     def _zeros(self) -> Tensor:
         return disk.zeros(self._folder, self._spec.count)

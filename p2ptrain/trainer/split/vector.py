@@ -58,8 +58,7 @@ class SplitVector(Vector):
             disk.copy(entry.view(self.flat), tensor)
 
     def load(self, values: Tensor) -> None:
-        self.settle()
-        disk.copy(self.flat, values)
+        super().load(values)
         for entry, tensor in self.held.items():
             disk.copy(tensor.data, entry.view(values))
 

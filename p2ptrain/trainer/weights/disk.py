@@ -1,4 +1,4 @@
-"""Tensors in temporary files, for weights that do not fit into memory.
+"""Tensors in temporary files, for weights that should not take memory.
 
 A page of such a tensor takes memory from its first use until `release`, so work on one goes through `chunks`.
 Windows cannot be told to release pages, but takes them back by itself when memory is short.

@@ -16,6 +16,7 @@ Frozen and initial weights are sent only once, as concatenated raw bytes of any 
 import math
 import re
 from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
@@ -137,17 +138,33 @@ def encode(
     if base is None and not (encoding.whole or sparse):
         raise WeightsError(f"`{codec}` can only encode deltas", "name the base of the delta")
     begin = header(spec, codec, None if base is None else base.blob, ranges)
-    trained_ranges, fixed_ranges = split_ranges(spec, ranges)
+    trained_ranges, fixed_ranges = _split(spec, ranges)
     trained, fixed = take_ranges(vector, trained_ranges), take_ranges(vector, fixed_ranges)
     if base is not None:
         trained = trained - take_ranges(base.vector, trained_ranges).to(trained.device)
     if not math.isfinite(norm(fixed)):
-        raise diverged()
+        raise _diverged()
     try:
         data = encoding.encode(trained.contiguous()) if len(trained) else trained
     except WeightsError:
-        raise diverged() from None
+        raise _diverged() from None
     return begin, raw_bytes(fixed), raw_bytes(data)
+
+
+def stream(vector: Tensor, spec: VectorSpec, ranges: Ranges) -> Iterator[Buffer]:
+    """Like `encode` in f32, for a vector that may be on disk."""
+    if not all(math.isfinite(norm(part)) for (part,) in chunks(spec, ranges, vector)):
+        raise _diverged()
+    return chain(
+        [header(spec, EXACT, None, ranges)], (raw_bytes(part) for (part,) in chunks(spec, ranges, vector))
+    )
+
+
+def chunks(spec: VectorSpec, ranges: Ranges, *vectors: Tensor) -> Iterator[tuple[Tensor, ...]]:
+    """Go through these ranges, or all values, in the order of a blob."""
+    trained, fixed = _split(spec, ranges)
+    for begin, end in (*fixed, *trained):
+        yield from disk.chunks(*(one[begin:end] for one in vectors))
 
 
 def kind_of(data: Buffer) -> BlobKind | None:
@@ -190,7 +207,7 @@ def decode(
     if (find is None and base is not None) or (base is None and not expects):
         raise WeightsError(f"unexpected {'delta' if base else 'weights'} with the codec `{kind.codec}`")
     start = check_header(data, spec, kind)
-    trained_ranges, fixed_ranges = split_ranges(spec, kind.ranges)
+    trained_ranges, fixed_ranges = _split(spec, kind.ranges)
     at = start + 4 * count_values(fixed_ranges)
     fixed = _tensor(data[start:at]).view(torch.float32)
     count = count_values(trained_ranges)
@@ -256,14 +273,14 @@ def _metadata(codec: str, base: BlobId | None, ranges: Ranges) -> bytes:
     return msgspec.json.encode({"__metadata__": metadata})[:-1]
 
 
-def split_ranges(spec: VectorSpec, ranges: Ranges) -> tuple[Ranges, Ranges]:
+def _split(spec: VectorSpec, ranges: Ranges) -> tuple[Ranges, Ranges]:
     """Split ranges, or the whole vector if there are none, into trained and untrained ranges."""
     ranges = ranges or ((0, spec.count),)
     return clip_ranges(ranges, 0, spec.trainable), clip_ranges(ranges, spec.trainable, spec.count)
 
 
 def _body_bytes(spec: VectorSpec, codec: Codec, ranges: Ranges) -> int:
-    trained, fixed = map(count_values, split_ranges(spec, ranges))
+    trained, fixed = map(count_values, _split(spec, ranges))
     return 4 * fixed + (codecs.size(codec, trained) if trained else 0)
 
 
@@ -281,7 +298,7 @@ def _tensors(spec: VectorSpec, codec: Codec) -> Iterator[_HeaderEntry]:
 
 def _partial_tensors(spec: VectorSpec, codec: Codec, ranges: Ranges) -> Iterator[_HeaderEntry]:
     """Yield the tensors of a partial blob, whose ranges need not align with the model's tensors."""
-    trained, fixed = map(count_values, split_ranges(spec, ranges))
+    trained, fixed = map(count_values, _split(spec, ranges))
     if fixed:
         yield ".fixed", "F32", (fixed,), 4 * fixed
     for section in codec.parts(trained) if trained else ():
@@ -297,7 +314,7 @@ def _tensor(data: Buffer) -> Tensor:
     return tensor
 
 
-def diverged() -> WeightsError:
+def _diverged() -> WeightsError:
     return WeightsError("the weights are not finite: training diverged", "lower the learning rate")
 
 

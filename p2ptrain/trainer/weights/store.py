@@ -11,14 +11,14 @@ import torch
 from torch import Tensor
 
 from p2ptrain.protocol import limits
-from p2ptrain.protocol.effects import Combine
+from p2ptrain.protocol.effects import Combine, Publish
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.types import OWN, SNAPSHOT, BlobId, Ranges, Ref, Slot, is_blob
 from p2ptrain.trainer.data.row_names import pack
 from p2ptrain.trainer.device import SideStream
 from p2ptrain.trainer.process import messages
 from p2ptrain.trainer.training.micro_batches import free_bytes
-from p2ptrain.trainer.weights import packing
+from p2ptrain.trainer.weights import codecs, disk, packing
 from p2ptrain.trainer.weights import vector as vector_ops
 from p2ptrain.trainer.weights.averaging import combine
 from p2ptrain.trainer.weights.blobs import BlobStorage
@@ -26,6 +26,8 @@ from p2ptrain.trainer.weights.vector import Vector
 
 CACHE_BYTES_MAX = 512 * limits.MIB
 """Size of the decoded blob cache: one decision's candidates at ten million parameters (guess)."""
+
+ON_DISK_BYTES = 64 * limits.MIB
 
 VECTORS_ROOM = 40
 """Vectors are kept on a GPU with room for this many. Activations need most of the rest (guess)."""
@@ -91,6 +93,8 @@ class WeightCache:
 class WeightStore:
     """Resolves references to vectors, which are kept on the device `home`.
 
+    A large snapshot is read only to be evaluated and published, so it waits in `folder`.
+
     Attributes:
         usual_norm: a floor for the local norm when checking peers' weights.
     """
@@ -98,10 +102,18 @@ class WeightStore:
     usual_norm = 0.0
 
     def __init__(
-        self, vector: Vector, blobs: BlobStorage, codec: str, home: torch.device, side_stream: SideStream
+        self,
+        vector: Vector,
+        blobs: BlobStorage,
+        codec: str,
+        home: torch.device,
+        side_stream: SideStream,
+        folder: str = "",
     ) -> None:
         self._vector, self._blobs, self._codec = vector, blobs, codec
         self.home, self._side_stream = home, side_stream
+        self._folder = folder
+        self._is_large = bool(folder) and home.type == "cpu" and vector.flat.nbytes > ON_DISK_BYTES
         self._start_norm = packing.norm(vector.flat)
         self.refs = WeightCache(self._decode)
 
@@ -140,18 +152,27 @@ class WeightStore:
     def combine(self, effect: Combine) -> None:
         """Raises WeightsError if the effect is invalid, or its weights are missing."""
         spec = self._vector.spec
+        if self._is_large and (effect.out, effect.terms, effect.ranges) == (SNAPSHOT, ((1.0, OWN),), ()):
+            self.refs.slots.pop(SNAPSHOT, None)
+            with suppress(WeightsError):  # with a full disk, it stays in memory
+                return self.refs.put(
+                    SNAPSHOT, disk.copy(disk.zeros(self._folder, spec.count), self._vector.flat)
+                )
         vector_ops.check_ranges(effect.ranges, spec.count)
         ranges = effect.ranges or ((0, spec.count),)
         coefficients = [coefficient for coefficient, _ in effect.terms]
         vectors = [vector_ops.take_ranges(self.read(ref), ranges) for _, ref in effect.terms]
         trained = vector_ops.count_values(vector_ops.clip_ranges(ranges, 0, spec.trainable))
-        if effect.out == SNAPSHOT and not effect.ranges:  # or the old and the new would both be in memory
-            self.refs.slots.pop(SNAPSHOT, None)
         combined = combine(effect.rule, coefficients, vectors, trained)
         if effect.out == OWN:
             vector_ops.put_ranges(self._vector.flat, ranges, combined)
         else:
             self.refs.change(effect.out, ranges, combined, spec.count)
+
+    def is_streamed(self, effect: Publish) -> bool:
+        """Return whether to write these weights a chunk at a time."""
+        is_exact = codecs.find(effect.codec or self._codec).name == packing.EXACT
+        return self._is_large and is_exact and effect.base is None
 
     def accept(self, blob: BlobId) -> None:
         """See `Engine.accept`."""

@@ -13,6 +13,7 @@ from torch.nn.parameter import is_lazy
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ManifestError, WeightsError
 from p2ptrain.protocol.types import Ranges
+from p2ptrain.trainer.weights import disk
 
 DIGITS_MAX = 12
 """Enough digits for any vector, and few enough to parse safely."""
@@ -120,7 +121,7 @@ class Vector:
     def load(self, values: Tensor) -> None:
         """Load values of shape (spec.count,) from any device."""
         self.settle()
-        self.flat.copy_(values)
+        disk.copy(self.flat, values)
 
     def state(self, device: torch.device | None = None, *, copies: bool = True) -> dict[str, Tensor]:
         """Return the weights and counters, on `device` if given."""
