@@ -64,7 +64,8 @@ class Hardware(Struct, frozen=True, kw_only=True):
     def step_s(self, size: LlamaSize, examples: int, optimizer: str = "muon") -> Seconds:
         """Estimate the time of a step."""
         tokens, in_muon = examples * size.context, muon_flops(size) * (optimizer == "muon")
-        moved = BYTES_PER_ACTIVATION * tokens * size.activations + BYTES_PER_PARAMETER * size.parameters
+        values = size.activations + 2 * size.vocabulary  # logits in chunks are not kept, but still moved
+        moved = BYTES_PER_ACTIVATION * tokens * values + BYTES_PER_PARAMETER * size.parameters
         products_s = tokens * flops_per_token(size) / self.flops + in_muon / self.muon_flops
         return self.given_step_s or products_s + moved / self.bytes_per_s
 

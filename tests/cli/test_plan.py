@@ -125,7 +125,7 @@ def test_the_plan_chooses_diloco_where_the_line_is_too_slow_for_gossip(home):
     assert reply["plan"]["strategy"] == reply["advice"][0]["strategy"] == "diloco"
     assert reply["plan"]["sent_per_day"] == pytest.approx(0.84 * 2.5e6 * 86_400)
     assert reply["next"].endswith("--tokens 2.5B --strategy diloco")
-    assert "diloco, as the uplink carries 0.27 bits per parameter and step" in advised().out
+    assert "diloco, as the uplink carries 0.29 bits per parameter and step" in advised().out
     assert "strategy     gossip, as" in advised("--up", "10Gbit", "--down", "10Gbit", "--set", "size=5m").out
     assert "diloco, as a GPT of this size" in advised("--up", "10Gbit", "--down", "10Gbit").out
     assert "gossip, as members bring their own files" in advised("--set", "data=own").out
