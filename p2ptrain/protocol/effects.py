@@ -403,7 +403,6 @@ class LocalChange(StrEnum):
 
     SENT = "sent"
     """The last `Encode` was for these means, so only the rest is kept."""
-    KEEP = "keep"
     DROP = "drop"
     TAKEN = "taken"
     """The local weights took this step before it was undone, so they stay as they are."""

@@ -34,7 +34,6 @@ class RoundsMemory(Struct, frozen=True):
     """State that survives a restart, beside the shared weights. See `Member`."""
 
     since: list[int]
-    reached: int
     followed: int
     records: list[Record]
     moved: dict[int, bytes] = {}
@@ -63,7 +62,7 @@ class Rounds:
             self._own.begin_history(self.member.work.samples)
         else:
             member = self.member
-            member.since, member.reached, member.followed = memory.since, memory.reached, memory.followed
+            member.since, member.followed = memory.since, memory.followed
             member.moved = memory.moved
             self._own.resume(memory.records)
         self._out.after("tick", TICK_S, self._on_tick)
@@ -75,7 +74,6 @@ class Rounds:
         )
         return RoundsMemory(
             self.member.since,
-            self.member.reached,
             self.member.followed,
             records[: sum(size <= MEMORY_BYTES for size in sizes)][::-1],
             self.member.moved,

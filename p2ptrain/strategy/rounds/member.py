@@ -61,7 +61,6 @@ class Member:
     """One member's state.
 
     since: for each fragment, `Work.samples` when it was last sent or replaced.
-    reached: the last round that has moved the local weights. It is ahead of the history after a rewind.
     moved: for each fragment, the digest of the last record that has moved its local weights.
     followed: `Work.samples` when the last record of another leader came.
     round_s: the time between rounds while this member led.
@@ -77,7 +76,6 @@ class Member:
     history: History
     work: Work = field(default_factory=Work)
     since: list[int] = field(default_factory=list)
-    reached: int = 0
     moved: dict[int, bytes] = field(default_factory=dict)
     followed: int = 0
     round_s: Seconds = 0.0

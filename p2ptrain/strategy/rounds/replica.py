@@ -14,13 +14,10 @@ from p2ptrain.protocol.types import Seconds, remember
 from p2ptrain.strategy.rounds.auditor import Auditor, Verdict
 from p2ptrain.strategy.rounds.contributor import Contributor
 from p2ptrain.strategy.rounds.member import Member
-from p2ptrain.strategy.rounds.messages import Mean, Position, Record, has_bit
+from p2ptrain.strategy.rounds.messages import Mean, Position, Record
 
 AHEAD = 6
 """Records whose means are downloaded at once. With fewer, a member that returns hardly gains on the rest."""
-
-KEPT_CYCLES = 3
-"""In usual cycles, which are shorter than those of a swarm whose members keep catching up."""
 
 SOURCES = 5
 """Members that are asked for an old mean before the leader is. Those that catch up have many of them too."""
@@ -83,7 +80,7 @@ class Replica:
     def restart(self, position: Position, snapshot: Piece | None, then: Callable[[bool], None]) -> None:
         """Start at a position, from a snapshot or else from the local weights."""
         member = self._member
-        member.since, member.reached = [member.work.samples] * member.fragments, position.round
+        member.since = [member.work.samples] * member.fragments
         member.moved = {}
         blob, is_first = snapshot.blob if snapshot else None, not self.check[1]
         effect = OpenShared("", member.fragments, True, blob, _label(position), sweeps=is_first)
@@ -178,7 +175,6 @@ class Replica:
         member, round_ = self._member, self._member.closed_by(record)
         fragment = round_ % member.fragments
         change = self._change(record, round_)
-        member.reached = max(member.reached, record.round)
         if record.means and change is LocalChange.DROP:
             member.since[fragment] = member.work.samples
         position = member.history.advance()
@@ -190,24 +186,13 @@ class Replica:
         self._contributor.contribute()
 
     def _change(self, record: Record, round_: int) -> LocalChange:
-        """Keep recent work that missed its round, for the next. Old work is in the means by now."""
+        """Work that missed its round points where the mean does. Keeping both would overshoot (measured)."""
         member, history = self._member, self._member.history
         if member.moved.get(round_ % member.fragments) == history.digest(record.round):
             return LocalChange.TAKEN
         if self._contributor.has_sent(round_, history.digest(round_)):
             return LocalChange.SENT
-        opening, me = history.record(round_), self._ctx.me
-        if opening is None or len(opening.members) == 1:  # a lone leader's work replaces all other
-            return LocalChange.DROP
-        # A checkpoint can hold work that the member sent before it crashed.
-        was_sent = me in opening.members and any(
-            has_bit(mean.holds, opening.members.index(me)) for mean in record.means
-        )
-        unsent = member.work.samples - member.since[round_ % member.fragments]
-        is_recent = unsent <= KEPT_CYCLES * member.cycle_examples
-        is_recent &= history.tip.round - record.round <= KEPT_CYCLES * member.fragments
-        is_new = record.round > member.reached and not was_sent
-        return LocalChange.KEEP if is_recent and is_new else LocalChange.DROP
+        return LocalChange.DROP
 
     def _on_applied(self, record: Record, reply: Shared | None) -> None:
         member = self._member
