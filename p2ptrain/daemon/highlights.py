@@ -244,7 +244,7 @@ class Highlights:
             measured["solo"] = solo_s if has_improved else 0.0  # on a plateau, more steps are not better
         for key in newly_reached(measured, record.reached):
             self._reach(key)
-        if node.state == "training" and "sentence:1" not in record.reached:
+        if node.state == "training" and node.measured_step and "sentence:1" not in record.reached:
             await self._look_for_sentence()
 
     def _count_solo(self, node: NodeView) -> Seconds:

@@ -33,7 +33,7 @@ WEIGHT_COPIES = 18
 """Disk space, in float32 copies of the weights: two checkpoints with optimiser state, and those offered to
 members (measured)."""
 
-ROUNDS_COPIES = 14
+ROUNDS_COPIES = 15
 """Under `diloco`: two checkpoints, the best weights, means to replay and snapshots; see docs/TRAINING.md."""
 
 FIRST_DATA_BYTES = 5 * 10**6

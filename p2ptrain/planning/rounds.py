@@ -23,8 +23,8 @@ LINE_USE = 0.84
 CATCH_UP_BYTES = 6
 """Per parameter: a snapshot of the shared weights."""
 
-MEMORY_BYTES = 13
-"""Per parameter: the shared weights, their momentum and recent past, and the copy that is evaluated."""
+MEMORY_BYTES = 10
+"""Per parameter: the shared weights, their momentum and their recent past."""
 
 
 TEST_BYTES = 1.4e6

@@ -13,8 +13,9 @@ from p2ptrain.strategy.rounds.member import Member
 from p2ptrain.strategy.rounds.messages import Record, has_bit
 from p2ptrain.strategy.rounds.schedule import UNLIKE_MAX
 
-RESIZE = 1.2
-"""The batch changes only if it is off by more than this factor, so that noise does not move it."""
+RESIZE, RESIZE_AFTER = 1.2, 6
+"""The batch changes only if it is off by more than this factor this many times in a row. Members that are
+still compiling would move it otherwise, and each new size can cost another compilation."""
 
 DRIFT_STEPS = 150
 """With this many steps in a cycle, averaging removes half of the noise (fitted to the scale model)."""
@@ -33,6 +34,7 @@ class RoundGauges:
         self._work.step, self._work.samples, self._work.batch = ready.step, ready.samples, ready.batch or 1
         self._scales, self._batch = scales_batch and ready.batch > 0, self._work.batch
         self._times: deque[Seconds] = deque(maxlen=5)
+        self._wanted: deque[float] = deque(maxlen=RESIZE_AFTER)
         self._began = self._reported = member.ctx.now
         self._marks: deque[tuple[Seconds, int]] = deque(maxlen=2 * member.fragments + 1)
         self._was_held = self._has_merged = False
@@ -44,7 +46,10 @@ class RoundGauges:
             self._batch = work.batch
         elif record.step_s and work.step_s and len(self._times) > 1:
             wanted = work.batch * min(max(record.step_s / work.step_s, 1 / UNLIKE_MAX), UNLIKE_MAX)
-            if not 1 / RESIZE <= wanted / self._batch <= RESIZE:
+            self._wanted.append(wanted)
+            is_off = min(self._wanted) > self._batch * RESIZE or max(self._wanted) < self._batch / RESIZE
+            if is_off and len(self._wanted) == RESIZE_AFTER:
+                wanted = work.batch if 1 / RESIZE <= wanted / work.batch <= RESIZE else wanted
                 self._batch = max(round(wanted), min(work.batch, 2))  # batch norm needs two examples
         return self._batch * (self._batch != work.batch), work.step_s * self._batch / work.batch
 
