@@ -7,7 +7,7 @@ DILOCO_BELOW_BITS = 2.0
 """With fewer bits of uplink per parameter and step, `gossip` exchanges too rarely to do as well."""
 
 DILOCO_FROM_PARAMETERS = 10**7
-"""A GPT from scratch learns faster with `diloco` on any line (measured). A smaller one keeps `gossip`, whose
+"""From here a GPT from scratch learns faster with `diloco` (measured). A smaller one keeps `gossip`, whose
 members need not all reach each other."""
 
 CYCLE_BYTES = 0.5 * 1.03
