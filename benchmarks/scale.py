@@ -1,7 +1,7 @@
 """Runs the cases of the scale model, stores their figures, and prints them as a table.
 
     python -m benchmarks.scale run scale.txt 8x1500 churn --seeds 1,2,3
-    python -m benchmarks.scale show --plot docs/pictures/joining-pays.svg
+    python -m benchmarks.scale show
 
 All cases take hours, so each run is stored when it ends. Several commands can share the work.
 """
@@ -13,10 +13,6 @@ from pathlib import Path
 from statistics import median
 
 import click
-
-from p2ptrain.cli.bench import SPEEDUP_AXIS
-from p2ptrain.cli.bench.scale import title
-from p2ptrain.cli.plots import draw_scaling
 
 RESULTS = Path(__file__).parent / "results" / "scale.jsonl"
 
@@ -72,21 +68,16 @@ def run(data: str, cases: tuple[str, ...], seeds: str) -> None:
 
 
 @main.command()
-@click.option("--plot", type=click.Path(path_type=Path), help="Draw the README's picture.")
-def show(plot: Path | None) -> None:
+def show() -> None:
     """Print the medians, of the latest run of each seed."""
     stored = map(json.loads, RESULTS.read_text("utf-8").splitlines())
-    latest, speedups = {(one["case"], one["seed"]): one for one in stored}, {}
+    latest = {(one["case"], one["seed"]): one for one in stored}
     click.echo(f"| case | by seed | {' | '.join(FIGURES)} |")
     for case in CASES:
         if runs := [latest[key] for key in sorted(latest) if key[0] == case]:
             figures = [(max if name == "accused" else median)(one[name] for one in runs) for name in FIGURES]
-            speedups[case], each = figures[0], ", ".join(f"{one['speedup']:.2f}" for one in runs)
+            each = ", ".join(f"{one['speedup']:.2f}" for one in runs)
             click.echo(f"| {case} | {each} | {' | '.join(f'{one:.4g}' for one in figures)} |")
-    if plot:
-        peers, reached = [1, *SIZES], [1, *(speedups[f"{count}x{steps}"] for count, steps in SIZES.items())]
-        lines = {"ideal": peers, "diloco": reached}
-        draw_scaling(plot, title("text", 125 * 10**6, 20e6 / 8), SPEEDUP_AXIS, peers, lines)
 
 
 if __name__ == "__main__":

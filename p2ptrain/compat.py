@@ -46,6 +46,9 @@ class _Alias(ModuleType):
             setattr(*self._locate(name), value)
 
 
+_originals: dict[tuple[ModuleType, str], object] = {}
+
+
 class _Split(ModuleType):
     """A module that still exists. Names that it lacks are looked for in those that were split off from it."""
 
@@ -62,7 +65,16 @@ class _Split(ModuleType):
         return getattr(owner, name)
 
     def __setattr__(self, name: str, value: object) -> None:
-        ModuleType.__setattr__(self._owner(name) or self, name, value)
+        if owner := self._owner(name):
+            _originals.setdefault((owner, name), getattr(owner, name))
+        ModuleType.__setattr__(owner or self, name, value)
+
+    def __delattr__(self, name: str) -> None:
+        """This is how test tools undo their patch of a name that is not in `vars`."""
+        if (owner := self._owner(name)) and (owner, name) in _originals:
+            setattr(owner, name, _originals.pop((owner, name)))
+        else:
+            super().__delattr__(name)
 
 
 def keep_moved_names(module: str) -> None:

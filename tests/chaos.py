@@ -248,6 +248,7 @@ class Chaos:
             "taken": lambda: rng.choice(NATURALS),
             "pace": lambda: rng.choice(NUMBERS),
             "piece": lambda: rng.choice((None, self._blob())),
+            "room": lambda: rng.choice((0, 1, 2**34)),
             "piece_bytes": lambda: rng.choice((0, 64, 2**34)),
             "loss": lambda: rng.choice(NUMBERS),
             "holder": lambda: peer(rng.randrange(1, 20)),

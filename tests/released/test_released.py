@@ -132,3 +132,5 @@ def test_names_stay_in_modules_that_were_split(tmp_path, monkeypatch):
     assert (column.texts, list(column.codes)) == ({"b": 0, "a": 1}, [0, 1, 0])
     monkeypatch.setattr(text, "F32_BYTES_MAX", 7)
     assert (pretrained.F32_BYTES_MAX, ITERATIONS, ATTACKS[0]) == (7, 5, "mixed")
+    monkeypatch.undo()
+    assert pretrained.F32_BYTES_MAX == 10**9

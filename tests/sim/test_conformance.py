@@ -111,6 +111,7 @@ FIELDS = {
     "pace": 0.0,
     "piece": "0" * 64,
     "piece_bytes": 64,
+    "room": 0,
     "loss": 0.0,
     "holder": bytes(32),
     "mass": 0.5,
