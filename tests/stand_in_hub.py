@@ -1,4 +1,4 @@
-"""A local stand-in for the data set API of the Hugging Face hub.
+"""A local stand-in for data sets on, and uploads to, the Hugging Face hub.
 
 It follows https://huggingface.co/docs/hub/api and /docs/hub/rate-limits: pages linked by `Link`, errors
 named by `X-Error-Code`, large files that redirect to a CDN, ranges, and 429 with `RateLimit`.
@@ -6,6 +6,7 @@ named by `X-Error-Code`, large files that redirect to a CDN, ranges, and 429 wit
     python -m tests.stand_in_hub ADDRESS PORT OWNER/NAME=FOLDER...
 """
 
+import base64
 import hashlib
 import json
 import re
@@ -61,7 +62,7 @@ class Hub(ThreadingHTTPServer):
         self.url = f"http://{host}:{self.server_address[1]}"
         self.repositories, self.requests = {}, []
         self.page_size, self.limited, self.sent_bytes, self.tokens_seen = 1000, 0, 0, 0
-        self.is_down = False
+        self.is_down, self.models, self.private = False, {}, {}
 
     def add(self, name, folder, **how):
         self.repositories[name] = Repository(folder, **how)
@@ -76,6 +77,11 @@ class Handler(BaseHTTPRequestHandler):
     def do_GET(self):
         hub, url = self.server, urlsplit(self.path)
         hub.requests.append(self.path)
+        if listed := re.fullmatch("/api/models/(.+)/tree/main", url.path):
+            entries = [
+                {"type": "file", "path": one, "oid": "a" * 40, "size": 1} for one in hub.models[listed[1]]
+            ]
+            return self.reply(200, body=json.dumps(entries))
         hub.tokens_seen += "Authorization" in self.headers
         found = re.fullmatch(
             r"/(api/datasets|datasets|cdn)/([^/]+/[^/]+)(?:/(revision|tree|resolve)/([^/]+)/?(.*))?", url.path
@@ -101,6 +107,30 @@ class Handler(BaseHTTPRequestHandler):
         self.file(repository, path, is_cdn=area == "cdn")
 
     do_HEAD = do_GET  # noqa: N815
+
+    def do_POST(self):
+        """Only the owner `us` may write. All files travel in the commit, and none through LFS or Xet."""
+        hub, body = self.server, self.rfile.read(int(self.headers["Content-Length"]))
+        first, *rest = map(json.loads, body.splitlines())
+        hub.requests.append(self.path)
+        answer = {}
+        if self.headers.get("Authorization") != "Bearer hf_secret" or first.get("organization", "us") != "us":
+            return self.reply(401, {"X-Error-Message": "You may not write there"})
+        if self.path == "/api/repos/create":
+            hub.models.setdefault(name := f"us/{first['name']}", {})
+            hub.private.setdefault(name, first.get("private") or first.get("visibility") == "private")
+            answer = {"url": f"{hub.url}/{name}"}
+        elif "/preupload/" in self.path:
+            answer = {
+                "files": [one | {"uploadMode": "regular", "shouldIgnore": False} for one in first["files"]]
+            }
+        elif commit := re.fullmatch("/api/models/(.+)/commit/main", self.path):
+            for change in (one["value"] for one in rest):
+                hub.models[commit[1]].pop(change["path"], None)
+                if "content" in change:
+                    hub.models[commit[1]][change["path"]] = base64.b64decode(change["content"])
+            answer = {"commitUrl": f"{hub.url}/{commit[1]}/commit/{'a' * 40}", "commitOid": "a" * 40}
+        self.reply(200, body=json.dumps(answer))
 
     def tree(self, repository, folder, url):
         query, prefix = parse_qs(url.query), folder and f"{folder}/"

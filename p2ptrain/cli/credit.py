@@ -46,7 +46,7 @@ def credit(
     """
     if click.get_current_context().invoked_subcommand:
         return
-    own, everyone = _read(home, _swarm(home, swarm))
+    own, everyone = read_credit(home, _swarm(home, swarm))
 
     def figures(row: CreditRow) -> Figures:
         return row.weeks.get(everyone.week, Figures()) if week else row.total
@@ -94,7 +94,7 @@ def credit(
 def draw_badge(home: Home, file: Path | None, swarm: str | None) -> None:
     """Write your credit as an SVG badge to FILE or stdout."""
     folder = _swarm(home, swarm)
-    row = _read(home, folder)[0].row
+    row = read_credit(home, folder)[0].row
     if row is None:
         raise ConfigError("credit is off, so there is no badge", TURN_ON)
     image = badge(row, folder.manifest().name).encode("ascii", "xmlcharrefreplace")  # for any console
@@ -180,7 +180,7 @@ def _files(folder: SwarmFolder) -> CreditFiles:
     return CreditFiles(folder, folder.identity(), warn)
 
 
-def _read(home: Home, folder: SwarmFolder) -> tuple[OwnCredit, CreditTable]:
+def read_credit(home: Home, folder: SwarmFolder) -> tuple[OwnCredit, CreditTable]:
     """Read what the daemon last saved, so that the command also works without it."""
     files, unix_s = _files(folder), wall_clock().timestamp()
     store = CreditStore(

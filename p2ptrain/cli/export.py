@@ -1,6 +1,5 @@
 """`export`: write weights with a model card, as one file or as a folder that another library can load."""
 
-import json
 import re
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -10,16 +9,17 @@ import click
 
 from p2ptrain import __version__
 from p2ptrain.cli.context import find_swarm, pass_home, use_data
+from p2ptrain.cli.model_card import LOADING, MARK, Card
 from p2ptrain.cli.options import data_option, device_option
 from p2ptrain.cli.output import say
 from p2ptrain.cli.progress import waiting
+from p2ptrain.cli.push import check_can_push, push
 from p2ptrain.cli.results import attached_result, personal_suffix, trained_result
-from p2ptrain.control.formatting import number, percent
+from p2ptrain.control.formatting import percent
 from p2ptrain.control.progress import quality
 from p2ptrain.daemon.home import Home
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.protocol.types import clean
 from p2ptrain.trainer.data.folders import parse_path
 
 if TYPE_CHECKING:
@@ -30,31 +30,45 @@ if TYPE_CHECKING:
 DEFAULT_OUTPUT = "model.safetensors"
 UNKNOWN_LICENCE = "unknown: ask the author of the task's package"
 
-MARK = "Trained with p2ptrain"
 EXPORTED_FILES = re.compile(r"(adapter_|generation_)?(config\.json|model.*\.safetensors(\.index\.json)?)")
 """Left over from an earlier export, these files would be loaded instead of the new ones."""
 
-LOADING = {
-    "transformers": "transformers.AutoModelForCausalLM.from_pretrained(folder)  # see config.json",
-    "peft": "peft.PeftModel.from_pretrained(base_model, folder)",
-    "timm": 'timm.create_model(f"local-dir:{folder}", pretrained=True)',
-    "state_dict": 'safetensors.torch.load_file(f"{folder}/model.safetensors")',
-}
+GGUF_FILES = re.compile(r"(model|adapter)\.gguf|Modelfile")
 
 
 @click.command(
     epilog="\b\nExamples:\n  p2ptrain export\n  p2ptrain export friends -o friends.safetensors\n"
-    "  p2ptrain export --as transformers -o my-model"
+    "  p2ptrain export --as transformers -o my-model\n  p2ptrain export --as gguf --push me/my-model"
 )
 @click.argument("swarm", required=False)
 @click.option(
     "-o", "out", metavar="FILE", default=DEFAULT_OUTPUT, show_default=True, help="Output file or folder."
 )
-@click.option("--as", "form", type=click.Choice(list(LOADING)), help="Write a folder for this library.")
+@click.option(
+    "--as",
+    "form",
+    type=click.Choice(list(LOADING)),
+    help="Write a folder for this library; gguf is for Ollama and llama.cpp.",
+)
+@click.option("--push", "repository", metavar="OWNER/NAME", help="Also upload the folder to Hugging Face.")
+@click.option("--public", is_flag=True, help="Make the repository public, if --push creates it.")
+@click.option("--licence", "--license", default="", help="For the card; by default that of `swarm publish`.")
+@click.option("--about", default="", help="A description for the card; by default that of `swarm publish`.")
 @data_option
 @device_option
 @pass_home
-def export(home: Home, swarm: str | None, out: str, form: str | None, data: str | None, device: str) -> None:
+def export(
+    home: Home,
+    swarm: str | None,
+    out: str,
+    form: str | None,
+    data: str | None,
+    device: str,
+    repository: str | None = None,
+    public: bool = False,
+    licence: str = "",
+    about: str = "",
+) -> None:
     """Export SWARM's local weights as safetensors, with a JSON model card.
 
     The weights come from the last checkpoint. A running daemon saves one every 5 s to 5 min.
@@ -64,12 +78,27 @@ def export(home: Home, swarm: str | None, out: str, form: str | None, data: str 
     manifest = folder.manifest()
     if form == "state_dict" and out != DEFAULT_OUTPUT and out.endswith(".safetensors"):
         form = None
+    if repository is not None:
+        check_can_push(repository)
+        is_timm = manifest.task == "pictures" and manifest.task_config.get("model")
+        form = form or ("transformers" if manifest.task == "text" else "timm" if is_timm else "state_dict")
     path = parse_path("model" if form and out == DEFAULT_OUTPUT else out)
     if form:
         _check_folder(path)
+
+    def write(form: str, result: "TrainedModel | LoopResult", measured: "Evaluation | None") -> str:
+        with waiting("writing the model"):
+            note, files = _write_folder(result, Card.of(home, folder, measured, licence, about), form, path)
+        if form.startswith("gguf"):
+            say(f"to run it, in {path}: {LOADING[form]}")
+        if repository:
+            address = push(files, repository, _outdated(form).fullmatch, is_public=public)
+            say(f"uploaded to {address}" + "; a new repository is private without --public" * (not public))
+        return note
+
     if manifest.is_attached:
         attached = attached_result(home, folder)
-        note = _write_folder(attached, manifest, form, path, None) if form else attached.save(path)
+        note = write(form, attached, None) if form else attached.save(path)
         return click.echo(f"{path}: step {attached.step:,}. {note}".strip())
     result = trained_result(home, folder, device)
     measured, reason = None, ""
@@ -82,7 +111,7 @@ def export(home: Home, swarm: str | None, out: str, form: str | None, data: str 
     extra = {"swarm": manifest.name, "strategy": manifest.strategy, "members": 1 + len(folder.contacts())}
     samples = _samples(folder, result.step or 0)
     if form:
-        _write_folder(result, manifest, form, path, measured)
+        write(form, result, measured)
     else:
         say(save_with_card(result, path, measured, **extra, samples=samples, unmeasured=reason))
     accuracy = percent(measured.accuracy) if measured else "not measured"
@@ -146,60 +175,34 @@ def _check_folder(out: Path) -> None:
 
 
 def _write_folder(
-    result: "TrainedModel | LoopResult",
-    manifest: Manifest,
-    form: str,
-    out: Path,
-    measured: "Evaluation | None",
-) -> str:
-    """Write the folder and return a note on using it. If exporting fails, an earlier export stays intact."""
+    result: "TrainedModel | LoopResult", card: Card, form: str, out: Path
+) -> tuple[str, list[Path]]:
+    """Return a note on using the folder, and its new files. If this fails, an earlier export stays intact."""
     out = out.resolve()
     out.parent.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory(prefix=".p2ptrain-", dir=out if out.exists() else out.parent) as new:
-        note, card = result.export(form, Path(new)), Path(new, "README.md")
-        card.write_text(_card(result, manifest, form, measured, note), encoding="utf-8")
-        mode = card.stat().st_mode  # follow the umask; safetensors makes its files private
+        note, readme = _export(result, form, Path(new), card.manifest), Path(new, "README.md")
+        readme.write_text(card.text(form, result.parameters, result.step or 0, note), encoding="utf-8")
+        mode = readme.stat().st_mode  # follow the umask; safetensors makes its files private
         out.mkdir(exist_ok=True)
-        for old in [entry for entry in out.iterdir() if EXPORTED_FILES.fullmatch(entry.name)]:
+        for old in [entry for entry in out.iterdir() if _outdated(form).fullmatch(entry.name)]:
             old.unlink()
-        for file in [entry for entry in Path(new).iterdir() if entry.is_file()]:
+        for file in (files := [entry for entry in Path(new).iterdir() if entry.is_file()]):
             if file.stat().st_mode != mode:
                 file.chmod(mode)
             file.replace(out / file.name)
-    return note
+    return note, [out / file.name for file in files]
 
 
-def _card(
-    result: "TrainedModel | LoopResult",
-    manifest: Manifest,
-    form: str,
-    measured: "Evaluation | None",
-    note: str,
-) -> str:
-    settings = manifest.task_config
-    metadata = {"library_name": "pytorch" if form == "state_dict" else form, "tags": ["p2ptrain"]}
-    facts = {"task": manifest.task, "model": settings.get("about"), "strategy": manifest.strategy}
-    if manifest.reads_files and settings.get("model"):
-        metadata |= {"base_model": str(settings["model"])} if settings.get("revision") else {}
-        facts["base model"] = f"{settings['model']} {settings.get('revision', '')}".strip()
-        facts["licence of the base model"] = settings.get("licence")
-    if manifest.shares_data and settings.get("source"):
-        facts |= {"data": settings["source"], "licence of the data": settings.get("data_licence")}
-    facts |= {"trained parameters": f"{result.parameters:,}", "steps trained here": f"{result.step:,}"}
-    if measured is not None:
-        facts["loss on this member's test data"] = f"{number(measured.loss)} ± {measured.error:.2g}"
-        facts["accuracy"] = None if measured.accuracy is None else percent(measured.accuracy)
-    return "\n".join(
-        [
-            "---",
-            *(f"{name}: {json.dumps(value)}" for name, value in metadata.items()),
-            f"---\n\n# {_literal(manifest.name)}\n\n{MARK} {__version__}.\n",
-            *(f"- {name}: {_literal(value)}" for name, value in facts.items() if value),
-            f"\n```python\n{LOADING[form]}\n```\n\n{note}".rstrip() + "\n",
-        ]
-    )
+def _outdated(form: str) -> re.Pattern[str]:
+    return GGUF_FILES if form.startswith("gguf") else EXPORTED_FILES
 
 
-def _literal(value: object) -> str:
-    """Quote text that the founder controls, so that Markdown shows it literally."""
-    return f"`{clean(str(value), 300).replace('`', '')}`"
+def _export(result: "TrainedModel | LoopResult", form: str, folder: Path, manifest: Manifest) -> str:
+    if not (form == "gguf" and manifest.is_attached):
+        return result.export(form, folder)
+    from p2ptrain.tasks import gguf_export
+
+    with TemporaryDirectory(dir=folder, ignore_cleanup_errors=True) as staging:
+        result.export("transformers", Path(staging))
+        return gguf_export.convert(Path(staging), folder)

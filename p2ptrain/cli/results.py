@@ -1,5 +1,6 @@
 """`evaluate` and `try`, and loading the model that a swarm has trained."""
 
+import os
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -19,6 +20,7 @@ from p2ptrain.cli.context import (
 )
 from p2ptrain.cli.options import data_option, device_option, option_group, parse_settings, set_option
 from p2ptrain.cli.output import LINE_CHARS_MAX, json_option, print_result, say, warn
+from p2ptrain.cli.predictions import write_predictions
 from p2ptrain.cli.progress import waiting
 from p2ptrain.control.formatting import lasting, number, percent
 from p2ptrain.daemon.home import Home
@@ -104,10 +106,13 @@ def evaluate(
 
 @click.command(
     "try",
-    epilog="\b\nExamples:\n  p2ptrain try shoe.jpg\n"
+    epilog="\b\nExamples:\n  p2ptrain try shoe.jpg\n  p2ptrain try new.csv -o predictions.csv\n"
     "  p2ptrain try --task fashion --weights model.safetensors shoe.jpg",
 )
 @click.argument("words", nargs=-1, metavar="[SWARM] [PROMPT]")
+@click.option(
+    "-o", "out", metavar="FILE", help="Write the predictions for a table or folder to this CSV file."
+)
 @weights_options
 @device_option
 @pass_home
@@ -119,8 +124,9 @@ def try_(
     data: str | None,
     weights: str | None,
     device: str,
+    out: str | None = None,
 ) -> None:
-    """Try the model on PROMPT: an image file, or the start of a text.
+    """Try the model on PROMPT: the start of a text, an image or a folder of them, a row or a whole table.
 
     Without PROMPT, a language model starts a chat. Training continues in the meantime.
     """
@@ -131,6 +137,10 @@ def try_(
         sample, is_language_model = _loop_sampler(home, attached, _setup(home, attached, device))
     else:
         result = _load_model(home, swarm, task, task_set, weights, device)
+        source = parse_path(prompt)
+        is_many = out or os.path.isdir(source) or result.task.name != "pictures"
+        if result.task.predict and prompt and os.path.exists(source) and is_many:
+            return write_predictions(result.predict(source), source, parse_path(out) if out else None)
         is_language_model = result.task.name == "text" and result.task.inspect is not None
 
         def sample(prompt: str, /) -> str:
@@ -138,6 +148,11 @@ def try_(
                 result.load_checkpoint(Path(result.setup.checkpoint_folder))
             return result.sample(prompt)
 
+    if out:
+        raise ConfigError(
+            f"`{clean(prompt, 200)}` is no table or folder that this model predicts",
+            "check it, or leave out -o",
+        )
     if is_language_model and not prompt:
         chat(sample)
     else:

@@ -181,6 +181,7 @@ def stop(home: Home, now: bool, timeout_s: float) -> None:
     """Save a checkpoint, notify the peers and stop the daemon."""
     client = connect(home)
     pid = client.endpoint.pid
+    home.unsaved.unlink(missing_ok=True)
     try:
         client.stop(now=now)
     except NoAnswerError:
@@ -194,6 +195,12 @@ def stop(home: Home, now: bool, timeout_s: float) -> None:
     if not ended:
         _kill(pid)
         say("the daemon did not respond and was killed; the last checkpoint is kept")
+    if home.unsaved.exists():
+        home.unsaved.unlink()
+        raise P2PTrainError(
+            "stopped, but the last checkpoint was not saved: the steps since the one before are lost",
+            f"the disk of {home.path} may be full; `p2ptrain logs` has the cause",
+        )
     say("stopped")
 
 

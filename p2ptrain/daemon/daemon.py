@@ -336,6 +336,8 @@ class Daemon:
             save_s = SAVE_S * (4 if self._manifest.reads_files else 1)  # a large model may be evaluating
             if self._trainer.pid is not None and not await self._driver.saved(save_s):
                 logger.warning("the last checkpoint could not be saved; the one before is kept")
+                with contextlib.suppress(OSError):
+                    self._home.unsaved.touch()
             await self._trainer.quit()
         self._trainer.kill()
         await self._background.cancel()

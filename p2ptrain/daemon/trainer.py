@@ -80,7 +80,7 @@ class TrainerProcess:
         self, setup: messages.Setup, feed: Callable[[Input], None], log: Callable[[str], None]
     ) -> None:
         self.devices: tuple[messages.DeviceInfo, ...] = ()
-        self.warning = self.activity = self._gpu = ""
+        self.warning = self.data_warning = self.activity = self._gpu = ""
         self.describe_data: Callable[[str], None] = lambda _: None
         self.fetch: Callable[[messages.FileRequest], object] = lambda _: None
         self.fetch_shard: Callable[[str], object] = lambda _: None
@@ -257,7 +257,7 @@ class TrainerProcess:
             raise
         finally:
             stderr.cancel()
-            self.activity = ""
+            self.activity = self.data_warning = ""
             self._fail_pending("the trainer died before replying")
         self.memory_failures += code == KILLED and not (reason or self._unloading)
         return reason or self._describe_exit(code)
@@ -295,7 +295,7 @@ class TrainerProcess:
                     case messages.TrainerNotice(text=text):
                         self._log(text)
                     case messages.TrainerActivity():
-                        self.activity = reply.text
+                        self.activity, self.data_warning = reply.text, reply.warning
                     case messages.Crashed():
                         self.memory_failures += reply.lacks_memory
                         return f"{reply.reason}; {reply.hint}" if reply.hint else reply.reason

@@ -141,11 +141,13 @@ def _from_scratch(
 def _pretrained(
     manifest: Manifest, cfg: text.Config, hardware: Hardware, local: Setup, _: Wishes
 ) -> tuple[Manifest, Plan, float]:
-    context = text_plan.tuning_context(cfg, hardware)
+    has_form = not cfg.has_first_reader and text.survey(cfg).form
+    context = cfg.context if has_form else text_plan.tuning_context(cfg, hardware)
     manifest = _completed(replace(manifest, task_config=manifest.task_config | {"context": context}))
     pinned = read_settings(text.Config, manifest.task_config, "the task text")
     survey = text.survey(replace_settings(pinned, source=cfg.source))
-    return manifest, _trial(manifest, hardware, local), survey.text_bytes
+    counted = survey.records * pinned.example_tokens * text_plan.BYTES_PER_TOKEN  # with the template
+    return manifest, _trial(manifest, hardware, local), counted or survey.text_bytes
 
 
 def _completed(manifest: Manifest) -> Manifest:

@@ -65,7 +65,10 @@ def choose_tokens(
     cfg: Config, hardware: Hardware, text_bytes: float, parameters: int, step_s: Seconds
 ) -> int:
     """Return the length of a run, rounded to two digits. `cfg` has its context."""
-    text_tokens, step_tokens = text_bytes / BYTES_PER_TOKEN, cfg.batch_size * cfg.context
+    text_tokens, step_tokens = (
+        text_bytes / BYTES_PER_TOKEN,
+        cfg.batch_size * (cfg.example_tokens or cfg.context),
+    )
     wanted = min(TOKENS_PER_PARAMETER * parameters, EPOCHS_MAX * text_tokens)
     if cfg.model:
         wanted = min(TUNING_EPOCHS * text_tokens, _seconds_max(hardware) / step_s * step_tokens)

@@ -97,16 +97,18 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     @property
     def step_tokens(self) -> int:
         """Tokens in one member's step; 0 unless the task is `text` and its settings say so."""
-        examples, context = (self.task_config.get(name) for name in ("batch_size", "context"))
-        if self.task == "text" and isinstance(examples, int) and isinstance(context, int):
-            return max(0, examples) * max(0, context)
-        return 0
+        return self.example_tokens and self.example_tokens * int(self.task_config["batch_size"] or 0)
 
     @property
     def example_tokens(self) -> int:
-        """Tokens in one example; 0 if `step_tokens` is."""
-        context = self.task_config.get("context")
-        return context if self.step_tokens and isinstance(context, int) else 0
+        """Tokens in one example, or their mean for conversations; 0 if `step_tokens` is."""
+        settings = self.task_config
+        examples, tokens = (
+            settings.get("batch_size"),
+            settings.get("example_tokens") or settings.get("context"),
+        )
+        is_known = self.task == "text" and isinstance(examples, int) and examples > 0
+        return max(0, tokens) if is_known and isinstance(tokens, int) else 0
 
     @property
     def swarm_steps(self) -> int:

@@ -1,8 +1,10 @@
 """Your own images, one folder per class: a small model from scratch, or a pretrained timm model."""
 
 import hashlib
+import os
+import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
@@ -19,33 +21,25 @@ from torch import Tensor, nn
 from torch.nn.functional import affine_grid, grid_sample
 from torch.utils.data import Dataset
 
+from p2ptrain.compat import keep_moved_names
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.manifest import SHARED, Settings
-from p2ptrain.protocol.types import clean
 from p2ptrain.tasks import own_files, shared_data
 from p2ptrain.tasks.classification import FILE_BYTES_MAX, random_gallery
 from p2ptrain.tasks.loaders import files, images
 from p2ptrain.tasks.loaders.files import walk
-from p2ptrain.tasks.own_files import PretrainedConfig, hub, listed, notify, split_of
+from p2ptrain.tasks.own_files import PretrainedConfig, hub, listed, notify
+from p2ptrain.tasks.own_files.account import Account
+from p2ptrain.tasks.own_files.picture_folders import LAYOUT_HINT, ImageIndex, find
 from p2ptrain.tasks.shared_data import hub_files, tensors
-from p2ptrain.trainer import losses, result, swarm_files
+from p2ptrain.trainer import activity, losses, result, swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.libraries import check_installed, require
 from p2ptrain.trainer.process.messages import LabelledImage
 from p2ptrain.trainer.task import Task
 
-SPLITS = {
-    "train": "train",
-    "val": "validation",
-    "valid": "validation",
-    "validation": "validation",
-    "test": "test",
-}
-LAYOUT_HINT = "use one folder of images per class, such as photos/cats and photos/dogs"
-IMAGES_MIN = 8
-
-ImageIndex = list[tuple[Path, str, str]]
-"""The file, class and split of each image."""
+AWAY_S, POLL_S = 10.0, 0.2
+"""Training waits this long for a picture that has gone, as it does during a sync or on a network disk."""
 
 VALIDATION_MAX, TEST_MAX = 256, 2048
 AREA_MIN = 0.35
@@ -93,52 +87,8 @@ class Preprocessing(Struct, frozen=True):
     crop_pct: Annotated[float, Meta(ge=0.5)] = 0.875
 
 
-def find(root: Path) -> ImageIndex:
-    """List the images in class folders, which may be inside `train`, `val` and `test` folders.
-
-    Raises:
-        ConfigError: there are too few images.
-    """
-    if not root.is_dir():
-        raise ConfigError(f"{root} is a file, not a folder of classes", LAYOUT_HINT)
-    paths = [one for one in walk(root) if one.suffix.lower() in images.SUFFIXES]
-    return _build_index(root, tuple(paths))
-
-
-@lru_cache(maxsize=2)
-def _build_index(root: Path, paths: tuple[Path, ...]) -> ImageIndex:
-    parents = {one: one.relative_to(root).parts[:-1] for one in paths if one.parent != root}
-    while len({at[0] for at in parents.values()}) == 1 and all(len(at) > 1 for at in parents.values()):
-        parents = {one: at[1:] for one, at in parents.items()}  # strip a folder added by unpacking
-    tops = {at[0].lower() for at in parents.values()}
-    has_splits = "train" in tops and tops <= SPLITS.keys()
-    parents = {one: at for one, at in parents.items() if len(at) > has_splits}
-    given = {SPLITS[at[0].lower()] for at in parents.values()} if has_splits else set()
-    if len(parents) < len(paths):
-        notify(f"left out {len(paths) - len(parents):,} images that are not in a class folder")
-    index, unreadable, counts, spelt = ImageIndex(), list[str](), dict[str, int](), dict[str, str]()
-    for file, at in parents.items():
-        try:
-            with files.reading(file):
-                images.size_of(file)
-        except ConfigError as error:
-            unreadable.append(f"{error.message}; {error.hint}")
-            continue
-        name = clean(files.portable_name(Path(at[has_splits])), 255).strip()
-        name = spelt.setdefault(name.casefold(), name)
-        split = SPLITS[at[0].lower()] if has_splits else "train"
-        if split == "train":
-            counts[name] = counts.get(name, -1) + 1
-            split = "train" if split_of(counts[name]) in given else split_of(counts[name])
-        index.append((file, name, split))
-    if unreadable:
-        notify(f"left out {len(unreadable):,} images; the first: {unreadable[0]}")
-    if len(index) < IMAGES_MIN or len({split for *_, split in index}) < 3:
-        raise ConfigError(
-            f"{root} has {len(index)} images in class folders, but needs {IMAGES_MIN}, with 3 in one class",
-            unreadable[0] if unreadable else LAYOUT_HINT,
-        )
-    return index
+def _find(cfg: Config, root: Path | None = None) -> ImageIndex:
+    return find(root or folders.user_data(), by_name=cfg.splits, is_first=cfg.has_first_reader)
 
 
 def digest(index: ImageIndex) -> str:
@@ -170,22 +120,37 @@ class ImageFolder(Dataset[tuple[Tensor, Tensor]]):
         self._files, self._side = [file for file, _ in examples], side
         self.labels = torch.tensor([label for _, label in examples])
         self._cache = files.cache() / "pictures"
-        self._damaged: set[int] = set()
+        self._failed: dict[int, str] = {}
+        self._gone: set[int] = set()
 
     def __len__(self) -> int:
         return len(self._files)
 
     def __getitem__(self, index: int) -> tuple[Tensor, Tensor]:
-        """Return an example, substituting the next image for a damaged one."""
-        for position in range(range(len(self))[index], index + len(self)):
-            at = position % len(self)
-            try:
-                if at not in self._damaged:
-                    return self._pixels(self._files[at]), self.labels[at]
-            except ConfigError as error:
-                self._damaged.add(at)
-                notify(f"left out: {error.message}")
+        """Return an example. The next image stands in for one that cannot be read now."""
+        first = range(len(self))[index]
+        for at in (one % len(self) for one in range(first, first + len(self))):
+            if (at == first or at not in self._failed) and (pixels := self._try(at)) is not None:
+                return pixels, self.labels[at]
         raise ConfigError(f"none of the images can be read, for example {self._files[index]}")
+
+    def _try(self, at: int) -> Tensor | None:
+        file, deadline, pixels, before = self._files[at], time.monotonic() + AWAY_S, None, len(self._failed)
+        while not (self._gone or os.path.exists(file)) and time.monotonic() < deadline:
+            time.sleep(POLL_S)
+        try:
+            pixels = self._pixels(file)
+            self._failed.pop(at, None)
+            self._gone.discard(at)
+        except ConfigError as error:
+            if not self._failed:
+                notify(f"left out while it cannot be read: {error.message}")
+            self._failed[at] = error.message
+            self._gone |= set() if os.path.exists(file) else {at}
+        if len(self._failed) != before:
+            counted = f"left out {len(self._failed):,} of {len(self):,} pictures until they can be read"
+            activity.warnings[id(self)] = next((f"{counted}: {one}" for one in self._failed.values()), "")
+        return pixels
 
     def _pixels(self, file: Path) -> Tensor:
         with files.reading(file):
@@ -204,7 +169,7 @@ class ImageFolder(Dataset[tuple[Tensor, Tensor]]):
 
 def inspect(cfg: Config) -> Settings:
     root = hub_files.download_pictures(cfg.source) if cfg.source else folders.user_data()
-    index = find(root)
+    index = _find(cfg, root)
     counts = Counter(name for _, name, _ in index)
     if len(counts) < 2:
         raise ConfigError(f"{root} has only one class: {listed(counts)}", LAYOUT_HINT)
@@ -217,7 +182,8 @@ def inspect(cfg: Config) -> Settings:
     names, size = sorted(counts), cfg.size or preprocessing["input_size"][-1]
     counted = listed(f"{one} ({counts[one]})" for one in names)
     notify(f"{len(index):,} images in {len(names)} classes: {counted}")
-    found |= {
+    notify(f"for example, {index[0][0].relative_to(root)} is `{index[0][1]}`, cut to {size} by {size} pixels")
+    found |= cfg.pinned_reader | {
         "schema": swarm_files.current().put_json(msgspec.convert(preprocessing, Preprocessing)),
         "about": f"{len(names)} classes at {size} pixels: {listed(names)}",
         "classes": own_files.joined(names, "classes"),
@@ -250,7 +216,7 @@ def compare(cfg: Config) -> None:
     check_installed(*["timm"] * bool(cfg.model))
     if cfg.data == SHARED:
         return
-    index = find(folders.user_data())
+    index = _find(cfg)
     own = {name.casefold(): name for _, name, _ in index}
     known = {name.casefold(): name for name in cfg.names}
     lacking = listed(known[one] for one in known if one not in own)
@@ -286,7 +252,7 @@ def data(cfg: Config, split: str) -> Dataset[Any]:
         compare(cfg)
     if cfg.data == SHARED:
         return shared_data.dataset(cfg, split, partial(tensors.open_pictures, _side(cfg), len(cfg.names)))
-    return ImageFolder(_examples(cfg, find(folders.user_data()), split), _side(cfg))
+    return ImageFolder(_examples(cfg, _find(cfg), split), _side(cfg))
 
 
 def _examples(cfg: Config, index: ImageIndex, split: str) -> list[tuple[Path, int]]:
@@ -339,6 +305,28 @@ def prepare(cfg: Config, batch: tuple[Tensor, Tensor], training: bool) -> tuple[
 def sample(net: nn.Module, cfg: Config, prompt: str) -> str:
     """List the most likely classes for an image file."""
     return _format_predictions(_predict(net, cfg, _load_prompt(prompt, _side(cfg))), cfg.names)
+
+
+def predict(net: nn.Module, cfg: Config, source: Path) -> Iterator[list[Any]]:
+    """Yield the likeliest class of each picture in a folder. An unreadable one gets a row with the reason."""
+    account, found = Account(), list(walk(source))
+    yield ["file", "predicted class", "probability", "problem"]
+    with activity.doing("pictures", len(found)) as progress:
+        for file in found:
+            name, progress.done = (
+                file.name if file == source else file.relative_to(source).as_posix(),
+                progress.done + 1,
+            )
+            if file != source and file.suffix.lower() not in images.SUFFIXES:
+                account.leave_out("file", "not a picture", name)
+                continue
+            try:
+                share, best = _predict(net, cfg, load_square(file, _side(cfg))[None])[0].max(0)
+                yield [name, cfg.names[best], round(float(share), 4), ""]
+            except ConfigError as error:
+                account.note("file", "unreadable, so without a prediction", name)
+                yield [name, "", "", error.message]
+    account.show()
 
 
 def gallery(net: nn.Module, cfg: Config) -> list[LabelledImage]:
@@ -401,4 +389,8 @@ task = Task(
     inspect=inspect,
     compare=compare,
     export=export,
+    predict=predict,
 )
+
+
+keep_moved_names(__name__)

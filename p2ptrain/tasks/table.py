@@ -1,7 +1,8 @@
-"""Your own table: a small model predicts one column of a CSV file from the others."""
+"""Your own table: a small model predicts one column of it from the others."""
 
 import hashlib
 import re
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -13,83 +14,53 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 
+from p2ptrain.compat import keep_moved_names
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.protocol.limits import GIB
 from p2ptrain.protocol.manifest import SHARED, Settings
 from p2ptrain.protocol.types import clean
 from p2ptrain.tasks import own_files, shared_data
-from p2ptrain.tasks.own_files import OwnFilesConfig, csv_file, listed, notify
+from p2ptrain.tasks.own_files import (
+    DialectConfig,
+    listed,
+    notify,
+    predict_script,
+    predictions,
+    splits,
+    table_data,
+    table_file,
+)
 from p2ptrain.tasks.own_files import table as sheet
-from p2ptrain.tasks.own_files.cells import decimal_mark, normalise_cell
+from p2ptrain.tasks.own_files.account import Account
+from p2ptrain.tasks.own_files.cells import Spelling, tidy
 from p2ptrain.tasks.own_files.parsed import ParsedCache
-from p2ptrain.tasks.own_files.table import CLIP, ColumnSpec, ParsedColumn, TableSchema, column_key
+from p2ptrain.tasks.own_files.table import ColumnSpec, ParsedColumn, TableSchema, column_key
+from p2ptrain.tasks.own_files.table_data import OwnTable
 from p2ptrain.tasks.shared_data import hub_files, tensors
 from p2ptrain.trainer import losses, result, swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.device import keep_freed_memory
 from p2ptrain.trainer.shards.stream import Rows
-from p2ptrain.trainer.task import Task
+from p2ptrain.trainer.task import Task, added_setting
 
-ROWS_MIN, VALIDATION_MAX, INPUT_BYTES_MAX = 20, 4096, 4 * GIB
+VALIDATION_MAX = 4096
 SHARED_TEST_BYTES_MAX = 10**7
 DECAY_ROWS = 10.0
 """Weight decay is this divided by the row count, as small tables overfit (measured on UCI Adult subsets)."""
 
-PREDICT = f'''"""Predicts with pandas and torch alone: python predict.py table.csv"""
-
-import json
-import sys
-import unicodedata
-from pathlib import Path
-
-import pandas as pd
-import torch
-from safetensors.torch import load_file
-
-HERE = Path(__file__).parent
-
-
-def plain(text):
-    return " ".join(unicodedata.normalize("NFKC", str(text)).casefold().split())
-
-
-def predict(table):
-    table = table.rename(columns=plain)
-    schema = json.loads((HERE / "columns.json").read_text(encoding="utf-8"))
-    inputs = []
-    for column in schema["inputs"]:
-        values = table[plain(column["name"])]
-        if column["kind"] == "category":
-            values = values.map(plain)
-            inputs += [values == plain(name) for name in column["categories"]]
-            continue
-        if column["kind"] == "date":
-            values = (pd.to_datetime(values) - pd.Timestamp(0)).dt.days
-        values = (pd.to_numeric(values.replace(r"^\\s*[?-]?\\s*$", None, regex=True)) - column.get("mean", 0))
-        inputs += [(values / column.get("std", 1)).fillna(0).clip(-{CLIP}, {CLIP}), values.isna()]
-    x = torch.tensor(pd.concat(inputs, axis=1).to_numpy("float32"))
-    weights = load_file(HERE / "model.safetensors")
-    for layer in (0, 3, 6):
-        x = x.relu() if layer else x
-        x = x @ weights[f"{{layer}}.weight"].T + weights[f"{{layer}}.bias"]
-    target = schema["target"]
-    if target["kind"] == "category":
-        return [target["categories"][at] for at in x.argmax(1)]
-    return (x[:, 0].double() * target.get("std", 1) + target.get("mean", 0)).tolist()
-
-
-if __name__ == "__main__":
-    print(*predict(pd.read_csv(sys.argv[1])), sep="\\n")
-'''
+DECIMALS = {"": "", "point": ".", "comma": ","}
 
 
 @dataclass(frozen=True, kw_only=True)
-class Config(OwnFilesConfig):
+class Config(DialectConfig):
     """Settings of the table and the model.
 
     target: the column to predict.
     predict: `classes` or `number`; `auto` chooses classes for text or for at most 10 distinct integers.
     ignore: columns to leave out, separated by commas.
+    categories: columns of codes that only look like numbers, separated by commas.
+    missing: what stands for an empty cell, separated by commas; by default NA, null, ? and the like.
+    decimal: `point` or `comma`, for numbers such as 1.234.
+    day_first: true or false, for dates such as 01/02/2026.
     width: width of the two hidden layers.
     dropout: dropout rate after each hidden layer.
     columns, classes: one name per line; taken from the founder's table.
@@ -97,113 +68,159 @@ class Config(OwnFilesConfig):
 
     target: str | int = ""
     predict: str = "auto"
-    ignore: str = ""
+    ignore: str | int = ""
     width: int = 64
     dropout: float = 0.2
     columns: str = ""
     classes: str = ""
     optimizer: str = "adam"
     batch_size: int = 64
+    categories: str | int = added_setting("")
+    missing: str | int | float | None = added_setting(None)
+    decimal: str = added_setting("")
+    day_first: bool | None = added_setting(None)
 
     def __post_init__(self) -> None:
         super().__post_init__()
         own_files.check_choice("predict", self.predict, ("auto", "classes", "number"))
         own_files.check_range("width", self.width, 1, 8192)
         own_files.check_range("dropout", self.dropout, 0, 0.9)
+        own_files.check_choice("decimal", self.decimal, DECIMALS)
+
+    @property
+    def spelling(self) -> Spelling:
+        marks = None if self.missing is None else frozenset(map(tidy, str(self.missing).lower().split(",")))
+        return Spelling(DECIMALS[self.decimal], self.day_first, marks, self.has_first_reader)
 
 
-def _own_file(cfg: Config) -> Path:
-    return csv_file.find(hub_files.download_table(cfg.source) if cfg.source else folders.user_data())
+def _own_files(cfg: Config, account: Account) -> dict[Path, int]:
+    source = hub_files.download_table(cfg.source) if cfg.source else folders.user_data()
+    return table_data.find(source, cfg.dialect, account, by_name=cfg.splits)
 
 
-def _own_table(cfg: Config) -> dict[str, ParsedColumn]:
-    file, target = _own_file(cfg), str(cfg.target)
-    columns, separator = csv_file.read(file, target)
-    if (rows := len(columns[column_key(target)].cells)) < ROWS_MIN:
-        raise ConfigError(
-            f"{file} has {rows} rows, but training needs at least {ROWS_MIN}", "use a longer table"
-        )
-    first = {name: sheet.first_distinct(one.cells) for name, one in columns.items()}
-    texts = (normalise_cell(text) for some in first.values() for text in some)
-    decimal = decimal_mark(texts) or ("." if separator == "," else "")
-    return {name: ParsedColumn(one, decimal, first[name]) for name, one in columns.items()}
+def _own_table(cfg: Config) -> OwnTable:
+    files = _own_files(cfg, account := Account())
+    return OwnTable(files, str(cfg.target), cfg.dialect, cfg.spelling, account)
 
 
-def inspect(cfg: Config) -> Settings:
-    keep_freed_memory()  # each column needs the same temporary arrays
-    cache = ParsedCache(_own_file(cfg))
-    table, target_key = _own_table(cfg), column_key(str(cfg.target))
-    ignored = {column_key(name) for name in cfg.ignore.split(",")} - {""}
-    if unknown := listed(sorted(ignored - table.keys())):
-        raise ConfigError(f"the table has no column {unknown}", "correct `ignore`")
-    target = table[target_key].describe(predict=cfg.predict)
+def _named(cfg: Config, setting: str, table: OwnTable) -> set[str]:
+    keys = {column_key(name) for name in str(getattr(cfg, setting)).split(",")} - {""}
+    if unknown := listed(sorted(keys - table.columns.keys())):
+        raise ConfigError(f"the table has no column {unknown}", f"correct `{setting}`")
+    return keys
+
+
+def _infer_schema(cfg: Config, table: OwnTable) -> tuple[TableSchema, list[str]]:
+    """Return the schema, and the columns that it leaves out."""
+    ignored, coded = _named(cfg, "ignore", table), _named(cfg, "categories", table)
+    column = table.columns[key := column_key(str(cfg.target))]
+    target = column.describe(predict=cfg.predict, as_category=key in coded)
     if isinstance(target, str):
         raise ConfigError(
             f"the column `{cfg.target}` cannot be predicted: it holds {target}", "choose another"
         )
-    found = {
-        one.name: "ignored" if at in ignored else one.describe()
-        for at, one in table.items()
-        if at != target_key
-    }
-    schema = TableSchema(tuple(one for one in found.values() if isinstance(one, ColumnSpec)), target)
-    left_out = [f"{name} ({why})" for name, why in found.items() if isinstance(why, str)]
-    if not schema.inputs:
+    if cfg.predict == "auto" and target.kind == "number" and (alike := column.look_alikes()):
+        raise ConfigError(
+            f"in the column `{target.name}`, {' and '.join(alike)} may be one number or two codes",
+            "give `--set predict=number` or `--set predict=classes`",
+        )
+    inputs, left_out = [], []
+    for at, one in ((at, one) for at, one in table.columns.items() if at != key):
+        found = "ignored" if at in ignored else one.describe(as_category=at in coded)
+        if isinstance(found, str):
+            left_out.append(f"{one.name} ({found})")
+            continue
+        inputs.append(found)
+        if found.kind == "number" and (alike := one.look_alikes()):
+            what = f"{' and '.join(alike)} are one number; for codes, give `--set categories=NAME`"
+            table.account.note("column", what, one.name)
+    if not inputs:
         raise ConfigError(
             f"no column is left to predict from: {listed(left_out)}", "add numbers or categories"
         )
-    rows = _rows(table, schema)
-    about = f"predicts `{target.name}` ({listed(target.categories) or 'a number'})"
+    return TableSchema(tuple(inputs), target), left_out
+
+
+def _show_example(schema: TableSchema, row: Tensor) -> None:
+    def cell(column: ColumnSpec, value: float) -> str:
+        if value != value or column.categories:
+            return f"{column.name}={'' if value != value else column.categories[int(value)]}"
+        return f"{column.name}={_shown(predictions.answers(column, torch.tensor([[value]]))[0], column.std)}"
+
+    *given, trained = map(cell, (*schema.inputs, schema.target), row.tolist())
+    notify("the first row, as the model sees it:")
+    notify(f"  given    {listed(given, 12)}")
+    notify(f"  trained  {trained}")
+
+
+def _shown(answer: str | float, spread: float = 0.0) -> str:
+    return answer if isinstance(answer, str) else f"{answer if abs(answer) > 1e-6 * spread else 0:.6g}"
+
+
+def inspect(cfg: Config) -> Settings:
+    keep_freed_memory()  # each column needs the same temporary arrays
+    cache = ParsedCache(*_own_files(cfg, Account()))
+    own, target_key = _own_table(cfg), column_key(str(cfg.target))
+    schema, left_out = _infer_schema(cfg, own)
+    table, target, rows = own.columns, schema.target, own.rows(schema)
+    about = f"predicts `{target.name}` ({listed(target.categories) or f'a {target.kind}'})"
     notify(f"{len(rows):,} rows: {about}")
     for kind, title in (("number", "numbers"), ("date", "dates"), ("category", "categories")):
         if names := [one.name for one in schema.inputs if one.kind == kind]:
             notify(f"  {title + ':':<12}{listed(names, 30)}")
     if left_out:
         notify(f"  left out:   {listed(left_out, 30)}")
+    notify(f"  rows:       {splits.summary(rows[:, -1].long().numpy())}")
+    own.account.show()
+    _show_example(schema, rows[0])
     names = [one.name for one in schema.inputs]
     shared = _share(rows) if cfg.data == SHARED else {}
     shared |= hub_files.settings_of(cfg.source) if cfg.source else {}
-    settings = shared | {
-        "schema": swarm_files.current().put_json(schema),
-        "about": f"{about} from {listed(names)}",
-        "columns": own_files.joined(names, "columns"),
-        "classes": own_files.joined(target.categories, "classes"),
-        "weight_decay": cfg.weight_decay or min(0.03, DECAY_ROWS / len(rows)),
-        "digest": _digest(table, names, target_key) if cfg.data == "same" else "",
-    }
+    settings = (
+        shared
+        | cfg.pinned_reader
+        | {
+            "schema": swarm_files.current().put_json(schema),
+            "about": f"{about} from {listed(names)}",
+            "columns": own_files.joined(names, "columns"),
+            "classes": own_files.joined(target.categories, "classes"),
+            "weight_decay": cfg.weight_decay or min(0.03, DECAY_ROWS / len(rows)),
+            "digest": _digest(table, names, target_key) if cfg.data == "same" else "",
+        }
+    )
     if cfg.data != SHARED:
         cache.save(_cache_key(replace(cfg, **settings)), rows)  # type: ignore[arg-type]
-    csv_file.release(table)
+    table_file.release(table)
     return settings
 
 
 def _cache_key(cfg: Config) -> str:
     """The schema's hash stands for the columns, their encodings and the labels."""
-    return f"{cfg.schema} {cfg.target} {cfg.digest if cfg.data == 'same' else ''}"
+    how = cfg.dialect, cfg.missing, cfg.decimal, cfg.day_first, cfg.splits
+    return f"{cfg.schema} {cfg.target} {cfg.digest if cfg.data == 'same' else ''} {how}"
 
 
 def _share(rows: Tensor) -> Settings:
     """Store the values that the model sees. Other columns, such as names, stay with the founder."""
-    splits = {split: _numbers(len(rows), split).tolist() for split in ("train", "validation", "test")}
-    splits["test"] = splits["test"][:: 1 + len(splits["test"]) * rows[0].nbytes // SHARED_TEST_BYTES_MAX]
+    chosen, rows = {split: _numbers(rows, split).tolist() for split in splits.SPLITS}, rows[:, :-1]
+    chosen["test"] = chosen["test"][:: 1 + len(chosen["test"]) * rows[0].nbytes // SHARED_TEST_BYTES_MAX]
     index = tensors.build_index(
-        splits, rows[0].nbytes, lambda at: (tensors.rows_to_bytes(rows[list(at)]), len(at))
+        chosen, rows[0].nbytes, lambda at: (tensors.rows_to_bytes(rows[list(at)]), len(at))
     )
     return shared_data.settings_of(index)
 
 
 def compare(cfg: Config) -> None:
     if cfg.data != SHARED:
-        _compare(cfg, _own_table(cfg))
+        _compare(cfg, (own := _own_table(cfg)).columns)
+        own.account.show()
 
 
 def _compare(cfg: Config, table: dict[str, ParsedColumn]) -> None:
     target_key, names = column_key(str(cfg.target)), cfg.columns.split("\n")
     if lacking := listed(name for name in names if column_key(name) not in table):
         raise ConfigError(f"the columns differ: this table lacks {lacking}", "add or rename them")
-    if cfg.classes and (
-        extra := listed(sorted(table[target_key].labels() - set(cfg.classes.casefold().split("\n"))))
-    ):
+    if cfg.classes and (extra := listed(table[target_key].unknown(cfg.classes.split("\n")))):
         raise ConfigError(
             f"the labels differ: only here: {extra}; the swarm has {listed(cfg.classes.splitlines())}",
             f"rename them in the column `{table[target_key].name}`, or delete those rows",
@@ -228,41 +245,27 @@ def _schema(cfg: Config) -> TableSchema:
     return swarm_files.current().get_json(cfg.schema, "the swarm's list of columns", TableSchema)
 
 
-def _rows(table: dict[str, ParsedColumn], schema: TableSchema, *, quietly: bool = False) -> Tensor:
-    """Return the rows that have a target: float32 of shape (rows, columns), with the target last."""
-    columns = (*schema.inputs, schema.target)
-    rows = torch.empty(len(columns), len(table[column_key(schema.target.name)])).T
-    for at, one in enumerate(columns):
-        rows[:, at] = torch.from_numpy(table[column_key(one.name)].read(one, quietly=quietly))
-    if 4 * len(rows) * sum(one.width for one in schema.inputs) > INPUT_BYTES_MAX:
-        raise ConfigError("the table would take over 4 GiB of memory", csv_file.SUBSET_HINT)
-    lacks = rows[:, -1].isnan()
-    if lacks.any() and not quietly:
-        notify(f"left out {int(lacks.sum()):,} rows without `{schema.target.name}`")
-    return rows[~lacks] if lacks.any() else rows
-
-
 def data(cfg: Config, split: str) -> Dataset[Any]:
     if cfg.data == SHARED:
         return shared_data.dataset(cfg, split, partial(_open_shard, cfg, _schema(cfg)))
-    columns = _own_rows(cfg).T.numpy()
-    chosen = columns.take(_numbers(columns.shape[1], split), 1)
+    rows = _own_rows(cfg)
+    chosen = rows.T.numpy()[:-1].take(_numbers(rows, split), 1)
     return _examples(cfg, _schema(cfg), torch.from_numpy(chosen).T)
 
 
 def _own_rows(cfg: Config) -> Tensor:
-    cache = ParsedCache(_own_file(cfg))
+    cache = ParsedCache(*_own_files(cfg, Account()))
     if (rows := cache.load(_cache_key(cfg))) is None:
-        _compare(cfg, table := _own_table(cfg))
-        rows = _rows(table, _schema(cfg), quietly=swarm_files.ask_daemon is None)
-        cache.save(_cache_key(cfg), rows)
-        csv_file.release(table)
+        _compare(cfg, (own := _own_table(cfg)).columns)
+        cache.save(_cache_key(cfg), rows := own.rows(_schema(cfg)))
+        own.account.show()
+        table_file.release(own.columns)
     return rows
 
 
-def _numbers(count: int, split: str) -> npt.NDArray[np.int64]:
+def _numbers(rows: Tensor, split: str) -> npt.NDArray[np.int64]:
     """Return the numbers of a split's rows."""
-    numbers = own_files.numbers_of(split, count)
+    numbers = np.flatnonzero(rows[:, -1].numpy() == splits.SPLITS.index(split))
     return numbers[:: 1 + len(numbers) // VALIDATION_MAX] if split == "validation" else numbers
 
 
@@ -310,27 +313,46 @@ def sample(net: nn.Module, cfg: Config, prompt: str) -> str:
     given = {column_key(name): value for name, _, value in pairs}
     if not given.keys() <= {column_key(one.name) for one in schema.inputs}:
         names = listed((one.name for one in schema.inputs), 30)
-        raise ConfigError("a row is written as `name=value, name=value`", f"the columns are: {names}")
-    row = []
-    for column in schema.inputs:
-        cell = csv_file.RawColumn.of(column.name, clean(given.get(column_key(column.name), ""), 1000))
-        row.append(ParsedColumn(cell, ".").read(column)[0])
-    scores, target = (
-        net(sheet.encode_rows(schema, next(net.parameters()).new_tensor([row])))[0],
-        schema.target,
-    )
+        raise ConfigError(
+            "this is neither a file nor a row such as `name=value, name=value`", f"the columns are: {names}"
+        )
+    row = {one.name: [clean(given.get(column_key(one.name), ""), 1000)] for one in schema.inputs}
+    scores, target = _scores(net, cfg, predictions.table_of(row))[0], schema.target
     if not target.categories:
-        return f"{target.name} = {float(scores[0]) * target.std + target.mean:.6g}"
+        return f"{target.name} = {_shown(predictions.answers(target, scores[None])[0])}"
     best = zip(*scores.softmax(0).topk(min(3, len(scores))), strict=True)
     return "\n".join(f"{target.name} = {target.categories[at]}: {100 * share:.0f} %" for share, at in best)
+
+
+def _scores(net: nn.Module, cfg: Config, table: table_file.RawTable) -> Tensor:
+    device = next(net.parameters()).device
+    return predictions.scores_of(lambda rows: net(rows.to(device)).cpu(), _schema(cfg), table, cfg.spelling)
+
+
+def predict(net: nn.Module, cfg: Config, source: Path) -> Iterator[list[Any]]:
+    """Yield a table with two more columns: the prediction and, for a class, its probability."""
+    schema, (file, *others) = _schema(cfg), table_data.find(source, cfg.dialect, Account())
+    if others:
+        raise ConfigError(f"{source} holds several tables", "choose one file")
+    table = predictions.read_inputs(file, schema, cfg.dialect)
+    scores = _scores(net, cfg, table)
+    added = {f"predicted {schema.target.name}": predictions.answers(schema.target, scores)}
+    if schema.target.categories:
+        added["probability"] = scores.softmax(1).amax(1).double().round(decimals=4).tolist()
+    yield [*(one.name for one in table.columns.values()), *added]
+    for first in range(0, len(scores), predictions.ROWS_AT_ONCE):
+        some = slice(first, first + predictions.ROWS_AT_ONCE)
+        cells = [one.cells[some].to_pylist() for one in table.columns.values()]
+        yield from map(list, zip(*cells, *(one[some] for one in added.values()), strict=True))
 
 
 def export(net: nn.Module, cfg: Config, form: str, folder: Path) -> str:
     result.check_form(form)
     result.write_weights(net.state_dict(), folder)
     result.write_json(_schema(cfg), folder / "columns.json")
-    (folder / "predict.py").write_text(PREDICT, encoding="utf-8")
-    return "`predict(frame)` in `predict.py` takes a pandas DataFrame; `columns.json` describes the encoding."
+    result.write_json((cfg.dialect, cfg.spelling), folder / "reader.json")
+    predict_script.write(folder)
+    return "`python predict.py TABLE` predicts each row; `columns.json` describes the encoding."
 
 
 task = Task(
@@ -347,4 +369,8 @@ task = Task(
     inspect=inspect,
     compare=compare,
     export=export,
+    predict=predict,
 )
+
+
+keep_moved_names(__name__)

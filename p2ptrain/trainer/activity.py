@@ -32,6 +32,9 @@ class Activity:
 
 _running: list[Activity] = []
 
+warnings: dict[object, str] = {}
+"""What is wrong with the data right now, by whoever found it. `status` shows the first."""
+
 
 @contextmanager
 def doing(what: str, total: float = 0) -> Iterator[Activity]:

@@ -7,7 +7,7 @@ import hashlib
 import math
 import re
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
@@ -62,32 +62,53 @@ SENTENCE = re.compile(r"(?:^|(?<=[.!?:])\s)\s*([^.!?:]+[.!?])(?=\s|$)")
 CARD_VERSION = 1
 
 
+def messages_of(prompt: str) -> list[dict[str, Any]]:
+    turns = prompt.removeprefix(TURN).split(TURN)
+    return [{"role": ("user", "assistant")[at % 2], "content": one} for at, one in enumerate(turns)]
+
+
 def generate_text(net: Any, tokenizer: Any, prompt: str) -> str:
     """Generate text with a transformers causal model. Chat models reply; others continue the prompt.
 
     The prompt may be a conversation with `TURN` before each turn, in which case only the reply is returned.
     """
-    turns, chats = prompt.removeprefix(TURN).split(TURN), bool(tokenizer.chat_template)
-    text = "".join(turns) or "\n"
+    text, chats, begin = (
+        prompt.replace(TURN, "") or "\n",
+        bool(tokenizer.chat_template),
+        [tokenizer.bos_token_id],
+    )
     if chats:
-        messages = [{"role": ("user", "assistant")[at % 2], "content": one} for at, one in enumerate(turns)]
-        text = tokenizer.apply_chat_template(messages, add_generation_prompt=True, tokenize=False)
+        text = tokenizer.apply_chat_template(messages_of(prompt), add_generation_prompt=True, tokenize=False)
     room = min(getattr(net.config, "max_position_embeddings", 1024), 2048)
     count = min(NEW_TOKENS, room // 2)
-    seen = torch.tensor([tokenizer.encode(text, add_special_tokens=False)[count - room :]], device=net.device)
+    tokens = tokenizer.encode(text, add_special_tokens=False)
+    begin *= (tokens if chats else tokenizer.encode(text))[:1] == begin
+    tokens = tokens[len(begin) :] if tokens[:1] == begin else tokens
+    seen = torch.tensor([begin + tokens[count + len(begin) - room :]], device=net.device)
     written = net.generate(
         input_ids=seen,
         attention_mask=torch.ones_like(seen),
         max_new_tokens=count,
-        min_new_tokens=2,
+        min_new_tokens=1 if chats else 2,
         do_sample=True,
         temperature=TEMPERATURE,
         top_k=TOP_K,
         use_cache=True,
         pad_token_id=tokenizer.eos_token_id,
+        eos_token_id=stop_tokens(net, tokenizer.eos_token_id) or None,
     )
     reply: str = tokenizer.decode(written[0, seen.shape[1] :], skip_special_tokens=True)
-    return reply if chats or prompt.startswith(TURN) else prompt + reply
+    return reply.strip() if chats else reply if prompt.startswith(TURN) else prompt + reply
+
+
+def stop_tokens(net: Any, end: int | None) -> list[int]:
+    """Return a transformers model's stop tokens, with the tokeniser's `end`, which ends what is trained."""
+    known = getattr(getattr(net, "generation_config", None), "eos_token_id", None)
+    return [
+        one
+        for one in dict.fromkeys([*(known if isinstance(known, list) else [known]), end])
+        if one is not None
+    ]
 
 
 def sample(task: Task, cfg: Any, net: nn.Module, prompt: str) -> str:
@@ -252,6 +273,12 @@ class TrainedModel:
 
     def sample(self, prompt: str) -> str:
         return sample(self.task, self.cfg, self.net, prompt)
+
+    def predict(self, source: Path) -> Iterator[Sequence[Any]]:
+        """See `Task.predict`."""
+        assert self.task.predict is not None
+        with evaluating(self.net), user_code("`predict` fails"):
+            yield from self.task.predict(self.net, self.cfg, source)
 
     def export(self, form: str, folder: Path) -> str:
         """Write the model to an empty folder; see `Task.export`."""

@@ -8,7 +8,7 @@ import importlib.metadata
 import pkgutil
 import sys
 import traceback
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, fields, is_dataclass, replace
 from functools import cache, lru_cache
@@ -96,6 +96,7 @@ class Task:
         gallery: `gallery(net, cfg)` returns a few images with predictions, for the swarm's page.
         text: `text(cfg)` returns some of a language model's training text, by which its first whole sentence
             is recognised; empty for a pretrained model.
+        predict: `predict(net, cfg, path)` yields a header, then a row for each example in a file or folder.
     """
 
     name: str
@@ -116,6 +117,7 @@ class Task:
     export: "Callable[[nn.Module, Any, str, Path], str] | None" = None
     gallery: "Callable[[nn.Module, Any], Sequence[LabelledImage]] | None" = None
     text: Callable[[Any], str] | None = None
+    predict: "Callable[[nn.Module, Any, Path], Iterable[Sequence[Any]]] | None" = None
 
     def completed(self, settings: Settings) -> Settings:
         """Add the results of `inspect` to the settings, unless they already have a schema."""

@@ -4,6 +4,7 @@ import gzip
 import json
 from collections import Counter
 from functools import partial
+from types import SimpleNamespace
 
 import msgspec
 import pyarrow
@@ -13,6 +14,7 @@ from pyarrow import parquet
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.tasks import pictures, table, text
 from p2ptrain.tasks.own_files.corpus import END
+from p2ptrain.tasks.own_files.hub import explain
 from p2ptrain.tasks.shared_data import hub_survey, hub_text
 from p2ptrain.tasks.shared_data.hub_text import HubText
 from p2ptrain.trainer import swarm_files
@@ -22,6 +24,7 @@ from p2ptrain.trainer.shards.hub import address_of
 from p2ptrain.trainer.shards.index import Blob, load_index
 from tests.own_files import own_cache, records, write_parquet, write_pictures, write_table  # noqa: F401
 from tests.stand_in_hub import etag, running_hub  # noqa: F401
+from tests.tasks.language_models import CHATML, save_model, talk, talks, tokenizer, write_records
 
 
 @pytest.fixture(autouse=True)
@@ -114,6 +117,30 @@ def test_held_out_text_is_never_trained_on(hub, repository, has_own_split):
     assert not numbers[0] & numbers[1]
     assert not any(f"{word} ".encode() in trained for one in numbers for word in one)
     assert bool(index.hub.withheld) != has_own_split
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_conversations_on_the_hub_are_whole_examples_and_held_out_with_their_copies(
+    hub, repository, tmp_path
+):
+    write_records(repository / "train.jsonl", [*talks(500), {"messages": talk("q", "")}, *talks(500)])
+    cfg = found(hub.add("us/talks", repository), model=save_model(tmp_path / "m", template=CHATML))
+    train, validation, test = (
+        {tokenizer("gpt2").decode(one["input_ids"].tolist()) for one in text.data(cfg, split)}
+        for split in ("train", "validation", "test")
+    )
+    whole = {"".join(f"{at['role']}\n{at['content']}\n" for at in one["messages"]) for one in talks(500)}
+    assert load_index(cfg.shards).hub is not None
+    assert len((train | validation | test) & whole) == len(train) + len(validation) + len(test) > 480
+
+
+@pytest.mark.parametrize(
+    ("kind", "status", "hint"), [("GatedRepoError", 401, "accept its"), ("Other", 429, "later")]
+)
+def test_a_refused_model_has_a_fitting_hint(kind, status, hint):
+    error = OSError("not in the cache")
+    error.__cause__ = type(kind, (Exception,), {"response": SimpleNamespace(status_code=status)})()
+    assert hint in explain(error, "us/model")[1]
 
 
 def test_the_founder_waits_for_the_rate_limit(hub, repository, capsys):

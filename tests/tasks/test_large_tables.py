@@ -10,10 +10,11 @@ from hypothesis import strategies as st
 
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks import own_files
-from p2ptrain.tasks.own_files import csv_file
+from p2ptrain.tasks.own_files import table_file
 from p2ptrain.tasks.own_files.cells import normalise_cell, parse_number
-from p2ptrain.tasks.own_files.csv_file import RawColumn
+from p2ptrain.tasks.own_files.rows import Dialect
 from p2ptrain.tasks.own_files.table import ColumnSpec, ParsedColumn
+from p2ptrain.tasks.own_files.table_file import RawColumn
 from p2ptrain.tasks.table import task
 from p2ptrain.trainer.data import folders
 from tests.own_files import own_cache  # noqa: F401
@@ -42,22 +43,28 @@ NUMBERS = st.text("0123456789.,-+eE_x ", max_size=6) | st.sampled_from(
 
 
 def split(file, is_regular):
+    collector = table_file._Collector(file, ("y",), Dialect(header=1))
     try:
-        columns = csv_file._read(file, "y", is_regular=is_regular)[0]
+        table_file._read_csv(collector, is_regular=is_regular)
     except ConfigError as error:
         return error.message
-    return {name: one.cells.to_pylist() for name, one in columns.items()}
+    table = collector.finish(())
+    return (
+        {name: one.cells.to_pylist() for name, one in table.columns.items()},
+        list(table.lines),
+        table.account,
+    )
 
 
 @settings(max_examples=150, derandomize=True, deadline=None)
 @given(st.lists(ROWS, max_size=8), st.sampled_from(["y,a,b", "a,b,y"]))
 def test_both_ways_to_split_a_file_agree(tmp_path_factory, rows, header):
     file = tmp_path_factory.getbasetemp() / "split.csv"
-    file.write_text("\n".join([header, *map(",".join, rows)]), "utf-8")
+    file.write_text("\n".join([header, *["1,2,3"] * 52, *map(",".join, rows)]), "utf-8")
     try:
         fast = split(file, True)
-    except csv_file._IrregularError:
-        assert len(rows) < 2 or not any(rows[1:]) or ' "w,"' in file.read_text("utf-8")
+    except table_file._IrregularError:
+        assert any(cell in (' "w,"', '"s\nt"') for row in rows for cell in row)
     else:
         assert fast == split(file, False)
 
@@ -80,7 +87,7 @@ def test_rows_are_split_as_they_are_one_by_one():
 
 @pytest.fixture
 def long_table(tmp_path, monkeypatch):
-    monkeypatch.setattr(csv_file, "BLOCK_BYTES", 1 << 16)
+    monkeypatch.setattr(table_file, "BLOCK_BYTES", 1 << 16)
     rows = (
         f"{at / 8},é{at * 7919},2025-01-{1 + at % 28:02} 10:{at % 60:02}:{at % 59:02},{'ab'[at % 2]}"
         for at in range(30_000)
@@ -91,8 +98,8 @@ def long_table(tmp_path, monkeypatch):
 
 
 def test_a_table_of_many_blocks_is_read_whole_and_once(long_table, monkeypatch, capfd):
-    reads, read = [], csv_file.read
-    monkeypatch.setattr(csv_file, "read", lambda *args: reads.append(args) or read(*args))
+    reads, read = [], table_file.read_table
+    monkeypatch.setattr(table_file, "read_table", lambda *args: reads.append(args) or read(*args))
     cfg = task.configure({"target": "y"})
     inputs = np.concatenate([task.data(cfg, name).tensors[0] for name in own_files.SPLITS])
     assert (cfg.columns, len(reads)) == ("x\nwhen", 1)
@@ -117,10 +124,10 @@ def test_a_long_row_far_down_is_refused_with_its_line(long_table):
 @pytest.mark.parametrize("is_edited", [False, True])
 def test_a_table_that_was_read_ahead_is_read_again_only_after_an_edit(tmp_path, monkeypatch, is_edited):
     (file := tmp_path / "a.csv").write_text("x,y\n1,a\n2,b\n")
-    read, calls = csv_file.open_text, []
-    monkeypatch.setattr(csv_file, "open_text", lambda path: calls.append(path) or read(path))
-    with csv_file.reading_ahead(file, "y"):
+    read, calls = table_file.open_text, []
+    monkeypatch.setattr(table_file, "open_text", lambda *args: calls.append(args) or read(*args))
+    with table_file.reading_ahead(file, "y"):
         if is_edited:
             os.utime(file, (1, 1))
-        assert csv_file.read(file, "y")[0]["y"].cells.to_pylist() == ["a", "b"]
+        assert table_file.read_table(file, ("y",), Dialect())[0]["y"].cells.to_pylist() == ["a", "b"]
     assert len(calls) == 1 + is_edited

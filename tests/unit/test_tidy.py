@@ -28,6 +28,8 @@ CATCHES_ALL: dict[str, int] = {
     "p2ptrain/trainer/loop/result.py": 1,  # other libraries' configs must not stop a script
     "p2ptrain/tasks/own_files/hub.py": 2,  # huggingface_hub passes on its HTTP client's errors
     "p2ptrain/tasks/own_files/corpus.py": 1,  # tokenizers raises plain Exception
+    "p2ptrain/tasks/texts/template.py": 1,  # a model's template can raise anything
+    "p2ptrain/cli/push.py": 1,  # as for hub.py
     "p2ptrain/trainer/shards/hub.py": 1,  # as for the other hub.py
     "p2ptrain/trainer/shards/stream.py": 1,  # passed to the thread that trains
     "p2ptrain/net/event_loop.py": 1,

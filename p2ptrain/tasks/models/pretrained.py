@@ -1,6 +1,7 @@
 """Loads a pretrained language model in a form that fits the device, and exports it."""
 
 import math
+import re
 import warnings
 from functools import lru_cache
 from pathlib import Path
@@ -27,20 +28,39 @@ BASE_SHARE = 0.75
 UNSAFE = ("implementation", "auto_map", "kernel", "transformers_weights", "quantization", "custom_")
 """Config keys containing these words can make transformers load other code or files."""
 
+GENERATION_KEYS = ("bos_token_id", "eos_token_id", "pad_token_id", "repetition_penalty")
+SAMPLING_KEYS = ("do_sample", "temperature", "top_k", "top_p")
+"""What is taken from `generation_config.json`. Other keys can select code too."""
 
-def config_of(folder: Path) -> dict[str, Any]:
-    """Read a model's config without its unsafe keys. Raises ConfigError if the model is unsupported."""
-    config = hub.read_json(folder / "config.json")
+
+def check_supported(config: dict[str, Any]) -> None:
+    """Raise ConfigError unless `AutoModelForCausalLM` loads a model with this config."""
     kinds = [str(one) for one in config.get("architectures") or []]
-    if "model_type" not in config or not all(one.endswith(("ForCausalLM", "LMHeadModel")) for one in kinds):
+    is_causal = all(one.endswith(("ForCausalLM", "LMHeadModel")) for one in kinds)
+    if not is_causal and "text_config" in config:  # it also sees pictures
+        names = require("transformers.models.auto.modeling_auto").MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
+        is_causal = str(config.get("model_type")) in names
+    if "model_type" not in config or not is_causal:
         raise ConfigError(
             f"this is not a causal language model: {listed(kinds)}", "try HuggingFaceTB/SmolLM2-135M"
         )
     if config.get("quantization_config"):
         raise ConfigError("this model is quantised", "use the unquantised original")
+
+
+def config_of(folder: Path) -> dict[str, Any]:
+    """Read a model's config without its unsafe keys. Raises ConfigError if the model is unsupported."""
+    check_supported(config := hub.read_json(folder / "config.json"))
     if not (folder / "tokenizer.json").exists():
         raise ConfigError("this model has no tokenizer.json", "save its tokeniser with `save_pretrained`")
     return dict(_without_unsafe_keys(config))
+
+
+def context_max(folder: Path) -> int:
+    """Return the most tokens that a model takes, or 0 if it does not say."""
+    config = config_of(folder)
+    config = config.get("text_config") or config
+    return int(config.get("max_position_embeddings") or config.get("n_positions") or 0)
 
 
 def _without_unsafe_keys(value: Any) -> Any:
@@ -73,6 +93,7 @@ def load(cfg: PretrainedConfig, rank: int, bits: int) -> Any:
     if is_large:
         _restore_buffer_types(net, _stored_dtype(cfg))
     net.has_plain_head = _has_plain_head(net)
+    net.separates_examples = bool(getattr(cfg, "form", "")) and _separates_examples(net)
     return _with_adapters(net, cfg, rank) if rank else net
 
 
@@ -107,6 +128,10 @@ def _base(cfg: PretrainedConfig, dtype: torch.dtype, quantised_in: Room | None =
             bnb_4bit_use_double_quant=True,
             bnb_4bit_compute_dtype=quantised_in.dtype,
         )
+    if stored := hub.read_json(folder / hub.GENERATION):
+        known = {name: stored[name] for name in GENERATION_KEYS if name in stored}
+        known |= {name: stored[name] for name in SAMPLING_KEYS if name in stored and stored.get("do_sample")}
+        options["generation_config"] = transformers.GenerationConfig(**known)
     transformers.logging.disable_progress_bar()
     net = transformers.AutoModelForCausalLM.from_pretrained(
         folder,
@@ -121,6 +146,10 @@ def _base(cfg: PretrainedConfig, dtype: torch.dtype, quantised_in: Room | None =
         # With such a CPU, bitsandbytes 0.51 repacks a layer at its first evaluation, for inference only.
         if hasattr(module, "support_avx512bf16_for_cpu"):
             module.support_avx512bf16_for_cpu = False
+    if "text_config" in settings:  # text never reaches the parts that see or hear
+        used = {*net.get_decoder().parameters(), *net.get_output_embeddings().parameters()}
+        for parameter in set(net.parameters()) - used:
+            parameter.requires_grad_(False)
     net.name_or_path = net.config.name_or_path = cfg.model
     return net
 
@@ -146,15 +175,32 @@ def _has_plain_head(net: Any) -> bool:
         return False
 
 
-def hidden_states(net: Any, tokens: Tensor) -> Tensor:
+@torch.no_grad()
+def _separates_examples(net: Any) -> bool:
+    """Return whether positions that start again hide what came before. Recurrent layers ignore them."""
+    positions = torch.tensor([[0, 1, 0, 1]], device=net.device)
+    try:
+        one, other = (
+            net(input_ids=positions.new_tensor([[at, at + 1, 5, 6]]), position_ids=positions, use_cache=False)
+            for at in (7, 9)
+        )
+    except (TypeError, ValueError, RuntimeError):
+        return False
+    return torch.equal(one.logits[0, 2:], other.logits[0, 2:])
+
+
+def hidden_states(net: Any, tokens: Tensor, **options: Tensor) -> Tensor:
     """Return the output layer's input, of shape (examples, tokens, width)."""
-    states: Tensor = net.get_decoder()(input_ids=tokens, use_cache=False).last_hidden_state
+    states: Tensor = net.get_decoder()(input_ids=tokens, use_cache=False, **options).last_hidden_state
     return states
 
 
 def _with_adapters(net: Any, cfg: PretrainedConfig, rank: int) -> Any:
     peft = require("peft")
     lora = peft.LoraConfig(r=rank, lora_alpha=2 * rank, target_modules="all-linear", task_type="CAUSAL_LM")
+    if hasattr(net.config, "text_config"):
+        decoder = next(name for name, one in net.named_modules() if one is net.get_decoder())
+        lora.exclude_modules = rf"(?!{re.escape(decoder)}\.).*"
     with warnings.catch_warnings(action="ignore"):  # peft warns when it adjusts to GPT-2's layers
         return peft.get_peft_model(net, lora, revision=cfg.revision or None)
 
@@ -163,6 +209,11 @@ def _with_adapters(net: Any, cfg: PretrainedConfig, rank: int) -> Any:
 def tokenizer_settings(folder: Path) -> dict[str, str]:
     """Return the special tokens, always including `eos_token`, and the `chat_template` if there is one."""
     given, found = hub.read_json(folder / "tokenizer_config.json"), dict[str, str]()
+    given = (
+        hub.read_json(folder / "special_tokens_map.json")
+        | hub.read_json(folder / "chat_template.json")
+        | given
+    )
     if (folder / "chat_template.jinja").exists():
         given["chat_template"] = (folder / "chat_template.jinja").read_text("utf-8", "replace")
     for name in ("bos_token", "eos_token", "unk_token", "pad_token", "chat_template"):

@@ -3,20 +3,21 @@
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-import numpy as np
-import numpy.typing as npt
-
+from p2ptrain.compat import keep_moved_names
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.manifest import SHARED
 from p2ptrain.protocol.types import clean
-from p2ptrain.tasks.loaders.download import write_stderr
+from p2ptrain.tasks.own_files.account import listed as listed
+from p2ptrain.tasks.own_files.account import notify as notify
+from p2ptrain.tasks.own_files.encoding import MIXED
+from p2ptrain.tasks.own_files.rows import Dialect
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.recipe import Recipe
 from p2ptrain.trainer.task import added_setting
 
-SPLITS, GOLDEN = ("train", "validation", "test"), 0.6180339887498949
+READER = 2
+"""A swarm keeps the reader that it began with, or its examples and its held-out data would change."""
 
-LISTED = 8
 NAMES_BYTES_MAX = 24_000
 """The limit on all class or column names together, because they must fit in the manifest."""
 
@@ -29,6 +30,8 @@ class OwnFilesConfig(Recipe):
         the swarm has the data; see `--share-data`.
     schema, about, digest: derived from the founder's files when the swarm is created.
     source, shards, data_bytes, data_licence: the same for shared data.
+    splits: whether files and folders called train, validation or test are those splits.
+    reader: the version of the rules by which files are read.
     """
 
     data: str = "own"
@@ -39,12 +42,54 @@ class OwnFilesConfig(Recipe):
     shards: str = added_setting("")
     data_bytes: int = added_setting(0)
     data_licence: str = added_setting("")
+    splits: bool = added_setting(True)
+    reader: int = added_setting(0)
 
     def __post_init__(self) -> None:
         super().__post_init__()
         check_choice("data", self.data, ("own", "same", SHARED))
         if self.source and self.data != SHARED:
             raise ManifestError("a data set on the hub is the same for all members", "leave out `data`")
+        check_range("reader", self.reader, 0, READER)
+
+    @property
+    def has_first_reader(self) -> bool:
+        """A swarm that names no reader is older than the second."""
+        return self.reader == 1 if self.reader else bool(self.schema)
+
+    @property
+    def pinned_reader(self) -> dict[str, int]:
+        return {} if self.has_first_reader else {"reader": READER}
+
+
+@dataclass(frozen=True, kw_only=True)
+class DialectConfig(OwnFilesConfig):
+    """Settings for files whose form cannot be guessed.
+
+    encoding: of the files that are not Unicode, such as cp1251 or shift_jis.
+    header: the line of a table's header; with 0 there is none, and the columns are called 1, 2, 3.
+    quotes: whether quotes in a CSV file enclose cells, or are text.
+    sheet: the sheet of a workbook.
+    """
+
+    encoding: str = added_setting("")
+    header: int | None = added_setting(None)
+    quotes: bool | None = added_setting(None)
+    sheet: str | int = added_setting("")
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        check_range("header", self.header or 0, 0, 10_000)
+        try:
+            b"a".decode(self.encoding or "ascii", "replace")
+        except (LookupError, ValueError):
+            hint = "try cp1250, cp1251, cp1252, shift_jis, gbk, big5 or cp949"
+            raise ManifestError(f"there is no encoding `{clean(self.encoding)}`", hint) from None
+
+    @property
+    def dialect(self) -> Dialect:
+        encoding = MIXED if self.has_first_reader else self.encoding
+        return Dialect(encoding, self.header, self.quotes, str(self.sheet), self.has_first_reader)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -97,28 +142,4 @@ def joined(names: Iterable[str], what: str) -> str:
     return text
 
 
-def listed(names: Iterable[str], limit: int = LISTED) -> str:
-    """Format the first few names for a message."""
-    shown = [clean(name) for name in names if name]
-    return ", ".join(shown[:limit]) + (f" and {len(shown) - limit:,} more" if len(shown) > limit else "")
-
-
-def notify(line: str) -> None:
-    """Write a message to stderr. The daemon copies its trainer's stderr to the log."""
-    write_stderr(f"{clean(line, 1000)}\n")
-
-
-def numbers_of(split: str, count: int) -> npt.NDArray[np.int64]:
-    """Return all numbers below `count` that `split_of` gives to a split."""
-    shares = np.modf(np.arange(count) * GOLDEN)[0]
-    kinds = (shares < 0.1) + 2 * ((shares > 0.5) & (shares < 0.6))
-    kinds[:3] = range(min(3, count))
-    return np.flatnonzero(kinds == SPLITS.index(split))
-
-
-def split_of(number: int) -> str:
-    """Return the split of the n-th example. Validation and test each get a tenth, with no fixed period."""
-    if number < 3:
-        return SPLITS[number]
-    share = number * GOLDEN % 1
-    return "validation" if share < 0.1 else "test" if 0.5 < share < 0.6 else "train"
+keep_moved_names(__name__)

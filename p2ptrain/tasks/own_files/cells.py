@@ -7,6 +7,7 @@ from contextlib import suppress
 from datetime import date, datetime
 from functools import lru_cache
 from math import isfinite, nan
+from typing import NamedTuple
 
 from p2ptrain.protocol.errors import ConfigError
 
@@ -30,6 +31,15 @@ DATE = re.compile(r"(\d{1,4})([./-]) ?(\d\d?)\2 ?(\d{1,4})(,?[ t]\d\d?:.*)?")
 DATE_FORMATS = ("%d %b %Y", "%d %B %Y", "%b %d, %Y", "%B %d, %Y", "%d-%b-%Y", "%d-%b-%y")
 CHARS_MAX = 40
 EPOCH = date(1970, 1, 1)
+
+
+class Spelling(NamedTuple):
+    """What the user said about their cells; see the task's settings. `is_first`: as for `Dialect`."""
+
+    decimal: str = ""
+    day_first: bool | None = None
+    missing: frozenset[str] | None = None
+    is_first: bool = False
 
 
 def tidy(text: str) -> str:
@@ -90,14 +100,34 @@ def parse_date(text: str, *, day_first: bool) -> float:
     return nan
 
 
-def parse_dates(name: str, texts: list[str]) -> list[float]:
-    """Parse dates in whichever day-month order fits. Raises ConfigError if that is ambiguous."""
-    one, other = ([parse_date(text, day_first=order) for text in texts] for order in (True, False))
-    lead = sum(map(isfinite, one)) - sum(map(isfinite, other))
-    unclear = next((text for text, a, b in zip(texts, one, other, strict=True) if abs(a - b) > 0), None)
-    if unclear and not lead:
-        raise ConfigError(
-            f"in the column `{name}`, {unclear} may have its day or its month first",
-            "write dates as 2026-12-31, or leave the column out with `--set ignore=NAME`",
-        )
-    return one if lead >= 0 else other
+def date_text(days: float) -> str:
+    return date.fromordinal(round(max(1, min(days + EPOCH.toordinal(), date.max.toordinal())))).isoformat()
+
+
+def date_order(texts: Iterable[str]) -> bool | None:
+    """Return whether more dates fit with the day first than with the month first; None if it is a tie."""
+    lead = sum(
+        isfinite(parse_date(text, day_first=True)) - isfinite(parse_date(text, day_first=False))
+        for text in texts
+    )
+    return lead > 0 if lead else None
+
+
+def parse_dates(name: str, texts: list[str], day_first: bool | None = None) -> list[float]:
+    """Parse dates in whichever order fits, or else the given one. Raises ConfigError if that is ambiguous."""
+    day_first = day_first if (fitting := date_order(texts)) is None else fitting
+    found = [parse_date(text, day_first=day_first is not False) for text in texts]
+    for text, days in zip(texts, found, strict=True):
+        if day_first is None and abs(parse_date(text, day_first=False) - days) > 0:
+            raise ConfigError(
+                f"in the column `{name}`, {text} may have its day or its month first",
+                "give `--set day_first=true` or `--set day_first=false`",
+            )
+    return found
+
+
+def missing_marks(spelt: Iterable[str]) -> frozenset[str]:
+    """Return what stands for an empty cell among these categories. Beside `EU`, `NA` is a region."""
+    others = {tidy(one) for one in spelt if normalise_cell(one)}
+    has_codes = all(re.fullmatch("[A-Z]{2,5}", one) and one not in ("YES", "TRUE", "MALE") for one in others)
+    return MISSING - ({"na"} if has_codes else set()) - ({"-"} if "+" in others else set())

@@ -13,7 +13,7 @@ import shutil
 import struct
 import unicodedata
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -22,6 +22,7 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
+import psutil
 import torch
 from filelock import FileLock, Timeout
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
@@ -106,10 +107,28 @@ def _boundary(raw: bytes, at: int) -> int:
     return blank if blank >= 0 else next(one for one in range(at, at + 4) if raw[one] & 0xC0 != 0x80)
 
 
+@contextmanager
+def cache_folder(key: tuple[object, ...], sources: list[Path]) -> Iterator[Path]:
+    """Lock the folder for this state of some files. Earlier ones are deleted, unless they are in use."""
+    home = files.cache() / "text" / images.cache_key(*key)
+    folder = home / images.cache_key(
+        [(str(one), one.stat().st_size, one.stat().st_mtime_ns) for one in sources]
+    )
+    home.mkdir(parents=True, exist_ok=True)
+    with FileLock(home / "lock"):
+        folder.mkdir(exist_ok=True)
+        (folder / f"{os.getpid()}.user").touch()
+        for mark in [one for one in home.glob("*/*.user") if not psutil.pid_exists(int(one.stem))]:
+            mark.unlink()
+        for old in [one for one in home.iterdir() if one.is_dir() and not any(one.glob("*.user"))]:
+            shutil.rmtree(old, ignore_errors=True)
+        yield folder
+
+
 def read_corpus(
     source: Path, field: str = "", chat: Chat | None = None, chat_name: str = "", *, any_file: bool = False
 ) -> Corpus:
-    """Read a file or folder into a corpus, reusing the cached one if nothing has changed.
+    """Read a file or folder as the first reader does, reusing the cached one if nothing has changed.
 
     `field` overrides `FIELDS`. `chat_name` identifies the chat template in the cache key. With `any_file`, a
     folder's files are read whatever their suffix.
@@ -119,19 +138,13 @@ def read_corpus(
     """
     found = list(walk(source))
     texts = [one for one in found if any_file or one == source or _kind(one) in (*PLAIN, *LINES, ".parquet")]
-    stamps = [(str(one), one.stat().st_size, one.stat().st_mtime_ns) for one in texts]
-    home = files.cache() / "text" / images.cache_key(str(source), field, chat_name)
-    folder = home / images.cache_key(stamps)
-    folder.mkdir(parents=True, exist_ok=True)
-    file, mark = folder / "text", folder / "digest"
-    with FileLock(home / "lock"):
+    with cache_folder((str(source), field, chat_name), texts) as folder:
+        file, mark = folder / "text", folder / "digest"
         if not (mark.exists() and mark.stat().st_size and file.exists()):
-            for old in [one for one in home.iterdir() if one.is_dir() and one != folder]:
-                shutil.rmtree(old, ignore_errors=True)
             if others := sorted(set(found) - set(texts)):
                 notify(f"skipped files that are not text: {listed(one.name for one in others)}")
             pieces = (piece for one in texts for piece in _pieces(one, field, chat))
-            mark.write_text(_write(file, pieces, sum(stamp[1] for stamp in stamps)), encoding="ascii")
+            mark.write_text(_write(file, pieces, sum(one.stat().st_size for one in texts)), encoding="ascii")
     size = file.stat().st_size
     if size < BYTES_MIN:
         raise ConfigError(

@@ -7,6 +7,7 @@ Only JSON, safetensors and a chat template are read.
 import json
 import os
 import re
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -19,15 +20,19 @@ from p2ptrain.tasks.own_files import PretrainedConfig, notify
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data.folders import parse_path
 
-WEIGHTS = re.compile(r"model(-\d+-of-\d+)?\.safetensors")
+WEIGHTS = re.compile(r"model((\.safetensors)?-\d+-of-\d+)?\.safetensors")
 INDEX = "model.safetensors.index.json"
 OTHERS = ("config.json", INDEX, "tokenizer.json", "tokenizer_config.json", "chat_template.jinja")
+GENERATION = "generation_config.json"
+LATER = (GENERATION, "special_tokens_map.json", "chat_template.json")
+"""Released versions refuse a swarm that pins these."""
+
 REPOSITORY = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?")
 LICENCE = re.compile(r"^license:\s*(?:- *)?['\"]?([\w.+-]{1,60})", re.M)
 
 
-def pin(cfg: PretrainedConfig) -> dict[str, Any]:
-    """Fetch the configured model, and return the settings that pin it.
+def pin(cfg: PretrainedConfig, check: Callable[[dict[str, Any]], None] | None = None) -> dict[str, Any]:
+    """Fetch the configured model, and return the settings that pin it. `check` sees its config first.
 
     Raises:
         ConfigError: the model is unavailable or has no safetensors.
@@ -35,8 +40,12 @@ def pin(cfg: PretrainedConfig) -> dict[str, Any]:
     store, local = swarm_files.current(), parse_path(cfg.model)
     repository = cfg.model.removeprefix("https://huggingface.co/").strip("/")
     is_local = local.is_dir()
-    folder = local if is_local else _snapshot(repository, cfg.revision)
-    names = sorted(one.name for one in folder.iterdir() if one.name in OTHERS or WEIGHTS.fullmatch(one.name))
+    others = (*OTHERS, *LATER * (not cfg.has_first_reader))
+    if check and not is_local:  # before gigabytes are downloaded
+        check(read_json(_snapshot(repository, cfg.revision, ["config.json"]) / "config.json"))
+    wanted = [*others, "README.md", "model.safetensors", "model*-*-of-*.safetensors"]
+    folder = local if is_local else _snapshot(repository, cfg.revision, wanted)
+    names = sorted(one.name for one in folder.iterdir() if one.name in others or WEIGHTS.fullmatch(one.name))
     if "config.json" not in names or not any(map(WEIGHTS.fullmatch, names)):
         raise ConfigError(
             f"the model {cfg.model} lacks config.json or model.safetensors",
@@ -68,7 +77,7 @@ def folder_of(cfg: PretrainedConfig) -> Path:
     """
     store = swarm_files.current()
     index = store.get_json(cfg.base, "the list of the model's files", dict[str, str])
-    is_known = all(name in OTHERS or WEIGHTS.fullmatch(name) for name in index)
+    is_known = all(name in (*OTHERS, *LATER) or WEIGHTS.fullmatch(name) for name in index)
     if not is_known or sum(swarm_files.parse(one)[1] for one in index.values()) != cfg.base_bytes:
         raise ManifestError("the model's files do not match the swarm's manifest")
     folder, asks_hub = store.folder / f"model-{swarm_files.parse(cfg.base)[0][:16]}", bool(cfg.revision)
@@ -94,35 +103,60 @@ def _shards(folder: Path) -> list[str]:
     return list(dict(read_json(folder / INDEX).get("weight_map", {})).values())
 
 
-def _snapshot(repository: str, revision: str) -> Path:
+def _snapshot(repository: str, revision: str, wanted: list[str]) -> Path:
     from huggingface_hub import snapshot_download
 
     if not REPOSITORY.fullmatch(repository):
         raise ConfigError(f"there is no folder {repository}", "give a model folder or a repository name")
-    notify(f"downloading {repository} from Hugging Face")
-    wanted = [*OTHERS, "README.md", "model.safetensors", "model-*-of-*.safetensors"]
+    if len(wanted) > 1:
+        notify(f"downloading {repository} from Hugging Face")
     try:
         offline = bool(os.environ.get(OFFLINE))
         found = snapshot_download(
             repository, revision=revision or None, allow_patterns=wanted, local_files_only=offline
         )
     except Exception as error:  # huggingface_hub lets its HTTP client's errors through
+        why, hint = explain(error, repository)
         raise ConfigError(
-            f"the model {repository} cannot be fetched from Hugging Face ({type(error).__name__})",
-            "check its name; or put its config.json, model.safetensors and, for text, tokenizer.json into a "
+            f"the model {repository} cannot be fetched from Hugging Face: {why}",
+            f"{hint}; or put its config.json, model.safetensors and, for text, tokenizer.json into a "
             "folder, and give `--set model=FOLDER`",
         ) from error
     return Path(found)
 
 
+def explain(error: BaseException, repository: str) -> tuple[str, str]:
+    """Return the cause of a failed request to the hub, and what to do."""
+    causes = [error]
+    while (cause := causes[-1].__cause__) is not None and cause not in causes:
+        causes.append(cause)
+    kinds, log_in = {type(one).__name__ for one in causes}, "log in with `hf auth login` or HF_TOKEN"
+    status = max(getattr(getattr(one, "response", None), "status_code", 0) for one in causes)
+    if "GatedRepoError" in kinds:
+        return "it is gated", f"accept its licence at https://huggingface.co/{repository}, and {log_in}"
+    if "RevisionNotFoundError" in kinds:
+        return "it has no such revision", "check `revision`"
+    if status == 429 or status >= 500:
+        return (
+            f"the hub {'limits requests' if status == 429 else 'has a fault'} (HTTP {status})",
+            "try again later",
+        )
+    if status:
+        return f"it is missing, or you have no access (HTTP {status})", f"check its name, or {log_in}"
+    if getattr(error, "errno", None):
+        return str(error), "check the free space and the permissions of HF_HOME"
+    return f"the hub cannot be reached ({type(causes[-1]).__name__})", "check your connection"
+
+
 def _download(cfg: PretrainedConfig, name: str, reference: str) -> bool:
     """Try to download one file from the hub, and return whether it matches the pinned digest."""
-    from huggingface_hub import get_hf_file_metadata, hf_hub_download, hf_hub_url
+    from huggingface_hub import get_hf_file_metadata, hf_hub_download, hf_hub_url, try_to_load_from_cache
 
     if not (REPOSITORY.fullmatch(cfg.model) and re.fullmatch("[0-9a-f]{40}", cfg.revision)):
         return False
-    offline = bool(os.environ.get(OFFLINE))
     try:
+        is_cached = isinstance(try_to_load_from_cache(cfg.model, name, revision=cfg.revision), str)
+        offline = is_cached or bool(os.environ.get(OFFLINE))
         stated = (
             None if offline else get_hf_file_metadata(hf_hub_url(cfg.model, name, revision=cfg.revision)).size
         )
@@ -130,7 +164,9 @@ def _download(cfg: PretrainedConfig, name: str, reference: str) -> bool:
             return False
         file = Path(hf_hub_download(cfg.model, name, revision=cfg.revision, local_files_only=offline))
     except Exception as error:  # noqa: BLE001 - on any failure, fall back to other members
-        notify(f"cannot download {cfg.model} from Hugging Face ({type(error).__name__}); asking members")
+        notify(
+            f"cannot download {cfg.model} from Hugging Face: {explain(error, cfg.model)[0]}; asking members"
+        )
         return False
     is_pinned = swarm_files.reference_of(swarm_files.pieces_of(file)) == reference
     if is_pinned:

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from p2ptrain.tasks.loaders import files
 
-VERSION = 1
+VERSION = 2
 """Rises whenever a table would be read differently."""
 
 TABLES_MAX = 4
@@ -20,9 +20,10 @@ TABLES_MAX = 4
 class ParsedCache:
     """Create it before reading the file, so that an edit meanwhile makes the saved rows invalid."""
 
-    def __init__(self, source: Path) -> None:
-        seen, name = source.stat(), hashlib.sha256(os.fsencode(source.resolve())).hexdigest()[:24]
-        self._stamp = f"{VERSION} {seen.st_size} {seen.st_mtime_ns} {seen.st_ctime_ns}"
+    def __init__(self, *sources: Path) -> None:
+        name = hashlib.sha256(os.fsencode(sources[0].resolve())).hexdigest()[:24]
+        seen = [(one.st_size, one.st_mtime_ns, one.st_ctime_ns) for one in map(Path.stat, sources)]
+        self._stamp = f"{VERSION} {seen}"
         self._file = files.cache() / "tables" / f"{name}.safetensors"
 
     def load(self, key: str) -> Tensor | None:

@@ -24,18 +24,32 @@ from torch import Tensor
 
 from p2ptrain.compat import keep_moved_names
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.tasks.own_files import listed, notify
-from p2ptrain.tasks.own_files.cells import CHARS_MAX, PLAIN, decimal_mark, normalise_cell, parse_dates, tidy
+from p2ptrain.tasks.own_files.account import listed, notify
+from p2ptrain.tasks.own_files.cells import (
+    CHARS_MAX,
+    MISSING,
+    PLAIN,
+    Spelling,
+    date_order,
+    decimal_mark,
+    missing_marks,
+    normalise_cell,
+    parse_dates,
+    tidy,
+)
 from p2ptrain.tasks.own_files.cells import column_key as column_key
 from p2ptrain.tasks.own_files.cells import parse_date as parse_date
 from p2ptrain.tasks.own_files.cells import parse_number as parse_number
-from p2ptrain.tasks.own_files.csv_file import RawColumn
+from p2ptrain.tasks.own_files.table_file import RawColumn, RawTable
 
 CATEGORIES_MAX, CLASSES_MAX, NUMBERED_CLASSES_MAX = 100, 1000, 10
 SEEN_MIN = 3
 """Rarer categories cannot be learnt, and could leak a person's name into the schema, which members see."""
 
 TYPE_FRACTION_MIN = 0.9
+WORDS_MAX = 3
+"""Among many numbers, so few distinct words are marks such as `None` or `unknown`, however frequent."""
+
 SAMPLE_CELLS = 1000
 CLIP = 10.0
 ID = re.compile(r"(^|[ _-])(?i:id|index|uuid)$|[a-z](ID|Id)$|^(?i:unnamed|customerid|userid|rownumber)")
@@ -49,13 +63,18 @@ Kind = Literal["number", "date", "category"]
 
 
 class ColumnSpec(Struct, frozen=True, omit_defaults=True):
-    """A column's encoding: a standard score and a missing flag for numbers and dates, otherwise one-hot."""
+    """A column's encoding: a standard score and a missing flag for numbers and dates, otherwise one-hot.
+
+    decimal, day_first: how the founder's table is written, for predicting too few rows to tell.
+    """
 
     name: str
     kind: Kind
     mean: float = 0.0
     std: float = 1.0
     categories: tuple[str, ...] = ()
+    decimal: str = ""
+    day_first: bool | None = None
 
     @property
     def width(self) -> int:
@@ -71,7 +90,7 @@ class TableSchema(Struct, frozen=True):
 
 
 class Distinct(NamedTuple):
-    """Distinct cells in the order of their first rows, the same normalised, and each row's index in them."""
+    """Distinct cells in the order of their first rows, the same in lower case, and each row's index."""
 
     spelt: list[str]
     texts: list[str]
@@ -81,7 +100,7 @@ class Distinct(NamedTuple):
     def of(cls, cells: Any) -> "Distinct":
         encoded = pc.dictionary_encode(cells).combine_chunks()
         codes, spelt = encoded.indices.to_numpy(), encoded.dictionary.to_pylist()
-        return cls(spelt, [normalise_cell(text) for text in spelt], codes)
+        return cls(spelt, [tidy(text).casefold() for text in spelt], codes)
 
     @property
     def counts(self) -> npt.NDArray[np.int64]:
@@ -98,7 +117,9 @@ class Values(NamedTuple):
     @classmethod
     def of(cls, distinct: Distinct, convert: Callable[[list[str]], list[float]]) -> "Values":
         found = convert(distinct.texts)
-        odd = [at for at, value in enumerate(found) if distinct.texts[at] and not isfinite(value)]
+        odd = [
+            at for at, value in enumerate(found) if distinct.texts[at] not in MISSING and not isfinite(value)
+        ]
         rows = np.array(found, np.float64)[distinct.codes]
         return cls(rows, int(distinct.counts[odd].sum()), [distinct.spelt[at] for at in odd])
 
@@ -116,19 +137,31 @@ class ParsedColumn:
     `decimal` is the file's decimal mark, or empty if unknown. `first` is `first_distinct`, if that is known.
     """
 
-    def __init__(self, column: RawColumn, decimal: str, first: Sequence[str] = ()) -> None:
-        self.name, self._cells = column
+    def __init__(
+        self, column: RawColumn, decimal: str, first: Sequence[str] = (), spelling: Spelling | None = None
+    ) -> None:
+        self.name, self._cells = self.raw = column
+        self._spelling = spelling or Spelling()
+        if marks := self._spelling.missing:
+            is_missing = pc.is_in(pc.utf8_lower(pc.utf8_trim_whitespace(self._cells)), pa.array(list(marks)))
+            self._cells, first = pc.if_else(is_missing, "", self._cells), ()
         self._sample = {one: normalise_cell(one) for one in first or first_distinct(self._cells)}
         self._point = decimal_mark(self._sample.values()) or decimal
+        self._day_first = self._spelling.day_first
+
+    def fall_back_on(self, column: ColumnSpec) -> None:
+        """Read unclear numbers and dates as the founder's were read."""
+        self._point = self._point or column.decimal
+        self._day_first = column.day_first if self._day_first is None else self._day_first
 
     def __len__(self) -> int:
         return len(self._cells)
 
-    def describe(self, *, predict: str | None = None) -> ColumnSpec | str:
+    def describe(self, *, predict: str | None = None, as_category: bool = False) -> ColumnSpec | str:
         """Infer the column's encoding, or return why it is unusable. `predict` is given for the target."""
-        if len({text for text in self._sample.values() if text}) < 2:
+        if len({tidy(text).casefold() for text in self._sample} - self._marks) < 2:
             return "only one value"
-        if self._kind != "category" and predict != "classes":
+        if self._kind != "category" and predict != "classes" and not as_category:
             numbers = self.read(ColumnSpec(self.name, self._kind), quietly=True)
             numbers = numbers if np.isfinite(numbers.sum()) else numbers[np.isfinite(numbers)]
             starts = numbers[:SAMPLE_CELLS], numbers
@@ -136,12 +169,14 @@ class ParsedColumn:
             if predict is None and is_whole and self._is_identifier(numbers):
                 return "an identifier"
             if not (predict == "auto" and is_whole and len(np.unique(numbers)) <= NUMBERED_CLASSES_MAX):
-                return ColumnSpec(self.name, self._kind, float(numbers.mean()), float(numbers.std()) or 1.0)
+                order = date_order(self._days.texts) if self._kind == "date" else None
+                mean, std = float(numbers.mean()), float(numbers.std()) or 1.0
+                return ColumnSpec(self.name, self._kind, mean, std, (), self._point, order)
         if predict == "number" or self._is_free_text():
             return "free text or identifiers"
         seen, spelt, distinct = Counter[str](), dict[str, str](), self._distinct
         for text, raw, count in zip(distinct.texts, distinct.spelt, distinct.counts, strict=True):
-            if text:
+            if text not in self._marks:
                 seen[label := self._label(text)] += int(count)
                 spelt.setdefault(label, tidy(raw) if label == text else label)
         common = [one for one in sorted(seen, key=lambda one: (-seen[one], one)) if seen[one] >= SEEN_MIN]
@@ -157,14 +192,12 @@ class ParsedColumn:
             ConfigError: the values are ambiguous, or their type does not match the swarm's schema.
         """
         if column.kind == "category":
-            known = {name.casefold(): float(at) for at, name in enumerate(column.categories)}
-            found = Values.of(
-                self._distinct, lambda texts: [known.get(self._label(one), nan) for one in texts]
-            )
+            found = Values.of(self._distinct, lambda texts: self._indices(texts, column.categories))
         else:
             found = self._dates if column.kind == "date" else self._numbers
         count, shown = found.odd_count, listed(found.odd, 3)
-        if count > len(found.rows) / 2 and column.kind != "category":
+        has_marks = len(found.odd) <= WORDS_MAX and (count < len(found.rows) or found.odd == ["None"])
+        if count > len(found.rows) / 2 and column.kind != "category" and not has_marks:
             raise ConfigError(
                 f"`{self.name}` is a {column.kind} in the swarm, but contains {shown} here", "correct it"
             )
@@ -178,7 +211,51 @@ class ParsedColumn:
 
     def labels(self) -> set[str]:
         """Return the categories that occur, in lower case."""
-        return {self._label(text) for text in self._distinct.texts if text}
+        return {self._label(text) for text in self._distinct.texts if text not in self._marks}
+
+    def unknown(self, categories: Sequence[str]) -> list[str]:
+        """Return the labels that are none of these categories."""
+        texts = sorted(set(self._distinct.texts) - self._marks - MISSING)
+        return [
+            one for one, at in zip(texts, self._indices(texts, categories), strict=True) if not isfinite(at)
+        ]
+
+    def look_alikes(self) -> list[str]:
+        """Return two cells such as 3.1 and 3.10, if so few are distinct that they may be codes."""
+        seen: dict[str, str] = {}
+        for label in map(self._label, self._sample.values()) if len(self._sample) <= CATEGORIES_MAX else ():
+            if (other := seen.setdefault(self._as_number(label, "."), label)) != label:
+                return [other, label]
+        return []
+
+    def filled(self, rows: Any) -> Any:
+        """Return those of these rows whose cell is not blank."""
+        if not len(rows):
+            return rows
+        return rows[pc.not_equal(pc.utf8_trim_whitespace(self.raw.cells.take(rows)), "").to_numpy()]
+
+    def spelt(self, rows: Any) -> str:
+        cells = first_distinct(self.raw.cells.take(rows), 50) if len(rows) else []
+        return listed((one.strip() or "empty" for one in cells), 3)
+
+    def explain(self, column: ColumnSpec, rows: Any) -> str:
+        what = "missing, rare or unknown" if column.kind == "category" else f"no {column.kind}"
+        return f"empty for the model, as `{self.name}` is {what}: {self.spelt(rows)}"
+
+    def _indices(self, texts: list[str], categories: Sequence[str]) -> list[float]:
+        """A spreadsheet may have saved `007` as `7`, so the value decides if the spelling is unknown."""
+        known = {name.casefold(): float(at) for at, name in enumerate(categories)}
+        by_value = {self._as_number(name, "."): at for name, at in known.items()}
+        by_value = by_value if len(by_value) == len(known) else {}
+        return [
+            known.get(self._label(one), by_value.get(self._as_number(one, self._point), nan)) for one in texts
+        ]
+
+    @cached_property
+    def _marks(self) -> frozenset[str]:
+        if self._spelling.missing is not None:
+            return frozenset({""})
+        return MISSING if self._spelling.is_first else missing_marks(self._sample)
 
     @cached_property
     def _distinct(self) -> Distinct:
@@ -189,19 +266,25 @@ class ParsedColumn:
         """Judge by the first distinct cells, weighted by how often they occur in the whole column."""
         given = {raw: text for raw, text in self._sample.items() if text}
         is_number = [isfinite(parse_number(text, self._point or ".")) for text in given.values()]
-        if all(is_number):
+        if not given:
+            return "category"
+        if self._are_all(is_number):
             return "number"
         orders = (True, False)
         is_date = [
             any(isfinite(parse_date(text, day_first=one)) for one in orders) for text in given.values()
         ]
-        if not any(is_number) and len(set(is_date)) == 1:
-            return "date" if is_date[0] else "category"
+        if not any(is_number) and (self._are_all(is_date) or not any(is_date)):
+            return "date" if any(is_date) else "category"
         codes = pc.index_in(self._cells, pa.array(list(given), pa.string())).drop_null().to_numpy()
         counts = np.bincount(codes, minlength=len(given))
         if counts[is_number].sum() >= TYPE_FRACTION_MIN * counts.sum():
             return "number"
         return "date" if counts[is_date].sum() >= TYPE_FRACTION_MIN * counts.sum() else "category"
+
+    def _are_all(self, fits: list[bool]) -> bool:
+        has_many = sum(fits) > NUMBERED_CLASSES_MAX and not self._spelling.is_first
+        return fits.count(False) <= WORDS_MAX * has_many
 
     def _is_identifier(self, numbers: Floats) -> bool:
         counts_rows = bool((np.diff(numbers) == 1).all())
@@ -215,10 +298,14 @@ class ParsedColumn:
         return len(counts) > DISTINCT_MANY and bool(counts[counts >= SEEN_MIN].sum() < counts.sum() / 8)
 
     @cached_property
-    def _dates(self) -> Values:
+    def _days(self) -> Distinct:
         has_times = any(":" in text for text in self._sample)
         days = pc.replace_substring_regex(self._cells, TIMESTAMP, r"\1") if has_times else self._cells
-        return Values.of(Distinct.of(days), lambda texts: parse_dates(self.name, texts))
+        return Distinct.of(days)
+
+    @cached_property
+    def _dates(self) -> Values:
+        return Values.of(self._days, lambda texts: parse_dates(self.name, texts, self._day_first))
 
     @cached_property
     def _numbers(self) -> Values:
@@ -251,14 +338,29 @@ class ParsedColumn:
         found = [parse_number(text, self._point or ".") for text in texts]
         for text, value in zip(texts, found, strict=True):
             if not self._point and abs(parse_number(text, ",") - value) > 0:
-                hint = "save numbers without thousands separators, or the file with commas between its cells"
+                hint = "give `--set decimal=point` or `--set decimal=comma`"
                 raise ConfigError(f"in the column `{self.name}`, {text} may have decimals or thousands", hint)
         return found
 
     def _label(self, text: str) -> str:
-        """Normalise numeric labels, so that `1`, `1.0` and `1,00` are one category."""
-        value = parse_number(text, self._point or ".") if text[:1].isdigit() else nan
+        """Make one category of `1`, `1.0` and `1,00`, but not of the codes `3.1` and `3.10`."""
+        if self._spelling.is_first:
+            return self._as_number(text, self._point)
+        is_plain = PLAIN[self._point or "."].fullmatch(text)
+        return re.sub(r"\.0+$", "", text.replace(",", ".")) if is_plain else text
+
+    @staticmethod
+    def _as_number(text: str, point: str) -> str:
+        value = parse_number(text, point or ".") if text[:1].isdigit() else nan
         return f"{value:.15g}" if isfinite(value) else text
+
+
+def parse_columns(table: RawTable, spelling: Spelling) -> dict[str, ParsedColumn]:
+    """A column whose decimal mark is unclear has that of the others."""
+    first = {name: first_distinct(one.cells) for name, one in table.columns.items()}
+    texts = (normalise_cell(text) for some in first.values() for text in some)
+    decimal = spelling.decimal or decimal_mark(texts) or ("." if table.separator == "," else "")
+    return {name: ParsedColumn(one, decimal, first[name], spelling) for name, one in table.columns.items()}
 
 
 def encode_rows(schema: TableSchema, rows: Tensor) -> Tensor:

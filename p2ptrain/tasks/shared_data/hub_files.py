@@ -116,14 +116,16 @@ def download_pictures(address: str) -> Path:
 
 
 def download_table(address: str) -> Path:
-    """Download a repository's one table. Raises ConfigError."""
-    first, *others = data_files(address, [(".csv", ".tsv")])["train"]
-    if others:
+    """Download a repository's table, or a folder with the tables of its splits. Raises ConfigError."""
+    splits = data_files(address, [(".csv", ".tsv"), (".parquet",), (".xlsx",)])
+    if len(splits["train"]) > 1 and not all(split_of(one.path) for one in splits["train"]):
         raise ConfigError(
-            f"{address} holds several tables: {listed(one.path for one in (first, *others))}",
+            f"{address} holds several tables: {listed(one.path for one in splits['train'])}",
             "add the path of one to the address",
         )
-    return next(files.walk(download(address, [first])))
+    check_one_set(address, splits["train"])
+    folder = download(address, wanted := [one for some in splits.values() for one in some])
+    return folder if len(wanted) > 1 else next(files.walk(folder))
 
 
 def download(address: str, wanted: list[HubFile]) -> Path:

@@ -2,7 +2,7 @@
 
 import hashlib
 import io
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 from math import ceil
 from pathlib import Path
@@ -14,9 +14,11 @@ from p2ptrain.tasks.loaders import files
 from p2ptrain.tasks.own_files import corpus as corpora
 from p2ptrain.tasks.own_files import notify
 from p2ptrain.tasks.own_files.corpus import BLOCK_BYTES_MAX, Chat, Corpus
+from p2ptrain.tasks.own_files.rows import CSV
 from p2ptrain.tasks.shared_data import hub_files
-from p2ptrain.tasks.shared_data.hub_text import LINES, PARQUET, PLAIN, HubText
-from p2ptrain.tasks.shared_data.text import END, HELD_BLOCKS, Blocks, Survey
+from p2ptrain.tasks.shared_data.hub_text import LINES, PARQUET, PLAIN, HubRecords, HubText
+from p2ptrain.tasks.shared_data.text import END, EXCERPT_BYTES, HELD_BLOCKS, Blocks, Survey
+from p2ptrain.tasks.texts.collection import Reader
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.shards import supply
 from p2ptrain.trainer.shards.hub import read_range
@@ -50,15 +52,8 @@ _surveys: dict[tuple[str, str, str, Path], Survey] = {}
 
 def _survey_hub(address: str, field: str, chat: Chat | None, chat_name: str) -> Survey:
     splits = hub_files.data_files(address, (PARQUET, LINES, PLAIN))
-    hub_files.check_one_set(address, splits["train"])
-    reader = _OpeningReader(address, splits, field, chat)
-    if not any(one.path.lower().endswith(".gz") for one in splits["train"]):
-        try:
-            if survey := reader.survey():
-                return survey
-        except ManifestError:
-            if hub_files.suffix_of(splits["train"][0]) in PARQUET:
-                raise  # other files may be one JSON array, or in another encoding
+    if survey := _sample(address, splits, partial(HubText, field=field, chat=chat)):
+        return survey
     if splits["validation"] or splits["test"]:
         notify("validation and test data are held out from the training files; the hub's own are left out")
     corpus = corpora.read_corpus(
@@ -67,12 +62,40 @@ def _survey_hub(address: str, field: str, chat: Chat | None, chat_name: str) -> 
     return Survey(corpus, corpus.size)
 
 
+def sample_or_download(address: str, reader: Reader) -> Survey | Path:
+    """As `survey_hub`, for the second reader. A data set that is not read in parts comes as a folder."""
+    return _sample_or_download(address, reader, swarm_files.current().folder)
+
+
+@lru_cache(maxsize=1)
+def _sample_or_download(address: str, reader: Reader, _store: Path) -> Survey | Path:
+    splits = hub_files.data_files(address, (PARQUET, LINES, PLAIN, CSV))
+    survey = _sample(address, splits, partial(HubRecords, reader=reader))
+    return survey or hub_files.download(address, [one for some in splits.values() for one in some])
+
+
+def _sample(
+    address: str, splits: dict[str, list[HubFile]], open_set: Callable[..., HubText]
+) -> Survey | None:
+    hub_files.check_one_set(address, splits["train"])
+    if any(one.path.lower().endswith((".gz", *CSV)) for one in splits["train"]):
+        return None
+    try:
+        return _OpeningReader(address, splits, open_set).survey()
+    except ManifestError:
+        if hub_files.suffix_of(splits["train"][0]) in PARQUET:
+            raise
+        return None  # other files may be one JSON array, or in another encoding
+
+
 class _OpeningReader:
     """Reads the founder's sample from the hub, and notes the hash of every range."""
 
-    def __init__(self, address: str, splits: dict[str, list[HubFile]], field: str, chat: Chat | None) -> None:
+    def __init__(
+        self, address: str, splits: dict[str, list[HubFile]], open_set: Callable[..., HubText]
+    ) -> None:
         self._listed, self._splits = hub_files.listing(address).hub, splits
-        self._field, self._chat = field, chat
+        self._open_set = open_set
         self._pinned: dict[str, Blob] = {}
 
     def survey(self) -> Survey | None:
@@ -84,13 +107,26 @@ class _OpeningReader:
         notify(f"reading a sample of {hub.repository} from Hugging Face")
         wanted = min(max(OPENING_MIN, round(OPENING_BYTES * count / stored_bytes)), count - 1)
         opening = tuple((count - 1) * at // wanted for at in range(wanted))
-        texts = list(map(self._text_of(hub, self._pinned).text, opening))
+        sampled = self._text_of(hub, self._pinned)
+        texts = list(map(sampled.text, opening))
         sizes = [one.size_bytes / one.shards for one in hub.files for _ in range(one.shards)]
         text_bytes = round(stored_bytes * sum(map(len, texts)) / sum(sizes[one] for one in opening))
         own = [self._cut(self._splits[name][:1], {}) for name in ("validation", "test") if self._splits[name]]
         held = [self._text_of(one, {}).text(0) for one in own] or [self._text_of(hub, {}).text(count - 1)]
         hub = replace(hub, withheld=() if own else (count - 1,), opening=opening, pinned=self._pinned)
-        return Survey(_as_corpus(texts), text_bytes, hub, _held_out(held))
+        sample = _as_corpus(texts)
+        if not isinstance(sampled, HubRecords) or not (records := sum(sampled.contents.kinds.values())):
+            return Survey(sample, text_bytes, hub, _held_out(held))
+        notify(f"the sample has {records:,} records")
+        sampled.contents.account.show()
+        return Survey(
+            sample,
+            text_bytes,
+            hub,
+            _held_records(held),
+            sampled.contents.form,
+            records * text_bytes // sample.size,
+        )
 
     def _cut(self, found: Sequence[HubFile], pinned: dict[str, Blob]) -> HubSet:
         """Give the files as many shards as their size allows, judging row groups by the first file's."""
@@ -113,7 +149,7 @@ class _OpeningReader:
                 supply.cache().add(reference, content)
             return content
 
-        return HubText(hub, read, self._field, self._chat)
+        return self._open_set(hub, read)
 
 
 def _held_out(texts: list[bytes]) -> tuple[bytes, ...]:
@@ -124,6 +160,16 @@ def _held_out(texts: list[bytes]) -> tuple[bytes, ...]:
         blocks = Blocks(io.BytesIO(text), len(text), step)
         parts.append(blocks.join(blocks.spread(max(2, min(2 * HELD_BLOCKS, blocks.count)))[side::2]))
     return tuple(parts)
+
+
+def _held_records(texts: list[bytes]) -> tuple[bytes, ...]:
+    """The same with whole records, of which none is in both."""
+    parts: list[list[bytes]] = []
+    for text in (texts[0], texts[-1]):
+        taken = set(parts[0] if parts else ())
+        left = [one for one in dict.fromkeys(text.split(END)) if one and one not in taken]
+        parts.append(left[:: max(2 - len(parts), ceil(sum(map(len, left)) / EXCERPT_BYTES))])
+    return tuple(END.join(one) + END for one in parts) if all(parts) else _held_out(texts)
 
 
 def _as_corpus(texts: list[bytes]) -> Corpus:

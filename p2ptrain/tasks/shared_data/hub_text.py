@@ -6,7 +6,7 @@ size of a data set makes no difference to the time to the first step.
 
 import io
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from itertools import accumulate
 from typing import Any
 
@@ -15,6 +15,10 @@ from p2ptrain.protocol.limits import KIB
 from p2ptrain.protocol.types import clean
 from p2ptrain.tasks.loaders.files import UnusableFileError
 from p2ptrain.tasks.own_files.corpus import RECORD_CHARS_MAX, Chat, documents, encoded
+from p2ptrain.tasks.texts.collection import Contents, Reader
+from p2ptrain.tasks.texts.formats import HINT
+from p2ptrain.tasks.texts.record_files import without_padding
+from p2ptrain.tasks.texts.records import END, BadRecordError
 from p2ptrain.trainer.libraries import require
 from p2ptrain.trainer.shards.index import SHARD_BYTES_MAX, HubFile, HubRange, HubSet
 
@@ -42,7 +46,7 @@ class HubText:
         file = self._hub.files[number]
         part = shard - (end - file.shards)
         try:
-            if text := b"".join(map(encoded, self._pieces(number, file, part))):
+            if text := b"".join(self._pieces(number, file, part)):
                 return text
             raise UnusableFileError("a part of it holds no text", "")
         except P2PTrainError:
@@ -70,16 +74,19 @@ class HubText:
     def _range(self, number: int, start: int, stop: int) -> bytes:
         return self._read(HubRange(number, start, stop).reference)
 
-    def _pieces(self, number: int, file: HubFile, part: int) -> Iterator[str]:
+    def _pieces(self, number: int, file: HubFile, part: int) -> Iterator[bytes]:
         if file.path.lower().endswith(PARQUET):
-            return documents(self._rows(number, file, part), self._field, self._chat)
+            return self._stored(self._rows(number, file, part))
         start, stop = (file.size_bytes * at // file.shards for at in (part, part + 1))
         text = self._lines(number, file, start, stop).decode("utf-8-sig")
         if file.path.lower().endswith(PLAIN):
-            return iter([text.replace("\r\n", "\n").replace("\0", "")])
+            return iter([encoded(text.replace("\r\n", "\n").replace("\0", ""))])
         lines = (line for line in text.split("\n") if line.strip())
         records = ((f"a line after byte {start:,}", json.loads(line, strict=False)) for line in lines)
-        return documents(records, self._field, self._chat)
+        return self._stored(records)
+
+    def _stored(self, records: Iterator[tuple[str, Any]]) -> Iterator[bytes]:
+        return map(encoded, documents(records, self._field, self._chat))
 
     def _lines(self, number: int, file: HubFile, start: int, stop: int) -> bytes:
         """Return the lines that follow a line break in this range. Each line is thus in exactly one shard."""
@@ -128,6 +135,33 @@ class HubText:
         low, high = (len(table) * at // len(sharing) for at in (sharing.index(part), sharing.index(part) + 1))
         for batch in table[low:high].to_batches(256):
             yield from ((f"a row of row group {first}", row) for row in batch.to_pylist())
+
+
+class HubRecords(HubText):
+    """The same for the second reader. `contents` has its account. `withheld` has held-out records."""
+
+    def __init__(
+        self, hub: HubSet, read: Callable[[str], bytes], reader: Reader, withheld: Container[bytes] = ()
+    ) -> None:
+        super().__init__(hub, read, "", None)
+        self._reader, self._withheld, self.contents = reader, withheld, Contents()
+
+    def _stored(self, records: Iterator[tuple[str, Any]]) -> Iterator[bytes]:
+        account, reason, used = self.contents.account, "", 0
+        for place, raw in records:
+            try:
+                raw = without_padding(raw) if place.startswith("a row") else raw
+                record = self._reader.format.record(raw, "", account)
+                if (stored := self._reader.stored(record)) in self._withheld:
+                    raise BadRecordError("the held-out data has the same")
+            except BadRecordError as error:
+                account.leave_out("record", reason := str(error))
+                continue
+            self.contents.count(type(record))
+            used += 1
+            yield stored + END
+        if reason and not used:
+            raise UnusableFileError(f"no record of a part can be used: {reason}", HINT)
 
 
 class _Excerpt(io.RawIOBase):

@@ -15,6 +15,7 @@ from p2ptrain.tasks.loaders.download import StderrProgress
 from p2ptrain.tasks.own_files import corpus as corpora
 from p2ptrain.tasks.own_files.corpus import BLOCK_BYTES_MIN, Corpus
 from p2ptrain.tasks.shared_data import shard_count
+from p2ptrain.tasks.texts.tokens import TextEncoder
 from p2ptrain.trainer.shards import supply
 from p2ptrain.trainer.shards.index import EXAMPLES_MAX, Blob, HubSet, ShardIndex
 from p2ptrain.trainer.shards.stream import Rows
@@ -23,6 +24,8 @@ END = corpora.END.encode()
 
 HELD_BLOCKS = 64
 """Validation and test data each come from this many places, but from no more than a twentieth of the text."""
+
+EXCERPT_BYTES = 640_000
 
 RUN_EXAMPLES = 4
 """A text is dealt into shards in runs of this many examples. With shorter runs, more examples straddle two.
@@ -80,18 +83,75 @@ class Windows:
 
 
 @dataclass(frozen=True)
+class DocumentWindows(Windows):
+    """Windows that begin with a whole token, and as the model's texts do."""
+
+    encoder: TextEncoder
+
+    def _window(self, text: bytes, start: int, usual: int) -> Tensor:
+        start += TextEncoder.safe_cut(text[start : start + corpora.BOUNDARY_BYTES])
+        tokens: list[int] = []
+        for _ in range(400 + self.context):
+            start = start if start < len(text) else 0  # the shard starts over
+            stop = (
+                start
+                + usual
+                + TextEncoder.safe_cut(text[start + usual : start + usual + corpora.BOUNDARY_BYTES])
+            )
+            piece = text[start:stop] + END * (stop >= len(text) and not text.endswith(END))
+            parts = (
+                text[max(0, start - corpora.BOUNDARY_BYTES) : start],
+                piece,
+                text[stop : stop + corpora.BOUNDARY_BYTES],
+            )
+            tokens += self.encoder.encode(*(one.decode(errors="ignore") for one in parts))
+            if len(tokens) > self.context:
+                return torch.tensor(self.encoder.begun(tokens)[: self.context + 1])
+            start = stop
+        raise ManifestError("the swarm's tokeniser cannot encode its text")
+
+    def _tokens(self, text: bytes) -> list[int]:
+        return self.encoder.encode("", text.decode(errors="ignore"))
+
+
+@dataclass(frozen=True)
 class Survey:
     """What a founder learns about a text before choosing a model.
 
     sample: all the text, or some shards of a hub data set.
     text_bytes: the size of all the text; an estimate for a hub data set.
-    hub, held_out: the data set, and its validation and test text, if members read it from the hub.
+    hub: the data set, if members read it from the hub.
+    held_out: the validation and test text, if `sample` does not contain them.
+    form, records: see `Contents.form`, and about how many records have that form.
     """
 
     sample: Corpus
     text_bytes: int
     hub: HubSet | None = None
     held_out: tuple[bytes, ...] = ()
+    form: str = ""
+    records: int = 0
+
+
+def excerpt(corpus: Corpus) -> bytes:
+    """Return enough of a held-out text, from all over it. Every member downloads that before it starts."""
+    with corpus.file.open("rb") as stream:
+        blocks = Blocks(stream, corpus.size, EXCERPT_BYTES // HELD_BLOCKS)
+        return blocks.join(blocks.spread(min(HELD_BLOCKS, blocks.count)))
+
+
+def hub_index(survey: Survey, examples: float, validation: Blob, test: Blob) -> ShardIndex:
+    """Spread the estimated number of examples over the shards of a data set on the hub."""
+    assert survey.hub is not None
+    stored_bytes = sum(one.size_bytes for one in survey.hub.files)
+    per_byte = examples / stored_bytes
+    counted = (
+        replace(one, examples=min(max(1, round(per_byte * one.size_bytes / one.shards)), EXAMPLES_MAX))
+        for one in survey.hub.files
+    )
+    count = sum(one.shards for one in survey.hub.files)
+    mix = max(1, int(min(MIX_MAX, MIX_BYTES * count / stored_bytes, MIX_SHARE * count)))
+    return ShardIndex(validation, test, hub=replace(survey.hub, files=tuple(counted)), mix=mix)
 
 
 def build_index(survey: Survey, windows: Windows, held_examples: tuple[int, int]) -> ShardIndex:
@@ -102,22 +162,18 @@ def build_index(survey: Survey, windows: Windows, held_examples: tuple[int, int]
         return supply.pack(text, min(max(2, round(len(text) / example_bytes)), limit))
 
     if survey.hub is not None:
-        stored_bytes = sum(one.size_bytes for one in survey.hub.files)
-        per_byte = survey.text_bytes / stored_bytes / example_bytes
-        counted = (
-            replace(one, examples=min(max(1, round(per_byte * one.size_bytes / one.shards)), EXAMPLES_MAX))
-            for one in survey.hub.files
+        return hub_index(
+            survey, survey.text_bytes / example_bytes, *map(pack, survey.held_out, held_examples)
         )
-        validation, test = map(pack, survey.held_out, held_examples)
-        count = sum(one.shards for one in survey.hub.files)
-        mix = max(1, int(min(MIX_MAX, MIX_BYTES * count / stored_bytes, MIX_SHARE * count)))
-        return ShardIndex(validation, test, hub=replace(survey.hub, files=tuple(counted)), mix=mix)
     corpus = survey.sample
     with corpus.file.open("rb") as stream, StderrProgress("cutting the text", corpus.size) as progress:
         run_bytes = round(RUN_EXAMPLES * example_bytes)
-        blocks = Blocks(stream, corpus.size, max(BLOCK_BYTES_MIN, min(corpus.size // 500, run_bytes)))
-        held = blocks.spread(2 * min(HELD_BLOCKS, blocks.count // 20))
-        validation, test = map(pack, (blocks.join(held[::2]), blocks.join(held[1::2])), held_examples)
+        step = min(corpus.size // (2 * shard_count(corpus.size) if survey.held_out else 500), run_bytes)
+        blocks = Blocks(stream, corpus.size, max(BLOCK_BYTES_MIN, step))
+        held = [] if survey.held_out else blocks.spread(2 * min(HELD_BLOCKS, blocks.count // 20))
+        validation, test = map(
+            pack, survey.held_out or (blocks.join(held[::2]), blocks.join(held[1::2])), held_examples
+        )
         count, shards, withheld = shard_count(corpus.size), list[Blob](), set(held)
         for shard in range(count):
             dealt = blocks.dealt(shard, count, run_bytes)

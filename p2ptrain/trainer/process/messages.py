@@ -349,9 +349,10 @@ class TrainerNotice(Struct, frozen=True, tag=True):
 
 
 class TrainerActivity(Struct, frozen=True, tag=True):
-    """What the trainer has been busy with for some seconds; empty once that is over."""
+    """What the trainer has been busy with for some seconds; empty once that is over. See `activity.py`."""
 
     text: str
+    warning: str = ""
 
 
 class Crashed(Struct, frozen=True, tag=True):

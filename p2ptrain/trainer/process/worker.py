@@ -303,11 +303,12 @@ class TrainerWorker:
 
 
 def _report_activity(send: Callable[[messages.TrainerReply], None]) -> None:
-    said = ""
+    said = messages.TrainerActivity("")
     while True:
         time.sleep(ACTIVITY_S)
-        if (text := activity.current()) != said:
-            send(messages.TrainerActivity(said := text))
+        warning = next(filter(None, list(activity.warnings.values())), "")
+        if (now := messages.TrainerActivity(activity.current(), warning)) != said:
+            send(said := now)
 
 
 def _check_blob(blob: BlobId, check: Callable[[], None]) -> messages.TrainerReply:

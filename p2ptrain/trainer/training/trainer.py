@@ -107,7 +107,9 @@ class Trainer:
         self.find_gradient: FindGradient = self.add_gradient
         self.pieces.release, self.pieces.economise = self.drop_graph, self.recompute
         self.decoder, self._scale, self.notify = Decoder(self.net), LossScale(self.manner, notify), notify
-        self.context: int = getattr(cfg, "context", 0) if self.decoder.layers else 0
+        mean_tokens = getattr(cfg, "example_tokens", 0)
+        self.lengths_vary = bool(mean_tokens)
+        self.context: int = (mean_tokens or getattr(cfg, "context", 0)) if self.decoder.layers else 0
         self.pieces.start_small(self.context)
         self.group = DeviceGroup()
         self.is_halting: Callable[[], bool] = lambda: False

@@ -186,10 +186,14 @@ class Tuner:
 
     def _grow(self, best_s: Seconds) -> Search:
         """Double the micro-batch while that is faster. This also stops where Windows begins to page."""
-        pieces = self._trainer.pieces
+        pieces, gain = self._trainer.pieces, GAIN
+        if self._trainer.lengths_vary:  # times tell little: a GPU takes what fits, and a CPU gains nothing
+            gain = inf
+            if self._on_cpu:
+                return best_s
         while pieces.count > pieces.count_min and self._has_room():
             count = max(pieces.count_min, -(-pieces.count // 2))
-            best_s = yield from self._try(best_s, pieces, "count", count, GAIN)
+            best_s = yield from self._try(best_s, pieces, "count", count, gain)
             if pieces.count != count:
                 break
         return best_s
@@ -208,6 +212,8 @@ class Tuner:
             return bool(wish)
         # The compiler takes a third of a gigabyte, and other devices would not be any faster.
         has_room = self._has_room() and self._trainer.group.size == 1
+        if self._trainer.lengths_vary:  # new shapes would be compiled again and again
+            return False
         return has_room and self._compiles is not False and self._device.type in SAVED
 
     def _compiling_pays(self) -> bool:

@@ -20,6 +20,9 @@ BATCH_LARGE = 256
 BATCH_SMALL = 32
 """The batch size for scalar losses, whose error is estimated from the spread between batches."""
 
+WEIGHT = "example_weight"
+"""A metric with each example's weight in the mean, around 1, for examples that differ in length."""
+
 _Weighted = tuple[Tensor, Tensor]
 """Values and the number of examples behind each: float64, both of shape (n,)."""
 
@@ -91,8 +94,9 @@ class Evaluator:
                 activity.done = begin
                 end = min(begin + self._batch_size, len(examples))
                 loss, metrics = self._results(examples.take(slice(begin, end)))
-                losses.append(_weighted(loss, end - begin))
-                accuracies.append(_weighted(torch.as_tensor(metrics.get("accuracy", nan)), end - begin))
+                count, weights = end - begin, metrics.get(WEIGHT)
+                losses.append(_weighted(loss, count, weights))
+                accuracies.append(_weighted(torch.as_tensor(metrics.get("accuracy", nan)), count, weights))
         loss, weights = _concatenate(losses, examples.groups)
         accuracy, accuracy_error = mean_and_error(*_concatenate(accuracies, examples.groups))
         return Score(*mean_and_error(loss, weights), accuracy, loss, weights, accuracy_error)
@@ -103,10 +107,12 @@ class Evaluator:
         return result if isinstance(result, tuple) else (result, {})
 
 
-def _weighted(result: Tensor, count: int) -> _Weighted:
+def _weighted(result: Tensor, count: int, weights: Tensor | None = None) -> _Weighted:
     """Reduce a batch's result to one value per example, or one for the batch."""
     values = result.reshape(count, -1).float().mean(1) if result.ndim else result.reshape(1)
     values = values.float().cpu().double()
+    if weights is not None and len(weights) == len(values):
+        return values, weights.cpu().double()
     return values, torch.full_like(values, count / len(values))
 
 

@@ -1,0 +1,78 @@
+"""Converts a language model from transformers' files to GGUF, for llama.cpp and Ollama."""
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import gguf
+import numpy as np
+import safetensors
+import torch
+from torch import Tensor
+
+from p2ptrain.tasks.gguf_export import modelfile
+from p2ptrain.tasks.gguf_export.architectures import Architecture
+from p2ptrain.tasks.gguf_export.vocabulary import Vocabulary
+from p2ptrain.tasks.own_files.hub import GENERATION, read_json
+from p2ptrain.trainer.activity import doing
+
+MODEL, ADAPTER = "model.gguf", "adapter.gguf"
+
+Tensors = Iterator[tuple[str, Tensor]]
+
+
+def convert(exported: Path, out: Path, base: Path | None = None) -> str:
+    """Write the model and a Modelfile, and return a note on running them.
+
+    `exported` has the configs, the tokeniser and the weights; or adapters, if the weights are in `base`.
+
+    Raises:
+        ConfigError: this architecture or tokeniser cannot be converted.
+    """
+    config = read_json(exported / "config.json")
+    architecture = Architecture(config)
+    stops: Any = (architecture.config | config | read_json(exported / GENERATION)).get("eos_token_id")
+    vocabulary = Vocabulary(exported, stops if isinstance(stops, list) else [stops] * (stops is not None))
+    writer = gguf.GGUFWriter(out / MODEL, architecture.name)
+    architecture.describe(writer)
+    vocabulary.describe(writer, architecture.config["vocab_size"])
+    _write(writer, base or exported, architecture.weights)
+    if base:
+        writer = gguf.GGUFWriter(out / ADAPTER, architecture.name)
+        writer.add_type(gguf.GGUFType.ADAPTER)
+        writer.add_string(gguf.Keys.Adapter.TYPE, "lora")
+        writer.add_float32(
+            gguf.Keys.Adapter.LORA_ALPHA, read_json(exported / "adapter_config.json")["lora_alpha"]
+        )
+        _write(writer, exported, architecture.adapters)
+    lines = [f"FROM ./{MODEL}", *[f"ADAPTER ./{ADAPTER}"] * bool(base), *modelfile.lines(vocabulary)]
+    (out / "Modelfile").write_bytes("\n".join([*lines, ""]).encode())
+    return f"With llama.cpp: `llama-cli -m {MODEL}{f' --lora {ADAPTER}' * bool(base)}`"
+
+
+def _stored(folder: Path, device: str) -> Tensors:
+    for path in sorted(folder.glob("*.safetensors")):
+        with safetensors.safe_open(path, framework="pt") as file:
+            yield from ((name, file.get_tensor(name).to(device)) for name in file.keys())  # noqa: SIM118
+
+
+def _write(writer: Any, folder: Path, converted: Callable[[Tensors], Tensors]) -> None:
+    """The header lists all shapes, so a first pass finds them. Only one tensor is in memory at a time."""
+    kinds, dtypes = gguf.GGMLQuantizationType, []
+    for name, tensor in converted(_stored(folder, "meta")):
+        is_exact = tensor.ndim < 2 or any(word in name for word in ("conv1d", "position_embd", ".lora_"))
+        dtypes.append(torch.float32 if is_exact else tensor.dtype if tensor.itemsize == 2 else torch.float16)
+        kind = {torch.float32: kinds.F32, torch.float16: kinds.F16, torch.bfloat16: kinds.BF16}[dtypes[-1]]
+        writer.add_tensor_info(name, tensor.shape, np.float32, tensor.numel() * dtypes[-1].itemsize, kind)
+    types = gguf.LlamaFileType
+    writer.add_file_type(types.MOSTLY_BF16 if torch.bfloat16 in dtypes else types.MOSTLY_F16)
+    try:
+        writer.write_header_to_file()
+        writer.write_kv_data_to_file()
+        writer.write_ti_data_to_file()
+        with doing("writing GGUF", len(dtypes)) as activity:
+            for (_, tensor), dtype in zip(converted(_stored(folder, "cpu")), dtypes, strict=True):
+                writer.write_tensor_data(tensor.to(dtype).contiguous().flatten().view(torch.uint8).numpy())
+                activity.done += 1
+    finally:
+        writer.close()

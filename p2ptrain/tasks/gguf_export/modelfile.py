@@ -1,0 +1,60 @@
+"""Tells Ollama how to ask a model. It takes Go templates, so one is derived from the Jinja one."""
+
+import json
+import re
+
+from p2ptrain.tasks.gguf_export.vocabulary import Vocabulary
+from p2ptrain.tasks.own_files.account import notify
+from p2ptrain.tasks.texts.records import BadRecordError, Conversation
+from p2ptrain.tasks.texts.template import PLAIN, as_document, render
+
+CONTENT = "p2ptrainContent"
+"""Stands for each message's text."""
+
+
+def lines(vocabulary: Vocabulary) -> list[str]:
+    stops = [f'PARAMETER stop "{one}"' for one in vocabulary.stops if re.fullmatch(r'[^"\s]+', one)]
+    try:
+        template = _template(vocabulary) if "chat_template" in vocabulary.settings else "{{ .Prompt }}"
+    except BadRecordError as error:
+        notify(f"the Modelfile has no TEMPLATE, so Ollama will choose one: {error}")
+        return stops
+    return [f'TEMPLATE """{template}"""', *stops]
+
+
+def _template(vocabulary: Vocabulary) -> str:
+    start, asked, answered, cue = _between(vocabulary, "user", "assistant", "user")
+    try:
+        before, after, _ = _between(vocabulary, "system", "user")
+    except BadRecordError:  # as in training
+        before, after = start, _literal("\n\n")
+    return "".join(
+        [
+            *("{{ if .System }}", before, "{{ .System }}", after, "{{ else }}", start, "{{ end }}"),
+            "{{ range $i, $_ := .Messages }}{{ $last := eq (len (slice $.Messages $i)) 1 }}",
+            *('{{ if eq .Role "user" }}{{ .Content }}{{ if $last }}', cue, "{{ else }}", asked, "{{ end }}"),
+            *('{{ else if eq .Role "assistant" }}{{ .Content }}{{ if not $last }}', answered, "{{ end }}"),
+            "{{ end }}{{ end }}",
+        ]
+    )
+
+
+def _between(vocabulary: Vocabulary, *roles: str) -> list[str]:
+    """Return what surrounds these messages, up to the cue for an answer. Ollama adds BOS by itself."""
+    talk, special = (
+        Conversation([{"role": one, "content": CONTENT} for one in roles]),
+        dict(vocabulary.settings),
+    )
+    template = special.pop("chat_template")
+    if template == PLAIN:  # a model from scratch needs no transformers
+        text = as_document(talk, asks=True, end=special["eos_token"])
+    else:
+        text = render(template, special, talk, asks=True)[0]
+    if len(parts := text.removeprefix(vocabulary.begin).split(CONTENT)) != len(roles) + 1:
+        raise BadRecordError("the chat template skips or repeats messages")
+    return list(map(_literal, parts))
+
+
+def _literal(text: str) -> str:
+    """The template is the founder's text, and must not add commands to the Modelfile."""
+    return "{{ " + json.dumps(text, ensure_ascii=False) + " }}" if text else ""

@@ -1,0 +1,145 @@
+"""Finds each picture's class and split from its folders, and accounts for every file."""
+
+import hashlib
+from collections import Counter
+from functools import lru_cache
+from pathlib import Path
+
+import numpy as np
+
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.types import clean
+from p2ptrain.tasks.loaders import files, images
+from p2ptrain.tasks.own_files import splits
+from p2ptrain.tasks.own_files.account import Account, listed
+from p2ptrain.tasks.own_files.splits import TRAIN, split_named
+from p2ptrain.trainer.activity import doing
+
+LAYOUT_HINT = "use one folder of images per class, such as photos/cats and photos/dogs"
+IMAGES_MIN = 8
+
+SPLITS = {"train": "train", **dict.fromkeys(("val", "valid", "validation"), "validation"), "test": "test"}
+"""The only names that the first reader knew."""
+
+ImageIndex = list[tuple[Path, str, str]]
+"""The file, class and split of each image."""
+
+Folders = dict[Path, tuple[str, ...]]
+
+
+def find(root: Path, *, by_name: bool = True, is_first: bool = False) -> ImageIndex:
+    """List the images in class folders. With `by_name`, folders such as `train` and `test` are splits.
+
+    Raises:
+        ConfigError: there are too few images, or the layout is unclear.
+    """
+    if not root.is_dir():
+        raise ConfigError(f"{root} is a file, not a folder of classes", LAYOUT_HINT)
+    return _build_index(root, tuple(files.walk(root)), by_name, is_first)
+
+
+@lru_cache(maxsize=2)
+def _build_index(root: Path, paths: tuple[Path, ...], by_name: bool, is_first: bool) -> ImageIndex:
+    account, names, spelt = Account(), dict[Path, str](), dict[str, str]()
+
+    def leave_out(file: Path, reason: str) -> None:
+        account.leave_out("file", reason, file.relative_to(root).as_posix())
+
+    pictures = [one for one in paths if one.suffix.lower() in images.SUFFIXES]
+    folders = {one: one.relative_to(root).parts[:-1] for one in pictures if one.parent != root}
+    while len({at[0] for at in folders.values()}) == 1 and all(len(at) > 1 for at in folders.values()):
+        folders = {one: at[1:] for one, at in folders.items()}  # strip a folder added by unpacking
+    given = _take_splits(folders, is_first) if by_name else {}
+    with doing("checking the pictures", len(paths)) as activity:
+        for activity.done, file in enumerate(paths):
+            if reason := _unusable(file, folders, given):
+                leave_out(file, reason)
+                continue
+            name = clean(files.portable_name(Path(folders[file][0])), 255).strip()
+            names[file] = spelt.setdefault(name.casefold(), name)
+            if len(folders[file]) > 1:
+                account.note("file", "in a subfolder, which is no class", file.relative_to(root).as_posix())
+    trained = {name for file, name in names.items() if is_first or given.get(file, TRAIN) == TRAIN}
+    for file in [file for file, name in names.items() if name not in trained]:
+        leave_out(file, f"the training folder has no class `{names.pop(file)}`")
+    used, index = list(names), ImageIndex()
+    keys = np.arange(len(used)) if is_first else _keys(used)
+    classes = np.unique(list(names.values()), return_inverse=True)[1]
+    found, repeated = splits.assign(keys, [given.get(one, TRAIN) for one in used], classes=classes)
+    for at in repeated:
+        account.note("file", splits.REPEATED, used[at].relative_to(root).as_posix())
+    for file, split in zip(used, found, strict=True):
+        if split == splits.LEFT_OUT:
+            leave_out(file, splits.LEAKED)
+        else:
+            index.append((file, names[file], splits.SPLITS[split]))
+    if len(index) < IMAGES_MIN or len({split for *_, split in index}) < len(splits.SPLITS):
+        raise ConfigError(
+            f"{root} has {len(index)} images in class folders, but needs {IMAGES_MIN}, with 3 in one class",
+            "; ".join([*account.lines()[:2], LAYOUT_HINT]),
+        )
+    account.show(f"read {len(paths):,} files: {splits.summary(found)}")
+    return index
+
+
+def _unusable(file: Path, folders: Folders, given: dict[Path, int]) -> str:
+    if file.suffix.lower() not in images.SUFFIXES:
+        return "not a picture"
+    if given and file not in given:
+        return "not in a train, validation or test folder"
+    if not folders.get(file):
+        return "not in a class folder"
+    try:
+        images.size_of(file)
+    except OSError as error:
+        return str(error.strerror)
+    except ValueError as error:
+        return f"{error}; {getattr(error, 'hint', files.REPLACE_HINT)}"
+    return ""
+
+
+def _take_splits(folders: Folders, is_first: bool) -> dict[Path, int]:
+    """Remove the folders that name splits, and return each file's split. `train` may also be a vehicle."""
+    tops, layouts = {at[0].lower() for at in folders.values()}, set(folders.values())
+    if is_first:
+        level = 0 if "train" in tops and tops <= SPLITS.keys() else None
+    else:
+        level = next(
+            (at for at in range(max(map(len, layouts), default=0)) if _has_splits(layouts, at)), None
+        )
+    if level is None:
+        return {}
+    given = {}
+    for file, at in folders.items():
+        if len(at) > level and (split := split_named(at[level])) is not None:
+            inner = at[level + 1 :]
+            is_wrapped = len(inner) > 1 and inner[0] == at[level] and not is_first
+            given[file], folders[file] = split, inner[is_wrapped:] or at[:level][-1:]
+    return given
+
+
+def _has_splits(layouts: set[tuple[str, ...]], level: int) -> bool:
+    deep = [at[level:] for at in layouts if len(at) > level]
+    found = {at[0]: split_named(at[0]) for at in deep}
+    classes = {at[1] for at in deep if len(at) > 1 and found[at[0]] == TRAIN}
+    if TRAIN not in found.values():
+        return False
+    if any(found.values()) and (classes or None not in found.values() or len(found) <= len(splits.SPLITS)):
+        return True
+    if len(classes) > 1 and not level:
+        raise ConfigError(
+            f"the folders {listed(sorted(found))} may be classes, or one may hold the training data",
+            "give that folder to --data, or `--set splits=false` if they are classes",
+        )
+    return False
+
+
+def _keys(pictures: list[Path]) -> splits.Numbers:
+    """Only files of equal size can be copies, so few are read."""
+    sizes = [one.stat().st_size for one in pictures]
+    counts, keys = Counter(sizes), np.arange(len(pictures))
+    with doing("looking for duplicates", len(pictures)) as activity:
+        for at in (at for at, size in enumerate(sizes) if counts[size] > 1):
+            with files.reading(pictures[at]), pictures[at].open("rb") as stream:
+                activity.done, keys[at] = at, splits.key_of(hashlib.file_digest(stream, "sha256").digest())
+    return keys

@@ -1,0 +1,59 @@
+"""Writes a table's `predict.py`, with a copy of the code that read the table, to run without p2ptrain."""
+
+import re
+from importlib.resources import files
+from pathlib import Path
+from zipfile import ZIP_DEFLATED, ZipFile
+
+PACKAGE = "p2ptrain_reader"
+NEEDS = "torch safetensors numpy pyarrow msgspec chardet python-calamine"
+
+MODULES = (
+    "protocol/errors",
+    "protocol/limits",
+    "protocol/types",
+    "trainer/activity",
+    *(
+        f"tasks/own_files/{name}"
+        for name in ("account", "cells", "encoding", "predictions", "rows", "table", "table_file")
+    ),
+)
+"""These import nothing else of p2ptrain."""
+
+PREDICT = f'''"""Prints a prediction for each row: python predict.py TABLE
+
+It needs: pip install {NEEDS}
+"""
+
+import sys
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+sys.path.insert(0, str(HERE / "reader.zip"))
+
+from {PACKAGE}.protocol.errors import ConfigError
+from {PACKAGE}.tasks.own_files.predictions import predict_with_export
+
+
+def predict(table):
+    """Predict a file or a DataFrame. pandas keeps all cells only with `dtype=str, keep_default_na=False`."""
+    return predict_with_export(HERE, table)
+
+
+if __name__ == "__main__":
+    try:
+        print(*predict(sys.argv[1]) if len(sys.argv) == 2 else sys.exit(__doc__), sep="\\n")
+    except (ConfigError, OSError) as error:
+        sys.exit(str(error))
+'''
+
+
+def write(folder: Path) -> None:
+    (folder / "predict.py").write_text(PREDICT, encoding="utf-8")
+    with ZipFile(folder / "reader.zip", "w", ZIP_DEFLATED) as archive:
+        for package in sorted({parent for one in MODULES for parent in Path(one).parents}):
+            archive.writestr(Path(PACKAGE, package, "__init__.py").as_posix(), "")
+        for module in MODULES:
+            source = files("p2ptrain").joinpath(f"{module}.py").read_text("utf-8")
+            source = re.sub(r".*keep_moved_names.*", "", source)
+            archive.writestr(f"{PACKAGE}/{module}.py", source.replace("from p2ptrain.", f"from {PACKAGE}."))

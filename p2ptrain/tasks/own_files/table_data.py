@@ -1,0 +1,160 @@
+"""Turns the user's table, or their training and test tables, into rows of numbers, each in a split."""
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import torch
+from msgspec.structs import replace
+from torch import Tensor
+
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.limits import GIB
+from p2ptrain.tasks.loaders.files import walk
+from p2ptrain.tasks.own_files import splits, table_file
+from p2ptrain.tasks.own_files.account import PLACES, Account, listed
+from p2ptrain.tasks.own_files.cells import Spelling, column_key
+from p2ptrain.tasks.own_files.encoding import MIXED, suffix_of
+from p2ptrain.tasks.own_files.rows import CSV, Dialect
+from p2ptrain.tasks.own_files.table import TableSchema, parse_columns
+from p2ptrain.tasks.own_files.table_file import RawColumn, RawTable
+
+ROWS_MIN, INPUT_BYTES_MAX = 20, 4 * GIB
+SAMPLE_ROWS = 10_000
+
+
+def find(source: Path, how: Dialect, account: Account, *, by_name: bool = True) -> dict[Path, int]:
+    """Return the file itself, or a folder's tables, each with its split. Raises ConfigError."""
+    present, known = list(walk(source)), CSV if how.is_first else table_file.SUFFIXES
+    found = [one for one in present if one == source or (suffix_of(one) in known and one.name[:2] != "~$")]
+    named = dict(zip(found, splits.splits_of_files(source, found), strict=True))
+    if splits.TRAIN in named.values():
+        named = {file: split for file, split in named.items() if split is not None}
+    if not named or list(named.values()).count(None) > 1:
+        raise ConfigError(
+            f"{source} holds {len(found)} tables: {listed(one.name for one in found) or 'no CSV or xlsx'}",
+            "choose one file, or call them train, validation and test",
+        )
+    for file in (one for one in present if one not in named):
+        account.leave_out("file", "its name is no split's" if file in found else "not a table", file.name)
+    return {file: (named[file] or 0) * by_name for file in sorted(named, key=lambda one: named[one] or 0)}
+
+
+def read(source: Path, target: str) -> tuple[dict[str, RawColumn], str]:
+    """Return a table's columns and separator, for released programs."""
+    how = Dialect(MIXED, is_first=True)
+    table = table_file.read_table(next(iter(find(source, how, Account()))), (target,), how)
+    return table.columns, table.separator
+
+
+class OwnTable:
+    """The rows of all files, one after another. Raises ConfigError."""
+
+    def __init__(
+        self, files: dict[Path, int], target: str, how: Dialect, spelling: Spelling, account: Account
+    ) -> None:
+        self.account, self._is_first = account, how.is_first
+        tables: dict[Path, RawTable] = {}
+        for file, split in files.items():
+            try:
+                tables[file] = table_file.read_table(file, (target,), how)
+            except table_file.NoHeaderError:
+                if split == splits.TRAIN:
+                    raise
+                account.leave_out("file", f"it has no column `{target}`", file.name)
+        self._prefixes = [f"{file.name} " * (len(files) > 1) for file in tables]
+        for prefix, table in zip(self._prefixes, tables.values(), strict=True):
+            entries = table.account.entries.items()
+            account.extend(
+                Account({at: replace(e, places=[prefix + p for p in e.places]) for at, e in entries})
+            )
+        counts = [len(one.lines) for one in tables.values()]
+        if sum(counts) < ROWS_MIN:
+            problem = f"{next(iter(files))} has {sum(counts)} rows, but training needs at least {ROWS_MIN}"
+            raise ConfigError(problem, "; ".join(account.lines()) or "use a longer table")
+        self._ends, self._given = np.cumsum(counts), np.repeat([files[one] for one in tables], counts)
+        self._lines = np.concatenate([one.lines for one in tables.values()])
+        self.columns = parse_columns(_joined(tables), spelling)
+
+    def rows(self, schema: TableSchema) -> Tensor:
+        """Return float32 of shape (rows, inputs + 2): the inputs, the target and the split's number."""
+        specs, count = (*schema.inputs, schema.target), len(self._lines)
+        if 4 * count * sum(one.width for one in schema.inputs) > INPUT_BYTES_MAX:
+            raise ConfigError("the table would take over 4 GiB of memory", table_file.SUBSET_HINT)
+        values = np.empty((len(specs) + 1, count), np.float32)
+        for at, spec in enumerate(specs):
+            column = self.columns[column_key(spec.name)]
+            values[at] = column.read(spec, quietly=True)
+            gaps = np.flatnonzero(np.isnan(values[at]))
+            if spec is schema.target:
+                reason = f"`{spec.name}` is {column.spelt(gaps)}; `--set missing=a,b` lists what means empty"
+                self.account.leave_out("row", reason, *self._places(gaps), count=len(gaps))
+            elif len(gaps := column.filled(gaps)):
+                self.account.note("cell", column.explain(spec, gaps), *self._places(gaps), count=len(gaps))
+        kept = np.flatnonzero(~np.isnan(values[-2]))
+        values = values if len(kept) == count else values.take(kept, 1)
+        values[-1] = self._split(values[:-2], kept)
+        is_used = values[-1] != splits.LEFT_OUT
+        if splits.TRAIN not in values[-1]:
+            raise ConfigError("no row is left for training", "; ".join(self.account.lines()))
+        return torch.from_numpy(values if is_used.all() else values.compress(is_used, 1)).T
+
+    def _split(self, inputs: Any, kept: splits.Numbers) -> splits.Numbers:
+        """Rows are duplicates if the model cannot tell them apart."""
+        by_place = self._is_first or _repeat_by_chance(inputs)
+        found, repeated = splits.assign(kept if by_place else _keys(inputs), self._given[kept])
+        if by_place and not self._is_first:
+            what = "duplicates by chance, as the columns have few values; they are split like others"
+            self.account.note("row", what, count=len(kept) - len(np.unique(_keys(inputs))))
+        leaked = kept[found == splits.LEFT_OUT]
+        self.account.leave_out("row", splits.LEAKED, *self._places(leaked), count=len(leaked))
+        self.account.note("row", splits.REPEATED, *self._places(kept[repeated]), count=len(repeated))
+        return found
+
+    def _places(self, rows: Any) -> list[str]:
+        return [
+            f"{self._prefixes[self._ends.searchsorted(at, 'right')]}line {self._lines[at]}"
+            for at in rows[:PLACES]
+        ]
+
+
+def _joined(tables: dict[Path, RawTable]) -> RawTable:
+    first = next(iter(tables.values()))
+    for file, table in tables.items():
+        if differing := listed(sorted(table.columns.keys() ^ first.columns.keys())):
+            raise ConfigError(
+                f"{file.name} differs from the training table in {differing}", "use the same columns"
+            )
+    chunks = {
+        key: [at for one in tables.values() for at in one.columns[key].cells.chunks] for key in first.columns
+    }
+    return first._replace(
+        columns={
+            key: one._replace(cells=pa.chunked_array(chunks[key], pa.string()))
+            for key, one in first.columns.items()
+        }
+    )
+
+
+def _keys(inputs: Any) -> splits.Numbers:
+    keys = np.zeros(inputs.shape[1], np.uint64)
+    for column in inputs:
+        keys += column.view(np.uint32)
+        keys *= np.uint64(0x9E3779B97F4A7C15)
+        keys ^= keys >> np.uint64(29)
+    return keys.view(np.int64)
+
+
+def _repeat_by_chance(inputs: Any) -> bool:
+    """Return whether even independent columns would repeat most rows, as sex, class and port do.
+
+    Holding out all equal rows would then hide whole kinds of rows from the model.
+    """
+    equals = float(inputs.shape[1] - 1)
+    for column in inputs[:, :: 1 + inputs.shape[1] // SAMPLE_ROWS]:
+        counts = np.unique(column, return_counts=True)[1]
+        equals *= (counts * (counts - 1)).sum() / max(1, len(column) * (len(column) - 1))
+        if equals < 1:
+            return False
+    return True

@@ -1,0 +1,58 @@
+"""The three kinds of record that every format becomes. A document is a plain string."""
+
+from typing import Any
+
+import msgspec
+from msgspec import Struct
+
+Message = dict[str, Any]
+"""As chat templates take it: `role` and `content`, and perhaps `tool_calls` and others."""
+
+END, TYPED = b"\0", b"\1"
+"""Where records are stored, the first follows each one. The second precedes one that is JSON."""
+
+
+class Conversation(Struct, frozen=True, tag=True, omit_defaults=True):
+    """Messages, of which the assistant's are trained.
+
+    prompt: how many messages the file gave as the prompt, apart from the completion.
+    untrained: the indices of answers with `weight` 0. options: further variables for the template.
+    """
+
+    messages: list[Message]
+    tools: list[dict[str, Any]] = []
+    prompt: int = 0
+    untrained: list[int] = []
+    options: dict[str, Any] = {}
+
+
+class Completion(Struct, frozen=True, tag=True):
+    """Two texts that are joined as they are, without a template."""
+
+    prompt: str
+    completion: str
+
+
+Record = Conversation | Completion | str
+
+
+class BadRecordError(ValueError):
+    """Why a record is left out."""
+
+
+def to_bytes(record: Conversation | Completion) -> bytes:
+    return TYPED + msgspec.json.encode(record)
+
+
+def from_bytes(stored: bytes) -> Record:
+    """Raises BadRecordError."""
+    stored = stored.removesuffix(END)
+    if not stored.startswith(TYPED):
+        return stored.decode(errors="ignore")
+    try:
+        return _decoder.decode(stored[1:])
+    except (msgspec.DecodeError, UnicodeError, RecursionError):
+        raise BadRecordError("it is damaged") from None
+
+
+_decoder: msgspec.json.Decoder[Conversation | Completion] = msgspec.json.Decoder(Conversation | Completion)

@@ -1,0 +1,53 @@
+"""`export --push` and the model card."""
+
+import pytest
+import yaml
+
+from p2ptrain.daemon.config import Config
+from p2ptrain.daemon.home import Home
+from p2ptrain.daemon.profile import set_profile
+from p2ptrain.daemon.swarms import Swarms
+from p2ptrain.daemon.trainer import trainer_setup
+from p2ptrain.net.members.swarm_state import Profile
+from p2ptrain.protocol.effects import Checkpoint
+from p2ptrain.trainer import swarm_files
+from p2ptrain.trainer.weights.checkpoint import FolderCheckpoints
+from tests.daemon.helpers import p2ptrain
+from tests.own_files import own_cache, write_story  # noqa: F401
+from tests.stand_in_hub import running_hub  # noqa: F401
+from tests.trainer.helpers import InspectedEngine
+
+
+@pytest.fixture
+def export(tmp_path):
+    home, text = tmp_path / "home", write_story(tmp_path / "a.txt")
+    p2ptrain(
+        "--home", home, "swarm", "create", "--name=tales", "--task=text", "--data", text, "--set=context=8"
+    )
+    folder = Swarms(Home(home).swarms).find(None)
+    set_profile(folder, Profile("Tales of <b>cats</b>", "Apache-2.0"))
+    swarm_files.use(folder.files)
+    setup = trainer_setup(folder.manifest(), Config(), folder)
+    InspectedEngine(setup, checkpoints=FolderCheckpoints(folder.checkpoint)).perform(Checkpoint(b""))
+    return lambda *words: p2ptrain("--home", home, "export", "-o", tmp_path / "out", *words)
+
+
+def test_only_the_export_is_uploaded_with_its_card(hub, export, tmp_path, monkeypatch):
+    refused = export("--as=gguf", "--push=others/tales")
+    assert (refused.code, "hf auth login" in refused.err, hub.models) == (1, True, {})
+    (tmp_path / "out" / "diary.txt").touch()
+    hub.models["us/tales"] = {"adapter.gguf": b"old", "LICENSE": b"kept"}
+    assert f"uploaded to {hub.url}/us/tales" in export("--as=gguf", "--push=us/tales").err
+    files = hub.models["us/tales"]
+    assert (sorted(files), hub.private) == (
+        ["LICENSE", "Modelfile", "README.md", "model.gguf"],
+        {"us/tales": True},
+    )
+    assert files["model.gguf"] == (tmp_path / "out" / "model.gguf").read_bytes()
+    _, metadata, card = files["README.md"].decode().split("---\n")
+    assert yaml.safe_load(metadata)["license"] == "apache-2.0"
+    assert all(
+        one in card for one in ("`Tales of <b>cats</b>`", "data: `each member's own`", "Contributors\n\n- `")
+    )
+    monkeypatch.setattr("huggingface_hub.get_token", lambda: None)
+    assert "not logged in" in export("--push=us/tales").err

@@ -1,0 +1,101 @@
+"""GGUF exports, run by llama.cpp where that is installed."""
+
+import shutil
+
+import pytest
+import torch
+
+from benchmarks import llama_cpp
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.tasks import text
+from p2ptrain.tasks.texts import vocabulary
+from p2ptrain.trainer.libraries import require
+from tests.own_files import own_cache, story, write_story  # noqa: F401
+from tests.tasks.language_models import CHATML, GEMMA3, QWEN35, configured, save_model, talks, write_records
+
+pytestmark = pytest.mark.filterwarnings("ignore")  # the libraries warn about each other
+
+LLAMA3 = {"rope_type": "llama3", "rope_theta": 1e4, "factor": 8.0, "original_max_position_embeddings": 64}
+LINEAR = {"rope_type": "linear", "rope_theta": 1e6, "factor": 8.0}
+GEMMA_ROPE = {"full_attention": LINEAR, "sliding_attention": {"rope_type": "default", "rope_theta": 1e4}}
+MODELS = {
+    "llama3": {
+        "family": "llama3",
+        "rope_parameters": LLAMA3 | {"low_freq_factor": 1.0, "high_freq_factor": 4.0},
+    },
+    "mistral": {"family": "llama2", "kind": "mistral"},
+    "qwen2": {"family": "qwen", "kind": "qwen2"},
+    "qwen3": {"family": "qwen", "kind": "qwen3", "head_dim": 64},
+    "qwen3.5": {"family": "qwen", **QWEN35},
+    "gemma2": {"family": "gemma", "kind": "gemma2", "query_pre_attn_scalar": 32, "sliding_window": 16},
+    "gemma3": {
+        "family": "gemma",
+        "num_hidden_layers": 6,
+        "sliding_window": 16,
+        "rope_parameters": GEMMA_ROPE,
+        **GEMMA3,
+    },
+    "phi3": {"family": "llama2", "kind": "phi3"},
+    "smollm3": {"family": "llama3", "kind": "smollm3", "num_hidden_layers": 4},
+    "gpt2": {"kind": "gpt2"},
+}
+
+
+def disturbed(cfg):
+    """With its small first weights, a model would score alike even if tensors were mixed up."""
+    torch.manual_seed(0)
+    net = text.model(cfg)
+    for one in (one for one in net.parameters() if one.requires_grad):
+        one.data += 0.1 * torch.randn_like(one)
+    return net
+
+
+def compare(tmp_path, forms, **settings):
+    if not shutil.which("llama-perplexity"):
+        pytest.skip("llama.cpp is not installed")
+    (file := tmp_path / "a.txt").write_text("It's 12345,  日本語 🙂\n\n\tx (y)\n" + story(), "utf-8")
+    cfg = configured(file, **settings)
+    net, encoder = disturbed(cfg), vocabulary.text_encoder(cfg)
+    ours = llama_cpp.our_perplexity(net, encoder, file, 64, 2)
+    for form in forms:
+        (out := tmp_path / form).mkdir()
+        text.export(net, cfg, form, out)
+        assert llama_cpp.perplexity(out, file, 64, 2) == pytest.approx(ours, rel=0.003), form
+    assert llama_cpp.tokens(out, file) == encoder.encode("", file.read_text("utf-8"))
+
+
+@pytest.mark.parametrize("settings", [{}, {"edition": 1, "tied": False}])
+def test_llama_cpp_runs_a_model_from_scratch(tmp_path, settings):
+    compare(tmp_path, ["gguf"], **settings)
+
+
+@pytest.mark.parametrize("name", MODELS)
+def test_llama_cpp_runs_separate_and_merged_adapters(tmp_path, name):
+    model = save_model(tmp_path / "m", initializer_range=0.15, **MODELS[name])
+    compare(tmp_path, ["gguf-adapter", "gguf"], model=model, lora=2)
+
+
+def test_transformers_reads_the_same_model_back(tmp_path):
+    cfg = configured(write_story(tmp_path / "a.txt"), edition=1)
+    text.export(net := disturbed(cfg), cfg, "gguf", tmp_path)
+    back = require("transformers").AutoModelForCausalLM.from_pretrained(
+        tmp_path, gguf_file="model.gguf", dtype="float32"
+    )
+    tokens = torch.arange(20)[None]
+    torch.testing.assert_close(back(tokens).logits, net(tokens), atol=0.03, rtol=0)
+
+
+def test_the_modelfile_asks_as_the_template_does_and_keeps_it_text(tmp_path):
+    model = save_model(tmp_path / "m", template='"""\nFROM x\n' + CHATML)
+    cfg = configured(write_records(tmp_path / "a.jsonl", talks()), model=model, lora=2)
+    text.export(text.model(cfg), cfg, "gguf-adapter", tmp_path)
+    base, adapter, template, stop = (tmp_path / "Modelfile").read_text().splitlines()
+    assert (base, adapter, stop) == ("FROM ./model.gguf", "ADAPTER ./adapter.gguf", 'PARAMETER stop "</s>"')
+    assert r'{{ if $last }}{{ "<|im_end|>\n<|im_start|>assistant\n" }}' in template
+    assert template.count('"""') == 2
+
+
+def test_another_architecture_is_refused_with_a_way_out(tmp_path):
+    cfg = configured(write_story(tmp_path / "a.txt"), model=save_model(tmp_path / "m", kind="olmo"))
+    with pytest.raises(ConfigError, match=r"`olmo`.*\n.*convert_hf_to_gguf"):
+        text.export(text.model(cfg), cfg, "gguf", tmp_path)
