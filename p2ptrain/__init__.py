@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any
 from p2ptrain import compat
 
 if TYPE_CHECKING:
-    from p2ptrain.attaching import attach
-    from p2ptrain.own_loop import Attached
+    from p2ptrain.scripts.attached import Attached
+    from p2ptrain.scripts.attaching import attach
     from p2ptrain.trainer.task import Task
 
 __version__ = "0.2.0.dev0"
@@ -17,8 +17,8 @@ compat.install()
 
 _LAZY = {
     "Task": "p2ptrain.trainer.task",
-    "Attached": "p2ptrain.own_loop",
-    "attach": "p2ptrain.attaching",
+    "Attached": "p2ptrain.scripts.attached",
+    "attach": "p2ptrain.scripts.attaching",
 }
 
 

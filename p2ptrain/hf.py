@@ -1,15 +1,20 @@
 """The transformers callback: `Trainer(..., callbacks=[p2ptrain.hf.Swarm("name")])`."""
 
+import copy
 import inspect
+from functools import partial
 from typing import Any
 
-from p2ptrain.callbacks import SwarmCallback
 from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.scripts.callbacks import SwarmCallback
 from p2ptrain.trainer.libraries import require
 from p2ptrain.trainer.seeds import derive_seed
 
 transformers = require("transformers")
 TrainerCallback: Any = transformers.TrainerCallback
+
+RUNNING_METRICS = ("_metrics", "_stored_metrics", "_total_train_tokens")
+"""Where TRL's trainers collect what they log next."""
 
 
 class Swarm(SwarmCallback, TrainerCallback):  # type: ignore[misc]  # the library is optional
@@ -21,31 +26,33 @@ class Swarm(SwarmCallback, TrainerCallback):  # type: ignore[misc]  # the librar
     def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         trainer = self._trainer = _calling_trainer()
         handler = trainer.callback_handler
-        # Run first, so that TensorBoard, W&B and others see what `on_log` adds.
-        handler.callbacks = [self, *(one for one in handler.callbacks if one is not self)]
+        # Others log what `on_log` adds, and may still change the weights in their `on_train_end`.
+        others = [one for one in handler.callbacks if one is not self and not isinstance(one, _Last)]
+        handler.callbacks = [self, *others, _Last(self)]
+        if trainer.is_deepspeed_enabled:
+            raise ConfigError("DeepSpeed keeps its own copy of the weights", "use one process, or DDP")
         data, loader = trainer.eval_dataset, None
         if data is not None:
             loader = trainer.get_eval_dataloader(next(iter(data)) if isinstance(data, dict) else None)
         attached = self._join(
             trainer.model,
-            args.world_size,
+            state.global_step,
+            state.max_steps,
             getattr(loader, "base_dataloader", loader),  # accelerate's wrapper must be read to its end
-            lambda batch: trainer.prediction_step(trainer.model, dict(batch), prediction_loss_only=True)[0],
+            partial(_loss, trainer),
             optimizer=getattr(trainer.optimizer, "optimizer", trainer.optimizer),
             tokenizer=trainer.processing_class or getattr(trainer.data_collator, "tokenizer", None),
-            defaults={"steps": state.max_steps},
         )
         self._catch_up([trainer.lr_scheduler], state.global_step)
         sampler = getattr(given["train_dataloader"], "get_sampler", lambda: None)()
-        ahead = attached.steps - state.global_step
-        if hasattr(sampler, "initial_seed") and (attached.slot or ahead):  # each member needs its own order
-            sampler.initial_seed = derive_seed("data", args.seed, attached.slot, ahead) % 2**32  # type: ignore[union-attr]
+        if hasattr(sampler, "initial_seed") and self._ahead:  # or it would repeat the last run's batches
+            sampler.initial_seed = derive_seed("data", args.seed, self._ahead) % 2**32  # type: ignore[union-attr]
+        attached.shard(given["train_dataloader"], args.gradient_accumulation_steps * args.world_size)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """Serve the swarm, and agree on the result before the last evaluation and checkpoint."""
-        if self.attached is not None and self._step(args.train_batch_size * args.gradient_accumulation_steps):
+        samples = args.train_batch_size * args.gradient_accumulation_steps
+        if self.attached is not None and self._step(state.global_step, samples):
             control.should_training_stop = True
-            self.on_train_end(args, state, control)
 
     def on_log(self, args: Any, state: Any, control: Any, logs: dict[str, float], **_: Any) -> None:
         if "loss" in logs:
@@ -53,11 +60,30 @@ class Swarm(SwarmCallback, TrainerCallback):  # type: ignore[misc]  # the librar
             logs.update(metrics)
             state.log_history[-1].update(metrics)
 
-    def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+    def _end(self, args: Any) -> None:
         if self.attached is not None:
             self._finish()
             self._trainer.save_model(_internal_call=True)  # without it, `push_to_hub` would upload here
             self._report_saved(args.output_dir)
+
+
+class _Last(TrainerCallback):  # type: ignore[misc]
+    """Agrees on the weights once the trainer has loaded its best ones and all other callbacks are done."""
+
+    def __init__(self, swarm: Swarm) -> None:
+        self._swarm = swarm
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        self._swarm._end(args)
+
+
+def _loss(trainer: Any, batch: Any) -> Any:
+    kept = {name: vars(trainer)[name] for name in RUNNING_METRICS if name in vars(trainer)}
+    vars(trainer).update(copy.deepcopy(kept))
+    try:
+        return trainer.prediction_step(trainer.model, dict(batch), prediction_loss_only=True)[0]
+    finally:
+        vars(trainer).update(kept)
 
 
 def _calling_trainer() -> Any:

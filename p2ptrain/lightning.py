@@ -1,5 +1,6 @@
 """The Lightning callback: `L.Trainer(callbacks=[p2ptrain.lightning.Swarm("name")])`."""
 
+import copy
 import math
 import sys
 from collections.abc import Iterator, Mapping
@@ -10,9 +11,10 @@ from typing import Any
 
 import torch
 
-from p2ptrain.callbacks import SwarmCallback
 from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.scripts.callbacks import SwarmCallback
 from p2ptrain.trainer.libraries import require
+from p2ptrain.trainer.weights import packing
 
 _uses_old_name = "pytorch_lightning" in sys.modules and "lightning.pytorch" not in sys.modules
 Callback: Any = require("pytorch_lightning" if _uses_old_name else "lightning.pytorch").Callback
@@ -25,46 +27,86 @@ class Swarm(SwarmCallback, Callback):  # type: ignore[misc]  # the library is op
     """
 
     def on_fit_start(self, trainer: Any, module: Any) -> None:
-        """Give this member its own shuffle order, even after `seed_everything`."""
-        torch.seed()
+        """Run after the callbacks that change weights, such as an average, but before checkpoints."""
+        savers, self.agreed = trainer.checkpoint_callbacks, False
+        trainer.callbacks = [*(one for one in trainer.callbacks if one not in (self, *savers)), self, *savers]
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
         loaders, steps = trainer.val_dataloaders, trainer.estimated_stepping_batches
         loaders = list(loaders.values()) if isinstance(loaders, Mapping) else loaders
-        self._join(
+        self._steps = int(steps) if 0 < steps < math.inf else 0
+        self._seen = self._progress(trainer, module)
+        attached = self._join(
             module,
-            trainer.world_size,
+            self._seen,
+            self._steps,
             loaders[0] if isinstance(loaders, list | tuple) and loaders else loaders,
             lambda batch: _validation_loss(trainer, module, batch),
             optimizer=trainer.optimizers[0] if len(trainer.optimizers) == 1 else None,
-            defaults={"steps": int(steps) if 0 < steps < math.inf else 0},
         )
-        self._seen = trainer.global_step
         schedules = [one for one in trainer.lr_scheduler_configs if not one.reduce_on_plateau]
         self._catch_up([one.scheduler for one in schedules if one.interval == "step"], self._seen)
+        self._sharded = None
+        if attached.slot:
+            self._shard(trainer)
+            iter(trainer.fit_loop._data_fetcher)  # the first epoch's iterator exists already
+
+    def on_train_epoch_start(self, trainer: Any, module: Any) -> None:
+        self._shard(trainer)  # the loaders may have been built anew
+
+    def _shard(self, trainer: Any) -> None:
+        if self.attached is not None and (combined := trainer.fit_loop._combined_loader) is not self._sharded:
+            self._sharded = combined
+            for loader in combined.flattened:
+                self.attached.shard(loader, trainer.accumulate_grad_batches)
+
+    def _progress(self, trainer: Any, module: Any) -> int:
+        """`global_step` counts every optimiser's steps, and `max_steps` limits it. Epochs count batches."""
+        if module.automatic_optimization:
+            return int(trainer.global_step)
+        batches = trainer.fit_loop.epoch_loop.batch_progress.total.processed
+        by_steps = trainer.global_step * self._steps // trainer.max_steps if trainer.max_steps > 0 else 0
+        return int(by_steps if self._steps == trainer.max_steps else max(by_steps, batches))
 
     def on_train_batch_end(self, trainer: Any, module: Any, *_: Any) -> None:
-        """Serve the swarm, and agree on the result before the last validation and checkpoint."""
-        if self.attached is None or trainer.global_step == self._seen:  # gradients are being accumulated
+        if self.attached is None or self._progress(trainer, module) == self._seen:  # gradients accumulate
             return
-        self._seen = trainer.global_step
-        if trainer.log_every_n_steps and self._seen % trainer.log_every_n_steps == 0:
+        self._seen, every = self._progress(trainer, module), trainer.log_every_n_steps
+        if trainer.loggers and every and self._seen % every == 0 and (metrics := self._metrics()):
             for one in trainer.loggers:
-                one.log_metrics(self._metrics(), step=self._seen - 1)
+                one.log_metrics(metrics, step=self._seen - 1)
         size = getattr(trainer.train_dataloader, "batch_size", None) or 1
-        if self._step(size * trainer.accumulate_grad_batches):
+        if self._step(self._seen, size * trainer.accumulate_grad_batches):
             trainer.should_stop = True
-            self.on_train_end(trainer, module)
 
     def on_train_end(self, trainer: Any, module: Any) -> None:
         if self.attached is not None:
             self._finish()
+            self._digest = self.agreed and _digest(module)
             folder = getattr(trainer.checkpoint_callback, "dirpath", None) or trainer.default_root_dir
             trainer.save_checkpoint(file := Path(folder, "swarm.ckpt"))
             self._report_saved(file)
 
+    def on_save_checkpoint(self, trainer: Any, module: Any, checkpoint: dict[str, Any]) -> None:
+        """`WeightAveraging` has put this member's own average there, and the module's weights aside."""
+        if self.agreed and "current_model_state" in checkpoint:
+            checkpoint["state_dict"] = checkpoint["current_model_state"]
+
+    def on_fit_end(self, trainer: Any, module: Any) -> None:
+        """The module's own `on_train_end` runs after every callback's."""
+        if self.agreed and _digest(module) != self._digest:
+            self.agreed, self.disagreement = (
+                False,
+                "the module changed its weights after swarm.ckpt was saved",
+            )
+            self._say(f"not agreed: {self.disagreement}")
+
     def on_exception(self, *_: Any) -> None:
         self._close()
+
+
+def _digest(module: Any) -> str:
+    return packing.reference(one for one in module.parameters() if one.requires_grad)
 
 
 def _validation_loss(trainer: Any, module: Any, batch: Any) -> Any:
@@ -74,10 +116,12 @@ def _validation_loss(trainer: Any, module: Any, batch: Any) -> Any:
     indices = [0] * min(2, len(signature(module.validation_step).parameters) - 1)
     with _capture_logs(module) as logged, trainer.precision_plugin.val_step_context():
         result = module.validation_step(batch, *indices)
-    logged |= result if isinstance(result, Mapping) else {"returned loss": result}
-    for name in sorted(logged, key=lambda name: name not in ("val_loss", "val/loss", "loss")):
-        if "loss" in name.lower() and isinstance(logged[name], torch.Tensor | float):
-            return torch.as_tensor(logged[name])
+        logged |= result if isinstance(result, Mapping) else {"returned loss": result}
+        for name in sorted(logged, key=lambda name: name not in ("val_loss", "val/loss", "loss")):
+            if "loss" in name.lower():
+                loss = logged[name].compute() if hasattr(logged[name], "compute") else logged[name]
+                if isinstance(loss, torch.Tensor | float):
+                    return torch.as_tensor(loss)
     raise ConfigError("`validation_step` produces no loss", 'return it, or call `self.log("val_loss", loss)`')
 
 
@@ -85,7 +129,12 @@ def _validation_loss(trainer: Any, module: Any, batch: Any) -> Any:
 def _capture_logs(module: Any) -> Iterator[dict[str, Any]]:
     """Capture what a module logs, keeping peers' weights out of its metrics and output lists."""
     logged: dict[str, Any] = {}
-    unused = [one for one in module.modules() if getattr(one, "update_count", None) == 0]
+    metrics = [(one, dict(vars(one))) for one in module.modules() if hasattr(one, "metric_state")]
+    for metric, _ in metrics:  # torchmetrics clears and adds in place
+        vars(metric).update(
+            {name: copy.copy(one) for name, one in metric.metric_state.items() if isinstance(one, list)}
+        )
+        metric.reset()
     lists = [(one, len(one)) for one in vars(module).values() if isinstance(one, list)]
     module.log = lambda name, value, *_, **__: logged.update({name: value})
     module.log_dict = lambda dictionary, *_, **__: logged.update(dictionary.items())
@@ -93,7 +142,7 @@ def _capture_logs(module: Any) -> Iterator[dict[str, Any]]:
         yield logged
     finally:
         del module.log, module.log_dict
-        for metric in unused:
-            metric.reset()
+        for metric, state in metrics:
+            vars(metric).update(state)
         for outputs, length in lists:
             del outputs[length:]

@@ -82,7 +82,7 @@ class Handler(BaseHTTPRequestHandler):
                 {"type": "file", "path": one, "oid": "a" * 40, "size": 1} for one in hub.models[listed[1]]
             ]
             return self.reply(200, body=json.dumps(entries))
-        hub.tokens_seen += "Authorization" in self.headers
+        hub.tokens_seen += "Authorization" in self.headers and not url.path.startswith("/api/models/")
         found = re.fullmatch(
             r"/(api/datasets|datasets|cdn)/([^/]+/[^/]+)(?:/(revision|tree|resolve)/([^/]+)/?(.*))?", url.path
         )
@@ -181,7 +181,7 @@ class Handler(BaseHTTPRequestHandler):
         for name, value in ({"Content-Length": len(body)} | (headers or {})).items():
             self.send_header(name, str(value))
         self.end_headers()
-        if self.command == "GET":
+        if self.command != "HEAD":
             self.wfile.write(body)
 
     def log_message(self, *_):

@@ -38,6 +38,7 @@ COMMANDS = {
     "peers": ("peers", "List, ban or rename peers."),
     "swarm": ("swarm", "Manage swarms and their members."),
     "export": ("export", "Export the trained weights with a model card."),
+    "collect": ("collect", "Fetch the final model of a swarm of scripts."),
     "evaluate": ("results", "Evaluate weights on a task's data."),
     "try": ("results", "Try the model on an image or a prompt."),
     "report": ("report", "Write an HTML report on a swarm."),

@@ -28,6 +28,7 @@ from p2ptrain.daemon.home import (
     untrusted_module_error,
 )
 from p2ptrain.daemon.logs import logging_to
+from p2ptrain.daemon.script_news import ScriptNews
 from p2ptrain.daemon.swarms import SwarmFolder, Swarms, new_seed, own_identity
 from p2ptrain.daemon.trainer import QUIT_S, TrainerProcess
 from p2ptrain.net.addresses import is_dialable
@@ -44,8 +45,17 @@ from p2ptrain.protocol.types import clean
 from p2ptrain.protocol.validation import explain
 from p2ptrain.strategies import node_setup
 from p2ptrain.trainer.process import messages
-from p2ptrain.trainer.process.attach import TASK, AttachReply, AttachRequest, check_resettable, read_request
+from p2ptrain.trainer.process.attach import (
+    RULES,
+    TASK,
+    AttachReply,
+    AttachRequest,
+    check_resettable,
+    read_request,
+)
 from p2ptrain.trainer.process.messages import take_pipes
+from p2ptrain.trainer.process.statements import Statement
+from p2ptrain.trainer.swarm_files import SwarmFileStore
 
 READ_BYTES = 65536
 
@@ -162,7 +172,7 @@ def main() -> int:
             config = load_config(home.config)
             folder = _choose_swarm(home, request)
             with logging_to(home.log, console=None):
-                asyncio.run(_run(home, folder, config, pipes))
+                asyncio.run(_run(home, folder, config, pipes, collects=request.collects))
     except AlreadyRunningError as error:
         hint = f"stop it with `p2ptrain stop --home {home.path}`, or pass another `home` to attach"
         crashed = messages.Crashed(error.message, hint)
@@ -177,17 +187,38 @@ def main() -> int:
     return 1
 
 
-async def _run(home: Home, folder: SwarmFolder, config: Config, pipes: LoopPipes) -> None:
+class ScriptDaemon(Daemon):
+    collects = False
+
+    def _build(self) -> None:
+        super()._build()
+        self._news = ScriptNews(self._network, self._driver, self._reporter.status, collects=self.collects)
+        self._trainer.on_statement = self._on_first_statement
+
+    def _on_first_statement(self, own: Statement) -> None:
+        """Until then the script does not listen."""
+        self._trainer.on_statement = self._news.on_statement
+        self._news.on_statement(own)
+        self._background.start(self._news.run())
+
+
+async def _run(home: Home, folder: SwarmFolder, config: Config, pipes: LoopPipes, *, collects: bool) -> None:
     def first_reply(setup: messages.Setup) -> AttachReply:
         where = {"control": str(home.control), "home": str(home.path)}
-        return AttachReply(setup=setup, swarm=folder.swarm.hex(), **where)
+        where |= {"swarm": folder.swarm.hex(), "strategy": folder.manifest().strategy}
+        return AttachReply(setup=setup, is_current=_is_current(folder), **where)
 
     def on_exit() -> None:
         daemon.stop(now=True)
 
     trainer = partial(LoopTrainer, pipes=pipes, first_reply=first_reply, on_exit=on_exit)
-    daemon = Daemon(home, folder, without_training_rules(config), StartMode.TRAIN, "own loop", trainer)
+    daemon = ScriptDaemon(home, folder, without_training_rules(config), StartMode.TRAIN, "own loop", trainer)
+    daemon.collects = collects
     await daemon.run()
+
+
+def _is_current(folder: SwarmFolder) -> bool:
+    return RULES.items() <= folder.manifest().task_config.items()
 
 
 def _choose_swarm(home: Home, request: AttachRequest) -> SwarmFolder:
@@ -195,12 +226,26 @@ def _choose_swarm(home: Home, request: AttachRequest) -> SwarmFolder:
     identity, swarms = own_identity(home), Swarms(home.swarms)
     if request.invite:
         return _check_options(_join(swarms, identity, request), request)
-    if any(folder.is_called(request.swarm) for folder in swarms.all()):
-        return _check_options(swarms.find(request.swarm), request)
+    if not any(folder.is_called(request.swarm) for folder in swarms.all()):
+        return swarms.create(
+            _manifest(request, request.swarm, secrets.randbits(32), identity), identity, new_seed()
+        )
+    folder = swarms.find(request.swarm)
+    if request.step is not None and _is_current(folder) and folder.root() and not folder.has_others():
+        before = folder.manifest()  # until somebody joins, the swarm is whatever the script says
+        if (wanted := _manifest(request, before.name, before.seed, identity)) != before:
+            folder.change(wanted)
+            for old in set(map(str, before.task_config.values())) - set(wanted.task_config.values()):
+                if old.startswith("blob:"):
+                    SwarmFileStore(folder.files).path(old).unlink(missing_ok=True)
+    return _check_options(folder, request)
+
+
+def _manifest(request: AttachRequest, name: str, seed: int, identity: Identity) -> Manifest:
     check_resettable(request.undrawn)  # otherwise no peer could take part in the new swarm
-    named = {"name": clean(request.swarm), "task": TASK + clean(request.swarm)}
+    named = {"name": clean(name), "task": TASK + clean(name)}
     given = request.defaults | request.founding
-    fields = {**named, "seed": secrets.randbits(32), **given, "task_config": request.task_config}
+    fields = {**named, "seed": seed, **given, "task_config": request.task_config | RULES}
     try:
         manifest = msgspec.convert(fields, Manifest)
     except msgspec.ValidationError as error:
@@ -208,7 +253,7 @@ def _choose_swarm(home: Home, request: AttachRequest) -> SwarmFolder:
     manifest.check()
     _reject_vertical(manifest)
     node_setup(manifest, identity.peer)
-    return swarms.create(manifest, identity, new_seed())
+    return manifest
 
 
 def _check_options(folder: SwarmFolder, request: AttachRequest) -> SwarmFolder:

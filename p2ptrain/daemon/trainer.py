@@ -22,6 +22,7 @@ from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.types import BlobId, Seconds
 from p2ptrain.strategies.pipeline import protocol as pipeline
 from p2ptrain.trainer.process import messages
+from p2ptrain.trainer.process.statements import Statement
 
 RETRY_FIRST_S: Seconds = 1.0
 RETRY_MAX_S: Seconds = 60.0
@@ -80,6 +81,7 @@ class TrainerProcess:
         self, setup: messages.Setup, feed: Callable[[Input], None], log: Callable[[str], None]
     ) -> None:
         self.devices: tuple[messages.DeviceInfo, ...] = ()
+        self.on_statement: Callable[[Statement], None] = lambda _: None
         self.warning = self.data_warning = self.activity = self._gpu = ""
         self.describe_data: Callable[[str], None] = lambda _: None
         self.fetch: Callable[[messages.FileRequest], object] = lambda _: None
@@ -292,6 +294,8 @@ class TrainerProcess:
                         self.fetch_shard(reply.reference)
                     case messages.Hashed():
                         self.on_hashed(reply.blob, reply.size_bytes, reply.digests)
+                    case Statement():
+                        self.on_statement(reply)
                     case messages.TrainerNotice(text=text):
                         self._log(text)
                     case messages.TrainerActivity():

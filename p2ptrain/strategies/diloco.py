@@ -102,7 +102,7 @@ class Strategy:
         self._rounds: Rounds | None = None
         self._finalisation = Finalisation(0.0, TOLERANCE)
         self._phase, self._is_training, self._has_diverged = Phase.TRAINING, False, False
-        self._done_at, self._tag = math.inf, "own"
+        self._done_at, self._tag, self._has_failed = math.inf, "own", False
 
     def memory(self) -> bytes:
         rounds = self._rounds.memory() if self._rounds else None
@@ -136,7 +136,8 @@ class Strategy:
             case Trained():
                 effects += self._on_trained(ctx, rounds, event)
             case Evaluated() if event.tag == self._tag:
-                if own.measure(event):
+                self._has_failed = not own.measure(event)
+                if not self._has_failed:
                     effects += ([] if rounds.member.has_borrowed_slot else own.propose()) or own.tell()
             case Published(tag=progress.TAG) | LearnFailed(tag=progress.TAG):
                 before = own.keep.offer
@@ -171,7 +172,10 @@ class Strategy:
         self._gauges.on_trained(event, rounds.record)
         if steps <= 0 or self._phase is not Phase.TRAINING:
             return []
-        had_diverged, self._has_diverged = self._has_diverged, not math.isfinite(event.loss)
+        is_finite = math.isfinite(event.loss)
+        if ctx.manifest.is_attached:  # a script reports no training loss, so its last evaluation counts, once
+            is_finite, self._has_failed = not self._has_failed, False
+        had_diverged, self._has_diverged = self._has_diverged, not is_finite
         if self._has_diverged and not had_diverged and rounds.record is not None:
             reset = Adopt("back", OWN, OptimizerState.RESET, max(progress.LR_SCALE_MIN, own.lr_scale / 2))
             return [own.diverge(), ReadShared("back", OWN), reset]

@@ -37,7 +37,8 @@ def test_only_the_export_is_uploaded_with_its_card(hub, export, tmp_path, monkey
     assert (refused.code, "hf auth login" in refused.err, hub.models) == (1, True, {})
     (tmp_path / "out" / "diary.txt").touch()
     hub.models["us/tales"] = {"adapter.gguf": b"old", "LICENSE": b"kept"}
-    assert f"uploaded to {hub.url}/us/tales" in export("--as=gguf", "--push=us/tales").err
+    said = export("--as=gguf", "--push=us/tales").err
+    assert f"uploaded to {hub.url}/us/tales" in said
     files = hub.models["us/tales"]
     assert (sorted(files), hub.private) == (
         ["LICENSE", "Modelfile", "README.md", "model.gguf"],

@@ -18,9 +18,10 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader
 
 import p2ptrain
-from p2ptrain import Attached, own_loop
+from p2ptrain import Attached
 from p2ptrain.control.client import Client
 from p2ptrain.protocol.errors import ConfigError, ManifestError, P2PTrainError
+from p2ptrain.scripts import attached, link
 from p2ptrain.tasks import digits
 from p2ptrain.trainer.process.attach import AttachRequest, DaemonProcess
 from tests.daemon.forked_attach import forked_attach, usual_start  # noqa: F401
@@ -83,8 +84,8 @@ class Loop:
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """A folder of homes. Leftover processes are stopped afterwards."""
     monkeypatch.setenv(MARK, str(tmp_path))
-    monkeypatch.setattr(own_loop, "RETRY_FIRST_S", 0.1)
-    monkeypatch.setattr(own_loop, "POLL_INTERVAL_S", 0.03)
+    monkeypatch.setattr(link, "RETRY_FIRST_S", 0.1)
+    monkeypatch.setattr(attached, "POLL_INTERVAL_S", 0.03)
     torch.set_num_threads(1)
     torch.manual_seed(0)
     for name in ("a", "b", "c"):
@@ -120,7 +121,7 @@ def leads_a_session(pid: int) -> bool:
 
 def spy(monkeypatch: pytest.MonkeyPatch, name: str) -> list[Any]:
     """Collect the instances of a class that `attach` creates."""
-    made, kind = [], getattr(own_loop, name)
+    made, kind = [], getattr(link, name)
     init = kind.__init__
     monkeypatch.setattr(kind, "__init__", lambda self, *args: made.append(self) or init(self, *args))
     return made

@@ -22,6 +22,7 @@ from p2ptrain.protocol.inputs import Evaluated, Published
 from p2ptrain.protocol.types import OWN, Ref, Slot
 from p2ptrain.trainer.loop import UserLoop, UserLoopTrainer, parts_of_loop, reset_parameters
 from p2ptrain.trainer.loop.first_weights import description, match_swarm
+from p2ptrain.trainer.loop.vector import ScriptVector
 from p2ptrain.trainer.losses import classification
 from p2ptrain.trainer.process.attach import START_SEED, check_same, describe
 from p2ptrain.trainer.process.messages import Setup
@@ -64,7 +65,7 @@ class LoopRig:
         keeps = loop.pop("keeps_start", True)
         self.loop = UserLoop(
             net=self.net,
-            vector=Vector(self.net, gradients=False),
+            vector=ScriptVector(self.net),
             optimizer=self.optimizer,
             keeps_start=keeps,
             **{**given, **loop},

@@ -1,5 +1,6 @@
 """The end of a run: how long to wait for the others, and how often to average without training."""
 
+import math
 from enum import StrEnum
 
 from p2ptrain.protocol.types import Seconds
@@ -41,9 +42,14 @@ class Ending:
         self._tries_left = 0
 
     def begin_waiting(self, ctx: Context) -> None:
-        """With a goal in tokens all members stop at once, so slow ones need no extra time."""
+        """With a goal in tokens all members stop at once, so slow ones need no extra time.
+
+        A script decides by itself how long it waits.
+        """
         worked_s = 0.0 if ctx.count.goal else ctx.now - self.began
         self._until = ctx.now + settle_s(self._config.settle_s, worked_s)
+        if ctx.manifest.is_attached and "settle_s" not in ctx.manifest.strategy_config:
+            self._until = math.inf
 
     def is_waiting(self, ctx: Context) -> bool:
         return awaits_stragglers(ctx, self._until)

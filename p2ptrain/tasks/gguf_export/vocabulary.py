@@ -34,8 +34,8 @@ class Vocabulary:
         self._stops = [
             one for one in dict.fromkeys([self._encoder.end, *stops]) if self._tokenizer.id_to_token(one)
         ]
-        self.stops = list(map(self._tokenizer.id_to_token, self._stops))
-        self.begin = "".join(map(self._tokenizer.id_to_token, self._encoder.begin))
+        self.stops = [str(self._tokenizer.id_to_token(one)) for one in self._stops]
+        self.begin = "".join(str(self._tokenizer.id_to_token(one)) for one in self._encoder.begin)
         self._model = json.loads(self._tokenizer.to_str())["model"]
         if self._model["type"] != "BPE":
             raise unsupported(f"a {self._model['type']} tokeniser")

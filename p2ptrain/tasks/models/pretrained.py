@@ -163,15 +163,19 @@ def _restore_buffer_types(net: nn.Module, stored: torch.dtype) -> None:
                 module._buffers[name] = buffer.to(stored)
 
 
+def _probe(net: Any, tokens: list[int]) -> dict[str, Any]:
+    return {"inputs_embeds": net.get_input_embeddings().weight[tokens][None], "use_cache": False}
+
+
 @torch.no_grad()
 def _has_plain_head(net: Any) -> bool:
     """Return whether the logits are the output layer's matrix product, without a bias, scale or cap."""
-    tokens, head = torch.tensor([[0, 1]], device=net.device), net.get_output_embeddings()
+    given, head = _probe(net, [3, 4]), net.get_output_embeddings()
     if type(head) is not nn.Linear or head.bias is not None:
         return False
     try:
-        return torch.equal(head(hidden_states(net, tokens)), net(input_ids=tokens, use_cache=False).logits)
-    except (AttributeError, TypeError, RuntimeError):  # its parts are arranged otherwise
+        return torch.equal(head(net.get_decoder()(**given).last_hidden_state), net(**given).logits)
+    except (AttributeError, TypeError, ValueError, RuntimeError):  # its parts are arranged otherwise
         return False
 
 
@@ -180,10 +184,7 @@ def _separates_examples(net: Any) -> bool:
     """Return whether positions that start again hide what came before. Recurrent layers ignore them."""
     positions = torch.tensor([[0, 1, 0, 1]], device=net.device)
     try:
-        one, other = (
-            net(input_ids=positions.new_tensor([[at, at + 1, 5, 6]]), position_ids=positions, use_cache=False)
-            for at in (7, 9)
-        )
+        one, other = (net(**_probe(net, [at, at + 1, 5, 6]), position_ids=positions) for at in (7, 9))
     except (TypeError, ValueError, RuntimeError):
         return False
     return torch.equal(one.logits[0, 2:], other.logits[0, 2:])

@@ -5,11 +5,14 @@ import hashlib
 import inspect
 import logging
 import math
-from collections.abc import Callable, Mapping
+import random
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import msgspec
+import numpy as np
 import torch
 from torch import Tensor, nn, optim
 from torch.nn.functional import cross_entropy
@@ -151,6 +154,19 @@ class UserLoop(NamedTuple):
     start: str | None = None
     sample: Callable[[nn.Module, str], Any] | None = None
     tokenizer: Any = None
+    has_own_base: bool = False
+
+
+@contextmanager
+def undisturbed(randomness: Randomness) -> Iterator[None]:
+    """Restore the generators of torch, NumPy and Python, from which a script's data may draw."""
+    python, numpy = random.getstate(), np.random.get_state()
+    try:
+        with randomness.borrowed():
+            yield
+    finally:
+        random.setstate(python)
+        np.random.set_state(numpy)
 
 
 class UserLoopTrainer:
@@ -165,14 +181,14 @@ class UserLoopTrainer:
     def __init__(self, loop: UserLoop, seed: int = 0) -> None:
         self.vector = loop.vector
         self.randomness = Randomness(loop.vector.flat.device)
-        self.step = self.samples = 0
+        self.step = self.samples = self.resets = 0
         self._shift: Tensor | None = None
         self._net, self._optimizer = loop.net, loop.optimizer
         self._restart = loop.restart or reset_parameters
         self._seed, self._warns = seed, loop.start == attach.START_FOUNDER
         restores_start = loop.restart is None and (self._warns or bool(self.vector.frozen))
         self._first = self.vector.state(CPU) if restores_start else None
-        self._still_frozen = dict(self.vector.frozen)
+        self.thawed: dict[str, Tensor] = dict(self.vector.frozen) if loop.has_own_base else {}
         self._lr_scale = 1.0
         state = loop.optimizer.state if loop.optimizer is not None else {}
         is_new = not any(map(_has_stepped, state.values()))
@@ -209,6 +225,7 @@ class UserLoopTrainer:
             self.vector.settle()
             trained = self.vector.spec.trainable
             self.vector.flat[:trained].add_(self._shift[:trained])
+            self.vector.settle()
 
     def take_step(self) -> Tensor:
         """Count a step that the loop has taken."""
@@ -247,18 +264,19 @@ class UserLoopTrainer:
         return True
 
     def check_frozen(self) -> None:
-        """Warn once if the loop has unfrozen a parameter that is not exchanged."""
-        thawed = next((name for name, one in self._still_frozen.items() if one.requires_grad), None)
-        if thawed is not None:
-            self._still_frozen = {}
+        """Remember the parameters that the loop has unfrozen. Only the final agreement covers them."""
+        found = {name: one for name, one in self.vector.frozen.items() if one.requires_grad}
+        if found and not self.thawed:
             logger.warning(
-                "p2ptrain: `%s` was frozen at `attach`, so its training is neither shared nor saved; "
-                "freeze it after `attach` instead",
-                thawed,
+                "p2ptrain: `%s` was frozen at `attach`, so each member trains it alone, and only the script "
+                "saves it; freeze it after `attach` instead",
+                next(iter(found)),
             )
+        self.thawed |= found
 
     def reset_optimizer(self) -> None:
         """Reset the optimiser to its initial state."""
+        self.resets += 1
         if self._optimizer is not None:
             self._optimizer.state.clear()
             self._optimizer.state.update({key: copy.deepcopy(value) for key, value in self._blank.items()})
@@ -278,7 +296,7 @@ class UserLoopTrainer:
     def restore(self, tensors: Mapping[str, Tensor], values: dict[str, Number]) -> None:
         """Load what `state` returned. An optimiser of a different type starts afresh."""
         self.vector.restore(tensors)
-        self.samples = int(tensors["samples"])
+        self.samples, self.resets = int(tensors["samples"]), self.resets + 1
         if self._optimizer is not None and values:
             optimizers.restore(self._optimizer, strip_prefix("optimizer/", tensors), values)
 
@@ -299,10 +317,25 @@ class FunctionEvaluator:
         return Score(*mean_and_error(losses, weights), float(accuracy), losses, weights)
 
 
+class _Guarded(NamedTuple):
+    """An evaluation for the swarm must neither change the script's course nor end it."""
+
+    inner: EvaluatorLike
+    randomness: Randomness
+
+    def score(self, examples: Selection) -> Score:
+        with undisturbed(self.randomness), user_code("the evaluation fails", ""):
+            torch.clear_autocast_cache()  # it would hold other weights
+            try:
+                return self.inner.score(examples)
+            finally:
+                torch.clear_autocast_cache()
+
+
 def parts_of_loop(loop: UserLoop, steps: UserLoopTrainer, setup: Setup) -> LearnerParts:
     """Initialise the model and assemble the parts. Raises ManifestError if that or evaluation fails."""
     device = loop.vector.flat.device
-    with steps.randomness.borrowed():
+    with undisturbed(steps.randomness):
         if not loop.keeps_start:
             steps.restart(setup.seed)
         examples, evaluator = _build_evaluator(loop, device)
@@ -312,11 +345,20 @@ def parts_of_loop(loop: UserLoop, steps: UserLoopTrainer, setup: Setup) -> Learn
             raise ConfigError(
                 "the script has nothing to show", "pass `sample=function(net, prompt)` to `attach`"
             )
-        with steps.randomness.borrowed(), evaluating(loop.net), user_code("`sample` fails", ""):
+        with undisturbed(steps.randomness), evaluating(loop.net), user_code("`sample` fails", ""):
             return steps.step, str(loop.sample(loop.net, prompt))
 
     digest, splits = fingerprint_of(setup, loop.vector.spec), Splits(*[examples] * 4)
-    return LearnerParts(device, steps.randomness, splits, steps, evaluator, digest, show=show, home=CPU)
+    return LearnerParts(
+        device,
+        steps.randomness,
+        splits,
+        steps,
+        _Guarded(evaluator, steps.randomness),
+        digest,
+        show=show,
+        home=CPU,
+    )
 
 
 def fingerprint_of(setup: Setup, spec: VectorSpec) -> str:

@@ -12,6 +12,7 @@ from p2ptrain.protocol.manifest import Settings
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.loop import UserLoop, logger
+from p2ptrain.trainer.loop.vector import ScriptVector
 from p2ptrain.trainer.process import attach
 from p2ptrain.trainer.process.attach import START_FOUNDER, START_MINE, START_SEED
 from p2ptrain.trainer.process.messages import FileRequest, Setup
@@ -36,25 +37,37 @@ def description(vector: Vector, start: str) -> Settings:
 
 
 def match_swarm(
-    loop: UserLoop, setup: Setup, local: Settings, ask: Callable[[FileRequest], None] | None = None
+    loop: UserLoop,
+    setup: Setup,
+    local: Settings,
+    ask: Callable[[FileRequest], None] | None = None,
+    *,
+    resumes: bool = False,
 ) -> UserLoop:
     """Check the model and load the swarm's frozen and initial weights. `ask` requests a missing file.
+
+    If the script `resumes` from a checkpoint of its own, the model keeps its weights.
 
     Raises:
         ManifestError: the model differs from the swarm's.
         ConfigError: no member sends the weights.
     """
     if not setup.task.startswith(attach.TASK):
-        return _match_task(loop, setup)
+        return _match_task(loop, setup)._replace(keeps_start=resumes)
     swarm, store = setup.task_config, SwarmFileStore(Path(setup.file_folder), ask)
     start = loop.start or attach.start_of(swarm)
     if start == START_SEED or setup.format == 1:
         loop = _rebuild_vector(loop, with_frozen=True)
     if start != attach.start_of(local) or setup.format == 1:
         local = description(loop.vector, start)
-    attach.check_same(swarm, local)
+    attach.check_same(swarm, local | {"start": swarm.get("start")} if resumes else local)
     vector = loop.vector
-    if swarm.get("frozen") != local.get("frozen"):
+    if resumes and swarm.get("frozen") != local.get("frozen"):
+        logger.warning(
+            "p2ptrain: the frozen weights of this checkpoint differ from the swarm's, and are kept"
+        )
+        loop = loop._replace(has_own_base=True)
+    elif swarm.get("frozen") != local.get("frozen"):
         # A quantised parameter keeps its scales elsewhere: its bytes alone would be nonsense.
         if start == START_MINE or any(type(one) is not nn.Parameter for one in vector.frozen.values()):
             raise ManifestError(
@@ -62,10 +75,12 @@ def match_swarm(
             )
         _replace(store, str(swarm.get("frozen")), "the founder's frozen weights", vector.frozen.values())
     if swarm.get("weights") != local.get("weights"):
-        _replace(store, str(swarm.get("weights")), "the founder's first weights", [vector.flat])
+        if not resumes:
+            _replace(store, str(swarm.get("weights")), "the founder's first weights", [vector.flat])
+            vector.load(vector.flat)
     elif start == START_FOUNDER and not store.path(str(swarm["weights"])).exists():
         store.put([raw_bytes(vector.flat)])
-    return loop._replace(start=start, keeps_start=start != START_SEED)
+    return loop._replace(start=start, keeps_start=resumes or start != START_SEED)
 
 
 def _match_task(loop: UserLoop, setup: Setup) -> UserLoop:
@@ -92,7 +107,7 @@ def _rebuild_vector(loop: UserLoop, *, with_frozen: bool) -> UserLoop:
     if all(parameter.requires_grad for parameter in loop.net.parameters()):
         return loop
     loop.vector.release()
-    return loop._replace(vector=Vector(loop.net, gradients=False, with_frozen=with_frozen))
+    return loop._replace(vector=ScriptVector(loop.net, with_frozen=with_frozen))
 
 
 def _replace(store: SwarmFileStore, reference: str, what: str, tensors: Collection[Tensor]) -> None:
@@ -101,11 +116,11 @@ def _replace(store: SwarmFileStore, reference: str, what: str, tensors: Collecti
         raise ManifestError(f"{what} do not fit this model", "build the same model as the founder")
     if not store.path(reference).exists():
         logger.warning("p2ptrain: fetching %s (%.3g MB) from members", what, size / 1e6)
-    packing.load_raw(store.get(reference, what, _stall_detector(store)), tensors)
+    packing.load_raw(store.get(reference, what, stall_detector(store)), tensors)
     logger.warning("p2ptrain: %s replace those in this model", what)
 
 
-def _stall_detector(store: SwarmFileStore) -> Callable[[], bool]:
+def stall_detector(store: SwarmFileStore) -> Callable[[], bool]:
     written, since = 0.0, time.monotonic()
 
     def has_stalled() -> bool:

@@ -4,11 +4,13 @@ The loop sends `AttachRequest` and the daemon replies with `AttachReply` or `Cra
 the normal protocol in `messages.py`.
 """
 
+import base64
 import contextlib
 import hashlib
 import os
 import subprocess
 import sys
+import zlib
 from collections.abc import Callable
 from threading import Lock, Thread
 from typing import BinaryIO, cast
@@ -19,7 +21,7 @@ from msgspec import Struct
 
 from p2ptrain.protocol.errors import LocalProtocolError, ManifestError, P2PTrainError
 from p2ptrain.protocol.manifest import ATTACHED, Settings
-from p2ptrain.protocol.types import Seconds
+from p2ptrain.protocol.types import Seconds, clean
 from p2ptrain.trainer.process import messages
 
 TASK = ATTACHED
@@ -28,9 +30,12 @@ TASK = ATTACHED
 DAEMON_ARGUMENTS = ("-m", "p2ptrain.daemon.attached")
 
 LAYOUT_CHARS_MAX = 8192
-"""Longer layouts are represented by their hash alone, to keep the manifest small."""
+"""Longer layouts are represented in compressed form, or by their hash alone, to keep the manifest small."""
 
 START_SEED, START_FOUNDER, START_MINE = "seed", "founder", "mine"
+
+RULES = {"rules": 2}
+"""In a swarm's settings: a script at step 0 starts over, and every learning rate scales with the members."""
 
 _incoming = msgspec.msgpack.Decoder(messages.Command | messages.Crashed)
 
@@ -43,6 +48,7 @@ class AttachRequest(Struct, frozen=True, tag=True, kw_only=True, forbid_unknown_
     task_config: see `describe`.
     founding: other manifest fields. defaults: the same, but applied only to a new swarm.
     undrawn: see `check_resettable`.
+    collects: there is no script, but `p2ptrain collect`.
     """
 
     swarm: str
@@ -52,18 +58,23 @@ class AttachRequest(Struct, frozen=True, tag=True, kw_only=True, forbid_unknown_
     founding: dict[str, str | int | float | Settings | None]
     undrawn: str = ""
     defaults: dict[str, str | int | float | Settings | None] = {}
+    step: int | None = None
+    collects: bool = False
 
 
 class AttachReply(Struct, frozen=True, tag=True, kw_only=True):
     """This node is a member and its daemon is waiting for a trainer.
 
     swarm: its id in hex. control: the path of the daemon's control file.
+    is_current: the swarm has `RULES`. One without goes on as it began.
     """
 
     setup: messages.Setup
     swarm: str
     control: str
     home: str
+    strategy: str = ""
+    is_current: bool = False
 
 
 def read_request(stream: BinaryIO) -> AttachRequest | None:
@@ -93,7 +104,17 @@ def describe(layout: list[str], start: str) -> Settings:
     text = "; ".join(layout)
     digest = hashlib.sha256(text.encode()).hexdigest()[:32]
     shown = text if len(text) <= LAYOUT_CHARS_MAX else ""
-    return {"tensors": len(layout), "layout": shown, "digest": digest, "start": start}
+    described: Settings = {"tensors": len(layout), "layout": shown, "digest": digest, "start": start}
+    packed = "" if shown else base64.b85encode(zlib.compress(text.encode(), 9)).decode()
+    return described | ({"packed_layout": packed} if 0 < len(packed) <= 2 * LAYOUT_CHARS_MAX else {})
+
+
+def _layout_of(described: Settings) -> list[str]:
+    text = str(described.get("layout", ""))
+    with contextlib.suppress(ValueError, zlib.error):
+        packed = base64.b85decode(str(described.get("packed_layout", "")))
+        text = text or zlib.decompressobj().decompress(packed, 256 * LAYOUT_CHARS_MAX).decode()
+    return text.split("; ")
 
 
 def start_of(described: Settings) -> str:
@@ -131,12 +152,13 @@ def check_same(swarm: Settings, local: Settings) -> None:
 
 
 def _difference(swarm: Settings, local: Settings) -> str:
-    theirs, ours = str(swarm.get("layout", "")).split("; "), str(local["layout"]).split("; ")
+    theirs, ours = _layout_of(swarm), _layout_of(local)
     if not theirs[0] or not ours[0]:
         return f"it has {local['tensors']} tensors, which do not match the swarm's {swarm.get('tensors')}"
     for their, our in zip(theirs, ours, strict=False):
         if their != our:
-            return f"it has {our} where the swarm's has {their}"
+            counts = f", and {len(ours)} tensors against {len(theirs)}" * (len(ours) != len(theirs))
+            return f"it has {our} where the swarm's has {clean(their, 300)}{counts}"
     return f"it has {len(ours)} tensors where the swarm's has {len(theirs)}"
 
 

@@ -49,6 +49,7 @@ from p2ptrain.protocol.manifest import CLASSES, KEEP, Formation, Manifest, Setti
 from p2ptrain.protocol.messages import Natural
 from p2ptrain.protocol.spot_check import SpotCheck
 from p2ptrain.protocol.types import BlobId, Ranges, Ref, Slot
+from p2ptrain.trainer.process.statements import Statement, SwarmNews
 
 HEAD_BYTES = 4
 FRAME_BYTES_MAX = limits.MIB
@@ -243,7 +244,15 @@ class Quit(Struct, frozen=True, tag=True):
 FileCommand = CheckBlob | ExportValues | ImportValues | ExportRowNames
 StreamEvent = StreamReceived | StreamClosed
 Command = (
-    TrainerEffect | FileCommand | StreamEvent | SetLimits | SampleRequest | ShareFrozen | ShardReply | Quit
+    TrainerEffect
+    | FileCommand
+    | StreamEvent
+    | SetLimits
+    | SampleRequest
+    | ShareFrozen
+    | ShardReply
+    | SwarmNews
+    | Quit
 )
 
 
@@ -376,6 +385,7 @@ TrainerReply = (
     | ShardRequest
     | TrainerNotice
     | TrainerActivity
+    | Statement
     | Crashed
 )
 

@@ -154,11 +154,12 @@ class GradientSignal:
 class LoopGain:
     """Scales a custom loop's learning rate through optimiser hooks, invisibly to its scheduler.
 
-    gain: see `Train`. signal: measured while a gain is set.
+    gain: see `Train`. power: of it, which multiplies the rate. signal: measured while a gain is set.
     """
 
     def __init__(self, optimizer: optim.Optimizer | None) -> None:
         self.gain: float | None = None
+        self.power = 1.0
         self.signal = GradientSignal()
         self._rates: list[tuple[dict[str, Any], Any]] = []
         self._hooks = []
@@ -174,16 +175,21 @@ class LoopGain:
 
     def _before(self, optimizer: optim.Optimizer, *_: object) -> None:
         self._restore()  # the last step may have raised
+        if self.gain in (None, 1.0):
+            return
         self._rates = [(group, group["lr"]) for group in optimizer.param_groups if group.get("lr")]
         for group, rate in self._rates:
-            group["lr"] = rate * min(self.gain or 1.0, TUNING_GAIN_MAX)
+            group["lr"] = rate * min((self.gain or 1.0) ** self.power, TUNING_GAIN_MAX)
 
     def _after(self, optimizer: optim.Optimizer, *_: object) -> None:
         self._restore()
         if self.gain is not None:
             found = (one.grad for group in optimizer.param_groups for one in group["params"])
             if gradients := [one.flatten() for one in found if one is not None and not one.is_sparse]:
-                self.signal.see(torch.cat(gradients))
+                stride = sum(map(len, gradients)) // SAMPLE | 1
+                self.signal.see(
+                    torch.cat([one[::stride].to(gradients[0].device) for one in gradients]).float()
+                )
 
     def _restore(self) -> None:
         while self._rates:

@@ -61,7 +61,11 @@ class Vector:
         gradient: shape (spec.trainable,); autograd accumulates into it. Empty without `gradients`.
         counters: the persistent buffers that are not float32.
         frozen: the excluded parameters, of any dtype.
+        writes: how often a `ScriptVector` has changed its model.
     """
+
+    dtypes: tuple[torch.dtype, ...] = (torch.float32,)
+    writes = 0
 
     def __init__(
         self,
@@ -74,11 +78,14 @@ class Vector:
         self.frozen = {
             name: one for name, one in net.named_parameters() if not (one.requires_grad or with_frozen)
         }
-        floats, self.counters = _named_state(net, self.frozen)
+        floats, self.counters = _named_state(net, self.frozen, self.dtypes)
         self.spec = _lay_out(floats)
         device = next(iter(floats.values())).device
         self.flat = allocate(self.spec.count) if allocate else torch.empty(self.spec.count, device=device)
         self.gradient = torch.zeros(self.spec.trainable if gradients else 0, device=device)
+        self._bind(net, floats)
+
+    def _bind(self, net: nn.Module, floats: dict[str, Tensor]) -> None:
         self._parameters: list[tuple[nn.Parameter, Tensor, int]] = []
         homes = {id(counter): counter for counter in self.counters.values()}
         with torch.no_grad():
@@ -90,7 +97,7 @@ class Vector:
                     continue
                 tensor.data = view
                 self._parameters.append((tensor, view, view.data_ptr()))
-                if tensor.requires_grad and gradients:
+                if tensor.requires_grad and len(self.gradient):
                     tensor.grad = entry.view(self.gradient)
         self._buffers = [
             (module, name, homes[id(buffer)])
@@ -157,7 +164,9 @@ class Vector:
         return replaced
 
 
-def _named_state(net: nn.Module, frozen: Mapping[str, Tensor]) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
+def _named_state(
+    net: nn.Module, frozen: Mapping[str, Tensor], dtypes: tuple[torch.dtype, ...]
+) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
     """Return the float tensors in vector order, and the counters. Tied tensors use their first name."""
     persistent = net.state_dict(keep_vars=True)
     parameters = sorted(net.named_parameters(), key=lambda named: not named[1].requires_grad)
@@ -175,7 +184,7 @@ def _named_state(net: nn.Module, frozen: Mapping[str, Tensor]) -> tuple[dict[str
             raise ManifestError(
                 f"`{name}` of the model has no shape yet", "run an example through the model when building it"
             )
-        if tensor.dtype != torch.float32:
+        if tensor.dtype not in dtypes:
             raise ManifestError(
                 f"`{name}` of the model is {tensor.dtype}",
                 "build the model in float32, which peers exchange; only frozen parameters may differ",

@@ -7,9 +7,11 @@ from typing import Any, Literal
 
 from torch import nn, optim
 
-from p2ptrain.own_loop import Attached
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import AUTO
+from p2ptrain.scripts.attached import Attached
+from p2ptrain.scripts.follower import Follower
+from p2ptrain.scripts.ranks import Ranks, count_ranks
 from p2ptrain.trainer.data.loader import is_map_style
 from p2ptrain.trainer.loop import (
     EvaluateFn,
@@ -19,11 +21,14 @@ from p2ptrain.trainer.loop import (
     first_weights,
     implied_loss,
 )
+from p2ptrain.trainer.loop.vector import ScriptVector
 from p2ptrain.trainer.process.attach import START_FOUNDER, START_MINE, START_SEED, AttachRequest
 from p2ptrain.trainer.result import generate_text
-from p2ptrain.trainer.weights.vector import Vector
 
 INVITE = "P2PTRAIN_INVITE"
+
+DILOCO_FROM = 10**7
+"""Trained parameters from which a new swarm uses `diloco`, as the task `text` does."""
 
 
 def attach(
@@ -41,13 +46,14 @@ def attach(
     sample: Callable[[nn.Module, str], Any] | None = None,
     tokenizer: Any = None,
     defaults: dict[str, Any] | None = None,
+    step: int | None = None,
     **founding: Any,
 ) -> Attached:
     """Join a swarm with a model that your own loop trains. Call `step` after each optimiser step.
 
     Args:
-        net: the model, on its final device. Trainable parameters must be float32; until `close` they are
-            views into one tensor. Frozen parameters may have any dtype and are not exchanged.
+        net: the model, on its final device. Trainable parameters are float32, bfloat16 or float16. Frozen
+            ones may have any dtype and are not exchanged. In a DDP job, every rank attaches.
         swarm: name or id of a swarm on this computer. It is created if it does not exist.
         invite: an invite to a swarm, or its link. Defaults to the variable P2PTRAIN_INVITE.
         evaluate: `evaluate(net)` returns the validation loss, as a scalar or preferably per example, or
@@ -63,6 +69,8 @@ def attach(
         sample: `sample(net, prompt)` returns what `p2ptrain try` shows while the loop runs.
         tokenizer: the tokeniser of a transformers model, for `p2ptrain try` and `export`.
         defaults: like `founding`, but an existing swarm may differ.
+        step: the steps behind the weights, if the script keeps its own checkpoints; 0 at a fresh start.
+            Without it, training resumes from p2ptrain's checkpoint.
         founding: manifest fields for a new swarm: `strategy`, `strategy_config`, `spread_config`, `steps`,
             `target_loss`, `codec`, `seed`. An existing swarm must match them.
 
@@ -73,8 +81,13 @@ def attach(
     """
     invite = invite or os.environ.get(INVITE, "").strip()
     _check(net, swarm or invite, evaluate, held_out, start)
-    plain = getattr(net, "_orig_mod", net)  # unwrap `torch.compile`
-    vector = Vector(plain, gradients=False, with_frozen=start == START_SEED)
+    plain = unwrapped(net)
+    ranks = Ranks(plain) if count_ranks() > 1 else None
+    vector = ScriptVector(plain, with_frozen=start == START_SEED)
+    usual: dict[str, Any] = {"codec": AUTO} if start in (None, START_FOUNDER) else {}
+    is_large = vector.spec.trainable >= DILOCO_FROM and not vector.is_mostly_frozen
+    if is_large and "strategy_config" not in founding | (defaults or {}):
+        usual["strategy"] = "diloco"
     request = AttachRequest(
         swarm=swarm,
         invite=invite,
@@ -82,14 +95,30 @@ def attach(
         task_config=first_weights.description(vector, start or START_FOUNDER),
         founding=founding,
         undrawn="" if restart or start != START_SEED else find_unresettable(plain),
-        defaults=({"codec": AUTO} if start in (None, START_FOUNDER) else {}) | (defaults or {}),
+        defaults=usual | (defaults or {}),
+        step=None if step is None else max(0, int(step)),
     )
     if sample is None and tokenizer is not None and hasattr(plain, "generate"):
         sample = lambda net, prompt: generate_text(net, tokenizer, prompt)  # noqa: E731
     loop = UserLoop(
         plain, vector, optimizer, evaluate, held_out, loss, restart, False, start, sample, tokenizer
     )
-    return Attached(loop, request)
+    if ranks is not None and not ranks.is_first:
+        return Follower(loop, ranks)
+    return Attached(
+        loop._replace(evaluate=ranks.together(evaluate)) if ranks and evaluate else loop, request, ranks
+    )
+
+
+def unwrapped(net: nn.Module) -> nn.Module:
+    """Remove `torch.compile` and DDP. Raises ConfigError if no process has the whole model."""
+    while hasattr(net, "_orig_mod") or isinstance(net, nn.parallel.DistributedDataParallel):
+        net = getattr(net, "_orig_mod", None) or net.get_submodule("module")
+    if any(
+        hasattr(one, mark) for one in net.parameters() for mark in ("device_mesh", "ds_id", "_fsdp_flattened")
+    ):
+        raise ConfigError("this model is sharded, as by FSDP or DeepSpeed", "use one process, or DDP")
+    return net
 
 
 def _check(net: Any, where: str, evaluate: Any, held_out: Any, start: str | None) -> None:

@@ -1,0 +1,159 @@
+"""The promises of docs/SCRIPTS.md, for each framework and option."""
+
+import gc
+import logging
+import multiprocessing
+import os
+import socket
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from torch import nn
+from torch.utils.data import DataLoader
+
+from p2ptrain import attach
+from p2ptrain.scripts import batches
+from p2ptrain.trainer.libraries import require
+from tests.daemon.forked_attach import forked_attach  # noqa: F401
+from tests.daemon.helpers import MARK, until
+from tests.daemon.scripts import SCRIPTS, STEPS, TRAIN, Member, Stream
+
+pytestmark = [
+    pytest.mark.filterwarnings("ignore"),  # the libraries warn about each other
+    pytest.mark.skipif(sys.platform != "linux", reason="the scripts share one import by fork"),
+]
+
+OPTIONS = "usual,accumulation,resuming,best model,EMA,early stopping,streaming,unfreezing,mixed precision"
+OPTIONS = [*OPTIONS.split(","), "bf16 weights", "compile", "two ranks", "diloco"]
+IMPORTS = {"Trainer": "transformers.trainer", "TRL": "trl.trainer.sft_trainer", "Lightning": "lightning"}
+
+
+def table(*in_ci):
+    cases = [*((name, option) for name in SCRIPTS for option in OPTIONS), ("Lightning", "two optimisers")]
+    marked = [pytest.param(*one, marks=[pytest.mark.thorough] * (one not in in_ci)) for one in cases]
+    return pytest.mark.parametrize(("name", "option"), marked)
+
+
+def start(name, option, home, joins, **how):
+    """Run a script in processes of its own. Return a function that waits for each rank's results."""
+    require(IMPORTS.get(name, "accelerate")), require("torch._dynamo")
+    ranks, out = range(1 + (option == "two ranks")), home.home / "out"
+    out.mkdir()
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        port = server.getsockname()[1]
+    if joins is not None:
+        joins = {
+            "swarm": "t",
+            "home": home.home,
+            "strategy": "diloco" if option == "diloco" else "gossip",
+        } | joins
+
+    def main(rank):
+        gc.freeze()
+        logging.getLogger("p2ptrain.attach").addHandler(logging.FileHandler(home.home / "said"))
+        require("accelerate.state").AcceleratorState._reset_state(True)
+        job = {"RANK": rank, "LOCAL_RANK": rank, "WORLD_SIZE": 2, "LOCAL_WORLD_SIZE": 2, "MASTER_PORT": port}
+        job |= {"MASTER_ADDR": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo"}
+        os.environ |= {MARK: str(home.home)} | {key: str(one) for key, one in job.items() if len(ranks) > 1}
+        member = Member(joins, **how)
+        torch.save(
+            (*SCRIPTS[name](option, out, member), vars(member) | {"joins": None}), home.home / f"{rank}.pt"
+        )
+
+    processes = [
+        multiprocessing.get_context("fork").Process(target=main, args=(at,), daemon=True) for at in ranks
+    ]
+    for one in processes:
+        one.start()
+
+    def results():
+        for one in processes:
+            one.join(150)
+            assert one.exitcode == 0, (home.home / "said").read_text()
+        return [torch.load(home.home / f"{at}.pt") for at in ranks]  # noqa: TID251 - our own
+
+    return results
+
+
+def assert_equal(ours, theirs):
+    torch.testing.assert_close(ours, theirs, rtol=0, atol=0)
+
+
+@table(("accelerate", "diloco"), ("TRL", "resuming"), ("Lightning", "usual"))
+def test_alone_a_script_gives_what_it_gives_without_p2ptrain(homes, name, option):
+    a, b = homes("a"), homes("b")
+    runs = start(name, option, a, None), start(name, option, b, {}, pause_s=0.02)
+    (weights, metrics, _), (ours, our_metrics, member) = (one()[0] for one in runs)
+    assert_equal(ours, weights)
+    assert (our_metrics, member["agreed"]) == (metrics, False)
+    files, our_files = ({one.relative_to(home.home) for one in home.home.glob("out/**/*")} for home in (a, b))
+    assert {one.name for one in files ^ our_files} <= {"swarm.ckpt"}
+
+
+@table(("loop", "two ranks"), ("Trainer", "best model"), ("Lightning", "EMA"))
+def test_a_pair_of_unequal_speeds_ends_with_equal_weights_or_is_told_why_not(homes, name, option):
+    a, b = homes("a"), homes("b")
+    fast = start(name, option, a, {}, partners=1)
+    until(a.control.exists, "no daemon starts")
+    slow = start(name, option, b, {"invite": a.invite()}, partners=1, pause_s=0.05)
+    (weights, _, first), *others = results = [*fast(), *slow()]
+    for theirs, _, member in results:
+        if option == "early stopping":
+            assert (member["agreed"], f"of {STEPS}; `p2ptrain collect`" in member["disagreement"]) == (
+                False,
+                True,
+            )
+        else:
+            assert (member["agreed"], member["disagreement"]) == (True, "")
+            assert_equal(theirs, weights)
+    assert not any(first["batches"][:3] == member["batches"][:3] for *_, member in others)
+    assert "same batches" not in (a.home / "said").read_text()
+
+
+X, LABELS = torch.eye(8), torch.arange(8) % 2
+
+
+def attached(home, **given):
+    net = nn.Linear(8, 2)
+    return net, attach(net, swarm="t", home=home.home, **{"held_out": (X, LABELS), "steps": 6} | given)
+
+
+def test_equal_batches_are_noticed_and_a_member_that_left_collects_the_result(homes, caplog, tmp_path):
+    a, b = homes("a"), homes("b")
+    (net, founder), (other, friend) = attached(a), attached(b, invite=a.invite())
+    with founder:
+        with friend:
+            for at in range(5):
+                net(X[at]), founder.step(), other(X[at]), friend.step()
+            founder.step()
+            until(lambda: founder.finish(0.1) or "same batches" in caplog.text, "nobody is warned")
+            assert founder.disagreement.startswith("still waiting for")
+        net.bias.data += 1
+        assert (founder.finish(), " left after step" in founder.disagreement) == (False, True)
+        with ThreadPoolExecutor(1) as pool:
+            collected = pool.submit(b.call, "collect", "--timeout=100s")
+            until(lambda: founder.finish(0.1), "nobody collects")
+        assert collected.result().out.startswith("agreed")
+    b.call("export", "-o", tmp_path / "w.safetensors")
+    assert_equal(load_file(tmp_path / "w.safetensors"), net.state_dict())
+
+
+def test_a_longer_run_after_a_trial_starts_over_and_an_error_shows_at_once(home, caplog):
+    with attached(home, step=0)[1] as trial:
+        assert len(list(trial.remaining())) == 6
+    with attached(home, step=0, steps=9, held_out=None, evaluate=lambda _: 1 / 0)[1] as swarm:
+        assert (swarm.steps, swarm.planned, "step 6 of the last run is kept" in caplog.text) == (0, 9, True)
+        until(lambda: swarm.wait_for(1, 0.1) or "cannot help" in caplog.text, "the error stays in the log")
+        assert (len(list(swarm.remaining())), "ZeroDivisionError" in swarm.disagreement) == (9, True)
+
+
+@pytest.mark.parametrize(
+    ("data", "planned", "first"), [(TRAIN, 0, 64), (Stream(), 5, 21), (Stream(), 99, 64)]
+)
+def test_a_sharded_loader_has_all_examples_from_another_place(data, planned, first):
+    batches.shard(loader := DataLoader(data, 4), 1, planned)
+    for _ in range(2):
+        assert_equal(torch.cat([one for one in loader]), TRAIN.roll(-first, 0))  # noqa: C416 - it has no length
