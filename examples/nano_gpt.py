@@ -16,6 +16,7 @@ parser.add_argument("text", type=Path)
 parser.add_argument("--steps", type=int, default=3000)
 parser.add_argument("--width", type=int, default=128)
 parser.add_argument("--wait-for", type=int, default=0, help="number of peers to wait for before training")
+parser.add_argument("--strategy", default="gossip", help="diloco sends far less")
 args = parser.parse_args()
 CONTEXT, BATCH, DEVICE = 64, 16, "cuda" if torch.cuda.is_available() else "cpu"
 
@@ -53,7 +54,8 @@ held_out = get_batch(rest, 64)
 model = GPT(args.width).to(DEVICE)
 optimizer = torch.optim.AdamW(model.parameters(), lr=2e-3)
 
-swarm = p2ptrain.attach(model, swarm="nano", steps=args.steps, held_out=held_out, optimizer=optimizer)
+plan = {"steps": args.steps, "strategy": args.strategy}
+swarm = p2ptrain.attach(model, swarm="nano", held_out=held_out, optimizer=optimizer, **plan)
 swarm.wait_for(args.wait_for)
 for step in swarm.remaining(BATCH):
     _, loss = model(*get_batch(train, BATCH))
