@@ -32,6 +32,8 @@ class Member:
     joins: dict | None = None
     pause_s: float = 0.0
     partners: int = 0
+    power_returns: object = None
+    """A barrier. Without it the fast member may finish while the slow one is down."""
     agreed: bool = False
     disagreement: str = ""
     batches: list = field(default_factory=list)
@@ -84,6 +86,7 @@ def resumable(script):
         try:
             script("power cut", out, member)
         except PowerCutError:
+            member.power_returns and member.power_returns.wait(70)
             return script(option, out, member)
         raise AssertionError
 

@@ -60,7 +60,7 @@ def start(name, option, home, joins, **how):
         os.environ |= {MARK: str(home.home)} | {key: str(one) for key, one in job.items() if len(ranks) > 1}
         member = Member(joins, **how)
         torch.save(
-            (*SCRIPTS[name](option, out, member), vars(member) | {"joins": None}), home.home / f"{rank}.pt"
+            (*SCRIPTS[name](option, out, member), vars(member) | {"joins": None, "power_returns": None}), home.home / f"{rank}.pt"
         )
 
     processes = [
@@ -96,9 +96,10 @@ def test_alone_a_script_gives_what_it_gives_without_p2ptrain(homes, name, option
 @table(("loop", "two ranks"), ("Trainer", "best model"), ("Lightning", "EMA"))
 def test_a_pair_of_unequal_speeds_ends_with_equal_weights_or_is_told_why_not(homes, name, option):
     a, b = homes("a"), homes("b")
-    fast = start(name, option, a, {}, partners=1)
+    pair = {"partners": 1, "power_returns": multiprocessing.get_context("fork").Barrier(2)}
+    fast = start(name, option, a, {}, **pair)
     until(a.control.exists, "no daemon starts")
-    slow = start(name, option, b, {"invite": a.invite()}, partners=1, pause_s=0.05)
+    slow = start(name, option, b, {"invite": a.invite()}, **pair, pause_s=0.05)
     (weights, _, first), *others = results = [*fast(), *slow()]
     for theirs, _, member in results:
         if option == "early stopping":
