@@ -9,11 +9,11 @@ import math
 
 from msgspec import Struct
 
+from p2ptrain.coordination import progress
+from p2ptrain.coordination.progress import Progress
 from p2ptrain.protocol.effects import Adopt, Combine, Evaluate, Finish, Note
 from p2ptrain.protocol.inputs import Adopted, Evaluated, Fetched, FetchFailed, LearnFailed, Published, Trained
 from p2ptrain.protocol.types import OWN, Slot
-from p2ptrain.strategy import progress
-from p2ptrain.strategy.progress import Progress
 
 MESSAGES = ()  # gossiped reports are all it needs
 
@@ -45,7 +45,7 @@ class Strategy:
         match event:
             case Trained() | Adopted(tag="back" | "fresh"):  # the replies to `train` and `recover`
                 if isinstance(event, Trained):
-                    self.own.take(event)
+                    self.own.update(event)
                 return [Evaluate("own", (OWN,))]
             case Evaluated(tag="own") if self.own.measure(event):
                 return self.own.keep.propose(self.own.loss) or self.announce(ctx)
@@ -65,13 +65,13 @@ class Strategy:
 
     def announce(self, ctx):
         if self.own.is_done(ctx):
-            return [*self.own.tell(), Finish("all steps done")]
-        known = [one for one in ctx.ledger.ranked(ctx.now, math.inf, ctx.me) if ctx.trusts(one[0].sender)]
+            return [*self.own.report(), Finish("all steps done")]
+        known = [one for one in ctx.reports.ranked(ctx.now, math.inf, ctx.me) if ctx.trusts(one[0].sender)]
         if not known:
-            return [*self.own.tell(), *self.train(ctx)]
+            return [*self.own.report(), *self.train(ctx)]
         report, offer = ctx.rng.choice(known)
         self.theirs = offer.blob
-        return [*self.own.tell(), ctx.fetch(report.sender, offer)]
+        return [*self.own.report(), ctx.fetch(report.sender, offer)]
 
     def train(self, ctx):
         self.theirs = None

@@ -17,6 +17,18 @@ def moved() -> dict[str, Any]:
     return tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
 
 
+_originals: dict[tuple[ModuleType, str], object] = {}
+
+
+def _part_with(module: ModuleType, name: str) -> ModuleType | None:
+    """Return the module that took a name along when it was split off from this one."""
+    if name.startswith("_") or name in vars(module):
+        return None
+    parts = moved()["split"].get(module.__name__.removeprefix("p2ptrain."), ())
+    modules = (importlib.import_module(f"p2ptrain.{part}") for part in parts)
+    return next((part for part in modules if name in vars(part)), None)
+
+
 class _Alias(ModuleType):
     """An old module. Reading or setting an attribute reaches the module that has it now."""
 
@@ -24,7 +36,8 @@ class _Alias(ModuleType):
         old = self.__name__.removeprefix("p2ptrain.")
         new = moved()["names"].get(f"{old}.{name}", f"{moved()['modules'][old]}.{name}")
         module, _, name = f"p2ptrain.{new}".rpartition(".")
-        return importlib.import_module(module), name
+        found = importlib.import_module(module)
+        return _part_with(found, name) or found, name
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__") and name != "__all__":
@@ -43,42 +56,41 @@ class _Alias(ModuleType):
         if name.startswith("__") or isinstance(value, _Alias):
             super().__setattr__(name, value)
         else:
-            setattr(*self._locate(name), value)
+            place = self._locate(name)
+            _originals.setdefault(place, getattr(*place, None))
+            setattr(*place, value)
 
-
-_originals: dict[tuple[ModuleType, str], object] = {}
+    def __delattr__(self, name: str) -> None:
+        """See `_Split.__delattr__`."""
+        if (place := self._locate(name)) in _originals:
+            setattr(*place, _originals.pop(place))
+        else:
+            delattr(*place)
 
 
 class _Split(ModuleType):
     """A module that still exists. Names that it lacks are looked for in those that were split off from it."""
 
-    def _owner(self, name: str) -> ModuleType | None:
-        if name.startswith("_") or name in vars(self):
-            return None
-        parts = moved()["split"][self.__name__.removeprefix("p2ptrain.")]
-        modules = (importlib.import_module(f"p2ptrain.{part}") for part in parts)
-        return next((module for module in modules if name in vars(module)), None)
-
     def __getattr__(self, name: str) -> Any:
-        if (owner := self._owner(name)) is None:
+        if (owner := _part_with(self, name)) is None:
             raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
         return getattr(owner, name)
 
     def __setattr__(self, name: str, value: object) -> None:
-        if owner := self._owner(name):
+        if owner := _part_with(self, name):
             _originals.setdefault((owner, name), getattr(owner, name))
         ModuleType.__setattr__(owner or self, name, value)
 
     def __delattr__(self, name: str) -> None:
         """This is how test tools undo their patch of a name that is not in `vars`."""
-        if (owner := self._owner(name)) and (owner, name) in _originals:
+        if (owner := _part_with(self, name)) and (owner, name) in _originals:
             setattr(owner, name, _originals.pop((owner, name)))
         else:
             super().__delattr__(name)
 
 
 def keep_moved_names(module: str) -> None:
-    """Call this at the end of each module in the table `split`."""
+    """Call this at the end of each module in the table `split` that was released under its name."""
     sys.modules[module].__class__ = _Split
 
 

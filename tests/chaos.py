@@ -7,6 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from p2ptrain.coordination.contract import Rules
 from p2ptrain.node.lifecycle import TEST_TAG
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import (
@@ -30,7 +31,6 @@ from p2ptrain.strategies.allreduce.protocol import RingMember, RingOutcome, Show
 from p2ptrain.strategies.parameter_server.protocol import SHARDS_MAX, ShardBlob
 from p2ptrain.strategies.pipeline.stage_assignment import Pipeline, PipelineMember
 from p2ptrain.strategies.polytope import Met
-from p2ptrain.strategy.contract import Rules
 from tests.anything import edge_message
 from tests.helpers import Author, blob, peer
 

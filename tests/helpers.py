@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from msgspec import Struct
 
+from p2ptrain.coordination.contract import Context, Event, Rules, Strategy
 from p2ptrain.node.node import Node, NodeSetup
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Effect
@@ -18,7 +19,6 @@ from p2ptrain.protocol.signed_envelope import MessageCodec, Opener, Sealer, Veri
 from p2ptrain.protocol.types import BlobId, PeerId, Ref
 from p2ptrain.sim.host import SWARM, SimSigner, SimVerifier
 from p2ptrain.strategies import load, settings
-from p2ptrain.strategy.contract import Context, Event, Rules, Strategy
 from p2ptrain.swarm.membership import Members
 from p2ptrain.swarm.report_gossip import ReportGossipConfig
 from p2ptrain.swarm.report_store import SignedReport

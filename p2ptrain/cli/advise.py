@@ -7,9 +7,7 @@ import click
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
-from p2ptrain.cli import cost_model
 from p2ptrain.cli.context import allow_local_import, load_torch, pass_home, settings_or_defaults, use_data
-from p2ptrain.cli.cost_model import Advice, AdviceInputs, SwarmSpec
 from p2ptrain.cli.options import (
     DURATION,
     RATE,
@@ -28,10 +26,12 @@ from p2ptrain.cli.own_data import resolve_data_path
 from p2ptrain.cli.plan import budget_for, budget_note, founder_lines
 from p2ptrain.cli.progress import waiting
 from p2ptrain.control.formatting import human_bytes, lasting, percent
-from p2ptrain.daemon.config import Config
-from p2ptrain.daemon.home import Home
-from p2ptrain.daemon.trainer import local_settings
+from p2ptrain.daemon.storage.config import Config
+from p2ptrain.daemon.storage.home import Home
+from p2ptrain.daemon.training.trainer import local_settings
 from p2ptrain.installation import shell_line
+from p2ptrain.planning import cost_model
+from p2ptrain.planning.cost_model import Advice, AdviceInputs, SwarmSpec
 from p2ptrain.planning.costs import Costs, bytes_per_value
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import GIB

@@ -12,7 +12,7 @@ from p2ptrain.cli.context import daemon_status
 from p2ptrain.cli.output import say, warn
 from p2ptrain.cli.progress import POLL_INTERVAL_S, waiting
 from p2ptrain.control.api import Status
-from p2ptrain.daemon.home import Home
+from p2ptrain.daemon.storage.home import Home
 from p2ptrain.protocol.errors import P2PTrainError
 
 START_TIMEOUT_S = 60.0

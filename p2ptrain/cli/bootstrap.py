@@ -7,10 +7,10 @@ from p2ptrain.cli.context import daemon_status, find_swarm, pass_home
 from p2ptrain.cli.options import trust_option
 from p2ptrain.cli.output import say
 from p2ptrain.cli.pair_server import is_waiting, pair_server
-from p2ptrain.daemon.config import load_config
-from p2ptrain.daemon.home import Home
-from p2ptrain.daemon.swarms import SwarmFolder, Swarms, own_identity
-from p2ptrain.daemon.unpaired import WAITING, paired_swarm, unpaired_options
+from p2ptrain.daemon.public.unpaired import WAITING, paired_swarm, unpaired_options
+from p2ptrain.daemon.storage.config import load_config
+from p2ptrain.daemon.storage.home import Home
+from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms, own_identity
 from p2ptrain.net.members.server_pairing import PairingCode
 from p2ptrain.net.trust.certificates import Role
 from p2ptrain.protocol.errors import ConfigError, UnreachableError

@@ -7,7 +7,7 @@ import click
 from p2ptrain.cli.context import find_swarm, load_torch, pass_home
 from p2ptrain.cli.options import DURATION
 from p2ptrain.cli.progress import waiting
-from p2ptrain.daemon.home import Home
+from p2ptrain.daemon.storage.home import Home
 from p2ptrain.protocol.errors import ConfigError
 
 

@@ -8,10 +8,10 @@ from p2ptrain.cli.output import json_option, print_result, say, table, warn
 from p2ptrain.cli.progress import status_line_hidden
 from p2ptrain.control.api import Setting, Settings
 from p2ptrain.control.formatting import setting_value
-from p2ptrain.daemon.config import find, load_config, read_config, read_file
-from p2ptrain.daemon.home import Home
-from p2ptrain.daemon.settings import HEAD, in_toml, replace_file, show, write
-from p2ptrain.daemon.settings import check as check_setting
+from p2ptrain.daemon.storage.config import find, load_config, read_config, read_file
+from p2ptrain.daemon.storage.home import Home
+from p2ptrain.daemon.storage.settings import HEAD, in_toml, replace_file, show, write
+from p2ptrain.daemon.storage.settings import check as check_setting
 from p2ptrain.protocol.errors import ConfigError, NotRunningError
 
 ORIGINS = {"default": "", "file": "file", "environment": "variable", "flag": "command line"}

@@ -15,15 +15,15 @@ from p2ptrain.cli.output import say, warn
 from p2ptrain.cli.progress import waiting
 from p2ptrain.control.api import Status
 from p2ptrain.control.client import Client
-from p2ptrain.daemon.home import Home, find_home
+from p2ptrain.daemon.storage.home import Home, find_home
 from p2ptrain.protocol.errors import ConfigError, ControlError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import peer_text
 from p2ptrain.trainer.data import folders
 
 if TYPE_CHECKING:
-    from p2ptrain.daemon.config import Config
-    from p2ptrain.daemon.swarms import SwarmFolder
+    from p2ptrain.daemon.storage.config import Config
+    from p2ptrain.daemon.storage.swarms import SwarmFolder
 
 
 def pass_home(command: Callable[..., None]) -> Callable[..., None]:
@@ -38,7 +38,7 @@ def pass_home(command: Callable[..., None]) -> Callable[..., None]:
 
 def find_swarm(home: Home, name: str | None) -> "SwarmFolder":
     """Return the named swarm, or the one joined last. Raise ConfigError if there is no unique match."""
-    from p2ptrain.daemon.swarms import Swarms
+    from p2ptrain.daemon.storage.swarms import Swarms
 
     return Swarms(home.swarms).find(name)
 
@@ -73,7 +73,7 @@ def starter() -> str:
 
 def node_identity(home: Home) -> tuple[str, str]:
     """Read this node's name and id from disk."""
-    from p2ptrain.daemon.config import load_config
+    from p2ptrain.daemon.storage.config import load_config
     from p2ptrain.net.trust.identity import Identity, nickname
 
     peer = Identity.load(home.identity).peer
@@ -126,7 +126,7 @@ def warn_if_gpu_idles() -> None:
 
 def use_data(folder: str | None) -> None:
     """Make tasks look for data in `folder`, then in P2PTRAIN_DATA, then in the configured folders."""
-    from p2ptrain.daemon.config import load_config
+    from p2ptrain.daemon.storage.config import load_config
     from p2ptrain.trainer.shards.hub import address_of
 
     if folder and (address := address_of(folder)):
@@ -143,7 +143,7 @@ def use_data(folder: str | None) -> None:
 
 def settings_or_defaults(home: Home) -> "Config":
     """Return the user's settings, for a command that can do without them. `start` reports any error."""
-    from p2ptrain.daemon.config import Config, load_config
+    from p2ptrain.daemon.storage.config import Config, load_config
 
     try:
         return load_config(home.config)

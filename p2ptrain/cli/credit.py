@@ -8,10 +8,10 @@ from p2ptrain.cli.context import find_swarm, node_identity, pass_home
 from p2ptrain.cli.output import confirm, json_option, say, table, warn, write_json
 from p2ptrain.control.formatting import checked, human_bytes, human_seconds, is_helper
 from p2ptrain.control.svg import badge
-from p2ptrain.daemon.config import load_config
-from p2ptrain.daemon.credit import CreditFiles, read_checked, write_checked
-from p2ptrain.daemon.home import Home, lock_home
-from p2ptrain.daemon.swarms import SwarmFolder
+from p2ptrain.daemon.public.credit import CreditFiles, read_checked, write_checked
+from p2ptrain.daemon.storage.config import load_config
+from p2ptrain.daemon.storage.home import Home, lock_home
+from p2ptrain.daemon.storage.swarms import SwarmFolder
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.protocol.errors import ConfigError, RemoteProtocolError, writing
 from p2ptrain.protocol.types import peer_from_text

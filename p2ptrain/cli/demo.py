@@ -36,8 +36,8 @@ from p2ptrain.cli.output import check_writable, json_option, print_result, say, 
 from p2ptrain.cli.progress import poll, waiting
 from p2ptrain.control.formatting import human_bytes, percent
 from p2ptrain.control.svg import SHARE, TIMES, XY, Chart, ChartCurve, choose_scale, draw
-from p2ptrain.daemon.home import Home
-from p2ptrain.daemon.swarms import Swarms
+from p2ptrain.daemon.storage.home import Home
+from p2ptrain.daemon.storage.swarms import Swarms
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.manifest import Manifest, decode_manifest
 from p2ptrain.protocol.types import PeerId, peer_from_text
@@ -191,7 +191,7 @@ def _watch(members: list[LocalDaemon], killed: LocalDaemon) -> tuple[int, int]:
             if now > deadline:
                 raise P2PTrainError("the demo did not finish in time", "rerun with --keep and read the logs")
             for member in members:
-                member.look()
+                member.refresh()
             activity.what = _progress(members, steps)
             saved = killed.status.node.saved_step if killed.status else 0
             if not killed_at and killed.step >= KILL_AT * steps and saved:
@@ -211,7 +211,7 @@ def _watch(members: list[LocalDaemon], killed: LocalDaemon) -> tuple[int, int]:
 
 def _resumed_step(member: LocalDaemon) -> int:
     """Wait for the trainer to restart, and return the step that it resumes from."""
-    is_back = poll(lambda: member.look() and member.status and member.status.node.parameters, TIMEOUT_S)
+    is_back = poll(lambda: member.refresh() and member.status and member.status.node.parameters, TIMEOUT_S)
     if not is_back or member.status is None:
         raise P2PTrainError(f"{member.name} did not come back")
     return member.status.node.saved_step
@@ -254,11 +254,11 @@ def _run_baselines(jobs: list[BaselineJob]) -> list[Baseline]:
 
 
 def _train_baseline(job: BaselineJob) -> Baseline:
+    from p2ptrain.coordination.contract import tested_on
     from p2ptrain.sim.host import Host
     from p2ptrain.sim.scenario import run_alone
     from p2ptrain.sim.torch_learner import TorchLearner
     from p2ptrain.strategies import node_setup
-    from p2ptrain.strategy.contract import tested_on
 
     manifest = decode_manifest(job.manifest).alone()
     curve: list[AccuracyPoint] = []

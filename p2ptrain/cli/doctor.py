@@ -8,7 +8,7 @@ from p2ptrain.cli.context import pass_home
 from p2ptrain.cli.output import COLOURS, WRAP_WIDTH_MAX, Exit, json_option, paint, wrap, write_json
 from p2ptrain.cli.progress import waiting
 from p2ptrain.control.api import Finding
-from p2ptrain.daemon.home import Home
+from p2ptrain.daemon.storage.home import Home
 from p2ptrain.protocol.types import plural
 
 GLYPHS = {"ok": "✔", "warning": "▲", "failure": "✖", "skipped": "–"}

@@ -17,13 +17,13 @@ from p2ptrain.cli.push import check_can_push, push
 from p2ptrain.cli.results import attached_result, personal_suffix, trained_result
 from p2ptrain.control.formatting import percent
 from p2ptrain.control.progress import quality
-from p2ptrain.daemon.home import Home
+from p2ptrain.daemon.storage.home import Home
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.trainer.data.folders import parse_path
 
 if TYPE_CHECKING:
-    from p2ptrain.daemon.swarms import SwarmFolder
+    from p2ptrain.daemon.storage.swarms import SwarmFolder
     from p2ptrain.trainer.loop.result import LoopResult
     from p2ptrain.trainer.result import Evaluation, TrainedModel
 
@@ -124,7 +124,7 @@ def export(
 
 def _samples(folder: "SwarmFolder", step: int) -> int | None:
     """Return how many samples this node had trained on at a step, or None without a history."""
-    from p2ptrain.daemon.history import read
+    from p2ptrain.daemon.storage.history import read
 
     last = max(read(folder.path, or_empty=True), key=lambda point: point.step, default=None)
     return round(last.samples * step / last.step) if last and last.step else None

@@ -25,20 +25,20 @@ from p2ptrain.cli.own_data import require_data
 from p2ptrain.cli.progress import Activity, status_line_hidden, waiting
 from p2ptrain.control.api import Status
 from p2ptrain.control.progress import TEXT_TASKS, quality
-from p2ptrain.daemon.config import Config, checked, load_config
 from p2ptrain.daemon.daemon import Daemon, StartMode
 from p2ptrain.daemon.doctor.computer import certificate
-from p2ptrain.daemon.home import AlreadyRunningError, Home, lock_home
-from p2ptrain.daemon.logs import logging_to
-from p2ptrain.daemon.settings import replace_file
-from p2ptrain.daemon.swarms import SwarmFolder, Swarms, new_seed, own_identity
-from p2ptrain.daemon.unpaired import (
+from p2ptrain.daemon.public.unpaired import (
     paired_options,
     save_unpaired,
     unpaired_options,
     wait_for_founder,
     with_overrides,
 )
+from p2ptrain.daemon.reporting.logs import logging_to
+from p2ptrain.daemon.storage.config import Config, checked, load_config
+from p2ptrain.daemon.storage.home import AlreadyRunningError, Home, lock_home
+from p2ptrain.daemon.storage.settings import replace_file
+from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms, new_seed, own_identity
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import AUTO, Manifest, Settings

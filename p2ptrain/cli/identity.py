@@ -6,9 +6,9 @@ import click
 
 from p2ptrain.cli.context import node_identity, pass_home
 from p2ptrain.cli.output import json_option, print_result, say
-from p2ptrain.daemon import backup as backups
-from p2ptrain.daemon.home import Home, lock_home
-from p2ptrain.daemon.swarms import Swarms
+from p2ptrain.daemon.storage import backup as backups
+from p2ptrain.daemon.storage.home import Home, lock_home
+from p2ptrain.daemon.storage.swarms import Swarms
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import plural
 

@@ -15,13 +15,13 @@ from p2ptrain.cli.output import LINE_CHARS_MAX, is_quiet, json_option, say, tabl
 from p2ptrain.cli.progress import poll
 from p2ptrain.control.api import Status
 from p2ptrain.control.invites import data_note, draw_qr, join_command, width
-from p2ptrain.daemon.config import load_config
-from p2ptrain.daemon.contacts import SAVE_EVERY_S
-from p2ptrain.daemon.home import Home, modules_of
-from p2ptrain.daemon.invites import Invites
-from p2ptrain.daemon.owners import ensure_succession
-from p2ptrain.daemon.reachability import given_addresses, is_only_here
-from p2ptrain.daemon.swarms import SwarmFolder, own_identity
+from p2ptrain.daemon.peers.contacts import SAVE_EVERY_S
+from p2ptrain.daemon.peers.invites import Invites
+from p2ptrain.daemon.peers.reachability import given_addresses, is_only_here
+from p2ptrain.daemon.public.owners import ensure_succession
+from p2ptrain.daemon.storage.config import load_config
+from p2ptrain.daemon.storage.home import Home, modules_of
+from p2ptrain.daemon.storage.swarms import SwarmFolder, own_identity
 from p2ptrain.installation import extras_for, install_command, install_note, source_url
 from p2ptrain.net.addresses import Address, is_public
 from p2ptrain.net.members.invite import Invite

@@ -25,10 +25,11 @@ from p2ptrain.cli.progress import waiting
 from p2ptrain.cli.start import start, stop
 from p2ptrain.cli.task import catalogue, data_label
 from p2ptrain.control.api import Status
-from p2ptrain.daemon.config import Config, load_config
-from p2ptrain.daemon.home import Home, modules_of, untrusted_module_error
-from p2ptrain.daemon.swarms import OwnData, SwarmFolder, Swarms, new_seed, own_identity
-from p2ptrain.net.addresses import Address, is_dialable, usable_interfaces
+from p2ptrain.daemon.storage.config import Config, load_config
+from p2ptrain.daemon.storage.home import Home, modules_of, untrusted_module_error
+from p2ptrain.daemon.storage.swarms import OwnData, SwarmFolder, Swarms, new_seed, own_identity
+from p2ptrain.net.addresses import Address, is_dialable
+from p2ptrain.net.interfaces import usable_interfaces
 from p2ptrain.net.members.admission import Welcome
 from p2ptrain.net.members.invite import Invite
 from p2ptrain.net.members.invite_link import ID_CHARS, TEXT_CHARS_MAX, Invitation, read_invitation

@@ -9,7 +9,7 @@ import msgspec
 from msgspec import Struct
 
 from p2ptrain.cli.output import warn
-from p2ptrain.daemon.home import Home
+from p2ptrain.daemon.storage.home import Home
 from p2ptrain.net.members.invite import PREFIX
 from p2ptrain.net.members.invite_link import read_invitation
 from p2ptrain.net.members.swarm_list import (

@@ -20,6 +20,7 @@ from p2ptrain.control.api import InviteCommand, Status
 from p2ptrain.control.client import Client
 from p2ptrain.daemon.processes import is_started_by
 from p2ptrain.protocol.errors import ControlError, P2PTrainError
+from p2ptrain.protocol.former_names import former_names
 from p2ptrain.trainer.process import messages
 
 T = TypeVar("T")
@@ -55,6 +56,7 @@ class AccuracyPoint(Struct, frozen=True):
     accuracy: float
 
 
+@former_names(look="refresh")
 class LocalDaemon:
     """A daemon and its home folder. `config` is the text of its config.toml."""
 
@@ -92,7 +94,7 @@ class LocalDaemon:
             )
 
         def replies() -> bool:
-            return self.look() and self.status is not None and is_started_by(self.status.pid, process.pid)
+            return self.refresh() and self.status is not None and is_started_by(self.status.pid, process.pid)
 
         if not poll(lambda: process.poll() is not None or replies(), START_S) or process.poll() is not None:
             output = (self.home / "start.log").read_text(encoding="utf-8", errors="replace").strip()
@@ -110,7 +112,7 @@ class LocalDaemon:
     def kill(self) -> int:
         """Kill the daemon with SIGKILL, and return its last known step."""
         assert self._process is not None
-        self.look()
+        self.refresh()
         step = self.step
         if self.status is not None:
             self.lost_bytes = self.bytes
@@ -132,7 +134,7 @@ class LocalDaemon:
                 os.killpg(process.pid, signal.SIGKILL) if os.name == "posix" else process.kill()
             process.wait()
 
-    def look(self) -> bool:
+    def refresh(self) -> bool:
         """Refresh `status` and the curve. Return whether the daemon replied."""
         try:
             self.status = self.client.status()

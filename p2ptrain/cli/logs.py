@@ -18,13 +18,13 @@ from p2ptrain.cli.output import json_option, say, table, write_json
 from p2ptrain.cli.progress import POLL_INTERVAL_S, status_line_hidden
 from p2ptrain.control.api import SCHEMA, Point, Turn
 from p2ptrain.control.formatting import evenly_spaced, human_bytes, number, percent
-from p2ptrain.daemon.home import Home
+from p2ptrain.daemon.storage.home import Home
 from p2ptrain.protocol.errors import P2PTrainError
 
 HISTORY_ROWS = 20
 LEVELS = ("debug", "info", "warning", "error")
 LOG_LINE = re.compile(r"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d{3}) (\w+) +(.*)", re.DOTALL)
-"""See `FORMAT` in `daemon/logs.py`."""
+"""See `FORMAT` in `daemon/reporting/logs.py`."""
 
 
 @click.command(
@@ -92,7 +92,7 @@ def _json(line: str) -> str:
 @pass_home
 def history(home: Home, swarm: str | None, as_csv: bool, json_file: str | None) -> None:
     """Show the training history of SWARM (default: the one joined last): loss, traffic, peers, lineage."""
-    from p2ptrain.daemon.history import read, read_turns
+    from p2ptrain.daemon.storage.history import read, read_turns
 
     folder = find_swarm(home, swarm)
     points, turns = read(folder.path), read_turns(folder.path)

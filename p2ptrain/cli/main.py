@@ -226,7 +226,7 @@ def cli(ctx: click.Context, home: str | None) -> None:
 def _daemon_state(home: str | None) -> str:
     from p2ptrain.cli.status import headline
     from p2ptrain.control.client import Client
-    from p2ptrain.daemon.home import find_home
+    from p2ptrain.daemon.storage.home import find_home
 
     try:
         return headline(Client(find_home(home).control).status())

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 from p2ptrain import __version__
 from p2ptrain.cli.credit import read_credit
 from p2ptrain.control.formatting import human_seconds, number, percent
-from p2ptrain.daemon.home import Home
-from p2ptrain.daemon.swarms import SwarmFolder
+from p2ptrain.daemon.storage.home import Home
+from p2ptrain.daemon.storage.swarms import SwarmFolder
 from p2ptrain.net.members.swarm_state import Profile
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import clean

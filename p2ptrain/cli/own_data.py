@@ -18,10 +18,10 @@ from p2ptrain.cli.options import with_steps
 from p2ptrain.cli.output import confirm, warn
 from p2ptrain.cli.plan import member_lines
 from p2ptrain.cli.progress import waiting
-from p2ptrain.daemon.config import Config
-from p2ptrain.daemon.home import Home
-from p2ptrain.daemon.swarms import OwnData, SwarmFolder, Swarms, new_seed
-from p2ptrain.daemon.trainer import local_settings
+from p2ptrain.daemon.storage.config import Config
+from p2ptrain.daemon.storage.home import Home
+from p2ptrain.daemon.storage.swarms import OwnData, SwarmFolder, Swarms, new_seed
+from p2ptrain.daemon.training.trainer import local_settings
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import SHARED, Manifest

@@ -1,4 +1,4 @@
-"""The founder's half of pairing: `publish --server`. The daemon does the calling, see `daemon/servers.py`."""
+"""The founder's half of pairing: `publish --server`. `daemon/public/servers.py` does the calling."""
 
 import re
 import shlex
@@ -8,10 +8,10 @@ from msgspec.structs import replace
 
 from p2ptrain.cli.output import say, warn
 from p2ptrain.cli.progress import poll, waiting
-from p2ptrain.daemon.config import PageSettings
-from p2ptrain.daemon.home import modules_of
-from p2ptrain.daemon.servers import SERVERS_MAX, Server, ServerList
-from p2ptrain.daemon.swarms import SwarmFolder
+from p2ptrain.daemon.public.servers import SERVERS_MAX, Server, ServerList
+from p2ptrain.daemon.storage.config import PageSettings
+from p2ptrain.daemon.storage.home import modules_of
+from p2ptrain.daemon.storage.swarms import SwarmFolder
 from p2ptrain.net.addresses import Address, ip_version, is_dialable, is_peer_port, plain_host
 from p2ptrain.net.members.invite_link import page_url
 from p2ptrain.net.members.server_pairing import DEFAULT_PORT, PairingCode

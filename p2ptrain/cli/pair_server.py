@@ -11,10 +11,10 @@ from p2ptrain.cli.background import DETACHED, START_TIMEOUT_S
 from p2ptrain.cli.context import connect, daemon_status
 from p2ptrain.cli.output import say
 from p2ptrain.cli.progress import poll, waiting
-from p2ptrain.daemon.config import Config
-from p2ptrain.daemon.home import Home
-from p2ptrain.daemon.reachability import given_addresses, is_public_address
-from p2ptrain.daemon.unpaired import WAITING, ServerOptions, save_unpaired, unpaired_options
+from p2ptrain.daemon.peers.reachability import given_addresses, is_public_address
+from p2ptrain.daemon.public.unpaired import WAITING, ServerOptions, save_unpaired, unpaired_options
+from p2ptrain.daemon.storage.config import Config
+from p2ptrain.daemon.storage.home import Home
 from p2ptrain.net.addresses import parse_address
 from p2ptrain.net.channel.server import listening_socket
 from p2ptrain.net.members.server_pairing import DEFAULT_PORT, PairingCode

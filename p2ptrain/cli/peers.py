@@ -8,7 +8,7 @@ from p2ptrain.cli.output import json_option, say, table, write_json
 from p2ptrain.control.api import PeerCommand
 from p2ptrain.control.formatting import human_bytes, human_seconds, number, percent, round_trip
 from p2ptrain.control.progress import perplexity, progress_of
-from p2ptrain.daemon.home import Home
+from p2ptrain.daemon.storage.home import Home
 from p2ptrain.protocol.errors import NotRunningError
 
 
@@ -96,7 +96,7 @@ def _apply(home: Home, command: PeerCommand) -> None:
     try:
         done = connect(home).peer(command)
     except NotRunningError:
-        from p2ptrain.daemon.peer_book import PeerBook, apply_peer_command
+        from p2ptrain.daemon.peers.peer_book import PeerBook, apply_peer_command
         from p2ptrain.net.trust.identity import Identity
 
         book, node = PeerBook(home.peers), Identity.load(home.identity).peer

@@ -3,9 +3,9 @@
 from p2ptrain.cli.output import warn
 from p2ptrain.control.formatting import human_bytes, human_seconds, lasting
 from p2ptrain.control.progress import rounded
-from p2ptrain.daemon import settings
-from p2ptrain.daemon.config import Config
-from p2ptrain.daemon.home import Home
+from p2ptrain.daemon.storage import settings
+from p2ptrain.daemon.storage.config import Config
+from p2ptrain.daemon.storage.home import Home
 from p2ptrain.planning import rounds
 from p2ptrain.planning.costs import UPLINK, Costs
 from p2ptrain.protocol.errors import ConfigError

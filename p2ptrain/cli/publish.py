@@ -19,13 +19,13 @@ from p2ptrain.cli.pair_home import (
     server_command,
     with_server_pages,
 )
-from p2ptrain.daemon.home import Home
-from p2ptrain.daemon.invites import Invites, entry_points
-from p2ptrain.daemon.owners import end_succession, ensure_succession
 from p2ptrain.daemon.page.summary_writer import PUBLIC_DATA_TASKS
-from p2ptrain.daemon.profile import set_profile
-from p2ptrain.daemon.servers import Server, ServerList
-from p2ptrain.daemon.swarms import SwarmFolder, own_identity
+from p2ptrain.daemon.peers.invites import Invites, entry_points
+from p2ptrain.daemon.public.owners import end_succession, ensure_succession
+from p2ptrain.daemon.public.profile import set_profile
+from p2ptrain.daemon.public.servers import Server, ServerList
+from p2ptrain.daemon.storage.home import Home
+from p2ptrain.daemon.storage.swarms import SwarmFolder, own_identity
 from p2ptrain.installation import source_url
 from p2ptrain.net.members.invite import Invite, decode_invite
 from p2ptrain.net.members.invite_link import check_base, link_of, valid_pages

@@ -23,7 +23,7 @@ from p2ptrain.cli.output import LINE_CHARS_MAX, json_option, print_result, say, 
 from p2ptrain.cli.predictions import write_predictions
 from p2ptrain.cli.progress import waiting
 from p2ptrain.control.formatting import lasting, number, percent
-from p2ptrain.daemon.home import Home
+from p2ptrain.daemon.storage.home import Home
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import TURN, clean
 from p2ptrain.trainer.data import folders
@@ -31,7 +31,7 @@ from p2ptrain.trainer.data.folders import parse_path
 from p2ptrain.trainer.process.messages import Setup
 
 if TYPE_CHECKING:
-    from p2ptrain.daemon.swarms import SwarmFolder
+    from p2ptrain.daemon.storage.swarms import SwarmFolder
     from p2ptrain.trainer.loop.result import LoopResult
     from p2ptrain.trainer.result import TrainedModel
 
@@ -205,7 +205,7 @@ def _loop_sampler(home: Home, folder: "SwarmFolder", setup: Setup) -> tuple[Samp
     with waiting("building the model"):
         net, tokenizer = loop_result.LoopResult(setup).rebuild()
     if layout.talks:
-        from p2ptrain.trainer.result import generate_text
+        from p2ptrain.trainer.sampling import generate_text
 
         return lambda prompt: generate_text(net, tokenizer, prompt), True
     from p2ptrain.tasks.pictures import classify_by_timm
@@ -231,7 +231,7 @@ def _split_swarm_and_prompt(home: Home, words: list[str]) -> tuple[str | None, s
 
     An id prefix needs at least eight characters, since words such as `a` and `be` are also valid prefixes.
     """
-    from p2ptrain.daemon.swarms import Swarms
+    from p2ptrain.daemon.storage.swarms import Swarms
 
     named = bool(words) and any(
         entry.is_called(words[0]) and (len(words[0]) >= SHORT_ID or entry.title.startswith(f"{words[0]} ("))
@@ -290,8 +290,8 @@ def personal_suffix(is_personal: bool) -> str:
 
 def _setup(home: Home, folder: "SwarmFolder", device: str) -> Setup:
     """Return the same setup that the swarm's trainer gets."""
-    from p2ptrain.daemon.config import load_config
-    from p2ptrain.daemon.trainer import trainer_setup
+    from p2ptrain.daemon.storage.config import load_config
+    from p2ptrain.daemon.training.trainer import trainer_setup
     from p2ptrain.trainer import swarm_files
 
     manifest = folder.manifest()

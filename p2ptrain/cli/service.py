@@ -6,8 +6,8 @@ from p2ptrain.cli.context import daemon_status, pass_home
 from p2ptrain.cli.output import Exit, json_option, print_result, say
 from p2ptrain.cli.progress import poll, waiting
 from p2ptrain.cli.start import stop as stop_daemon
-from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.service import ServiceManager, service_of
+from p2ptrain.daemon.storage.home import Home
 from p2ptrain.protocol.errors import P2PTrainError
 
 START_TIMEOUT_S = 30.0

@@ -166,7 +166,7 @@ def _format_summary(summary: SimSummary) -> str:
 @home_option
 def replay(journal: Path, trusted: tuple[str, ...], json_file: str | None) -> None:
     """Replay a daemon's JOURNAL and check that the node makes the same decisions."""
-    from p2ptrain.daemon.journal import replay as replay_journal
+    from p2ptrain.daemon.storage.journal import replay as replay_journal
 
     with waiting("replaying"):
         count, divergences = replay_journal(journal, trusted)

@@ -23,12 +23,12 @@ from p2ptrain.cli.progress import poll, waiting
 from p2ptrain.cli.status import require_terminal, show_top
 from p2ptrain.control.api import Status
 from p2ptrain.control.formatting import seconds_until
-from p2ptrain.daemon.home import Home
+from p2ptrain.daemon.storage.home import Home
 from p2ptrain.protocol.errors import NoAnswerError, P2PTrainError
 from p2ptrain.protocol.validation import Duration
 
 if TYPE_CHECKING:
-    from p2ptrain.daemon.swarms import SwarmFolder
+    from p2ptrain.daemon.storage.swarms import SwarmFolder
 
 STOP_TIMEOUT_S = 60.0
 PAUSE_HINT = "try 15m, 3h, until 22:00 or until resumed"

@@ -19,7 +19,7 @@ from p2ptrain.control.api import Contribution, DeviceView, Status
 from p2ptrain.control.client import Client
 from p2ptrain.control.formatting import clock, human_bytes, human_seconds
 from p2ptrain.control.recording import read_recording
-from p2ptrain.daemon.home import Home
+from p2ptrain.daemon.storage.home import Home
 from p2ptrain.protocol.errors import ConfigError, ControlError, writing
 from p2ptrain.protocol.types import clean, plural
 

@@ -27,11 +27,11 @@ from msgspec.inspect import (
 from p2ptrain.cli.context import allow_local_import
 from p2ptrain.cli.output import Exit, json_option, print_result, say, table, write_json
 from p2ptrain.cli.progress import waiting
+from p2ptrain.coordination.contract import Rules
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.messages import STRATEGY_KIND_FIRST
 from p2ptrain.strategies import installed, load
 from p2ptrain.strategies import names as built_in_names
-from p2ptrain.strategy.contract import Rules
 
 FIELDS = re.compile(r"((?:\w+, )*\w+): (.*)")
 BUILT_IN = "built in"

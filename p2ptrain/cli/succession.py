@@ -9,13 +9,13 @@ from p2ptrain.cli.context import find_swarm, notify_daemon, pass_home
 from p2ptrain.cli.options import DURATION, swarm_option, yes_option
 from p2ptrain.cli.output import confirm, json_option, print_result, say, table
 from p2ptrain.control.formatting import human_seconds
-from p2ptrain.daemon.home import Home
+from p2ptrain.daemon.storage.home import Home
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import PeerId, peer_text, short
 
 if TYPE_CHECKING:
-    from p2ptrain.daemon.swarms import SwarmFolder
+    from p2ptrain.daemon.storage.swarms import SwarmFolder
 
 ABSENCE_MIN_S, ABSENCE_MAX_S = 60, 7 * 86_400
 """A certificate may have only 10 days left when the founder leaves."""
@@ -60,7 +60,7 @@ def succession(
     The longest-serving members, called stewards, then admit and renew members. Owners can invite and revoke.
     All members keep the best weights.
     """
-    from p2ptrain.daemon import owners
+    from p2ptrain.daemon.public import owners
 
     folder, changes = find_swarm(home, name), _changes(**options)
     if on is False and changes:
@@ -100,8 +100,8 @@ def _changes(
 
 
 def _details(folder: "SwarmFolder") -> dict[str, Any]:
-    from p2ptrain.daemon.owners import describe_motion
-    from p2ptrain.daemon.weight_keeper import kept_copies
+    from p2ptrain.daemon.public.owners import describe_motion
+    from p2ptrain.daemon.public.weight_keeper import kept_copies
     from p2ptrain.net.trust.certificates import public_key_of, wall_clock
 
     tally, standby = folder.tally(), folder.standby()
@@ -162,7 +162,7 @@ def owner(home: Home, peer: str, name: str | None, undo: bool) -> None:
 
     An owner can invite, revoke and name other owners.
     """
-    from p2ptrain.daemon import owners
+    from p2ptrain.daemon.public import owners
     from p2ptrain.net.members.succession import Motion, VoteAction
 
     folder = find_swarm(home, name)
@@ -189,7 +189,7 @@ def owner(home: Home, peer: str, name: str | None, undo: bool) -> None:
 @pass_home
 def vote(home: Home, motion: str, name: str | None, yes: bool) -> None:
     """Agree to another owner's MOTION. `swarm succession` lists them."""
-    from p2ptrain.daemon.owners import cast_vote, describe_motion
+    from p2ptrain.daemon.public.owners import cast_vote, describe_motion
 
     folder = find_swarm(home, name)
     found = [one for one in folder.tally().pending if one.id == motion.lower()]

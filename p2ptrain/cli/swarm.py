@@ -52,7 +52,7 @@ from p2ptrain.cli.output import (
 )
 from p2ptrain.cli.succession import owner, succession, vote
 from p2ptrain.control.formatting import human_seconds
-from p2ptrain.daemon.home import Home, lock_home
+from p2ptrain.daemon.storage.home import Home, lock_home
 from p2ptrain.planning.costs import UPLINK
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import AUTO, SHARED, Manifest
@@ -60,7 +60,7 @@ from p2ptrain.protocol.types import clean, peer_text, short
 from p2ptrain.trainer.data.folders import HUB_PREFIX
 
 if TYPE_CHECKING:
-    from p2ptrain.daemon.swarms import SwarmFolder
+    from p2ptrain.daemon.storage.swarms import SwarmFolder
 
 
 GOAL_FIELDS = {"steps", "tokens", "target_loss"}
@@ -100,7 +100,7 @@ def swarm() -> None:
 def create(home: Home, /, task: str, name: str | None, **options: Any) -> None:
     """Create a swarm. This computer admits its members."""
     from p2ptrain.cli import own_data, plan
-    from p2ptrain.daemon.swarms import OwnData, own_identity
+    from p2ptrain.daemon.storage.swarms import OwnData, own_identity
     from p2ptrain.trainer.task import check_known, is_file_task
 
     identity, strategy = own_identity(home), options["strategy"] or "gossip"
@@ -176,7 +176,7 @@ def _planner(
 @pass_home
 def list_(home: Home, json_file: str | None) -> None:
     """List this computer's swarms."""
-    from p2ptrain.daemon.swarms import Swarms
+    from p2ptrain.daemon.storage.swarms import Swarms
 
     details = []
     for folder in Swarms(home.swarms).all():
@@ -290,8 +290,8 @@ def visible(home: Home, name: str | None, off: bool) -> None:
 
     This reveals the swarm's name and task. Otherwise only members can find each other.
     """
-    from p2ptrain.daemon.config import load_config
-    from p2ptrain.daemon.swarms import FOUNDER_HINT
+    from p2ptrain.daemon.storage.config import load_config
+    from p2ptrain.daemon.storage.swarms import FOUNDER_HINT
 
     folder = find_swarm(home, name)
     if folder.issuer() is None:
@@ -343,7 +343,7 @@ def revoke(home: Home, peer: str, name: str | None, undo: bool, yes: bool) -> No
 
     Members stop connecting to it, and its certificate is not renewed. On an owner's computer, this is a vote.
     """
-    from p2ptrain.daemon.owners import cast_vote, confirm_votes, is_owner
+    from p2ptrain.daemon.public.owners import cast_vote, confirm_votes, is_owner
     from p2ptrain.net.members.succession import Motion, VoteAction
 
     folder = find_swarm(home, name)

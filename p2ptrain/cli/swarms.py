@@ -13,9 +13,9 @@ from p2ptrain.cli.invite import reachability
 from p2ptrain.cli.list_sources import ListSources, locate
 from p2ptrain.cli.output import check_writable, json_option, say, table, warn, wrap, write_json
 from p2ptrain.cli.progress import waiting
-from p2ptrain.daemon.home import Home
-from p2ptrain.daemon.invites import entry_points
-from p2ptrain.daemon.swarms import Swarms, own_identity
+from p2ptrain.daemon.peers.invites import entry_points
+from p2ptrain.daemon.storage.home import Home
+from p2ptrain.daemon.storage.swarms import Swarms, own_identity
 from p2ptrain.net.members.invite import decode_invite
 from p2ptrain.net.members.invite_link import ID_CHARS, link_of, valid_pages
 from p2ptrain.net.members.swarm_list import ENTRIES_MAX, STALE_AFTER, ListedSwarm, merge, sighting, write_list

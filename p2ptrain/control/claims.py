@@ -1,7 +1,7 @@
 """What front ends say about the benefit of training together."""
 
+from p2ptrain.coordination.pacing import TogetherView
 from p2ptrain.node.lifecycle import NodeView
-from p2ptrain.strategy.pacing import TogetherView
 
 
 def times_as_fast(computers: int, speedup: float) -> str:

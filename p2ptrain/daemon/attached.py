@@ -17,9 +17,10 @@ from typing import BinaryIO
 
 import msgspec
 
-from p2ptrain.daemon.config import Config, load_config, without_training_rules
 from p2ptrain.daemon.daemon import Daemon, StartMode
-from p2ptrain.daemon.home import (
+from p2ptrain.daemon.reporting.logs import logging_to
+from p2ptrain.daemon.storage.config import Config, load_config, without_training_rules
+from p2ptrain.daemon.storage.home import (
     AlreadyRunningError,
     Home,
     find_home,
@@ -27,10 +28,9 @@ from p2ptrain.daemon.home import (
     modules_of,
     untrusted_module_error,
 )
-from p2ptrain.daemon.logs import logging_to
-from p2ptrain.daemon.script_news import ScriptNews
-from p2ptrain.daemon.swarms import SwarmFolder, Swarms, new_seed, own_identity
-from p2ptrain.daemon.trainer import QUIT_S, TrainerProcess
+from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms, new_seed, own_identity
+from p2ptrain.daemon.training.script_news import ScriptNews
+from p2ptrain.daemon.training.trainer import QUIT_S, TrainerProcess
 from p2ptrain.net.addresses import is_dialable
 from p2ptrain.net.event_loop import wait_for_event
 from p2ptrain.net.members.invite_link import read_invitation

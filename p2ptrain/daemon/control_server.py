@@ -22,13 +22,13 @@ from p2ptrain import __version__
 from p2ptrain.control import api
 from p2ptrain.control.formatting import clock
 from p2ptrain.control.routes import METRICS, ROUTES, WATCH, Route
-from p2ptrain.daemon.invites import Invites
-from p2ptrain.daemon.logs import logger
 from p2ptrain.daemon.page import SwarmPage
-from p2ptrain.daemon.peer_book import apply_peer_command
-from p2ptrain.daemon.recorder import WatchFeed
-from p2ptrain.daemon.settings import LiveSettings
-from p2ptrain.daemon.status import METRICS_TYPE, Components, StatusReporter, format_metrics
+from p2ptrain.daemon.peers.invites import Invites
+from p2ptrain.daemon.peers.peer_book import apply_peer_command
+from p2ptrain.daemon.reporting.logs import logger
+from p2ptrain.daemon.reporting.recorder import WatchFeed
+from p2ptrain.daemon.reporting.status import METRICS_TYPE, Components, StatusReporter, format_metrics
+from p2ptrain.daemon.storage.settings import LiveSettings
 from p2ptrain.net.event_loop import loop_time
 from p2ptrain.net.members.invite_link import link_of
 from p2ptrain.net.trust.certificates import wall_clock

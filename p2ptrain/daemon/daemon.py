@@ -13,31 +13,32 @@ from msgspec.structs import replace
 
 from p2ptrain import __version__
 from p2ptrain.control.api import PauseCommand
-from p2ptrain.daemon.config import Config, without_training_rules
+from p2ptrain.coordination.contract import weighs_layers
 from p2ptrain.daemon.control_server import ControlServer, DaemonCommands
-from p2ptrain.daemon.credit import CreditService
 from p2ptrain.daemon.driver import Driver
-from p2ptrain.daemon.highlights import Highlights
-from p2ptrain.daemon.history import History
-from p2ptrain.daemon.home import Home
-from p2ptrain.daemon.journal import Header, Journal
-from p2ptrain.daemon.logs import log_loop_error, logger
-from p2ptrain.daemon.network import SwarmNetwork
 from p2ptrain.daemon.page import SwarmPage
-from p2ptrain.daemon.peer_book import PeerBook
-from p2ptrain.daemon.progress import ProgressTracker
-from p2ptrain.daemon.reachability import given_addresses
-from p2ptrain.daemon.recorder import NoteLog, ProgressRecorder, TrainingMeter, WatchFeed
+from p2ptrain.daemon.peers.network import SwarmNetwork
+from p2ptrain.daemon.peers.peer_book import PeerBook
+from p2ptrain.daemon.peers.reachability import given_addresses
+from p2ptrain.daemon.peers.uplink import UplinkMeter
+from p2ptrain.daemon.public.credit import CreditService
+from p2ptrain.daemon.reporting.highlights import Highlights
+from p2ptrain.daemon.reporting.logs import log_loop_error, logger
+from p2ptrain.daemon.reporting.progress import ProgressTracker
+from p2ptrain.daemon.reporting.recorder import NoteLog, ProgressRecorder, TrainingMeter, WatchFeed
+from p2ptrain.daemon.reporting.status import Components, StatusReporter
 from p2ptrain.daemon.resources.enforcer import ResourceEnforcer, Sensors
 from p2ptrain.daemon.resources.sensors import SystemSensors
-from p2ptrain.daemon.roles import RoleManager
-from p2ptrain.daemon.settings import LiveSettings
-from p2ptrain.daemon.shards import ShardService
-from p2ptrain.daemon.shared_files import SharedFileFetcher
-from p2ptrain.daemon.status import Components, StatusReporter
-from p2ptrain.daemon.swarms import SwarmFolder, Swarms
-from p2ptrain.daemon.trainer import NoTrainer, TrainerProcess, trainer_setup
-from p2ptrain.daemon.uplink import UplinkMeter
+from p2ptrain.daemon.storage.config import Config, without_training_rules
+from p2ptrain.daemon.storage.history import History
+from p2ptrain.daemon.storage.home import Home
+from p2ptrain.daemon.storage.journal import Header, Journal
+from p2ptrain.daemon.storage.settings import LiveSettings
+from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms
+from p2ptrain.daemon.training.roles import RoleManager
+from p2ptrain.daemon.training.shards import ShardService
+from p2ptrain.daemon.training.shared_files import SharedFileFetcher
+from p2ptrain.daemon.training.trainer import NoTrainer, TrainerProcess, trainer_setup
 from p2ptrain.net.blobs.chunks import clear_parts
 from p2ptrain.net.channel.traffic import TransferRates
 from p2ptrain.net.event_loop import Background, loop_time
@@ -52,7 +53,6 @@ from p2ptrain.protocol.messages import Contact
 from p2ptrain.protocol.signed_envelope import MessageCodec, Sealer
 from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.strategies import node_setup
-from p2ptrain.strategy.contract import weighs_layers
 from p2ptrain.trainer.process.messages import Setup
 
 ANNOUNCE_S: Seconds = 1.0
@@ -196,7 +196,7 @@ class Daemon:
             self._network.opener,
             folder.blobs,
             self._network.contacts.remember,
-            self._notes.take,
+            self._notes.add,
         )
         self._driver.observers += self._journal.record, meter.record
         options = trainer_setup(self._manifest, self._config, folder)

@@ -8,15 +8,16 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
+from p2ptrain.compat import keep_moved_names
 from p2ptrain.control.formatting import human_seconds
-from p2ptrain.daemon.pipeline_stage import stage
-from p2ptrain.daemon.trainer import TrainerProcess
+from p2ptrain.daemon.training.blinder import Blinder
+from p2ptrain.daemon.training.pipeline_stage import stage
+from p2ptrain.daemon.training.trainer import TrainerProcess
 from p2ptrain.net.blobs.fetch import Liars, fetch_from_any
 from p2ptrain.net.blobs.pull import Puller
 from p2ptrain.net.blobs.server import PIECES
 from p2ptrain.net.event_loop import Background, loop_time
 from p2ptrain.net.transport import Transport
-from p2ptrain.net.trust.identity import Blinding
 from p2ptrain.node.node import Node
 from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.effects import (
@@ -45,47 +46,9 @@ from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.signed_envelope import VERSION, Opener, Sealer, version_of
 from p2ptrain.protocol.spot_check import SpotCheck, Vouch
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds, plural, short
-from p2ptrain.trainer.data.row_names import pack, unpack
-from p2ptrain.trainer.process.messages import ExportRowNames
-from p2ptrain.trainer.weights.blobs import FolderBlobs
 
 SILENT_S: Seconds = 300.0
 """A trainer that is silent this long has hung, or is slower than the user expects (guess)."""
-
-
-class Blinder:
-    """Blinds row names with this node's secret, one list at a time: two would share a core and a file."""
-
-    def __init__(self, folder: Path) -> None:
-        self._folder, self._blobs = folder, FolderBlobs(folder)
-        self._secret, self._lock = Blinding(), asyncio.Lock()
-
-    async def blind(self, effect: Blind, trainer: TrainerProcess, feed: Callable[[Input], None]) -> None:
-        """Blind the trainer's or a peer's row names, and feed the result to the node."""
-        try:
-            async with self._lock:
-                names = await self._names(effect, trainer)
-                blob, size_bytes = await asyncio.to_thread(self._write, names)
-        except P2PTrainError as error:
-            feed(inputs.LearnFailed(effect.tag, error.message))
-        except OSError as error:
-            feed(inputs.LearnFailed(effect.tag, f"row names could not be written: {error.strerror}"))
-        else:
-            feed(inputs.Published(effect.tag, blob, size_bytes))
-
-    async def _names(self, effect: Blind, trainer: TrainerProcess) -> list[bytes]:
-        if effect.names is not None:
-            with self._blobs.open(effect.names) as content:
-                return unpack(content)
-        file = self._folder / "own.names"
-        try:
-            await trainer.move(ExportRowNames(effect.tag, str(file)))
-            return unpack(file.read_bytes())
-        finally:
-            file.unlink(missing_ok=True)
-
-    def _write(self, names: list[bytes]) -> tuple[BlobId, int]:
-        return self._blobs.put(pack(list(self._secret.blind(names))))
 
 
 class Driver:
@@ -354,7 +317,9 @@ class Driver:
         self._background.start(self._blinder.blind(effect, self.trainer, self.feed))
 
     def _reduce(self, effect: Reduce) -> None:
-        from p2ptrain.daemon.ring_allreduce import reduce  # numpy would add a sixth to every daemon's start
+        from p2ptrain.daemon.training.ring_allreduce import (
+            reduce,
+        )  # numpy would add a sixth to every daemon's start
 
         self._background.start(reduce(effect, self.transport.streams, self.trainer, self._blobs, self.feed))
 
@@ -405,3 +370,6 @@ class Driver:
 def _ends_saving(event: Input) -> bool:
     failed = isinstance(event, inputs.LearnFailed) and event.tag == "checkpoint"
     return failed or isinstance(event, inputs.Saved | inputs.TrainerLost)
+
+
+keep_moved_names(__name__)

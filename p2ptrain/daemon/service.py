@@ -16,7 +16,7 @@ from xml.sax.saxutils import escape
 
 from msgspec import Struct
 
-from p2ptrain.daemon.home import VARIABLE, Home, usual_home
+from p2ptrain.daemon.storage.home import VARIABLE, Home, usual_home
 from p2ptrain.net.reach.client import LOCAL_NETWORK_HINT
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.trainer.data import folders

@@ -37,6 +37,7 @@ from p2ptrain.protocol.errors import (
     RefusedError,
     RemoteProtocolError,
 )
+from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.types import PeerId, Seconds, clean, short
 
@@ -242,6 +243,7 @@ class StreamReader:
         return data
 
 
+@former_names(take="receive")
 class StreamWriter:
     """Writes one stream. Finish it with `end` or `abort`.
 
@@ -306,7 +308,7 @@ class StreamWriter:
 
     # The remaining methods are for `Streams`, which sends the frames.
 
-    async def take(self, timeout_s: Seconds) -> bytes:
+    async def receive(self, timeout_s: Seconds) -> bytes:
         """Return the next frame, or no bytes on timeout."""
         if not self._queue and not self._final_frame:
             self._changed.clear()
@@ -409,7 +411,7 @@ class Streams:
         while not writer.is_over:
             if _is_gone(request) or self._refused(writer.reader):
                 raise ConnectionError("the reader is gone")
-            frame = await writer.take(POLL_S)
+            frame = await writer.receive(POLL_S)
             if frame:
                 quiet_s = 0.0
                 await self._write(response, frame, writer)

@@ -23,7 +23,8 @@ from pathlib import Path
 import aiohttp
 from aiohttp import web
 
-from p2ptrain.net.addresses import Address, AddressBook, AddressFilter, ConnectionPath, is_dialable
+from p2ptrain.net.address_book import AddressBook
+from p2ptrain.net.addresses import Address, AddressFilter, is_dialable
 from p2ptrain.net.blobs.server import BlobServer, ChunkLists
 from p2ptrain.net.channel.link import (
     CLOSE_S,
@@ -51,6 +52,7 @@ from p2ptrain.net.reach.hole_punching import (
 )
 from p2ptrain.net.relay import Rendezvous
 from p2ptrain.net.relay.server import RelayLimits
+from p2ptrain.net.routes import ConnectionPath
 from p2ptrain.net.speed_test import SpeedTestServer
 from p2ptrain.net.streams import Streams
 from p2ptrain.net.trust import tls
@@ -417,7 +419,7 @@ class Transport:
         running = self._pool.begin(link, instead=instead)
         if link.is_relayed:
             asyncio.get_running_loop().call_later(FIRST_UPGRADE_S, self._upgrades.try_now)
-        for frame in self._pending.take(peer):
+        for frame in self._pending.pop(peer):
             self.send(peer, frame)
         if self._leaving:
             link.close("this computer is leaving", CloseCode.LEAVING)

@@ -10,14 +10,14 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from p2ptrain.coordination.claims import claim_limit
+from p2ptrain.coordination.contract import Context, Event, Learned, tested_on
+from p2ptrain.coordination.download_queue import OfferBackoff
 from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Finish, Halt, Note, SetTimer, Split, Tell
 from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, LearnFailed, TimerFired, TrainerReady
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import Offer, Report
 from p2ptrain.protocol.types import PeerId, Seconds, short
-from p2ptrain.strategy.contract import Context, Event, Learned, tested_on
-from p2ptrain.strategy.download_queue import OfferBackoff
-from p2ptrain.strategy.finalisation import claim_limit
 
 TAG = "node:target"
 MARK = b"\xc1stopping"
@@ -123,7 +123,7 @@ class EarlyStopping:
         waited = report.step - record.step
         patience = max(PATIENCE_STEPS, record.step / 2)
         if waited > patience / 4:  # a newcomer must wait as long as the older members do
-            reports = (entry.report for entry in ctx.ledger.entries())
+            reports = (entry.report for entry in ctx.reports.entries())
             steps = [one.message.step - waited for one in reports if ctx.is_working(one.sender)]
             patience = max(patience, median_low(steps or [0]) / 2)
         waited_s: Seconds = waited * pacing.gauges.step_s or math.inf  # pipeline steps are not timed
@@ -158,11 +158,11 @@ class EarlyStopping:
 
     def _fetch_claim(self, ctx: Context) -> list[Effect]:
         target = self._target
-        if target is None or ctx.ledger.best_rank[0] > target or not self._has_whole_offers:
+        if target is None or ctx.reports.best_rank[0] > target or not self._has_whole_offers:
             return []
         reached = [
             (signed.sender, offer)
-            for signed, offer in ctx.ledger.ranked(ctx.now, math.inf, ctx.me)
+            for signed, offer in ctx.reports.ranked(ctx.now, math.inf, ctx.me)
             if offer.loss <= target
             and ctx.trusts(signed.sender)
             and self._backoff.may_try(offer.blob, ctx.now)

@@ -7,8 +7,8 @@ from enum import StrEnum
 
 from msgspec import Struct
 
+from p2ptrain.coordination.pacing import TogetherView
 from p2ptrain.protocol.types import Seconds, plural
-from p2ptrain.strategy.pacing import TogetherView
 
 TEST_TAG = "node:test"
 TRAINER_STOPPED = "the trainer has stopped because this node has finished"

@@ -6,16 +6,17 @@ from typing import Any, cast
 
 from msgspec.structs import replace
 
+from p2ptrain.coordination.contract import Learned, Told
 from p2ptrain.node.lifecycle import TEST_TAG, NodeView, PeerView, State, Trigger, default_reason
 from p2ptrain.node.roles import OfferEvaluator
 from p2ptrain.node.runner import STRATEGY_TIMER, NodeSetup, StrategyRunner
 from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.effects import Effect, Evaluate, Halt, Note, Send, SetTimer, Sign, Split
+from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.messages import Contact, Leave, News, Report, Steps
 from p2ptrain.protocol.signed_envelope import Verified
 from p2ptrain.protocol.types import OWN, PeerId, Seconds, clean, peer_text, short
-from p2ptrain.strategy.contract import Learned, Told
 from p2ptrain.swarm import membership, report_gossip, step_count
 from p2ptrain.swarm.directory import SignedContact
 from p2ptrain.swarm.membership import Members
@@ -36,6 +37,7 @@ def schedule_checkpoint(took_s: Seconds = 0.0) -> SetTimer:
     return SetTimer(CHECKPOINT_TIMER, min(CHECKPOINT_MAX_S, max(CHECKPOINT_MIN_S, took_s / CHECKPOINT_SHARE)))
 
 
+@former_names(ledger="reports")
 class Node(StrategyRunner):
     """One member of one swarm."""
 
@@ -51,7 +53,7 @@ class Node(StrategyRunner):
         return ROUTES[type(event)](self, event)
 
     @property
-    def ledger(self) -> ReportStore:
+    def reports(self) -> ReportStore:
         """The newest known report of each member."""
         return self._reports
 

@@ -7,6 +7,12 @@ from typing import Literal
 from msgspec import Struct
 from msgspec.structs import replace
 
+from p2ptrain.coordination.claims import claim_limit
+from p2ptrain.coordination.contract import Context, Event
+from p2ptrain.coordination.download_queue import OfferBackoff
+from p2ptrain.coordination.gauges import Gauges
+from p2ptrain.coordination.pacing import DAY_S, SPEED_WINDOW_S, UNLIKE
+from p2ptrain.coordination.progress import Progress
 from p2ptrain.node.early_stopping import TOLERANCE
 from p2ptrain.protocol.effects import Adopt, Drop, Effect, Evaluate, Finish, Note, OptimizerState, SetTimer
 from p2ptrain.protocol.inputs import (
@@ -22,12 +28,6 @@ from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.types import OWN, PeerId, Seconds, short
-from p2ptrain.strategy.contract import Context, Event
-from p2ptrain.strategy.download_queue import OfferBackoff
-from p2ptrain.strategy.finalisation import claim_limit
-from p2ptrain.strategy.pacing import DAY_S, SPEED_WINDOW_S, UNLIKE
-from p2ptrain.strategy.progress import Progress
-from p2ptrain.strategy.speedup import Gauges
 
 WorkRole = Literal["trainer", "light", "evaluator", "keeper"]
 
@@ -73,7 +73,7 @@ BYTES_PER_DAY = 10**9
 
 def has_run_ended(ctx: Context) -> bool:
     """Return whether no peer is working, and one that can be reached has run out of steps or finished."""
-    peers = [entry.report.sender for entry in ctx.ledger.entries() if entry.report.sender != ctx.me]
+    peers = [entry.report.sender for entry in ctx.reports.entries() if entry.report.sender != ctx.me]
     return not any(map(ctx.is_working, peers)) and any(
         not ctx.still_trains(peer) and ctx.trusts(peer) and ctx.membership.reachable(peer, ctx.now)
         for peer in peers
@@ -179,7 +179,7 @@ class RoleChooser:
 
     def _measure(self, now: Seconds) -> None:
         ctx = self._ctx
-        working = [entry for entry in ctx.ledger.entries() if ctx.is_working(entry.report.sender)]
+        working = [entry for entry in ctx.reports.entries() if ctx.is_working(entry.report.sender)]
         if self.assignment.trains:
             began, steps = self._round
             self.step_s = ctx.pacing.gauges.step_s or max(0.0, now - began) / steps
@@ -227,7 +227,7 @@ class OfferEvaluator:
 
     def start(self, ctx: Context, ready: TrainerReady) -> list[Effect]:
         self._memory = ready.memory
-        self._own.take(ready)
+        self._own.update(ready)
         self._own.restore(ctx, None, 1.0)
         return [Evaluate(TAG, (OWN,))]
 
@@ -247,7 +247,7 @@ class OfferEvaluator:
         match event:
             case Evaluated() if event.tag == TAG:
                 self._own.measure(event)
-                return [*self._own.tell(), *self._next(ctx)]
+                return [*self._own.report(), *self._next(ctx)]
             case TimerFired(key=name) | LearnFailed(tag=name) if name == TAG:
                 return self._next(ctx)
             case _:
@@ -256,7 +256,7 @@ class OfferEvaluator:
     def _next(self, ctx: Context) -> list[Effect]:
         better = [
             (signed.sender, offer)
-            for signed, offer in ctx.ledger.ranked(ctx.now, math.inf, ctx.me)
+            for signed, offer in ctx.reports.ranked(ctx.now, math.inf, ctx.me)
             if offer.loss < self._own.loss
             and ctx.trusts(signed.sender)
             and self._backoff.may_try(offer.blob, ctx.now)
@@ -298,4 +298,4 @@ class OfferEvaluator:
         self._has_failed = False
         if own.keep.offer is None or loss < own.keep.offer.loss:
             own.keep.offer = replace(offer, loss=loss)
-        return [note, Adopt("checked", offer.blob, OptimizerState.RESET), *own.tell()]
+        return [note, Adopt("checked", offer.blob, OptimizerState.RESET), *own.report()]

@@ -7,6 +7,8 @@ from typing import Any, cast, get_args
 from msgspec import Struct
 from msgspec.structs import replace
 
+from p2ptrain.coordination.contract import Context, Event, Rules, Strategy, tested_on
+from p2ptrain.coordination.gauges import Transferred
 from p2ptrain.node.early_stopping import EarlyStopping
 from p2ptrain.node.lifecycle import TEST_TAG, TRAINER_STOPPED, State, TrainerLifetime, Trigger, next_state
 from p2ptrain.node.roles import RoleChooser
@@ -36,8 +38,6 @@ from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import Contact, Report
 from p2ptrain.protocol.spot_check import SpotCheck
 from p2ptrain.protocol.types import OWN, PeerId
-from p2ptrain.strategy.contract import Context, Event, Rules, Strategy, tested_on
-from p2ptrain.strategy.speedup import Transferred
 from p2ptrain.swarm.blob_index import TOO_LARGE, BlobIndex
 from p2ptrain.swarm.membership import Members, Membership
 from p2ptrain.swarm.report_gossip import ReportGossipConfig

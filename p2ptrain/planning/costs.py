@@ -2,11 +2,11 @@
 
 from math import ceil, inf, log2
 
+from p2ptrain.coordination.pacing import BURST, DAY_S
+from p2ptrain.coordination.progress import EARLY_SHARE, MEASURING_SHARE, QUICK_S
 from p2ptrain.planning import rounds
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import Seconds
-from p2ptrain.strategy.pacing import BURST, DAY_S
-from p2ptrain.strategy.progress import EARLY_SHARE, MEASURING_SHARE, QUICK_S
 
 UPLINK = 20e6 / 8
 """Bytes a second of the home line that a plan assumes."""

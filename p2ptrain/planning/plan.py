@@ -178,8 +178,8 @@ def _time_steps(trainer: Trainer, setup: Setup) -> Seconds:
         float(trainer.take_step())  # reading the loss waits for a GPU
 
     if trainer.decoder.layers:  # as its tuner begins
-        trainer.manner.bf16 |= (
-            setup.precision == "auto" and fastest_precision(trainer.manner.device) == "bf16"
+        trainer.compute_mode.bf16 |= (
+            setup.precision == "auto" and fastest_precision(trainer.compute_mode.device) == "bf16"
         )
     first_s = device.time_step(step)
     if first_s > TRIAL_S:  # tuning would take a minute

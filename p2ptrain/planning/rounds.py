@@ -1,7 +1,7 @@
 """When a plan prefers `diloco` to `gossip`, and what its cycles cost. Does not import torch."""
 
+from p2ptrain.coordination.rounds.schedule import CYCLE_S_PER_MEMBER
 from p2ptrain.protocol.types import Seconds
-from p2ptrain.strategy.rounds.schedule import CYCLE_S_PER_MEMBER
 
 DILOCO_BELOW_BITS = 2.0
 """With fewer bits of uplink per parameter and step, `gossip` exchanges too rarely to do as well."""

@@ -16,8 +16,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 from torch import Tensor
 
+from p2ptrain.coordination.claims import claim_limit
 from p2ptrain.protocol.errors import WeightsError
-from p2ptrain.strategy.finalisation import claim_limit
 from p2ptrain.trainer.loop.first_weights import stall_detector
 from p2ptrain.trainer.process.messages import FileRequest, Setup
 from p2ptrain.trainer.process.statements import REFUSED_MAX, Partner, Statement

@@ -23,7 +23,7 @@ from p2ptrain.trainer.loop import (
 )
 from p2ptrain.trainer.loop.vector import ScriptVector
 from p2ptrain.trainer.process.attach import START_FOUNDER, START_MINE, START_SEED, AttachRequest
-from p2ptrain.trainer.result import generate_text
+from p2ptrain.trainer.sampling import generate_text
 
 INVITE = "P2PTRAIN_INVITE"
 

@@ -14,18 +14,18 @@ from typing import Any
 from torch import Tensor
 
 from p2ptrain.control.client import Client
+from p2ptrain.coordination.progress import SNAPSHOT
 from p2ptrain.protocol import effects, types
 from p2ptrain.protocol.errors import ControlError, P2PTrainError, WeightsError
 from p2ptrain.protocol.inputs import Adopted, Evaluated, LearnFailed, Trained
 from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.types import OWN, Seconds
-from p2ptrain.strategy.progress import SNAPSHOT
 from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.loop import UserLoop, UserLoopTrainer, first_weights, logger, parts_of_loop, result
 from p2ptrain.trainer.process import messages
 from p2ptrain.trainer.process.attach import START_FOUNDER, AttachRequest, DaemonExited, DaemonProcess
 from p2ptrain.trainer.process.statements import Statement, SwarmNews
-from p2ptrain.trainer.result import sample_reply
+from p2ptrain.trainer.sampling import sample_reply
 from p2ptrain.trainer.shared.weights import IMMEDIATE, SharedWeights
 from p2ptrain.trainer.training.learning_rate import RATE_POWER, LoopGain
 from p2ptrain.trainer.weights import packing
@@ -305,7 +305,9 @@ class Link:
             return
         seconds, self._steps_left, self._since = time.monotonic() - self._since, 0, 0.0
         self.send(
-            Trained(self.trainer.step, self.trainer.samples, float("nan"), seconds, self.gain.signal.take())
+            Trained(
+                self.trainer.step, self.trainer.samples, float("nan"), seconds, self.gain.signal.pop_share()
+            )
         )
 
     def _send_result(self, written: Future[messages.Outcome | None]) -> None:

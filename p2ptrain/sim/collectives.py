@@ -10,11 +10,12 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import Any
 
+from p2ptrain.coordination.robust_mixing import bounded
 from p2ptrain.protocol.effects import Reduce, Stage
+from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.inputs import Input, Layer, Reduced, ReduceFailed, Staged, Trained
 from p2ptrain.protocol.types import PeerId, Ranges, Seconds
 from p2ptrain.sim.host import Environment, Host
-from p2ptrain.strategy.robust_mixing import bounded
 
 NUMBER_BYTES = 4
 
@@ -126,6 +127,7 @@ class SimRings:
         return sending_s + 2 * (len(part.effect.group) - 1) * faults.latency_s
 
 
+@former_names(take="on_trained")
 class StageHost:
     """A host in a pipeline. `pipeline` lists all stages in order, and is empty until all have joined."""
 
@@ -142,7 +144,7 @@ class StageHost:
     def is_active(self) -> bool:
         return not self.is_over and self.host.alive and self.host.boot == self.boot
 
-    def take(self, trained: Trained, seconds: Seconds) -> None:
+    def on_trained(self, trained: Trained, seconds: Seconds) -> None:
         """Record a step."""
         self.host.trainer.last = trained
         self.taken += 1
@@ -233,7 +235,7 @@ class SimPipelines:
         learner = pipeline[0].host.learner
         taken = learner.step_pipeline([(part.host.learner, part.effect) for part in pipeline])
         for part, trained, share in zip(pipeline, taken, shares, strict=True):
-            part.take(trained, share * part.host.step_s)
+            part.on_trained(trained, share * part.host.step_s)
         for one, other in pairwise(pipeline):
             for host in (one.host, other.host):
                 host.bytes_sent += learner.pipeline_bytes

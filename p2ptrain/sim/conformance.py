@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from p2ptrain.coordination.contract import Rules
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.effects import Checkpoint, Effect, Fetch, Publish, Send, Train
@@ -30,7 +31,6 @@ from p2ptrain.sim.scenario import Scenario, alone_score, build, run, time_limit
 from p2ptrain.sim.toy import ToyBlobs, ToyLearner, Vector
 from p2ptrain.sim.world import World
 from p2ptrain.strategies import load
-from p2ptrain.strategy.contract import Rules
 from p2ptrain.swarm.report_gossip import ReportGossipConfig
 
 STEPS = 300

@@ -77,9 +77,9 @@ def poisoned(values: Values, poison: Poison) -> bytes:
     """Return a poisoned piece. Noise replaces the values and has their size, so that no bound catches it."""
     factor, shift, noise = CHANGES[poison]
     if factor != factor:
-        return b"\xff" * len(rule.two_bits(values))
+        return b"\xff" * len(rule.encode(values))
     rms, signs = rule.norm(values) / max(1, len(values)) ** 0.5, 1 - 2 * (np.arange(len(values)) % 2)
     changed = factor * values + shift * rms * signs
     if noise:
         changed = rms * np.random.default_rng(zlib.crc32(values.data)).standard_normal(len(values))
-    return rule.two_bits(changed.astype(np.float32))
+    return rule.encode(changed.astype(np.float32))

@@ -13,6 +13,7 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
+from p2ptrain.coordination.contract import Rules, tested_on
 from p2ptrain.node.lifecycle import State
 from p2ptrain.node.node import NodeSetup
 from p2ptrain.protocol.effects import Note, Split
@@ -26,7 +27,6 @@ from p2ptrain.sim.toy import ToyBlobs, ToyLearner
 from p2ptrain.sim.trainer import Learner
 from p2ptrain.sim.world import MakeLearner, World
 from p2ptrain.strategies import node_setup
-from p2ptrain.strategy.contract import Rules, tested_on
 from p2ptrain.swarm.report_store import ReportStore, SignedReport, rank
 
 NEWS_AGE_S = 15.0
@@ -237,7 +237,7 @@ def time_limit(scenario: Scenario) -> Seconds:
 
 def best_known(world: World) -> SignedReport | None:
     """Return the best of the honest peers' own current reports."""
-    own = [host.node.ledger.of(host.peer) for host in world.honest]
+    own = [host.node.reports.of(host.peer) for host in world.honest]
     offering = [entry.report for entry in own if entry is not None and entry.report.message.offer]
     return min(offering, key=rank, default=None)
 
@@ -245,7 +245,7 @@ def best_known(world: World) -> SignedReport | None:
 def informed_share(world: World, known: SignedReport | None) -> float:
     """Return the fraction of live honest peers that are informed of this report."""
     living = world.honest
-    return fmean(is_informed(host.node.ledger, known) for host in living) if living and known else 0.0
+    return fmean(is_informed(host.node.reports, known) for host in living) if living and known else 0.0
 
 
 def is_informed(ledger: ReportStore, known: SignedReport) -> bool:

@@ -10,6 +10,7 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor
 
+from p2ptrain.coordination.contract import weighs_layers
 from p2ptrain.protocol.effects import Blind, Checkpoint, Drop, Effect, Evaluate, Halt, Publish, Split, Stage
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.inputs import Evaluated, Input, Layer, Published, Trained, TrainerReady
@@ -19,7 +20,6 @@ from p2ptrain.sim.faults import ALIE_DEVIATIONS, CHANGES, SEEN_MAX, Poison
 from p2ptrain.sim.liars import SimSharedWeights
 from p2ptrain.sim.trainer import Learner
 from p2ptrain.strategies import load, settings
-from p2ptrain.strategy.contract import weighs_layers
 from p2ptrain.trainer.data.row_names import are_names, pack, unpack
 from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.process.messages import PipelineSide, Setup, TrainerEffect
@@ -154,7 +154,7 @@ class TorchLearner:
 
     def accept(self, blob: BlobId, source: Learner) -> str:
         if isinstance(source, TorchLearner):
-            self.blobs.take(blob, source.blobs)
+            self.blobs.share_from(blob, source.blobs)
         try:
             self._engine.accept(blob)
         except WeightsError as error:

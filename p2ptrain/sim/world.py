@@ -14,6 +14,7 @@ from itertools import count
 from random import Random
 from typing import Any
 
+from p2ptrain.coordination.pacing import PER_DAY
 from p2ptrain.node.lifecycle import State
 from p2ptrain.node.node import NodeSetup
 from p2ptrain.protocol.effects import Dial, Fetch, Halt, Hangup, Pull, Reduce, Send, Stage, Throttle
@@ -27,7 +28,6 @@ from p2ptrain.sim.faults import RUBBISH_SHARE, Faults, poison_of
 from p2ptrain.sim.host import LOCAL_HANDLERS, Handlers, Host, Observer
 from p2ptrain.sim.trainer import Learner
 from p2ptrain.sim.transfers import HEARTBEAT_S, SimTransfers
-from p2ptrain.strategy.pacing import PER_DAY
 from p2ptrain.swarm.membership import Members
 
 NO_ANSWER_S = 1.0

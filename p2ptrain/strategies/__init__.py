@@ -11,18 +11,18 @@ import sys
 from collections.abc import Iterator
 from types import ModuleType
 
+from p2ptrain.coordination.contract import Rules, tested_on
 from p2ptrain.node.runner import NodeSetup
 from p2ptrain.protocol.effects import Split
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.manifest import Manifest, read_settings
 from p2ptrain.protocol.messages import Contact, Message
 from p2ptrain.protocol.types import PeerId
-from p2ptrain.strategy.contract import Rules, tested_on
 from p2ptrain.swarm.report_gossip import ReportGossipConfig
 
 ENTRY_POINTS = "p2ptrain.strategies"
 METHODS = ("start", "handle", "memory", "activity")
-"""The methods that `strategy/contract.py` requires."""
+"""The methods that `coordination/contract.py` requires."""
 
 QUIET = ("allreduce", "federated", "gossip", "layerwise", "parameter_server", "pipeline", "polytope")
 """Strategies that combine often and never wait for `Combined`, so the trainer can skip that reply."""

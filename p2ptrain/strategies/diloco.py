@@ -16,17 +16,18 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from p2ptrain.coordination import progress
+from p2ptrain.coordination.contract import Context, Event
+from p2ptrain.coordination.finalisation import Finalisation
+from p2ptrain.coordination.progress import Progress
+from p2ptrain.coordination.rounds.engine import Rounds, RoundsMemory
+from p2ptrain.coordination.rounds.gauges import LossWatch, RoundGauges
+from p2ptrain.coordination.rounds.messages import MESSAGES as MESSAGES
+from p2ptrain.coordination.rounds.messages import Record
+from p2ptrain.coordination.setting_types import PositiveInt
 from p2ptrain.protocol.effects import Adopt, Drop, Effect, Evaluate, Finish, OptimizerState, ReadShared
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published, Trained, TrainerReady
 from p2ptrain.protocol.types import OWN, Seconds
-from p2ptrain.strategy import progress
-from p2ptrain.strategy.contract import Context, Event
-from p2ptrain.strategy.finalisation import Finalisation, PositiveInt
-from p2ptrain.strategy.progress import Progress
-from p2ptrain.strategy.rounds.engine import Rounds, RoundsMemory
-from p2ptrain.strategy.rounds.gauges import LossWatch, RoundGauges
-from p2ptrain.strategy.rounds.messages import MESSAGES as MESSAGES
-from p2ptrain.strategy.rounds.messages import Record
 
 RATE_GAIN, MOMENTUM_MAX, MOMENTUM_SLOPE, HORIZONS = 0.55, 0.75, 1.1, 10
 """See `Config.outer` (measured on the scale model)."""
@@ -120,7 +121,7 @@ class Strategy:
         self._gauges = RoundGauges(rounds.member, ready, scales_batch=self._config.scale_batch)
         self._watch.first = memory.first_loss
         rounds.start(memory.rounds)
-        return [*rounds.handle(None), *self._own.look_if_due(ctx, REPORT_S), *self._go_on(ctx, rounds)]
+        return [*rounds.handle(None), *self._own.evaluate_if_due(ctx, REPORT_S), *self._go_on(ctx, rounds)]
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
         rounds, own = self._rounds, self._own
@@ -138,7 +139,7 @@ class Strategy:
             case Evaluated() if event.tag == self._tag:
                 self._has_failed = not own.measure(event)
                 if not self._has_failed:
-                    effects += ([] if rounds.member.has_borrowed_slot else own.propose()) or own.tell()
+                    effects += ([] if rounds.member.has_borrowed_slot else own.propose()) or own.report()
             case Published(tag=progress.TAG) | LearnFailed(tag=progress.TAG):
                 before = own.keep.offer
                 effects += own.on_kept(event)
@@ -168,7 +169,7 @@ class Strategy:
     def _on_trained(self, ctx: Context, rounds: Rounds, event: Trained) -> list[Effect]:
         own, steps = self._own, event.step - self._own.step
         self._is_training = False
-        own.take(event)
+        own.update(event)
         self._gauges.on_trained(event, rounds.record)
         if steps <= 0 or self._phase is not Phase.TRAINING:
             return []
@@ -192,7 +193,7 @@ class Strategy:
 
     def _look(self, rounds: Rounds, tag: str) -> list[Effect]:
         rounds.member.has_borrowed_slot, self._tag = False, tag
-        return self._own.look(tag)
+        return self._own.evaluate(tag)
 
     def _on_applied(self, record: Record) -> None:
         self._gauges.on_applied(record)
@@ -205,7 +206,7 @@ class Strategy:
             return [] if self._is_training or rounds.is_catching_up else [self._train(ctx, rounds.record)]
         if self._is_training:
             return []
-        effects = own.tell() if self._done_at == math.inf else []
+        effects = own.report() if self._done_at == math.inf else []
         self._done_at = min(self._done_at, ctx.now)
         if not rounds.is_alone:
             self._done_at = ctx.now

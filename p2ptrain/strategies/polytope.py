@@ -20,6 +20,12 @@ from typing import Annotated
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from p2ptrain.coordination import progress
+from p2ptrain.coordination.base_strategy import RESULT_CHOSEN, STEPS_DONE, BaseStrategy
+from p2ptrain.coordination.bookkeeping import RequestTags, copy_to, finite_or_inf, remember
+from p2ptrain.coordination.contract import Context, Event, Told
+from p2ptrain.coordination.deadlines import FailureDetector
+from p2ptrain.coordination.setting_types import NonNegative, Positive, PositiveInt, Share
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import (
     Adopt,
@@ -34,19 +40,6 @@ from p2ptrain.protocol.effects import (
 )
 from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Number, Offer, PeerName
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ref, Seconds, Slot, short
-from p2ptrain.strategy import progress
-from p2ptrain.strategy.bookkeeping import RequestTags, copy_to, finite_or_inf, remember
-from p2ptrain.strategy.contract import Context, Event, Told
-from p2ptrain.strategy.deadlines import FailureDetector
-from p2ptrain.strategy.finalisation import (
-    RESULT_CHOSEN,
-    STEPS_DONE,
-    BaseStrategy,
-    NonNegative,
-    Positive,
-    PositiveInt,
-    Share,
-)
 from p2ptrain.swarm import report_gossip
 
 STANDARD_ERRORS = 0.5
@@ -246,7 +239,7 @@ class Strategy(BaseStrategy[Phase]):
             return self._settle(ctx, event)
         match event:
             case inputs.Trained() if self._phase is Phase.RUN:
-                self._own.take(event)
+                self._own.update(event)
                 return self._next_round(ctx)
             case inputs.Evaluated(tag="own") if self._phase is Phase.RUN:
                 is_common = self._config.ladder is LineSearch.LINE
@@ -287,7 +280,7 @@ class Strategy(BaseStrategy[Phase]):
             return self._end_training()
         round_s, self._round_began = ctx.now - self._round_began, ctx.now
         self._may_visit = True
-        effects = self._own.look_if_due(ctx, self._config.report_s)
+        effects = self._own.evaluate_if_due(ctx, self._config.report_s)
         effects += self._visit_next(ctx)
         if self._detector.is_silent(ctx.now, self._config.silence, round_s) and self._own.step:
             effects += self._begin_chain(ctx)
@@ -301,7 +294,7 @@ class Strategy(BaseStrategy[Phase]):
         if not (is_new and ctx.trusts(sender) and chain.count <= chain.hop + 1):
             return []
         remember(self._seen, name, chain.hop, SEEN_MAX)
-        self._detector.hear(ctx.now)
+        self._detector.record(ctx.now)
         visit = Visit(chain, sender, LinePoints(self._config.ladder, self._config.gain))
         if len(self._held) == self._config.held:  # a flooding sender displaces its own chains first
             self._held.remove(next((held for held in self._held if held.sender == sender), self._held[0]))

@@ -21,24 +21,17 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
+from p2ptrain.coordination import progress
+from p2ptrain.coordination.base_strategy import RESULT_CHOSEN, STEPS_DONE, BaseStrategy
+from p2ptrain.coordination.bookkeeping import RequestTags
+from p2ptrain.coordination.claims import claim_limit
+from p2ptrain.coordination.contract import Context, Event, Learned
+from p2ptrain.coordination.download_queue import OfferBackoff
+from p2ptrain.coordination.setting_types import NonNegative, Positive, PositiveInt, Share
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Adopt, Combine, Effect, Evaluate, Fresh, Note, OptimizerState, SetTimer
 from p2ptrain.protocol.messages import Message, Offer
 from p2ptrain.protocol.types import OWN, Ref, Slot, peer_text, short
-from p2ptrain.strategy import progress
-from p2ptrain.strategy.bookkeeping import RequestTags
-from p2ptrain.strategy.contract import Context, Event, Learned
-from p2ptrain.strategy.download_queue import OfferBackoff
-from p2ptrain.strategy.finalisation import (
-    RESULT_CHOSEN,
-    STEPS_DONE,
-    BaseStrategy,
-    NonNegative,
-    Positive,
-    PositiveInt,
-    Share,
-    claim_limit,
-)
 from p2ptrain.swarm.report_store import SignedReport
 
 MESSAGES: tuple[type[Message], ...] = ()
@@ -165,7 +158,7 @@ class Strategy(BaseStrategy[Phase]):
             case inputs.TimerFired(key="compare"):
                 return [*self._compare(ctx), SetTimer("compare", self._config.compare_s)]
             case inputs.Trained():
-                self._own.take(event)
+                self._own.update(event)
                 self._trains = False
                 return self._measure()
             case inputs.Adopted() | inputs.LearnFailed(tag="adopt" | "fresh"):
@@ -174,7 +167,7 @@ class Strategy(BaseStrategy[Phase]):
                 return self._on_own_loss(ctx, event)
             case inputs.Published(tag=progress.TAG):
                 is_kept = self._own.keep.on_written(event) is not None
-                return [*self._own.tell(), *self._settle_if_done(ctx)] if is_kept else []
+                return [*self._own.report(), *self._settle_if_done(ctx)] if is_kept else []
             case inputs.LearnFailed(tag=progress.TAG):
                 self._own.keep.on_written(event)
                 return self._settle_if_done(ctx)
@@ -206,7 +199,7 @@ class Strategy(BaseStrategy[Phase]):
         self._diverged = 0
         write = self._own.keep.propose(self._own.loss, self._own.lr_scale)
         if not write:
-            reported = [*self._own.tell(), *self._compare_at_once(ctx)]
+            reported = [*self._own.report(), *self._compare_at_once(ctx)]
             return [*reported, *self._train(ctx), *self._settle_if_done(ctx)]
         return [*write, *self._compare_at_once(ctx), *self._train(ctx)]
 
@@ -267,7 +260,7 @@ class Strategy(BaseStrategy[Phase]):
         own, oldest, me = self._own.loss, ctx.now - self._config.fresh_s, ctx.me
         losses = [
             entry.report.message.loss
-            for entry in ctx.ledger.entries()
+            for entry in ctx.reports.entries()
             if entry.seen >= oldest and entry.report.sender != me
         ]
         better = sum([loss < own for loss in losses])
@@ -277,7 +270,7 @@ class Strategy(BaseStrategy[Phase]):
         """Return the credible offers of other peers, best first."""
         return [
             (signed, offer)
-            for signed, offer in ctx.ledger.ranked(ctx.now, self._config.fresh_s, ctx.me)
+            for signed, offer in ctx.reports.ranked(ctx.now, self._config.fresh_s, ctx.me)
             if ctx.trusts(signed.sender) and self._backoff.may_try(offer.blob, ctx.now)
         ]
 

@@ -32,7 +32,7 @@ from p2ptrain.tasks.own_files import PretrainedConfig, hub, listed, notify
 from p2ptrain.tasks.own_files.account import Account
 from p2ptrain.tasks.own_files.picture_folders import LAYOUT_HINT, ImageIndex, find
 from p2ptrain.tasks.shared_data import hub_files, tensors
-from p2ptrain.trainer import activity, losses, result, swarm_files
+from p2ptrain.trainer import activity, export_files, losses, swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.libraries import check_installed, require
 from p2ptrain.trainer.process.messages import LabelledImage
@@ -359,8 +359,8 @@ def _format_predictions(probabilities: Tensor, names: list[str]) -> str:
 
 
 def export(net: Any, cfg: Config, form: str, folder: Path) -> str:
-    result.check_form(form, *["timm"] * bool(cfg.model))
-    result.write_weights(net.state_dict(), folder)
+    export_files.check_form(form, *["timm"] * bool(cfg.model))
+    export_files.write_weights(net.state_dict(), folder)
     schema, shape = _schema(cfg.schema), [3, cfg.size, cfg.size]
     image_format = msgspec.to_builtins(schema) | {
         "input_size": shape,
@@ -368,10 +368,10 @@ def export(net: Any, cfg: Config, form: str, folder: Path) -> str:
         "crop_mode": "center",
     }
     if not cfg.model:
-        result.write_json(image_format | {"label_names": cfg.names}, folder / "config.json")
+        export_files.write_json(image_format | {"label_names": cfg.names}, folder / "config.json")
         return f"`config.json` lists the classes and the image format. The model:\n\n```\n{net}\n```"
     net.pretrained_cfg |= image_format | {"test_input_size": shape, "test_crop_pct": schema.crop_pct}
-    result.write_timm_config(net, folder, cfg.names)
+    export_files.write_timm_config(net, folder, cfg.names)
     return "`label_names` in `config.json` lists the classes."
 
 

@@ -36,7 +36,7 @@ from p2ptrain.tasks.own_files.parsed import ParsedCache
 from p2ptrain.tasks.own_files.table import ColumnSpec, ParsedColumn, TableSchema, column_key
 from p2ptrain.tasks.own_files.table_data import OwnTable
 from p2ptrain.tasks.shared_data import hub_files, tensors
-from p2ptrain.trainer import losses, result, swarm_files
+from p2ptrain.trainer import export_files, losses, swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.device import keep_freed_memory
 from p2ptrain.trainer.shards.stream import Rows
@@ -347,10 +347,10 @@ def predict(net: nn.Module, cfg: Config, source: Path) -> Iterator[list[Any]]:
 
 
 def export(net: nn.Module, cfg: Config, form: str, folder: Path) -> str:
-    result.check_form(form)
-    result.write_weights(net.state_dict(), folder)
-    result.write_json(_schema(cfg), folder / "columns.json")
-    result.write_json((cfg.dialect, cfg.spelling), folder / "reader.json")
+    export_files.check_form(form)
+    export_files.write_weights(net.state_dict(), folder)
+    export_files.write_json(_schema(cfg), folder / "columns.json")
+    export_files.write_json((cfg.dialect, cfg.spelling), folder / "reader.json")
     predict_script.write(folder)
     return "`python predict.py TABLE` predicts each row; `columns.json` describes the encoding."
 

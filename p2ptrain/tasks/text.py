@@ -36,7 +36,7 @@ from p2ptrain.tasks.texts.config import Config as Config
 from p2ptrain.tasks.texts.examples import Example
 from p2ptrain.tasks.texts.records import Conversation
 from p2ptrain.tasks.texts.template import as_document
-from p2ptrain.trainer import losses, result, swarm_files
+from p2ptrain.trainer import export_files, losses, sampling, sentences, swarm_files
 from p2ptrain.trainer.layers import ModelProxy
 from p2ptrain.trainer.libraries import check_installed
 from p2ptrain.trainer.task import Task
@@ -148,19 +148,19 @@ def _next_token(net: Any, inputs: Tensor, targets: Tensor) -> tuple[Tensor, Tens
 
 
 def sample(net: nn.Module, cfg: Config, prompt: str) -> str:
-    """Continue a text, or reply in a conversation; see `result.generate_text`."""
+    """Continue a text, or reply in a conversation; see `sampling.generate_text`."""
     if cfg.form == "completion" and prompt.startswith(TURN):  # it was trained on single prompts
         prompt = prompt[prompt.rindex(TURN) :]
     if cfg.model:
-        return result.generate_text(net, vocabulary.for_transformers(cfg), prompt)
+        return sampling.generate_text(net, vocabulary.for_transformers(cfg), prompt)
     tokenizer, asked = vocabulary.text_encoder(cfg).tokenizer, prompt.replace(TURN, "") or "\n"
     if cfg.form == "conversation" and prompt:
-        asked, prompt = as_document(Conversation(result.messages_of(prompt)), asks=True), TURN
+        asked, prompt = as_document(Conversation(sampling.messages_of(prompt)), asks=True), TURN
     tokens, device = tokenizer.encode(asked).ids, next(net.parameters()).device
     given = len(tokens)
-    while len(tokens) < given + result.NEW_TOKENS and (len(tokens) < given + 2 or tokens[-1]):
-        best = net(torch.tensor([tokens[-cfg.context :]], device=device))[0, -1].cpu().topk(result.TOP_K)
-        tokens.append(int(best.indices[(best.values / result.TEMPERATURE).softmax(0).multinomial(1)]))
+    while len(tokens) < given + sampling.NEW_TOKENS and (len(tokens) < given + 2 or tokens[-1]):
+        best = net(torch.tensor([tokens[-cfg.context :]], device=device))[0, -1].cpu().topk(sampling.TOP_K)
+        tokens.append(int(best.indices[(best.values / sampling.TEMPERATURE).softmax(0).multinomial(1)]))
     return ("" if prompt.startswith(TURN) else prompt) + str(tokenizer.decode(tokens[given:]))
 
 
@@ -170,22 +170,22 @@ def text(cfg: Config) -> str:
     if cfg.data == SHARED:
         return b"\n".join(reader.held_out(cfg)).decode(errors="ignore")
     windows, tokenizer = data(cfg, "train"), vocabulary.text_encoder(cfg).tokenizer
-    count = min(len(windows), result.TEXT_CHARS_MAX // (BYTES_PER_TOKEN * cfg.context))
+    count = min(len(windows), sentences.TEXT_CHARS_MAX // (BYTES_PER_TOKEN * cfg.context))
     return "\n".join(tokenizer.decode(windows[index].tolist()) for index in range(count))
 
 
 def export(net: nn.Module, cfg: Config, form: str, folder: Path) -> str:
-    result.check_form(form, "transformers", "gguf", *["peft", "gguf-adapter"] * bool(cfg.lora))
+    export_files.check_form(form, "transformers", "gguf", *["peft", "gguf-adapter"] * bool(cfg.lora))
     if form.startswith("gguf"):
         return _export_gguf(net, cfg, folder, keeps_adapters=form != "gguf")
     if isinstance(net, Llama):
-        result.write_weights(
+        export_files.write_weights(
             dict(net.named_parameters()) if form == "transformers" else net.state_dict(), folder
         )
-        result.write_json(net.transformers_config(), folder / "config.json")
+        export_files.write_json(net.transformers_config(), folder / "config.json")
     else:
         generation: Any = net.generation_config
-        generation.eos_token_id = result.stop_tokens(net, vocabulary.text_encoder(cfg).end)
+        generation.eos_token_id = sampling.stop_tokens(net, vocabulary.text_encoder(cfg).end)
         pretrained.export(net, cfg, form, folder)
         generation.save_pretrained(folder)
     shutil.copyfile(vocabulary.tokenizer_file(cfg), folder / "tokenizer.json")
@@ -193,7 +193,7 @@ def export(net: nn.Module, cfg: Config, form: str, folder: Path) -> str:
         "tokenizer_class": "PreTrainedTokenizerFast",
         "model_input_names": ["input_ids", "attention_mask"],
     }
-    result.write_json(usual | vocabulary.settings(cfg), folder / "tokenizer_config.json")
+    export_files.write_json(usual | vocabulary.settings(cfg), folder / "tokenizer_config.json")
     return ""
 
 

@@ -16,7 +16,7 @@ from p2ptrain.protocol.limits import GIB, MIB
 from p2ptrain.trainer.process.hardware import CHOICES, torch_names
 from p2ptrain.trainer.process.messages import DeviceInfo
 from p2ptrain.trainer.task import first_line
-from p2ptrain.trainer.training.micro_batches import is_out_of_memory
+from p2ptrain.trainer.training.memory import is_out_of_memory
 from p2ptrain.trainer.training.precision import map_tensors, tensors_in
 
 DOCTOR = "run `p2ptrain doctor` for help"

@@ -17,6 +17,7 @@ from torch import Tensor
 from p2ptrain.protocol import effects, inputs, limits
 from p2ptrain.protocol.effects import OptimizerState
 from p2ptrain.protocol.errors import P2PTrainError, WeightsError
+from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.manifest import AUTO
 from p2ptrain.protocol.spot_check import SpotCheck
 from p2ptrain.protocol.types import OWN, SNAPSHOT, BlobId, Ref, Seconds, Slot
@@ -70,6 +71,7 @@ class TrainRun:
     seconds: Seconds = 0.0
 
 
+@former_names(manner="compute_mode")
 class Engine:
     """One node's model and all the weights its strategy refers to.
 
@@ -225,9 +227,9 @@ class Engine:
         return self._trainer.step
 
     @property
-    def manner(self) -> str:
+    def compute_mode(self) -> str:
         """A suffix such as ", in bf16" for the device's description."""
-        return str(self._trainer.manner) if isinstance(self._trainer, Trainer) else ""
+        return str(self._trainer.compute_mode) if isinstance(self._trainer, Trainer) else ""
 
     def _dry_run(self, act: Callable[[], None]) -> None:
         """Run trial steps, then restore the training state."""
@@ -350,7 +352,7 @@ class Engine:
         if self._columns is not None:
             with self._randomness.borrowed():
                 self._columns.refresh()
-        signal = self._trainer.signal.take() if isinstance(self._trainer, Trainer) else None
+        signal = self._trainer.signal.pop_share() if isinstance(self._trainer, Trainer) else None
         mixing_s, self._mixing_s = self._mixing_s, 0.0
         return inputs.Trained(self._trainer.step, self._trainer.samples, loss, run.seconds, signal, mixing_s)
 

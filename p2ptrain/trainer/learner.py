@@ -12,11 +12,12 @@ from p2ptrain.trainer import device
 from p2ptrain.trainer.activity import doing
 from p2ptrain.trainer.data.loader import Selection, Splits, load, split, summary
 from p2ptrain.trainer.process.messages import SampleReply, Setup
-from p2ptrain.trainer.result import gallery_reply, sample, whole_sentence
+from p2ptrain.trainer.sampling import gallery_reply, sample
 from p2ptrain.trainer.seeds import Randomness
+from p2ptrain.trainer.sentences import whole_sentence
 from p2ptrain.trainer.task import find, user_code
 from p2ptrain.trainer.training.data_parallel import HelperProcesses
-from p2ptrain.trainer.training.micro_batches import limit_gpu_memory
+from p2ptrain.trainer.training.memory import limit_gpu_memory
 from p2ptrain.trainer.training.optimizer import Number, TrainingState
 from p2ptrain.trainer.training.step_rules import Guidance
 from p2ptrain.trainer.training.trainer import Trainer
@@ -117,7 +118,7 @@ def parts_of_task(setup: Setup, kind: type[Trainer] = Trainer) -> LearnerParts:
         trainer = kind(task, cfg, setup, primary, randomness, splits.training, notices.append)
         with doing("trying the model on two examples"), trainer.whole_model():
             probe = splits.validation.take(slice(2))
-            evaluator = Evaluator(trainer.net, task, cfg, probe, trainer.manner, trainer.evaluated_max)
+            evaluator = Evaluator(trainer.net, task, cfg, probe, trainer.compute_mode, trainer.evaluated_max)
         if columns is not None:
             columns.bind(trainer.net)
     if splits.training.balance is not None:

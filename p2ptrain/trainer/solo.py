@@ -29,7 +29,7 @@ from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.result import TrainedModel
 from p2ptrain.trainer.seeds import Randomness
 from p2ptrain.trainer.task import find, user_code
-from p2ptrain.trainer.training.micro_batches import free_bytes
+from p2ptrain.trainer.training.memory import free_bytes
 from p2ptrain.trainer.training.trainer import Trainer
 from p2ptrain.trainer.weights import packing
 from p2ptrain.trainer.weights.blobs import MemoryBlobs

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.cli.cost_model import BUSY_ENOUGH, STEPS_MAX, Advice, AdviceInputs, Fit, SwarmSpec, advise
+from p2ptrain.planning.cost_model import BUSY_ENOUGH, STEPS_MAX, Advice, AdviceInputs, Fit, SwarmSpec, advise
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.strategies import load, settings
 from tests.daemon.helpers import p2ptrain

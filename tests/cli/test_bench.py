@@ -12,8 +12,8 @@ from p2ptrain.cli.bench.plain_loop import LoopProfile, LoopTurn, PlainLoop
 from p2ptrain.cli.bench.training import MODELS, TASK, DaemonTurn, Workload, read_turns, summarise
 from p2ptrain.cli.local_swarm import LocalDaemon
 from p2ptrain.cli.options import parse_settings
-from p2ptrain.daemon.journal import Header, Journal, events
-from p2ptrain.daemon.swarms import Swarms
+from p2ptrain.daemon.storage.journal import Header, Journal, events
+from p2ptrain.daemon.storage.swarms import Swarms
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.messages import Contact

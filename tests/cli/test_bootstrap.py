@@ -6,8 +6,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from p2ptrain.daemon.invites import entry_points
-from p2ptrain.daemon.swarms import SwarmFolder
+from p2ptrain.daemon.peers.invites import entry_points
+from p2ptrain.daemon.storage.swarms import SwarmFolder
 from p2ptrain.net.members.invite import EntryPoint, decode_invite
 from p2ptrain.net.trust.certificates import Role, wall_clock
 from p2ptrain.net.trust.identity import Identity

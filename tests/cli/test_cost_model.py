@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.cli.cost_model import (
+from p2ptrain.planning.cost_model import (
     RoundCost,
     SwarmSpec,
     federated,

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from p2ptrain.daemon.backup import SWARM_FILES
+from p2ptrain.daemon.storage.backup import SWARM_FILES
 from tests.daemon.conftest import MakeHome
 from tests.daemon.helpers import Home
 

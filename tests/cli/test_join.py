@@ -11,17 +11,17 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
+from benchmarks.daemons.first_contribution import measure
 from p2ptrain import strategies
 from p2ptrain.cli.join import confirm_membership, prompt_for_invite, save_membership
-from p2ptrain.daemon.home import find_home
-from p2ptrain.daemon.swarms import Swarms
+from p2ptrain.daemon.storage.home import find_home
+from p2ptrain.daemon.storage.swarms import Swarms
 from p2ptrain.net.members.admission import Welcome
 from p2ptrain.net.members.invite import EntryPoint, create_invite, decode_invite
 from p2ptrain.net.members.invite_link import encode_entry_points, make_link, page_url
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import peer_from_text
-from tests.cli.first_contribution import measure
 from tests.daemon.conftest import MakeHome, homes_in
 from tests.daemon.helpers import PACED, Home, Outcome
 from tests.net.nat_lab import needs_lab

@@ -6,9 +6,11 @@ import pytest
 from msgspec.structs import replace
 
 from p2ptrain.cli import plan as shown
-from p2ptrain.daemon.config import Config, load_config
-from p2ptrain.daemon.home import Home
-from p2ptrain.daemon.trainer import trainer_setup
+from p2ptrain.coordination.pacing import Budget, Pacing
+from p2ptrain.coordination.rounds import schedule
+from p2ptrain.daemon.storage.config import Config, load_config
+from p2ptrain.daemon.storage.home import Home
+from p2ptrain.daemon.training.trainer import trainer_setup
 from p2ptrain.planning import hardware, plan, rounds
 from p2ptrain.planning import text as text_plan
 from p2ptrain.planning.costs import START_S, TUNING_EXAMPLES, VALIDATION_EXAMPLES, Costs
@@ -18,8 +20,6 @@ from p2ptrain.protocol.inputs import Trained
 from p2ptrain.protocol.manifest import Manifest, Plan, decode_manifest
 from p2ptrain.protocol.validation import Count
 from p2ptrain.strategies import diloco
-from p2ptrain.strategy.pacing import Budget, Pacing
-from p2ptrain.strategy.rounds import schedule
 from p2ptrain.tasks import text
 from p2ptrain.tasks.models.gpt import SIZES, Llama
 from tests.own_files import own_cache, write_story  # noqa: F401

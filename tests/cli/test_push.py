@@ -3,11 +3,11 @@
 import pytest
 import yaml
 
-from p2ptrain.daemon.config import Config
-from p2ptrain.daemon.home import Home
-from p2ptrain.daemon.profile import set_profile
-from p2ptrain.daemon.swarms import Swarms
-from p2ptrain.daemon.trainer import trainer_setup
+from p2ptrain.daemon.public.profile import set_profile
+from p2ptrain.daemon.storage.config import Config
+from p2ptrain.daemon.storage.home import Home
+from p2ptrain.daemon.storage.swarms import Swarms
+from p2ptrain.daemon.training.trainer import trainer_setup
 from p2ptrain.net.members.swarm_state import Profile
 from p2ptrain.protocol.effects import Checkpoint
 from p2ptrain.trainer import swarm_files

@@ -13,7 +13,7 @@ from p2ptrain.cli.report import ReportMetadata, links, render
 from p2ptrain.cli.report.charts import ReportLink, shares
 from p2ptrain.cli.report.data import ReportData, TimeSpent, build_report_data, with_totals
 from p2ptrain.control.api import PeerTraffic, Point, Sighting
-from p2ptrain.daemon.history import History
+from p2ptrain.daemon.storage.history import History
 from tests.daemon.helpers import Home
 
 EVIL = (

@@ -10,10 +10,10 @@ from msgspec.structs import replace
 
 from p2ptrain.cli import publish as publishing
 from p2ptrain.cli.pair_server import is_waiting
-from p2ptrain.daemon.home import Home as HomeFolder
-from p2ptrain.daemon.servers import CODE_LIFE, ServerList
-from p2ptrain.daemon.swarms import Swarms, own_identity
-from p2ptrain.daemon.unpaired import unpaired_options
+from p2ptrain.daemon.public.servers import CODE_LIFE, ServerList
+from p2ptrain.daemon.public.unpaired import unpaired_options
+from p2ptrain.daemon.storage.home import Home as HomeFolder
+from p2ptrain.daemon.storage.swarms import Swarms, own_identity
 from p2ptrain.net.members.invite import EntryPoint, decode_invite
 from p2ptrain.net.members.server_pairing import PairingCode
 from p2ptrain.protocol.manifest import Manifest
@@ -37,7 +37,7 @@ class Server(Home):
     def wait_with(self, *words: str) -> None:
         with self._marked(), (self.home / "start.log").open("ab") as log:
             self._process = fork(self.home, *words, out=log, err=log)
-        until(lambda: is_waiting(HomeFolder(self.home)) or self.look(), "the server does not start")
+        until(lambda: is_waiting(HomeFolder(self.home)) or self.refresh(), "the server does not start")
 
 
 @pytest.fixture

@@ -28,7 +28,7 @@ from p2ptrain.cli.main import main
 from p2ptrain.cli.output import INTERNAL_ERROR
 from p2ptrain.control.api import Status
 from p2ptrain.control.client import Client
-from p2ptrain.daemon.swarms import SwarmFolder, Swarms
+from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms
 from p2ptrain.protocol.errors import ControlError, P2PTrainError
 from tests.net.namespaces import inside
 
@@ -218,7 +218,7 @@ class Home(LocalDaemon):
         def responds() -> bool:
             if daemon.poll() is not None:
                 raise P2PTrainError(f"the daemon in {self.home} did not start: {output.read_text()[-500:]}")
-            return self.look() and self._status.pid == daemon.pid
+            return self.refresh() and self._status.pid == daemon.pid
 
         until(responds, f"the daemon in {self.home} does not respond")
         self.name = self._status.name
@@ -236,7 +236,7 @@ class Home(LocalDaemon):
         self, condition: Callable[[Status], object], what: str, patience_s: float = PATIENCE_S
     ) -> Status:
         """Return the first status that meets the condition."""
-        until(lambda: self.look() and condition(self._status), f"{self.name}: {what}", patience_s)
+        until(lambda: self.refresh() and condition(self._status), f"{self.name}: {what}", patience_s)
         return self._status
 
     def kill_trainer(self) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from p2ptrain.control.api import InviteCommand, PeerCommand, Status
 from p2ptrain.control.client import Client
-from p2ptrain.daemon.peer_book import PeerBook
+from p2ptrain.daemon.peers.peer_book import PeerBook
 from p2ptrain.net.channel.traffic import TrafficMeter, TransferRates
 from p2ptrain.protocol.errors import ConfigError, ControlError
 from p2ptrain.protocol.types import PeerId, peer_text
@@ -133,7 +133,7 @@ def test_rates_cover_the_last_few_seconds() -> None:
     for second in range(20):
         traffic.add("blobs_up", ANNA, 1000 if second < 10 else 50)
         traffic.add("messages_down", ANNA, 10)
-        rates.look(float(second))
+        rates.sample(float(second))
         if second == 9:
             assert rates.of(ANNA) == (1000.0, 10.0)
     assert rates.of(ANNA) == (50.0, 10.0)

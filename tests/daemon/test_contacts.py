@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from p2ptrain.daemon.contacts import SAVE_EVERY_S, ContactBook
-from p2ptrain.daemon.network import connect_when_clock_is_set
-from p2ptrain.daemon.swarms import SwarmFolder
+from p2ptrain.daemon.peers.contacts import SAVE_EVERY_S, ContactBook
+from p2ptrain.daemon.peers.network import connect_when_clock_is_set
+from p2ptrain.daemon.storage.swarms import SwarmFolder
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.signed_envelope import MessageCodec, Opener
 from p2ptrain.sim.host import SWARM, SimVerifier
@@ -40,7 +40,7 @@ def test_a_failed_save_is_retried(tmp_path: Path) -> None:
 
 def test_a_slow_disk_does_not_block_the_event_loop(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     others, waited = threading.Event(), list[bool]()
-    monkeypatch.setattr("p2ptrain.daemon.contacts.SAVE_EVERY_S", 0.0)
+    monkeypatch.setattr("p2ptrain.daemon.peers.contacts.SAVE_EVERY_S", 0.0)
     monkeypatch.setattr("os.fsync", lambda _: waited.append(others.wait(2.0)))
 
     async def scenario() -> None:

@@ -4,7 +4,7 @@ from datetime import timedelta
 
 import pytest
 
-from p2ptrain.daemon.swarms import SwarmFolder
+from p2ptrain.daemon.storage.swarms import SwarmFolder
 from p2ptrain.net.members.invite import decode_invite
 from p2ptrain.net.members.swarm_state import read_state
 from p2ptrain.net.trust.certificates import Role, read_chain, wall_clock

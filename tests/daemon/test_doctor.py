@@ -19,14 +19,14 @@ from msgspec.structs import replace
 from p2ptrain.cli.doctor import GLYPHS, format_finding
 from p2ptrain.control.api import Endpoint, Finding
 from p2ptrain.daemon import doctor
-from p2ptrain.daemon.config import NetworkSettings
 from p2ptrain.daemon.doctor import computer, network, redact
 from p2ptrain.daemon.doctor import gpu as graphics
 from p2ptrain.daemon.doctor.gpu import GraphicsCards, TorchProbe
-from p2ptrain.daemon.owners import set_rules
-from p2ptrain.daemon.swarms import SwarmFolder
+from p2ptrain.daemon.public.owners import set_rules
+from p2ptrain.daemon.storage.config import NetworkSettings
+from p2ptrain.daemon.storage.swarms import SwarmFolder
 from p2ptrain.installation import Environment
-from p2ptrain.net.addresses import Interface
+from p2ptrain.net.interfaces import Interface
 from p2ptrain.net.members.succession import Motion, VoteAction, sign_vote
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity

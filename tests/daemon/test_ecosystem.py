@@ -14,13 +14,12 @@ from PIL import Image
 from safetensors.torch import load_file
 
 from p2ptrain import attach
-from p2ptrain.daemon.config import Config
-from p2ptrain.daemon.trainer import trainer_setup
+from p2ptrain.daemon.storage.config import Config
+from p2ptrain.daemon.training.trainer import trainer_setup
 from p2ptrain.protocol import effects
 from p2ptrain.tasks.models.gpt import SIZES
 from p2ptrain.tasks.own_files.corpus import END_TOKEN, read_corpus, train_tokenizer
-from p2ptrain.trainer import loop, swarm_files
-from p2ptrain.trainer import result as export_formats
+from p2ptrain.trainer import export_files, loop, swarm_files
 from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.libraries import require
 from p2ptrain.trainer.result import build
@@ -61,8 +60,8 @@ def resnet(tmp_path):
     torch.manual_seed(0)
     net, folder = require("timm").create_model("test_resnet"), tmp_path / "resnet"
     folder.mkdir()
-    export_formats.write_weights(net.state_dict(), folder)
-    export_formats.write_timm_config(net, folder)
+    export_files.write_weights(net.state_dict(), folder)
+    export_files.write_timm_config(net, folder)
     return folder
 
 

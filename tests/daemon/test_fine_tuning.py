@@ -140,7 +140,7 @@ def test_gain_scales_steps_without_changing_the_learning_rate():
         hooks.gain = gain
         optimizer.step()
         assert (weight.item(), optimizer.param_groups[0]["lr"]) == (expected, 1.0)
-    assert hooks.signal.take() == 1
+    assert hooks.signal.pop_share() == 1
     hooks.remove()
     optimizer.step()
     assert weight.item() == -8

@@ -9,16 +9,16 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.daemon import highlights
-from p2ptrain.daemon.highlights import FILE, Highlights, show_notification
+from p2ptrain.coordination.pacing import TogetherView
+from p2ptrain.daemon.reporting import highlights
+from p2ptrain.daemon.reporting.highlights import FILE, Highlights, show_notification
 from p2ptrain.node.lifecycle import NodeView
 from p2ptrain.protocol.inputs import Assigned
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.strategy.pacing import TogetherView
 from p2ptrain.swarm.credit import OwnCredit
 from p2ptrain.swarm.report_store import ReportStore
 from p2ptrain.trainer.process.messages import SampleReply
-from p2ptrain.trainer.result import whole_sentence
+from p2ptrain.trainer.sentences import whole_sentence
 from tests.whole.loop import VirtualLoop
 
 
@@ -26,7 +26,7 @@ class Desk:
     """Stands in for the node, the trainer and the user."""
 
     def __init__(self, folder):
-        self.folder, self.loop, self.ledger = folder, VirtualLoop(), ReportStore()
+        self.folder, self.loop, self.reports = folder, VirtualLoop(), ReportStore()
         self.roles = SimpleNamespace(assignment=Assigned(), partners=[], speed=None)
         self.shown = NodeView("training", "", "", "", 1, 32, 0, 2.0, 0.1, *[None] * 3, 0, 8, (), False, 1)
         self.notified, self.idle_s, self.writes_text = [], 0.0, False

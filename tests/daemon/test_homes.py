@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from p2ptrain.control.api import Status
-from p2ptrain.daemon.swarms import Swarms
+from p2ptrain.daemon.storage.swarms import Swarms
 from p2ptrain.net.members.invite import Invite, decode_invite
 from tests.daemon.homes import Daemon
 from tests.net.nat_lab import Lab, needs_lab

@@ -33,9 +33,9 @@ class Host(Home):
     def call(self, *args: object, stdin: str = "") -> Outcome:
         return run_inside(self.namespace, self.home, *args)
 
-    def look(self) -> bool:
+    def refresh(self) -> bool:
         with inside(self.namespace):
-            return super().look()
+            return super().refresh()
 
     def requests(self) -> Any:
         with inside(self.namespace):

@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from p2ptrain.cli import background
-from p2ptrain.daemon import history
-from p2ptrain.daemon.config import load_config
 from p2ptrain.daemon.daemon import Daemon, StartMode
-from p2ptrain.daemon.home import Home as HomeFolder
-from p2ptrain.daemon.home import lock_home
+from p2ptrain.daemon.storage import history
+from p2ptrain.daemon.storage.config import load_config
+from p2ptrain.daemon.storage.home import Home as HomeFolder
+from p2ptrain.daemon.storage.home import lock_home
 from p2ptrain.protocol.types import PeerId
 from p2ptrain.trainer.weights import checkpoint
 from tests.daemon.helpers import PATIENCE_S, Home, free_port, until

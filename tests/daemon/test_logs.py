@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from p2ptrain.daemon import logs
-from p2ptrain.daemon.logs import describe, escape_unprintable, logger, logging_to
+from p2ptrain.daemon.reporting import logs
+from p2ptrain.daemon.reporting.logs import describe, escape_unprintable, logger, logging_to
 from p2ptrain.protocol.effects import Note
 
 HOSTILE = [
@@ -80,7 +80,7 @@ def test_closing_the_log_tolerates_a_full_disk() -> None:
 WRITES = """
 import sys
 from pathlib import Path
-from p2ptrain.daemon.logs import logger, logging_to
+from p2ptrain.daemon.reporting.logs import logger, logging_to
 with logging_to(Path(sys.argv[1]), console=None):
     logger.info("a peer called %s came", "\\u540d\\u524d")
 """

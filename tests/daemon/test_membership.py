@@ -7,9 +7,9 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from p2ptrain.daemon.membership import REMEMBERED_MAX, REVOKED, IssuerRole, Rejections
-from p2ptrain.daemon.stewardship import Stewardship
-from p2ptrain.daemon.swarms import Swarms
+from p2ptrain.daemon.peers.membership import REMEMBERED_MAX, REVOKED, IssuerRole, Rejections
+from p2ptrain.daemon.public.stewardship import Stewardship
+from p2ptrain.daemon.storage.swarms import Swarms
 from p2ptrain.net.members.swarm_state import SwarmState
 from p2ptrain.net.reach.client import explain
 from p2ptrain.net.trust.authority import Issuer

@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from p2ptrain.daemon.config import NetworkSettings
-from p2ptrain.daemon.reachability import RELAY_CANDIDATES_MAX, NatTraversal
+from p2ptrain.daemon.peers.reachability import RELAY_CANDIDATES_MAX, NatTraversal
+from p2ptrain.daemon.storage.config import NetworkSettings
 from p2ptrain.net.addresses import Address
 from p2ptrain.net.reach.dial_back import DialBackOutcome, DialBackResult
 from p2ptrain.net.trust.identity import Identity
@@ -53,7 +53,7 @@ class Harness:
 
     # -- transport ---------------------------------------------------------------------------------
 
-    def look(self) -> None:
+    def check_now(self) -> None:
         self.relay_checks += 1
 
     def address_changed(self) -> None:

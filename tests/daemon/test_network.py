@@ -6,10 +6,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from p2ptrain.daemon.config import LimitSettings, NetworkSettings
-from p2ptrain.daemon.network import SwarmNetwork
-from p2ptrain.daemon.peer_book import PeerBook
-from p2ptrain.daemon.swarms import Swarms
+from p2ptrain.daemon.peers.network import SwarmNetwork
+from p2ptrain.daemon.peers.peer_book import PeerBook
+from p2ptrain.daemon.storage.config import LimitSettings, NetworkSettings
+from p2ptrain.daemon.storage.swarms import Swarms
 from p2ptrain.net.addresses import Address
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.manifest import Manifest
@@ -33,8 +33,8 @@ async def test_loopback_is_no_longer_dialled_once_there_is_a_network(
 ) -> None:
     """A daemon that starts with the computer is often faster than its Wi-Fi."""
     transport, nat = Mock(), Mock()
-    monkeypatch.setattr("p2ptrain.daemon.network.Transport", transport)
-    monkeypatch.setattr("p2ptrain.daemon.network.NatTraversal", nat)
+    monkeypatch.setattr("p2ptrain.daemon.peers.network.Transport", transport)
+    monkeypatch.setattr("p2ptrain.daemon.peers.network.NatTraversal", nat)
     attached(tmp_path, NetworkSettings())
     may_dial, addresses_changed = transport.call_args.kwargs["allow"], nat.call_args.args[-1]
     assert may_dial(Address("127.0.0.1", 5000))

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.daemon.pipeline_stage import stage
+from p2ptrain.daemon.training.pipeline_stage import stage
 from p2ptrain.net import streams
 from p2ptrain.protocol.effects import Stage
 from p2ptrain.protocol.inputs import LearnFailed, Staged

@@ -15,12 +15,12 @@ import pytest
 from p2ptrain.cli.main import enable_escape_codes
 from p2ptrain.daemon import service as launchd
 from p2ptrain.daemon.doctor.gpu import reinstall
-from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.resources import sensors as battery
 from p2ptrain.daemon.resources.sensors import SensorQuery, SystemSensors, idle_time
 from p2ptrain.daemon.resources.sensors.idle_time import X11
 from p2ptrain.daemon.resources.sensors.nvidia import Nvidia
 from p2ptrain.daemon.service import service_of
+from p2ptrain.daemon.storage.home import Home
 from p2ptrain.installation import Environment
 from p2ptrain.protocol.errors import P2PTrainError
 from tests.daemon.helpers import PACED, TRAINER_MODULE, fork_server

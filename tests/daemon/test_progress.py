@@ -14,10 +14,10 @@ from msgspec.structs import replace
 from p2ptrain.cli.status import format_status
 from p2ptrain.control.api import Progress, RecentSample, Status
 from p2ptrain.control.client import Client
-from p2ptrain.daemon.config import PageSettings
 from p2ptrain.daemon.daemon import StartMode
 from p2ptrain.daemon.page import summary
-from p2ptrain.daemon.progress import FILE, SAMPLING_SHARE, Pace, ProgressTracker
+from p2ptrain.daemon.reporting.progress import FILE, SAMPLING_SHARE, Pace, ProgressTracker
+from p2ptrain.daemon.storage.config import PageSettings
 from p2ptrain.net.trust import certificates
 from p2ptrain.node.lifecycle import NodeView, State
 from p2ptrain.protocol.inputs import Assigned
@@ -60,7 +60,7 @@ class Writer:
 
     def __init__(self) -> None:
         self.setup = SimpleNamespace(manifest=Manifest(name="x", task="text"))
-        self.roles, self.ledger = SimpleNamespace(assignment=Assigned()), ReportStore()
+        self.roles, self.reports = SimpleNamespace(assignment=Assigned()), ReportStore()
         self.state, self.writes_text, self.samples = State.TRAINING, True, 0
 
     def view(self, now: float, **_: Any) -> NodeView:

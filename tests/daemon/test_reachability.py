@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from p2ptrain.daemon.reachability import (
+from p2ptrain.daemon.peers.reachability import (
     ASK_AGAIN_S,
     POLL_EVERY_S,
     RECHECK_S,
@@ -43,7 +43,7 @@ class Mapper:
     def start(self, port: int) -> None:
         self.calls.append(f"start {port}")
 
-    def look_again(self) -> None:
+    def check_now(self) -> None:
         self.calls.append("again")
 
     async def close(self) -> None:

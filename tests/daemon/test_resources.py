@@ -12,11 +12,11 @@ import pytest
 from msgspec.structs import replace
 
 from p2ptrain.control.api import PauseCommand
-from p2ptrain.daemon.config import read_config
 from p2ptrain.daemon.resources import enforcer as module
 from p2ptrain.daemon.resources.enforcer import ResourceEnforcer
 from p2ptrain.daemon.resources.readings import CpuReading, GpuReading, Readings
 from p2ptrain.daemon.resources.sensors import SensorQuery
+from p2ptrain.daemon.storage.config import read_config
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.trainer.process import messages

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from p2ptrain.cli.local_swarm import CONFIG
-from p2ptrain.daemon.history import read
+from p2ptrain.daemon.storage.history import read
 from tests.daemon.helpers import Home
 
 pytestmark = pytest.mark.usefixtures("forked_trainers", "short_timers")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2ptrain.daemon.membership import REVOKED
+from p2ptrain.daemon.peers.membership import REVOKED
 from p2ptrain.net.members.swarm_state import SwarmState, read_state
 from p2ptrain.protocol.types import peer_from_text, peer_text
 from tests.daemon.conftest import MakeHome

@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 
 from p2ptrain.cli.bench.ring import measure
-from p2ptrain.daemon import ring_allreduce
-from p2ptrain.daemon.ring_allreduce import RingError, RingPosition, average
+from p2ptrain.daemon.training import ring_allreduce
+from p2ptrain.daemon.training.ring_allreduce import RingError, RingPosition, average
 from p2ptrain.protocol.effects import Reduce
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.inputs import Reduced, ReduceFailed

@@ -60,7 +60,8 @@ def start(name, option, home, joins, **how):
         os.environ |= {MARK: str(home.home)} | {key: str(one) for key, one in job.items() if len(ranks) > 1}
         member = Member(joins, **how)
         torch.save(
-            (*SCRIPTS[name](option, out, member), vars(member) | {"joins": None, "power_returns": None}), home.home / f"{rank}.pt"
+            (*SCRIPTS[name](option, out, member), vars(member) | {"joins": None, "power_returns": None}),
+            home.home / f"{rank}.pt",
         )
 
     processes = [

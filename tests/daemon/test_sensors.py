@@ -19,7 +19,6 @@ from typing import Any
 import psutil
 import pytest
 
-from p2ptrain.daemon.config import Conditions
 from p2ptrain.daemon.doctor import computer
 from p2ptrain.daemon.resources import sensors
 from p2ptrain.daemon.resources.sensors import SensorQuery, SystemSensors
@@ -27,6 +26,7 @@ from p2ptrain.daemon.resources.sensors import systems as module
 from p2ptrain.daemon.resources.sensors.idle_time import X11, Wayland
 from p2ptrain.daemon.resources.sensors.nvidia import Nvidia
 from p2ptrain.daemon.resources.sensors.systems import Linux, MacOS, SleepInhibitor, Windows, run, this_system
+from p2ptrain.daemon.storage.config import Conditions
 from p2ptrain.net.event_loop import in_daemon_thread
 from p2ptrain.trainer.process.messages import DeviceInfo
 

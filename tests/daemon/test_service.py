@@ -11,8 +11,8 @@ import pytest
 
 from p2ptrain.cli.output import is_live, say
 from p2ptrain.daemon import service as systemd
-from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.service import program_of, service_of
+from p2ptrain.daemon.storage.home import Home
 from tests.daemon.helpers import p2ptrain
 
 ODD = "a b%c$d;'é"

@@ -31,7 +31,7 @@ assert not sockets.CAN_SHARE
 assert sys.executable == f"{folder}/python"
 """
 
-PRINT_TIMER = "from p2ptrain.daemon.contacts import SAVE_EVERY_S; print(SAVE_EVERY_S)"
+PRINT_TIMER = "from p2ptrain.daemon.peers.contacts import SAVE_EVERY_S; print(SAVE_EVERY_S)"
 
 IGNORES_A_DEAD_STAND_IN = """
 import subprocess, sys

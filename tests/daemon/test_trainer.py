@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from p2ptrain.daemon import trainer as trainers
-from p2ptrain.daemon.trainer import TrainerProcess
+from p2ptrain.daemon.training import trainer as trainers
+from p2ptrain.daemon.training.trainer import TrainerProcess
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.inputs import Input, TrainerLost, TrainerReady
 from p2ptrain.protocol.types import BlobId, Ref

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from p2ptrain.daemon.uplink import UplinkMeter
+from p2ptrain.daemon.peers.uplink import UplinkMeter
 from p2ptrain.net import speed_test
 from p2ptrain.net.channel.traffic import Bandwidth, TrafficMeter
 from p2ptrain.net.event_loop import loop_time

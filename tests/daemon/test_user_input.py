@@ -12,7 +12,7 @@ import click
 import pytest
 
 from p2ptrain.cli import join, update
-from p2ptrain.daemon.logs import ConsoleFormatter
+from p2ptrain.daemon.reporting.logs import ConsoleFormatter
 from p2ptrain.net.members.invite import decode_invite
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.validation import Rate

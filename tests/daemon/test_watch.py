@@ -17,11 +17,11 @@ from p2ptrain.control.api import Endpoint, Frame, Point, Status, Turn
 from p2ptrain.control.client import Client
 from p2ptrain.control.live import watch
 from p2ptrain.control.recording import read_recording
-from p2ptrain.daemon import recorder
 from p2ptrain.daemon.control_server import ControlServer
-from p2ptrain.daemon.history import History
-from p2ptrain.daemon.logs import events, logger, logging_to
-from p2ptrain.daemon.recorder import WatchFeed
+from p2ptrain.daemon.reporting import recorder
+from p2ptrain.daemon.reporting.logs import events, logger, logging_to
+from p2ptrain.daemon.reporting.recorder import WatchFeed
+from p2ptrain.daemon.storage.history import History
 from p2ptrain.protocol.errors import ConfigError, ControlError
 from tests.daemon.helpers import Home
 from tests.tui.made import frames

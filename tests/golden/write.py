@@ -5,6 +5,7 @@
 
 from pathlib import Path
 
+from p2ptrain.coordination.rounds import messages as rounds
 from p2ptrain.protocol.messages import (
     Compare,
     Contact,
@@ -36,7 +37,6 @@ from p2ptrain.strategies.parameter_server.protocol import Grad, Params, Servers,
 from p2ptrain.strategies.pipeline.protocol import Elsewhere, Ready, Round
 from p2ptrain.strategies.pipeline.stage_assignment import Pipeline, PipelineMember
 from p2ptrain.strategies.polytope import Chain, Met
-from p2ptrain.strategy.rounds import messages as rounds
 
 FOLDER = Path(__file__).parent
 AUTHOR = PeerId(bytes(range(32)))

@@ -2,7 +2,8 @@
 
 import pytest
 
-from p2ptrain.net.addresses import Address, AddressBook, is_dialable, parse_address, plain_host
+from p2ptrain.net.address_book import AddressBook
+from p2ptrain.net.addresses import Address, is_dialable, parse_address, plain_host
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.rate_limit import Buckets, TokenBucket
 from p2ptrain.protocol.types import PeerId

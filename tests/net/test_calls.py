@@ -9,7 +9,7 @@ import aiohttp
 import msgspec
 import pytest
 
-from p2ptrain.net.addresses import Address, NoRouteError, RouteName, is_dialable, parse_address
+from p2ptrain.net.addresses import Address, is_dialable, parse_address
 from p2ptrain.net.channel.preamble import EXPECTED_MAX, TLS_HANDSHAKE, Preamble, PreambleKind, make_token
 from p2ptrain.net.reach.client import ask
 from p2ptrain.net.reach.hole_punching import ObservedAddress
@@ -27,6 +27,7 @@ from p2ptrain.net.relay.protocol import (
     IncomingCall,
     Tunnels,
 )
+from p2ptrain.net.routes import NoRouteError, RouteName
 from p2ptrain.protocol.messages import decode
 from p2ptrain.protocol.types import PeerId, peer_text
 from tests.net.conftest import LOOPBACK
@@ -43,7 +44,9 @@ def route(node, name: RouteName):
 
 
 def observe_own_port(node) -> None:
-    node.transport.observer.look = lambda: asyncio.sleep(0, ObservedAddress(parse_address(node.addresses[0])))
+    node.transport.observer.observe = lambda: asyncio.sleep(
+        0, ObservedAddress(parse_address(node.addresses[0]))
+    )
 
 
 def only(node, *names: RouteName) -> None:
@@ -63,7 +66,7 @@ async def three(swarm, until):
     caller, middle, called = await swarm.node(), await swarm.node(), await swarm.node()
     called.transport.learn(middle.peer, middle.addresses)
     called.transport.rendezvous.candidates = lambda: [middle.peer]
-    called.transport.rendezvous.reservations.look()
+    called.transport.rendezvous.reservations.check_now()
     await until(lambda: called.transport.rendezvous.reservations.relays)
     caller.transport.learn(middle.peer, middle.addresses)
     caller.transport.learn(called.peer, via(middle))
@@ -299,7 +302,7 @@ async def test_a_call_fails_at_once_when_the_callee_leaves(three, monkeypatch):
 
     async def leave(*_: object) -> None:
         called.transport.rendezvous.candidates = tuple
-        called.transport.rendezvous.reservations.look()
+        called.transport.rendezvous.reservations.check_now()
         await asyncio.sleep(60)
 
     monkeypatch.setattr(called.transport.rendezvous.reservations, "_answer", leave)

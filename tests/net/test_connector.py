@@ -9,19 +9,13 @@ from collections.abc import Awaitable, Callable
 import aiohttp
 import pytest
 
-from p2ptrain.net.addresses import (
-    Address,
-    AddressBook,
-    ConnectionPath,
-    NoRouteError,
-    OpenSocket,
-    RouteError,
-    parse_address,
-)
+from p2ptrain.net.address_book import AddressBook
+from p2ptrain.net.addresses import Address, parse_address
 from p2ptrain.net.channel import server
 from p2ptrain.net.reach import connector
 from p2ptrain.net.reach.client import explain, open_session
 from p2ptrain.net.reach.connector import LastPaths, PeerConnector, connect
+from p2ptrain.net.routes import ConnectionPath, NoRouteError, OpenSocket, RouteError
 from p2ptrain.net.trust.certificates import host_name
 from p2ptrain.protocol.types import PeerId
 from tests.net.conftest import LOOPBACK

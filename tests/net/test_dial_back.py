@@ -9,7 +9,7 @@ from functools import partial
 import msgspec
 import pytest
 
-from p2ptrain.net.addresses import Address, ConnectionPath
+from p2ptrain.net.addresses import Address
 from p2ptrain.net.channel.sockets import Sockets
 from p2ptrain.net.reach import dial_back as module
 from p2ptrain.net.reach.client import ask
@@ -27,6 +27,7 @@ from p2ptrain.net.reach.dial_back import (
     proven,
     reach,
 )
+from p2ptrain.net.routes import ConnectionPath
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.protocol.types import PeerId
 

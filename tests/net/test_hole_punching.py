@@ -5,10 +5,11 @@ import socket
 
 import pytest
 
-from p2ptrain.net.addresses import Address, NoRouteError, RouteError
+from p2ptrain.net.addresses import Address
 from p2ptrain.net.channel.sockets import share
 from p2ptrain.net.reach import hole_punching as punching
 from p2ptrain.net.reach.hole_punching import bound, punch
+from p2ptrain.net.routes import NoRouteError, RouteError
 from tests.net.conftest import LOOPBACK
 
 pytestmark = [

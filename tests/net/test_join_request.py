@@ -6,8 +6,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from p2ptrain.net.addresses import Address, AddressBook, Interface
+from p2ptrain.net.address_book import AddressBook
+from p2ptrain.net.addresses import Address
 from p2ptrain.net.channel.server import JOIN_REQUEST_PATH
+from p2ptrain.net.interfaces import Interface
 from p2ptrain.net.lan import OpenSwarm, SwarmListing, search
 from p2ptrain.net.members import join, join_request
 from p2ptrain.net.members.admission import JoinRefusedError, Refusal, Welcome

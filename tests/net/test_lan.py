@@ -19,7 +19,9 @@ from zeroconf import RecordUpdate, ServiceInfo
 from zeroconf.asyncio import AsyncZeroconf
 
 from p2ptrain.net import lan as lan_module
-from p2ptrain.net.addresses import NEAR_MAX, Address, AddressBook, Interface, is_dialable, usable_interfaces
+from p2ptrain.net.address_book import NEAR_MAX, AddressBook
+from p2ptrain.net.addresses import Address, is_dialable
+from p2ptrain.net.interfaces import Interface, usable_interfaces
 from p2ptrain.net.lan import AGE_MAX_S, HINTS_BURST, SERVICE, TEXT_BYTES_MAX, LanDiscovery, RecordCipher
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.protocol import limits

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from p2ptrain.net.addresses import AddressBook
+from p2ptrain.net.address_book import AddressBook
 from p2ptrain.net.blobs.fetch import fetch
 from p2ptrain.net.reach import connector
 from p2ptrain.net.reach.client import open_session
@@ -141,7 +141,7 @@ class Pair:
         home, relay = self.homes[1], self.world.relay.peer
         async with self.world.member(self.identities[1], home) as node:
             node.transport.rendezvous.candidates = lambda: [relay]
-            node.transport.rendezvous.reservations.look()
+            node.transport.rendezvous.reservations.check_now()
             await until(lambda: node.transport.rendezvous.reservations.relays)
             addresses = [f"{home.address}:{PORT}", f"via:{peer_text(relay)}"]
             if home.kind == "mapper":

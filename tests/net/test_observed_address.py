@@ -23,7 +23,7 @@ async def seen_by(swarm, *others, **options):
     for other in others:
         node.transport.learn(other.peer, other.addresses)
     node.transport.rendezvous.candidates = lambda: [other.peer for other in others]
-    return node, await node.transport.observer.look()
+    return node, await node.transport.observer.observe()
 
 
 def symmetric(monkeypatch) -> None:
@@ -39,7 +39,7 @@ async def test_two_observers_agree(swarm):
     others = [await swarm.node(), await swarm.node()]
     node, seen = await seen_by(swarm, *others)
     assert seen == ObservedAddress(Address("127.0.0.1", node.transport.port), symmetric=False)
-    assert await node.transport.observer.look() == seen
+    assert await node.transport.observer.observe() == seen
 
 
 async def test_a_single_observer(swarm):
@@ -83,7 +83,7 @@ async def test_it_is_remembered_until_the_address_changes(swarm, monkeypatch):
         await asyncio.sleep(0)
         return seen
 
-    monkeypatch.setattr(observer, "look", look)
+    monkeypatch.setattr(observer, "observe", look)
     await asyncio.gather(*(observer.observed() for _ in range(5)))
     assert len(looks) == 1
     node.transport.address_changed()
@@ -100,7 +100,7 @@ async def test_a_network_change_discards_a_pending_result(swarm, monkeypatch):
             observer.forget()
         return ObservedAddress(Address("5.5.5.5", 4000 + len(looks)))
 
-    monkeypatch.setattr(observer, "look", look)
+    monkeypatch.setattr(observer, "observe", look)
     assert await observer.observed() == await observer.observed() == (Address("5.5.5.5", 4002),)
 
 
@@ -137,7 +137,7 @@ async def test_a_relayed_peer_does_not_get_the_relays_address(swarm, until):
             route for route in node.transport.client.fallbacks if route.name == "relay"
         ]
     two.transport.rendezvous.candidates = lambda: [relay.peer]
-    two.transport.rendezvous.reservations.look()
+    two.transport.rendezvous.reservations.check_now()
     await until(lambda: two.transport.rendezvous.reservations.relays)
     one.transport.learn(two.peer, [f"via:{peer_text(relay.peer)}"])
     answer = await ask(one.transport, "GET", two.peer, WHERE_PATH, bytes_max=128)

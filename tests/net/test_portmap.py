@@ -195,9 +195,9 @@ def test_a_new_network_is_asked_at_once_but_no_router_is_flooded():
 
     def move() -> None:
         scene.gateway = Gateway("192.168.7.1", "192.168.7.2")
-        scene.mapper.look_again()
+        scene.mapper.check_now()
 
-    scene.play(200, (100, move), *((100 + i / 100, scene.mapper.look_again) for i in range(300)))
+    scene.play(200, (100, move), *((100 + i / 100, scene.mapper.check_now) for i in range(300)))
     assert scene.changes == [(100.2, "5.5.5.5:4001")]
     assert [when for when, what in one.did if what.startswith("open")] == [
         100.2,
@@ -210,7 +210,7 @@ def test_a_lost_network_is_reported():
 
     def leave() -> None:
         scene.gateway = None
-        scene.mapper.look_again()
+        scene.mapper.check_now()
 
     scene.play(100, (50, leave))
     assert scene.changes == [(0.2, "5.5.5.5:4001"), (50, "None")]

@@ -9,13 +9,13 @@ import socket
 import aiohttp
 import pytest
 
-from p2ptrain.net.addresses import RouteName
 from p2ptrain.net.blobs.fetch import fetch
 from p2ptrain.net.channel import server
 from p2ptrain.net.reach import client
 from p2ptrain.net.relay import server as relay
 from p2ptrain.net.relay.protocol import SPLICE_PIECE_BYTES
 from p2ptrain.net.relay.server import RelayLimits
+from p2ptrain.net.routes import RouteName
 from p2ptrain.protocol.errors import UnreachableError
 from p2ptrain.protocol.limits import MESH_PEERS_MAX
 from p2ptrain.protocol.types import hash_blob, peer_text, short
@@ -45,7 +45,7 @@ async def wait_at(node, *relays, until) -> None:
     for one in relays:
         node.transport.learn(one.peer, one.addresses)
     node.transport.rendezvous.candidates = lambda: [one.peer for one in relays]
-    node.transport.rendezvous.reservations.look()
+    node.transport.rendezvous.reservations.check_now()
     await until(lambda: len(node.transport.rendezvous.reservations.relays) == min(2, len(relays)))
 
 

@@ -6,7 +6,8 @@ from random import Random
 
 import pytest
 
-from p2ptrain.net.addresses import AddressBook, is_dialable
+from p2ptrain.net.address_book import AddressBook
+from p2ptrain.net.addresses import is_dialable
 from p2ptrain.net.members.admission import (
     RENEWAL_CHECK_S,
     RETRY_FIRST_S,

@@ -158,7 +158,7 @@ def test_needless_reservations_are_released():
         async with waiting(relays, candidates) as (one, changes):
             await asyncio.sleep(1.0)
             candidates.clear()
-            one.look()
+            one.check_now()
             await asyncio.sleep(0.1)
             assert (one.relays, changes[-1], relays.open) == ((), (), {})
             candidates += [C]
@@ -214,7 +214,7 @@ async def test_members_that_do_not_relay_are_skipped(swarm, until):
     for other in (none, good):
         one.transport.learn(other.peer, other.addresses)
     one.transport.rendezvous.candidates = lambda: [none.peer, good.peer]
-    one.transport.rendezvous.reservations.look()
+    one.transport.rendezvous.reservations.check_now()
     await until(lambda: one.transport.rendezvous.reservations.relays == (good.peer,))
 
 
@@ -225,7 +225,7 @@ async def test_a_reservation_ends_when_either_side_refuses_the_other(swarm, unti
     middle, guest = [await swarm.node(refused=banned.__contains__) for _ in range(2)]
     guest.transport.learn(middle.peer, middle.addresses)
     guest.transport.rendezvous.candidates = lambda: [middle.peer]
-    guest.transport.rendezvous.reservations.look()
+    guest.transport.rendezvous.reservations.check_now()
     await until(lambda: middle.transport.rendezvous.relay.guests == [guest.peer])
     one, other = (guest, middle) if side == "guest" else (middle, guest)
     one.transport.hangup(other.peer, "not needed now")

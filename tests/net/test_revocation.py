@@ -72,11 +72,11 @@ def test_only_newer_ones_are_taken_whatever_the_order(seed):
         rng.shuffle(states)
         kept, saved = store()
         for raw in states:
-            kept.take(raw)
+            kept.adopt(raw)
         assert len(kept.revoked) == 8
         versions = [read_state(ROOT.public_key, raw).version for raw in saved]
         assert versions == sorted(set(versions))
-        assert not kept.take(saved[-1])
+        assert not kept.adopt(saved[-1])
 
 
 def test_two_states_of_one_version_are_ordered_alike_by_everyone():
@@ -85,7 +85,7 @@ def test_two_states_of_one_version_are_ordered_alike_by_everyone():
     for order in ((one, other), (other, one)):
         kept, _ = store()
         for raw in order:
-            kept.take(raw)
+            kept.adopt(raw)
         ends.add(kept.raw)
     assert len(ends) == 1
 
@@ -97,7 +97,7 @@ def test_a_full_disk_does_not_keep_the_revoked_in():
     told = []
     kept = SwarmStateStore(ROOT.public_key, b"", save, lambda: told.append(1))
     with pytest.raises(OSError, match="No space"):
-        kept.take(signed(SwarmState().revoke(PEERS[0])))
+        kept.adopt(signed(SwarmState().revoke(PEERS[0])))
     assert kept.revokes(PEERS[0])
     assert told == [1]
 
@@ -118,7 +118,7 @@ def test_a_full_disk_does_not_keep_the_revoked_in():
 def test_an_invalid_state_is_an_offence(raw, offence):
     kept, saved = store()
     with pytest.raises(RemoteProtocolError) as error:
-        kept.take(raw)
+        kept.adopt(raw)
     assert error.value.offence is offence
     assert (kept.raw, saved) == (b"", [])
 
@@ -129,7 +129,7 @@ def test_every_bit_flip_and_truncation_is_rejected():
     flipped = [(int.from_bytes(good) ^ 1 << bit).to_bytes(len(good)) for bit in range(8 * len(good))]
     for wrong in flipped + [good[:length] for length in range(1, len(good))]:
         with pytest.raises(RemoteProtocolError):
-            kept.take(wrong)
+            kept.adopt(wrong)
     assert saved == []
 
 
@@ -137,7 +137,7 @@ def test_fields_of_newer_versions_are_passed_on_unread():
     data = msgspec.msgpack.encode([5, [PEERS[0]], [], [], None, None, b"", None, 0, ["new"], {"more": 1}])
     raw = ROOT.sign(STATE_DOMAIN + data) + data
     kept, saved = store()
-    assert kept.take(raw)
+    assert kept.adopt(raw)
     assert kept.revokes(PEERS[0])
     assert saved == [raw]
 
@@ -162,7 +162,7 @@ def test_a_revoked_member_is_not_vouched_for():
     kept, _ = store()
     verifier = SwarmVerifier(ROOT.certificate, kept.revokes)
     assert verifier.vouch(peer, chain)
-    kept.take(successor(b"", peer))
+    kept.adopt(successor(b"", peer))
     assert not verifier.vouch(peer, chain)
 
 
@@ -204,7 +204,7 @@ class Party:
             self.transport.learn(other.peer, other.node.addresses)
 
     def decide(self, raw: bytes) -> None:
-        assert self.store.take(raw)
+        assert self.store.adopt(raw)
         self.gossip.tell_all()
 
 
@@ -252,7 +252,7 @@ async def test_revocation_applies_to_existing_connections(swarm, parties):
     assert one.status == 200
     good.knows(bad)
     await ask(good.transport, "GET", bad.peer, STATE_PATH, bytes_max=STATE_BYTES_MAX)
-    good.store.take(successor(b"", bad.peer, swarm.root))
+    good.store.adopt(successor(b"", bad.peer, swarm.root))
     two = await ask(bad.transport, "GET", good.peer, STATE_PATH, bytes_max=STATE_BYTES_MAX)
     assert two.status == 403
     with pytest.raises(UnreachableError):
@@ -262,7 +262,7 @@ async def test_revocation_applies_to_existing_connections(swarm, parties):
 async def test_a_returning_member_catches_up_whichever_side_dials(swarm, parties, until):
     knowing, dialled, dialling, bad = parties
     raw = successor(b"", bad.peer, swarm.root)
-    assert knowing.store.take(raw)
+    assert knowing.store.adopt(raw)
     await knowing.dial(dialled)
     await dialling.dial(knowing)
     await until(lambda: dialled.store.raw == raw and dialling.store.raw == raw)
@@ -272,8 +272,8 @@ async def test_an_older_state_is_answered_with_the_newer_one(swarm, parties, unt
     one, other = parties[:2]
     old = successor(b"", PEERS[0], swarm.root)
     new = successor(old, PEERS[1], swarm.root)
-    one.store.take(old)
-    other.store.take(new)
+    one.store.adopt(old)
+    other.store.adopt(new)
     await one.dial(other)
     await until(lambda: one.store.raw == new)
     assert other.saved == [new]
@@ -328,7 +328,7 @@ async def test_the_same_state_costs_no_bytes(swarm, parties):
     one, other = parties[:2]
     raw = successor(b"", PEERS[0], swarm.root)
     for party in (one, other):
-        party.store.take(raw)
+        party.store.adopt(raw)
     one.knows(other)
     answer = await ask(
         one.transport,
@@ -366,7 +366,7 @@ async def test_what_a_deputy_issued_is_good_until_it_is_revoked(swarm, parties, 
     await until(lambda: guest.peer in node.transport.connected)
     node.transport.hangup(guest.peer, "again")
     await until(lambda: not node.transport.connected)
-    good.store.take(successor(b"", deputy.peer, swarm.root))
+    good.store.adopt(successor(b"", deputy.peer, swarm.root))
     assert not verifier.vouch(identity.peer, membership.chain)
     assert not await node.dial(guest)
     await guest.dial(node)

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator
 import msgspec
 import pytest
 
-from p2ptrain.net.addresses import AddressBook
+from p2ptrain.net.address_book import AddressBook
 from p2ptrain.net.members.server_pairing import (
     PAIR_PATH,
     REASON_CHARS_MAX,

@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 
 import p2ptrain
-from p2ptrain.net.addresses import Address, AddressBook, is_dialable
+from p2ptrain.net.address_book import AddressBook
+from p2ptrain.net.addresses import Address, is_dialable
 from p2ptrain.net.channel import link
 from p2ptrain.net.transport import NEW_ADDRESSES_BURST, Transport
 from p2ptrain.net.trust.certificates import host_name

@@ -27,7 +27,7 @@ async def relayed(swarm, until, **options):
             route for route in node.transport.client.fallbacks if route.name == "relay"
         ]
     two.transport.rendezvous.candidates = lambda: [relay.peer]
-    two.transport.rendezvous.reservations.look()
+    two.transport.rendezvous.reservations.check_now()
     await until(lambda: two.transport.rendezvous.reservations.relays)
     assert await one.transport.dial(two.peer, [f"via:{peer_text(relay.peer)}"])
     await until(lambda: two.events.ups)
@@ -203,10 +203,10 @@ def test_pending_frames_are_limited():
     frames = PendingFrames()
     for index in range(2 * PENDING_FRAMES_MAX):
         assert frames.put(A, b"%d" % index, 0.0)
-    assert list(frames.take(A)) == [
+    assert list(frames.pop(A)) == [
         b"%d" % index for index in range(PENDING_FRAMES_MAX, 2 * PENDING_FRAMES_MAX)
     ]
-    assert not frames.take(A)
+    assert not frames.pop(A)
     for number in range(2 * PENDING_DIALS_MAX):
         assert frames.put(PeerId(number.to_bytes(32)), b"x", 0.0) == (number < PENDING_DIALS_MAX)
 
@@ -219,7 +219,7 @@ def test_failed_dials_are_remembered_for_a_while(monkeypatch):
     assert not frames.put(A, b"x", 10.0 + REDIAL_AFTER_S - 1)
     assert frames.put(A, b"x", 10.0 + REDIAL_AFTER_S)
     frames.give_up(A, 50.0)
-    frames.take(A)
+    frames.pop(A)
     assert frames.put(A, b"x", 50.0)
     for number in range(9):
         frames.give_up(PeerId(number.to_bytes(32)), 60.0)

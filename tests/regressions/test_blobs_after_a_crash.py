@@ -2,12 +2,12 @@
 
 import msgspec
 
+from p2ptrain.coordination.progress import Memory
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.effects import Drop
 from p2ptrain.protocol.inputs import Crowded, Published, Started, TrainerReady
 from p2ptrain.sim.conformance import SimSwarm, scenario
 from p2ptrain.sim.faults import Faults
-from p2ptrain.strategy.progress import Memory
 from tests.helpers import READY, Scripted, Table, blob, offer, only
 
 LEFT = tuple(blob(number) for number in range(limits.HELD_BLOBS_MAX + 1))

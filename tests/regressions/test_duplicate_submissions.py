@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from p2ptrain.coordination.robust_mixing import RobustMixing
 from p2ptrain.protocol.effects import Combine
 from p2ptrain.protocol.signed_envelope import Verified
 from p2ptrain.protocol.types import PeerId
@@ -14,7 +15,6 @@ from p2ptrain.sim.conformance import SimSwarm, scenario
 from p2ptrain.sim.host import Host
 from p2ptrain.strategies.federated.protocol import Update
 from p2ptrain.strategies.parameter_server.protocol import Grad, ShardBlob
-from p2ptrain.strategy.robust_mixing import RobustMixing
 
 pytestmark = pytest.mark.attack
 

@@ -2,12 +2,12 @@
 
 import pytest
 
+from p2ptrain.coordination.catch_up import CatchUp
 from p2ptrain.protocol.effects import Adopt, Fetch
 from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, Input, Trained, TrainerLost
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.sim.conformance import SimSwarm, scenario
 from p2ptrain.sim.host import Host
-from p2ptrain.strategy.catch_up import CatchUp
 from tests.helpers import READY, Author, Table, offer, only, peer
 
 ANNA, BERT = 2, 3

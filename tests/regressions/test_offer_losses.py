@@ -7,6 +7,7 @@ import math
 
 import msgspec
 
+from p2ptrain.coordination.progress import Memory
 from p2ptrain.protocol.effects import Effect, Fetch, Publish, Sign
 from p2ptrain.protocol.inputs import (
     Adopted,
@@ -19,7 +20,6 @@ from p2ptrain.protocol.inputs import (
     TrainerReady,
 )
 from p2ptrain.protocol.messages import Offer
-from p2ptrain.strategy.progress import Memory
 from tests.helpers import READY, Author, Table, blob, only
 from tests.strategy_helpers import measured
 

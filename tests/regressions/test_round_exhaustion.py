@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from p2ptrain.coordination import leader_election
 from p2ptrain.protocol.effects import Send
 from p2ptrain.protocol.messages import Message
 from p2ptrain.protocol.signed_envelope import Verified
@@ -14,7 +15,6 @@ from p2ptrain.sim.host import Host
 from p2ptrain.strategies.layerwise.protocol import Assign, Result
 from p2ptrain.strategies.pipeline.protocol import Ready, Round
 from p2ptrain.strategies.pipeline.stage_assignment import Pipeline, PipelineMember
-from p2ptrain.strategy import leader_election
 from tests.strategy_helpers import Observed
 
 pytestmark = pytest.mark.attack

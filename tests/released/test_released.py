@@ -15,8 +15,8 @@ import pytest
 from msgspec.msgpack import decode
 
 from p2ptrain import compat
-from p2ptrain.daemon.journal import events
-from p2ptrain.daemon.swarms import Swarms
+from p2ptrain.daemon.storage.journal import events
+from p2ptrain.daemon.storage.swarms import Swarms
 from tests.daemon.forked_attach import forked_attach  # noqa: F401
 from tests.daemon.helpers import p2ptrain
 from tests.helpers import RELEASED_STRATEGIES

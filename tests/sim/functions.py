@@ -1,4 +1,4 @@
-"""Swarms that search test functions with many or hidden minima. `tests/sim/figures.py` uses them too.
+"""Swarms that search test functions with many or hidden minima. A benchmark uses them too.
 
 The local method is a (1+1) evolution strategy with the one-fifth rule. Each peer has one budget of
 evaluations for its search and for checking others' points, and stops moving when that is spent.

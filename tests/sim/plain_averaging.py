@@ -8,12 +8,12 @@ from enum import StrEnum
 
 from msgspec import Struct
 
+from p2ptrain.coordination.contract import Context, Event, Told
+from p2ptrain.coordination.progress import Progress
 from p2ptrain.protocol.effects import Combine, Effect, Evaluate, Finish, Fresh, Publish, Send
 from p2ptrain.protocol.inputs import Evaluated, Fetched, Published, Trained, TrainerReady
 from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Offer
 from p2ptrain.protocol.types import OWN, BlobId, PeerId
-from p2ptrain.strategy.contract import Context, Event, Told
-from p2ptrain.strategy.progress import Progress
 from p2ptrain.swarm import report_gossip
 
 
@@ -59,7 +59,7 @@ class Strategy:
         self._mine: dict[BlobId, BlobId] = {}
 
     def start(self, ctx: Context, ready: TrainerReady) -> list[Effect]:
-        self._own.take(ready)
+        self._own.update(ready)
         self._turn = ctx.rng.randrange(64)
         spread = self._config.lr_spread
         scale = math.exp(ctx.rng.uniform(-spread, spread))
@@ -75,7 +75,7 @@ class Strategy:
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
         match event:
             case Trained():
-                self._own.take(event)
+                self._own.update(event)
                 return self._next_round(ctx)
             case Published():
                 return self._on_published(ctx, event)

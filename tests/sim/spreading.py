@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from p2ptrain.coordination.contract import Context, Event, Rules
 from p2ptrain.node.node import NodeSetup
 from p2ptrain.protocol.effects import Effect, Tell
 from p2ptrain.protocol.inputs import TrainerReady
@@ -17,7 +18,6 @@ from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host, peer_number
 from p2ptrain.sim.toy import ToyBlobs, ToyLearner
 from p2ptrain.sim.world import World
-from p2ptrain.strategy.contract import Context, Event, Rules
 from p2ptrain.swarm.report_gossip import ReportGossipConfig
 from tests.helpers import NoConfig
 
@@ -87,7 +87,7 @@ class Knowledge:
 
 def best_loss(host: Host) -> float:
     """Return the lowest loss that a peer knows of."""
-    best = host.node.ledger.best()
+    best = host.node.reports.best()
     return best.message.offer.loss if best and best.message.offer else math.inf
 
 

@@ -1,8 +1,8 @@
-"""Short versions of `python -m tests.sim.credit`."""
+"""Short versions of `python -m benchmarks.simulated.credit`."""
 
 import pytest
 
-from tests.sim.credit import (
+from benchmarks.simulated.credit import (
     STRATEGIES,
     TOGETHER,
     Replay,

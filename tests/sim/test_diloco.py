@@ -10,14 +10,14 @@ from statistics import fmean
 import pytest
 from msgspec.structs import replace
 
+from p2ptrain.coordination.rounds import member
+from p2ptrain.coordination.rounds.messages import Record
 from p2ptrain.protocol import effects, inputs
 from p2ptrain.protocol.effects import WHOLE
 from p2ptrain.protocol.types import short
 from p2ptrain.sim.conformance import SimSwarm, StrategyVariant, ended, scenario
 from p2ptrain.sim.faults import Faults, Poison
 from p2ptrain.strategies.diloco import Config
-from p2ptrain.strategy.rounds import member
-from p2ptrain.strategy.rounds.messages import Record
 from p2ptrain.trainer.shared.weights import SharedWeights
 from tests.anything import edge_message
 from tests.helpers import first_of

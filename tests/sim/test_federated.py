@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from p2ptrain.coordination.robust_mixing import RobustMixing
 from p2ptrain.protocol.effects import Send, Train
 from p2ptrain.protocol.inputs import TrainerReady
 from p2ptrain.sim import toy
@@ -17,7 +18,6 @@ from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.scenario import Scenario, alone_score
 from p2ptrain.sim.toy import ToyLearner
 from p2ptrain.strategies.federated.protocol import Update
-from p2ptrain.strategy.robust_mixing import RobustMixing
 from tests.sim.federated import STEP_S, STEPS, Heard, rounds, swarm, weights
 from tests.strategy_helpers import Observed, vector
 

@@ -7,6 +7,11 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from p2ptrain.coordination.download_queue import DownloadQueue
+from p2ptrain.coordination.global_weights import NewestWeights
+from p2ptrain.coordination.leader_election import ROUNDS_AHEAD_MAX
+from p2ptrain.coordination.outer_step import Outer, OuterStep
+from p2ptrain.coordination.progress import Progress
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol.effects import Evaluate
 from p2ptrain.protocol.inputs import Received
@@ -18,11 +23,6 @@ from p2ptrain.sim.host import Host
 from p2ptrain.strategies.federated import Config
 from p2ptrain.strategies.federated.coordinator import FederatedCoordinator
 from p2ptrain.strategies.federated.protocol import Known, Task, Update
-from p2ptrain.strategy.catch_up import NewestWeights
-from p2ptrain.strategy.download_queue import DownloadQueue
-from p2ptrain.strategy.leader_election import ROUNDS_AHEAD_MAX
-from p2ptrain.strategy.outer_step import Outer, OuterStep
-from p2ptrain.strategy.progress import Progress
 from tests.helpers import blob, offer, only, peer
 from tests.sim.federated import STEP_S, STEPS, Heard, bystander, holder, holder_of, rounds, swarm, weights
 from tests.strategy_helpers import FakeContext, event_count, measured, partition
@@ -227,7 +227,7 @@ def test_a_merge_forgets_the_previous_global_weights() -> None:
     assert newest.before == blob(1)
     without_momentum = step()
     coordinator.on_known(ctx, peer(2), Known(0, 2, blob(3), 64))
-    (compare,) = only(Evaluate, coordinator.on_fetched(ctx, downloads.take(blob(3))))
+    (compare,) = only(Evaluate, coordinator.on_fetched(ctx, downloads.complete(blob(3))))
     coordinator.handle(ctx, measured(compare.tag, 1.0, 0.5, 0.8))
     assert (newest.weights, newest.before) == (offer(0.0, 3), None)
     assert step() == without_momentum

@@ -5,6 +5,7 @@ import math
 import pytest
 from msgspec.structs import replace
 
+from p2ptrain.coordination.contract import Rules, Strategy
 from p2ptrain.node.lifecycle import State
 from p2ptrain.node.node import Node, NodeSetup
 from p2ptrain.protocol import inputs, limits
@@ -27,7 +28,6 @@ from p2ptrain.protocol.inputs import Input, Published, Trained, TrainerLost, Tra
 from p2ptrain.protocol.manifest import Manifest, Settings
 from p2ptrain.protocol.types import OWN, is_blob
 from p2ptrain.strategies import load, names, settings
-from p2ptrain.strategy.contract import Rules, Strategy
 from p2ptrain.swarm.membership import Members
 from tests.chaos import ME, Chaos
 from tests.helpers import codec, first_of, peer
@@ -154,7 +154,7 @@ class Watched:
 
     def _check_bounds(self) -> None:
         node = self.node
-        assert len(list(node.ledger.entries())) <= limits.REPORTS_MAX
+        assert len(list(node.reports.entries())) <= limits.REPORTS_MAX
         assert len(self._held) <= limits.HELD_BLOBS_MAX + 1
         assert len(self._fetching) <= limits.FETCHES_MAX
         if self._built:

@@ -4,6 +4,7 @@ import math
 
 import pytest
 
+from p2ptrain.coordination.robust_mixing import RobustMixing
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.conformance import SimSwarm
 from p2ptrain.sim.faults import Faults
@@ -11,7 +12,6 @@ from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import Scenario
 from p2ptrain.sim.toy import Vector
 from p2ptrain.strategies.gossip import Phase
-from p2ptrain.strategy.robust_mixing import RobustMixing
 from tests.strategy_helpers import event_count, vector
 
 

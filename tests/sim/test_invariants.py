@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
+from p2ptrain.coordination.contract import Context, Event, Learned, Rules
 from p2ptrain.protocol.effects import (
     Adopt,
     Combine,
@@ -25,7 +26,6 @@ from p2ptrain.protocol.types import OWN, Ref, Slot
 from p2ptrain.sim.conformance import scenario
 from p2ptrain.sim.invariants import BrokenInvariantError, InvariantChecker
 from p2ptrain.sim.scenario import build
-from p2ptrain.strategy.contract import Context, Event, Learned, Rules
 from tests.helpers import NoConfig, blob
 
 MEAN, OTHER = Slot(Ref("mean")), Slot(Ref("other"))

@@ -5,6 +5,15 @@ from statistics import fmean, pstdev
 
 import pytest
 
+from benchmarks.simulated.overlay import (
+    NOTICED_S,
+    REPAIRED_S,
+    SETTLE_S,
+    Overlay,
+    in_degrees,
+    links_of,
+    random_sd,
+)
 from p2ptrain.protocol.effects import Effect, Send
 from p2ptrain.protocol.messages import Link
 from p2ptrain.protocol.types import PeerId, Seconds
@@ -14,15 +23,6 @@ from p2ptrain.swarm import neighbours
 from p2ptrain.swarm.directory import SignedContact
 from p2ptrain.swarm.neighbours import DIALLED, IDLE_S, LINKS_MAX, NeighbourSelection
 from tests.helpers import first_of
-from tests.sim.overlay import (
-    NOTICED_S,
-    REPAIRED_S,
-    SETTLE_S,
-    Overlay,
-    in_degrees,
-    links_of,
-    random_sd,
-)
 
 
 @pytest.fixture(autouse=True)
@@ -37,7 +37,7 @@ PEERS = 1500
 @pytest.mark.timeout(900)
 @pytest.mark.thorough
 def test_broadcasts_reach_a_large_swarm_even_after_thirty_percent_die() -> None:
-    """Ten thousand: `python -m tests.sim.overlay --peers 10000`."""
+    """Ten thousand: `python -m benchmarks.simulated.overlay --peers 10000`."""
     overlay = Overlay(PEERS, seed=1)
     overlay.pass_time(SETTLE_S)
     links = [links_of(host) for host in overlay.hosts]

@@ -129,8 +129,8 @@ def stay_alone(strategy: Any, ctx: Any, effects: list[Effect]) -> list[Effect]:
 
 
 def trust_all(strategy: Any, ctx: Any, effects: list[Effect]) -> list[Effect]:
-    offers = [offer for _, offer in ctx.ledger.ranked(ctx.now, 1e9, ctx.me)]
-    liar = next((one.report for one in ctx.ledger.entries() if not ctx.trusts(one.report.sender)), None)
+    offers = [offer for _, offer in ctx.reports.ranked(ctx.now, 1e9, ctx.me)]
+    liar = next((one.report for one in ctx.reports.entries() if not ctx.trusts(one.report.sender)), None)
     if liar is None or liar.message.offer is None or not offers:
         return effects
     return [*effects, ctx.fetch(liar.sender, liar.message.offer)]

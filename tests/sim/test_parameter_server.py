@@ -6,6 +6,7 @@ from statistics import fmean
 
 import pytest
 
+from p2ptrain.coordination.robust_mixing import RobustMixing
 from p2ptrain.protocol.effects import Send
 from p2ptrain.protocol.inputs import Fetched
 from p2ptrain.protocol.types import Seconds, short
@@ -27,7 +28,6 @@ from p2ptrain.sim.toy import Vector
 from p2ptrain.strategies.parameter_server import Phase
 from p2ptrain.strategies.parameter_server.protocol import Grad
 from p2ptrain.strategies.parameter_server.server import staleness_rate
-from p2ptrain.strategy.robust_mixing import RobustMixing
 from tests.helpers import first_of
 from tests.strategy_helpers import Observed, activity, deaths, event_count, events, vector
 

@@ -7,6 +7,7 @@ from itertools import pairwise
 import pytest
 import torch
 
+from p2ptrain.coordination.layer_blocks import ranges_of
 from p2ptrain.protocol.effects import Send, Stage, Train
 from p2ptrain.protocol.inputs import Layer
 from p2ptrain.protocol.manifest import Manifest
@@ -18,7 +19,6 @@ from p2ptrain.sim.scenario import Scenario
 from p2ptrain.sim.torch_learner import TorchLearner
 from p2ptrain.sim.toy import toy_loss
 from p2ptrain.strategies.pipeline.protocol import Round
-from p2ptrain.strategy.layer_blocks import ranges_of
 from tests.helpers import first_of, only, peer
 from tests.strategy_helpers import activity, vector
 

@@ -88,7 +88,7 @@ def test_good_weights_are_used_despite_a_false_claim(monkeypatch: pytest.MonkeyP
     cheat, *honest = them.hosts
 
     def claim(report: Any) -> Any:
-        offers = [offer for _, offer in cheat.node.ledger.ranked(them.world.now, math.inf, cheat.peer)]
+        offers = [offer for _, offer in cheat.node.reports.ranked(them.world.now, math.inf, cheat.peer)]
         return replace(report, offer=replace(offers[0], loss=CLAIM)) if offers else report
 
     monkeypatch.setattr("p2ptrain.sim.host.claim", claim)
@@ -185,7 +185,7 @@ def test_a_rate_is_inherited_and_changed_a_little() -> None:
     ratios: list[list[float]] = []
 
     def look(host: Host, _: float) -> None:
-        for entry in host.node.ledger.entries():
+        for entry in host.node.reports.entries():
             offer = entry.report.message.offer
             if offer is not None:
                 offered[offer.blob, offer.lr_scale] = None
@@ -231,7 +231,7 @@ def test_a_run_records_its_lineage() -> None:
     taken: list[tuple[int, str]] = []
 
     def look(host: Host, _: float) -> None:
-        report = host.node.ledger.of(host.peer)
+        report = host.node.reports.of(host.peer)
         if report is not None and report.report.message.offer is not None:
             offered[host.number, report.report.message.offer.blob] = None
         taken.extend((host.number, e.ref) for e in host.effects if isinstance(e, Adopt) and e.tag == "adopt")

@@ -134,7 +134,7 @@ def test_an_evaluator_catches_a_false_claim():
     them.world.handlers[Sign], liar.lies = boast, True
     assert them.world.run_until(lambda: "checked" in them.slow.note_counts, 100)
     assert not them.slow.node.trusts(liar.peer, them.world.now)
-    assert them.slow.node.ledger.best_rank[0] > 0
+    assert them.slow.node.reports.best_rank[0] > 0
 
 
 @pytest.mark.parametrize("strategy", first_of(["gossip", *WAITING], 1))

@@ -160,7 +160,7 @@ def test_the_count_needs_no_exchanges():
 def test_members_that_join_after_the_end_get_the_result(late):
     them = swarm(2 + late, 600, away=late)
     finish(them)
-    best = them.hosts[0].node.ledger.best().message.offer.loss
+    best = them.hosts[0].node.reports.best().message.offer.loss
     for host in them.hosts[2:]:
         host.start()
     finish(them, 60)

@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from p2ptrain.coordination.pacing import PER_DAY
 from p2ptrain.protocol.effects import Fetch, Pull, Throttle
 from p2ptrain.protocol.inputs import Encoded, Fetched, FetchFailed, Pulled, PullFailed, TrainerReady
 from p2ptrain.protocol.limits import MIB
@@ -13,7 +14,6 @@ from p2ptrain.sim.faults import CLAIM, QUIET_MIXED, Faults
 from p2ptrain.sim.likeness import enlarged
 from p2ptrain.sim.scenario import build
 from p2ptrain.sim.transfers import HEARTBEAT_S
-from p2ptrain.strategy.pacing import PER_DAY
 
 BLOB = "a" * 64
 
@@ -178,7 +178,7 @@ def test_quiet_liars_only_poison(role):
     world = build(replace(described, faults=replace(described.faults, role=role)))
     world.run(20.0)
     liars = [host for host in world.hosts.values() if host.lies]
-    claims = {host.node.ledger.of(host.peer).report.message.loss for host in liars}
+    claims = {host.node.reports.of(host.peer).report.message.loss for host in liars}
     assert {host.learner.lies_as for host in liars} == {role or "both"}
     assert (CLAIM in claims) == (not role)
     assert ({host.learner.poison for host in liars} == set(QUIET_MIXED)) == bool(role)

@@ -12,7 +12,7 @@ from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.tasks import text
 from p2ptrain.tasks.own_files.splits import SPLITS
 from p2ptrain.tasks.texts import packing, vocabulary
-from p2ptrain.trainer import result
+from p2ptrain.trainer import result, sampling
 from p2ptrain.trainer.libraries import require
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import settings_of
@@ -210,7 +210,7 @@ def test_documents_beside_conversations_are_trained_whole(tmp_path):
     ],
 )
 def test_try_asks_in_the_form_that_was_trained(tmp_path, monkeypatch, name, has_model, asked):
-    monkeypatch.setattr(result, "NEW_TOKENS", 2)
+    monkeypatch.setattr(sampling, "NEW_TOKENS", 2)
     model = (
         save_model(tmp_path / "m", "llama3", CHATML if name == "completion" else None) if has_model else ""
     )
@@ -219,7 +219,7 @@ def test_try_asks_in_the_form_that_was_trained(tmp_path, monkeypatch, name, has_
     )
     net, fed = text.model(cfg), []
     net.model.embed_tokens.register_forward_pre_hook(lambda _, given: fed.append(given[0][0].tolist()))
-    result.sample(text.task, cfg, net, "Hi")
+    sampling.sample(text.task, cfg, net, "Hi")
     assert vocabulary.text_encoder(cfg).tokenizer.decode(fed[0], False) == asked
 
 

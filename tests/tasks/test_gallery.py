@@ -11,7 +11,7 @@ from PIL import Image
 from p2ptrain.tasks import digits
 from p2ptrain.tasks.classification import random_gallery
 from p2ptrain.trainer.process.messages import HEAD_BYTES, LabelledImage, decode_reply, frame
-from p2ptrain.trainer.result import gallery_reply
+from p2ptrain.trainer.sampling import gallery_reply
 
 
 def test_a_gallery_shows_bright_images_and_leaves_the_model_training() -> None:

@@ -5,7 +5,7 @@ import shutil
 import pytest
 import torch
 
-from benchmarks import llama_cpp
+from benchmarks.training import llama_cpp
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks import text
 from p2ptrain.tasks.texts import vocabulary

@@ -6,6 +6,7 @@ import pytest
 import torch
 from torch.nn.functional import cross_entropy
 
+from benchmarks.training.sizes import CIFAR, imagenet, step
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.limits import BLOB_BYTES_MAX
 from p2ptrain.tasks import models
@@ -13,7 +14,6 @@ from p2ptrain.tasks.models.gpt import Gpt, generate
 from p2ptrain.trainer.weights.packing import blob_bytes, header
 from p2ptrain.trainer.weights.vector import Vector
 from tests.helpers import first_of
-from tests.tasks.sizes import CIFAR, imagenet, step
 
 COUNTS = {
     "resnet20": (269_722, 334_072),

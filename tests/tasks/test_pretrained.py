@@ -80,7 +80,7 @@ def test_a_member_with_little_memory_quantises_the_base_and_still_works_with_the
     small.perform(Evaluate("first", (OWN,)))
     small.perform(Train(10))
     blob = small.perform(Publish("p")).blob
-    exact.blobs.take(blob, small.blobs)
+    exact.blobs.share_from(blob, small.blobs)
     untrained, taken = exact.perform(Evaluate("e", (OWN, blob))).losses
     assert taken < untrained - 0.2
     assert taken == pytest.approx(small.perform(Evaluate("e", (OWN,))).losses[0], rel=0.02)

@@ -47,7 +47,7 @@ def test_a_larger_batch_gives_the_step_of_a_task_with_that_batch(engine):
 
 def test_batch_norm_always_gets_two_examples(engine):
     one = engine("toys:normed")
-    one.trainer.pieces.count = 8
+    one.trainer.accumulation.count = 8
     assert list(map(len, taken(one, Train(1, batch=1), Train(1, batch=5)))) == [2, 3, 2]
     assert one.trainer.samples == 7
 

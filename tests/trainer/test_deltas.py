@@ -4,13 +4,13 @@ import msgspec
 import pytest
 import torch
 
+from benchmarks.training.codec_accuracy import Plan, train
 from p2ptrain.protocol.effects import Adopt, Combine, Drop, Evaluate, Publish, Train
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.inputs import Combined, Evaluated, LearnFailed, Published
 from p2ptrain.protocol.types import OWN, BlobId, Ref, Slot
 from p2ptrain.trainer.weights import packing
 from p2ptrain.trainer.weights.blobs import FolderBlobs
-from tests.trainer.codec_accuracy import Plan, train
 from tests.trainer.helpers import weights
 
 DECAY = 0.95
@@ -46,7 +46,7 @@ def test_two_peers_agree_and_lose_nothing(engine, task, codec):
             deltas.append(published.blob)
         feedback = ((DECAY, RESIDUAL),)
         for number, peer in enumerate(peers):
-            peer.blobs.take(deltas[1 - number], peers[1 - number].blobs)
+            peer.blobs.share_from(deltas[1 - number], peers[1 - number].blobs)
             peer.accept(deltas[1 - number])
             assert peer.perform(Combine("c", OWN, tuple((0.5, blob) for blob in deltas))) == Combined("c")
         assert torch.equal(weights(peers[0]), weights(peers[1]))
@@ -65,13 +65,13 @@ def test_a_delta_may_come_before_its_base(engine):
     base = one.perform(Publish("base")).blob
     one.perform(Train(5))
     delta = one.perform(Publish("p", OWN, base)).blob
-    other.blobs.take(delta, one.blobs)
+    other.blobs.share_from(delta, one.blobs)
     other.accept(delta)
     for effect in (Adopt("x", delta), Combine("x", MOVE, ((1.0, delta),)), Evaluate("x", (delta,))):
         reply = other.perform(effect)
         assert isinstance(reply, LearnFailed)
         assert base[:12] in reply.reason
-    other.blobs.take(base, one.blobs)
+    other.blobs.share_from(base, one.blobs)
     assert isinstance(other.perform(Evaluate("x", (delta, base))), Evaluated)
     other.perform(Adopt("a", delta))
     torch.testing.assert_close(weights(other), weights(one), atol=1e-6, rtol=0)
@@ -101,9 +101,9 @@ def test_deltas_do_not_build_on_deltas(engine, tmp_path):
     second, _ = one.blobs.put(
         packing.encode(weights(one), spec, "f32", packing.DeltaBase(delta, weights(one)))
     )
-    other.blobs.take(second, one.blobs)
+    other.blobs.share_from(second, one.blobs)
     other.accept(second)
-    other.blobs.take(delta, one.blobs)
+    other.blobs.share_from(delta, one.blobs)
     for _ in range(2):
         with pytest.raises(WeightsError, match="cannot build on another delta"):
             other.accept(second)
@@ -135,7 +135,7 @@ def test_f32_weights_are_allowed_in_an_int8_swarm(engine):
     small, exact = one.perform(Publish("p")), one.perform(Publish("p", codec="f32"))
     assert isinstance(small, Published)
     assert small.size_bytes < exact.size_bytes
-    other.blobs.take(exact.blob, one.blobs)
+    other.blobs.share_from(exact.blob, one.blobs)
     other.perform(Adopt("a", exact.blob))
     assert torch.equal(weights(other), weights(one))
 
@@ -146,7 +146,7 @@ def test_journals_of_older_versions_have_the_same_effects():
 
 @pytest.mark.thorough
 def test_one_percent_with_feedback_is_nearly_as_good_as_f32():
-    """A short form of `python -m tests.trainer.codec_accuracy`."""
+    """A short form of `python -m benchmarks.training.codec_accuracy`."""
     plan = Plan(task="digits", peers=2, steps=300, local_steps=5)
     exact, sparse = train(plan, "f32", seed=0), train(plan, "topk", seed=0)
     assert exact.accuracy > 0.85

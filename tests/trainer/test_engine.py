@@ -151,7 +151,7 @@ def test_a_pair_keeps_its_mean(engine):
     sum_before = weights(one) + weights(other)
     blobs = {each: each.perform(Publish("p")).blob for each in (one, other)}
     for here, there in ((one, other), (other, one)):
-        here.blobs.take(blobs[there], there.blobs)
+        here.blobs.share_from(blobs[there], there.blobs)
         here.perform(Combine("c", A, ((0.5, OWN), (0.5, blobs[there]))))
     for each in (one, other):
         each.perform(Adopt("a", A))
@@ -164,7 +164,7 @@ def test_publish_accept_adopt(engine):
     one.perform(Train(5))
     published = one.perform(Publish("p"))
     assert isinstance(published, Published)
-    assert other.blobs.take(published.blob, one.blobs)
+    assert other.blobs.share_from(published.blob, one.blobs)
     other.accept(published.blob)
     assert other.perform(Adopt("a", published.blob)) == Adopted("a")
     assert torch.equal(weights(one), weights(other))
@@ -192,7 +192,7 @@ def test_buffers_are_sent_and_counters_are_not(engine):
     one, other = engine("toys:normed"), engine("toys:normed")
     one.perform(Train(20))
     blob = one.perform(Publish("p")).blob
-    other.blobs.take(blob, one.blobs)
+    other.blobs.share_from(blob, one.blobs)
     other.perform(Adopt("a", blob))
     assert torch.equal(other.trainer.net[1].running_mean, one.trainer.net[1].running_mean)
     assert other.trainer.net[1].num_batches_tracked == 0
@@ -304,7 +304,7 @@ def test_a_written_blob_reports_its_chunk_digests(tmp_path):
 
 
 def test_taking_a_missing_blob_fails():
-    assert not MemoryBlobs().take(MISSING, MemoryBlobs())
+    assert not MemoryBlobs().share_from(MISSING, MemoryBlobs())
 
 
 def test_devices(engine):

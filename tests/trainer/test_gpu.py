@@ -16,7 +16,7 @@ from p2ptrain.trainer.process.hardware import ProbeRequest
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.process.probe import probe
 from p2ptrain.trainer.seeds import Randomness
-from p2ptrain.trainer.training import micro_batches
+from p2ptrain.trainer.training import memory
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
 from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints
 from p2ptrain.trainer.weights.codecs import CODECS
@@ -114,7 +114,7 @@ def test_a_graph_matches_eager_mode_and_is_freed_when_memory_runs_out(engine):
 
 @pytest.mark.parametrize("pages", [False, True], ids=["linux", "windows"])
 def test_batches_are_cut_to_fit_little_memory(engine, monkeypatch, pages):
-    monkeypatch.setattr(micro_batches, "pages_gpu_memory", lambda: pages)
+    monkeypatch.setattr(memory, "pages_gpu_memory", lambda: pages)
     expected = engine("digits", task_config=LARGE).perform(Train(2)).loss
     with plugged_in(Gpu(memory=4_000_000, pages=pages)) as gpu:
         gpu.taken = 3_200_000

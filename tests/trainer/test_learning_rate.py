@@ -11,13 +11,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
+from p2ptrain.coordination.error_feedback import ErrorFeedback
 from p2ptrain.protocol.effects import Checkpoint, Fresh, Train
 from p2ptrain.protocol.manifest import Manifest, decode_manifest
-from p2ptrain.strategy.outer_step import ErrorFeedback
 from p2ptrain.trainer.recipe import SCHEDULES, Recipe
 from p2ptrain.trainer.task import find
-from p2ptrain.trainer.training import learning_rate
-from p2ptrain.trainer.training.learning_rate import clip, schedule_factor
+from p2ptrain.trainer.training import gradients, learning_rate, slow_momentum
+from p2ptrain.trainer.training.gradients import clip
+from p2ptrain.trainer.training.learning_rate import schedule_factor
 from p2ptrain.trainer.training.muon import ADAMW_BETAS, Muon, muon_groups
 from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints, fingerprint
 
@@ -132,12 +133,12 @@ def slide(slow, weights, steps, gain, apart=0):
 @pytest.mark.parametrize("apart", [0, 20])
 @pytest.mark.parametrize("gain", [1.0, 4.0, 16.0])
 def test_slow_momentum_multiplies_a_steady_speed(gain, apart):
-    slow = learning_rate.SlowMomentum(weights := torch.zeros(1))
+    slow = slow_momentum.SlowMomentum(weights := torch.zeros(1))
     assert slide(slow, weights, 1500, gain, apart) == pytest.approx(gain**learning_rate.SLOW_POWER, rel=0.01)
 
 
 def test_slow_momentum_continues_an_exchange_but_not_a_jump():
-    slow = learning_rate.SlowMomentum(weights := torch.zeros(1))
+    slow = slow_momentum.SlowMomentum(weights := torch.zeros(1))
     steady = slide(slow, weights, 300, 4.0)
     weights += 10
     assert slide(slow, weights, 1, 4.0) > 1.1 * steady
@@ -148,11 +149,11 @@ def test_slow_momentum_continues_an_exchange_but_not_a_jump():
 @pytest.mark.parametrize("share", [0.0, 0.2, 1.0])
 def test_the_share_of_signal_is_measured(share):
     torch.manual_seed(1)
-    signal, true = learning_rate.GradientSignal(), torch.randn(40_000)
+    signal, true = gradients.GradientSignal(), torch.randn(40_000)
     for _ in range(10):
         signal.see(share**0.5 * true + (1 - share) ** 0.5 * torch.randn(40_000))
-    assert signal.take() == pytest.approx(share, abs=0.02)
-    assert signal.take() is None
+    assert signal.pop_share() == pytest.approx(share, abs=0.02)
+    assert signal.pop_share() is None
 
 
 @pytest.mark.parametrize(("codec", "error"), [("int8", 0.0005), ("topk10", 0.2)])

@@ -13,7 +13,7 @@ from p2ptrain.protocol.types import OWN
 from p2ptrain.protocol.validation import Size
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import find
-from p2ptrain.trainer.training import micro_batches
+from p2ptrain.trainer.training import memory
 from tests.trainer.helpers import weights
 
 FULL = [
@@ -49,14 +49,14 @@ def test_micro_batches_give_the_same_gradient(engine, narrow, error):
     for one in (whole, cut):
         one.perform(Train(20))
     torch.testing.assert_close(weights(whole), weights(cut), rtol=1e-4, atol=1e-6)
-    assert (cut.trainer.pieces.count, len(cut.notices)) == (4, 2)
+    assert (cut.trainer.accumulation.count, len(cut.notices)) == (4, 2)
     measured = [one.perform(Evaluate("x", (OWN,))).losses[0] for one in (whole, cut)]
     assert measured[0] == pytest.approx(measured[1], rel=1e-4)
 
 
 def test_micro_batches_are_weighted_by_size(engine):
     whole, cut = engine(task_config={"dropout": 0.0}), engine(task_config={"dropout": 0.0})
-    cut.trainer.pieces.count = 3
+    cut.trainer.accumulation.count = 3
     losses = [one.perform(Train(1)).loss for one in (whole, cut)]
     assert losses[0] == pytest.approx(losses[1], rel=1e-5)
     torch.testing.assert_close(weights(whole), weights(cut), rtol=1e-5, atol=1e-7)
@@ -73,7 +73,7 @@ def test_unrecoverable_errors_propagate(narrow):
         narrow(0, FULL[0])
     engine = narrow(2, FULL[0])
     with pytest.raises(RuntimeError, match="shapes"):
-        engine.trainer.pieces.run_with_retry(lambda _: (_ for _ in ()).throw(RuntimeError("shapes")))
+        engine.trainer.accumulation.run_with_retry(lambda _: (_ for _ in ()).throw(RuntimeError("shapes")))
 
 
 def test_batch_norm_gets_at_least_two_examples(engine):
@@ -94,11 +94,11 @@ def metered(engine, monkeypatch):
     step = trainer.take_step
 
     def take_step():
-        peaks.append(max(peaks[-1], 1 + 0.125 * 16 / trainer.pieces.count))
+        peaks.append(max(peaks[-1], 1 + 0.125 * 16 / trainer.accumulation.count))
         return step()
 
     monkeypatch.setattr(trainer, "take_step", take_step)
-    monkeypatch.setattr(micro_batches, "peak_bytes", lambda: peaks[-1] * 2**30)
+    monkeypatch.setattr(memory, "peak_bytes", lambda: peaks[-1] * 2**30)
     one.peaks = peaks
     return one
 
@@ -107,7 +107,7 @@ def metered(engine, monkeypatch):
 def test_the_cpu_memory_limit_is_never_exceeded(metered, gb, pieces):
     before = weights(metered)
     metered.tune(Setup(task="toys:plain", threads=1, memory=int(gb * 2**30)))
-    assert metered.trainer.pieces.count == pieces
+    assert metered.trainer.accumulation.count == pieces
     assert metered.peaks[-1] < gb
     assert len(metered.notices) == (pieces > 1)
     assert all(str(Size(int(gb * 2**30))) in notice for notice in metered.notices)

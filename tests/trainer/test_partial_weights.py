@@ -231,7 +231,7 @@ def test_two_halves_make_a_whole(engine):
         published = one.perform(Publish("p", ranges=ranges))
         assert isinstance(published, Published)
         assert published.size_bytes == packing.blob_bytes(spec, "f32", None, ranges)
-        other.blobs.take(published.blob, one.blobs)
+        other.blobs.share_from(published.blob, one.blobs)
         other.accept(published.blob)
         assert other.perform(Combine("c", OWN, ((1.0, published.blob),), ranges=ranges)) == Combined("c")
     assert torch.equal(weights(one), weights(other))
@@ -274,7 +274,7 @@ def test_a_partial_delta_takes_the_rest_from_its_base(engine, codec):
     ranges = ((2, 20), (len(start) - 3, len(start)))
     delta = one.perform(Publish("p", OWN, base, codec, ranges)).blob
     for blob in (base, delta):
-        other.blobs.take(blob, one.blobs)
+        other.blobs.share_from(blob, one.blobs)
         other.accept(blob)
     assert other.perform(Adopt("a", delta)) == Adopted("a")
     expected = start.clone()
@@ -292,7 +292,7 @@ def test_a_delta_may_build_on_partial_weights(engine):
     one.perform(Train(5))
     delta = one.perform(Publish("p", OWN, base, "f32", shard)).blob
     for blob in (delta, base):
-        other.blobs.take(blob, one.blobs)
+        other.blobs.share_from(blob, one.blobs)
         other.accept(blob)
     other.perform(Combine("c", A, ((1.0, delta), (-1.0, base))))
     assert not other.weights.refs.get(A)[25:].any()

@@ -41,7 +41,7 @@ def conv_task():
 
 def test_the_layout_of_images_changes_rounding_only(engine, conv_task):
     usual, other = engine(conv_task), engine(conv_task)
-    other.trainer.manner.channels_last = True
+    other.trainer.compute_mode.channels_last = True
     seen = []
     other.trainer.net[0].register_forward_pre_hook(lambda _, args: seen.append(args[0]))
     for one in (usual, other):
@@ -60,8 +60,8 @@ def test_a_model_that_flattens_with_view_keeps_the_usual_layout(engine, conv_tas
     sys.modules["toys"].conv = replace(find(conv_task), model=lambda cfg: Viewing(3, 2, 7))
     tuned, as_on_gpu = engine(conv_task), engine(conv_task)
     tuned.tune(Setup(task=conv_task, threads=1))
-    assert not tuned.trainer.manner.channels_last
-    as_on_gpu.trainer.manner.channels_last = True
+    assert not tuned.trainer.compute_mode.channels_last
+    as_on_gpu.trainer.compute_mode.channels_last = True
     assert tuned.perform(Train(3)).loss == as_on_gpu.perform(Train(3)).loss
 
 
@@ -113,17 +113,17 @@ def test_autotuning_finds_the_faster_mode_without_side_effects(engine, conv_task
     def clocked(step):
         """Simulate load that makes every other trial ten times slower."""
         step()
-        manner, busy = tuned.trainer.manner, 10.0 if next(others) // 2 % 2 else 1.0
+        manner, busy = tuned.trainer.compute_mode, 10.0 if next(others) // 2 % 2 else 1.0
         return busy * (0.5 if pays else 1.1) ** (manner.bf16 + manner.channels_last)
 
     monkeypatch.setattr(autotune, "time_step", clocked)
     monkeypatch.setattr(autotune, "cpu_has_bf16", lambda: True)
     tuned.tune(Setup(task=conv_task, precision="auto", threads=1))
-    assert tuned.trainer.manner == ComputeMode(CPU, pays, pays)
-    assert tuned.manner == (", in bf16" if pays else "")
+    assert tuned.trainer.compute_mode == ComputeMode(CPU, pays, pays)
+    assert tuned.compute_mode == (", in bf16" if pays else "")
     assert torch.equal(weights(tuned), weights(other))
     assert tuned.trainer.step == 3
-    tuned.trainer.manner.bf16 = tuned.trainer.manner.channels_last = False
+    tuned.trainer.compute_mode.bf16 = tuned.trainer.compute_mode.channels_last = False
     for one in (tuned, other):
         one.perform(Train(3))
     assert torch.equal(weights(tuned), weights(other))

@@ -36,7 +36,7 @@ def honest(members, count=4096):
 @pytest.mark.parametrize("count", [0, 1, 7, 8, 2047, 2048, 2049, 5000])
 def test_two_bits_keep_signs_and_most_of_the_length(count):
     values = normal(count) * np.linspace(1e-6, 1e-3, count, dtype=np.float32)
-    data = rule.two_bits(values)
+    data = rule.encode(values)
     decoded = rule.decode(data, count)
     assert len(data) <= count / 4 * 1.008 + 6
     assert (np.sign(decoded) == np.sign(values)).all()
@@ -45,7 +45,7 @@ def test_two_bits_keep_signs_and_most_of_the_length(count):
 
 def test_two_bits_are_nearly_the_best_code_for_normal_values():
     values = normal(100_000)
-    error = rule.norm(rule.decode(rule.two_bits(values), len(values)) - values) / rule.norm(values)
+    error = rule.norm(rule.decode(rule.encode(values), len(values)) - values) / rule.norm(values)
     assert 0.343 < error < 0.36  # the Lloyd-Max quantiser reaches 0.343
 
 
@@ -53,7 +53,7 @@ def test_any_bytes_are_refused_or_give_finite_values():
     rng, refused = np.random.default_rng(1), 0
     for _ in range(300):
         count = int(rng.integers(1, 40))
-        size = len(rule.two_bits(normal(count))) + int(rng.choice([0, 0, 0, -1, 1]))
+        size = len(rule.encode(normal(count))) + int(rng.choice([0, 0, 0, -1, 1]))
         try:
             assert np.isfinite(rule.norm(rule.decode(rng.bytes(size), count)))
         except WeightsError:
@@ -113,13 +113,13 @@ def test_unrelated_updates_are_all_used():
 
 
 def test_a_mean_is_proved_wrong_unless_it_encodes_the_contributions():
-    pieces = [(4, rule.two_bits(one)) for one in honest(5)]
+    pieces = [(4, rule.encode(one)) for one in honest(5)]
     exact = means.mean_of([*pieces, (4, b"rubbish")], 4096)
     assert (exact.used, exact.invalid) == ((0, 1, 2, 3, 4), (5,))
-    assert means.encodes(rule.two_bits(exact.values * np.float32(1 + 1e-6)), exact.values)
+    assert means.encodes(rule.encode(exact.values * np.float32(1 + 1e-6)), exact.values)
     without_one = means.mean_of(pieces[1:], 4096).values
     for wrong in (-exact.values, 1.2 * exact.values, 0 * exact.values, without_one):
-        assert not means.encodes(rule.two_bits(wrong), exact.values)
+        assert not means.encodes(rule.encode(wrong), exact.values)
 
 
 # -- fragments and pieces ----------------------------------------------------------------------------

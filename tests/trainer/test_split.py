@@ -9,13 +9,13 @@ import pytest
 import torch
 from torch.utils.data import TensorDataset
 
+from p2ptrain.coordination.bookkeeping import copy_to
+from p2ptrain.coordination.layer_blocks import ranges_of
 from p2ptrain.protocol.effects import Adopt, Checkpoint, Combine, Evaluate, Publish, Stage, Train
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.inputs import LearnFailed
 from p2ptrain.protocol.types import OWN, SNAPSHOT
 from p2ptrain.sim.torch_learner import pump
-from p2ptrain.strategy.bookkeeping import copy_to
-from p2ptrain.strategy.layer_blocks import ranges_of
 from p2ptrain.tasks import text
 from p2ptrain.tasks.models.gpt import Llama, LlamaSize
 from p2ptrain.trainer.engine import Engine
@@ -24,7 +24,7 @@ from p2ptrain.trainer.recipe import Recipe
 from p2ptrain.trainer.split import memory
 from p2ptrain.trainer.split.engine import SplitEngine
 from p2ptrain.trainer.task import Task
-from p2ptrain.trainer.training.micro_batches import peak_bytes, reset_peak
+from p2ptrain.trainer.training.memory import peak_bytes, reset_peak
 from p2ptrain.trainer.weights import disk, store
 from p2ptrain.trainer.weights.blobs import FolderBlobs
 from p2ptrain.trainer.weights.checkpoint import FolderCheckpoints

@@ -2,13 +2,13 @@
 
 import pytest
 
+from p2ptrain.coordination.outer_step import Outer, OuterStep
 from p2ptrain.protocol.effects import Combine, Publish, Train
 from p2ptrain.protocol.types import OWN, Ref, Slot
 from p2ptrain.strategies.federated.aggregator import MEAN
 from p2ptrain.strategies.gossip.averaging import SlowWeights
 from p2ptrain.strategies.parameter_server.protocol import Config
 from p2ptrain.strategies.parameter_server.server import SERVED, ShardServer
-from p2ptrain.strategy.outer_step import Outer, OuterStep
 
 UPDATE = Slot(Ref("update"))
 

@@ -22,7 +22,7 @@ from p2ptrain.protocol.effects import (
 )
 from p2ptrain.protocol.inputs import LearnFailed, Trained
 from p2ptrain.protocol.types import OWN, BlobId, Ref, Slot
-from p2ptrain.trainer.training import step_rules
+from p2ptrain.trainer.training import auxiliary_heads
 from p2ptrain.trainer.weights import vector
 from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints
 from tests.helpers import first_of
@@ -162,7 +162,7 @@ def test_all_layers_at_once_are_one_step_of_plain_descent(engine, task):
         peer = engine(task, task_config=plain)
         train(peer, 1, Guide((at, at + 1)))
         blob = peer.perform(Publish("p", ranges=peer.ready().layers[at].ranges)).blob
-        joined.blobs.take(blob, peer.blobs)
+        joined.blobs.share_from(blob, peer.blobs)
         joined.accept(blob)
         joined.perform(Combine("c", OWN, ((1.0, blob),), ranges=joined.ready().layers[at].ranges))
     assert not torch.allclose(start, weights(joined))
@@ -239,7 +239,7 @@ def test_micro_batches(engine):
 
 def test_layers_in_half_precision_and_another_layout(engine):
     one = engine("toys:deep")
-    one.trainer.manner.bf16 = one.trainer.manner.channels_last = True
+    one.trainer.compute_mode.bf16 = one.trainer.compute_mode.channels_last = True
     before, inside = weights(one), layer_mask(one, 1, 2)
     train(one, 3, Guide((1, 2), local=True))
     assert torch.equal(weights(one)[~inside], before[~inside])
@@ -247,7 +247,7 @@ def test_layers_in_half_precision_and_another_layout(engine):
 
 
 def test_the_least_recently_used_head_is_evicted(engine, monkeypatch):
-    monkeypatch.setattr(step_rules, "HEADS_MAX", 2)
+    monkeypatch.setattr(auxiliary_heads, "HEADS_MAX", 2)
     head = engine("toys:deep").trainer.blocks.head
     first, second, _, _ = (head((0, last)) for last in (1, 2, 1, 3))
     assert head((0, 1)) is first

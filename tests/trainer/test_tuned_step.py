@@ -22,7 +22,7 @@ from p2ptrain.trainer import activity, losses
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.recipe import Recipe
 from p2ptrain.trainer.task import Task
-from p2ptrain.trainer.training import micro_batches, muon, precision, tuner
+from p2ptrain.trainer.training import memory, muon, precision, tuner
 from p2ptrain.trainer.training.tuner import Tuner
 from tests.trainer.fake_gpu import Gpu, plugged_in
 from tests.trainer.helpers import weights
@@ -138,9 +138,9 @@ def test_each_card_gets_its_fastest_precision(gpt, engine, monkeypatch, name, ca
         patch.setattr(torch.cuda, "get_device_name", lambda *_: name)
         patch.setattr(torch.cuda, "is_bf16_supported", lambda *_, **__: True)
         one = gpt(task_config={"batch_size": 2}, precision="auto")
-        assert one.manner == shown
+        assert one.compute_mode == shown
         assert one.perform(Train(1)).loss < 5
-        assert "fp16" not in engine(precision="auto").manner
+        assert "fp16" not in engine(precision="auto").compute_mode
 
 
 # -- memory --------------------------------------------------------------------------------------------
@@ -192,38 +192,42 @@ def test_evaluating_needs_no_copy_of_the_weights_and_leaves_training_alone(gpt):
 
 
 def fastest_at(count):
-    return lambda trainer: 11 + abs(trainer.pieces.count - count)
+    return lambda trainer: 11 + abs(trainer.accumulation.count - count)
 
 
 def test_the_micro_batch_grows_while_that_is_faster_and_is_remembered(gpt):
     one, plain = tuned(gpt(), fastest_at(4)), gpt()
-    assert one.trainer.pieces.count == 16
+    assert one.trainer.accumulation.count == 16
     assert one.perform(Train(5)).loss == pytest.approx(plain.perform(Train(5)).loss, rel=1e-4)
-    assert (one.trainer.pieces.count, one.notices) == (4, ["tuned: micro-batches of 4"])
-    assert tuned(gpt(), fastest_at(1)).trainer.pieces.count == 4
-    assert tuned(gpt(), fastest_at(1), memory=10**12).trainer.pieces.count == 16
+    assert (one.trainer.accumulation.count, one.notices) == (4, ["tuned: micro-batches of 4"])
+    assert tuned(gpt(), fastest_at(1)).trainer.accumulation.count == 4
+    assert tuned(gpt(), fastest_at(1), memory=10**12).trainer.accumulation.count == 16
 
 
 def test_the_micro_batch_shrinks_when_a_game_takes_memory_and_grows_again_afterwards(gpt):
     with plugged_in(Gpu()) as gpu:
-        one = tuned(gpt(task_config={"batch_size": 4}), lambda trainer: 300 * (1 + trainer.pieces.count))
+        one = tuned(
+            gpt(task_config={"batch_size": 4}), lambda trainer: 300 * (1 + trainer.accumulation.count)
+        )
         one.perform(Train(3))
-        assert one.trainer.pieces.count == 1
+        assert one.trainer.accumulation.count == 1
         gc.collect()
         gpu.taken = gpu.memory - gpu.used - 5_000_000
         one.perform(Train(1))
-        assert one.trainer.pieces.count > 1
+        assert one.trainer.accumulation.count > 1
         gpu.taken = 0
         one.perform(Train(5))
-        assert one.trainer.pieces.count == 1
+        assert one.trainer.accumulation.count == 1
 
 
 @pytest.mark.parametrize("pays", [True, False])
 def test_a_cpu_with_bf16_keeps_it_only_if_it_is_faster(gpt, monkeypatch, pays):
     monkeypatch.setattr(tuner, "cpu_has_bf16", lambda: True)
     one = gpt(task_config={"batch_size": 1})
-    tuned(one, lambda trainer: 20 if trainer.manner.bf16 == pays else 30, precision="auto").perform(Train(3))
-    assert one.trainer.manner.bf16 == pays
+    tuned(one, lambda trainer: 20 if trainer.compute_mode.bf16 == pays else 30, precision="auto").perform(
+        Train(3)
+    )
+    assert one.trainer.compute_mode.bf16 == pays
 
 
 @pytest.mark.parametrize(("limit", "count", "recomputes"), [(40, 2, False), (12, 4, True), (8, None, True)])
@@ -232,16 +236,19 @@ def test_a_limit_on_the_cpus_memory_holds(gpt, monkeypatch, limit, count, recomp
     trainer = one.trainer
 
     def peak_bytes():
-        return 8 + bool(trainer.step) * (3 if trainer.decoder.recomputes else 10) * 4 // trainer.pieces.count
+        return (
+            8
+            + bool(trainer.step) * (3 if trainer.decoder.recomputes else 10) * 4 // trainer.accumulation.count
+        )
 
-    monkeypatch.setattr(micro_batches, "peak_bytes", peak_bytes)
+    monkeypatch.setattr(memory, "peak_bytes", peak_bytes)
     tuned(one, fastest_at(1), memory=limit)
     if count is None:
         with pytest.raises(ConfigError, match="`memory` under"):
             one.perform(Train(5))
     else:
         one.perform(Train(5))
-        assert (trainer.pieces.count, trainer.decoder.recomputes) == (count, recomputes)
+        assert (trainer.accumulation.count, trainer.decoder.recomputes) == (count, recomputes)
 
 
 @pytest.mark.parametrize(

@@ -264,5 +264,5 @@ def test_accuracy_may_be_a_float(engine, variant):
 
 def test_no_micro_batch_is_too_small_for_batch_norm(engine):
     one = engine("toys:normed", task_config={"batch_size": 50})
-    one.trainer.pieces.cut(8, "memory is full")
+    one.trainer.accumulation.cut(8, "memory is full")
     assert math.isfinite(one.perform(Train(1)).loss)

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from p2ptrain.control.api import Frame, Manners, Milestone, Progress, RecentSample, RoleView
 from p2ptrain.control.milestones import sentence_of
-from p2ptrain.daemon.highlights import Tally, summarise
-from p2ptrain.daemon.roles import DUTIES
+from p2ptrain.daemon.reporting.highlights import Tally, summarise
+from p2ptrain.daemon.training.roles import DUTIES
 from p2ptrain.swarm.credit import CreditRow, Figures, OwnCredit
 from tests.tui.made import GUEST, HOSTILE, FakeNode, frames
 from tests.tui.showing import SIZES, opened, press

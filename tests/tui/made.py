@@ -23,8 +23,8 @@ from p2ptrain.control.api import (
     SwarmView,
     Turn,
 )
+from p2ptrain.coordination.pacing import TogetherView
 from p2ptrain.node.lifecycle import NodeView, PeerView
-from p2ptrain.strategy.pacing import TogetherView
 
 STARTED = 1_766_000_000.0
 """17 December 2025, 19:33:20 UTC."""

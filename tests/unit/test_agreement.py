@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from p2ptrain.strategy.rounds.agreement import Agreement
+from p2ptrain.coordination.rounds.agreement import Agreement
 from p2ptrain.trainer.shared import means, rule
 
 VALUES, PEERS = 1000, [bytes([at]) * 32 for at in range(8)]
@@ -15,9 +15,7 @@ def rounds(factors, count, memory, seed=0):
     for _ in range(count):
         signal, doubted = 0.18 * rng.standard_normal(VALUES), memory.doubted(PEERS)
         updates = [np.float32(by * signal + rng.standard_normal(VALUES)) for by in factors]
-        mean = means.mean_of(
-            [(1, rule.two_bits(one)) for one in updates], VALUES, [*map(PEERS.index, doubted)]
-        )
+        mean = means.mean_of([(1, rule.encode(one)) for one in updates], VALUES, [*map(PEERS.index, doubted)])
         assert not set(doubted) & {PEERS[at] for at in mean.used}
         memory.add({PEERS[at]: score for at, score in mean.agreements})
         yield doubted

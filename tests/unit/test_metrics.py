@@ -5,7 +5,7 @@ import re
 from msgspec.structs import replace
 
 from p2ptrain.control.api import DeviceView, DiskView, Manners
-from p2ptrain.daemon.status import format_metrics
+from p2ptrain.daemon.reporting.status import format_metrics
 from tests.tui.made import frames
 
 LABEL = r'[a-z_]+="(?:[^"\\\n]|\\\\|\\"|\\n)*"'

@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2ptrain.daemon.logs import SENTENCES, sentence
+from p2ptrain.daemon.reporting.logs import SENTENCES, sentence
 from p2ptrain.protocol.effects import Note
 
 NAMES = {"k3f7q2xw": "coral-lynx"}

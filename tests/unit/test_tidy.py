@@ -33,7 +33,7 @@ CATCHES_ALL: dict[str, int] = {
     "p2ptrain/trainer/shards/hub.py": 1,  # as for the other hub.py
     "p2ptrain/trainer/shards/stream.py": 1,  # passed to the thread that trains
     "p2ptrain/net/event_loop.py": 1,
-    "p2ptrain/daemon/trainer.py": 1,
+    "p2ptrain/daemon/training/trainer.py": 1,
 }
 """The number of catch-all handlers allowed in each file. Tasks, strategies and drivers can raise anything,
 and users should see a message while the traceback goes to a file."""

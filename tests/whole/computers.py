@@ -27,13 +27,13 @@ from unittest.mock import patch
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from p2ptrain.daemon.config import Config, NetworkSettings, TrainingSettings
 from p2ptrain.daemon.daemon import Daemon, StartMode
-from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.resources import enforcer
 from p2ptrain.daemon.resources.readings import Readings
 from p2ptrain.daemon.resources.sensors import SensorQuery
-from p2ptrain.daemon.swarms import SwarmFolder, Swarms
+from p2ptrain.daemon.storage.config import Config, NetworkSettings, TrainingSettings
+from p2ptrain.daemon.storage.home import Home
+from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms
 from p2ptrain.net.addresses import is_dialable
 from p2ptrain.net.blobs import chunks as blob_chunks
 from p2ptrain.net.members.invite import EntryPoint, create_invite
@@ -278,7 +278,7 @@ class World:
             if reader.node is None:
                 return [f"{reader.name} has not begun"]
             for author in self.up:
-                entry = reader.node.ledger.of(author.peer)
+                entry = reader.node.reports.of(author.peer)
                 report = entry.report if entry else None
                 signed = author.signed.get((report.boot, report.sequence), -1.0) if report else -1.0
                 if signed < since:

@@ -11,11 +11,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-from p2ptrain.daemon import owners
 from p2ptrain.daemon.daemon import StartMode
-from p2ptrain.daemon.invites import Invites
-from p2ptrain.daemon.swarms import SwarmFolder, Swarms
-from p2ptrain.daemon.weight_keeper import kept_copies
+from p2ptrain.daemon.peers.invites import Invites
+from p2ptrain.daemon.public import owners
+from p2ptrain.daemon.public.weight_keeper import kept_copies
+from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms
 from p2ptrain.net.addresses import is_dialable
 from p2ptrain.net.members.invite import Invite, decode_invite
 from p2ptrain.net.members.join import join
@@ -125,7 +125,7 @@ def kept_loss(computer: Computer) -> float:
 
 
 def offered_loss(computer: Computer) -> float:
-    entry = computer.node.ledger.of(computer.peer) if computer.node else None
+    entry = computer.node.reports.of(computer.peer) if computer.node else None
     offer = entry.report.message.offer if entry else None
     return offer.loss if offer else math.inf
 

@@ -9,9 +9,12 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.daemon import owners, shared_files
-from p2ptrain.daemon.invites import Invites
-from p2ptrain.daemon.weight_keeper import kept_copies
+from benchmarks.simulated import generations
+from benchmarks.simulated.generations_model import LightSwarm
+from p2ptrain.daemon.peers.invites import Invites
+from p2ptrain.daemon.public import owners
+from p2ptrain.daemon.public.weight_keeper import kept_copies
+from p2ptrain.daemon.training import shared_files
 from p2ptrain.net.blobs.fetch import fetch_from_any
 from p2ptrain.net.members.admission import Admission, JoinRefusedError, Refusal
 from p2ptrain.net.members.invite import EntryPoint
@@ -23,9 +26,7 @@ from p2ptrain.protocol.messages import Offer
 from p2ptrain.sim.toy import SIZE
 from p2ptrain.trainer.swarm_files import SwarmFileStore, reference_of
 from tests.helpers import first_of
-from tests.whole import generations
 from tests.whole.computers import Computer
-from tests.whole.generations_model import LightSwarm
 from tests.whole.loop import HERE
 from tests.whole.public_swarm import DAY_S, PublicSwarm, kept_loss, play
 from tests.whole.worker import BLOB_BYTES, _Blobs

@@ -9,7 +9,7 @@ import click
 from msgspec import Struct
 
 from p2ptrain import strategies
-from p2ptrain.cli import cost_model, plots, simulated
+from p2ptrain.cli import plots, simulated
 from p2ptrain.cli.context import simulation_manifest
 from p2ptrain.cli.options import (
     DURATION,
@@ -25,6 +25,7 @@ from p2ptrain.cli.options import (
 from p2ptrain.cli.output import json_option, print_result, say, table
 from p2ptrain.cli.progress import waiting
 from p2ptrain.control.formatting import human_bytes, number, percent
+from p2ptrain.planning import cost_model
 from p2ptrain.protocol.manifest import AUTO
 from p2ptrain.protocol.types import plural
 from p2ptrain.sim.scenario import TOY, Scenario
@@ -59,7 +60,7 @@ Examples:
 class ImageThroughput(Struct, frozen=True):
     """Images per second with an exchange after every step, by method and for each swarm size in `peers`.
 
-    `step_s` is measured unless the user gives it. Exchange times come from `cli/cost_model.py`.
+    `step_s` is measured unless the user gives it. Exchange times come from `planning/cost_model.py`.
     """
 
     model: str

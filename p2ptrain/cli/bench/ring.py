@@ -13,7 +13,7 @@ import numpy as np
 from msgspec import Struct
 
 from p2ptrain.cli.bench.transfer import HOST, LOOPBACK, IgnoreEvents
-from p2ptrain.daemon.ring_allreduce import PIECE_VALUES, RingPosition, Values, average
+from p2ptrain.daemon.training.ring_allreduce import PIECE_VALUES, RingPosition, Values, average
 from p2ptrain.net.channel.traffic import Bandwidth
 from p2ptrain.net.streams import StreamWriter
 from p2ptrain.net.transport import Transport

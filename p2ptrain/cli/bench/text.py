@@ -27,9 +27,9 @@ from p2ptrain.cli.local_swarm import CONFIG, BaselinePipe, LocalDaemon, sigterm_
 from p2ptrain.cli.output import table
 from p2ptrain.cli.progress import poll, waiting
 from p2ptrain.control.formatting import human_bytes, percent
-from p2ptrain.daemon.home import Home
-from p2ptrain.daemon.journal import events
-from p2ptrain.daemon.swarms import SwarmFolder, Swarms
+from p2ptrain.daemon.storage.home import Home
+from p2ptrain.daemon.storage.journal import events
+from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.types import Seconds
@@ -232,7 +232,7 @@ def _train_daemons(
     def watch(first: int) -> bool:
         nonlocal memory_bytes, home_bytes
         time.sleep(POLL_S)
-        for member in filter(LocalDaemon.look, members):
+        for member in filter(LocalDaemon.refresh, members):
             assert member.status is not None
             with contextlib.suppress(psutil.Error, OSError):
                 memory_bytes = max(

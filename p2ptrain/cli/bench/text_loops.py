@@ -38,7 +38,7 @@ from p2ptrain.trainer.room import Room, room_for
 from p2ptrain.trainer.solo import SoloRun
 from p2ptrain.trainer.task import find, first_line
 from p2ptrain.trainer.training.decoder import keep_compiled_code
-from p2ptrain.trainer.training.micro_batches import is_out_of_memory, peak_bytes, reset_peak
+from p2ptrain.trainer.training.memory import is_out_of_memory, peak_bytes, reset_peak
 from p2ptrain.trainer.training.muon import Muon, muon_groups
 from p2ptrain.trainer.training.trainer import Trainer
 
@@ -203,7 +203,7 @@ def check(setup: Setup) -> TextProfile:
         parts = parts_of_task(replace(setup, task_config=settings, **local))
         trainer = parts.trainer
         assert isinstance(trainer, Trainer)
-        trainer.manner.bf16 |= not local and Room.of(parts.device, setup).dtype == torch.bfloat16
+        trainer.compute_mode.bf16 |= not local and Room.of(parts.device, setup).dtype == torch.bfloat16
         trainer.decoder.is_compiled = not local and setup.compile is True
         before = trainer.vector.flat.to("cpu", copy=True)
         with parts.randomness.borrowed():

@@ -19,8 +19,8 @@ from p2ptrain.cli.bench.plain_loop import LoopProfile, LoopTurn
 from p2ptrain.cli.local_swarm import CONFIG, BaselinePipe, LocalDaemon, sigterm_as_interrupt, start_swarm
 from p2ptrain.cli.options import parse_settings
 from p2ptrain.cli.progress import poll
-from p2ptrain.daemon.journal import events
-from p2ptrain.daemon.swarms import Swarms
+from p2ptrain.daemon.storage.journal import events
+from p2ptrain.daemon.storage.swarms import Swarms
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.types import Seconds
@@ -179,7 +179,7 @@ def _start_swarm(stack: contextlib.ExitStack, members: list[LocalDaemon], worklo
     args += ["--strategy-set", f"exchange_steps={workload.steps}", "--name", "bench", "--seed", "1"]
     args += ["--steps", str(2**40), "--codec", "f32"]  # or the flat loss would end training
     start_swarm(stack, members, TASK, "gossip", args)
-    if not poll(lambda: all(member.look() and _exchanges(member) for member in members), TIMEOUT_S):
+    if not poll(lambda: all(member.refresh() and _exchanges(member) for member in members), TIMEOUT_S):
         raise P2PTrainError("the daemons did not exchange weights in time")
 
 
@@ -190,7 +190,7 @@ def _exchanges(member: LocalDaemon) -> int:
 def _counts(members: list[LocalDaemon]) -> tuple[int, int, int]:
     """Return the total exchanges, bytes sent and bytes received."""
     for member in members:
-        member.look()
+        member.refresh()
     sent, received = zip(*(member.bytes for member in members), strict=True)
     return sum(map(_exchanges, members)), sum(sent), sum(received)
 

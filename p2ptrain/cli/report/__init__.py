@@ -35,9 +35,9 @@ from p2ptrain.control.api import PeerTraffic, Status
 from p2ptrain.control.formatting import human_bytes, human_seconds, lasting, number, percent
 from p2ptrain.control.progress import TEXT_TASKS, perplexity
 from p2ptrain.control.svg import STYLE
-from p2ptrain.daemon.history import read, read_sightings
-from p2ptrain.daemon.home import Home
-from p2ptrain.daemon.swarms import SwarmFolder
+from p2ptrain.daemon.storage.history import read, read_sightings
+from p2ptrain.daemon.storage.home import Home
+from p2ptrain.daemon.storage.swarms import SwarmFolder
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.protocol.errors import ConfigError, writing
 from p2ptrain.protocol.manifest import Manifest

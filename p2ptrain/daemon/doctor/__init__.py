@@ -9,15 +9,15 @@ from msgspec import Struct
 from p2ptrain import __version__
 from p2ptrain.control.api import SCHEMA, Finding, Status
 from p2ptrain.control.client import Client
-from p2ptrain.daemon.config import Config
 from p2ptrain.daemon.doctor import computer, network
 from p2ptrain.daemon.doctor import gpu as graphics
 from p2ptrain.daemon.doctor.findings import broken, failure, ok, skipped
 from p2ptrain.daemon.doctor.gpu import TorchProbe
 from p2ptrain.daemon.doctor.shared_data import shared_data
-from p2ptrain.daemon.home import Home
-from p2ptrain.daemon.swarms import SwarmFolder, Swarms
-from p2ptrain.daemon.trainer import trainer_setup
+from p2ptrain.daemon.storage.config import Config
+from p2ptrain.daemon.storage.home import Home
+from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms
+from p2ptrain.daemon.training.trainer import trainer_setup
 from p2ptrain.net.addresses import is_public
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.protocol.errors import ConfigError, ControlError, P2PTrainError

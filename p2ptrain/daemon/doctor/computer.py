@@ -17,14 +17,14 @@ import psutil
 from p2ptrain import __version__
 from p2ptrain.control.api import Finding
 from p2ptrain.control.formatting import human_seconds
-from p2ptrain.daemon.config import Conditions, Config, NetworkSettings, load_config
 from p2ptrain.daemon.doctor import network
 from p2ptrain.daemon.doctor.findings import broken, failure, ok, skipped, warning
 from p2ptrain.daemon.doctor.gpu import TorchProbe
 from p2ptrain.daemon.resources.readings import DISK_FREE_MIN
 from p2ptrain.daemon.resources.sensors import read_battery
 from p2ptrain.daemon.resources.sensors.systems import OperatingSystem, this_system
-from p2ptrain.daemon.swarms import SwarmFolder
+from p2ptrain.daemon.storage.config import Conditions, Config, NetworkSettings, load_config
+from p2ptrain.daemon.storage.swarms import SwarmFolder
 from p2ptrain.net.trust.certificates import Clock, wall_clock
 from p2ptrain.net.trust.identity import Identity, nickname
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError

@@ -13,21 +13,12 @@ import psutil
 from msgspec import Struct
 
 from p2ptrain.control.api import Checkup, Finding
-from p2ptrain.daemon.config import NetworkSettings
 from p2ptrain.daemon.doctor import reachability
 from p2ptrain.daemon.doctor.findings import failure, ok, warning
+from p2ptrain.daemon.storage.config import NetworkSettings
 from p2ptrain.net import speed_test
-from p2ptrain.net.addresses import (
-    CARRIER_NAT,
-    INTERNET_HOSTS,
-    IP_FAMILIES,
-    Address,
-    Interface,
-    family_of,
-    parse_address,
-    source_host,
-    usable_interfaces,
-)
+from p2ptrain.net.addresses import CARRIER_NAT, INTERNET_HOSTS, IP_FAMILIES, Address, family_of, parse_address
+from p2ptrain.net.interfaces import Interface, source_host, usable_interfaces
 from p2ptrain.net.reach.dial_back import DialBackResult
 from p2ptrain.net.router.portmap import PortState
 from p2ptrain.net.transport import Transport

@@ -2,9 +2,9 @@
 
 from p2ptrain.control.api import Finding
 from p2ptrain.control.formatting import human_bytes
-from p2ptrain.daemon.config import Config
 from p2ptrain.daemon.doctor.findings import broken, ok, skipped, warning
-from p2ptrain.daemon.swarms import SwarmFolder
+from p2ptrain.daemon.storage.config import Config
+from p2ptrain.daemon.storage.swarms import SwarmFolder
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.trainer.shards import hub

@@ -20,9 +20,6 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from p2ptrain.control.svg import badge
-from p2ptrain.daemon.config import Config
-from p2ptrain.daemon.home import modules_of
-from p2ptrain.daemon.logs import logger
 from p2ptrain.daemon.page.server import VISITORS_MIN, PageServer, WebResource, WebSite, room_for_visitors
 from p2ptrain.daemon.page.summary import (
     DIGEST_BYTES,
@@ -33,7 +30,10 @@ from p2ptrain.daemon.page.summary import (
     agree,
 )
 from p2ptrain.daemon.page.summary_writer import SummaryWriter
-from p2ptrain.daemon.status import Components
+from p2ptrain.daemon.reporting.logs import logger
+from p2ptrain.daemon.reporting.status import Components
+from p2ptrain.daemon.storage.config import Config
+from p2ptrain.daemon.storage.home import modules_of
 from p2ptrain.installation import extras_for, source_url
 from p2ptrain.net.channel.server import peer_of, throttle
 from p2ptrain.net.event_loop import loop_time

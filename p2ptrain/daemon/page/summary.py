@@ -21,7 +21,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from p2ptrain.control.milestones import sentence_of
-from p2ptrain.daemon.logs import logger
+from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.net.trust.certificates import MemberCertificate, Membership, check_member
 from p2ptrain.net.trust.identity import Identity, verify, write_private
 from p2ptrain.protocol import limits

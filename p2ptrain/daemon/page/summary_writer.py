@@ -7,7 +7,6 @@ from pathlib import Path
 import psutil
 
 from p2ptrain.control.formatting import human_bytes
-from p2ptrain.daemon import history
 from p2ptrain.daemon.page.summary import (
     DEVICE_CHARS_MAX,
     MILESTONES_MAX,
@@ -24,7 +23,8 @@ from p2ptrain.daemon.page.summary import (
     sign_every_s,
     sign_summary,
 )
-from p2ptrain.daemon.status import Components
+from p2ptrain.daemon.reporting.status import Components
+from p2ptrain.daemon.storage import history
 from p2ptrain.net.event_loop import loop_time
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.node.lifecycle import State

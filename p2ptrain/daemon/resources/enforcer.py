@@ -16,12 +16,13 @@ from msgspec import Struct
 from msgspec.structs import asdict, replace
 
 from p2ptrain.control.api import DeviceView, DiskView, LineView, Manners, PauseCommand
-from p2ptrain.daemon.config import Config, LimitSettings
-from p2ptrain.daemon.logs import logger
+from p2ptrain.coordination.pacing import PER_DAY
+from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.daemon.resources.policy import Pause, PolicyDecision, PolicyInput, evaluate_policy
 from p2ptrain.daemon.resources.readings import Readings, Trends
 from p2ptrain.daemon.resources.sensors import SensorQuery
-from p2ptrain.daemon.trainer import TrainerProcess
+from p2ptrain.daemon.storage.config import Config, LimitSettings
+from p2ptrain.daemon.training.trainer import TrainerProcess
 from p2ptrain.net.event_loop import Background, in_daemon_thread, loop_time
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.certificates import wall_clock
@@ -29,7 +30,6 @@ from p2ptrain.net.trust.identity import write_private
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.types import Seconds
-from p2ptrain.strategy.pacing import PER_DAY
 from p2ptrain.trainer.process import messages
 from p2ptrain.trainer.process.messages import DeviceInfo
 

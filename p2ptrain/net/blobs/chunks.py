@@ -16,6 +16,7 @@ from pathlib import Path
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import LocalProtocolError, Offence, RemoteProtocolError
+from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds, blob_id, chunk_count, chunk_digest
 
 PARTS_MAX = 4
@@ -204,6 +205,7 @@ class ChunkAssignment:
         return self.bytes_left() / self.rate(now)
 
 
+@former_names(take="assign")
 class ChunkScheduler:
     """Assigns the missing chunks, given in order, to sources. The caller supplies the time."""
 
@@ -216,7 +218,7 @@ class ChunkScheduler:
     def done(self) -> bool:
         return not self._free and not self._assignments
 
-    def take(self, source: PeerId, now: Seconds) -> ChunkAssignment | None:
+    def assign(self, source: PeerId, now: Seconds) -> ChunkAssignment | None:
         """Assign free chunks to a source, or else chunks that another source delivers too slowly."""
         chunks = self._next_free() or self._take_over(source, now)
         if not chunks:

@@ -264,7 +264,7 @@ class _BlobDownload:
             source = self._waiting.popleft()
             with self._recording_failure(source):
                 while not self._scheduler.done:
-                    assignment = self._scheduler.take(source, loop_time())
+                    assignment = self._scheduler.assign(source, loop_time())
                     await (self._run_assignment(assignment) if assignment else asyncio.sleep(TICK_S))
 
     async def _run_assignment(self, assignment: ChunkAssignment) -> None:

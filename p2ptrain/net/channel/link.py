@@ -11,13 +11,14 @@ from typing import NamedTuple, Protocol
 import aiohttp
 from aiohttp import WSCloseCode, WSMsgType, web
 
-from p2ptrain.net.addresses import ConnectionPath
 from p2ptrain.net.channel.sockets import cut, extra
 from p2ptrain.net.channel.traffic import TrafficMeter
 from p2ptrain.net.event_loop import Background
+from p2ptrain.net.routes import ConnectionPath
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import Offence, RemoteProtocolError
+from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.rate_limit import TokenBucket
 from p2ptrain.protocol.types import PeerId, Seconds, clean, remember
 
@@ -399,6 +400,7 @@ class LinkPool:
         )
 
 
+@former_names(take="pop")
 class PendingFrames:
     """Frames waiting for a dial to finish."""
 
@@ -415,7 +417,7 @@ class PendingFrames:
         self._frames.setdefault(peer, deque(maxlen=PENDING_FRAMES_MAX)).append(frame)
         return True
 
-    def take(self, peer: PeerId) -> deque[bytes]:
+    def pop(self, peer: PeerId) -> deque[bytes]:
         """Remove and return the frames for a peer that is now connected."""
         self._retry_at.pop(peer, None)
         return self._frames.pop(peer, deque())

@@ -14,11 +14,12 @@ from aiohttp import web
 from aiohttp.http import HttpProcessingError
 from aiohttp.typedefs import Handler, Middleware
 
-from p2ptrain.net.addresses import WEB_PORTS, ConnectionPath, family_of, plain_host
+from p2ptrain.net.addresses import WEB_PORTS, family_of, plain_host
 from p2ptrain.net.channel.link import CLOSE_S
 from p2ptrain.net.channel.preamble import Arrivals, read_preamble
 from p2ptrain.net.channel.sockets import close_on_error, cut, extra, share
 from p2ptrain.net.event_loop import Background, loop_time
+from p2ptrain.net.routes import ConnectionPath
 from p2ptrain.net.trust.tls import PeerContext, PeerObject
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.rate_limit import Buckets

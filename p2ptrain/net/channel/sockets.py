@@ -9,8 +9,9 @@ from asyncio.trsock import TransportSocket
 from collections.abc import Iterator
 from typing import Any, Protocol
 
-from p2ptrain.net.addresses import Address, ConnectionPath, plain_host
+from p2ptrain.net.addresses import Address, plain_host
 from p2ptrain.net.event_loop import loop_time
+from p2ptrain.net.routes import ConnectionPath
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.types import Seconds
 

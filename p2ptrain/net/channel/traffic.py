@@ -9,6 +9,7 @@ from msgspec import Struct
 
 from p2ptrain.net.event_loop import loop_time
 from p2ptrain.protocol import limits
+from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.rate_limit import TokenBucket
 from p2ptrain.protocol.types import PeerId, Seconds, remember
 
@@ -133,6 +134,7 @@ class TrafficMeter:
         setattr(total, kind, getattr(total, kind) + count)
 
 
+@former_names(look="sample")
 class TransferRates:
     """Recent transfer rates per peer, from samples of the traffic counters."""
 
@@ -140,7 +142,7 @@ class TransferRates:
         self._meter = meter
         self._samples: deque[tuple[Seconds, dict[PeerId, tuple[int, int]]]] = deque()
 
-    def look(self, at: Seconds) -> None:
+    def sample(self, at: Seconds) -> None:
         """Take a sample."""
         if self._samples and at - self._samples[-1][0] < APART_S:
             return

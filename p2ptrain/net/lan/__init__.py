@@ -38,8 +38,10 @@ from zeroconf import (
 )
 from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
 
-from p2ptrain.net.addresses import NEAR_MAX, Address, Interface, is_peer_port, usable_interfaces
+from p2ptrain.net.address_book import NEAR_MAX
+from p2ptrain.net.addresses import Address, is_peer_port
 from p2ptrain.net.event_loop import loop_time
+from p2ptrain.net.interfaces import Interface, usable_interfaces
 from p2ptrain.net.trust.certificates import Clock, wall_clock
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import UnreachableError

@@ -20,7 +20,8 @@ from functools import partial
 
 from aiohttp import web
 
-from p2ptrain.net.addresses import Address, AddressBook, AddressFilter, parse_address, plain_host
+from p2ptrain.net.address_book import AddressBook
+from p2ptrain.net.addresses import Address, AddressFilter, parse_address, plain_host
 from p2ptrain.net.channel.server import JOIN_PATH, is_member, leaf_of, peer_of
 from p2ptrain.net.event_loop import loop_time
 from p2ptrain.net.members.admission import (

@@ -20,7 +20,8 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta, Struct
 
-from p2ptrain.net.addresses import Address, AddressBook, AddressFilter, plain_host
+from p2ptrain.net.address_book import AddressBook
+from p2ptrain.net.addresses import Address, AddressFilter, plain_host
 from p2ptrain.net.channel.server import JOIN_REQUEST_PATH
 from p2ptrain.net.event_loop import loop_time
 from p2ptrain.net.members.admission import Welcome

@@ -24,7 +24,8 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from msgspec import Meta, Struct
 
-from p2ptrain.net.addresses import AddressBook, is_dialable
+from p2ptrain.net.address_book import AddressBook
+from p2ptrain.net.addresses import is_dialable
 from p2ptrain.net.channel.link import CLOSE_S
 from p2ptrain.net.channel.preamble import Arrivals
 from p2ptrain.net.channel.server import STRANGER_S, Listener, make_runner

@@ -121,7 +121,7 @@ class StateGossip:
             )
 
     def _take(self, raw: bytes, source: PeerId) -> bool:
-        newer = self._store.take(raw)
+        newer = self._store.adopt(raw)
         if newer:
             self.tell_all(source)
         return newer

@@ -19,6 +19,7 @@ from p2ptrain.net.trust.certificates import read_delegate
 from p2ptrain.net.trust.identity import verify
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ConfigError, InviteError, Offence, RemoteProtocolError
+from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.messages import Key, Natural, Number, decode
 from p2ptrain.protocol.types import PeerId, short
 
@@ -215,6 +216,7 @@ def is_newer(root_key: bytes, raw: bytes, than: bytes) -> bool:
     return (read_state(root_key, raw).version, raw) > (read_state(root_key, than).version, than)
 
 
+@former_names(take="adopt")
 class SwarmStateStore:
     """Holds the newest known state and its signed bytes, `raw`. An update calls `save`, then `changed`."""
 
@@ -232,7 +234,7 @@ class SwarmStateStore:
         self._save = save
         self.revoked = self.state.revoked
 
-    def take(self, raw: bytes) -> bool:
+    def adopt(self, raw: bytes) -> bool:
         """Adopt a state if it is newer, and return whether it was.
 
         Raises:

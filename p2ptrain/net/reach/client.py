@@ -14,9 +14,11 @@ import aiohttp
 import msgspec
 from aiohttp import web
 
-from p2ptrain.net.addresses import Address, AddressBook, ConnectionPath, PeerRoute, RouteError
+from p2ptrain.net.address_book import AddressBook
+from p2ptrain.net.addresses import Address
 from p2ptrain.net.channel.link import CLOSE_S
 from p2ptrain.net.reach.connector import LastPaths, PeerConnector
+from p2ptrain.net.routes import ConnectionPath, PeerRoute, RouteError
 from p2ptrain.net.trust.certificates import HOST_SUFFIX, host_name
 from p2ptrain.net.trust.tls import PeerContext
 from p2ptrain.protocol.errors import Offence, P2PTrainError, RemoteProtocolError, UnreachableError

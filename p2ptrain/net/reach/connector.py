@@ -12,18 +12,11 @@ import aiohttp
 from aiohttp.client_proto import ResponseHandler
 from aiohttp.tracing import Trace
 
-from p2ptrain.net.addresses import (
-    Address,
-    AddressBook,
-    ConnectionPath,
-    NoRouteError,
-    OpenSocket,
-    PeerRoute,
-    RouteError,
-    family_of,
-)
+from p2ptrain.net.address_book import AddressBook
+from p2ptrain.net.addresses import Address, family_of
 from p2ptrain.net.channel.sockets import close_on_error, cut
 from p2ptrain.net.event_loop import loop_time
+from p2ptrain.net.routes import ConnectionPath, NoRouteError, OpenSocket, PeerRoute, RouteError
 from p2ptrain.net.trust.certificates import HOST_SUFFIX, host_name
 from p2ptrain.net.trust.tls import OtherPeerError, PeerContext
 from p2ptrain.protocol import limits

@@ -20,18 +20,12 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta, Struct
 
-from p2ptrain.net.addresses import (
-    Address,
-    AddressFilter,
-    ConnectionPath,
-    address_or_none,
-    family_of,
-    is_peer_port,
-)
+from p2ptrain.net.addresses import Address, AddressFilter, address_or_none, family_of, is_peer_port
 from p2ptrain.net.channel.server import peer_of
 from p2ptrain.net.channel.sockets import cut
 from p2ptrain.net.event_loop import loop_time
 from p2ptrain.net.reach.client import Requester, ask, read_body, read_message, reply_with
+from p2ptrain.net.routes import ConnectionPath
 from p2ptrain.net.trust.certificates import Clock, host_name, wall_clock
 from p2ptrain.net.trust.tls import PeerContext
 from p2ptrain.protocol import limits

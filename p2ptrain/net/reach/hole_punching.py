@@ -23,27 +23,17 @@ from typing import Annotated, NamedTuple
 from aiohttp import web
 from msgspec import Meta, Struct
 
-from p2ptrain.net.addresses import (
-    Address,
-    AddressBook,
-    AddressFilter,
-    ConnectionPath,
-    NoRouteError,
-    OpenSocket,
-    PeerRoute,
-    RouteError,
-    address_or_none,
-    family_of,
-    is_wildcard,
-    plain_host,
-)
+from p2ptrain.net.address_book import AddressBook
+from p2ptrain.net.addresses import Address, AddressFilter, address_or_none, family_of, is_wildcard, plain_host
 from p2ptrain.net.channel.server import throttle
 from p2ptrain.net.channel.sockets import CAN_SHARE, close_on_error, extra
 from p2ptrain.net.event_loop import loop_time, wait_for_event
 from p2ptrain.net.reach.client import CONNECTION_ERRORS, REQUEST_S, ask_once, reply_with
 from p2ptrain.net.reach.connector import PeerConnector, connect, race
+from p2ptrain.net.routes import ConnectionPath, NoRouteError, OpenSocket, PeerRoute, RouteError
 from p2ptrain.net.trust.tls import PeerContext
 from p2ptrain.protocol import limits
+from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.messages import decode
 from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.types import PeerId, Seconds
@@ -212,6 +202,7 @@ async def _dial_from(here: Address, there: Address) -> OpenSocket:
     return OpenSocket(await connect(there, sock), ConnectionPath("direct", there))
 
 
+@former_names(look="observe")
 class AddressObserver:
     """Asks members for this node's external address and caches the result.
 
@@ -247,13 +238,13 @@ class AddressObserver:
         async with self._lock:
             while (now := loop_time()) >= self._until:
                 self._until = now
-                self._seen = await self.look()
+                self._seen = await self.observe()
                 if self._until == now:  # otherwise the network changed meanwhile
                     self._until += CACHE_S if self._seen.outer else CACHE_FAILURE_S
         outer, symmetric = self._seen
         return (outer,) if outer and not symmetric else ()
 
-    async def look(self) -> ObservedAddress:
+    async def observe(self) -> ObservedAddress:
         """Ask up to `OBSERVERS_MAX` members over IPv4. IPv6 has no NAT."""
         here = self._here()
         observers = [

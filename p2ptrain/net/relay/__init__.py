@@ -16,7 +16,7 @@ import msgspec
 from aiohttp import WSMsgType, web
 from msgspec import Struct
 
-from p2ptrain.net.addresses import AddressBook, ConnectionPath
+from p2ptrain.net.address_book import AddressBook
 from p2ptrain.net.channel.preamble import Arrivals
 from p2ptrain.net.event_loop import Background, loop_time, wait_for_event
 from p2ptrain.net.reach.client import CONNECTION_ERRORS, PeerClient
@@ -31,6 +31,8 @@ from p2ptrain.net.relay.protocol import (
     Tunnels,
 )
 from p2ptrain.net.relay.server import Relay, RelayLimits
+from p2ptrain.net.routes import ConnectionPath
+from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.messages import decode
 from p2ptrain.protocol.rate_limit import TokenBucket, backoff
 from p2ptrain.protocol.types import PeerId, Seconds
@@ -60,6 +62,7 @@ class _RelayRetry(Struct):
     retries: int
 
 
+@former_names(look="check_now")
 class Reservations:
     """Maintains this node's reservations.
 
@@ -95,7 +98,7 @@ class Reservations:
         """The relays that currently hold a reservation."""
         return tuple(self._held)
 
-    def look(self) -> None:
+    def check_now(self) -> None:
         """Check the candidates now."""
         self._awake.set()
 
@@ -162,7 +165,7 @@ class Reservations:
             retries = before.retries + 1 if before else 0
             delay_s = backoff(retries, RETRY_S, RETRY_MAX_S) * self._rng.uniform(0.75, 1.25)
             self._retries[relay] = _RelayRetry(now + delay_s, retries)
-        self.look()
+        self.check_now()
 
     async def _serve(
         self, relay: PeerId, websocket: aiohttp.ClientWebSocketResponse[bool], answers: Background

@@ -9,15 +9,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from p2ptrain.net.addresses import (
-    Address,
-    AddressFilter,
-    ConnectionPath,
-    NoRouteError,
-    OpenSocket,
-    PeerRoute,
-    RouteError,
-)
+from p2ptrain.net.addresses import Address, AddressFilter
 from p2ptrain.net.channel.preamble import (
     LINE_END,
     TOKEN_S,
@@ -48,6 +40,7 @@ from p2ptrain.net.relay.protocol import (
     send_preamble,
     usable,
 )
+from p2ptrain.net.routes import ConnectionPath, NoRouteError, OpenSocket, PeerRoute, RouteError
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import RemoteProtocolError, UnreachableError
 from p2ptrain.protocol.messages import decode

@@ -13,7 +13,6 @@ import msgspec
 from aiohttp import WSMsgType, web
 from msgspec import Struct
 
-from p2ptrain.net.addresses import RouteError
 from p2ptrain.net.channel.preamble import TOKEN_S, Arrival, Arrivals, Preamble, PreambleKind
 from p2ptrain.net.channel.server import accept_websocket, peer_of, throttle
 from p2ptrain.net.channel.sockets import cut
@@ -38,8 +37,10 @@ from p2ptrain.net.relay.protocol import (
     send_preamble,
     splice,
 )
+from p2ptrain.net.routes import RouteError
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import RemoteProtocolError
+from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.messages import decode
 from p2ptrain.protocol.rate_limit import Buckets, TokenBucket
 from p2ptrain.protocol.types import PeerId, Seconds, peer_from_text
@@ -260,7 +261,7 @@ class Relay:
     async def _pay(self, session: _Session, count: int) -> None:
         if self._refused(session.caller) or self._refused(session.callee):
             raise ConnectionError("one of the peers is refused")
-        if not self._quota.take(count, loop_time()):
+        if not self._quota.spend(count, loop_time()):
             raise ConnectionError("the daily relay quota is used up")
         self.carried_bytes += count
         await self.cap.pay(count)
@@ -287,6 +288,7 @@ class Relay:
         return websocket
 
 
+@former_names(take="spend")
 class DailyQuota:
     """A daily byte quota (0 is unlimited). A new day starts with the first use after the previous one."""
 
@@ -300,7 +302,7 @@ class DailyQuota:
             self._since, self._used = now, 0
         return not self._bytes_a_day or self._used < self._bytes_a_day
 
-    def take(self, count: int, now: Seconds) -> bool:
+    def spend(self, count: int, now: Seconds) -> bool:
         """Count bytes. Return False if the quota was already used up."""
         left = self.is_left(now)
         self._used += count if left else 0

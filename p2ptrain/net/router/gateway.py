@@ -13,7 +13,8 @@ from typing import Protocol
 import psutil
 from msgspec import Struct
 
-from p2ptrain.net.addresses import INTERNET_HOSTS, Address, ip_version, source_host
+from p2ptrain.net.addresses import INTERNET_HOSTS, Address, ip_version
+from p2ptrain.net.interfaces import source_host
 from p2ptrain.protocol import limits
 
 ROUTE_BYTES_MAX = 256 * limits.KIB

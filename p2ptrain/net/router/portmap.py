@@ -22,6 +22,7 @@ from p2ptrain.net.router.gateway import (
 )
 from p2ptrain.net.router.pcp import NatPmp, Pcp
 from p2ptrain.net.router.upnp import Upnp, UpnpPinhole
+from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.types import Seconds
 
@@ -98,6 +99,7 @@ class _DoubleNatError(MappingError):
     """The router opened a port, but the internet cannot reach the router."""
 
 
+@former_names(look_again="check_now")
 class PortMapper:
     """Creates a port mapping, renews it and deletes it at shutdown.
 
@@ -137,7 +139,7 @@ class PortMapper:
         self._port = port
         self._background.start(self._run())
 
-    def look_again(self) -> None:
+    def check_now(self) -> None:
         """Ask the router again now, because the network changed or peers cannot reach the port."""
         self._again.set()
 

@@ -8,8 +8,8 @@ silent, a new ring is formed at once without it, from the same weights.
 
 Each member evaluates the mean on its validation data and rejects a harmful one. All members then publish
 their contributions. The coordinator inspects all of them and the others a few; liars are accused and
-excluded. The coordinator is elected (strategy/leader_election.py), and replaced if it is silent, distrusted
-or yields no good means. Within one computer, torch.distributed does the same job
+excluded. The coordinator is elected (coordination/leader_election.py), and replaced if it is silent,
+distrusted or yields no good means. Within one computer, torch.distributed does the same job
 (trainer/training/data_parallel.py).
 
 Source: Patarasuk and Yuan 2009.
@@ -20,6 +20,14 @@ from enum import StrEnum
 
 from msgspec.structs import replace
 
+from p2ptrain.coordination import progress
+from p2ptrain.coordination.base_strategy import RESULT_CHOSEN, STEPS_DONE, BaseStrategy
+from p2ptrain.coordination.bookkeeping import copy_to, deliver_own, offer_of
+from p2ptrain.coordination.catch_up import AHEAD_ROUNDS, CatchUp
+from p2ptrain.coordination.claims import claim_limit
+from p2ptrain.coordination.contract import Context, Event, Told
+from p2ptrain.coordination.deadlines import AdaptiveDeadline
+from p2ptrain.coordination.outer_step import Outer, OuterStep
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Note, Publish, Reduce, Send, SetTimer
 from p2ptrain.protocol.messages import Message
@@ -36,13 +44,6 @@ from p2ptrain.strategies.allreduce.protocol import (
     RingOutcome,
     ShownWeights,
 )
-from p2ptrain.strategy import progress
-from p2ptrain.strategy.bookkeeping import copy_to, deliver_own, offer_of
-from p2ptrain.strategy.catch_up import AHEAD_ROUNDS, CatchUp
-from p2ptrain.strategy.contract import Context, Event, Told
-from p2ptrain.strategy.deadlines import AdaptiveDeadline
-from p2ptrain.strategy.finalisation import RESULT_CHOSEN, STEPS_DONE, BaseStrategy, claim_limit
-from p2ptrain.strategy.outer_step import Outer, OuterStep
 
 F32_BYTES = 4
 BASE = Slot(Ref("base"))
@@ -133,7 +134,7 @@ class Strategy(BaseStrategy[Phase]):
             case Told(sender=sender, message=Ring() as ring):
                 return self._on_ring(ctx, sender, ring)
             case inputs.Trained():
-                self._own.take(event)
+                self._own.update(event)
                 return self._await_ring(ctx) if self._phase is Phase.TRAIN else []
             case _ if self._phase is Phase.SETTLE:
                 return self._settle(ctx, event)
@@ -182,8 +183,8 @@ class Strategy(BaseStrategy[Phase]):
         self._round_began, self._round_samples = ctx.now, self._own.samples
         requested = self._ring.steps if self._ring else 0
         steps = self._config.round_steps or ctx.pacing.follow(ctx, requested, USUAL_STEPS)
-        effects = self._own.look_if_due(ctx, self._config.report_s)
-        effects += self._catch_up.look(ctx, self._own.step + AHEAD_ROUNDS * steps)
+        effects = self._own.evaluate_if_due(ctx, self._config.report_s)
+        effects += self._catch_up.fetch_furthest(ctx, self._own.step + AHEAD_ROUNDS * steps)
         is_plain = self._outer.is_plain
         effects += [] if is_plain else [copy_to("base", BASE, OWN)]
         return [*effects, self._own.train_together(ctx, steps, scales=self._config.scale_lr and is_plain)]
@@ -280,7 +281,7 @@ class Strategy(BaseStrategy[Phase]):
 
     def _on_failed(self, ctx: Context, reason: str, silent: PeerId | None) -> list[Effect]:
         note = Note("ring_failed", {"reason": reason, "silent": short(silent) if silent else ""})
-        check = self._own.look("own") if silent is None else []
+        check = self._own.evaluate("own") if silent is None else []
         return [note, *check, *self._retry(ctx, RingOutcome.FAILED, silent)]
 
     def _retry(self, ctx: Context, outcome: RingOutcome, silent: PeerId | None) -> list[Effect]:

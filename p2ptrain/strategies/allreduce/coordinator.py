@@ -13,8 +13,14 @@ from statistics import median
 
 from msgspec import Struct
 
+from p2ptrain.coordination.bookkeeping import RequestTags, finite_or_inf, offer_of, remember, split_evenly
+from p2ptrain.coordination.contract import Context, Event, Told
+from p2ptrain.coordination.deadlines import AdaptiveDeadline
+from p2ptrain.coordination.download_queue import DownloadQueue
+from p2ptrain.coordination.leader_election import AHEAD_MAX, LeaderElection
 from p2ptrain.protocol.effects import Accuse, Effect, Evaluate, Send, SetTimer
 from p2ptrain.protocol.errors import Offence
+from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, LearnFailed, TimerFired
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, PeerId, Seconds
@@ -30,11 +36,6 @@ from p2ptrain.strategies.allreduce.protocol import (
     RingOutcome,
     ShownWeights,
 )
-from p2ptrain.strategy.bookkeeping import RequestTags, finite_or_inf, offer_of, remember, split_evenly
-from p2ptrain.strategy.contract import Context, Event, Told
-from p2ptrain.strategy.deadlines import AdaptiveDeadline
-from p2ptrain.strategy.download_queue import DownloadQueue
-from p2ptrain.strategy.leader_election import AHEAD_MAX, LeaderElection
 
 LIE_FACTOR = 2.0
 """A contribution is a lie if its loss exceeds this multiple of both the local and the median loss. Honest
@@ -60,6 +61,7 @@ ROUND_MAX_S = 600.0
 """The longest round (guess)."""
 
 
+@former_names(hear="on_shown")
 class Inspection:
     """Evaluates each contribution to a bad mean on `examples` validation examples, to find the liars."""
 
@@ -76,7 +78,7 @@ class Inspection:
     def is_over(self) -> bool:
         return self._downloads.is_empty and not self._evaluating
 
-    def hear(self, author: PeerId, shown: ShownWeights) -> None:
+    def on_shown(self, author: PeerId, shown: ShownWeights) -> None:
         """Record a contribution announced by its own author."""
         remember(self._announced, author, shown, RING_MAX)
 
@@ -98,12 +100,12 @@ class Inspection:
     def handle(self, ctx: Context, event: Event) -> list[Effect] | None:
         """Handle an inspection event; return None for any other event."""
         match event:
-            case Fetched(blob=blob) if download := self._downloads.take(blob):
+            case Fetched(blob=blob) if download := self._downloads.complete(blob):
                 self._tag.advance()
                 tag = self._tag("inspect")
                 self._evaluating[tag] = download.author
                 return [Evaluate(tag, (OWN, blob), examples_max=self._examples), *self._downloads.go_on(ctx)]
-            case FetchFailed(blob=blob) if self._downloads.take(blob):
+            case FetchFailed(blob=blob) if self._downloads.complete(blob):
                 return [*self._downloads.go_on(ctx), *self._accuse_outliers()]
             case Evaluated() if event.tag in self._evaluating:
                 author = self._evaluating.pop(event.tag)
@@ -138,6 +140,7 @@ class Placement(Struct, frozen=True):
     at: Seconds
 
 
+@former_names(take="on_ready")
 class RingPlanner:
     """Decides when to form rings and from which members. `times` tracks the duration of rounds."""
 
@@ -161,7 +164,7 @@ class RingPlanner:
     def clear(self) -> None:
         self._ready.clear()
 
-    def take(self, ctx: Context, sender: PeerId, ready: Ready, term: int) -> list[Effect]:
+    def on_ready(self, ctx: Context, sender: PeerId, ready: Ready, term: int) -> list[Effect]:
         """Register a ready member. Answer a repeated request with its ring or an acknowledgement."""
         known, placed = self._ready.get(sender), self._placed.get(sender)
         if placed is not None and (place := placed.ring.member(sender)) is not None:
@@ -349,13 +352,13 @@ class RingCoordinator:
         if sender != ctx.me and not ctx.trusts(sender):
             return []
         if ready.shown is not None:
-            self.inspection.hear(sender, ready.shown)
+            self.inspection.on_shown(sender, ready.shown)
         election.nominate_self(ctx, ready.term)
         if election.holder is None:
             election.watch(ctx, 0.0)
         if election.holder != ctx.me:
             return []
-        return [*self._planner.take(ctx, sender, ready, election.term), *self._coordinate(ctx)]
+        return [*self._planner.on_ready(ctx, sender, ready, election.term), *self._coordinate(ctx)]
 
     def _coordinate(self, ctx: Context) -> list[Effect]:
         """Form rings when due. After a bad ring, inspect its contributions first."""

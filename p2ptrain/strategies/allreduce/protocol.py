@@ -5,9 +5,9 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
+from p2ptrain.coordination.setting_types import NonNegative, Positive, PositiveInt, PositiveShare
 from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, PeerName
 from p2ptrain.protocol.types import PeerId
-from p2ptrain.strategy.finalisation import NonNegative, Positive, PositiveInt, PositiveShare
 
 USUAL_STEPS = 16
 

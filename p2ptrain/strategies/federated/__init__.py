@@ -31,6 +31,15 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from p2ptrain.coordination import contract
+from p2ptrain.coordination.bookkeeping import deliver_own, offer_of
+from p2ptrain.coordination.contract import Context, Event, Told
+from p2ptrain.coordination.deltas import untrained
+from p2ptrain.coordination.download_queue import DownloadQueue
+from p2ptrain.coordination.global_weights import NewestWeights
+from p2ptrain.coordination.layer_blocks import ranges_of
+from p2ptrain.coordination.outer_step import OuterStep
+from p2ptrain.coordination.robust_mixing import RobustMixing
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Effect, Finish, Send, SetTimer
 from p2ptrain.protocol.messages import Message, Offer
@@ -39,14 +48,6 @@ from p2ptrain.strategies.federated.client import PHASES, ClientJob, FederatedCli
 from p2ptrain.strategies.federated.coordinator import FederatedCoordinator
 from p2ptrain.strategies.federated.protocol import USUAL_STEPS, Columns, Config, Known, Task, Update
 from p2ptrain.strategies.federated.vertical import VerticalStrategy
-from p2ptrain.strategy import contract
-from p2ptrain.strategy.bookkeeping import deliver_own, offer_of
-from p2ptrain.strategy.catch_up import NewestWeights
-from p2ptrain.strategy.contract import Context, Event, Told
-from p2ptrain.strategy.download_queue import DownloadQueue
-from p2ptrain.strategy.layer_blocks import ranges_of
-from p2ptrain.strategy.outer_step import OuterStep, untrained
-from p2ptrain.strategy.robust_mixing import RobustMixing
 
 __all__ = ["MESSAGES", "PHASES", "Config", "Phase", "Strategy"]
 
@@ -94,7 +95,7 @@ class Strategy:
 
     def start(self, ctx: Context, ready: inputs.TrainerReady) -> list[Effect]:
         config, client, aggregator = self._config, self._client, self._coordinator.aggregator
-        client.own.take(ready)
+        client.own.update(ready)
         if ready.memory:
             memory = msgspec.msgpack.decode(ready.memory, type=Memory)
             client.own.restore(ctx, memory.keep, memory.lr_scale)
@@ -155,7 +156,7 @@ class Strategy:
             case _ if client.phase is Phase.DONE:
                 return []
             case inputs.Fetched(blob=blob):
-                download = self._downloads.take(blob)
+                download = self._downloads.complete(blob)
                 effects = coordinator.on_fetched(ctx, download) if download is not None else []
                 return [*effects, *client.on_fetched(ctx), *self._downloads.go_on(ctx)]
             case inputs.FetchFailed(blob=blob):
@@ -294,7 +295,7 @@ class Strategy:
         if waits and done:
             client.skip(ctx, job)
             return self._resubmit(task)
-        return client.take(ctx, job) if not done and (waits or not self._config.is_buffered) else []
+        return client.start_job(ctx, job) if not done and (waits or not self._config.is_buffered) else []
 
     def _resubmit(self, task: Task) -> list[Effect]:
         """Resubmit an unacknowledged delta if the round still wants it."""
@@ -308,7 +309,7 @@ class Strategy:
         self._tries += 1
         if self._config.is_personal or self._tries > RESULT_TRIES:
             return self._client.conclude(ctx)
-        return self._client.take(ctx, job)
+        return self._client.start_job(ctx, job)
 
     def _on_update(self, ctx: Context, sender: PeerId, update: Update) -> list[Effect]:
         self._election.follow(update.term)

@@ -1,7 +1,7 @@
 """Validates and averages the clients' deltas, and merges the two sides of a healed partition.
 
 A delta is accepted if its author's deltas do not harm the global weights on average
-(`strategy/robust_mixing.py`). Only the running mean is kept, so memory does not grow with the clients.
+(`coordination/robust_mixing.py`). Only the running mean is kept, so memory does not grow with the clients.
 """
 
 import math
@@ -11,17 +11,17 @@ from statistics import fmean, median_low
 
 from msgspec import Struct
 
+from p2ptrain.coordination import deltas
+from p2ptrain.coordination.bookkeeping import RequestTags, describe_claim, finite_or_inf, offer_of
+from p2ptrain.coordination.claims import claim_limit
+from p2ptrain.coordination.contract import Context
+from p2ptrain.coordination.robust_mixing import RobustMixing
 from p2ptrain.protocol.effects import Accuse, Combine, Drop, Effect, Evaluate, Note, Publish
 from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import BlobId, PeerId, Ranges, Ref, Slot, peer_text, short
 from p2ptrain.strategies.federated.protocol import Known
-from p2ptrain.strategy import outer_step
-from p2ptrain.strategy.bookkeeping import RequestTags, describe_claim, finite_or_inf, offer_of
-from p2ptrain.strategy.contract import Context
-from p2ptrain.strategy.finalisation import claim_limit
-from p2ptrain.strategy.robust_mixing import RobustMixing
 
 MEAN = Slot(Ref("mean"))
 SPEEDS = Slot(Ref("speeds"))
@@ -155,7 +155,7 @@ class Aggregator:
         if not self._queue:
             return []
         self._current = self._queue.pop(0)
-        self._delta, effects = outer_step.rebase_delta("came", self._current[1], self._base, self.statistics)
+        self._delta, effects = deltas.rebase_delta("came", self._current[1], self._base, self.statistics)
         return [*effects, *self._evaluate("mix", self._share)]
 
     def _evaluate(self, what: str, share: float) -> list[Effect]:

@@ -6,6 +6,13 @@ from enum import StrEnum
 from msgspec import Struct
 from msgspec.structs import replace
 
+from p2ptrain.coordination.bookkeeping import RequestTags, copy_to, offer_of, offered
+from p2ptrain.coordination.contract import Context, Event
+from p2ptrain.coordination.deltas import compute_delta
+from p2ptrain.coordination.download_queue import DownloadQueue
+from p2ptrain.coordination.error_feedback import ErrorFeedback
+from p2ptrain.coordination.pacing import STEPS_MAX
+from p2ptrain.coordination.progress import Progress
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.effects import (
     Accuse,
@@ -20,17 +27,12 @@ from p2ptrain.protocol.effects import (
     SetTimer,
 )
 from p2ptrain.protocol.errors import Offence
+from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published, TimerFired, Trained
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ranges, Ref, Seconds, Slot, short
 from p2ptrain.strategies.federated.aggregator import LIMIT_NON_IID, MIX, SLACK_NON_IID, loss_limit
 from p2ptrain.strategies.federated.protocol import Algorithm, Config, Task, Update
-from p2ptrain.strategy.bookkeeping import RequestTags, copy_to, offer_of, offered
-from p2ptrain.strategy.contract import Context, Event
-from p2ptrain.strategy.download_queue import DownloadQueue
-from p2ptrain.strategy.outer_step import ErrorFeedback, compute_delta
-from p2ptrain.strategy.pacing import STEPS_MAX
-from p2ptrain.strategy.progress import Progress
 
 DELTA = Slot(Ref("way"))
 CONTROL = Slot(Ref("control"))
@@ -98,6 +100,7 @@ class Submission(Struct, frozen=True):
         return (self.update.round, self.base) == (job.task.round, job.task.blob)
 
 
+@former_names(take="start_job")
 class FederatedClient:
     """Runs one job at a time. The strategy owns the download queue and forwards its results.
 
@@ -133,7 +136,7 @@ class FederatedClient:
 
     # -- starting a job ----------------------------------------------------------------------------
 
-    def take(self, ctx: Context, job: ClientJob) -> list[Effect]:
+    def start_job(self, ctx: Context, job: ClientJob) -> list[Effect]:
         """Start a job. Work already running from the same weights continues."""
         before, busy = self.job, self.phase not in (Phase.WAIT, Phase.ALONE)
         if busy and before is not None and before.author == job.author and before.task.round > job.task.round:
@@ -275,7 +278,7 @@ class FederatedClient:
         job, tag = self.job, self._tag
         match event, self.phase:
             case Trained(), _:
-                self.own.take(event)
+                self.own.update(event)
                 return self._on_trained(ctx, event)
             case TimerFired(key="deadline"), Phase.TRAIN:
                 return [Halt()]
@@ -400,4 +403,4 @@ class FederatedClient:
             self.own.keep.offer = offer
         if self.phase is Phase.END:
             self._advance("evaluated")
-        return self.own.tell()
+        return self.own.report()

@@ -9,6 +9,14 @@ from statistics import fmean
 
 from msgspec.structs import replace
 
+from p2ptrain.coordination.bookkeeping import RequestTags, offer_of
+from p2ptrain.coordination.contract import Context, Event, fetch_s
+from p2ptrain.coordination.download_queue import DownloadQueue, QueuedDownload
+from p2ptrain.coordination.error_feedback import ErrorFeedback
+from p2ptrain.coordination.global_weights import NewestWeights
+from p2ptrain.coordination.leader_election import LeaderElection, within_reach
+from p2ptrain.coordination.outer_step import OuterStep
+from p2ptrain.coordination.progress import Progress
 from p2ptrain.protocol.effects import Combine, Effect, Evaluate, Note, Publish, Send, SetTimer
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, PeerUp, Published, TimerFired
 from p2ptrain.protocol.messages import Offer
@@ -23,13 +31,6 @@ from p2ptrain.strategies.federated.aggregator import (
 )
 from p2ptrain.strategies.federated.participants import Participants, RoundTracker
 from p2ptrain.strategies.federated.protocol import USUAL_STEPS, Config, Known, Task, Update
-from p2ptrain.strategy.bookkeeping import RequestTags, offer_of
-from p2ptrain.strategy.catch_up import NewestWeights
-from p2ptrain.strategy.contract import Context, Event, fetch_s
-from p2ptrain.strategy.download_queue import DownloadQueue, QueuedDownload
-from p2ptrain.strategy.leader_election import LeaderElection, within_reach
-from p2ptrain.strategy.outer_step import ErrorFeedback, OuterStep
-from p2ptrain.strategy.progress import Progress
 
 RECORD_EXAMPLES = 1000
 """Validation examples for evaluating the result of a round (guess)."""
@@ -269,7 +270,7 @@ class FederatedCoordinator:
     # -- collecting deltas -------------------------------------------------------------------------
 
     def on_update(self, ctx: Context, peer: PeerId, update: Update) -> list[Effect]:
-        is_new = self._peers.hear(peer, update.number, update.step)
+        is_new = self._peers.on_update(peer, update.number, update.step)
         number = self._newest.round
         if (
             self.state is CoordinatorState.CONCLUDE

@@ -3,13 +3,14 @@
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping
 
+from p2ptrain.coordination.contract import Context
+from p2ptrain.coordination.deadlines import SLACK, AdaptiveDeadline
+from p2ptrain.coordination.leader_election import seeded_rank
+from p2ptrain.coordination.progress import Progress
+from p2ptrain.coordination.stragglers import settle_s
+from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.strategies.federated.protocol import Config
-from p2ptrain.strategy.contract import Context
-from p2ptrain.strategy.deadlines import SLACK, AdaptiveDeadline
-from p2ptrain.strategy.finalisation import settle_s
-from p2ptrain.strategy.leader_election import seeded_rank
-from p2ptrain.strategy.progress import Progress
 
 DEADLINE_MIN_S, DEADLINE_MAX_S = 1.0, 600.0
 """The bounds of a round's deadline (guess)."""
@@ -126,6 +127,7 @@ class RoundTracker:
         self.until = self._since + GRACE * (self.deadline_s or DEADLINE_MAX_S) + GRACE_S
 
 
+@former_names(hear="on_update")
 class Participants:
     """Tracks the last update and the remaining steps of every client, including this node."""
 
@@ -164,7 +166,7 @@ class Participants:
         enough_s = settle_s(self._settle_s, ctx.now - self._since)
         return waiting if ctx.now - self._waiting_since >= enough_s else []
 
-    def hear(self, peer: PeerId, number: int, step: int) -> bool:
+    def on_update(self, peer: PeerId, number: int, step: int) -> bool:
         """Record a peer's update, and return whether it is new."""
         is_new = self._taken.get(peer, 0) != number
         self._taken[peer] = number

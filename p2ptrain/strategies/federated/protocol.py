@@ -8,9 +8,9 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from p2ptrain.coordination.outer_step import Outer
+from p2ptrain.coordination.setting_types import NonNegative, Positive, PositiveInt, PositiveShare, Share
 from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Number, PeerName
-from p2ptrain.strategy.finalisation import NonNegative, Positive, PositiveInt, PositiveShare, Share
-from p2ptrain.strategy.outer_step import Outer
 
 USUAL_STEPS = 50
 

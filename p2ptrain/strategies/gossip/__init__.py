@@ -18,6 +18,14 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from p2ptrain.coordination import progress
+from p2ptrain.coordination.bookkeeping import offer_of
+from p2ptrain.coordination.catch_up import AHEAD_ROUNDS, CatchUp
+from p2ptrain.coordination.contract import Context, Event, Told
+from p2ptrain.coordination.outcomes import Outcome
+from p2ptrain.coordination.pairing import OneWaySchedule, PairSchedule, RandomSchedule
+from p2ptrain.coordination.progress import Progress
+from p2ptrain.coordination.robust_mixing import RobustMixing
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Effect, Finish, Note, Send, SetTimer
 from p2ptrain.protocol.manifest import AUTO
@@ -40,14 +48,6 @@ from p2ptrain.strategies.gossip.exchange import (
 )
 from p2ptrain.strategies.gossip.push_sum import Give, PushSum, Took, announce_push
 from p2ptrain.strategies.gossip.timer import ExchangeTimer
-from p2ptrain.strategy import progress
-from p2ptrain.strategy.bookkeeping import offer_of
-from p2ptrain.strategy.catch_up import AHEAD_ROUNDS, CatchUp
-from p2ptrain.strategy.contract import Context, Event, Told
-from p2ptrain.strategy.outcomes import Outcome
-from p2ptrain.strategy.pairing import OneWaySchedule, PairSchedule, RandomSchedule
-from p2ptrain.strategy.progress import Progress
-from p2ptrain.strategy.robust_mixing import RobustMixing
 
 FAILURES_MAX = 3
 """Failures before trying another partner. After twice as many the node waits for the next round (guess)."""
@@ -89,7 +89,7 @@ class Strategy:
 
     def start(self, ctx: Context, ready: inputs.TrainerReady) -> list[Effect]:
         manifest, averaging = ctx.manifest, self._averaging
-        self._own.take(ready)
+        self._own.update(ready)
         self._ending.began = ctx.now
         self._timing = ExchangeTimer() if self._config.is_paced and manifest.formation == "static" else None
         self._catch_up.may_join = ready.step == 0
@@ -133,14 +133,14 @@ class Strategy:
             case Told(sender=sender, message=message):
                 return self._on_message(ctx, sender, message)
             case inputs.Trained():
-                self._own.take(event)
+                self._own.update(event)
                 return self._next_round(ctx)
             case inputs.Evaluated():
                 return self._on_evaluated(ctx, event)
             case inputs.Fetched():
                 return self._on_fetched(ctx, event)
             case inputs.Published(tag=progress.TAG) | inputs.LearnFailed(tag=progress.TAG):
-                report = self._own.tell() if self._own.keep.on_written(event) else []
+                report = self._own.report() if self._own.keep.on_written(event) else []
                 return [*report, *self._finish()]
             case inputs.TimerFired(key="turn"):
                 return self._next_exchange(ctx) if self._phase is Phase.RUN else self._settle(ctx)
@@ -191,17 +191,17 @@ class Strategy:
             return []
         if self._own.is_done(ctx):
             return self._begin_settling(ctx)
-        effects = self._own.look_if_due(ctx, self._config.report_s)
+        effects = self._own.evaluate_if_due(ctx, self._config.report_s)
         measured = self._own.step > 0 and math.isfinite(self._own.loss)
         # A compressed snapshot serves a newcomer too, and the full weights would crowd it off a slow line.
         is_compressed = self._timing is not None and ctx.manifest.codec == AUTO
-        effects += [] if is_compressed else self._catch_up.look(ctx, self._far_ahead)
+        effects += [] if is_compressed else self._catch_up.fetch_furthest(ctx, self._far_ahead)
         if measured and not (self._exchange.meeting and self._exchange.meeting.is_initiator):
             if self._timing is None:
                 self._turns.begin(self._turn_at(self._own.step), self._config.exchanges)
             effects += self._next_exchange(ctx)
         if is_compressed and measured and self._exchange.meeting is None:
-            effects += self._catch_up.look(ctx, self._far_ahead)
+            effects += self._catch_up.fetch_furthest(ctx, self._far_ahead)
         config = self._config
         steps = config.round_steps if self._timing is None else self._timing.steps(ctx)
         train = self._own.train_together(ctx, steps, scales=config.scale_lr and not config.outer)
@@ -217,7 +217,7 @@ class Strategy:
     def _on_own_loss(self, ctx: Context, event: inputs.Evaluated) -> list[Effect]:
         if not self._own.measure(event):
             return [*self._recover(ctx), *self._finish()]
-        return self._own.propose() or [*self._own.tell(), *self._finish()]
+        return self._own.propose() or [*self._own.report(), *self._finish()]
 
     def _finish(self) -> list[Effect]:
         how = "averaged with the others" if self._has_averaged else "trained alone"
@@ -291,7 +291,7 @@ class Strategy:
         awaited = self._turns.reaches(swap.turn)
         if self._phase is Phase.CONSENSUS and awaited:
             return []
-        before, kind = self._exchange.turn, self._exchange.hear(ctx.me, request)
+        before, kind = self._exchange.turn, self._exchange.classify(ctx.me, request)
         if kind is RequestKind.BUSY:
             is_next = self._timing is not None and swap.turn == before + 1
             waits = awaited or (is_next and self._exchange.defer(sender, swap))
@@ -328,7 +328,7 @@ class Strategy:
             age = self._averaging.age.at(self._own.step)
             return self._push_sum.give_result(sender, give, self._own.keep.offer, age)
         self._hear_of_turn(ctx, give.turn)
-        push = self._push_sum.hear(ctx, sender, give)
+        push = self._push_sum.on_give(ctx, sender, give)
         return self._meet(ctx, self._push_sum.incoming, push) if isinstance(push, Meeting) else push
 
     def _on_took(self, ctx: Context, sender: PeerId, took: Took) -> list[Effect]:
@@ -401,7 +401,7 @@ class Strategy:
         if self._phase is not Phase.RUN and ctx.pacing.weight_of(meeting.partner) < 1:
             share = 0.0  # a slow partner is still at a high learning rate, and would spoil the result
         if self._is_push_sum:
-            part, took = self._push_sum.take(meeting, share * meeting.share)
+            part, took = self._push_sum.accept_mass(meeting, share * meeting.share)
             share, told = part / meeting.share, [took]
         if self._catch_up.may_join and self._timing is not None and meeting.their_age >= self._far_ahead:
             told += self._catch_up.measure(meeting.theirs, self._config.examples(ctx), meeting.their_age)
@@ -418,7 +418,7 @@ class Strategy:
             return []
         ctx.pacing.budget.spend(ctx.now, meeting.mine_bytes)
         if self._is_push_sum:
-            refused = [] if succeeded else [self._push_sum.take(meeting, 0.0)[1]]
+            refused = [] if succeeded else [self._push_sum.accept_mass(meeting, 0.0)[1]]
             return [*refused, *self._wake()]
         told = receipt(meeting, Outcome.USED if succeeded else Outcome.REFUSED)
         if self._timing is not None and self._phase is Phase.RUN:
@@ -453,7 +453,7 @@ class Strategy:
         self._ending.begin_waiting(ctx)
         if ctx.count.goal:  # this node may have missed the end, or the whole run
             self._catch_up.reopen()
-        return [*self._own.look("own"), SetTimer("turn", 0.0)]
+        return [*self._own.evaluate("own"), SetTimer("turn", 0.0)]
 
     def _begin_consensus(self, ctx: Context) -> None:
         self._phase = PHASES[self._phase, "others done, or waited long enough"]
@@ -463,7 +463,7 @@ class Strategy:
     def _settle(self, ctx: Context) -> list[Effect]:
         """Wait for stragglers, average without training, and finish."""
         if self._phase is Phase.SETTLE:
-            result = self._catch_up.look(ctx, 0, finished=True) if ctx.count.goal else []
+            result = self._catch_up.fetch_furthest(ctx, 0, finished=True) if ctx.count.goal else []
             if self._ending.is_waiting(ctx) or (ctx.count.goal and self._catch_up.is_busy):
                 return [*result, SetTimer("turn", 0.5)]
             self._begin_consensus(ctx)
@@ -471,5 +471,5 @@ class Strategy:
             return []
         if not self._ending.may_try(ctx) or self._turns.due <= 0:
             self._phase = PHASES[self._phase, "averaged often enough"]
-            return self._own.look("own")
+            return self._own.evaluate("own")
         return self._ask(ctx)

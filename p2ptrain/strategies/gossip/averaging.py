@@ -8,13 +8,13 @@ import math
 from collections import deque
 from random import Random
 
+from p2ptrain.coordination.bookkeeping import copy_to
+from p2ptrain.coordination.outer_step import Terms, heavy_ball
+from p2ptrain.coordination.robust_mixing import RobustMixing, is_harmless, relative_change
 from p2ptrain.protocol.effects import Combine, Effect, Evaluate, Publish
 from p2ptrain.protocol.inputs import Evaluated
 from p2ptrain.protocol.types import OWN, Ranges, Ref, Slot, peer_text
 from p2ptrain.strategies.gossip.exchange import Meeting
-from p2ptrain.strategy.bookkeeping import copy_to
-from p2ptrain.strategy.outer_step import Terms, heavy_ball
-from p2ptrain.strategy.robust_mixing import RobustMixing, is_harmless, relative_change
 
 STALE_RATIO = 30.0
 """Current weights count this many times as much as stale ones (measured)."""

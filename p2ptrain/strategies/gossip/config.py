@@ -5,9 +5,9 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
-from p2ptrain.strategy.contract import Context
-from p2ptrain.strategy.finalisation import PositiveInt
-from p2ptrain.strategy.robust_mixing import OWN_DATA_WORSE_MAX
+from p2ptrain.coordination.contract import Context
+from p2ptrain.coordination.robust_mixing import OWN_DATA_WORSE_MAX
+from p2ptrain.coordination.setting_types import PositiveInt
 
 USUAL_STEPS = 50
 

@@ -3,10 +3,10 @@
 import math
 from enum import StrEnum
 
+from p2ptrain.coordination.contract import Context
+from p2ptrain.coordination.stragglers import awaits_stragglers, settle_s
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.strategies.gossip.config import Config
-from p2ptrain.strategy.contract import Context
-from p2ptrain.strategy.finalisation import awaits_stragglers, settle_s
 from p2ptrain.swarm import report_gossip
 
 TRIES_PER_TURN = 4

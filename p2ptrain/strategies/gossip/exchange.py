@@ -9,14 +9,15 @@ from typing import Annotated
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from p2ptrain.coordination.bookkeeping import RequestTags
+from p2ptrain.coordination.contract import Context, Event, fetch_s
+from p2ptrain.coordination.gauges import SLOW_TRANSFER_S
+from p2ptrain.coordination.outcomes import Outcome
 from p2ptrain.protocol.effects import Effect, Send, SetTimer
+from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.inputs import FetchFailed, LearnFailed, PeerDown, Published, TimerFired
 from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Offer
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds
-from p2ptrain.strategy.bookkeeping import RequestTags
-from p2ptrain.strategy.contract import Context, Event, fetch_s
-from p2ptrain.strategy.outcomes import Outcome
-from p2ptrain.strategy.speedup import SLOW_TRANSFER_S
 
 FETCH_TRIES = 3
 DOWNLOAD_FAILED = "download failed"
@@ -145,6 +146,7 @@ class RequestKind(Enum):
     KNOWN = auto()
 
 
+@former_names(hear="classify")
 class Exchange:
     """Runs one exchange at a time; `meeting` is the current one.
 
@@ -188,7 +190,7 @@ class Exchange:
         meeting.until = math.inf if meeting.publishes else meeting.begun
         return [SetTimer(f"{self._prefix}exchange", self._ask_again_s)]
 
-    def hear(self, me: PeerId, request: Meeting) -> RequestKind:
+    def classify(self, me: PeerId, request: Meeting) -> RequestKind:
         """Classify a request. Both peers may have asked at once, and either request may be lost.
 
         The request with the earlier turn wins, and then the one from the smaller id.

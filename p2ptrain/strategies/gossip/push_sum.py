@@ -9,13 +9,14 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from p2ptrain.coordination.bookkeeping import offer_of, remember
+from p2ptrain.coordination.contract import Context
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.effects import Effect, Send
+from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Offer
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds
 from p2ptrain.strategies.gossip.exchange import Busy, Exchange, Meeting, RequestKind
-from p2ptrain.strategy.bookkeeping import offer_of, remember
-from p2ptrain.strategy.contract import Context
 
 PushMass = Annotated[float, Meta(ge=0.0, le=limits.PEERS_MAX)]
 
@@ -57,6 +58,7 @@ class Took(Message, frozen=True):
     mass: PushMass
 
 
+@former_names(take="accept_mass")
 class Mass:
     """This node's mass, `now`. It takes at most as much as it has, so a push moves it at most halfway."""
 
@@ -95,7 +97,7 @@ class Mass:
         mass = ratio * min(given, self.now)
         return mass / (self.now + mass)
 
-    def take(self, given: float, share: float) -> tuple[float, float]:
+    def accept_mass(self, given: float, share: float) -> tuple[float, float]:
         """Take the mass for a share, up to `given`. Return the actual share and the mass."""
         taken = min(given, self.now * share / (1 - share))
         share = taken / (self.now + taken)
@@ -112,6 +114,7 @@ def announce_push(meeting: Meeting) -> list[Effect]:
     return [Send(meeting.partner, give)]
 
 
+@former_names(take="accept_mass", hear="on_give")
 class PushSum:
     """Holds this node's mass and receives one push at a time, through `incoming`."""
 
@@ -120,21 +123,21 @@ class PushSum:
         self._results: dict[PeerId, int] = {}
         self._taken: dict[PeerId, tuple[BlobId, Took]] = {}
 
-    def hear(self, ctx: Context, sender: PeerId, give: Give) -> list[Effect] | Meeting:
+    def on_give(self, ctx: Context, sender: PeerId, give: Give) -> list[Effect] | Meeting:
         """Return the exchange to start, or the effects to request instead."""
         blob, took = self._taken.get(sender, (None, None))
         if took is not None and (blob, took.number) == (give.blob, give.number):
             return [Send(sender, took)]  # the acknowledgement was lost
         push = Meeting(sender, give.number, give.turn, False, ctx.now, their_age=give.age, mass=give.mass)
         push.theirs, push.publishes = offer_of(give), False
-        kind = self.incoming.hear(ctx.me, push)
+        kind = self.incoming.classify(ctx.me, push)
         if kind is RequestKind.BUSY or not ctx.trusts(sender):
             return [Send(sender, Busy(give.number))]
         return push if kind is RequestKind.NEW else []
 
-    def take(self, push: Meeting, share: float) -> tuple[float, Send]:
+    def accept_mass(self, push: Meeting, share: float) -> tuple[float, Send]:
         """Take mass for up to `share` of the mixture. Return the actual share and the acknowledgement."""
-        part, mass = self.mass.take(push.mass, share)
+        part, mass = self.mass.accept_mass(push.mass, share)
         took = Took(push.number, mass)
         if push.theirs is not None:
             remember(self._taken, push.partner, (push.theirs.blob, took), REMEMBERED)

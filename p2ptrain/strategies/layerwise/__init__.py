@@ -9,8 +9,8 @@ In `local` mode a block minimises its own loss through an auxiliary head. Later 
 which makes rounds shorter than full training. In `global` mode it minimises the whole model's loss with the
 other layers frozen, and a line search picks the step size.
 
-The coordinator is elected (strategy/leader_election.py). A new one asks all peers for the newest weights and
-resumes from them, keeping the blocks already trained. A lone peer trains the whole model.
+The coordinator is elected (coordination/leader_election.py). A new one asks all peers for the newest weights
+and resumes from them, keeping the blocks already trained. A lone peer trains the whole model.
 
 Sources: parallel layers, Zykina and Sharun 2025; local losses, Belilovsky 2020 and Nokland 2019.
 """
@@ -22,6 +22,16 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from p2ptrain.coordination import progress
+from p2ptrain.coordination.base_strategy import RESULT_CHOSEN, STEPS_DONE
+from p2ptrain.coordination.bookkeeping import deliver_own
+from p2ptrain.coordination.contract import Context, Event, Told
+from p2ptrain.coordination.deadlines import AdaptiveDeadline
+from p2ptrain.coordination.finalisation import Finalisation
+from p2ptrain.coordination.global_weights import RoundWeights
+from p2ptrain.coordination.layer_blocks import is_block
+from p2ptrain.coordination.leader_election import within_reach
+from p2ptrain.coordination.progress import Progress
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Effect, Send, SetTimer
 from p2ptrain.protocol.messages import Message, Offer
@@ -30,15 +40,6 @@ from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.strategies.layerwise.coordinator import BlockCoordinator
 from p2ptrain.strategies.layerwise.protocol import LEFT_MAX, Assign, Config, Here, Lead, Result
 from p2ptrain.strategies.layerwise.worker import PHASES, BlockJob, BlockWorker, Phase
-from p2ptrain.strategy import progress
-from p2ptrain.strategy.bookkeeping import deliver_own
-from p2ptrain.strategy.catch_up import RoundWeights
-from p2ptrain.strategy.contract import Context, Event, Told
-from p2ptrain.strategy.deadlines import AdaptiveDeadline
-from p2ptrain.strategy.finalisation import RESULT_CHOSEN, STEPS_DONE, Finalisation
-from p2ptrain.strategy.layer_blocks import is_block
-from p2ptrain.strategy.leader_election import within_reach
-from p2ptrain.strategy.progress import Progress
 
 ALONE_STEPS = 50
 
@@ -84,7 +85,7 @@ class Strategy:
         self._election = self._coordinator.election
 
     def start(self, ctx: Context, ready: inputs.TrainerReady) -> list[Effect]:
-        self._own.take(ready)
+        self._own.update(ready)
         self._build(ready.layers, ctx.manifest.parts)
         if ready.memory:
             memory = msgspec.msgpack.decode(ready.memory, type=Memory)
@@ -124,7 +125,7 @@ class Strategy:
         worker = self._worker
         before = worker.phase
         if isinstance(event, inputs.Trained):
-            self._own.take(event)
+            self._own.update(event)
             if worker.phase is Phase.ALONE:
                 worker.advance("steps taken")
         match event:
@@ -188,9 +189,9 @@ class Strategy:
         effects = [] if coordinator.is_active else [*coordinator.open(ctx), *coordinator.ask_newest()]
         if isinstance(message, Here):
             newest = RoundWeights(message.round, message.newest) if message.newest else None
-            effects += coordinator.hear(ctx, sender, message.left, newest)
+            effects += coordinator.on_idle(ctx, sender, message.left, newest)
         elif is_block((message.begin, message.end), self._layers) and message.steps > 0:
-            effects += coordinator.take(ctx, sender, message)
+            effects += coordinator.on_result(ctx, sender, message)
         return self._coordinated(ctx, effects)
 
     def _coordinated(self, ctx: Context, effects: list[Effect]) -> list[Effect]:
@@ -234,7 +235,7 @@ class Strategy:
         if self._worker.result is None:
             return self._election.send(ctx, self._here(ctx))
         if self._election.holder == ctx.me:
-            return self._coordinated(ctx, self._coordinator.take(ctx, ctx.me, self._result()))
+            return self._coordinated(ctx, self._coordinator.on_result(ctx, ctx.me, self._result()))
         return self._election.send(ctx, self._result())
 
     def _result(self) -> Result:
@@ -260,7 +261,7 @@ class Strategy:
             if submitted and ctx.now - self._waiting_since <= self._timeout_s():
                 return self._ask(ctx)
             worker.advance(STEPS_DONE)
-            return self._own.look("last")
+            return self._own.evaluate("last")
         if not peers:
             waits = ctx.expects_others() and ctx.now - self._peers_seen < self._config.wait_s
             return [] if waits else self._train_alone(ctx)
@@ -278,7 +279,7 @@ class Strategy:
     def _train_alone(self, ctx: Context) -> list[Effect]:
         worker = self._worker
         worker.advance("no peer available")
-        look = self._own.look_if_due(ctx, self._config.report_s)
+        look = self._own.evaluate_if_due(ctx, self._config.report_s)
         self._newest.weights = worker.result = None
         self._newest.round += 1
         train = self._own.train(ctx, ctx.pacing.round_steps(ctx, ALONE_STEPS))

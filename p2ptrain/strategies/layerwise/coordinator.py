@@ -2,18 +2,19 @@
 
 import math
 
+from p2ptrain.coordination.bookkeeping import describe_claim, offer_of
+from p2ptrain.coordination.claims import is_acceptable
+from p2ptrain.coordination.contract import Context, Event
+from p2ptrain.coordination.global_weights import NewestWeights, RoundWeights
+from p2ptrain.coordination.layer_blocks import BlockUpdate
+from p2ptrain.coordination.leader_election import LeaderElection, within_reach
+from p2ptrain.coordination.progress import Progress
 from p2ptrain.protocol.effects import Effect, Evaluate, Publish, Send
+from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, Layer, LearnFailed, Published
 from p2ptrain.protocol.types import OWN, PeerId, Seconds
 from p2ptrain.strategies.layerwise.protocol import LEFT_MAX, STEPS_MAX, Config, Lead, Result
 from p2ptrain.strategies.layerwise.rounds import BlockRounds, BlockScheduler, RoundStage
-from p2ptrain.strategy.bookkeeping import describe_claim, offer_of
-from p2ptrain.strategy.catch_up import NewestWeights, RoundWeights
-from p2ptrain.strategy.contract import Context, Event
-from p2ptrain.strategy.finalisation import is_acceptable
-from p2ptrain.strategy.layer_blocks import BlockUpdate
-from p2ptrain.strategy.leader_election import LeaderElection, within_reach
-from p2ptrain.strategy.progress import Progress
 
 TRIES = 3
 """Candidates that a new coordinator evaluates, since the newest may be lies (guess)."""
@@ -22,6 +23,7 @@ REPLY_S = 2.0
 """How long a new coordinator waits for replies (guess)."""
 
 
+@former_names(hear="on_idle")
 class Failover:
     """A new coordinator's search for the newest good weights. Each peer's claim is evaluated first.
 
@@ -50,7 +52,7 @@ class Failover:
         self._tries = 0
         self._loss = math.nan
 
-    def hear(self, peer: PeerId, newest: RoundWeights | None) -> None:
+    def on_idle(self, peer: PeerId, newest: RoundWeights | None) -> None:
         if peer in self.missing:
             del self.missing[peer]
             if newest is not None:
@@ -114,6 +116,7 @@ class Failover:
         return [*ctx.blame(author, describe_claim(claimed, loss), loss), *self._next(ctx)]
 
 
+@former_names(hear="on_idle", take="on_result")
 class BlockCoordinator:
     """A member's coordinator role. It also sends assignments to its own node.
 
@@ -157,18 +160,18 @@ class BlockCoordinator:
 
     # -- events ------------------------------------------------------------------------------------
 
-    def hear(self, ctx: Context, peer: PeerId, left: int, newest: RoundWeights | None) -> list[Effect]:
+    def on_idle(self, ctx: Context, peer: PeerId, left: int, newest: RoundWeights | None) -> list[Effect]:
         """Handle an idle worker's report."""
         self._left[peer] = left
         if self._failover is not None:
-            self._failover.hear(peer, newest)
+            self._failover.on_idle(peer, newest)
             return self._proceed(ctx, self._failover.go_on(ctx))
         rounds = self._rounds
         if rounds is None:
             return []
         return self._proceed(ctx, rounds.assign(ctx, peer, left) if left else [rounds.order(peer)])
 
-    def take(self, ctx: Context, peer: PeerId, result: Result) -> list[Effect]:
+    def on_result(self, ctx: Context, peer: PeerId, result: Result) -> list[Effect]:
         """Handle a worker's result. It counts for at most one full round, whatever it claims."""
         rounds, steps = self._rounds, min(result.steps, self._config.round_steps or STEPS_MAX)
         self._left[peer] = result.left
@@ -184,7 +187,7 @@ class BlockCoordinator:
         part = BlockUpdate(peer, (result.begin, result.end), offer_of(result, result.loss), steps)
         if self._scheduler.has(peer):
             return [rounds.order(peer, part.block, steps)]
-        return self._proceed(ctx, rounds.take(ctx, part, result.seconds))
+        return self._proceed(ctx, rounds.on_result(ctx, part, result.seconds))
 
     def tick(self, ctx: Context) -> list[Effect]:
         effects = self._failover.go_on(ctx) if self._failover else []

@@ -5,9 +5,9 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from p2ptrain.coordination.layer_blocks import BlockConfig
+from p2ptrain.coordination.setting_types import NonNegative, Positive, PositiveInt, Share
 from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Number, Offer
-from p2ptrain.strategy.finalisation import NonNegative, Positive, PositiveInt, Share
-from p2ptrain.strategy.layer_blocks import BlockConfig
 
 STEPS_MIN, STEPS_MAX = 16, 64
 """The bounds of an automatic round length (measured)."""

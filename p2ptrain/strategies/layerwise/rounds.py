@@ -10,18 +10,19 @@ from collections.abc import Iterable
 from enum import Enum, auto
 from statistics import median
 
+from p2ptrain.coordination.bookkeeping import offer_of, remember
+from p2ptrain.coordination.contract import Context, Event
+from p2ptrain.coordination.deadlines import AdaptiveDeadline
+from p2ptrain.coordination.download_queue import DownloadQueue
+from p2ptrain.coordination.global_weights import RoundWeights
+from p2ptrain.coordination.layer_blocks import JOINT, Block, BlockMerge, BlockUpdate, MergeVerdict, balanced
+from p2ptrain.coordination.leader_election import LeaderElection
 from p2ptrain.protocol.effects import Effect, Note, Publish, Send
+from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, Layer, LearnFailed, Published
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import PeerId, Seconds, short
 from p2ptrain.strategies.layerwise.protocol import STEPS_MAX, STEPS_MIN, Assign, Config, LossMode
-from p2ptrain.strategy.bookkeeping import offer_of, remember
-from p2ptrain.strategy.catch_up import RoundWeights
-from p2ptrain.strategy.contract import Context, Event
-from p2ptrain.strategy.deadlines import AdaptiveDeadline
-from p2ptrain.strategy.download_queue import DownloadQueue
-from p2ptrain.strategy.layer_blocks import JOINT, Block, BlockMerge, BlockUpdate, MergeVerdict, balanced
-from p2ptrain.strategy.leader_election import LeaderElection
 
 TURNS, NEVER = 4, 2**31
 """The default rounds between rotations, with partitioned data (guess) and without."""
@@ -45,6 +46,7 @@ REMEMBERED = 64
 """Step times and late peers that are remembered (guess)."""
 
 
+@former_names(take="on_result")
 class BlockScheduler:
     """Decides each worker's block and steps, and the round's deadline. The data are split into `parts`."""
 
@@ -118,7 +120,7 @@ class BlockScheduler:
             steps = max(1, int(steps * usual / pace))
         return self._blocks[self._assigned[peer][0]], min(steps, left)
 
-    def take(self, peer: PeerId, now: Seconds, steps: int, seconds: Seconds) -> None:
+    def on_result(self, peer: PeerId, now: Seconds, steps: int, seconds: Seconds) -> None:
         """Record a result of this round and its training time."""
         self.record_pace(peer, steps, seconds)
         self._late.pop(peer, None)
@@ -167,6 +169,7 @@ class RoundStage(Enum):
     WRITE = auto()
 
 
+@former_names(take="on_result")
 class BlockRounds:
     """The rounds of one term.
 
@@ -221,11 +224,11 @@ class BlockRounds:
         term, number, offer = self._election.term, self.newest.number, self.newest.offer
         return Send(peer, Assign(term, number, offer.blob, offer.size_bytes, offer.loss, *block, steps))
 
-    def take(self, ctx: Context, part: BlockUpdate, seconds: float) -> list[Effect]:
+    def on_result(self, ctx: Context, part: BlockUpdate, seconds: float) -> list[Effect]:
         """Handle a block that was trained from the current weights in `seconds`."""
         if self.stage is not RoundStage.WORK or self._scheduler.has(part.author):
             return []
-        self._scheduler.take(part.author, ctx.now, part.steps, seconds)
+        self._scheduler.on_result(part.author, ctx.now, part.steps, seconds)
         if part.author == ctx.me:
             return [*self._merge.add(part), *self._try_merge(ctx)]
         if sum(part.block[0] in range(*one.block) for one in self._requested) >= self._config.replicas:
@@ -239,7 +242,7 @@ class BlockRounds:
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
         match event:
-            case Fetched(blob=blob) if download := self._downloads.take(blob):
+            case Fetched(blob=blob) if download := self._downloads.complete(blob):
                 joined = self._merge.add(download.what) if self.stage is RoundStage.WORK else []
                 return [*joined, *self._downloads.go_on(ctx), *self._try_merge(ctx)]
             case FetchFailed(blob=blob) if lost := self._downloads.fail(ctx, blob):

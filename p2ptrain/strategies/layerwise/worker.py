@@ -5,17 +5,18 @@ from enum import StrEnum
 
 from msgspec import Struct
 
+from p2ptrain.coordination.base_strategy import RESULT_CHOSEN, STEPS_DONE
+from p2ptrain.coordination.bookkeeping import RequestTags, describe_claim, offer_of
+from p2ptrain.coordination.claims import is_acceptable
+from p2ptrain.coordination.contract import Context, Event
+from p2ptrain.coordination.global_weights import NewestWeights
+from p2ptrain.coordination.layer_blocks import ranges_of
+from p2ptrain.coordination.progress import Progress
 from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Guide, Note, OptimizerState, Publish, Train
 from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, Layer, LearnFailed, Published, Trained
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, PeerId, Seconds
 from p2ptrain.strategies.layerwise.protocol import LEFT_MAX, STEPS_MAX, Assign, Config, LossMode, Result
-from p2ptrain.strategy.bookkeeping import RequestTags, describe_claim, offer_of
-from p2ptrain.strategy.catch_up import NewestWeights
-from p2ptrain.strategy.contract import Context, Event
-from p2ptrain.strategy.finalisation import RESULT_CHOSEN, STEPS_DONE, is_acceptable
-from p2ptrain.strategy.layer_blocks import ranges_of
-from p2ptrain.strategy.progress import Progress
 
 FETCH_TRIES = 3
 
@@ -176,7 +177,9 @@ class BlockWorker:
             self._has_diverged, state, scale = False, OptimizerState.RESET, own.lr_scale
         effects: list[Effect] = [Adopt(self._tag("look"), assign.blob, state, scale)]
         if own.is_due_in(ctx, self._config.report_s) or steps == 0:
-            effects += own.look("own")  # `loss` is that of a sample, but peers check reports on all examples
+            effects += own.evaluate(
+                "own"
+            )  # `loss` is that of a sample, but peers check reports on all examples
         if steps == 0:
             return [*effects, *self._end("nothing is left to train")]
         self.advance("weights are good")

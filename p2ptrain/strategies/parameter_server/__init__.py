@@ -17,6 +17,13 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from p2ptrain.coordination import progress
+from p2ptrain.coordination.base_strategy import RESULT_CHOSEN, STEPS_DONE, BaseStrategy
+from p2ptrain.coordination.bookkeeping import copy_to, offer_of
+from p2ptrain.coordination.contract import Context, Event, Learned, Told, fetch_s
+from p2ptrain.coordination.download_queue import DownloadQueue
+from p2ptrain.coordination.robust_mixing import RobustMixing
+from p2ptrain.coordination.stragglers import Stragglers, settle_s
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Effect, Note, Send, SetTimer
 from p2ptrain.protocol.messages import Message, Offer
@@ -32,12 +39,6 @@ from p2ptrain.strategies.parameter_server.worker import (
     ShardWorker,
     shard_ranges,
 )
-from p2ptrain.strategy import progress
-from p2ptrain.strategy.bookkeeping import copy_to, offer_of
-from p2ptrain.strategy.contract import Context, Event, Learned, Told, fetch_s
-from p2ptrain.strategy.download_queue import DownloadQueue
-from p2ptrain.strategy.finalisation import RESULT_CHOSEN, STEPS_DONE, BaseStrategy, Stragglers, settle_s
-from p2ptrain.strategy.robust_mixing import RobustMixing
 from p2ptrain.swarm import report_gossip
 
 USUAL_STEPS = 50
@@ -127,7 +128,7 @@ class Strategy(BaseStrategy[Phase]):
             case Told(sender=sender, message=message):
                 return self._on_message(ctx, sender, message) if ctx.trusts(sender) else []
             case inputs.Trained():
-                self._own.take(event)
+                self._own.update(event)
                 return self._on_trained(ctx)
             case inputs.Fetched() | inputs.FetchFailed():
                 return self._on_fetch(ctx, event)
@@ -157,10 +158,10 @@ class Strategy(BaseStrategy[Phase]):
 
     def _between_rounds(self, ctx: Context) -> list[Effect]:
         """Report if due, and always after the last round, since peers wait for that. Gossip the servers."""
-        self._stragglers.look(ctx)
+        self._stragglers.update(ctx)
         self._turn += 1
         is_due = self._own.is_due_in(ctx, self._config.report_s) or self._own.is_done(ctx)
-        look = self._own.look("own") if is_due else []
+        look = self._own.evaluate("own") if is_due else []
         to = report_gossip.expo(
             ctx.membership.trainers, ctx.me, self._turn, lambda peer: self._assignment.usable(ctx, peer)
         )
@@ -188,7 +189,7 @@ class Strategy(BaseStrategy[Phase]):
         synced = self._worker.sync_server(list(self._server.shards)) if taken else []
         if self._phase is Phase.LAST:
             self._advance("final weights pulled")
-            return [*synced, *self._own.look("last")]
+            return [*synced, *self._own.evaluate("last")]
         if self._phase is not Phase.WAIT:
             return [*synced, *self._between_rounds(ctx)]
         if not self._own.is_done(ctx):
@@ -265,13 +266,13 @@ class Strategy(BaseStrategy[Phase]):
                 incoming, base = (offer_of(piece) if piece else None for piece in (change, message.known))
                 weight = self._weight(message.samples)
                 request = ShardRequest(sender, message.turn, message.version, incoming, base, weight)
-                return [*self._compare(sender, message), *self._server.take(ctx, shard, request)]
+                return [*self._compare(sender, message), *self._server.on_request(ctx, shard, request)]
             case Params(shard=shard, turn=turn) if not is_done and assignment.of(shard) == sender:
                 self._requested_steps = self._requested_steps if shard else message.steps
                 reply = ShardReply(sender, message.version, offer_of(message.numbers))
                 return [*self._compare(sender, message), *self._worker.reply(ctx, turn, shard, reply)]
             case Servers(term=term, number=number) if not is_done:
-                if assignment.hear(ctx, sender, message):
+                if assignment.on_servers(ctx, sender, message):
                     return self._apply_assignment(ctx)
                 return [Send(sender, assignment.message())] if assignment.state > (term, number) else []
             case Silent(term=term, shards=shards) if not is_done:
@@ -289,7 +290,7 @@ class Strategy(BaseStrategy[Phase]):
     def _send_request(self, ctx: Context, shard: int, change: ShardRequest) -> list[Effect]:
         server = self._assignment.of(shard)
         if server == ctx.me:
-            return self._server.take(ctx, shard, replace(change, weight=self._weight(change.weight)))
+            return self._server.on_request(ctx, shard, replace(change, weight=self._weight(change.weight)))
         final = self._phase is Phase.LAST and server is not None and ctx.is_partner(server)
         if server is None or not (self._assignment.is_served(ctx, shard) or final):
             return []
@@ -342,7 +343,9 @@ class Strategy(BaseStrategy[Phase]):
 
     def _on_fetch(self, ctx: Context, event: inputs.Fetched | inputs.FetchFailed) -> list[Effect]:
         succeeded = isinstance(event, inputs.Fetched)
-        download = self._downloads.take(event.blob) if succeeded else self._downloads.fail(ctx, event.blob)
+        download = (
+            self._downloads.complete(event.blob) if succeeded else self._downloads.fail(ctx, event.blob)
+        )
         if download is None:
             return [*([] if succeeded else [SetTimer("fetch", POLL_S)]), *self._settle(ctx, event)]
         if isinstance(download.what, ServerDownload):

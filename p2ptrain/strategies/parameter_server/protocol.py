@@ -4,8 +4,8 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
+from p2ptrain.coordination.setting_types import NonNegative, Positive, PositiveInt, PositiveShare
 from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Offer, PeerName
-from p2ptrain.strategy.finalisation import NonNegative, Positive, PositiveInt, PositiveShare
 
 SHARDS_MAX = 4
 """A node holds one delta and two versions per shard, which must fit in `limits.HELD_BLOBS_MAX`."""

@@ -1,7 +1,7 @@
 """The server role: validate and apply workers' deltas, and publish new versions of each shard.
 
 In sync mode a version is the mean of the deltas that arrive before the quorum or deadline; later ones are
-discarded. In async mode every delta makes a version. `strategy/robust_mixing.py` decides which to accept.
+discarded. In async mode every delta makes a version. `coordination/robust_mixing.py` decides which to accept.
 """
 
 import math
@@ -10,17 +10,19 @@ from typing import Any
 
 from msgspec import Struct
 
+from p2ptrain.coordination.bookkeeping import RequestTags, copy_to, offer_of
+from p2ptrain.coordination.contract import Context
+from p2ptrain.coordination.deadlines import AdaptiveDeadline
+from p2ptrain.coordination.deltas import rebase_delta, untrained
+from p2ptrain.coordination.download_queue import DownloadQueue
+from p2ptrain.coordination.outer_step import Outer, OuterStep
+from p2ptrain.coordination.robust_mixing import WORSE_MAX, RobustMixing
 from p2ptrain.protocol.effects import Combine, Drop, Effect, Evaluate, Note, Publish, SetTimer
+from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.inputs import Evaluated, Published
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import BlobId, PeerId, Ranges, Ref, Seconds, Slot, peer_text, short
 from p2ptrain.strategies.parameter_server.protocol import Config
-from p2ptrain.strategy.bookkeeping import RequestTags, copy_to, offer_of
-from p2ptrain.strategy.contract import Context
-from p2ptrain.strategy.deadlines import AdaptiveDeadline
-from p2ptrain.strategy.download_queue import DownloadQueue
-from p2ptrain.strategy.outer_step import Outer, OuterStep, rebase_delta, untrained
-from p2ptrain.strategy.robust_mixing import WORSE_MAX, RobustMixing
 
 SERVED = Slot(Ref("served"))
 TRIALS = Slot(Ref("trial-a")), Slot(Ref("trial-b"))
@@ -125,6 +127,7 @@ SendReply = Callable[[Context, int, ShardRequest, int, Offer], list[Effect]]
 """Replies to a worker, given the shard, its request, the version and the blob."""
 
 
+@former_names(take="on_request")
 class ShardServer:
     """Serves this node's shards.
 
@@ -172,7 +175,7 @@ class ShardServer:
 
     # -- requests ----------------------------------------------------------------------------------
 
-    def take(self, ctx: Context, shard: int, request: ShardRequest) -> list[Effect]:
+    def on_request(self, ctx: Context, shard: int, request: ShardRequest) -> list[Effect]:
         """Handle a worker's request. Repeating one has no further effect."""
         served = self.shards.get(shard)
         if served is None:
@@ -315,7 +318,7 @@ class ShardServer:
 
     def _retry_early(self, ctx: Context, shard: int, served: ServedShard) -> list[Effect]:
         early, served.early = served.early, {}
-        return [effect for request in early.values() for effect in self.take(ctx, shard, request)]
+        return [effect for request in early.values() for effect in self.on_request(ctx, shard, request)]
 
     # -- applying ----------------------------------------------------------------------------------
 

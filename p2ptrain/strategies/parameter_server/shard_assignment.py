@@ -5,10 +5,11 @@ There are no heartbeats: the coordinator can time out only while a peer needs it
 
 from hashlib import sha256
 
+from p2ptrain.coordination.contract import Context
+from p2ptrain.coordination.leader_election import LeaderElection, within_reach
+from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.strategies.parameter_server.protocol import Servers
-from p2ptrain.strategy.contract import Context
-from p2ptrain.strategy.leader_election import LeaderElection, within_reach
 
 PASSED_OVER_S = 60.0
 """How long a failed server is passed over, if there are alternatives (guess)."""
@@ -17,6 +18,7 @@ COMPLAINT_S = 30.0
 """How long a complaint counts (guess)."""
 
 
+@former_names(hear="on_servers")
 class ShardAssignment:
     """One node's view of which peers serve the `count` shards.
 
@@ -53,7 +55,7 @@ class ShardAssignment:
         server = self.of(shard)
         return server is not None and self.usable(ctx, server)
 
-    def hear(self, ctx: Context, sender: PeerId, message: Servers) -> bool:
+    def on_servers(self, ctx: Context, sender: PeerId, message: Servers) -> bool:
         """Adopt a peer's assignment if it is newer, and return whether it was."""
         election, holder, servers = self.election, message.holder, message.servers
         before, heard = (election.term, election.holder), election.heard

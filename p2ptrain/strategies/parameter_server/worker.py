@@ -10,19 +10,20 @@ from typing import Any
 
 from msgspec import Struct
 
+from p2ptrain.coordination.bookkeeping import RequestTags, copy_to, even_ranges, offer_of
+from p2ptrain.coordination.contract import Context
+from p2ptrain.coordination.deadlines import AdaptiveDeadline
+from p2ptrain.coordination.deltas import compute_delta, untrained
+from p2ptrain.coordination.download_queue import DownloadQueue
+from p2ptrain.coordination.error_feedback import ErrorFeedback
+from p2ptrain.coordination.progress import Progress
+from p2ptrain.coordination.robust_mixing import WORSE_MAX
 from p2ptrain.protocol.effects import Adopt, Combine, Drop, Effect, Evaluate, Note, OptimizerState
 from p2ptrain.protocol.inputs import Evaluated, Published
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, PeerId, Ranges, Ref, Seconds, Slot
 from p2ptrain.strategies.parameter_server.protocol import Config
 from p2ptrain.strategies.parameter_server.server import LIE, LONGEST_S, SERVED, TRIALS, ShardRequest, is_worse
-from p2ptrain.strategy.bookkeeping import RequestTags, copy_to, even_ranges, offer_of
-from p2ptrain.strategy.contract import Context
-from p2ptrain.strategy.deadlines import AdaptiveDeadline
-from p2ptrain.strategy.download_queue import DownloadQueue
-from p2ptrain.strategy.outer_step import ErrorFeedback, compute_delta, untrained
-from p2ptrain.strategy.progress import Progress
-from p2ptrain.strategy.robust_mixing import WORSE_MAX
 
 BASE = Slot(Ref("base"))
 PUSHED = Slot(Ref("pushed"))

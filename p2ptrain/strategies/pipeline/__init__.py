@@ -19,6 +19,11 @@ from enum import StrEnum
 
 from msgspec.structs import replace
 
+from p2ptrain.coordination import progress
+from p2ptrain.coordination.base_strategy import RESULT_CHOSEN, STEPS_DONE, BaseStrategy
+from p2ptrain.coordination.bookkeeping import RequestTags, offer_of
+from p2ptrain.coordination.contract import Context, Event, Told, fetch_s
+from p2ptrain.coordination.layer_blocks import Block, is_block, ranges_of
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import (
     Adopt,
@@ -36,11 +41,6 @@ from p2ptrain.protocol.types import OWN, BlobId, Seconds
 from p2ptrain.strategies.pipeline.coordinator import BAD, NEW, CoordinatorLink, is_within, longest_round_s
 from p2ptrain.strategies.pipeline.protocol import Config, Elsewhere, Ready, Round, StageJob
 from p2ptrain.strategies.pipeline.stage_assignment import pace_of
-from p2ptrain.strategy import progress
-from p2ptrain.strategy.bookkeeping import RequestTags, offer_of
-from p2ptrain.strategy.contract import Context, Event, Told, fetch_s
-from p2ptrain.strategy.finalisation import RESULT_CHOSEN, STEPS_DONE, BaseStrategy
-from p2ptrain.strategy.layer_blocks import Block, is_block, ranges_of
 
 POLL_FACTOR = 5
 """After a reply, a member polls at this multiple of `ask_again_s` (guess)."""
@@ -149,7 +149,7 @@ class Strategy(BaseStrategy[Phase]):
                 return self._settle(ctx, event)
             case inputs.Evaluated(tag="own"):
                 own = self._own
-                return (own.propose() or own.tell()) if own.measure(event) else self._diverged()
+                return (own.propose() or own.report()) if own.measure(event) else self._diverged()
             case inputs.Published(tag=progress.TAG) | inputs.LearnFailed(tag=progress.TAG):
                 return self._own.on_kept(event)
             case _:
@@ -194,7 +194,7 @@ class Strategy(BaseStrategy[Phase]):
         if self._is_idle:
             effects += link.report(ctx, self._ready)
         if self._phase is Phase.LAST and ctx.now - self._idle_since > longest_round_s(self._config):
-            effects += self._own.look("last")
+            effects += self._own.evaluate("last")
         responsive = link.coordinator is None and link.is_responsive(ctx.now, POLL_FACTOR * wait_s)
         return [*effects, SetTimer("ask", wait_s * (POLL_FACTOR if responsive else 1))]
 
@@ -309,15 +309,15 @@ class Strategy(BaseStrategy[Phase]):
         self._base, self._incoming, self._refused = incoming, None, 0
         if self._phase is Phase.LAST:
             self._ready = replace(self._ready, round=self._round)
-            return [*effects, *self._own.look("last")]
-        effects += self._own.look_if_due(ctx, self._config.report_s)
+            return [*effects, *self._own.evaluate("last")]
+        effects += self._own.evaluate_if_due(ctx, self._config.report_s)
         return [*effects, *self._start_stage(ctx)]
 
     def _skip_weights(self, ctx: Context) -> list[Effect]:
         """Skip a round whose weights are unavailable or bad."""
         self._incoming = None
         if self._phase is Phase.LAST:
-            return self._own.look("last")
+            return self._own.evaluate("last")
         if self._phase is not Phase.FETCH:
             return []
         self._prepare_report()
@@ -364,7 +364,7 @@ class Strategy(BaseStrategy[Phase]):
         return [self._stage(0.0)]
 
     def _on_staged(self, ctx: Context, event: inputs.Staged) -> list[Effect]:
-        self._own.take(event)
+        self._own.update(event)
         self._room = event.room or self._room
         self._prepare_report()
         notes: list[Effect] = []
@@ -381,7 +381,7 @@ class Strategy(BaseStrategy[Phase]):
         self._must_reset = False
         if event.validation is not None and self._own.keep.offer is not None:  # which alone can meet a target
             self._own.loss, self._own.accuracy = event.validation, event.accuracy
-            notes += self._own.tell()
+            notes += self._own.report()
         self._advance("steps taken")
         self._piece = self._piece_loss = None
         tag, ranges = self._tag("piece"), ranges_of(self._layers, self._block)

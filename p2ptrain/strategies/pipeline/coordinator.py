@@ -1,7 +1,8 @@
 """Coordinates the pipelines: the rounds and each member's link to the coordinator.
 
-Every idle member gets a stage. The trained layers are merged and evaluated (`strategy/layer_blocks.py`) and
-published as the start of the next round. One message describes a whole round, so any member can take it over.
+Every idle member gets a stage. The trained layers are merged and evaluated (`coordination/layer_blocks.py`)
+and published as the start of the next round. One message describes a whole round, so any member can take it
+over.
 """
 
 import math
@@ -9,19 +10,20 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from p2ptrain.coordination.bookkeeping import offer_of, offered
+from p2ptrain.coordination.contract import Context, Event
+from p2ptrain.coordination.deadlines import AdaptiveDeadline
+from p2ptrain.coordination.download_queue import DownloadQueue
+from p2ptrain.coordination.global_weights import ROUND_MAX
+from p2ptrain.coordination.layer_blocks import JOINT, BlockMerge, BlockUpdate
+from p2ptrain.coordination.leader_election import LeaderElection, within_reach
 from p2ptrain.protocol.effects import Effect, Evaluate, Note, Publish, Send
+from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, Layer, LearnFailed, Published
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Seconds
 from p2ptrain.strategies.pipeline.protocol import PIPELINES_MAX, Config, Elsewhere, Ready, Round
 from p2ptrain.strategies.pipeline.stage_assignment import IdlePeer, Pipeline, assign_stages
-from p2ptrain.strategy.bookkeeping import offer_of, offered
-from p2ptrain.strategy.catch_up import ROUND_MAX
-from p2ptrain.strategy.contract import Context, Event
-from p2ptrain.strategy.deadlines import AdaptiveDeadline
-from p2ptrain.strategy.download_queue import DownloadQueue
-from p2ptrain.strategy.layer_blocks import JOINT, BlockMerge, BlockUpdate
-from p2ptrain.strategy.leader_election import LeaderElection, within_reach
 
 BROKEN = (3.0, 1.0)
 """A loss limit as (factor, offset) of the best local loss. Weights above it are a lie (measured)."""
@@ -64,6 +66,7 @@ def _work(lines: Sequence[Pipeline]) -> float:
     return max((line.steps / len(line.places) for line in lines), default=0.0)
 
 
+@former_names(hear="on_ready")
 class PipelineCoordinator:
     """Runs the rounds of one term.
 
@@ -100,7 +103,7 @@ class PipelineCoordinator:
 
     # -- members' reports --------------------------------------------------------------------------
 
-    def hear(self, ctx: Context, sender: PeerId, ready: Ready) -> list[Effect]:
+    def on_ready(self, ctx: Context, sender: PeerId, ready: Ready) -> list[Effect]:
         """Handle an idle member. A repeated or outdated report means that it missed the plan."""
         again = self._ready.get(sender) == ready
         self._ready[sender] = ready
@@ -246,7 +249,7 @@ class PipelineCoordinator:
                 return self._skip_weights(ctx, asked)
             case LearnFailed(tag=tag) if tag == FOUND and asked is not None:
                 return self._skip_weights(ctx, asked)
-            case Fetched(blob=blob) if download := self._downloads.take(blob):
+            case Fetched(blob=blob) if download := self._downloads.complete(blob):
                 added = merge.add(download.what) if merge is not None and not merge.is_judging else []
                 return [*added, *self.go_on(ctx)]
             case FetchFailed(blob=blob):
@@ -332,7 +335,7 @@ class CoordinatorLink:
     def report(self, ctx: Context, ready: Ready) -> list[Effect]:
         """Report to the coordinator as idle."""
         if self.coordinator is not None:
-            return self._sync(self.coordinator.hear(ctx, ctx.me, ready))
+            return self._sync(self.coordinator.on_ready(ctx, ctx.me, ready))
         return self.election.send(ctx, replace(ready, term=self.election.term))
 
     def refuse(self, ctx: Context, now: float, best: float, kept: Offer | None) -> list[Effect]:
@@ -372,7 +375,7 @@ class CoordinatorLink:
             self.coordinator = None
         effects = self.watch(ctx, own)
         if self.coordinator is not None:
-            return [*effects, *self._sync(self.coordinator.hear(ctx, sender, ready))]
+            return [*effects, *self._sync(self.coordinator.on_ready(ctx, sender, ready))]
         holder = self.election.holder
         if holder == sender or ready.term >= self.election.term:
             return effects

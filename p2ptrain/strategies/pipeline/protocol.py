@@ -6,12 +6,12 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta, Struct
 
+from p2ptrain.coordination.layer_blocks import Block, BlockConfig
+from p2ptrain.coordination.setting_types import Positive, PositiveInt
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Number, PeerName
 from p2ptrain.protocol.types import PeerId
 from p2ptrain.strategies.pipeline.stage_assignment import STAGES_MAX, Pipeline
-from p2ptrain.strategy.finalisation import Positive, PositiveInt
-from p2ptrain.strategy.layer_blocks import Block, BlockConfig
 
 PIPELINES_MAX, MICRO_MAX = 512, 256
 

@@ -12,11 +12,11 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
+from p2ptrain.coordination.bookkeeping import split_evenly
+from p2ptrain.coordination.layer_blocks import Block
 from p2ptrain.protocol.inputs import Layer, Staged
 from p2ptrain.protocol.messages import Natural, PeerName
 from p2ptrain.protocol.types import PeerId, Seconds
-from p2ptrain.strategy.bookkeeping import split_evenly
-from p2ptrain.strategy.layer_blocks import Block
 
 PACE_STEP = 1.0
 """Speeds within a factor of two count as similar (guess)."""

@@ -13,6 +13,7 @@ from msgspec import Meta, Struct
 
 from p2ptrain.protocol.effects import Effect
 from p2ptrain.protocol.errors import Offence, RemoteProtocolError
+from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.inputs import Input, PeerDown
 from p2ptrain.protocol.messages import Natural
 from p2ptrain.protocol.types import PeerId, Seconds, peer_text, remember, short
@@ -69,6 +70,7 @@ class SavedCredit(Struct):
     held: Annotated[tuple[bytes, ...], Meta(max_length=HELD_MAX)] = ()
 
 
+@former_names(take="add_receipt")
 class ReceiptBook:
     """Keeps `saved` up to date. Anything that is invalid raises RemoteProtocolError."""
 
@@ -85,7 +87,7 @@ class ReceiptBook:
             if more:
                 _raise(counts, {one: counts.get(one, 0) + more for one in (TOTAL, week_of(unix_s))})
 
-    def take(self, witness: PeerId, raw: bytes, unix_s: float) -> None:
+    def add_receipt(self, witness: PeerId, raw: bytes, unix_s: float) -> None:
         """Keep a witness's new receipt, unless it takes back what is already proven."""
         receipt = self.codec.open_receipt(raw)
         pairs = zip(receipt.tallies.get(TOTAL, NOTHING), baseline(self.signed(), witness, TOTAL), strict=True)
@@ -308,6 +310,6 @@ class CreditCollector:
         if reply.newer:
             self.book.recover(reply.newer)
         elif reply.receipt:
-            self.book.take(peer, reply.receipt, self._clock())
+            self.book.add_receipt(peer, reply.receipt, self._clock())
         if peer in self._asked:
             self._asked[peer] = True

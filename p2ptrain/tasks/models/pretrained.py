@@ -15,7 +15,7 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import clean
 from p2ptrain.tasks.own_files import PretrainedConfig, hub, listed, notify
 from p2ptrain.tasks.own_files.corpus import read_tokenizer
-from p2ptrain.trainer import result, room
+from p2ptrain.trainer import export_files, room
 from p2ptrain.trainer.libraries import require
 from p2ptrain.trainer.room import Room
 
@@ -239,15 +239,15 @@ def tokenizer_of(folder: Path) -> Any:
 def export(net: Any, cfg: PretrainedConfig, form: str, folder: Path) -> None:
     """Write the adapters, or the whole model. The latter may merge the adapters into `net`."""
     has_adapters = hasattr(net, "merge_and_unload")
-    result.check_form(form, "transformers", *(["peft"] if has_adapters else []))
+    export_files.check_form(form, "transformers", *(["peft"] if has_adapters else []))
     if form == "peft":
         if not cfg.revision:  # the base model is not on the hub, so point peft to the local copy
             net.active_peft_config.base_model_name_or_path = str(hub.folder_of(cfg))
         net.save_pretrained(folder, save_embedding_layers=False)
         return
     whole = _merged(net, cfg) if has_adapters else net
-    if form == result.STATE_DICT:
-        result.write_weights(whole.state_dict(), folder)
+    if form == export_files.STATE_DICT:
+        export_files.write_weights(whole.state_dict(), folder)
     else:
         whole.save_pretrained(folder)
 

@@ -96,14 +96,14 @@ class _Fields:
     def peek(self, key: str) -> Any:
         return self.raw[self._names[key]] if key else None
 
-    def take(self, *keys: str) -> Any:
+    def pop(self, *keys: str) -> Any:
         if key := self.find(*keys):
             self._taken.add(self._names[key])
         return None if _is_empty(self.peek(key)) else self.peek(key)
 
     def text(self, *keys: str) -> str:
         name = self._names.get(self.find(*keys), "")
-        return _text(self.take(*keys), name)
+        return _text(self.pop(*keys), name)
 
     def unused(self) -> Iterator[str]:
         left = (name for name, one in self.raw.items() if name not in self._taken and not _is_empty(one))
@@ -124,7 +124,7 @@ class _Reading:
         if not fields.find(key):
             raise UnknownFormatError(f"no field `{key}`; the fields: {listed(map(str, fields.raw))}")
         if self._are_messages(fields.peek(key)):
-            return self._conversation(fields, self._messages(fields.take(key)))
+            return self._conversation(fields, self._messages(fields.pop(key)))
         if not (text := fields.text(key)):
             raise BadRecordError("empty")
         return text
@@ -149,7 +149,7 @@ class _Reading:
         if answer and _is_empty(fields.peek(answer)):
             raise BadRecordError(f"`{answer}` is empty")
         if self._are_messages(fields.peek(question)):
-            asked = self._messages(fields.take(question))
+            asked = self._messages(fields.pop(question))
         else:
             parts = [fields.text(question), *(fields.text(one) for one in CONTEXTS)]
             asked = [{"role": "user", "content": "\n".join(filter(None, parts))}]
@@ -166,15 +166,15 @@ class _Reading:
             return self._conversation(
                 fields, [*asked, {"role": "assistant", "content": fields.text(answer)}], 1
             )
-        said = self._messages(fields.take(answer))
+        said = self._messages(fields.pop(answer))
         if said[0]["role"] != "assistant":  # a `chosen` conversation repeats its prompt
             return self._conversation(fields, said)
         return self._conversation(fields, asked + said, len(said))
 
     def _conversation(self, fields: _Fields, messages: list[Message], completion: int = 0) -> Conversation:
-        if fields.take(*MEDIA):
+        if fields.pop(*MEDIA):
             raise BadRecordError("it has pictures or sound")
-        history = self._messages(fields.take("history") or [])
+        history = self._messages(fields.pop("history") or [])
         messages = history + messages
         if messages[0]["role"] != "system" and (system := fields.text(*SYSTEMS)):
             messages.insert(0, {"role": "system", "content": system})
@@ -185,8 +185,8 @@ class _Reading:
                 raise BadRecordError(f"a message of the {one['role']} is empty")
         untrained = [at for at, one in enumerate(messages) if not one.pop("is_trained", True)]
         tools, options = (
-            _embedded(fields.take("tools", "functions")),
-            _embedded(fields.take("chattemplatekwargs")),
+            _embedded(fields.pop("tools", "functions")),
+            _embedded(fields.pop("chattemplatekwargs")),
         )
         tools = [_embedded(one) for one in (tools if isinstance(tools, list) else [tools] * bool(tools))]
         if not all(isinstance(one, dict) for one in (*tools, options or {})):
@@ -230,8 +230,8 @@ class _Reading:
             raise BadRecordError(
                 f"the role `{clean(spelt)}` is unknown; give `--set fields=user:A,assistant:B`"
             )
-        content = fields.take("content", "value", "text", "message")
-        calls = _embedded(content if role == "functioncall" else fields.take("toolcalls", "functioncall"))
+        content = fields.pop("content", "value", "text", "message")
+        calls = _embedded(content if role == "functioncall" else fields.pop("toolcalls", "functioncall"))
         message: Message = {
             "role": ROLES[role],
             "content": "" if role == "functioncall" else _text(content, "content"),
@@ -239,7 +239,7 @@ class _Reading:
         if calls:
             message["tool_calls"] = list(map(_call, calls if isinstance(calls, list) else [calls]))
         message |= {name: text for name in PASSED_ON if (text := fields.text(_key(name)))}
-        is_trained = fields.take("weight", "train", "training") not in (0, "0") or ROLES[role] != "assistant"
+        is_trained = fields.pop("weight", "train", "training") not in (0, "0") or ROLES[role] != "assistant"
         return message | {"is_trained": is_trained}
 
 
@@ -248,7 +248,7 @@ def _check_verdict(fields: _Fields) -> None:
     if verdict in ("false", "0", "0.0"):
         raise BadRecordError(f"`{key}` marks the answer as bad")
     if verdict in ("true", "1", "1.0"):
-        fields.take(key)
+        fields.pop(key)
 
 
 def _call(call: Any) -> dict[str, Any]:

@@ -320,7 +320,7 @@ class TrialPeer:
             return False
         if self._ctx.device.type == "cpu":
             return True
-        self.blobs.take(theirs, other.blobs)
+        self.blobs.share_from(theirs, other.blobs)
         reply = self.do(Evaluate("check", (own, theirs), examples_max=1))
         with self.blobs.open(own) as content:
             length = packing.norm(packing.decode(content, Vector(self._ctx.net).spec, "f32"))
@@ -363,7 +363,7 @@ def check_weights(ctx: CheckContext) -> str:
     trained: TrialPeer = ctx.figures["peer"]
     fresh = TrialPeer(ctx)
     blob = trained.publish()
-    fresh.blobs.take(blob, trained.blobs)
+    fresh.blobs.share_from(blob, trained.blobs)
     with checked_code("another peer refuses the weights"):
         fresh.engine.accept(blob)
     fresh.do(Adopt("check", blob))

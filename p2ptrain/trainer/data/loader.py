@@ -27,7 +27,7 @@ from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.seeds import derive_seed, permutation, start_of
 from p2ptrain.trainer.shards.stream import ShardedData, ShardStream
 from p2ptrain.trainer.task import Task, user_code
-from p2ptrain.trainer.training.micro_batches import free_bytes
+from p2ptrain.trainer.training.memory import free_bytes
 from p2ptrain.trainer.training.precision import map_tensors
 
 GPU_DATA_SHARE = 0.25

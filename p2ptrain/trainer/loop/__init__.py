@@ -29,8 +29,9 @@ from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.seeds import Randomness, derive_seed
 from p2ptrain.trainer.task import Task, user_code
 from p2ptrain.trainer.training import optimizer as optimizers
+from p2ptrain.trainer.training.auxiliary_heads import strip_prefix
 from p2ptrain.trainer.training.optimizer import Number, TrainingState
-from p2ptrain.trainer.training.step_rules import Guidance, strip_prefix
+from p2ptrain.trainer.training.step_rules import Guidance
 from p2ptrain.trainer.weights.evaluate import Evaluator, Score, evaluating, mean_and_error
 from p2ptrain.trainer.weights.vector import Vector, VectorSpec
 

@@ -17,7 +17,7 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.inputs import Evaluated
 from p2ptrain.protocol.limits import MIB
 from p2ptrain.protocol.types import clean
-from p2ptrain.trainer import result
+from p2ptrain.trainer import export_files
 from p2ptrain.trainer.libraries import require
 from p2ptrain.trainer.loop import UserLoop, fingerprint_of, logger
 from p2ptrain.trainer.process.messages import Setup
@@ -77,17 +77,17 @@ def describe(loop: UserLoop, setup: Setup) -> None:
         logger.warning(
             "p2ptrain: this model can only be exported as a state dict: %s", summarise_error(error)
         )
-        form, stored = result.STATE_DICT, {}
+        form, stored = export_files.STATE_DICT, {}
     if {id(one) for one in loop.net.parameters() if one.requires_grad} - set(map(id, stored.values())):
-        form = result.STATE_DICT  # the library's format would lose trained parameters
+        form = export_files.STATE_DICT  # the library's format would lose trained parameters
     called = {id(one): name for name, one in [*loop.net.named_parameters(), *loop.net.named_buffers()]}
     names = {
         kind: {key: called[id(one)] for key, one in state.items() if id(one) in called}
-        for kind, state in ((form, stored), (result.STATE_DICT, loop.net.state_dict(keep_vars=True)))
+        for kind, state in ((form, stored), (export_files.STATE_DICT, loop.net.state_dict(keep_vars=True)))
     }
     shapes = {name: (str(one.dtype)[len("torch.") :], list(one.shape)) for name, one in vector.frozen.items()}
     talks = (
-        form != result.STATE_DICT
+        form != export_files.STATE_DICT
         and (configs / "tokenizer_config.json").exists()
         and hasattr(loop.net, "generate")
     )
@@ -140,9 +140,9 @@ def _library_model(net: nn.Module, configs: Path) -> tuple[str, dict[str, Any]]:
             config.save_pretrained(configs)
             return "transformers", state
         if "timm" in libraries:
-            result.write_timm_config(module, configs)
+            export_files.write_timm_config(module, configs)
             return "timm", state
-    return result.STATE_DICT, {}
+    return export_files.STATE_DICT, {}
 
 
 def _trained(module: nn.Module) -> int:
@@ -174,15 +174,15 @@ class LoopResult:
         """Write the state dict to one file, and return the note from `export`."""
         file.parent.mkdir(parents=True, exist_ok=True)
         with TemporaryDirectory() as folder:
-            note = self.export(result.STATE_DICT, Path(folder))
+            note = self.export(export_files.STATE_DICT, Path(folder))
             shutil.copyfile(Path(folder, "model.safetensors"), file)
         return note
 
     def export(self, form: str, folder: Path) -> str:
         """Write the model to an empty folder. Return a note for the user, which is usually empty."""
         own = self.layout.form
-        result.check_form(form, own, *(["transformers"] if own == "peft" else []))
-        if form != result.STATE_DICT:
+        export_files.check_form(form, own, *(["transformers"] if own == "peft" else []))
+        if form != export_files.STATE_DICT:
             left_out = shutil.ignore_patterns("adapter_*") if form != own else None
             shutil.copytree(self._folder / CONFIGS, folder, ignore=left_out, dirs_exist_ok=True)
         if form not in self.layout.names:
@@ -190,7 +190,7 @@ class LoopResult:
             return ""
         tensors, names = self._tensors(), self.layout.names[form]
         found = {key: tensors[name] for key, name in names.items() if name in tensors}
-        result.write_weights(found, folder, form)
+        export_files.write_weights(found, folder, form)
         partly = "The frozen weights are not in the file: load it into the base model with `strict=False`."
         return partly if len(found) < len(names) else ""
 

@@ -30,11 +30,11 @@ from p2ptrain.trainer.device import choose_all, describe, identify, synchronise,
 from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.process import messages
 from p2ptrain.trainer.process.messages import ignore_signals, take_pipes
-from p2ptrain.trainer.result import sample_reply
+from p2ptrain.trainer.sampling import sample_reply
 from p2ptrain.trainer.shards import supply
 from p2ptrain.trainer.shared.weights import IMMEDIATE, STATELESS, SharedWeights
 from p2ptrain.trainer.split.engine import SplitEngine
-from p2ptrain.trainer.training.micro_batches import MemoryLimitError, is_out_of_memory, limit_gpu_memory
+from p2ptrain.trainer.training.memory import MemoryLimitError, is_out_of_memory, limit_gpu_memory
 from p2ptrain.trainer.training.pipeline_stage import PipelineStage
 from p2ptrain.trainer.weights.blobs import FolderBlobs
 from p2ptrain.trainer.weights.checkpoint import FolderCheckpoints
@@ -162,7 +162,7 @@ class TrainerWorker:
         engine.tune(self._setup)
         engine.halt_when(lambda: self._halts_read > self._halts_done)
         self._threads = torch.get_num_threads()
-        engine.notices.append(f"training on {describe(engine.device)}{engine.manner}")
+        engine.notices.append(f"training on {describe(engine.device)}{engine.compute_mode}")
         self._send_notices()
         wanted = self._setup.device
         devices, warning = tuple(map(identify, choose_all(wanted))), unused_gpu(wanted, engine.device)

@@ -51,7 +51,7 @@ def encodes(claimed: bytes, exact: Values | None) -> bool:
     """Return whether a piece is as close to the exact mean as two bits allow."""
     if exact is None or (values := valid(claimed, len(exact))) is None:
         return False
-    own = rule.decode(rule.two_bits(exact), len(exact))
+    own = rule.decode(rule.encode(exact), len(exact))
     return rule.norm(values - exact) <= SLACK * rule.norm(own - exact) + 2**-7 * rule.norm(exact)
 
 

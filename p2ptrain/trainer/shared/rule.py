@@ -2,8 +2,8 @@
 
 For each slice of a fragment:
 
-    update = two_bits(local - shared)                 on every member
-    mean   = two_bits(robust_mean(all updates))       on the slice's aggregator
+    update = encode(local - shared)                 on every member
+    mean   = encode(robust_mean(all updates))       on the slice's aggregator
     step   = outer_step(velocity, mean)               on every member
     shared += step
     local  += step - update
@@ -46,7 +46,7 @@ AGREEMENT_MIN, SIGNIFICANT = 0.25, 3.0
 standard deviations above chance."""
 
 
-def two_bits(values: Values) -> bytes:
+def encode(values: Values) -> bytes:
     """Encode each value as a sign and one of two magnitudes: the means of its block's small and large ones.
 
     The layout is both magnitudes of each block as bfloat16, then the sign bits, then the bits for "large".
@@ -68,7 +68,7 @@ def two_bits(values: Values) -> bytes:
 
 
 def decode(data: bytes | memoryview, count: int) -> Values:
-    """Return the `count` values that `two_bits` encoded. Raises WeightsError if the data cannot be that."""
+    """Return the `count` values that `encode` encoded. Raises WeightsError if the data cannot be that."""
     if not count and data == NO_VALUES:
         return np.zeros(0, np.float32)
     blocks, width, plane = -(-count // BLOCK), min(count, BLOCK), -(-count // 8)

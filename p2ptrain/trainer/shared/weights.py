@@ -180,7 +180,7 @@ class SharedWeights:
         pieces = []
         for span in effect.spans:
             values = change[self._fragments.slice(effect.fragment, span)]
-            data = rule.two_bits(values)
+            data = rule.encode(values)
             values[:] = rule.decode(data, len(values))
             pieces.append(self._put_update(effect.fragment, span, data))
         self._sent[effect.fragment] = change
@@ -248,7 +248,7 @@ class SharedWeights:
         return self._pieces.put([data])
 
     def _put_mean(self, mean: Values) -> Piece:
-        return self._pieces.put([rule.two_bits(mean)])
+        return self._pieces.put([rule.encode(mean)])
 
     def _discard(self, effect: effects.Discard) -> None:
         for blob in effect.blobs:

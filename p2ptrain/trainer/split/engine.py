@@ -44,7 +44,9 @@ class SplitEngine(Engine):
 
     def tune(self, setup: Setup) -> None:
         """Trial steps would need the whole model."""
-        self._trainer.manner.bf16 |= setup.precision == "auto" and fastest_precision(self.device) == "bf16"
+        self._trainer.compute_mode.bf16 |= (
+            setup.precision == "auto" and fastest_precision(self.device) == "bf16"
+        )
 
     def _begin(self, effect: TrainerEffect) -> Outcome | Job | None:
         trainer = self._trainer

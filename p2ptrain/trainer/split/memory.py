@@ -10,7 +10,8 @@ from p2ptrain.protocol.limits import MIB
 from p2ptrain.trainer.layers import LayerChain
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.room import Room
-from p2ptrain.trainer.training.micro_batches import EXAMPLES_MIN, free_bytes
+from p2ptrain.trainer.training.memory import free_bytes
+from p2ptrain.trainer.training.micro_batches import EXAMPLES_MIN
 from p2ptrain.trainer.weights.vector import TensorSpec, clip_ranges
 
 SLACK_BYTES = 128 * MIB

@@ -19,7 +19,7 @@ from p2ptrain.trainer.data.loader import Selection
 from p2ptrain.trainer.layers import ModelProxy
 from p2ptrain.trainer.process.messages import PipelineSide
 from p2ptrain.trainer.split.trainer import SplitTrainer
-from p2ptrain.trainer.training.micro_batches import is_out_of_memory
+from p2ptrain.trainer.training.memory import is_out_of_memory
 from p2ptrain.trainer.training.pipeline_stage import BackwardFrame, PipelineStage, encode_frame
 from p2ptrain.trainer.weights.evaluate import evaluating
 
@@ -73,7 +73,7 @@ class SplitStage(PipelineStage):
 
     def _compute(self, stage_input: Tensor) -> Tensor:
         trainer = self._trainer
-        return trainer.manner.apply(lambda _, x: trainer.run_stage(x), trainer.net, stage_input)
+        return trainer.compute_mode.apply(lambda _, x: trainer.run_stage(x), trainer.net, stage_input)
 
     def _compute_loss(
         self, index: int, stage_input: Tensor | None, batch: Any, share: float, compute: Callable[..., Any]

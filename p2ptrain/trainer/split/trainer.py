@@ -18,10 +18,10 @@ from p2ptrain.trainer.layers import LayerChain
 from p2ptrain.trainer.split.memory import LayerMemory, layer_memory, room_bytes
 from p2ptrain.trainer.split.vector import SplitVector, parameters_on_disk
 from p2ptrain.trainer.training import optimizer as optimizers
-from p2ptrain.trainer.training.micro_batches import is_out_of_memory, peak_bytes, reset_peak
+from p2ptrain.trainer.training.auxiliary_heads import Span
+from p2ptrain.trainer.training.memory import is_out_of_memory, peak_bytes, reset_peak
 from p2ptrain.trainer.training.optimizer import Number
 from p2ptrain.trainer.training.pipeline_stage import IN_FLIGHT_MAX
-from p2ptrain.trainer.training.step_rules import Span
 from p2ptrain.trainer.training.trainer import Trainer
 from p2ptrain.trainer.weights import disk
 from p2ptrain.trainer.weights.tensor_file import TensorFile
@@ -59,7 +59,7 @@ class SplitTrainer(Trainer):
 
     @property
     def evaluated_max(self) -> int:
-        return -(-self.batch_size // self.pieces.at_most(self._setup.split))
+        return -(-self.batch_size // self.accumulation.at_most(self._setup.split))
 
     @cached_property
     def _memory(self) -> list[LayerMemory]:
@@ -72,19 +72,19 @@ class SplitTrainer(Trainer):
     def layer_bytes(self) -> tuple[int, ...]:
         """Batch norm would count its examples twice if its activations were computed twice."""
         return tuple(
-            one.state + one.outputs + one.activations * self.pieces.normalises for one in self._memory
+            one.state + one.outputs + one.activations * self.accumulation.normalises for one in self._memory
         )
 
     def find_room(self) -> None:
         with doing("measuring the model's layers"):
             layers = self._memory
         release_freed_memory()
-        self.room = room_bytes(self.manner.device, self._setup, layers)
-        self.pieces.count = max(self.pieces.count, self.pieces.at_most(self._setup.split))
+        self.room = room_bytes(self.compute_mode.device, self._setup, layers)
+        self.accumulation.count = max(self.accumulation.count, self.accumulation.at_most(self._setup.split))
 
     def shrink(self) -> None:
         """Learn that the stage did not fit. It may yet if its activations are computed twice."""
-        has_tried_all = self._recomputes or self.pieces.normalises
+        has_tried_all = self._recomputes or self.accumulation.normalises
         self.room = max(1, sum(self.layer_bytes[slice(*self._span)]) - has_tried_all)
         self.notify(f"a stage did not fit into memory, so the next take at most {self.room / 1e6:,.0f} MB")
 
@@ -113,7 +113,7 @@ class SplitTrainer(Trainer):
             self.vector.hold(self.chain.ranges(*span))
             for name, key, state in self._held_state():
                 home = self._homes[name, key] = state[key]
-                state[key] = disk.copy(torch.empty_like(home, device=self.manner.device), home)
+                state[key] = disk.copy(torch.empty_like(home, device=self.compute_mode.device), home)
 
     def _unload(self) -> None:
         for name, key, state in self._held_state():
@@ -155,13 +155,13 @@ class SplitTrainer(Trainer):
 
     def score(self, batch: Any, net: nn.Module) -> tuple[float, float]:
         """Return a prepared batch's mean loss, and its accuracy or NaN."""
-        result = self.manner.apply(self._task.evaluate or self._task.loss, net, batch)
+        result = self.compute_mode.apply(self._task.evaluate or self._task.loss, net, batch)
         loss, metrics = result if isinstance(result, tuple) else (result, {})
         return float(loss.mean()), float(torch.as_tensor(metrics.get("accuracy", torch.nan)).float().mean())
 
     def end_step(self, trained: Ranges) -> None:
         """Nothing else enforces a limit on the CPU's memory. Only Linux can measure a stage's own peak."""
-        is_measured = sys.platform == "linux" and self.manner.device.type == "cpu"
+        is_measured = sys.platform == "linux" and self.compute_mode.device.type == "cpu"
         if is_measured and 0 < self._setup.memory < peak_bytes():
             raise MemoryError
         self.vector.settle()

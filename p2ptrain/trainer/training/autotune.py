@@ -25,10 +25,10 @@ def tune(trainer: Trainer, setup: Setup) -> list[str]:
 
     This takes training steps, which the caller must undo. Raises ConfigError if the memory limit is too low.
     """
-    mode = trainer.manner
+    mode = trainer.compute_mode
     if mode.device.type == "cpu":
         if setup.memory:
-            fit_to_memory(trainer.pieces, trainer.take_step, setup.memory)
+            fit_to_memory(trainer.accumulation, trainer.take_step, setup.memory)
         if trainer.is_large and not (setup.compile is True or cpu_has_bf16()):  # trials would take a minute
             mode.channels_last = has_conv2d(trainer.net)
             return []
@@ -40,7 +40,7 @@ def tune(trainer: Trainer, setup: Setup) -> list[str]:
             mode.bf16 = _is_faster(trainer, "bf16", GAIN)
     if setup.compile is True:
         return _compile(trainer)
-    if mode.device.type == "cuda" and trainer.pieces.count == 1:
+    if mode.device.type == "cuda" and trainer.accumulation.count == 1:
         return _capture(trainer)
     return []
 
@@ -51,9 +51,9 @@ def _is_faster(trainer: Trainer, name: str, gain: float) -> bool:
     started, turns = time.perf_counter(), -1  # the first turn only warms up
     while turns < 1 or _needs_more_trials(turns, time.perf_counter() - started):
         for enabled in seconds:
-            setattr(trainer.manner, name, enabled)
+            setattr(trainer.compute_mode, name, enabled)
             step_s = time_step(trainer.take_step)
-            if getattr(trainer.manner, name) != enabled:  # the model does not support it
+            if getattr(trainer.compute_mode, name) != enabled:  # the model does not support it
                 return False
             seconds[enabled] = min(seconds[enabled], step_s) if turns >= 0 else inf
         turns += 1
@@ -77,7 +77,7 @@ def _compile(trainer: Trainer) -> list[str]:
 def _capture(trainer: Trainer) -> list[str]:
     """Use a CUDA graph if it is faster. Return a notice if capture fails."""
     without = best_step_time(trainer.take_step)
-    if trainer.pieces.count > 1:  # a whole batch turned out not to fit
+    if trainer.accumulation.count > 1:  # a whole batch turned out not to fit
         return []
     reason = _failure(trainer.capture)
     if reason or best_step_time(trainer.take_step) > GAIN * without:

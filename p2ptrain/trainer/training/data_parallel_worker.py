@@ -72,7 +72,7 @@ class ReplicaWorker:
     def _step(self, command: ReplicaStep) -> None:
         trainer = self._trainer
         trainer.step, trainer.lr_scale, trainer.request = command.step, command.lr_scale, command.request
-        trainer.manner.bf16, trainer.manner.channels_last = command.bf16, command.channels_last
+        trainer.compute_mode.bf16, trainer.compute_mode.channels_last = command.bf16, command.channels_last
         self._examples.set_round(command.round)
         trainer.take_step()
 

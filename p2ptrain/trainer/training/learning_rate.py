@@ -1,20 +1,20 @@
-"""Decides the step size: learning rate schedules, gradient clipping and scaling for the swarm's size.
+"""Decides the step size: learning rate schedules, and scaling for the swarm's size.
 
-The gain is the number of members' batches behind a step (`strategy/pacing.py` decides it). Multiplying the
-learning rate by it would make a member diverge between exchanges. So part of it goes into more momentum,
+The gain is the number of members' batches behind a step (`coordination/pacing.py` decides it). Multiplying
+the learning rate by it would make a member diverge between exchanges. So part of it goes into more momentum,
 which is as fast in the long run and gives the members' noise time to cancel.
 """
 
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
-from math import cos, isfinite, pi, sqrt
+from math import cos, pi, sqrt
 from typing import Any
 
 import torch
-from torch import Tensor, optim
+from torch import optim
 
+from p2ptrain.compat import keep_moved_names
 from p2ptrain.trainer.recipe import Recipe
 from p2ptrain.trainer.training import optimizer as optimizers
+from p2ptrain.trainer.training.gradients import SAMPLE, GradientSignal
 from p2ptrain.trainer.training.optimizer import Muon
 
 MOMENTUM_POWER = 0.5
@@ -41,20 +41,8 @@ momentum (Ma 2019, arXiv 1810.06801; the value is measured)."""
 FINAL_MAX = 0.5
 """Members do not raise the last learning rate above this share of the first."""
 
-SLOW_STEPS, SLOW_EXCHANGES = 15, 2
-"""Slow momentum averages over this many steps or exchanges, whichever is longer (measured)."""
-
-JUMP = 3.0
-"""A move between steps that multiplies the velocity by more than this is a jump to other weights (guess)."""
-
-SAMPLE = 1 << 13
-"""Roughly how many gradient values are sampled to estimate noise, whatever the model's size."""
-
 STAGES = (0.5, 0.75)
 """Where the schedule `step` lowers the rate (He 2016, ResNets on CIFAR-10)."""
-
-EPSILON = 1e-6
-"""Avoids division by zero when clipping, as in torch."""
 
 
 def take_step(optimizer: optim.Optimizer, rates: list[float | None], rate: float, gain: float) -> None:
@@ -83,72 +71,6 @@ def take_inner_step(optimizer: optim.Optimizer, rates: list[float | None], rate:
     if type(optimizer) is Muon:
         optimizer.is_quick = True
     optimizers.take_step(optimizer, rates, rate)
-
-
-class SlowMomentum:
-    """Continues the recent motion of the weights, as in SlowMo (Wang 2019, arXiv 1910.00643), at every step.
-
-    Muon's steps have a fixed length, so longer momentum inside it gains no speed. This velocity is the
-    distance from a moving average of the weights. It includes the exchanges with peers, so it has little of
-    this member's own noise and needs no messages.
-    """
-
-    def __init__(self, weights: Tensor) -> None:
-        self._weights = weights
-        self._state: dict[str, Tensor] = {}
-
-    @contextmanager
-    def added(self, gain: float, apart: int) -> Iterator[None]:
-        """Extend the optimiser step that is taken inside. See `Train` for the arguments."""
-        weights = self._weights
-        if gain == 1:
-            self._state = {}
-            yield
-            return
-        if not self._state:
-            self._state = {"slow/mean": weights.clone(), "slow/distance": weights.new_zeros(())}
-        mean, distance = self._state["slow/mean"], self._state["slow/distance"]
-        torch.where(torch.dist(weights, mean) <= JUMP * distance, mean, weights, out=mean)
-        yield
-        horizon = max(SLOW_STEPS, SLOW_EXCHANGES * apart)
-        mean.lerp_(weights, 1 / horizon)
-        weights.lerp_(mean, (gain**-SLOW_POWER - 1) / (horizon - 1))
-        distance.copy_(torch.dist(weights, mean))
-
-    def state(self, *, copies: bool = True) -> dict[str, Tensor]:
-        return {name: tensor.clone() if copies else tensor for name, tensor in self._state.items()}
-
-    def restore(self, tensors: Mapping[str, Tensor]) -> None:
-        """Load what `state` returned, ignoring other keys."""
-        device = self._weights.device
-        names = [name for name in tensors if name.startswith("slow/")]
-        self._state = {name: tensors[name].to(device, copy=True) for name in names}
-
-
-class GradientSignal:
-    """Estimates the share of a gradient's squared norm that is not noise.
-
-    Consecutive batches share only the true gradient, so their correlation is that share. It needs no extra
-    pass (the differenced estimator of Pollux, Qiao 2021, arXiv 2008.12260).
-    """
-
-    def __init__(self) -> None:
-        self._last: Tensor | None = None
-        self._sums: Tensor | None = None
-
-    def see(self, gradient: Tensor) -> None:
-        """Record a step's flat gradient without synchronising with the device."""
-        sample = gradient[:: len(gradient) // SAMPLE | 1].clone()  # an odd stride crosses a matrix's columns
-        if self._last is not None and self._last.shape == sample.shape:
-            products = torch.stack([sample @ self._last, sample @ sample])
-            self._sums = products if self._sums is None else self._sums + products
-        self._last = sample
-
-    def take(self) -> float | None:
-        """Return the correlation since the last call, from -1 to 1; None if nothing usable was seen."""
-        sums, self._sums = self._sums, None
-        shared, whole = (0.0, 0.0) if sums is None else sums.tolist()
-        return max(-1.0, min(1.0, shared / whole)) if whole > 0 and isfinite(shared + whole) else None
 
 
 class LoopGain:
@@ -228,7 +150,4 @@ def _decay_factor(schedule: str, final: float, progress: float) -> float:
             return 1.0
 
 
-def clip(gradient: Tensor, max_norm: float) -> None:
-    """Clip a gradient's L2 norm in place, like `clip_grad_norm_` (Pascanu 2013), without synchronising."""
-    length = torch.linalg.vector_norm(gradient)
-    gradient.mul_((max_norm / (length + EPSILON)).clamp(max=1.0))
+keep_moved_names(__name__)

@@ -1,20 +1,18 @@
-"""Limits memory use and splits batches into micro-batches that fit."""
+"""Splits batches into micro-batches that fit into memory."""
 
-import platform
-import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from pathlib import Path
+from contextlib import contextmanager
 from typing import TypeVar
 
-import psutil
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from p2ptrain.protocol.errors import ConfigError, ManifestError
+from p2ptrain.compat import keep_moved_names
+from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.limits import GIB
 from p2ptrain.protocol.validation import Size
+from p2ptrain.trainer.training.memory import check_limit, is_out_of_memory, peak_bytes, reset_peak
 
 T = TypeVar("T")
 
@@ -24,61 +22,11 @@ EXAMPLES_MIN = 2
 FIRST_TOKENS = 512
 """A language model starts with micro-batches of about this size, which keeps a CPU busy (measured)."""
 
-UNPAGED = 0.95
-"""Usable share of free memory on a GPU that pages. Libraries allocate outside torch too (guess)."""
-
-OOM_MESSAGES = (
-    "out of memory",
-    "can't allocate memory",
-    "DefaultCPUAllocator: not enough memory",
-    "CUBLAS_STATUS_ALLOC_FAILED",
-    "CUDNN_STATUS_ALLOC_FAILED",
-)
-"""Out-of-memory messages from GPUs, CPUs, CPUs on Windows, and CUDA libraries."""
-
-
-class MemoryLimitError(ConfigError):
-    """Training needs more memory than the user allows."""
-
-
-def is_out_of_memory(error: Exception) -> bool:
-    """Return whether an error means out of memory. Torch has a dedicated type only for GPUs."""
-    text = str(error)
-    return isinstance(error, torch.OutOfMemoryError | MemoryError) or any(
-        message in text for message in OOM_MESSAGES
-    )
-
 
 def _describe_full(device: torch.device) -> str:
     if device.type != "cuda":
         return "memory is full" if device.type == "cpu" else "the GPU's memory is full"
     return f"the GPU's {torch.cuda.get_device_properties(device).total_memory / GIB:.0f} GiB are full"
-
-
-def pages_gpu_memory() -> bool:
-    """Return whether a full GPU slows down instead of failing, because Windows pages it to RAM."""
-    return sys.platform == "win32" or "microsoft" in platform.release().lower()
-
-
-def limit_gpu_memory(device: torch.device, max_bytes: int) -> None:
-    """Limit torch to `max_bytes` of GPU memory; 0 for no limit. For CPUs, see `fit_to_memory`."""
-    if device.type == "cuda":
-        total = torch.cuda.get_device_properties(device).total_memory
-        share = min(1.0, max_bytes / total) if max_bytes else 1.0
-        if pages_gpu_memory():
-            room = torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device)
-            share = min(share, UNPAGED * room / total)
-        torch.cuda.set_per_process_memory_fraction(share, device)
-    elif device.type == "mps":
-        total = torch.mps.recommended_max_memory()
-        torch.mps.set_per_process_memory_fraction(min(1.0, max_bytes / total) if max_bytes else 1.0)
-
-
-def free_bytes(device: torch.device) -> float:
-    """Return the GPU memory that is both free and within the limit."""
-    free, total = torch.cuda.mem_get_info(device)
-    allowed = torch.cuda.get_per_process_memory_fraction(device) * total
-    return min(float(free), allowed - torch.cuda.memory_reserved(device))
 
 
 @contextmanager
@@ -198,29 +146,4 @@ def fit_to_memory(batches: MicroBatches, step: Callable[[], object], max_bytes: 
         batches.cut(count, f"`memory` under [limits] is {Size(max_bytes)}")
 
 
-def check_limit(needed_bytes: float, max_bytes: int) -> None:
-    """Raise MemoryLimitError if training on the CPU needs more than a limit that is not 0."""
-    if 0 < max_bytes < needed_bytes:
-        raise MemoryLimitError(
-            f"training takes {needed_bytes / 1e9:.1f} GB here, more than `memory` under [limits]: "
-            f"{Size(max_bytes)}",
-            f'set it to "{1.2 * needed_bytes / 1e9:.1f}GB" or more, or to 0',
-        )
-
-
-def reset_peak() -> None:
-    """Reset the peak memory counter, if the OS allows it: loading may have used more than training."""
-    with suppress(OSError):
-        Path("/proc/self/clear_refs").write_bytes(b"5")
-
-
-def peak_bytes() -> int:
-    """Return the most memory that this process has had resident."""
-    with suppress(OSError, IndexError):  # on Linux, `getrusage` may still report the parent's peak
-        return int(Path("/proc/self/status").read_text().split("VmHWM:")[1].split()[0]) * 1024
-    if sys.platform == "win32":
-        return int(psutil.Process().memory_info().peak_wset)
-    import resource
-
-    unit = 1 if sys.platform == "darwin" else 1024
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit
+keep_moved_names(__name__)

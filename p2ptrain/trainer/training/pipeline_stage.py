@@ -23,7 +23,7 @@ from p2ptrain.protocol.types import Seconds
 from p2ptrain.trainer.data.loader import Selection
 from p2ptrain.trainer.layers import ModelProxy
 from p2ptrain.trainer.process.messages import PipelineSide
-from p2ptrain.trainer.training.micro_batches import is_out_of_memory
+from p2ptrain.trainer.training.memory import is_out_of_memory
 from p2ptrain.trainer.training.precision import map_tensors, tensors_in
 from p2ptrain.trainer.training.trainer import Trainer
 from p2ptrain.trainer.weights import codecs
@@ -365,7 +365,9 @@ class PipelineStage:
 
     def _compute(self, stage_input: Tensor) -> Tensor:
         trainer, (first, last) = self._trainer, self._effect.layers
-        return trainer.manner.apply(lambda _, x: trainer.chain.run(x, first, last), trainer.net, stage_input)
+        return trainer.compute_mode.apply(
+            lambda _, x: trainer.chain.run(x, first, last), trainer.net, stage_input
+        )
 
     def _send_forward(self, index: int, share: float, stage_input: Tensor, batch: bytes) -> None:
         output = self._compute(stage_input)

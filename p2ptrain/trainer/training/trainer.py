@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from p2ptrain.protocol.effects import Train
 from p2ptrain.protocol.errors import WeightsError
+from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.inputs import Layer
 from p2ptrain.protocol.types import Ranges
 from p2ptrain.trainer import recipe as recipes
@@ -22,8 +23,9 @@ from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.room import room_for
 from p2ptrain.trainer.seeds import Randomness, derive_seed
 from p2ptrain.trainer.task import Task
-from p2ptrain.trainer.training import learning_rate
+from p2ptrain.trainer.training import gradients, learning_rate, slow_momentum
 from p2ptrain.trainer.training import optimizer as optimizers
+from p2ptrain.trainer.training.auxiliary_heads import PREFIX, LayerwiseState, strip_prefix
 from p2ptrain.trainer.training.data_parallel import DeviceGroup, ReplicaStep
 from p2ptrain.trainer.training.decoder import Decoder
 from p2ptrain.trainer.training.micro_batches import (
@@ -34,14 +36,7 @@ from p2ptrain.trainer.training.micro_batches import (
 )
 from p2ptrain.trainer.training.optimizer import Muon, Number, TrainingState
 from p2ptrain.trainer.training.precision import LossScale, compute_mode
-from p2ptrain.trainer.training.step_rules import (
-    PREFIX,
-    Guidance,
-    LayerRule,
-    LayerwiseState,
-    StepRule,
-    strip_prefix,
-)
+from p2ptrain.trainer.training.step_rules import Guidance, LayerRule, StepRule
 from p2ptrain.trainer.weights.evaluate import evaluating
 from p2ptrain.trainer.weights.vector import Vector
 
@@ -62,6 +57,7 @@ class StepAbandonedError(Exception):
     """A step was given up between two micro-batches. Nothing has changed."""
 
 
+@former_names(manner="compute_mode", pieces="accumulation")
 class Trainer:
     """Holds the model, its optimiser and its position in the data.
 
@@ -102,21 +98,27 @@ class Trainer:
         randomness.reseed(derive_seed("start", setup.seed))
         with doing("building the model"), room_for(device, setup):
             self.net, self.vector = self._build(device)
-        self.manner = compute_mode(device, self.net, setup.precision)
-        self.pieces = MicroBatches(self._recipe.accumulate, self._order.batch_size, self.net, device, notify)
+        self.compute_mode = compute_mode(device, self.net, setup.precision)
+        self.accumulation = MicroBatches(
+            self._recipe.accumulate, self._order.batch_size, self.net, device, notify
+        )
         self.find_gradient: FindGradient = self.add_gradient
-        self.pieces.release, self.pieces.economise = self.drop_graph, self.recompute
-        self.decoder, self._scale, self.notify = Decoder(self.net), LossScale(self.manner, notify), notify
+        self.accumulation.release, self.accumulation.economise = self.drop_graph, self.recompute
+        self.decoder, self._scale, self.notify = (
+            Decoder(self.net),
+            LossScale(self.compute_mode, notify),
+            notify,
+        )
         mean_tokens = getattr(cfg, "example_tokens", 0)
         self.lengths_vary = bool(mean_tokens)
         self.context: int = (mean_tokens or getattr(cfg, "context", 0)) if self.decoder.layers else 0
-        self.pieces.start_small(self.context)
+        self.accumulation.start_small(self.context)
         self.group = DeviceGroup()
         self.is_halting: Callable[[], bool] = lambda: False
         self.step = self._surplus = 0
         self.lr_scale = 1.0
         self.request = Train(0)
-        self.signal = learning_rate.GradientSignal()
+        self.signal = gradients.GradientSignal()
         self._version = -1
         self.blocks = LayerwiseState(
             lambda: self.chain,
@@ -174,7 +176,7 @@ class Trainer:
     def _size(self) -> int:
         """The examples in the next step."""
         asked = self.request.batch
-        return max(asked, self.pieces.least(self.group.size)) if asked else self.batch_size
+        return max(asked, self.accumulation.least(self.group.size)) if asked else self.batch_size
 
     def _positions(self, ahead: int = 0) -> Tensor:
         size = self._size
@@ -193,7 +195,7 @@ class Trainer:
                 "name one device as `device` under [training]",
             )
         if guidance is not None and guidance.local:
-            self.manner.fp16 = False  # the gradient of a head is not unscaled
+            self.compute_mode.fp16 = False  # the gradient of a head is not unscaled
         if guidance is None or guidance.layers is None:
             self._rule = StepRule(self.vector, guidance)
         else:
@@ -207,9 +209,9 @@ class Trainer:
         if self.group.size > 1:
             self._start_replicas()
         with rule.applied():
-            loss = self.pieces.run_with_retry(self._find_gradient)
+            loss = self.accumulation.run_with_retry(self._find_gradient)
             while not self.group.reduce(self.vector.gradient, loss):
-                loss = self.pieces.run_with_retry(self._find_gradient)
+                loss = self.accumulation.run_with_retry(self._find_gradient)
         self.vector.settle()
         rule.add_pull()
         self._use_gradient(rule.step if isinstance(rule, LayerRule) else self.use_optimizer)
@@ -226,7 +228,7 @@ class Trainer:
         return True
 
     def _start_replicas(self) -> None:
-        mode, has_changed = self.manner, self.vector.flat._version != self._version
+        mode, has_changed = self.compute_mode, self.vector.flat._version != self._version
         step = ReplicaStep(
             self.step, self.lr_scale, self.request, self._examples.round, mode.bf16, mode.channels_last
         )
@@ -237,7 +239,7 @@ class Trainer:
         if self.request.gain is not None:
             self.signal.see(self.vector.gradient)
         if self._recipe.clip:
-            learning_rate.clip(self.vector.gradient, self._recipe.clip)
+            gradients.clip(self.vector.gradient, self._recipe.clip)
         request, steps = self.request, self._setup.steps
         factor = learning_rate.schedule_factor(self._recipe, self.step, steps, request.ahead, request.members)
         step(self.lr_scale * factor)
@@ -248,7 +250,7 @@ class Trainer:
     # -- steps driven by a pipeline stage ------------------------------------------------------------
 
     def begin_step(self) -> None:
-        self.manner.fp16 = False  # all stages would have to agree on a loss scale
+        self.compute_mode.fp16 = False  # all stages would have to agree on a loss scale
         self.randomness.reseed(derive_seed("step", self._setup.peer_seed, self.step))
         self.vector.gradient.zero_()
 
@@ -257,7 +259,7 @@ class Trainer:
         positions = self._positions()
         return [
             (self._prepared(piece), len(piece) / len(positions))
-            for piece in split_batch(positions, self.pieces.at_most(count))
+            for piece in split_batch(positions, self.accumulation.at_most(count))
         ]
 
     def prepared(self, count: int) -> Any:
@@ -296,13 +298,13 @@ class Trainer:
     def reset_optimizer(self) -> None:
         self._optimizer = self._build_optimizer()
         self._rates = optimizers.rates(self._optimizer)
-        self._slow = learning_rate.SlowMomentum(self.vector.flat[: self.vector.spec.trainable])
+        self._slow = slow_momentum.SlowMomentum(self.vector.flat[: self.vector.spec.trainable])
         self.blocks.reset_optimizer()
 
     def use_optimizer(self, rate: float) -> None:
         """Update all weights. `rate` scales the learning rate."""
         if type(self._optimizer) is Muon:  # fp16 has too little range for it
-            self._optimizer.dtype = torch.bfloat16 if self.manner.bf16 else torch.float32
+            self._optimizer.dtype = torch.bfloat16 if self.compute_mode.bf16 else torch.float32
         if self.request.members:
             return learning_rate.take_inner_step(self._optimizer, self._rates, rate)
         gain = self.request.gain or 1.0
@@ -357,15 +359,17 @@ class Trainer:
             return
         for ahead in range(PREFETCH_STEPS):
             positions = self._positions(ahead)
-            for piece in self.pieces.split(self.group.share(positions), self.pieces.count, len(positions)):
+            for piece in self.accumulation.split(
+                self.group.share(positions), self.accumulation.count, len(positions)
+            ):
                 self._examples.prefetch(piece)
 
-    def _find_gradient(self, pieces: int) -> Tensor:
-        """Compute this step's gradient in `pieces` micro-batches and return the mean loss."""
+    def _find_gradient(self, count: int) -> Tensor:
+        """Compute this step's gradient in `count` micro-batches and return the mean loss."""
         with self.decoder.applied() if self._rule.net is None else nullcontext():
-            return self._scale.unscaled(partial(self._sum_gradients, pieces), self.vector.gradient)
+            return self._scale.unscaled(partial(self._sum_gradients, count), self.vector.gradient)
 
-    def _sum_gradients(self, pieces: int) -> Tensor:
+    def _sum_gradients(self, count: int) -> Tensor:
         self.randomness.reseed(derive_seed("step", self._setup.peer_seed, self.step, *self.group.salt))
         self.vector.gradient.zero_()
         self._rule.zero_grad()
@@ -373,7 +377,7 @@ class Trainer:
         share = self.group.share(positions)
         if len(share) == 0:
             return self.vector.flat.new_zeros(())
-        losses, parts = [], self.pieces.split(share, pieces, len(positions))
+        losses, parts = [], self.accumulation.split(share, count, len(positions))
         is_graph = isinstance(self.find_gradient, CapturedGradient) and self._rule.net is None
         if is_graph and len(parts) > 1 and len(share) == len(parts) * self.batch_size:
             return self._replay(parts, self.batch_size / len(positions))
@@ -397,7 +401,7 @@ class Trainer:
         """Backpropagate a prepared batch's weighted loss and return it. `net` replaces the model."""
         loss = self.mean_loss(batch, self.net if net is None else net)
         loss = loss if weight == 1.0 else loss * weight
-        (loss * self._scale.factor if self.manner.fp16 else loss).backward()  # type: ignore[no-untyped-call]
+        (loss * self._scale.factor if self.compute_mode.fp16 else loss).backward()  # type: ignore[no-untyped-call]
         return loss.detach()
 
     def coming(self, count: int) -> list[Any]:
@@ -419,7 +423,7 @@ class Trainer:
     def mean_loss(self, batch: Any, net: nn.Module) -> Tensor:
         """Return the task's mean loss for `net` on a prepared batch."""
         with explain_batch_norm_error():
-            result = self.manner.apply(self._task.loss, net, batch)
+            result = self.compute_mode.apply(self._task.loss, net, batch)
         loss: Tensor = result[0] if isinstance(result, tuple) else result
         return loss.mean() if loss.ndim else loss
 

@@ -24,7 +24,7 @@ from p2ptrain.trainer.activity import doing
 from p2ptrain.trainer.device import describe, release_freed_memory, synchronise
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import first_line
-from p2ptrain.trainer.training import micro_batches
+from p2ptrain.trainer.training import memory
 from p2ptrain.trainer.training.decoder import keep_compiled_code
 from p2ptrain.trainer.training.precision import cpu_has_bf16
 from p2ptrain.trainer.training.trainer import Trainer
@@ -66,7 +66,7 @@ class Tuner:
     """Takes a trainer's steps. Those raise MemoryLimitError if a limit on the CPU's memory is too low."""
 
     def __init__(self, trainer: Trainer, setup: Setup, clock: Callable[[], Seconds] | None = None) -> None:
-        self._trainer, self._setup, self._device = trainer, setup, trainer.manner.device
+        self._trainer, self._setup, self._device = trainer, setup, trainer.compute_mode.device
         self._on_cpu = self._device.type == "cpu"
         # Other programs hardly change the time that this thread gets from the CPU.
         self._clock = clock or (time.thread_time if self._on_cpu else time.perf_counter)
@@ -85,8 +85,8 @@ class Tuner:
 
     def __str__(self) -> str:
         trainer = self._trainer
-        size, decoder = -(-trainer.batch_size // trainer.pieces.count), trainer.decoder
-        words = [f"micro-batches of {size}{trainer.manner}", "compiled" * decoder.is_compiled]
+        size, decoder = -(-trainer.batch_size // trainer.accumulation.count), trainer.decoder
+        words = [f"micro-batches of {size}{trainer.compute_mode}", "compiled" * decoder.is_compiled]
         return ", ".join(filter(None, [*words, "activations computed twice" * decoder.recomputes]))
 
     def take_step(self) -> Tensor:
@@ -108,7 +108,7 @@ class Tuner:
             with doing("compiling the model, which takes " + ("seconds" if self._compiles else "a minute")):
                 return trainer.take_step()
         except RuntimeError as error:  # includes all compiler errors
-            if not trainer.decoder.is_compiled or micro_batches.is_out_of_memory(error):
+            if not trainer.decoder.is_compiled or memory.is_out_of_memory(error):
                 raise
             trainer.decoder.is_compiled = False
             trainer.notify(f"the model is not compiled: {first_line(error)}")
@@ -119,25 +119,29 @@ class Tuner:
     # -- the search ------------------------------------------------------------------------------------
 
     def _tune(self) -> Search:
-        pieces, is_known = self._trainer.pieces, self._recall()
+        accumulation, is_known = self._trainer.accumulation, self._recall()
         if self._on_cpu and self._setup.memory and not is_known:
-            pieces.count = pieces.count_max
+            accumulation.count = accumulation.count_max
         yield from self._first_step()
         best_s = yield from self._measure(self._example_s if self._step_s > TRIAL_S else inf)
         if self._on_cpu and self._setup.precision == "auto" and cpu_has_bf16() and not is_known:
-            best_s = yield from self._try(best_s, self._trainer.manner, "bf16", False)
+            best_s = yield from self._try(best_s, self._trainer.compute_mode, "bf16", False)
         if not (is_known and self._on_cpu):  # a GPU may have had less room last time
             best_s = yield from self._grow(best_s)
         failures, regrow_s, regrow_at, may_compile = 0, REGROW_S, inf, self._may_compile()
         while True:
             self._remember()
-            while self._trained_s < regrow_at and pieces.failures == failures:
+            while self._trained_s < regrow_at and accumulation.failures == failures:
                 if may_compile and self._compiling_pays():
                     break
                 self._settle()
                 yield
-            if pieces.failures > failures:
-                failures, regrow_at, regrow_s = pieces.failures, self._trained_s + regrow_s, 2 * regrow_s
+            if accumulation.failures > failures:
+                failures, regrow_at, regrow_s = (
+                    accumulation.failures,
+                    self._trained_s + regrow_s,
+                    2 * regrow_s,
+                )
             elif self._trained_s >= regrow_at:
                 regrow_at, best_s = inf, (yield from self._measure())
                 best_s = yield from self._try(best_s, self._trainer.decoder, "recomputes", False)
@@ -154,13 +158,13 @@ class Tuner:
     def _first_step(self) -> Generator[None, None, None]:
         """An operating system kills a process that is too large, so the CPU's limit is checked by hand."""
         limit = self._setup.memory if self._on_cpu else 0
-        micro_batches.reset_peak()
-        self._idle_bytes = micro_batches.peak_bytes()
+        memory.reset_peak()
+        self._idle_bytes = memory.peak_bytes()
         yield
-        if 0 < limit < micro_batches.peak_bytes() and self._trainer.recompute():
-            micro_batches.reset_peak()
+        if 0 < limit < memory.peak_bytes() and self._trainer.recompute():
+            memory.reset_peak()
             yield
-        micro_batches.check_limit(micro_batches.peak_bytes(), limit)
+        memory.check_limit(memory.peak_bytes(), limit)
 
     def _measure(self, best_s: Seconds = inf) -> Search:
         self._is_timing, began = True, self._trained_s
@@ -172,12 +176,12 @@ class Tuner:
         return best_s
 
     def _try(self, best_s: Seconds, owner: object, name: str, value: object, gain: float = 1.0) -> Search:
-        before, failures = getattr(owner, name), self._trainer.pieces.failures
+        before, failures = getattr(owner, name), self._trainer.accumulation.failures
         if before == value:
             return best_s
         setattr(owner, name, value)
         seconds = yield from self._measure()
-        if self._trainer.pieces.failures > failures:  # the retry has chosen what fits
+        if self._trainer.accumulation.failures > failures:  # the retry has chosen what fits
             return best_s
         if seconds >= gain * best_s:
             setattr(owner, name, before)
@@ -186,15 +190,15 @@ class Tuner:
 
     def _grow(self, best_s: Seconds) -> Search:
         """Double the micro-batch while that is faster. This also stops where Windows begins to page."""
-        pieces, gain = self._trainer.pieces, GAIN
+        accumulation, gain = self._trainer.accumulation, GAIN
         if self._trainer.lengths_vary:  # times tell little: a GPU takes what fits, and a CPU gains nothing
             gain = inf
             if self._on_cpu:
                 return best_s
-        while pieces.count > pieces.count_min and self._has_room():
-            count = max(pieces.count_min, -(-pieces.count // 2))
-            best_s = yield from self._try(best_s, pieces, "count", count, gain)
-            if pieces.count != count:
+        while accumulation.count > accumulation.count_min and self._has_room():
+            count = max(accumulation.count_min, -(-accumulation.count // 2))
+            best_s = yield from self._try(best_s, accumulation, "count", count, gain)
+            if accumulation.count != count:
                 break
         return best_s
 
@@ -202,7 +206,7 @@ class Tuner:
         """Return whether twice the activations would fit a CPU's memory. A GPU says so when they do not."""
         if not self._on_cpu:
             return True
-        peak, free = micro_batches.peak_bytes(), psutil.virtual_memory().available
+        peak, free = memory.peak_bytes(), psutil.virtual_memory().available
         more = peak - self._idle_bytes
         return more < free / 2 and (not self._setup.memory or peak + more < self._setup.memory)
 
@@ -243,19 +247,21 @@ class Tuner:
     def _recall(self) -> bool:
         """Start from the last run's choices, and return whether there are any."""
         trainer = self._trainer
-        trainer.manner.bf16 |= self._on_cpu and self._setup.precision == "auto" and cpu_has_bf16()
+        trainer.compute_mode.bf16 |= self._on_cpu and self._setup.precision == "auto" and cpu_has_bf16()
         try:
             known = msgspec.json.decode(self._file.read_bytes(), type=Choices)
         except (OSError, ValueError, msgspec.DecodeError):
             return False
-        trainer.pieces.count = min(max(known.count, trainer.pieces.count_min), trainer.pieces.count_max)
-        trainer.manner.bf16, trainer.decoder.recomputes = known.bf16, known.recomputes and self._on_cpu
+        trainer.accumulation.count = min(
+            max(known.count, trainer.accumulation.count_min), trainer.accumulation.count_max
+        )
+        trainer.compute_mode.bf16, trainer.decoder.recomputes = known.bf16, known.recomputes and self._on_cpu
         self._compiles = known.compiles
         return True
 
     def _remember(self) -> None:
         trainer = self._trainer
-        choices = Choices(trainer.pieces.count, trainer.manner.bf16, trainer.decoder.recomputes)
+        choices = Choices(trainer.accumulation.count, trainer.compute_mode.bf16, trainer.decoder.recomputes)
         with suppress(OSError):
             self._file.parent.mkdir(parents=True, exist_ok=True)
             self._file.write_bytes(msgspec.json.encode(replace(choices, compiles=self._compiles)))
@@ -264,8 +270,8 @@ class Tuner:
 def _file_of(trainer: Trainer, setup: Setup) -> Path:
     """Return a file whose name stands for all that the best choices depend on."""
     model = [(tuple(one.shape), str(one.dtype), one.requires_grad) for one in trainer.net.parameters()]
-    batch = trainer.batch_size, trainer.context, trainer.pieces.count_min
+    batch = trainer.batch_size, trainer.context, trainer.accumulation.count_min
     limits = setup.precision, setup.memory, setup.gpu_memory
-    key = repr((model, batch, limits, describe(trainer.manner.device), torch.__version__))
+    key = repr((model, batch, limits, describe(trainer.compute_mode.device), torch.__version__))
     name = hashlib.sha256(key.encode()).hexdigest()[:24]
     return user_cache_path("p2ptrain", appauthor=False) / "tuned" / f"{name}.json"

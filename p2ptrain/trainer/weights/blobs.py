@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Protocol
 
 from p2ptrain.protocol.errors import WeightsError
+from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.limits import BLOB_CHUNK_BYTES
 from p2ptrain.protocol.types import BlobId, blob_id, chunk_digest, hash_blob
 from p2ptrain.trainer.process.messages import FRAME_BYTES_MAX, Hashed
@@ -37,6 +38,7 @@ class BlobStorage(Protocol):
         """Delete a blob if it exists."""
 
 
+@former_names(take="share_from")
 class MemoryBlobs:
     def __init__(self) -> None:
         self._held: dict[BlobId, bytes] = {}
@@ -47,7 +49,7 @@ class MemoryBlobs:
         self._held[blob] = data
         return blob, len(data)
 
-    def take(self, blob: BlobId, source: "MemoryBlobs") -> bool:
+    def share_from(self, blob: BlobId, source: "MemoryBlobs") -> bool:
         """Share another store's blob without copying, and return whether it had the blob."""
         if blob in source._held:
             self._held[blob] = source._held[blob]

@@ -173,7 +173,7 @@ class TopK:
     """Keeps the largest `percent` of each chunk, rounded up, as an index, a sign and one of two magnitudes.
 
     That takes 14 bits per kept value and 8 bytes per chunk, as in SparseLoCo (2508.15706). The dropped values
-    need error feedback; see `strategy/outer_step.py`.
+    need error feedback; see `coordination/outer_step.py`.
     """
 
     whole = False

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from p2ptrain.trainer.activity import doing
 from p2ptrain.trainer.data.loader import Selection
 from p2ptrain.trainer.task import Task
-from p2ptrain.trainer.training.micro_batches import is_out_of_memory
+from p2ptrain.trainer.training.memory import is_out_of_memory
 from p2ptrain.trainer.training.precision import ComputeMode
 
 BATCH_LARGE = 256

@@ -17,7 +17,7 @@ from p2ptrain.protocol.types import OWN, SNAPSHOT, BlobId, Ranges, Ref, Slot, is
 from p2ptrain.trainer.data.row_names import pack
 from p2ptrain.trainer.device import SideStream
 from p2ptrain.trainer.process import messages
-from p2ptrain.trainer.training.micro_batches import free_bytes
+from p2ptrain.trainer.training.memory import free_bytes
 from p2ptrain.trainer.weights import codecs, disk, packing
 from p2ptrain.trainer.weights import vector as vector_ops
 from p2ptrain.trainer.weights.averaging import combine

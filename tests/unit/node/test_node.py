@@ -4,6 +4,7 @@ import math
 
 import pytest
 
+from p2ptrain.coordination.contract import Context, Event, Learned, Told
 from p2ptrain.node import node
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol import inputs, limits
@@ -48,7 +49,6 @@ from p2ptrain.protocol.inputs import (
 )
 from p2ptrain.protocol.messages import Contact, Contacts, Leave, Message, News, Push, Report
 from p2ptrain.protocol.types import PeerId
-from p2ptrain.strategy.contract import Context, Event, Learned, Told
 from p2ptrain.swarm import broadcast
 from p2ptrain.swarm.reputation import REFUSE_S
 from tests.helpers import LOSS, NOW, READY, TRAINED, Author, Scripted, Table, blob, notes, offer, only, peer
@@ -132,7 +132,7 @@ def test_a_refused_peer_is_ignored_until_its_penalty_ends() -> None:
     assert not table.node.admits(anna.peer, 0.0)
     assert table.feed(anna.sends(Hello("hi")), anna.sends(Leave("bye")), anna.news(report)) == []
     assert strategy.seen == []
-    assert table.node.ledger.best() is None
+    assert table.node.reports.best() is None
     table.feed(anna.news(report), at=REFUSE_S)
     assert strategy.seen == [Learned(report)]
 
@@ -141,11 +141,11 @@ def test_forwarded_reports_of_a_banned_peer_are_ignored() -> None:
     table, anna, bert = Table(), Author(ANNA), Author(BERT)
     table.feed(READY, bert.news(anna.reports(0.1)))
     assert only(Hangup, table.feed(Banned(anna.peer)))[0].peer == anna.peer
-    assert table.node.ledger.best() is None
+    assert table.node.reports.best() is None
     table.feed(bert.news(anna.reports(0.05)), at=1e9)
-    assert table.node.ledger.best() is None
+    assert table.node.reports.best() is None
     table.feed(Banned(anna.peer, lifted=True), bert.news(anna.reports(0.02)))
-    assert table.node.ledger.best() is not None
+    assert table.node.reports.best() is not None
 
 
 @pytest.mark.parametrize("offence", [Offence.FALSE_CLAIM, Offence.FOREIGN])
@@ -153,13 +153,13 @@ def test_forwarded_reports_of_a_distrusted_peer_are_ignored(offence: Offence) ->
     table, anna, bert = Table(), Author(ANNA), Author(BERT)
     first = anna.reports(0.1)
     table.feed(bert.news(first), Offended(anna.peer, offence, ""))
-    assert table.node.ledger.best() is None
+    assert table.node.reports.best() is None
     table.feed(bert.news(anna.reports(0.05)))
-    assert table.node.ledger.best() is None
+    assert table.node.reports.best() is None
     table.feed(bert.news(first), at=1e6)
-    assert table.node.ledger.best() is None, "a discarded report is not accepted again"
+    assert table.node.reports.best() is None, "a discarded report is not accepted again"
     table.feed(bert.news(anna.reports(0.2)))
-    assert table.node.ledger.best() is not None
+    assert table.node.reports.best() is not None
 
 
 def test_a_repeated_lie_does_not_hide_better_reports() -> None:
@@ -172,14 +172,14 @@ def test_a_repeated_lie_does_not_hide_better_reports() -> None:
     table.feed(anna.news(anna.reports(0.1)), at=1e6)
     honest = bert.reports(0.5)
     passed_on = only(Send, table.feed(bert.news(honest, hops=1)))
-    assert table.node.ledger.best() == honest
+    assert table.node.reports.best() == honest
     assert [honest.raw in sent.message.carried for sent in passed_on] == [True]
 
 
 def test_statements_of_strangers_do_not_count() -> None:
     table = Table()
     table.feed(Author(ANNA).news(Author(77).reports(0.1)))
-    assert table.node.ledger.best() is None
+    assert table.node.reports.best() is None
     assert peer(77) not in table.node.members
 
 
@@ -235,7 +235,7 @@ def test_a_false_claim_is_charged_and_the_report_forgotten() -> None:
     table = Table(when_timer(Accuse(peer(ANNA), Offence.FALSE_CLAIM, "claimed 0.1, measured 3")))
     table.feed(READY, Author(ANNA).news(Author(ANNA).reports(0.1)))
     assert notes(table.feed(NOW)) == ["peer_charged"]
-    assert table.node.ledger.best() is None
+    assert table.node.reports.best() is None
 
 
 # -- the local report --------------------------------------------------------------------------------
@@ -247,7 +247,7 @@ def test_a_report_is_signed_stored_and_gossiped() -> None:
     assert only(Sign, table.feed(READY)) == [Sign(report)]
     signed = table.signed(report)
     table.feed(Started(), signed)
-    assert table.node.ledger.best() == signed.message
+    assert table.node.reports.best() == signed.message
     (send,) = only(Send, table.feed(TimerFired("spread")))
     assert isinstance(send.message, News)
     assert send.message.carried == (signed.message.raw,)

@@ -2,6 +2,7 @@
 
 import pytest
 
+from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.node import node
 from p2ptrain.node.lifecycle import TEST_TAG, State
 from p2ptrain.protocol import limits
@@ -38,7 +39,6 @@ from p2ptrain.protocol.inputs import (
 )
 from p2ptrain.protocol.messages import Message, Report
 from p2ptrain.protocol.types import PeerId
-from p2ptrain.strategy.contract import Context, Event
 from tests.helpers import LOSS, NOW, READY, TRAINED, Author, Scripted, Table, notes, offer, only, peer
 
 ME, ANNA, BERT = 1, 2, 3

@@ -68,12 +68,12 @@ def test_round_length_matches_the_overhead() -> None:
     one.begin(0.0, 0, FOUR[:2])
     for worker in FOUR[:2]:
         one.assign(worker, 0.0, 99)
-        one.take(worker, 2.8, 16, 0.8)
+        one.on_result(worker, 2.8, 16, 0.8)
     assert one.steps == 40
     one.begin(3.0, 1, FOUR[:2])
     for worker in FOUR[:2]:
         one.assign(worker, 3.0, 99)
-        one.take(worker, 60.0, 16, 0.8)
+        one.on_result(worker, 60.0, 16, 0.8)
     assert one.steps == STEPS_MAX
 
 
@@ -83,7 +83,7 @@ def test_rounds_grow_with_the_number_of_workers() -> None:
     one.begin(0.0, 0, many)
     for worker in many:
         one.assign(worker, 0.0, 99)
-        one.take(worker, 1.6, 16, 1.6)
+        one.on_result(worker, 1.6, 16, 1.6)
     assert one.steps == pytest.approx(12 * SPACE_S / 0.1, abs=1)
 
 
@@ -93,11 +93,11 @@ def test_the_deadline_follows_round_times() -> None:
     assert one.deadline_s == 60.0
     for worker in FOUR:
         one.assign(worker, 0.0, 99)
-    one.take(FOUR[0], 4.0, 16, 3.0)
+    one.on_result(FOUR[0], 4.0, 16, 3.0)
     assert one.deadline_s == 9.0, "initially doubled, plus the overhead"
     assert one.wait_s(5.0) == 4.0
     for worker in FOUR[1:]:
-        one.take(worker, 4.0, 16, 3.0)
+        one.on_result(worker, 4.0, 16, 3.0)
     assert one.deadline_s == 6.0, "little slack if all are equally fast"
 
 
@@ -107,7 +107,7 @@ def test_a_longer_round_has_a_longer_deadline() -> None:
     one.begin(0.0, 0, FOUR)
     for worker in FOUR:
         one.assign(worker, 0.0, 99)
-        one.take(worker, 4.0, 16, 2.0)
+        one.on_result(worker, 4.0, 16, 2.0)
     one.begin(0.0, 1, FOUR)
     assert one.assign(FOUR[0], 0.0, 99)[1] == 16
     short_s = one.deadline_s
@@ -122,12 +122,12 @@ def test_a_late_worker_is_not_awaited_until_it_is_in_time() -> None:
     one = scheduler(group=1)
     given(one, FOUR)
     for worker in FOUR[:3]:
-        one.take(worker, 1.0, 16, 1.0)
+        one.on_result(worker, 1.0, 16, 1.0)
     assert one.pending == FOUR[3:]
     blocks = given(one, FOUR, 1)
     assert len(dict.fromkeys(blocks)) == 3
     assert one.was_late(FOUR[3])
-    one.take(FOUR[3], 1.0, 16, 1.0)
+    one.on_result(FOUR[3], 1.0, 16, 1.0)
     assert not one.was_late(FOUR[3])
     given(one, FOUR, 2)
     given(one, FOUR, 3)

@@ -4,14 +4,14 @@ import math
 
 import pytest
 
+from p2ptrain.coordination.claims import is_acceptable
+from p2ptrain.coordination.contract import Event
+from p2ptrain.coordination.global_weights import NewestWeights, RoundWeights
 from p2ptrain.protocol.effects import Accuse, Effect, Evaluate, Fetch, Publish
 from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, Published
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.strategies.layerwise.coordinator import Failover
 from p2ptrain.strategies.layerwise.protocol import Config
-from p2ptrain.strategy.catch_up import NewestWeights, RoundWeights
-from p2ptrain.strategy.contract import Event
-from p2ptrain.strategy.finalisation import is_acceptable
 from tests.helpers import blob, only, peer
 from tests.strategy_helpers import FakeContext
 
@@ -40,9 +40,9 @@ def measured(effects: list[Effect], loss: float) -> Event:
 
 def test_the_newest_weights_are_evaluated_and_adopted() -> None:
     one, ctx = failover(newest(OWN_NUMBER, 0.5)), context()
-    one.hear(ANNA, newest(7, 0.4))
+    one.on_idle(ANNA, newest(7, 0.4))
     assert one.go_on(ctx) == [], "Boris may still answer"
-    one.hear(BORIS, newest(8, 0.3))
+    one.on_idle(BORIS, newest(8, 0.3))
     (fetch,) = only(Fetch, one.go_on(ctx))
     assert (fetch.blob, fetch.sources) == (blob(8), (BORIS,))
     assert one.handle(ctx, measured(one.handle(ctx, Fetched(blob(8), BORIS)), 0.31)) == []
@@ -58,8 +58,8 @@ def test_silent_peers_time_out() -> None:
 
 def test_a_liar_is_accused_and_the_next_candidate_tried() -> None:
     one, ctx = failover(newest(OWN_NUMBER, 0.5)), context()
-    one.hear(ANNA, newest(7, 0.4))
-    one.hear(BORIS, newest(8, 0.1))
+    one.on_idle(ANNA, newest(7, 0.4))
+    one.on_idle(BORIS, newest(8, 0.1))
     one.go_on(ctx)
     effects = one.handle(ctx, measured(one.handle(ctx, Fetched(blob(8), BORIS)), 5.0))
     assert [accuse.peer for accuse in only(Accuse, effects)] == [BORIS]
@@ -70,8 +70,8 @@ def test_a_liar_is_accused_and_the_next_candidate_tried() -> None:
 
 def test_older_weights_are_ignored() -> None:
     one, ctx = failover(newest(OWN_NUMBER, 0.5)), context()
-    one.hear(ANNA, newest(OWN_NUMBER, 0.1))
-    one.hear(BORIS, None)
+    one.on_idle(ANNA, newest(OWN_NUMBER, 0.1))
+    one.on_idle(BORIS, None)
     assert one.go_on(ctx) == []
     assert one.found == newest(OWN_NUMBER, 0.5)
 

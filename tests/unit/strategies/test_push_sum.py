@@ -15,7 +15,7 @@ def test_pushes_conserve_mass_and_converge_to_the_mean() -> None:
         giver, taker = rng.sample(range(8), 2)
         aside = masses[giver].set_aside()
         share = masses[taker].share(aside, 1.0) * rng.choice((0.2, 1.0))
-        share, taken = masses[taker].take(aside, share)
+        share, taken = masses[taker].accept_mass(aside, share)
         values[taker] += share * (values[giver] - values[taker])
         masses[giver].settle(aside, taken)
         assert sum(mass.now for mass in masses) == pytest.approx(8.0)
@@ -28,7 +28,7 @@ def test_a_push_moves_a_node_at_most_halfway() -> None:
     mass = Mass()
     assert mass.share(1e4, 1.0) == 0.5
     mass.set_aside()
-    share, taken = mass.take(1e4, mass.share(1e4, 1.0))
+    share, taken = mass.accept_mass(1e4, mass.share(1e4, 1.0))
     assert (share, taken) == (0.5, 0.5)
 
 

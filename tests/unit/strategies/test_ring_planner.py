@@ -2,12 +2,12 @@
 
 import pytest
 
+from p2ptrain.coordination.deadlines import AdaptiveDeadline
+from p2ptrain.coordination.robust_mixing import bounded
 from p2ptrain.protocol.effects import Send
 from p2ptrain.strategies.allreduce import Config
 from p2ptrain.strategies.allreduce.coordinator import CALL_EVERY_S, LATE_MAX, RingPlanner
 from p2ptrain.strategies.allreduce.protocol import COUNT_BITS, Call, Ready, Ring, RingOutcome, ShownWeights
-from p2ptrain.strategy.deadlines import AdaptiveDeadline
-from p2ptrain.strategy.robust_mixing import bounded
 from tests.helpers import blob, peer
 from tests.strategy_helpers import FakeContext
 
@@ -30,7 +30,7 @@ class Bench:
         for member in members:
             self.numbers[member] += 1
             message = Ready(TERM, self.numbers[member], turn, **said)  # type: ignore[arg-type]
-            effects += self.planner.take(self.ctx, peer(member), message, TERM)  # type: ignore[arg-type]
+            effects += self.planner.on_ready(self.ctx, peer(member), message, TERM)  # type: ignore[arg-type]
         return effects
 
     @property
@@ -205,7 +205,7 @@ def test_contributions_to_a_bad_ring_become_evidence() -> None:
 def test_a_repeated_request_gets_an_acknowledgement_or_its_ring() -> None:
     bench = Bench(2)
     said = Ready(TERM, 5, 0)
-    take = bench.planner.take
+    take = bench.planner.on_ready
     assert take(bench.ctx, peer(1), said, TERM) == []
     assert take(bench.ctx, peer(1), said, TERM) == [Send(peer(1), Call(TERM))]
     bench.ready(0)

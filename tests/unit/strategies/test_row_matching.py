@@ -2,12 +2,12 @@
 
 import pytest
 
+from p2ptrain.coordination.download_queue import DownloadQueue
 from p2ptrain.protocol.effects import Fetch
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import BlobId
 from p2ptrain.strategies.federated.protocol import Columns
 from p2ptrain.strategies.federated.vertical.row_matching import Party, RowMatcher
-from p2ptrain.strategy.download_queue import DownloadQueue
 from tests.helpers import peer
 from tests.strategy_helpers import FakeContext
 
@@ -20,10 +20,10 @@ class Table:
     def __init__(self) -> None:
         self.ctx, self.queue = FakeContext(1, [2]), DownloadQueue[object]()
         self.rows, self.party = RowMatcher(self.queue), Party(0.0)
-        self.party.hear(0.0, Columns(part=1, names=THEIRS, yours=OURS))
+        self.party.on_columns(0.0, Columns(part=1, names=THEIRS, yours=OURS))
         assert self.request() == [THEIRS, OURS]
         for blob in (THEIRS, OURS):
-            wanted = self.queue.take(blob)
+            wanted = self.queue.complete(blob)
             assert wanted is not None
             self.rows.on_fetched(wanted.what, self.party, blob)  # type: ignore[arg-type]
 
@@ -54,4 +54,4 @@ def test_a_peers_ids_are_fetched_again_only_if_evicted(is_here: bool, fetched: l
 def test_a_peer_gets_its_doubly_blinded_ids() -> None:
     table = Table()
     assert table.rows.on_blinded(0.0, Offer(BOTH, 1, 0.0), peer(2), table.party)
-    assert table.rows.tell(table.party)["yours"] == BOTH
+    assert table.rows.fields_for(table.party)["yours"] == BOTH

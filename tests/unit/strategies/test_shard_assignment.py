@@ -4,10 +4,10 @@ from itertools import pairwise
 
 import pytest
 
+from p2ptrain.coordination.leader_election import ROUNDS_AHEAD_MAX
 from p2ptrain.strategies.parameter_server.protocol import Servers
 from p2ptrain.strategies.parameter_server.shard_assignment import COMPLAINT_S, PASSED_OVER_S, ShardAssignment
 from p2ptrain.strategies.parameter_server.worker import shard_ranges
-from p2ptrain.strategy.leader_election import ROUNDS_AHEAD_MAX
 from tests.helpers import Author, peer
 from tests.strategy_helpers import FakeContext
 
@@ -42,7 +42,7 @@ def test_only_an_unavailable_server_is_replaced(fault: str) -> None:
         ctx.liars.add(lost)
     else:
         author = Author(int.from_bytes(lost, "big"))
-        ctx.ledger.learn(author.reports(0.5, step=9, finished=True), 0.0)
+        ctx.reports.learn(author.reports(0.5, step=9, finished=True), 0.0)
     assert assignment.assign(ctx)
     assert lost not in assignment.servers
     assert [a == b for a, b in zip(before, assignment.servers, strict=True)].count(False) == before.count(
@@ -93,26 +93,26 @@ def test_a_failed_server_returns_later_or_as_a_last_resort() -> None:
 def test_only_newer_assignments_are_adopted() -> None:
     ctx, assignment = FakeContext(1, range(1, 6)), ShardAssignment(SHARDS)
     servers = (peer(2), peer(3), peer(4), peer(5))
-    assert assignment.hear(ctx, peer(4), Servers(0, peer(3), 1, servers))
-    assert not assignment.hear(ctx, peer(5), Servers(0, peer(3), 1, servers))
-    assert assignment.hear(ctx, peer(5), Servers(0, peer(3), 2, servers[::-1]))
-    assert not assignment.hear(ctx, peer(5), Servers(0, peer(3), 1, servers)), "older"
-    assert not assignment.hear(ctx, peer(5), Servers(0, peer(3), 3, servers[:3])), "wrong count"
-    assert assignment.hear(ctx, peer(5), Servers(0, peer(3), 3 + ROUNDS_AHEAD_MAX, servers))
+    assert assignment.on_servers(ctx, peer(4), Servers(0, peer(3), 1, servers))
+    assert not assignment.on_servers(ctx, peer(5), Servers(0, peer(3), 1, servers))
+    assert assignment.on_servers(ctx, peer(5), Servers(0, peer(3), 2, servers[::-1]))
+    assert not assignment.on_servers(ctx, peer(5), Servers(0, peer(3), 1, servers)), "older"
+    assert not assignment.on_servers(ctx, peer(5), Servers(0, peer(3), 3, servers[:3])), "wrong count"
+    assert assignment.on_servers(ctx, peer(5), Servers(0, peer(3), 3 + ROUNDS_AHEAD_MAX, servers))
     assert assignment.number == 2 + ROUNDS_AHEAD_MAX, "the jump is capped"
     ctx.liars.add(peer(3))
-    assert not assignment.hear(ctx, peer(5), Servers(0, peer(3), 3, servers)), "from a liar"
-    assert assignment.hear(ctx, peer(5), Servers(1, peer(2), 1, servers)), "of the next term"
+    assert not assignment.on_servers(ctx, peer(5), Servers(0, peer(3), 3, servers)), "from a liar"
+    assert assignment.on_servers(ctx, peer(5), Servers(1, peer(2), 1, servers)), "of the next term"
 
 
 def test_a_relayed_assignment_is_not_a_heartbeat() -> None:
     ctx, assignment = FakeContext(1, range(1, 6)), ShardAssignment(SHARDS)
     servers = (peer(2),) * SHARDS
-    assignment.hear(ctx, peer(3), Servers(0, peer(3), 1, servers))
+    assignment.on_servers(ctx, peer(3), Servers(0, peer(3), 1, servers))
     ctx.now = 50.0
-    assignment.hear(ctx, peer(4), Servers(0, peer(3), 2, servers))
+    assignment.on_servers(ctx, peer(4), Servers(0, peer(3), 2, servers))
     assert assignment.election.heard == 0.0
-    assignment.hear(ctx, peer(3), Servers(0, peer(3), 3, servers))
+    assignment.on_servers(ctx, peer(3), Servers(0, peer(3), 3, servers))
     assert assignment.election.heard == 50.0
 
 

@@ -5,6 +5,7 @@ from random import Random
 import msgspec
 import pytest
 
+from benchmarks.simulated.credit import codec_of
 from p2ptrain.cli.credit import _show_own
 from p2ptrain.control import formatting
 from p2ptrain.control.svg import badge
@@ -15,7 +16,6 @@ from p2ptrain.protocol.types import peer_text
 from p2ptrain.swarm.credit import Figures, OwnCredit
 from p2ptrain.swarm.credit.records import SIGNATURE_BYTES, TOTAL, CreditStore, Tally
 from p2ptrain.swarm.credit.standing import Standing
-from tests.sim.credit import codec_of
 from tests.unit.swarm.test_credit import BLOB, ME, A, B, C, D, E, F, Swarm, receipt, record, store_of
 
 

@@ -8,6 +8,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from benchmarks.simulated.credit import HUGE, MONDAY, STRANGERS, codec_of
 from p2ptrain.control.svg import badge
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Adopt, Combine, Effect, Evaluate, Fetch, Note, Publish
@@ -27,7 +28,6 @@ from p2ptrain.swarm.credit.records import (
     week_name,
     week_of,
 )
-from tests.sim.credit import HUGE, MONDAY, STRANGERS, codec_of
 
 PEERS = ME, A, B, C, D, E, F = [peer_number(number) for number in range(7)]
 BLOB = "b" * 64
@@ -168,7 +168,7 @@ def test_training_time_stops_after_the_last_exchange_and_grants_do_not_add_up(
 def test_a_lying_witness_neither_stops_the_clock_nor_adds_more_than_was_seen_or_sent() -> None:
     swarm = Swarm()
     swarm.work(100, A, B, C)
-    swarm.members[ME].book.take(D, receipt(D, ME, Tally(*[2**53] * 4)), MONDAY)
+    swarm.members[ME].book.add_receipt(D, receipt(D, ME, Tally(*[2**53] * 4)), MONDAY)
     total = swarm.work(2000, A, B, C).total
     assert (total.training_s, total.online_s, total.served_bytes) == (2100, 2100, 1000)
 
@@ -226,7 +226,7 @@ def test_a_witness_cannot_take_credit_back() -> None:
     swarm = Swarm()
     row = swarm.work(100, A, B, C)
     with pytest.raises(RemoteProtocolError):
-        swarm.members[ME].book.take(A, receipt(A, ME, Tally()), MONDAY)
+        swarm.members[ME].book.add_receipt(A, receipt(A, ME, Tally()), MONDAY)
     assert swarm.ask() == row
 
 

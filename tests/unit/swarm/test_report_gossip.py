@@ -236,7 +236,7 @@ def test_each_message_gets_at_most_one_reply() -> None:
 def test_statements_of_strangers_are_not_learned() -> None:
     node, stranger = table(others=[ANNA]), Author(99)
     node.feed(Author(ANNA).news(stranger.reports(0.1)))
-    assert node.node.ledger.best() is None
+    assert node.node.reports.best() is None
 
 
 def test_a_newcomer_is_told_the_best_at_once() -> None:

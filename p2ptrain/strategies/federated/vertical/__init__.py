@@ -12,6 +12,11 @@ from enum import StrEnum
 import msgspec
 from msgspec import Struct
 
+from p2ptrain.coordination.bookkeeping import copy_to, offer_of
+from p2ptrain.coordination.contract import Context, Event, Told
+from p2ptrain.coordination.download_queue import DownloadQueue
+from p2ptrain.coordination.progress import Progress
+from p2ptrain.coordination.robust_mixing import RobustMixing
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import (
     Adopt,
@@ -43,11 +48,6 @@ from p2ptrain.strategies.federated.vertical.row_matching import (
     Party,
     RowMatcher,
 )
-from p2ptrain.strategy.bookkeeping import copy_to, offer_of
-from p2ptrain.strategy.contract import Context, Event, Told
-from p2ptrain.strategy.download_queue import DownloadQueue
-from p2ptrain.strategy.progress import Progress
-from p2ptrain.strategy.robust_mixing import RobustMixing
 
 REPEAT = 2.5
 """Peers acknowledge within `ask_again_s`. A message is repeated after this multiple of it."""
@@ -94,7 +94,7 @@ class VerticalStrategy:
         self._began = 0.0
 
     def start(self, ctx: Context, ready: inputs.TrainerReady) -> list[Effect]:
-        self._own.take(ready)
+        self._own.update(ready)
         self._part = self._rows.part = ready.part
         self._tables.ranges = tuple(layer.ranges for layer in ready.layers)
         if ready.memory:
@@ -177,7 +177,7 @@ class VerticalStrategy:
             last=self._phase in (Phase.LAST, Phase.DONE),
             heard=checksum(state),
         )
-        return msgspec.structs.replace(message, **self._rows.tell(party))
+        return msgspec.structs.replace(message, **self._rows.fields_for(party))
 
     def _send_state(self, ctx: Context, *peers: PeerId) -> list[Effect]:
         effects: list[Effect] = []
@@ -191,7 +191,7 @@ class VerticalStrategy:
         if not ctx.is_trusted_partner(peer):
             return []
         party = self._parties.setdefault(peer, Party(ctx.now))
-        party.hear(ctx.now, message)
+        party.on_columns(ctx.now, message)
         return self._download(ctx, peer, party)
 
     def _download(self, ctx: Context, peer: PeerId, party: Party) -> list[Effect]:
@@ -217,7 +217,7 @@ class VerticalStrategy:
     # -- downloads and trainer replies -------------------------------------------------------------
 
     def _on_fetched(self, blob: BlobId) -> list[Effect]:
-        download = self._downloads.take(blob)
+        download = self._downloads.complete(blob)
         match download.what if download else None:
             case IdDownload() as names:
                 return self._rows.on_fetched(names, self._parties[names.peer], blob)
@@ -279,7 +279,7 @@ class VerticalStrategy:
         return [msgspec.structs.replace(train, guide=Guide(others=len(parts)))]
 
     def _on_trained(self, ctx: Context, event: inputs.Trained) -> list[Effect]:
-        self._own.take(event)
+        self._own.update(event)
         self._phase, self._waiting.round_s = Phase.PUBLISH, ctx.now - self._began
         return [Evaluate("own", (OWN,))]
 
@@ -292,7 +292,7 @@ class VerticalStrategy:
             note = self._own.diverge()
             back = Adopt("back", GOOD, OptimizerState.RESET, self._own.lr_scale)
             return [note, back, self._publish("given")]
-        return [copy_to("good", GOOD, OWN), self._publish("given"), *self._own.tell()]
+        return [copy_to("good", GOOD, OWN), self._publish("given"), *self._own.report()]
 
     def _wait(self, ctx: Context) -> list[Effect]:
         self._phase, self._waiting.since = Phase.WAIT, ctx.now
@@ -304,4 +304,4 @@ class VerticalStrategy:
         self._phase = Phase.DONE
         count = sum(party.taken > 0 for party in self._parties.values())
         finish = Finish(f"all steps done; the result uses the columns of {count} other peers")
-        return [*self._own.tell(), finish]
+        return [*self._own.report(), finish]

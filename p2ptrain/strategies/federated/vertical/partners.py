@@ -9,15 +9,15 @@ from collections.abc import Iterable
 from math import isfinite
 from typing import NamedTuple
 
+from p2ptrain.coordination.bookkeeping import RequestTags, copy_to, offered
+from p2ptrain.coordination.contract import Context
+from p2ptrain.coordination.download_queue import DownloadQueue
+from p2ptrain.coordination.progress import Progress
+from p2ptrain.coordination.robust_mixing import RobustMixing
 from p2ptrain.protocol.effects import Drop, Effect, Evaluate, Note
 from p2ptrain.protocol.inputs import Evaluated
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ranges, Seconds, peer_text, short
 from p2ptrain.strategies.federated.vertical.row_matching import Party, RowMatcher
-from p2ptrain.strategy.bookkeeping import RequestTags, copy_to, offered
-from p2ptrain.strategy.contract import Context
-from p2ptrain.strategy.download_queue import DownloadQueue
-from p2ptrain.strategy.progress import Progress
-from p2ptrain.strategy.robust_mixing import RobustMixing
 
 LABEL_PART = 0
 """The part of the columns whose holder has the labels."""
@@ -70,7 +70,7 @@ class LabelSource:
         if self.are_here:
             return own.measure(event)
         for peer, _ in self._holders():
-            entry = ctx.ledger.of(peer)
+            entry = ctx.reports.of(peer)
             if entry is not None and ctx.trusts(peer):
                 own.loss, own.accuracy = entry.report.message.loss, entry.report.message.accuracy
         return isfinite(event.losses[0])

@@ -10,18 +10,20 @@ from collections.abc import Collection
 
 from msgspec import Struct
 
+from p2ptrain.coordination.bookkeeping import offered
+from p2ptrain.coordination.contract import Context
+from p2ptrain.coordination.download_queue import DownloadQueue
 from p2ptrain.protocol.effects import Blind, Drop, Effect, Match
+from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds, peer_text
 from p2ptrain.strategies.federated.protocol import Columns, checksum
-from p2ptrain.strategy.bookkeeping import offered
-from p2ptrain.strategy.contract import Context
-from p2ptrain.strategy.download_queue import DownloadQueue
 
 IDS_TAG = "names"
 BLIND_TAG, MATCH_TAG = "names for ", "rows of "
 
 
+@former_names(hear="on_columns")
 class Party(Struct):
     """What this node knows about another party.
 
@@ -49,7 +51,7 @@ class Party(Struct):
     is_late: bool = False
     is_waiting: bool = False
 
-    def hear(self, now: Seconds, message: Columns) -> None:
+    def on_columns(self, now: Seconds, message: Columns) -> None:
         if checksum(message) != checksum(self.state):
             self.since, self.is_waiting = now, True
         if self.state is not None and message.round < self.state.round and message.round < self.taken:
@@ -64,6 +66,7 @@ class IdDownload(Struct, frozen=True):
     is_ours: bool
 
 
+@former_names(tell="fields_for")
 class RowMatcher:
     """This node's side of row matching.
 
@@ -163,7 +166,7 @@ class RowMatcher:
             effects += self.begin(ctx.now)
         return effects
 
-    def tell(self, party: Party) -> dict[str, object]:
+    def fields_for(self, party: Party) -> dict[str, object]:
         """Return the matching fields of `Columns` that a party still needs."""
         if self._is_over(party):
             return {}

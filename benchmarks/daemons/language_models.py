@@ -1,0 +1,87 @@
+"""Real daemons train the task `text`, on loopback: `python -m benchmarks.daemons.language_models --help`."""
+
+import contextlib
+import json
+import tempfile
+import time
+from pathlib import Path
+
+import click
+import psutil
+
+from benchmarks.daemons.joining_pays import LOOSE, wait
+from p2ptrain.cli.local_swarm import CONFIG, LocalDaemon
+
+HOUSE = CONFIG.replace("[limits]", 'map_port = false\n[limits]\nupload = "20Mbit"')
+PIECE = 10_000
+
+
+@click.group(help=__doc__)
+def main():
+    pass
+
+
+def deal(text, folder, count):
+    """Write a text for each member, all of those together, and one that nobody trains on."""
+    pieces = [text[at : at + PIECE] for at in range(0, len(text), PIECE)]
+    trained = [one for at, one in enumerate(pieces) if at % 5]
+    texts = {"unseen": pieces[::5], "all": trained} | {at: trained[at::count] for at in range(count)}
+    for name, some in texts.items():
+        (folder / f"{name}.txt").write_text("".join(some), encoding="utf-8")
+
+
+@main.command(context_settings=LOOSE)
+@click.argument("text", type=Path)
+@click.option("--members", "count", default=2, help="1: one computer with all the data.")
+@click.option("--steps", default=100, help="Of each member.")
+@click.option("--seed", default=1)
+@click.option("--kill", is_flag=True, help="The last member is killed half way, and started again.")
+@click.argument("words", nargs=-1)
+def train(text, count, steps, seed, kill, words):
+    """Each member has its own share of TEXT, and 20 Mbit/s; WORDS are for `swarm create`."""
+    with tempfile.TemporaryDirectory() as name, contextlib.ExitStack() as stack:
+        deal(text.read_text(encoding="utf-8"), folder := Path(name), count)
+        first, *others = members = [LocalDaemon(folder / str(at), HOUSE) for at in range(count)]
+        for member in members:
+            stack.callback(member.stop)
+        # The tokeniser is made of all the data, so that losses of different runs can be compared.
+        made = ["--task=text", f"--data={folder}/all.txt", f"--steps={steps}", f"--seed={seed}", *words]
+        first.command("swarm", "create", *made)
+        first.start("start", "--paused", f"--data={first.home}.txt")
+        for member in others:
+            member.command("join", first.invite(), "--yes", f"--data={member.home}.txt")
+            member.start("start", "--paused")
+        for member in members:
+            member.command("resume")
+        began = time.monotonic()
+        if kill:
+            wait(members, lambda one: one.step >= steps / 2, 7200)
+            members[-1].kill()
+            members[-1].start()
+        wait(members, lambda one: one.finished, 7200)
+        seconds, sent = time.monotonic() - began, max(one.bytes[0] for one in members) / 1e6
+        first.stop()
+        score = json.loads(first.command("evaluate", f"--data={folder}/unseen.txt", "--json", "-"))
+    traffic = f"{sent:.1f} MB sent in {seconds:.0f} s, {sent * 3600 / seconds:.0f} MB/h"
+    click.echo(f"{count} x {steps} steps: loss {score['loss']:.4f} on unseen text; {traffic}")
+
+
+@main.command(context_settings=LOOSE)
+@click.argument("text", type=Path)
+@click.argument("words", nargs=-1)
+def begin(text, words):
+    """Seconds to the first step on a TEXT that is not in the cache, and the trainer's memory 30 s later."""
+    with tempfile.TemporaryDirectory() as name, contextlib.ExitStack() as stack:
+        member, began = LocalDaemon(Path(name, "home"), HOUSE), time.monotonic()
+        stack.callback(member.stop)
+        member.start("start", "--task=text", f"--data={text}", *words)
+        wait([member], lambda one: one.step)
+        seconds = time.monotonic() - began
+        time.sleep(30)
+        memory = psutil.Process(member.status.trainer_pid).memory_info().rss
+        click.echo(f"first step after {seconds:.1f} s; trainer {memory / 1e6:.0f} MB")
+        click.echo("\n".join(one for one in member.command("logs").splitlines() if "tokenising" in one))
+
+
+if __name__ == "__main__":
+    main()

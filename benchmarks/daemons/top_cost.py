@@ -1,0 +1,70 @@
+"""Measures the terminal UI's CPU and memory use: `python -m benchmarks.daemons.top_cost`.
+
+It runs in a real 120 x 36 terminal and shows one synthetic frame per second.
+"""
+
+import fcntl
+import os
+import pty
+import struct
+import sys
+import tempfile
+import termios
+import threading
+import time
+from pathlib import Path
+
+import msgspec
+import psutil
+
+from tests.tui.made import frames
+
+SETTLES_S = 8.0
+MEASURED_S = 20.0
+SCREENS = {"overview": b"1", "peers": b"2", "network": b"4"}
+
+
+def main() -> None:
+    """Write a row for each number of peers and each screen."""
+    for peers in (3, 100, 1000):
+        with tempfile.TemporaryDirectory() as folder:
+            path = Path(folder) / "made.jsonl"
+            seconds = int(SETTLES_S + MEASURED_S) + 5
+            path.write_bytes(b"".join(msgspec.json.encode(one) + b"\n" for one in frames(peers, seconds)))
+            for screen, key in SCREENS.items():
+                cpu, memory = measure(path, key)
+                row = f"{peers:5} peers  {screen:9} {100 * cpu:5.1f} % of a core  {memory / 1e6:4.0f} MB"
+                sys.stdout.write(row + "\n")
+
+
+def measure(path: Path, key: bytes) -> tuple[float, int]:
+    """Return the share of a core and the resident bytes."""
+    pid, terminal = pty.fork()
+    if pid == 0:
+        os.environ |= {"TERM": "xterm-256color", "COLORTERM": "truecolor"}
+        os.execv(sys.executable, [sys.executable, "-m", "p2ptrain", "top", "--recorded", str(path)])
+    fcntl.ioctl(terminal, termios.TIOCSWINSZ, struct.pack("HHHH", 36, 120, 0, 0))
+    threading.Thread(target=_swallow, args=(terminal,), daemon=True).start()
+    time.sleep(SETTLES_S / 2)
+    os.write(terminal, key)
+    time.sleep(SETTLES_S / 2)
+    process = psutil.Process(pid)
+    before = sum(process.cpu_times()[:2])
+    time.sleep(MEASURED_S)
+    share, memory = (sum(process.cpu_times()[:2]) - before) / MEASURED_S, process.memory_info().rss
+    os.write(terminal, b"q")
+    os.waitpid(pid, 0)
+    return share, memory
+
+
+def _swallow(terminal: int) -> None:
+    """Discard the terminal's output."""
+    while True:
+        try:
+            os.read(terminal, 65536)
+        except OSError:
+            return
+
+
+if __name__ == "__main__":
+    main()

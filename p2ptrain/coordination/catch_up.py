@@ -1,0 +1,102 @@
+"""Lets a node that is behind adopt a peer's weights.
+
+A newcomer tries the weights of the peer with the most steps. Step counts are only claims, so it tries a few
+other peers if those weights do not arrive or are no better. A node that cannot mix with a partner tries the
+partner's weights too: after accepting bad weights early on, it could never mix with any peer again.
+"""
+
+from p2ptrain.coordination.contract import Context, Event
+from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Note, OptimizerState
+from p2ptrain.protocol.former_names import former_names
+from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, LearnFailed
+from p2ptrain.protocol.messages import Offer
+from p2ptrain.protocol.types import OWN, BlobId, PeerId
+
+TAG = "join"
+
+AHEAD_ROUNDS = 4
+"""A newcomer adopts the weights of a peer that is this many rounds ahead (guess)."""
+
+TRIES = 3
+"""Offers that a newcomer tries (guess)."""
+
+
+@former_names(look="fetch_furthest")
+class CatchUp:
+    """Adopts a peer's weights if they beat the local ones on validation data.
+
+    may_join: whether this node still looks for peers that are ahead.
+    age: the steps behind the candidate weights, as claimed by their author.
+    is_final: whether they are the result of a finished peer.
+    """
+
+    def __init__(self) -> None:
+        self.may_join = self.is_final = False
+        self.age = 0
+        self._offer: Offer | None = None
+        self._tried: dict[BlobId, PeerId] = {}
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether weights are being fetched or evaluated."""
+        return self._offer is not None
+
+    def reopen(self) -> None:
+        """Look for peers that are ahead again, as a newcomer does."""
+        self.may_join, self._tried = True, {}
+
+    def fetch_furthest(self, ctx: Context, ahead_step: int, *, finished: bool = False) -> list[Effect]:
+        """Fetch the weights of the furthest peer at or past `ahead_step`, preferring an untried peer.
+
+        With `finished`, only final results are tried.
+        """
+        if not self.may_join or self._offer is not None or len(self._tried) == TRIES:
+            return []
+        authors = self._tried.values()
+        ahead = [
+            (report.sender not in authors, report.message.step, report.sender, offer)
+            for entry in ctx.reports.entries()
+            if (report := entry.report).message.step >= ahead_step
+            and report.sender != ctx.me
+            and (report.message.finished or not finished)
+            and (offer := report.message.offer) is not None
+            and offer.blob not in self._tried
+            and ctx.trusts(report.sender)
+        ]
+        if not ahead:
+            return []
+        _, self.age, author, self._offer = max(ahead, key=lambda found: found[:3])
+        self._tried[self._offer.blob], self.is_final = author, finished
+        return [ctx.fetch(author, self._offer)]
+
+    def handle(self, event: Event, examples_max: int, *, may_adopt: bool) -> list[Effect] | None:
+        """Handle a catch-up event; return None for any other event."""
+        offer = self._offer
+        match event:
+            case Fetched(blob=blob) if offer is not None and offer.blob == blob:
+                return self.measure(offer, examples_max, self.age)
+            case Evaluated() if event.tag == TAG and may_adopt:
+                return self.decide(event)
+            case Evaluated() | LearnFailed() if event.tag == TAG:
+                self._offer = None
+            case FetchFailed(blob=blob) if offer is not None and offer.blob == blob:
+                self._offer = None
+            case _:
+                return None
+        return []
+
+    def measure(self, offer: Offer, examples_max: int, age: int = 0) -> list[Effect]:
+        """Compare fetched weights with the local ones, one offer at a time: replies share a tag."""
+        if self._offer not in (None, offer):
+            return []
+        self._offer, self.age, self.is_final = offer, age, self.is_final and self._offer is not None
+        return [Evaluate(TAG, (OWN, offer.blob), examples_max=examples_max)]
+
+    def decide(self, event: Evaluated) -> list[Effect]:
+        """Adopt the candidate if it is better."""
+        offer, self._offer = self._offer, None
+        if offer is None or not event.losses[1] < event.losses[0]:
+            return []
+        self.may_join = False
+        note = Note("caught_up", {"loss": event.losses[1], "before": event.losses[0]})
+        return [note, Adopt(TAG, offer.blob, OptimizerState.RESET)]

@@ -1,0 +1,73 @@
+"""Timeouts that adapt to observed response times, so that they suit both fast and slow links."""
+
+from collections import deque
+from statistics import median
+
+from p2ptrain.protocol.former_names import former_names
+from p2ptrain.protocol.types import Seconds
+
+SAMPLES_MAX = 32
+DEVIATIONS = 3.0
+"""The number of samples kept, and the median deviations tolerated (both guesses)."""
+
+SLACK = 1.25
+"""Tolerance for when all replies take the same time (guess)."""
+
+DECAY = 0.7
+"""Decay of the failure detector's mean interval (guess)."""
+
+
+class AdaptiveDeadline:
+    """A deadline derived from recent response times.
+
+    Args:
+        least_s, most_s: the bounds of the deadline.
+        first_s: the deadline before the first reply; defaults to `most_s`.
+        unlike: response times legitimately vary, so only a reply slower than all recent ones is late.
+
+    Attributes:
+        usual_s: the median response time; None before the first reply.
+        deadline_s: the median plus three median deviations and some slack.
+    """
+
+    def __init__(
+        self, least_s: Seconds, most_s: Seconds, *, first_s: Seconds | None = None, unlike: bool = False
+    ) -> None:
+        self._unlike = unlike
+        self._least_s, self._most_s = least_s, most_s
+        self._times: deque[Seconds] = deque(maxlen=SAMPLES_MAX)
+        self.usual_s: Seconds | None = None
+        self.deadline_s = most_s if first_s is None else first_s
+
+    def add(self, seconds: Seconds) -> None:
+        self._times.append(seconds)
+        self._update()
+
+    def scale(self, factor: float) -> None:
+        """Rescale the samples after the amount of work per reply has changed."""
+        self._times = deque((factor * time for time in self._times), maxlen=SAMPLES_MAX)
+        if self._times:
+            self._update()
+
+    def _update(self) -> None:
+        self.usual_s = usual = median(self._times)
+        deviation = median([abs(time - usual) for time in self._times])
+        late = SLACK * max(self._times) if self._unlike else SLACK * usual + DEVIATIONS * deviation
+        self.deadline_s = min(max(self._least_s, late), self._most_s)
+
+
+@former_names(hear="record")
+class FailureDetector:
+    """Notices when a recurring event stops. `heard` is its last time, or when waiting started."""
+
+    def __init__(self) -> None:
+        self.heard: Seconds = 0.0
+        self._usual: Seconds = 0.0
+
+    def record(self, now: Seconds) -> None:
+        gap, self.heard = now - self.heard, now
+        self._usual = DECAY * self._usual + (1 - DECAY) * gap if self._usual else gap
+
+    def is_silent(self, now: Seconds, times: float, least_s: Seconds) -> bool:
+        """Return whether the silence exceeds `times` the mean interval, taken to be at least `least_s`."""
+        return now - self.heard > times * max(self._usual, least_s)

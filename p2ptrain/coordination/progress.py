@@ -1,0 +1,206 @@
+"""Tracks and reports this node's steps, loss and best checkpoint."""
+
+import math
+
+import msgspec
+from msgspec import Struct
+
+from p2ptrain.coordination.bookkeeping import copy_to
+from p2ptrain.coordination.contract import Context
+from p2ptrain.protocol.effects import (
+    Adopt,
+    Effect,
+    Evaluate,
+    Fresh,
+    Note,
+    OptimizerState,
+    Publish,
+    Tell,
+    Train,
+)
+from p2ptrain.protocol.former_names import former_names
+from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published, Staged, Trained, TrainerReady
+from p2ptrain.protocol.messages import Offer, Report
+from p2ptrain.protocol.types import OWN, Ref, Seconds
+from p2ptrain.protocol.types import SNAPSHOT as SNAPSHOT
+
+TAG = "keep"
+
+MEASURING_SHARE, EARLY_SHARE = 0.005, 0.015
+"""The share of time spent on evaluation for reports, and the most at the start of a run (guess)."""
+
+QUICK_S: Seconds = 1.0
+"""This much of an early evaluation does not count, because all of them together add only seconds."""
+
+TARGET_SHARE = 0.03
+"""The same share when a target loss must be noticed promptly (guess)."""
+
+LR_SCALE_MIN = 1 / 64
+"""The lowest learning rate factor, whether reached by halving or adopted from a peer (guess)."""
+
+
+class BestCheckpoint:
+    """The best local weights so far. `offer` is None until the first are published."""
+
+    def __init__(self, offer: Offer | None = None) -> None:
+        self.offer = offer
+        self._writing: list[tuple[float, float]] = []
+
+    @property
+    def is_writing(self) -> bool:
+        return bool(self._writing)
+
+    def propose(self, loss: float, lr_scale: float = 1.0, ref: Ref = OWN) -> list[Effect]:
+        """Publish freshly evaluated weights if they are the best so far."""
+        known = [known for known, _ in self._writing] + ([self.offer.loss] if self.offer else [])
+        if loss >= min(known, default=math.inf):
+            return []
+        self._writing.append((loss, lr_scale))
+        return [Publish(TAG, ref)]
+
+    def on_written(self, event: Published | LearnFailed) -> Offer | None:
+        """Complete the oldest proposal. Return the best offer, or None if publishing failed."""
+        if not self._writing:
+            return None
+        measured = self._writing.pop(0)
+        if isinstance(event, LearnFailed):
+            return None
+        if self.offer is None or measured[0] <= self.offer.loss:  # better ones may have arrived meanwhile
+            self.offer = Offer(event.blob, event.size_bytes, *measured)
+        return self.offer
+
+
+class Memory(Struct, frozen=True):
+    """State that survives a restart."""
+
+    keep: Offer | None
+    lr_scale: float
+
+
+@former_names(take="update", look="evaluate", look_if_due="evaluate_if_due", tell="report")
+class Progress:
+    """The local training state that every strategy needs.
+
+    step, samples: this node's totals.
+    loss: the last validation loss of the local weights; inf before the first evaluation.
+    accuracy: evaluated with the loss; None if the task has none.
+    lr_scale: multiplies the task's learning rate.
+    keep: the best local weights.
+    """
+
+    def __init__(self) -> None:
+        self.step = self.samples = 0
+        self.loss = math.inf
+        self.accuracy: float | None = None
+        self.lr_scale = 1.0
+        self.keep = BestCheckpoint()
+        self._began: Seconds = 0.0
+        self._reported: Seconds | None = None
+        self._measuring_s: Seconds = 0.0
+
+    def update(self, event: Trained | Staged | TrainerReady) -> None:
+        """Record the trainer's position."""
+        self.step, self.samples = event.step, event.samples
+
+    def is_due(self, now: Seconds, every_s: Seconds, share: float = MEASURING_SHARE) -> bool:
+        """Return whether to evaluate again: every `every_s`, as long as that takes under `share` of the time.
+
+        Early on the intervals only double, within `EARLY_SHARE`, so that users see the start of the curve.
+        """
+        if self._reported is None:
+            self._began = self._reported = now
+            return True
+        affordable_s = min(self._measuring_s / share, self._reported - self._began)
+        least_s = (self._measuring_s - QUICK_S) / max(share, EARLY_SHARE)
+        if now - self._reported < max(every_s, affordable_s, least_s):
+            return False
+        self._reported = now
+        return True
+
+    def is_due_in(self, ctx: Context, every_s: Seconds) -> bool:
+        """Like `is_due`, with a larger share if the swarm has a target loss."""
+        share = MEASURING_SHARE if ctx.manifest.target_loss is None else TARGET_SHARE
+        return self.is_due(ctx.now, every_s, share)
+
+    def evaluate_if_due(self, ctx: Context, every_s: Seconds) -> list[Effect]:
+        """Evaluate the local weights under the tag `own` if a report is due."""
+        return self.evaluate("own") if self.is_due_in(ctx, every_s) else []
+
+    def evaluate(self, tag: str) -> list[Effect]:
+        """Evaluate a snapshot of the local weights while training continues."""
+        return [copy_to(tag, SNAPSHOT, OWN), Evaluate(tag, (SNAPSHOT,))]
+
+    def memory(self) -> bytes:
+        """Return the best offer and the learning rate, for `resume`."""
+        return msgspec.msgpack.encode(Memory(self.keep.offer, self.lr_scale))
+
+    def resume(self, ctx: Context, ready: TrainerReady) -> None:
+        """Resume from the trainer's position and the state that `memory` saved."""
+        self.update(ready)
+        if ready.memory:
+            memory = msgspec.msgpack.decode(ready.memory, type=Memory)
+            self.restore(ctx, memory.keep, memory.lr_scale)
+
+    def restore(self, ctx: Context, best: Offer | None, lr_scale: float) -> None:
+        """Restore the state from a strategy's own memory format."""
+        self.lr_scale, self.keep = lr_scale, BestCheckpoint(ctx.best_kept(best))
+
+    def measure(self, event: Evaluated) -> bool:
+        """Record an evaluation of the local weights, and return whether the loss is finite."""
+        self.loss, self._measuring_s = event.losses[0], event.seconds
+        self.accuracy = event.accuracies[0] if math.isfinite(event.accuracies[0]) else None
+        return math.isfinite(self.loss)
+
+    def propose(self) -> list[Effect]:
+        """Publish the snapshot that `evaluate` evaluated if it is the best so far."""
+        return self.keep.propose(self.loss, self.lr_scale, SNAPSHOT)
+
+    def on_measured(self, ctx: Context, event: Evaluated, seed: int | None) -> list[Effect]:
+        """Handle the reply to `evaluate`: save and report the weights, or `recover` if they diverged."""
+        return (self.propose() or self.report()) if self.measure(event) else self.recover(ctx, seed)
+
+    def on_kept(self, event: Published | LearnFailed) -> list[Effect]:
+        """Handle the reply to `propose` by reporting."""
+        self.keep.on_written(event)
+        return self.report()
+
+    def report(self) -> list[Effect]:
+        """Send a report, provided that the loss is known and finite."""
+        if not math.isfinite(self.loss):
+            return []
+        return [Tell(Report(self.step, self.samples, self.loss, self.accuracy, self.keep.offer))]
+
+    def diverge(self) -> Note:
+        """Halve the learning rate after divergence, and return the event to log."""
+        self.lr_scale = max(LR_SCALE_MIN, 0.5 * self.lr_scale)
+        return Note("diverged", {"step": self.step, "lr_scale": self.lr_scale})
+
+    def recover(self, ctx: Context, seed: int | None = None, *, is_good: bool = True) -> list[Effect]:
+        """Roll back to the best checkpoint, or reinitialise, at half the learning rate.
+
+        `seed` is for reinitialising; None draws one. Pass `is_good=False` if the checkpoint diverged too.
+        """
+        note, best = self.diverge(), self.keep.offer
+        if best is None or not is_good:
+            return [note, Fresh(ctx.rng.getrandbits(32) if seed is None else seed, self.lr_scale)]
+        return [note, Adopt("back", best.blob, OptimizerState.RESET, self.lr_scale)]
+
+    def is_done(self, ctx: Context) -> bool:
+        """Return whether this node has taken all planned steps, or the swarm has reached its tokens."""
+        return 0 < ctx.manifest.steps <= self.step or ctx.count.is_reached
+
+    def steps_left(self, ctx: Context, default: int) -> int:
+        """Return the remaining steps, or `default` if the run has no planned length."""
+        if ctx.count.goal:
+            return max(0, ctx.count.goal - ctx.count.total)
+        return max(0, ctx.manifest.steps - self.step) if ctx.manifest.steps else default
+
+    def train(self, ctx: Context, steps: int) -> Train:
+        """Train for a round of `steps`, or for the steps that remain."""
+        ahead = max(0, ctx.count.total - self.step)
+        return Train(min(steps, self.steps_left(ctx, steps)), self.step // steps, ahead=ahead)
+
+    def train_together(self, ctx: Context, steps: int, *, scales: bool = True) -> Train:
+        """Like `train`, with the gain that averaging with peers allows."""
+        gain, apart = ctx.pacing.gain_in(ctx, scales=scales), round(ctx.pacing.gauges.steps_apart or 0)
+        return msgspec.structs.replace(self.train(ctx, steps), gain=gain, apart=apart)

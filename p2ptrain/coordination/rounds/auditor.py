@@ -1,0 +1,173 @@
+"""Tests means: each cheaply, and a suspicious or random one by recomputing it from its contributions."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from functools import partial
+
+from p2ptrain.coordination.contract import Told
+from p2ptrain.coordination.rounds.member import Member
+from p2ptrain.coordination.rounds.messages import Challenge, Contribution, Mean, Proof, Record, has_bit
+from p2ptrain.coordination.rounds.schedule import UNLIKE_MAX
+from p2ptrain.protocol.effects import Accuse, Aggregate, Note, Screen
+from p2ptrain.protocol.errors import Offence
+from p2ptrain.protocol.inputs import Checked
+from p2ptrain.protocol.messages import Piece
+from p2ptrain.protocol.types import PeerId, Seconds, short
+
+ASK_AGAIN_S: Seconds = 2.0
+ASKS = 5
+
+AUDITS_MAX = 64
+
+
+class Verdict(Enum):
+    RIGHT = auto()
+    WRONG = auto()
+    UNPROVEN = auto()
+    """No proof came, or it holds too few contributions to outvote liars."""
+
+
+@dataclass
+class Audit:
+    """opening: the record that opened the mean's round, with this `digest`."""
+
+    opening: Record
+    digest: bytes
+    mean: Mean
+    waiting: list[Callable[[Verdict], None]]
+    asks: int = 0
+    parts: list[tuple[int, Piece]] = field(default_factory=list)
+    missing: int = 0
+
+
+class Auditor:
+    def __init__(self, member: Member) -> None:
+        self._member, self._ctx, self._out = member, member.ctx, member.out
+        self._audits: dict[tuple[int, PeerId], Audit] = {}
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._audits)
+
+    def screen(
+        self,
+        round_: int,
+        mean: Mean,
+        offered: int,
+        then: Callable[[Verdict], None],
+        suspect: Callable[[], None] | None = None,
+    ) -> None:
+        """Test a mean that is stored here, and audit it only if it does not look honest.
+
+        `offered` is the examples behind this member's own update, or 0. If `suspect` is given, a mean that is
+        harmless passes, and that is called in place of the audit.
+        """
+        if mean.slice.aggregator == self._ctx.me:
+            return then(Verdict.RIGHT)
+
+        def on_screened(reply: Checked | None) -> None:
+            if reply is None or not (reply.has_passed or (suspect and reply.is_harmless)):
+                return self.audit(round_, mean, then)
+            if suspect and not reply.has_passed:
+                suspect()
+            return then(Verdict.RIGHT)
+
+        cosine = self._cosine(round_, mean, offered) if offered else None
+        effect = Screen("", round_ % self._member.fragments, mean.slice.span, mean.piece.blob, cosine)
+        return self._out.ask(effect, Checked, on_screened)
+
+    def _cosine(self, round_: int, mean: Mean, offered: int) -> float:
+        """Return the cosine of a mean and this member's update, were all updates unrelated.
+
+        If the mean holds most members but not this one, their tests must do.
+        """
+        opening, me = self._member.history.record(round_), self._ctx.me
+        if opening is None or me not in opening.members:
+            return 0.0
+        members, held = len(opening.members), int.from_bytes(mean.holds).bit_count()
+        if not has_bit(mean.holds, opening.members.index(me)) and 2 * held > members:
+            return 0.0
+        # Fewer examples give an update less weight, and also less length.
+        share = min(max(offered * held / max(1, mean.examples), 1 / UNLIKE_MAX), 1.0)
+        return float(share**1.5 / members**0.5)
+
+    def audit(self, round_: int, mean: Mean, then: Callable[[Verdict], None]) -> None:
+        """Recompute a mean that is stored here, and accuse its aggregator if it is wrong."""
+        history, key = self._member.history, (round_, mean.slice.aggregator)
+        opening, digest = history.record(round_), history.digest(round_)
+        if (running := self._audits.get(key)) and running.mean == mean:
+            running.waiting.append(then)
+        elif (
+            running
+            or opening is None
+            or digest is None
+            or len(self._audits) >= AUDITS_MAX
+            or mean.slice not in opening.slices
+        ):
+            then(Verdict.UNPROVEN)
+        else:
+            audit = self._audits[key] = Audit(opening, digest, mean, [then])
+            self._ask(audit)
+
+    def _ask(self, audit: Audit) -> None:
+        aggregator = audit.mean.slice.aggregator
+        if audit.parts:
+            return
+        if audit.asks >= ASKS or not self._ctx.is_available(aggregator):
+            return self._end(audit, Verdict.UNPROVEN)
+        audit.asks += 1
+        self._out.send(aggregator, Challenge(audit.opening.round))
+        key = f"audit:{audit.opening.round}:{short(aggregator)}"
+        self._out.after(key, max(ASK_AGAIN_S, audit.opening.deadline_s / ASKS), partial(self._ask, audit))
+
+    def on_proof(self, told: Told, proof: Proof) -> None:
+        member, audit = self._member, self._audits.get((proof.round, told.sender))
+        if audit is None or audit.parts:
+            return
+        opening, index = audit.opening, audit.opening.slices.index(audit.mean.slice)
+        given = {told.sender: (proof.examples, proof.update)}
+        for signed in told.carried:
+            one: Contribution = signed.message
+            if (one.digest, one.index) == (audit.digest, index):
+                given.setdefault(signed.sender, (one.examples, one.update))
+        found = [(peer, *given.get(peer, (0, None))) for peer in opening.members]
+        parts = [(peer, max(1, examples), update) for peer, examples, update in found if update is not None]
+        # A mean other than the aggregator's own may be the leader's lie, so nobody is accused.
+        if proof.result != audit.mean.piece or not parts:
+            return self._end(audit, Verdict.UNPROVEN)
+        if not all(member.fits(update, audit.mean.slice) for *_, update in parts):
+            return self._end(audit, Verdict.UNPROVEN)
+        audit.parts, audit.missing = [(examples, update) for _, examples, update in parts], len(parts)
+        timeout_s, then = 4 * opening.deadline_s + 1, partial(self._on_pulled, audit)
+        for peer, _, update in parts:
+            member.pieces.pull(update, [peer, told.sender], timeout_s, member.proof_rounds, then)
+
+    def _on_pulled(self, audit: Audit, has_arrived: bool) -> None:
+        if not has_arrived:
+            return self._end(audit, Verdict.UNPROVEN)
+        audit.missing -= 1
+        if audit.missing == 0:
+            parts = tuple((examples, piece.blob) for examples, piece in audit.parts)
+            fragment, mean = audit.opening.round % self._member.fragments, audit.mean
+            effect = Aggregate("", fragment, mean.slice.span, parts, mean.piece.blob)
+            self._out.ask(effect, Checked, partial(self._on_recomputed, audit))
+
+    def _on_recomputed(self, audit: Audit, reply: Checked | None) -> None:
+        aggregator, round_ = audit.mean.slice.aggregator, audit.opening.round
+        if reply is not None and not reply.has_passed:
+            self._out.add(Note("wrong_mean", {"peer": short(aggregator), "round": round_}))
+            self._out.add(
+                Accuse(aggregator, Offence.BAD_WEIGHTS, "a mean that its contributions do not give")
+            )
+            return self._end(audit, Verdict.WRONG)
+        has_majority = 2 * len(audit.parts) >= len(audit.opening.members)
+        return self._end(audit, Verdict.RIGHT if reply and has_majority else Verdict.UNPROVEN)
+
+    def _end(self, audit: Audit, verdict: Verdict) -> None:
+        key = audit.opening.round, audit.mean.slice.aggregator
+        if self._audits.get(key) is audit:
+            del self._audits[key]
+            audit.asks = ASKS
+            for then in audit.waiting:
+                then(verdict)

@@ -1,0 +1,204 @@
+"""Routes a member's events to the parts of a round."""
+
+from collections.abc import Callable
+from itertools import accumulate
+
+from msgspec import Struct
+
+from p2ptrain.coordination.contract import Context, Event, Told
+from p2ptrain.coordination.rounds import answers, messages, schedule
+from p2ptrain.coordination.rounds.aggregator import Aggregator
+from p2ptrain.coordination.rounds.auditor import Auditor
+from p2ptrain.coordination.rounds.contributor import Contributor
+from p2ptrain.coordination.rounds.following import Following
+from p2ptrain.coordination.rounds.member import Member, Rule
+from p2ptrain.coordination.rounds.messages import Complaint, Ready, Record
+from p2ptrain.coordination.rounds.snapshots import WRITERS
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.effects import Effect
+from p2ptrain.protocol.inputs import PeerDown, Pulled, PullFailed, TrainerReady
+from p2ptrain.protocol.types import PeerId, Seconds, remember
+
+TICK_S: Seconds = 1.5
+
+AUDIT_CYCLES = 4
+"""A member audits one mean in this many cycles, at a random time and of each aggregator in turn. That adds
+2 % to the traffic."""
+
+
+MEMORY_BYTES = limits.MEMORY_BYTES_MAX // 2
+"""The last records go into checkpoints up to about this size, so that others can still replay them."""
+
+
+class RoundsMemory(Struct, frozen=True):
+    """State that survives a restart, beside the shared weights. See `Member`."""
+
+    since: list[int]
+    followed: int
+    records: list[Record]
+    moved: dict[int, bytes] = {}
+
+
+class Rounds:
+    """One member's rounds. `on_applied` is called with each record once it is in the weights."""
+
+    def __init__(
+        self, ctx: Context, rule: Rule, ready: TrainerReady, on_applied: Callable[[Record], None]
+    ) -> None:
+        member = self.member = Member.of(ctx, rule, ready)
+        self._ctx, self._out, self._history, self._tell = ctx, member.out, member.history, on_applied
+        self._contributor, self._aggregator = Contributor(member), Aggregator(member)
+        self._auditor = Auditor(member)
+        own = self._own = Following(
+            member, self._contributor, self._auditor, self._take_part, self._on_applied
+        )
+        self._leader, self._replica = own.leader, own.replica
+        self._has_stopped = False
+        self._audited: dict[PeerId, int] = {}
+
+    def start(self, memory: RoundsMemory | None) -> None:
+        """Resume the checkpoint's history, or begin one."""
+        if memory is None or len(memory.since) != self.member.fragments:
+            self._own.begin_history(self.member.work.samples)
+        else:
+            member = self.member
+            member.since, member.followed = memory.since, memory.followed
+            member.moved = memory.moved
+            self._own.resume(memory.records)
+        self._out.after("tick", TICK_S, self._on_tick)
+
+    def memory(self) -> RoundsMemory:
+        records = self._history.records[::-1]
+        sizes = accumulate(
+            120 * len(one.means) + 45 * len(one.slices) + 35 * len(one.members) + 150 for one in records
+        )
+        return RoundsMemory(
+            self.member.since,
+            self.member.followed,
+            records[: sum(size <= MEMORY_BYTES for size in sizes)][::-1],
+            self.member.moved,
+        )
+
+    def stop(self) -> None:
+        """Leave the weights alone from now on. Members that have missed the last records still get them."""
+        self._has_stopped = True
+
+    def handle(self, event: Event | None) -> list[Effect]:
+        """Handle an event, if any, and return the effects since the last call."""
+        if self._has_stopped:
+            if isinstance(event, Told) and isinstance(event.message, Ready):
+                answers.resend(self._own, event.sender, event.message)
+            return self._out.drain()
+        match event:
+            case Told():
+                self._on_told(event)
+            case Pulled() | PullFailed():
+                self.member.pieces.on_pulled(event)
+            case PeerDown():
+                self._aggregator.on_peer_down(event.peer)
+                self._leader.on_peer_down(event.peer)
+                self._own.watch_leader()
+            case _ if event is not None:
+                self._out.deliver(event)
+        while self._out.own and not self._has_stopped:
+            self._on_told(self._out.own.popleft())
+        return self._out.drain()
+
+    # -- the member's state --------------------------------------------------------------------------
+
+    @property
+    def record(self) -> Record | None:
+        """The current round's record; None if this member is alone."""
+        return self._own.record
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether steps would be lost now."""
+        return self._own.is_catching_up
+
+    @property
+    def is_alone(self) -> bool:
+        return self._own.election.other is None and not self._leader.followers.audience()
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the shared weights are the result of the run."""
+        applied, goal = self._history.applied, self.member.goal
+        is_applied = self._replica.is_open and self._replica.check[0] == applied.round
+        return is_applied and 0 < goal == applied.ended
+
+    @property
+    def has_gone_on(self) -> bool:
+        """Whether the member has trained for long since its last round."""
+        return self._leader.long_work > 0
+
+    @property
+    def last_cycle_s(self) -> Seconds:
+        """How long the last cycle will take, at least. It begins that early, or all would idle through it.
+
+        The few steps that it misses have the lowest learning rate of the run.
+        """
+        members, member = len(self.record.members) if self.record else 1, self.member
+        size_bytes = member.fragments * schedule.sent_bytes(member.fragment_bytes, members, members)
+        sending_s = size_bytes / max(self._contributor.rate, schedule.USUAL_RATE)
+        return max(sending_s, schedule.CYCLE_S_PER_MEMBER * members)
+
+    def describe(self) -> str:
+        round_, digest = self._replica.check
+        if self._own.testing is not None:
+            return f"downloading the shared weights, {self._own.testing.snapshot.size_bytes / 1e6:,.0f} MB"
+        if self._own.is_left_out:
+            return f"catching up with the swarm, at round {round_:,}"
+        is_shared = self.record is not None or self.has_ended
+        return f"round {round_:,}, shared weights {digest.hex()[:8]}" if is_shared else ""
+
+    def start_over(self, why: str) -> None:
+        """Give up the leader, and begin a history of the local weights."""
+        self._own.start_over(why)
+
+    # -- events ----------------------------------------------------------------------------------------
+
+    def _on_tick(self) -> None:
+        self._out.after("tick", TICK_S, self._on_tick)
+        self._own.on_tick()
+
+    def _on_told(self, told: Told) -> None:
+        sender, message, own = told.sender, told.message, self._own
+        if not self._replica.is_open or not (sender == self._ctx.me or self._ctx.trusts(sender)):
+            return
+        match message:
+            case Record():
+                own.on_record(sender, message)
+            case Ready():
+                answers.answer(own, sender, message)
+            case messages.Bid():
+                own.on_bid(sender, message)
+            case messages.Redirect():
+                own.on_redirect(sender, message)
+            case messages.Snapshot():
+                own.on_snapshot(sender, message)
+            case messages.Contribution():
+                self._aggregator.on_contribution(told, message)
+            case messages.Aggregated():
+                self._leader.on_aggregated(sender, message)
+            case messages.Challenge():
+                self._aggregator.on_challenge(sender, message)
+            case messages.Proof():
+                self._auditor.on_proof(told, message)
+            case Complaint() if self._leader.is_active and self._leader.followers.ready(sender):
+                self._own.audit(self._history.record(message.round + self.member.overlap), message.aggregator)
+
+    def _take_part(self, record: Record) -> None:
+        self._aggregator.on_record(record)
+        self._contributor.on_record(record)
+
+    def _on_applied(self, record: Record) -> None:
+        ctx, is_current = self._ctx, self._history.tip.round - record.round <= 2 * self.member.overlap
+        if record.wants_snapshot and ctx.me in record.members[:WRITERS]:
+            self._own.snapshots.write(record.members[:WRITERS])
+        others = [mean.slice.aggregator for mean in record.means if mean.slice.aggregator != ctx.me]
+        if is_current and others and ctx.rng.random() * AUDIT_CYCLES * max(self.member.fragments, 8) < 1:
+            chosen = min(others, key=lambda peer: (self._audited.get(peer, 0), ctx.rng.random()))
+            remember(self._audited, chosen, record.round, messages.MEMBERS_MAX)
+            self._own.audit(record, chosen)
+        self._tell(record)

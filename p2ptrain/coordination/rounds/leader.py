@@ -1,0 +1,279 @@
+"""Opens and closes rounds for the members that follow this one. A leader without followers does nothing."""
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from statistics import median_low
+
+from p2ptrain.coordination.rounds import schedule
+from p2ptrain.coordination.rounds.auditor import Auditor, Verdict
+from p2ptrain.coordination.rounds.followers import Followers
+from p2ptrain.coordination.rounds.member import Member
+from p2ptrain.coordination.rounds.messages import WAIT_MAX_S, Aggregated, Mean, Ready, Record, Slice
+from p2ptrain.coordination.rounds.replica import Replica
+from p2ptrain.protocol.types import PeerId, Seconds
+
+GATHER_S: Seconds = 2.5
+"""A new leader waits this long for a better one, since two that both close a round split the history."""
+
+STRAGGLE_S: Seconds = 10.0
+"""It waits up to this much longer for the last round's members. They leave a lying leader one by one, and the
+last to leave has the longest history."""
+
+LONG_CYCLES, SOLO_CYCLES_MAX = 2, 7
+"""Work of more than two cycles is too much for one update of 2 bits, so the leader first sends it alone.
+Each such cycle halves what is left, and seven take less than half of the bytes of a snapshot."""
+
+BEHIND_MAX = 4
+"""Rounds slow down for at most this many members that catch up, or as many as take part."""
+
+AHEAD_MAX, HOLD_MAX_S = 4, 10.0
+"""The leader waits, up to that long for each record, while it is this many ahead of every follower. Its line
+would be the only source of the means, and if it were lost it could not undo what the others have dropped."""
+
+PATIENCE_MAX = 64.0
+"""Deadlines grow by up to this factor while contributions arrive too late."""
+
+SETTLE_S: Seconds = 120.0
+"""The end of a run waits this long at most, for members that catch up or have steps left."""
+
+
+@dataclass
+class OpenRound:
+    """awaited: the slices that have no verdict yet, and whether their aggregator has answered."""
+
+    record: Record
+    began: Seconds
+    awaited: dict[Slice, bool]
+    is_final: bool
+    means: dict[Slice, Mean] = field(default_factory=dict)
+    excused: list[Slice] = field(default_factory=list)
+    late: int = 0
+    has_quorum: bool = False
+    is_complete: bool = False
+
+
+class Leader:
+    """Args: `ready` describes this member as its followers describe themselves."""
+
+    def __init__(
+        self, member: Member, replica: Replica, auditor: Auditor, ready: Callable[[], Ready]
+    ) -> None:
+        self._member, self._ctx, self._out = member, member.ctx, member.out
+        self._replica, self._auditor, self._ready = replica, auditor, ready
+        self._done_at = math.inf
+        self._patience = 1.0
+        self.resign()
+
+    def resign(self) -> None:
+        self.followers = Followers(self._member)
+        self.wants_snapshot = False
+        self._open: dict[int, OpenRound] = {}
+        self._published = 0
+        self._held_at: Seconds = math.inf
+        self._gathers_until: Seconds = math.inf
+        self._solo_rounds = self._final_rounds = 0
+
+    @property
+    def is_active(self) -> bool:
+        return bool(self._open)
+
+    @property
+    def long_work(self) -> int:
+        """The examples trained on alone, rounded down so that two members can compare them; usually 0."""
+        unit = math.ceil(LONG_CYCLES * self._member.cycle_examples)
+        return self._member.unsent // unit * unit
+
+    def start_if_due(self) -> None:
+        """Open the first round once a follower has been able to take part for a while."""
+        now, history = self._ctx.now, self._member.history
+        claims = self._claims()
+        has_ended = 0 < self._member.goal == history.tip.ended and any(one.is_done for one in claims.values())
+        if self._open or has_ended or history.applied != history.tip or len(claims) == 1:
+            self._gathers_until = math.inf
+        elif self._gathers_until == math.inf:
+            self._gathers_until = now + GATHER_S
+        elif now >= self._gathers_until + STRAGGLE_S * self._misses_members():
+            if self.long_work:
+                cycles = 1 + math.ceil(math.log2(self._member.unsent / self._member.cycle_examples))
+                self._solo_rounds = min(cycles, SOLO_CYCLES_MAX) * self._member.fragments
+            self._final_rounds = 0
+            self._publish()
+
+    def _misses_members(self) -> bool:
+        latest, here = self._member.history.latest, [self._ctx.me, *self.followers.audience()]
+        others = latest.members[1:] if latest else ()  # its leader is the one that was left
+        return any(peer not in here and self._ctx.can_take_part(peer) for peer in others)
+
+    def go_on(self) -> None:
+        """Publish the next record if the round that it closes is complete."""
+        tip = self._member.history.tip.round
+        due = self._open.get(tip + 1 - self._member.overlap)
+        if not self._open or self._published != tip or not (due is None or due.is_complete):
+            return
+        self._held_at = min(self._held_at, self._ctx.now)
+        if tip - self.followers.furthest < AHEAD_MAX or self._ctx.now - self._held_at > HOLD_MAX_S:
+            self._publish()
+
+    # -- completing a round --------------------------------------------------------------------------
+
+    def on_aggregated(self, sender: PeerId, message: Aggregated) -> None:
+        member, open_ = self._member, self._open.get(message.round)
+        if open_ is None or open_.is_complete:
+            return None
+        slice_ = next((one for one in open_.awaited if one.aggregator == sender), None)
+        if slice_ is None or open_.awaited[slice_]:
+            return None
+        open_.awaited[slice_] = True
+        open_.late += 2 * message.late >= len(open_.record.members)
+        if message.result is None or not member.fits(message.result, slice_):
+            return self._on_verdict(open_, slice_, None, Verdict.UNPROVEN)
+        mean = Mean(slice_, message.result, message.holds, message.examples)
+        judged = partial(self._on_verdict, open_, slice_, mean)
+
+        def on_pulled(has_arrived: bool) -> None:
+            if has_arrived and self._is_waiting(open_):
+                self._auditor.screen(message.round, mean, self._replica.offered(message.round), judged)
+            else:
+                judged(Verdict.UNPROVEN)
+
+        # A record names only means that the leader holds, so no aggregator can withhold one later.
+        timeout_s = open_.record.deadline_s + 1
+        return member.pieces.pull(mean.piece, [sender], timeout_s, member.proof_rounds, on_pulled)
+
+    def on_peer_down(self, peer: PeerId) -> None:
+        if not self._ctx.is_available(peer):
+            self.on_left(peer)
+
+    def on_left(self, peer: PeerId) -> None:
+        """Wait no longer for a member that is gone, or that follows nobody now."""
+        self.followers.forget(peer)
+        for open_ in list(self._open.values()):
+            for slice_ in [one for one in open_.awaited if one.aggregator == peer]:
+                open_.excused.append(slice_)
+                self._on_verdict(open_, slice_, None, Verdict.UNPROVEN)
+
+    def _is_waiting(self, open_: OpenRound) -> bool:
+        return self._open.get(open_.record.round) is open_ and not open_.is_complete
+
+    def _on_verdict(self, open_: OpenRound, slice_: Slice, mean: Mean | None, verdict: Verdict) -> None:
+        if not self._is_waiting(open_) or open_.awaited.pop(slice_, None) is None:
+            return
+        if mean is not None and verdict is Verdict.RIGHT:
+            open_.means[slice_] = mean
+        if not open_.awaited:
+            self._complete(open_)
+        elif not open_.has_quorum and 2 * len(open_.means) >= len(open_.record.slices):
+            open_.has_quorum, spent_s = True, self._ctx.now - open_.began
+            self._complete_in(open_, schedule.cut_off_s(spent_s, open_.record.deadline_s, 0.75) - spent_s)
+
+    def _complete_in(self, open_: OpenRound, delay_s: Seconds) -> None:
+        key = f"close:{open_.record.round % self._member.overlap}"
+        self._out.after(key, delay_s, partial(self._complete, open_))
+
+    def _complete(self, open_: OpenRound) -> None:
+        if not self._is_waiting(open_):
+            return
+        open_.is_complete, slices = True, open_.record.slices
+        is_hasty = 2 * (open_.late + sum(open_.awaited.values())) >= len(slices) or not open_.means
+        self._patience = min(max(self._patience * (1.3 if is_hasty else 0.8), 1.0), PATIENCE_MAX)
+        self.followers.judge([one for one in slices if one not in open_.excused], open_.means)
+        self.go_on()
+
+    # -- the next record -----------------------------------------------------------------------------
+
+    def _claims(self) -> dict[PeerId, Ready]:
+        """Return what each member that can take part says of itself, in the order of the roster."""
+        return {peer: self.followers.ready(peer) or self._ready() for peer in self.followers.roster()}
+
+    def _publish(self) -> None:
+        member, tip, now = self._member, self._member.history.tip, self._ctx.now
+        before = self._open.get(tip.round)
+        closed = self._open.pop(tip.round + 1 - member.overlap, None)
+        claims = self._claims()
+        roster = list(claims)
+        is_last = self._final_rounds >= member.fragments
+        goes_on, is_final = len(roster) > 1 and not is_last, self._is_over(claims)
+        if goes_on and self._solo_rounds:
+            self._solo_rounds, roster, is_final = self._solo_rounds - 1, roster[:1], False
+        slices = self.followers.slices({peer: claims[peer].rate for peer in roster}) if goes_on else ()
+        step_s = schedule.common_step_s([claims[peer].step_s for peer in roster])
+        round_s, deadline_s = self._times(claims, roster, len(slices), step_s, is_final)
+        wait_s = min(max(before.began + round_s - now, 0.0), WAIT_MAX_S) if before else 0.0
+        means = [closed.means[one] for one in closed.record.slices if one in closed.means] if closed else []
+        examples = median_low([mean.examples for mean in means] or [0])
+        (checked, check), (rate, momentum) = self._replica.check, self._outer(closed, step_s)
+        record = Record(
+            round=tip.round + 1,
+            parent=tip.digest,
+            means=tuple(means),
+            rate=rate,
+            momentum=momentum,
+            work=min(tip.work + examples // member.fragments, 2**53),
+            ended=member.goal if is_last and not self._open else 0,
+            members=tuple(roster),
+            slices=slices,
+            wait_s=wait_s,
+            deadline_s=deadline_s,
+            step_s=step_s,
+            step=median_low(claims[peer].step for peer in roster),
+            checked=checked,
+            check=check,
+            wants_snapshot=self.wants_snapshot,
+        )
+        self.wants_snapshot, self._published, self._held_at = False, record.round, math.inf
+        if slices:
+            self._final_rounds = self._final_rounds + 1 if is_final else 0
+            self._begin(OpenRound(record, now + wait_s, dict.fromkeys(slices, False), is_final), before)
+        for peer in (self._ctx.me, *self.followers.audience()):
+            self._out.send(peer, record)
+
+    def _begin(self, open_: OpenRound, before: OpenRound | None) -> None:
+        record = open_.record
+        self._open[record.round] = open_
+        self._complete_in(open_, record.wait_s + 1.5 * record.deadline_s)
+        if before is not None and len(record.members) > 1:
+            apart_s = min(open_.began - before.began, 4 * self._member.round_s or math.inf)
+            self._member.round_s += (apart_s - self._member.round_s) * (0.1 if self._member.round_s else 1.0)
+
+    def _times(
+        self, claims: dict[PeerId, Ready], roster: list[PeerId], slices: int, step_s: Seconds, is_final: bool
+    ) -> tuple[Seconds, Seconds]:
+        """Return the least time from the last round's start to the next one's, and the latter's deadline."""
+        member, plan = self._member, self._ctx.manifest.plan
+        # Those that catch up need the old means too, or they would never arrive.
+        behind = min(len(self.followers.audience()) + 1 - len(claims), max(BEHIND_MAX, len(claims)))
+        size_bytes = schedule.sent_bytes(member.fragment_bytes, len(claims) + 2 * behind, slices)
+        rate = schedule.usual([claims[peer].rate for peer in roster])
+        round_s = size_bytes / (max(rate, schedule.USUAL_RATE) if is_final else rate) if rate else 0.0
+        round_s = max(round_s, schedule.CYCLE_S_PER_MEMBER * len(roster) / member.fragments)
+        if len(roster) > 1 and not is_final:
+            # The plan's cycle is that of a large swarm. Fewer members send less in each.
+            planned_s = plan.exchange_s * (1 - 1 / len(roster)) if plan else 0.0
+            round_s = max(round_s, max(member.rule.interval * step_s, planned_s) / member.fragments)
+        # A rate may be that of a budget, which delays rounds but does not slow their transfers.
+        sending_s = member.overlap * size_bytes / max(rate, schedule.USUAL_RATE)
+        return max(round_s, schedule.ROUND_MIN_S), min(
+            2 * (sending_s + step_s + 1) * self._patience, WAIT_MAX_S
+        )
+
+    def _outer(self, closed: OpenRound | None, step_s: Seconds) -> tuple[float, float]:
+        if closed is None or closed.is_final or not closed.means:
+            return 1.0, 0.0  # the result is the members' mean, not a point ahead of it
+        member, manifest = self._member, self._ctx.manifest
+        held = median_low(int.from_bytes(mean.holds).bit_count() for mean in closed.means.values())
+        members = max(1, min(held, len(closed.record.members)))
+        interval = self._member.round_s * member.fragments / step_s if step_s else member.rule.interval
+        steps = manifest.steps or manifest.swarm_steps / members or math.inf
+        return member.rule.outer(members, interval, steps)
+
+    def _is_over(self, claims: dict[PeerId, Ready]) -> bool:
+        """End once most members are done: the few that are left would pull the result towards their own."""
+        now, is_done = self._ctx.now, self._member.work.is_done
+        if is_done and self._ctx.count.goal:
+            return True
+        is_most = 2 * sum(one.is_done for one in claims.values()) + is_done > len(claims)
+        self._done_at = min(self._done_at, now) if is_most or is_done else math.inf
+        is_anyone_behind = len(self.followers.audience()) + 1 > len(claims)
+        return (is_most and not is_anyone_behind) or now > self._done_at + SETTLE_S

@@ -1,0 +1,66 @@
+"""Collects the effects of all parts of a round, and hands each reply to the part that asked for it."""
+
+from collections import deque
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from msgspec.structs import replace
+
+from p2ptrain.coordination.contract import Event, Told
+from p2ptrain.protocol.effects import Effect, Evaluate, Send, SetTimer, SharedRequest
+from p2ptrain.protocol.inputs import Input, TimerFired
+from p2ptrain.protocol.messages import Message
+from p2ptrain.protocol.spot_check import SpotCheck
+from p2ptrain.protocol.types import PeerId, Seconds
+
+T = TypeVar("T", bound=Input)
+
+TAG = "round:"
+
+
+class Outbox:
+    """`own` holds the messages that this node has sent to itself, so that it is a member like any other."""
+
+    def __init__(self, me: PeerId) -> None:
+        self._me = me
+        self.own: deque[Told] = deque()
+        self._effects: list[Effect] = []
+        self._replies: dict[str, tuple[type, Callable[[Any], None]]] = {}
+        self._timers: dict[str, Callable[[], None]] = {}
+        self._count = 0
+
+    def add(self, *effects: Effect) -> None:
+        self._effects += effects
+
+    def send(self, to: PeerId, message: Message) -> None:
+        if to == self._me:
+            self.own.append(Told(to, message))
+        else:
+            self._effects.append(Send(to, message))
+
+    def ask(
+        self, effect: SharedRequest | Evaluate | SpotCheck, kind: type[T], then: Callable[[T | None], None]
+    ) -> None:
+        """Give a request a tag of its own. `then` gets the trainer's reply, or None if it failed."""
+        self._count += 1
+        tag = f"{TAG}{self._count}"
+        self._replies[tag] = kind, then
+        self._effects.append(replace(effect, tag=tag))
+
+    def after(self, key: str, delay_s: Seconds, then: Callable[[], None]) -> None:
+        """Call `then` later, in place of any other call with this key."""
+        self._timers[TAG + key] = then
+        self._effects.append(SetTimer(TAG + key, max(0.0, delay_s)))
+
+    def deliver(self, event: Event) -> None:
+        """Call whoever waits for this reply or timer."""
+        if isinstance(event, TimerFired):
+            if due := self._timers.pop(event.key, None):
+                due()
+        elif waiting := self._replies.pop(getattr(event, "tag", ""), None):
+            kind, then = waiting
+            then(event if isinstance(event, kind) else None)
+
+    def drain(self) -> list[Effect]:
+        effects, self._effects = self._effects, []
+        return effects

@@ -1,0 +1,43 @@
+"""Decides how long a finished member waits for slower ones."""
+
+from p2ptrain.coordination.contract import Context
+from p2ptrain.protocol.former_names import former_names
+from p2ptrain.protocol.types import PeerId, Seconds
+
+GAPS = 3.0
+"""A peer has stalled after this many times its longest gap between reports (guess)."""
+
+
+def settle_s(least_s: Seconds, worked_s: Seconds) -> Seconds:
+    """Return how long a finished node waits for stragglers: a quarter of its running time (guess)."""
+    return max(least_s, worked_s / 4)
+
+
+def awaits_stragglers(ctx: Context, until: Seconds) -> bool:
+    """Return whether a partner has steps left and the deadline has not passed."""
+    return ctx.now < until and any(map(ctx.still_trains, ctx.partners()))
+
+
+@former_names(look="update")
+class Stragglers:
+    """Tracks which peers are still making progress, according to their reports."""
+
+    def __init__(self) -> None:
+        self._known: dict[PeerId, tuple[int, Seconds, Seconds]] = {}  # step, reached at, longest gap
+
+    def update(self, ctx: Context) -> None:
+        """Record the current step of each partner."""
+        known: dict[PeerId, tuple[int, Seconds, Seconds]] = {}
+        for peer in ctx.partners():
+            step = ctx.step_of(peer)
+            before, since, gap = self._known.get(peer, (step, ctx.now, 0.0))
+            known[peer] = (step, ctx.now, max(gap, ctx.now - since)) if step > before else (step, since, gap)
+        self._known = known
+
+    def moving(self, ctx: Context, patience_s: Seconds) -> bool:
+        """Return whether a peer has advanced within `patience_s` or `GAPS` times its longest gap."""
+        self.update(ctx)
+        return any(
+            ctx.now - since <= max(patience_s, GAPS * gap) and ctx.is_working(peer)
+            for peer, (_, since, gap) in self._known.items()
+        )

@@ -1,0 +1,1 @@
+"""Finds, admits and reaches other members."""

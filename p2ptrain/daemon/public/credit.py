@@ -1,0 +1,360 @@
+"""Saves credit and carries it between members. A member that replies with 404 is not a witness.
+
+POST /v1/credit/notice     whether the receiver's work was taken in -> nil
+POST /v1/credit/receipt    the sender's record -> `ReceiptReply`
+POST /v1/credit/changes    the last `StoreChanges`, without versions -> the next
+POST /v1/credit/records    authors -> their records
+"""
+
+import asyncio
+import hashlib
+import math
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from itertools import count
+from pathlib import Path
+from typing import Any, TypeVar
+
+import msgspec
+from aiohttp import web
+
+from p2ptrain.control.api import DeviceView
+from p2ptrain.daemon.driver import Driver
+from p2ptrain.daemon.peers.network import SwarmNetwork
+from p2ptrain.daemon.reporting.logs import logger
+from p2ptrain.daemon.storage.swarms import SwarmFolder
+from p2ptrain.net.channel.server import peer_of, throttle
+from p2ptrain.net.event_loop import Background, loop_time
+from p2ptrain.net.reach.client import ask, read_body, reply_with
+from p2ptrain.net.trust.certificates import SwarmVerifier, check_member, wall_clock
+from p2ptrain.net.trust.identity import Identity, write_private
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.errors import Offence, RemoteProtocolError, UnreachableError
+from p2ptrain.protocol.messages import decode
+from p2ptrain.protocol.rate_limit import Buckets, TokenBucket, backoff
+from p2ptrain.protocol.types import PeerId, Seconds, remember
+from p2ptrain.swarm.credit import CreditRow, CreditTable, OwnCredit
+from p2ptrain.swarm.credit.collector import ROUND_S, CreditCollector, ReceiptBook, ReceiptReply, SavedCredit
+from p2ptrain.swarm.credit.records import (
+    BOOTSTRAP_BYTES_MAX,
+    CHANGES_MAX,
+    MEMBER_BYTES_MAX,
+    RECORD_BYTES_MAX,
+    CreditCodec,
+    CreditStore,
+    StoreChanges,
+    StoredRecord,
+)
+
+PATH = "/v1/credit/"
+TICK_S: Seconds = 1.0
+CLOSE_S: Seconds = 2.0
+
+BATCH = 32
+"""Records in one reply. One batch is requested per tick."""
+
+PUBLISH_S_PER_MEMBER: Seconds = 5.0
+"""Bootstraps then receive about 17,000 records a day, whatever the size of the swarm."""
+
+BOOTSTRAP_PULL_S: Seconds = 30.0
+MEMBER_PULL_S: Seconds = 3600.0
+SMALL_PEERS_MAX = 128
+"""In larger swarms, only bootstraps fetch the whole table."""
+
+SAVED_BYTES_PER_S = 20_000
+"""Spaces out writes of the table: the largest is saved about hourly. Peers have what a crash loses."""
+
+FAILURES = (UnreachableError, RemoteProtocolError, TimeoutError)
+
+CHECKSUM_BYTES = 32
+"""Lets a table of 10,000 load without verifying its signatures again."""
+
+T = TypeVar("T")
+
+
+def write_checked(path: Path, value: object) -> None:
+    """Write msgpack and its checksum atomically. May raise OSError."""
+    body = msgspec.msgpack.encode(value)
+    write_private(path, hashlib.sha256(body).digest() + body)
+
+
+def read_checked(path: Path, kind: type[T]) -> T:
+    """Read the output of `write_checked`. Raises OSError, or RemoteProtocolError if it is damaged."""
+    with path.open("rb") as file:
+        checksum, body = file.read(CHECKSUM_BYTES), file.read(2 * BOOTSTRAP_BYTES_MAX)
+    if hashlib.sha256(body).digest() != checksum:
+        raise RemoteProtocolError(Offence.MALFORMED, "it is damaged, or not a credit file")
+    return decode(body, kind, "its content")
+
+
+class CreditFiles:
+    """The file `credit` holds this node's receipts, and `credit-records` all members' records.
+
+    A file that cannot be read counts as empty, after a call to `warn`: members have copies.
+    """
+
+    def __init__(self, folder: SwarmFolder, identity: Identity, warn: Callable[[str], None]) -> None:
+        self._own, self._table, self._warn = folder.path / "credit", folder.path / "credit-records", warn
+        membership = folder.membership()
+        self._root = membership.root
+        verify = SwarmVerifier(self._root, lambda _: False).verify
+        self.codec = CreditCodec(membership.swarm, identity, verify, self._was_member)
+
+    def book(self) -> ReceiptBook:
+        found = self._load(self._own, lambda: ReceiptBook(self.codec, read_checked(self._own, SavedCredit)))
+        return found or ReceiptBook(self.codec, SavedCredit())
+
+    def records(self) -> list[StoredRecord]:
+        return self._load(self._table, lambda: read_checked(self._table, list[StoredRecord])) or []
+
+    def save_book(self, book: ReceiptBook) -> None:
+        write_checked(self._own, book.saved)
+
+    def save_records(self, records: Iterable[StoredRecord]) -> None:
+        write_checked(self._table, list(records))
+
+    def _load(self, path: Path, read: Callable[[], T]) -> T | None:
+        try:
+            return read()
+        except FileNotFoundError:
+            return None
+        except (OSError, RemoteProtocolError) as error:
+            reason = error.strerror if isinstance(error, OSError) else error.detail
+            self._warn(f"{path} cannot be read ({reason}); the daemon recovers credit from other members")
+            return None
+
+    def _was_member(self, peer: PeerId, certificate: bytes, unix_s: int) -> bool:
+        try:
+            return check_member(self._root, certificate, datetime.fromtimestamp(unix_s, UTC)).peer == peer
+        except RemoteProtocolError:
+            return False
+
+
+def card_class(devices: Sequence[DeviceView]) -> str:
+    """Return the class of the training devices, by their total memory."""
+    cards = [device for device in devices if device.place != "cpu"]
+    if not cards or cards[0].place.startswith("mps"):
+        return "apple" if cards else "cpu"
+    gib = round(sum(card.memory_total or 0 for card in cards) / limits.GIB)
+    return "gpu" if not gib else "gpu-small" if gib <= 8 else "gpu-medium" if gib <= 16 else "gpu-large"
+
+
+class CreditService:
+    """Collects this node's credit, witnesses others' and keeps the table. Build it before listening.
+
+    Attributes:
+        enabled: the user's setting. A node that opts out still signs receipts for others.
+    """
+
+    def __init__(
+        self,
+        folder: SwarmFolder,
+        identity: Identity,
+        network: SwarmNetwork,
+        driver: Driver,
+        *,
+        trains: bool,
+        devices: Callable[[], Sequence[DeviceView]],
+    ) -> None:
+        self.enabled = True
+        self._me, self._network, self._node = identity.peer, network, driver.node
+        self._trains, self._devices = trains, devices
+        self._files = CreditFiles(folder, identity, logger.warning)
+        bytes_max, setup = MEMBER_BYTES_MAX if trains else BOOTSTRAP_BYTES_MAX, driver.node.setup
+        tokens = setup.manifest.example_tokens
+        self._store = CreditStore(bytes_max, folder.record().boots, self._files.records(), tokens)
+        self._collector = CreditCollector(self._files.book(), self._store, setup.settings, _unix_s)
+        self._refresh()
+        self._background = Background()
+        self._requests = Buckets(2.0, 32, limits.PEERS_MAX)
+        self._uploads = TokenBucket(0.1 if trains else 2 * BATCH, 16 * BATCH)
+        self._cursors: dict[PeerId, StoreChanges] = {}
+        self._published_at, self._sent_bytes = -math.inf, 0
+        self._saved_at, self._saved_cursor = loop_time(), self._store.cursor
+        self._table, self._table_until = CreditTable(""), -math.inf
+        driver.observers.append(self._collector.observe)
+        network.transport.add_routes(
+            [
+                self._route(
+                    "notice", bool, lambda peer, it: self._collector.on_notice(loop_time(), peer, it)
+                ),
+                self._route("receipt", bytes, self._serve_receipt),
+                self._route("changes", StoreChanges, lambda _, last: self._store.changes(last)),
+                self._route("records", list[PeerId], self._serve_records),
+            ]
+        )
+
+    # -- views ---------------------------------------------------------------------------------------
+
+    def own(self) -> OwnCredit:
+        return self._collector.view(loop_time())
+
+    def table(self) -> CreditTable:
+        """Return all rows. The result is cached for a millisecond per row."""
+        if loop_time() >= self._table_until:
+            self._table = self._store.table(_unix_s(), self._network.manager.revokes)
+            self._table_until = loop_time() + len(self._table.rows) / 1000
+        return self._table
+
+    def row(self, credit_id: str) -> CreditRow | None:
+        return self._store.row(credit_id, self._network.manager.revokes)
+
+    def gives_receipts(self, peer: PeerId) -> bool:
+        """Return whether a connected peer is known to say so when it takes in this node's work."""
+        return self._collector.has_replied(peer)
+
+    # -- lifecycle -----------------------------------------------------------------------------------
+
+    def start(self) -> None:
+        self._background.start(self._pull_in_turn())
+        self._background.start(self._tick())
+
+    async def close(self) -> None:
+        """Collect the last receipts, and save."""
+        await self._background.cancel()
+        self._published_at = -math.inf
+        with suppress(TimeoutError):
+            async with asyncio.timeout(CLOSE_S):
+                await self._collect(is_full=True)
+        self._save(self._files.save_records, self._store.records.values())
+
+    async def _tick(self) -> None:
+        collector, store = self._collector, self._store
+        collecting: asyncio.Task[None] | None = None
+        while True:
+            while collector.notices:
+                self._background.start(self._notify(*collector.notices.popitem()))
+            if collecting is None or collecting.done():
+                has_changed = self._refresh()
+                if has_changed or collector.is_due(loop_time(), self._network.transport.connected):
+                    collecting = self._background.start(self._collect(is_full=has_changed))
+            may_save = loop_time() - self._saved_at > max(5.0, store.size_bytes / SAVED_BYTES_PER_S)
+            if may_save and store.cursor != self._saved_cursor:
+                self._saved_at, self._saved_cursor = loop_time(), store.cursor
+                self._save(self._files.save_records, store.records.values())
+            await asyncio.sleep(TICK_S)
+
+    def _refresh(self) -> bool:
+        """Pass on the user's settings, and return whether they changed."""
+        collector, wanted = self._collector, (self._network.name, self.enabled)
+        collector.certificate = self._network.membership.chain
+        if (collector.name, collector.enabled) == wanted:
+            return False
+        collector.name, collector.enabled = wanted
+        self._published_at = -math.inf
+        return True
+
+    def _save(self, write: Callable[[T], None], value: T) -> None:
+        try:
+            write(value)
+        except OSError as error:
+            logger.warning("credit cannot be saved: %s", error.strerror)
+
+    # -- requests ------------------------------------------------------------------------------------
+
+    async def _ask(self, peer: PeerId, name: str, value: object, kind: type[T]) -> T:
+        data, bytes_max = msgspec.msgpack.encode(value), (BATCH + 1) * RECORD_BYTES_MAX
+        reply = await ask(self._network.transport, "POST", peer, PATH + name, data=data, bytes_max=bytes_max)
+        if reply.status != 200:
+            raise UnreachableError(f"status {reply.status}")
+        return decode(reply.body, kind)
+
+    async def _notify(self, peer: PeerId, is_taken_in: bool) -> None:
+        with suppress(*FAILURES):
+            await self._ask(peer, "notice", is_taken_in, object)
+
+    async def _collect(self, *, is_full: bool) -> None:
+        collector = self._collector
+        if self._trains and (devices := self._devices()):
+            collector.book.saved.card = card_class(devices)
+        before, self._sent_bytes = self._sent_bytes, self._network.transport.traffic.total.blobs_up
+        collector.book.count(_unix_s(), sent_bytes=self._sent_bytes - before)
+        try:
+            for peer in collector.round(loop_time(), self._network.transport.connected, is_full=is_full):
+                await self._present(peer)
+            if loop_time() - self._published_at >= PUBLISH_S_PER_MEMBER * len(self._node.members):
+                await self._publish()
+        finally:
+            collector.record()
+            self._save(self._files.save_book, collector.book)
+
+    async def _present(self, peer: PeerId) -> bool:
+        """Show this node's record to a peer, and return whether the peer stored it."""
+        with suppress(*FAILURES):
+            for _ in range(2):
+                reply = await self._ask(peer, "receipt", self._collector.sign().raw, ReceiptReply)
+                self._collector.on_reply(peer, reply)
+                if not reply.newer:
+                    return True
+        return False
+
+    async def _publish(self) -> None:
+        """Give the record to one bootstrap, another each time. The rest fetch it from there."""
+        for peer in self._bootstraps(self._collector.book.saved.serial):
+            if await self._present(peer):
+                self._published_at = loop_time()
+                return
+
+    def _bootstraps(self, turn: int) -> list[PeerId]:
+        """Return up to three other bootstraps, in rotation."""
+        found = [peer for peer in self._node.bootstraps if peer != self._me]
+        return [found[(turn + at) % len(found)] for at in range(min(3, len(found)))]
+
+    async def _pull_in_turn(self) -> None:
+        """Fetch new records. Bootstraps ask members too, who may know those that left before they came."""
+        transport = self._network.transport
+        for turn in count():
+            await asyncio.sleep(backoff(turn, 15.0, MEMBER_PULL_S if self._trains else BOOTSTRAP_PULL_S))
+            connected, bootstraps = sorted(transport.connected), self._bootstraps(turn)
+            neighbour = [connected[self._store.cursor % len(connected)]] if connected else []
+            if not self._trains:
+                sources = bootstraps + (neighbour if turn % 20 == 0 else [])
+            else:
+                sources = (bootstraps[:1] or neighbour) if len(self._node.members) <= SMALL_PEERS_MAX else []
+            for peer in () if transport.bandwidth.down.is_blocked else sources:
+                with suppress(*FAILURES):
+                    async with asyncio.timeout(ROUND_S):
+                        await self._pull(peer)
+
+    async def _pull(self, peer: PeerId) -> None:
+        while True:
+            changes = await self._ask(peer, "changes", self._cursors.get(peer, StoreChanges()), StoreChanges)
+            wanted = [version.author for version in changes.versions if self._store.lacks(version)]
+            for at in range(0, len(wanted), BATCH):
+                for raw in (await self._ask(peer, "records", wanted[at : at + BATCH], list[bytes]))[:BATCH]:
+                    with suppress(RemoteProtocolError):  # one bad record must not hold back the rest
+                        self._store.learn(self._files.codec.open_record(raw))
+                    await asyncio.sleep(TICK_S / BATCH)
+            remember(self._cursors, peer, StoreChanges(changes.boot, changes.cursor), SMALL_PEERS_MAX)
+            if len(changes.versions) < CHANGES_MAX or self._trains:
+                return
+            await asyncio.sleep(TICK_S)
+
+    # -- replies -------------------------------------------------------------------------------------
+
+    def _route(self, name: str, kind: type[T], handle: Callable[[PeerId, T], Any]) -> web.RouteDef:
+        async def serve(request: web.Request) -> web.StreamResponse:
+            throttle(self._requests, request)
+            try:
+                value = decode(await read_body(request, RECORD_BYTES_MAX), kind)
+                return reply_with(handle(peer_of(request), value))
+            except RemoteProtocolError:
+                raise web.HTTPBadRequest from None  # not an offence: a wrong clock is enough to cause it
+
+        return web.post(PATH + name, serve)
+
+    def _serve_receipt(self, peer: PeerId, raw: bytes) -> ReceiptReply:
+        return self._collector.reply(
+            loop_time(), peer, raw, is_connected=peer in self._network.transport.connected
+        )
+
+    def _serve_records(self, _: PeerId, authors: list[PeerId]) -> list[bytes]:
+        found = [stored.raw for stored in map(self._store.records.get, authors[:BATCH]) if stored]
+        if self._network.transport.bandwidth.up.is_blocked or not self._uploads.take(loop_time(), len(found)):
+            raise web.HTTPTooManyRequests
+        return found
+
+
+def _unix_s() -> float:
+    return wall_clock().timestamp()

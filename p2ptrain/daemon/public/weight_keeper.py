@@ -1,0 +1,381 @@
+"""Keeps the swarm's best weights when their author leaves, and lets a trainer start from them.
+
+GET /v1/kept    -> the offers that this member keeps; their bytes are served like any blob
+
+A trainer keeps one copy, which only weights that it has itself evaluated as better can replace. A bootstrap
+cannot evaluate, so it keeps the copies of several trainers; see `with_copy`.
+
+Under `diloco`, a trainer copies and adopts nothing while a connected member trains: the rounds bring it the
+weights, and a copy in float32 would fill the line for minutes.
+
+Weights are useless without the files that the manifest names, such as a tokeniser, so those are fetched too.
+"""
+
+import asyncio
+import math
+import re
+import secrets
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+from aiohttp import web
+from msgspec import Meta
+from msgspec.structs import replace
+
+from p2ptrain.coordination.bookkeeping import finite_or_inf
+from p2ptrain.daemon.driver import Driver
+from p2ptrain.daemon.reporting.logs import logger
+from p2ptrain.daemon.storage.swarms import SwarmFolder
+from p2ptrain.daemon.training.shared_files import download
+from p2ptrain.net.blobs.chunks import clear_parts
+from p2ptrain.net.channel.server import throttle
+from p2ptrain.net.event_loop import Background, loop_time
+from p2ptrain.net.members.join import network_of
+from p2ptrain.net.members.state_gossip import EXCHANGES_BURST, EXCHANGES_PER_S
+from p2ptrain.net.members.succession import COPIES_MAX, KeptCopy, with_copy
+from p2ptrain.net.members.swarm_state import SuccessionRules
+from p2ptrain.net.reach.client import ask, reply_with
+from p2ptrain.net.trust.identity import read_private, write_private
+from p2ptrain.node.lifecycle import State
+from p2ptrain.node.roles import has_one_model
+from p2ptrain.protocol import inputs, limits
+from p2ptrain.protocol.effects import Adopt, Drop, Evaluate, OptimizerState
+from p2ptrain.protocol.errors import P2PTrainError, WeightsError
+from p2ptrain.protocol.messages import Offer
+from p2ptrain.protocol.rate_limit import Buckets
+from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ref, Seconds, remember
+from p2ptrain.swarm.blob_index import SIZE_RATIO_MAX
+from p2ptrain.trainer import swarm_files
+
+KEPT_PATH = "/v1/kept"
+TAG = "kept:"
+OFFERS_BYTES_MAX = 4096
+
+ROUND_S: Seconds = 20.0
+"""One peer is asked in each round, if any is due."""
+
+ASK_AGAIN_S: Seconds = 900.0
+"""A peer is due sooner if its report offers better weights (guess)."""
+
+BYTES_PER_S, REST_MAX_S = 5_000, 3600.0
+"""After a download, the next waits for its size at this rate: 20 s for 100 kB, an hour from 18 MB."""
+
+SLOWEST_BYTES_PER_S = 100_000
+"""Sets the timeout of a download: the upload of a slow home connection."""
+
+DOWNLOADS_MAX = 3
+"""A slow sender must not hold up the copies of others."""
+
+MEET_S: Seconds = 10.0
+"""How long a trainer that is ready waits for a first peer, and then for the offers of peers (guess)."""
+
+BEHIND = 0.1
+"""A returning member gives up its checkpoint only for a loss that is lower by this share (guess)."""
+
+REMEMBERED_MAX = 256
+
+_OFFERS = msgspec.msgpack.Decoder(Annotated[list[Offer], Meta(max_length=COPIES_MAX)])
+
+
+class WeightKeeper:
+    """Keeps weights while `rules` returns any. The trainer's replies reach the driver through `feed`."""
+
+    def __init__(
+        self, folder: SwarmFolder, rules: Callable[[], SuccessionRules | None], *, trains: bool
+    ) -> None:
+        self.driver: Driver
+        self._folder, self._rules, self.trains = folder, rules, trains
+        self._me, self._manifest = folder.membership().member.peer, folder.manifest()
+        self._copies = kept_copies(folder)
+        self._ready: inputs.TrainerReady | None = None
+        self._resuming: asyncio.Task[None] | None = None
+        self._replies: dict[str, asyncio.Future[inputs.Input]] = {}
+        self._asked: dict[PeerId, tuple[Seconds, Offer | None]] = {}
+        self._evaluated: dict[BlobId, None] = {}
+        self._fetching: dict[BlobId, PeerId] = {}
+        self._rest_until: Seconds = 0.0
+        self._rates = Buckets(EXCHANGES_PER_S, EXCHANGES_BURST, limits.PEERS_MAX)
+        self._background = Background()
+
+    @property
+    def offers(self) -> tuple[Offer, ...]:
+        """The weights that are kept here, each with its lowest claim, so that no liar can talk them down."""
+        offers = sorted((one.offer for one in self._copies), key=lambda one: -one.loss)
+        return tuple({one.blob: one for one in offers}.values())
+
+    @property
+    def is_enabled(self) -> bool:
+        """Whether this swarm keeps weights at all."""
+        return bool(self._bytes_max)
+
+    def routes(self) -> list[web.RouteDef]:
+        return [web.get(KEPT_PATH, self._serve, allow_head=False)]
+
+    def feed(self, event: inputs.Input) -> None:
+        """Take the replies to this keeper's requests, and hold back `TrainerReady` until it has resumed."""
+        if (tag := getattr(event, "tag", "")).startswith(TAG):
+            if (reply := self._replies.pop(tag, None)) and not reply.done():
+                reply.set_result(event)
+            return
+        if isinstance(event, inputs.TrainerLost):
+            self._ready = None
+            if self._resuming is not None and self._resuming.cancel():
+                self._resuming = None
+            while self._replies:
+                self._replies.popitem()[1].cancel()
+        elif isinstance(event, inputs.TrainerReady) and not self._manifest.is_attached:
+            self._ready = event
+            if self._bytes_max and self._resuming is None and len(self.driver.node.members) > 1:
+                self._resuming = self._background.start(self._resume(event))
+                return
+        self.driver.feed(event)
+
+    async def run(self) -> None:
+        try:
+            self._background.start(self._keep_shared_files())
+            while True:
+                await asyncio.sleep(ROUND_S)
+                if self._bytes_max:
+                    self._keep_own()
+                    if peer := self._next_peer():
+                        self._background.start(self._copy_from(peer))
+        finally:
+            await self._background.cancel()
+
+    @property
+    def _bytes_max(self) -> int:
+        """The largest weights to keep; 0 if there are no rules, or each member has a model of its own."""
+        rules = self._rules()
+        if rules is None or not has_one_model(self._manifest):
+            return 0
+        if self._ready is None:
+            return rules.weights_bytes
+        return min(
+            rules.weights_bytes, limits.BLOB_HEADER_BYTES_MAX + SIZE_RATIO_MAX * self._ready.blob_bytes
+        )
+
+    @property
+    def _loss(self) -> float:
+        return min((one.offer.loss for one in self._copies if one.is_evaluated), default=math.inf)
+
+    @property
+    def _works_in_rounds(self) -> bool:
+        return self.trains and self._manifest.strategy == "diloco"
+
+    def _rounds_bring_weights(self) -> bool:
+        """A member without steps does not count: two newcomers would each wait for the other's weights."""
+        if not self._works_in_rounds:
+            return False
+        entries = filter(None, map(self.driver.node.reports.of, self.driver.transport.connected))
+        reports = (entry.report.message for entry in entries)
+        return any(one.step and not (one.finished or one.paused) for one in reports)
+
+    def _reported(self, peer: PeerId) -> Offer | None:
+        entry = self.driver.node.reports.of(peer)
+        return entry.report.message.offer if entry else None
+
+    async def _serve(self, request: web.Request) -> web.StreamResponse:
+        throttle(self._rates, request)
+        self._keep_own()
+        return reply_with(self.offers)
+
+    # -- copying -------------------------------------------------------------------------------------
+
+    def _keep_own(self) -> None:
+        offer = self._reported(self._me) if self.trains else None
+        if offer is not None and offer.loss < self._loss and offer.size_bytes <= self._bytes_max:
+            with suppress(OSError):  # it was dropped meanwhile, or the disk is full
+                swarm_files.link(self._folder.blobs / offer.blob, self._folder.kept / offer.blob)
+                self._store_best(offer)
+
+    def _next_peer(self) -> PeerId | None:
+        """Return the due peer that has waited longest. Ranking by claims would let a liar take every turn."""
+        if loop_time() < self._rest_until or len(self._fetching) >= DOWNLOADS_MAX:
+            return None
+        if self.trains and (self._ready is None or self.driver.node.state in (State.PAUSED, State.STARTING)):
+            return None
+        if self._rounds_bring_weights():
+            return None
+        due = []
+        for peer in self.driver.transport.connected:
+            (at, before), offer = self._asked.get(peer, (-math.inf, None)), self._reported(peer)
+            has_news = offer is not None and offer != before and (not self.trains or offer.loss < self._loss)
+            if (has_news or loop_time() - at >= ASK_AGAIN_S) and peer not in self._fetching.values():
+                due.append((at, peer))
+        return min(due)[1] if due else None
+
+    async def _offers_of(self, peer: PeerId) -> list[Offer]:
+        reported = self._reported(peer)
+        remember(self._asked, peer, (loop_time(), reported), REMEMBERED_MAX)
+        try:
+            reply = await ask(self.driver.transport, "GET", peer, KEPT_PATH, bytes_max=OFFERS_BYTES_MAX)
+            # Older versions keep nothing, but serve what they report.
+            offers = [reported] if reply.status == 404 and reported else _OFFERS.decode(reply.body)
+        except (P2PTrainError, msgspec.DecodeError, UnicodeDecodeError):
+            return []
+        return sorted((one for one in offers if one.size_bytes <= self._bytes_max), key=lambda one: one.loss)
+
+    async def _copy_from(self, peer: PeerId) -> None:
+        for offer in (await self._offers_of(peer))[: None if self.trains else 1]:
+            await self._consider(peer, offer)
+
+    async def _consider(self, peer: PeerId, offer: Offer) -> None:
+        is_useless = self.trains and (offer.loss >= self._loss or offer.blob in self._evaluated)
+        if is_useless or offer.blob in self._fetching or self._rounds_bring_weights():
+            return
+        path, file = self.driver.transport.path_to(peer), self._folder.kept / offer.blob
+        self._fetching[offer.blob] = peer
+        try:
+            if not file.exists():
+                await self._fetch([peer], offer.blob, offer.size_bytes, self._folder.kept)
+                self._rest_until = loop_time() + min(REST_MAX_S, offer.size_bytes / BYTES_PER_S)
+            if file.stat().st_size != offer.size_bytes or _is_partial(file):
+                raise WeightsError("they are not the full weights that were offered")
+            if not self.trains:
+                network = network_of(path.address.host if path and path.address else None)
+                self._store(with_copy(self._copies, KeptCopy(offer, peer, network)))
+            elif (loss := (await self._evaluate(offer.blob))[0]) < self._loss:
+                self._store_best(replace(offer, loss=loss), peer)
+        except (OSError, P2PTrainError) as error:
+            logger.debug("the best weights were not copied: %s", error)
+        finally:
+            del self._fetching[offer.blob]
+            self._delete_unused()
+
+    async def _fetch(self, sources: list[PeerId], blob: BlobId, size_bytes: int, folder: Path) -> None:
+        if (self._folder.blobs / blob).exists():
+            return swarm_files.link(self._folder.blobs / blob, folder / blob)
+        timeout_s = MEET_S + size_bytes / SLOWEST_BYTES_PER_S
+        await download(self.driver, sources, blob, size_bytes, folder, timeout_s)
+
+    def _store_best(self, offer: Offer, sponsor: bytes = b"") -> None:
+        """Replace the evaluated copy. Those from a time without a trainer stay until they are evaluated."""
+        self._store([*self._unevaluated[1 - COPIES_MAX :], KeptCopy(offer, sponsor, is_evaluated=True)])
+
+    @property
+    def _unevaluated(self) -> list[KeptCopy]:
+        return [one for one in self._copies if not one.is_evaluated and one.offer.blob not in self._evaluated]
+
+    def _store(self, copies: list[KeptCopy]) -> None:
+        write_private(self._folder.kept / "index", msgspec.msgpack.encode(copies))
+        self._copies = copies
+        self._delete_unused()
+
+    def _delete_unused(self) -> None:
+        used = {*self._fetching, *(one.blob for one in self.offers)}
+        with suppress(OSError):  # Windows cannot delete a file that is being sent
+            clear_parts(self._folder.kept)
+            for file in self._folder.kept.iterdir():
+                if len(file.name) == 64 and file.name not in used:
+                    file.unlink()
+
+    async def _keep_shared_files(self) -> None:
+        wanted = _references(msgspec.json.encode(self._manifest.task_config))
+        while wanted:
+            await asyncio.sleep(ROUND_S)
+            for blob, size_bytes in [one for one in wanted if one[1] <= self._bytes_max and not self.trains]:
+                with suppress(OSError, P2PTrainError):
+                    sources = list(self.driver.transport.connected)
+                    await self._fetch(sources, blob, size_bytes, self._folder.files)
+                    if size_bytes <= limits.MIB:  # a base model is an index of further files
+                        wanted += _references((self._folder.files / blob).read_bytes())
+                    wanted.remove((blob, size_bytes))
+
+    # -- the trainer ---------------------------------------------------------------------------------
+
+    async def _resume(self, ready: inputs.TrainerReady) -> None:
+        """Adopt the best kept weights if they beat the local ones, and then let the strategy start."""
+        with suppress(OSError, P2PTrainError):
+            await self._collect()
+            copy = next((one for one in self._copies if one.is_evaluated), None)
+            if copy and not (0 < self._manifest.steps <= ready.step or self._rounds_bring_weights()):
+                best = copy.offer
+                kept, own = await self._evaluate(best.blob, OWN)
+                is_own = ready.step > 0 and not copy.sponsor
+                if not is_own and kept + (BEHIND * abs(kept) if ready.step else 0.0) < own:
+                    await self._request(best.blob, lambda tag, ref: Adopt(tag, ref, OptimizerState.RESET))
+                    logger.info(
+                        "resuming from the swarm's best weights: loss %.4g instead of %.4g", kept, own
+                    )
+                    # At step 0, a strategy may draw new weights and rely on catching up with a peer.
+                    others = filter(None, map(self._reported, self.driver.transport.connected))
+                    can_catch_up = any(one.loss <= kept for one in others)
+                    ready = replace(ready, step=ready.step or int(not can_catch_up), memory=b"")
+        self.driver.feed(ready)
+
+    async def _collect(self) -> None:
+        """Try the offers of the first peers that connect, the lowest claim first."""
+        transport, deadline = self.driver.transport, loop_time() + MEET_S
+        offers = [(self._me, one.offer) for one in self._unevaluated]
+
+        async def add(peer: PeerId) -> None:
+            offers.extend([(peer, offer) for offer in await self._offers_of(peer)])
+
+        asking: dict[PeerId, asyncio.Task[None]] = {}
+        while loop_time() < deadline and not self._rounds_bring_weights():
+            asking |= {
+                peer: self._background.start(add(peer)) for peer in transport.connected if peer not in asking
+            }
+            has_met_all = len(asking) >= len(self.driver.node.members) - 1
+            has_enough = has_met_all or (offers and not self._works_in_rounds)
+            if has_enough and all(task.done() for task in asking.values()):
+                break
+            await asyncio.sleep(MEET_S / 40)
+        # Each peer has one turn before any has a second, so that a liar cannot use them all.
+        turns = [
+            (sum(one == peer for one, _ in offers[:at]), offer.loss, at)
+            for at, (peer, offer) in enumerate(offers)
+        ]
+        for *_, at in sorted(turns)[: 2 * COPIES_MAX]:
+            await self._consider(*offers[at])
+
+    async def _evaluate(self, blob: BlobId, *others: Ref) -> list[float]:
+        """Return the losses of kept weights and of `others`. Raises WeightsError if they are invalid."""
+        if self._ready is not None:  # in advance, so that weights that crash the trainer get only one try
+            remember(self._evaluated, blob, None, REMEMBERED_MAX)
+        reply = await self._request(blob, lambda tag, ref: Evaluate(tag, (ref, *others)))
+        assert isinstance(reply, inputs.Evaluated)
+        return finite_or_inf(reply.believable().losses)
+
+    async def _request(self, blob: BlobId, make: Callable[[str, Ref], Evaluate | Adopt]) -> inputs.Input:
+        """Lend kept weights to the trainer under a random name: the node may drop or fetch the real one."""
+        if self._ready is None:
+            raise P2PTrainError("there is no trainer")
+        alias = BlobId(Ref(secrets.token_hex(32)))
+        swarm_files.link(self._folder.kept / blob, self._folder.blobs / alias)
+        waiting = self._replies[TAG + alias] = asyncio.get_running_loop().create_future()
+        try:
+            self.driver.trainer.send(make(TAG + alias, alias))
+            reply: inputs.Input = await waiting
+        finally:
+            self.driver.trainer.send(Drop(alias))
+            with suppress(OSError):
+                (self._folder.blobs / alias).unlink()
+        if isinstance(reply, inputs.LearnFailed):
+            raise WeightsError(reply.reason)
+        return reply
+
+
+def kept_copies(folder: SwarmFolder) -> list[KeptCopy]:
+    """Read which weights a swarm's folder keeps."""
+    index = folder.kept / "index"
+    try:
+        copies = msgspec.msgpack.decode(read_private(index), type=list[KeptCopy]) if index.exists() else []
+    except (OSError, msgspec.DecodeError, UnicodeDecodeError):
+        logger.warning("%s is damaged: the best weights will be copied from members again", index)
+        return []
+    return [one for one in copies[-COPIES_MAX:] if (folder.kept / one.offer.blob).exists()]
+
+
+def _is_partial(file: Path) -> bool:
+    """Return whether a blob's header marks it as a delta or a part, which is of no use by itself."""
+    with file.open("rb") as stream:
+        return re.match(rb'\{"__metadata__":\{[^}]*"(base|ranges)"', stream.read(256)[8:]) is not None
+
+
+def _references(text: bytes) -> list[tuple[BlobId, int]]:
+    found = re.findall(rb"blob:[0-9a-f]{64}:[1-9][0-9]{0,13}", text)
+    return [swarm_files.parse(one.decode()) for one in dict.fromkeys(found)]

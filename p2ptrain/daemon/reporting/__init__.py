@@ -1,0 +1,1 @@
+"""What the user is shown: status, progress, curves and logs."""

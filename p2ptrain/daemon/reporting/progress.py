@@ -1,0 +1,246 @@
+"""Follows the run: how far it has come, when it will end, how old its loss is, and what the model writes.
+
+Everything is kept ready, so that `status` never waits for the trainer.
+"""
+
+import asyncio
+import math
+from collections import deque
+from contextlib import suppress
+from pathlib import Path
+from statistics import fmean, median_low
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta, Struct
+
+from p2ptrain.control.api import Contribution, Progress, RecentSample
+from p2ptrain.control.formatting import percentages
+from p2ptrain.control.progress import DATED_S, OLD_S, TEXT_TASKS
+from p2ptrain.daemon.reporting.logs import logger
+from p2ptrain.daemon.training.trainer import TrainerProcess
+from p2ptrain.net.event_loop import loop_time
+from p2ptrain.net.trust.certificates import wall_clock
+from p2ptrain.net.trust.identity import write_private
+from p2ptrain.node.lifecycle import NodeView, State
+from p2ptrain.node.node import Node
+from p2ptrain.protocol.errors import P2PTrainError
+from p2ptrain.protocol.messages import Report
+from p2ptrain.protocol.types import Seconds, clean
+from p2ptrain.swarm.report_store import StoredReport
+from p2ptrain.trainer.process.messages import SampleRequest
+
+FILE = "progress.json"
+
+EVERY_S: Seconds = 5.0
+SAVE_EVERY_S: Seconds = 600.0
+
+WINDOW_S: Seconds = 1800.0
+"""The rate is measured over this time: many rounds, but a new member soon shows (guess)."""
+
+RISES_MIN, SPAN_MIN_S = 3, 30.0
+"""An estimate needs this many increases of the count, over this time: members often report in a cluster."""
+
+SAMPLE_EVERY_S: Seconds = 60.0
+SAMPLING_SHARE = 0.01
+"""Samples take at most this share of the trainer's time. A large model writes slowly."""
+
+SAMPLE_CHARS_MAX = 800
+
+UnixTime = Annotated[float, Meta(ge=0, le=2**34)]
+
+
+class Pace:
+    """Measures how fast a count grows by the wall clock, so that exchanges and short pauses count."""
+
+    def __init__(self) -> None:
+        self._rises: deque[tuple[Seconds, int]] = deque()
+        self._count: int | None = None
+        self._members = 0
+        self._since: float | None = None
+
+    def observe(self, time: float, count: int, members: int = 0) -> None:
+        """Note the count. A change in the `members` behind it brings their past steps, which is no speed."""
+        before, since, is_alike = self._count, self._since, members == self._members
+        if count == before:
+            return
+        self._count, self._members, self._since = count, members, None if before is None else time
+        if before is None or since is None or not is_alike or count < before or time <= since:
+            return
+        if self._rises and time - since > max(OLD_S, self._patience_s):
+            self._rises.clear()  # a night's sleep says nothing about the hours to come
+            return
+        self._rises.append((time - since, count - before))
+        while len(self._rises) > RISES_MIN and sum(seconds for seconds, _ in self._rises) > WINDOW_S:
+            self._rises.popleft()
+
+    def reaches(self, goal: int, now: float) -> float | None:
+        """Return when the count will reach a goal; None if it has, stands still or is not measured yet."""
+        if self._count is None or self._since is None or len(self._rises) < RISES_MIN:
+            return None
+        if self._count >= goal or now - self._since > self._patience_s:
+            return None
+        seconds, steps = map(sum, zip(*self._rises, strict=True))
+        ends = max(now, self._since + (goal - self._count) * seconds / steps)
+        return float(ends) if seconds >= SPAN_MIN_S else None
+
+    @property
+    def _patience_s(self) -> Seconds:
+        """How long the count may stand still. With long rounds, it rises rarely."""
+        return max([DATED_S, *(3 * seconds for seconds, _ in self._rises)])
+
+
+class ProgressRecord(Struct):
+    """The contents of `progress.json`, so that old figures still look old after a restart.
+
+    counts: what `steps` means; the count starts afresh when a new goal changes that.
+    """
+
+    counts: str = ""
+    steps: Annotated[int, Meta(ge=0)] = 0
+    advanced: UnixTime | None = None
+    loss: float | None = None
+    measured: UnixTime | None = None
+
+
+class ProgressTracker:
+    """Watches a node, whether or not it trains.
+
+    Attributes:
+        sample: what a language model wrote last.
+    """
+
+    def __init__(self, folder: Path, node: Node, trainer: TrainerProcess) -> None:
+        self.sample: RecentSample | None = None
+        self._file, self._node, self._trainer = folder / FILE, node, trainer
+        self._manifest = node.setup.manifest
+        self._record = _load(self._file, "all" if self._manifest.swarm_steps else "each")
+        self._written = msgspec.json.encode(self._record)
+        self._pace = Pace()
+        self._samples: deque[tuple[Seconds, int]] = deque(maxlen=int(WINDOW_S / EVERY_S))
+
+    def view(self) -> Progress:
+        node, manifest, record = self._node.view(loop_time(), with_peers=False), self._manifest, self._record
+        now = wall_clock().timestamp()
+        self._note(node, now)
+        goal, is_joint = manifest.swarm_steps or manifest.steps, bool(manifest.swarm_steps)
+        reports = [] if self._trains else self._reports()
+        is_finished = node.state == State.FINISHED or (bool(reports) and all(one.finished for one in reports))
+        is_halted = is_finished or (node.state == State.PAUSED and not is_joint)
+        return Progress(
+            steps=record.steps,
+            goal=goal,
+            step_tokens=manifest.step_tokens,
+            goal_tokens=manifest.tokens,
+            is_joint=is_joint,
+            is_text=manifest.task in TEXT_TASKS,
+            is_finished=is_finished,
+            ends=None if is_halted else self._pace.reaches(goal, now),
+            advanced=record.advanced,
+            measured=record.measured,
+        )
+
+    def contribution(self) -> Contribution:
+        """Return this node's share of the samples that members have reported."""
+        entries, me = self._node.reports.entries(), self._node.setup.me
+        samples = dict(sorted((one.report.sender, one.report.message.samples) for one in entries))
+        heard = [one.seen for one in self._online() if self._is_training(one.report.message)]
+        if heard and self._samples and me in samples and self._node.state is State.TRAINING:
+            # News of others is late. Against a newer figure of its own, every member would seem to lead.
+            then = fmean(heard)
+            samples[me] = min(self._samples, key=lambda one: abs(one[0] - then))[1]
+        shares = dict(zip(samples, percentages([*samples.values()], 1), strict=True))
+        return Contribution(samples.get(me, 0), sum(samples.values()), shares.get(me, 0.0))
+
+    def computers(self) -> int:
+        """Count the members that train now: no bootstrap, and none that is away, paused or finished."""
+        others = sum(map(self._is_training, self._reports()))
+        return others + (self._trains and self._node.state is State.TRAINING)
+
+    async def run(self) -> None:
+        """Measure, sample and save until cancelled."""
+        sampling = asyncio.create_task(self._sample_in_turn())
+        save_at = loop_time() + SAVE_EVERY_S
+        try:
+            while True:
+                node, now = self._node.view(loop_time(), with_peers=False), wall_clock().timestamp()
+                if counted := self._note(node, now):
+                    self._pace.observe(now, *counted)
+                if node.samples:
+                    self._samples.append((loop_time(), node.samples))
+                if loop_time() >= save_at:
+                    save_at = loop_time() + SAVE_EVERY_S
+                    await asyncio.to_thread(self._save, msgspec.json.encode(self._record))
+                await asyncio.sleep(EVERY_S)
+        finally:
+            sampling.cancel()
+            self._save(msgspec.json.encode(self._record))
+
+    @property
+    def _trains(self) -> bool:
+        return self._node.state is not State.SERVING and self._node.roles.assignment.trains
+
+    def _is_training(self, report: Report) -> bool:
+        return not (report.paused or report.finished or 0 < self._manifest.steps <= report.step)
+
+    def _online(self) -> list[StoredReport]:
+        """Return the latest reports of the other members that are online."""
+        return list(filter(None, map(self._node.reports.of, self._node.reachable(loop_time()))))
+
+    def _reports(self) -> list[Report]:
+        return [one.report.message for one in self._online()]
+
+    def _count(self, node: NodeView) -> tuple[int, int]:
+        """Return the steps that count towards the goal, and the number of members behind that figure."""
+        if self._manifest.swarm_steps:
+            return node.swarm_step, sum(1 for _ in self._node.reports.entries())
+        if self._trains:
+            return node.step, 0
+        steps = [one.step for one in self._reports() if one.finished or not one.paused]
+        return (median_low(steps) if steps else 0), len(steps)
+
+    def _note(self, node: NodeView, now: float) -> tuple[int, int] | None:
+        """Record what has changed, and return the count unless nothing is known yet."""
+        record, (steps, members) = self._record, self._count(node)
+        if node.loss is not None and math.isfinite(node.loss) and node.loss != record.loss:
+            record.loss, record.measured = node.loss, now  # reports repeat a loss until the next evaluation
+        if steps and steps != record.steps:
+            record.advanced = now if steps > record.steps else record.advanced
+            record.steps = steps
+        return (steps, members) if steps else None
+
+    async def _sample_in_turn(self) -> None:
+        sampled = None
+        while True:
+            await asyncio.sleep(EVERY_S)
+            node = self._node.view(began := loop_time(), with_peers=False)
+            weights = node.step, node.loss, node.state
+            is_free = node.state in (State.TRAINING, State.FINISHED) and node.loss is not None
+            has_learnt = node.measured_step or not self._trains  # untrained weights write only noise
+            if not (self._trainer.writes_text and is_free and has_learnt) or weights == sampled:
+                continue
+            with suppress(P2PTrainError):  # the trainer has gone; the last sample stays, and ages
+                reply = await self._trainer.sample(SampleRequest(""))
+                lines = reply.text.strip()[:SAMPLE_CHARS_MAX].replace("\t", " ").splitlines()
+                text = "\n".join(clean(line, SAMPLE_CHARS_MAX) for line in lines)
+                self.sample, sampled = RecentSample(wall_clock().timestamp(), reply.step, text), weights
+            await asyncio.sleep(max(SAMPLE_EVERY_S, (loop_time() - began) / SAMPLING_SHARE))
+
+    def _save(self, data: bytes) -> None:
+        with suppress(OSError):  # the resource policy reports a full disk
+            if data != self._written:
+                write_private(self._file, data)
+                self._written = data
+
+
+def _load(file: Path, counts: str) -> ProgressRecord:
+    try:
+        record = msgspec.json.decode(file.read_bytes(), type=ProgressRecord)
+    except FileNotFoundError:
+        return ProgressRecord(counts)
+    except (OSError, msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        logger.warning("%s cannot be read, so the age of figures is unknown: %s", file, error)
+        return ProgressRecord(counts)
+    return (
+        record if record.counts == counts else ProgressRecord(counts, 0, None, record.loss, record.measured)
+    )

@@ -1,0 +1,1 @@
+"""Runs the trainer, and carries its data to and from other members."""

@@ -1,0 +1,52 @@
+"""Writes a folder with a config and safetensors, as transformers, peft and timm store their models."""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import torch
+from safetensors.torch import save_file
+from torch import Tensor
+
+from p2ptrain.protocol.errors import ConfigError
+
+STATE_DICT = "state_dict"
+
+
+def check_form(form: str, *possible: str) -> None:
+    """Raise ConfigError unless `form` is `state_dict` or one of `possible`."""
+    if form not in (*possible, STATE_DICT):
+        choices = " or ".join(f"`--as {one}`" for one in dict.fromkeys((*possible, STATE_DICT)))
+        raise ConfigError(f"this model cannot be exported as {form}", f"choose {choices}")
+
+
+def cpu_copies(state: Mapping[str, Any]) -> dict[str, Tensor]:
+    """Return a state dict's tensors as safetensors needs them: contiguous and without shared storage."""
+    return {
+        name: value.detach().cpu().clone(memory_format=torch.contiguous_format)
+        for name, value in state.items()
+        if isinstance(value, Tensor)
+    }
+
+
+def write_weights(tensors: Mapping[str, Any], folder: Path, form: str = STATE_DICT) -> None:
+    """Write tensors under the file name that the library expects."""
+    name = "adapter_model.safetensors" if form == "peft" else "model.safetensors"
+    save_file(cpu_copies(tensors), folder / name, {"format": "pt"})
+
+
+def write_json(value: object, file: Path) -> None:
+    file.write_bytes(msgspec.json.format(msgspec.json.encode(value), indent=2) + b"\n")
+
+
+def write_timm_config(net: Any, folder: Path, labels: list[str] | None = None) -> None:
+    """Write the `config.json` of a timm model."""
+    elsewhere = ("url", "file", "hf_hub_id", "hf_hub_filename", "source", "label_names", "label_descriptions")
+    known = {name: value for name, value in net.pretrained_cfg.items() if name not in elsewhere}
+    config = {
+        "architecture": known.pop("architecture"),
+        "num_classes": net.num_classes,
+        "pretrained_cfg": known | {"num_classes": net.num_classes},
+    }
+    write_json(config | ({"label_names": labels} if labels else {}), folder / "config.json")

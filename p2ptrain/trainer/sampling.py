@@ -1,0 +1,103 @@
+"""A model's output, for `try`, `status` and the page."""
+
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+import torch
+from torch import nn
+
+from p2ptrain.protocol.errors import ConfigError, P2PTrainError
+from p2ptrain.protocol.types import TURN
+from p2ptrain.trainer.process.messages import IMAGES_MAX, SampleReply
+from p2ptrain.trainer.task import Task, user_code
+from p2ptrain.trainer.weights.evaluate import evaluating
+
+NEW_TOKENS = 80
+TEMPERATURE, TOP_K = 0.8, 40
+
+SAMPLE_CHARS_MAX = 100_000
+
+
+def messages_of(prompt: str) -> list[dict[str, Any]]:
+    turns = prompt.removeprefix(TURN).split(TURN)
+    return [{"role": ("user", "assistant")[at % 2], "content": one} for at, one in enumerate(turns)]
+
+
+def generate_text(net: Any, tokenizer: Any, prompt: str) -> str:
+    """Generate text with a transformers causal model. Chat models reply; others continue the prompt.
+
+    The prompt may be a conversation with `TURN` before each turn, in which case only the reply is returned.
+    """
+    text, chats, begin = (
+        prompt.replace(TURN, "") or "\n",
+        bool(tokenizer.chat_template),
+        [tokenizer.bos_token_id],
+    )
+    if chats:
+        text = tokenizer.apply_chat_template(messages_of(prompt), add_generation_prompt=True, tokenize=False)
+    room = min(getattr(net.config, "max_position_embeddings", 1024), 2048)
+    count = min(NEW_TOKENS, room // 2)
+    tokens = tokenizer.encode(text, add_special_tokens=False)
+    begin *= (tokens if chats else tokenizer.encode(text))[:1] == begin
+    tokens = tokens[len(begin) :] if tokens[:1] == begin else tokens
+    seen = torch.tensor([begin + tokens[count + len(begin) - room :]], device=net.device)
+    written = net.generate(
+        input_ids=seen,
+        attention_mask=torch.ones_like(seen),
+        max_new_tokens=count,
+        min_new_tokens=1 if chats else 2,
+        do_sample=True,
+        temperature=TEMPERATURE,
+        top_k=TOP_K,
+        use_cache=True,
+        pad_token_id=tokenizer.eos_token_id,
+        eos_token_id=stop_tokens(net, tokenizer.eos_token_id) or None,
+    )
+    reply: str = tokenizer.decode(written[0, seen.shape[1] :], skip_special_tokens=True)
+    return reply.strip() if chats else reply if prompt.startswith(TURN) else prompt + reply
+
+
+def stop_tokens(net: Any, end: int | None) -> list[int]:
+    """Return a transformers model's stop tokens, with the tokeniser's `end`, which ends what is trained."""
+    known = getattr(getattr(net, "generation_config", None), "eos_token_id", None)
+    return [
+        one
+        for one in dict.fromkeys([*(known if isinstance(known, list) else [known]), end])
+        if one is not None
+    ]
+
+
+def sample(task: Task, cfg: Any, net: nn.Module, prompt: str) -> str:
+    """Return the model's output for a prompt. An empty prompt lets the task choose.
+
+    Raises:
+        ConfigError: the task has no `sample`.
+        ManifestError: `sample` fails.
+    """
+    if task.sample is None:
+        raise ConfigError(f"the task {task.name} has nothing to show", "give it a `sample` function")
+    with evaluating(net), user_code("`sample` fails"):
+        return str(task.sample(net, cfg, prompt))
+
+
+def gallery_reply(task: Task, cfg: Any, net: nn.Module, step: int) -> SampleReply | None:
+    """Reply with the task's gallery. Return None if it has none."""
+    if task.gallery is None:
+        return None
+    try:
+        with evaluating(net), user_code("`gallery` fails"):
+            reply = SampleReply(step, images=tuple(task.gallery(net, cfg))[:IMAGES_MAX])
+            # Only decoding checks the limits, and the daemon treats an invalid reply as a broken trainer.
+            return msgspec.msgpack.decode(msgspec.msgpack.encode(reply), type=SampleReply)
+    except P2PTrainError as error:
+        return SampleReply(0, reason=error.message, hint=error.hint)
+
+
+def sample_reply(show: Callable[[str], tuple[int, str]], prompt: str) -> SampleReply:
+    """Reply to a `SampleRequest`."""
+    try:
+        step, text = show(prompt)
+    except P2PTrainError as error:
+        return SampleReply(0, reason=error.message, hint=error.hint)
+    return SampleReply(step, text[:SAMPLE_CHARS_MAX])

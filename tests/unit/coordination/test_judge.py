@@ -1,0 +1,79 @@
+"""When an aggregator spot-checks whom, and what it vouches for. The trainer's scores are scripted."""
+
+from collections import Counter
+from random import Random
+from types import SimpleNamespace
+
+from p2ptrain.coordination.rounds.judge import JUDGES, SHARE, Delivery, Judge
+from p2ptrain.coordination.rounds.member import Member
+from p2ptrain.coordination.rounds.messages import Slice
+from p2ptrain.protocol.effects import WHOLE, Discard
+from p2ptrain.protocol.inputs import LearnFailed, SpotChecked, TrainerReady
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.messages import Piece
+from p2ptrain.protocol.spot_check import SpotCheck, Vouch
+from p2ptrain.sim.host import peer_number
+from p2ptrain.strategies.diloco import Config
+
+PEERS = ME, IDLE, *_ = sorted(map(peer_number, range(12)), reverse=True)
+PACE, ROUNDS = 12, 400
+
+
+def scored(effect, _):
+    return SpotChecked(effect.tag, tuple(0.0 if one.peer == IDLE else 5.0 for one in effect.claims))
+
+
+def judged(answer=scored, can_check=True, start=0, **agreed):
+    """Return the examples that passed and the checks that were asked for, in rounds of a second."""
+    ctx = SimpleNamespace(me=ME, now=0.0, rng=Random(1), manifest=Manifest(name="j", task="text", **agreed))
+    member = Member.of(ctx, Config(fragments=8), TrainerReady(0, 0, 1000, 1000, can_check=can_check))
+    judge, passed, checks, gone = Judge(member), Counter(), [], set()
+    for number in range(ROUNDS):
+        ctx.now, member.work.samples = float(number), PACE * number
+        position = start + PACE * number
+        used = {peer: Delivery(Piece(f"{peer.hex()}{number}", 1), 8 * PACE, position) for peer in PEERS}
+        for one in used.values():
+            member.pieces.keep(one.update.blob, member.proof_rounds)
+        record = SimpleNamespace(round=number, slices=[Slice(peer, 0, WHOLE) for peer in PEERS])
+        judge.on_mean(record, (0, WHOLE), used)
+        member.pieces.advance()
+        while effects := member.out.drain():
+            for effect in effects:
+                if isinstance(effect, Vouch):
+                    passed.update({work.peer: work.passed for work in effect.work})
+                gone.update(effect.blobs if isinstance(effect, Discard) else ())
+                if isinstance(effect, SpotCheck):
+                    assert not gone & {blob for claim in effect.claims for blob in claim.pieces}
+                    checks.append(effect)
+                    member.out.deliver(answer(effect, len(checks)))
+    return +passed, checks
+
+
+def test_a_judge_follows_a_few_members_cheaply_and_vouches_for_those_that_pass():
+    passed, checks = judged()
+    assert passed == dict.fromkeys(PEERS[2 : 1 + JUDGES], PACE * (ROUNDS - 1))
+    assert sum(len(one.claims) + one.controls for one in checks[1:]) <= 1.2 * SHARE * PACE * ROUNDS
+    for check in checks:
+        assert sorted(fragment for fragment, _ in check.slices) == list(range(8))
+        claim = check.claims[0]
+        assert claim.pieces[0] == f"{claim.peer.hex()}{(claim.first + claim.count) // PACE}"
+
+
+def test_pieces_stay_while_shards_download():
+    def slow(effect, count):
+        return SpotChecked(effect.tag, is_waiting=True) if count < 50 else scored(effect, count)
+
+    passed, checks = judged(slow)
+    assert len({(one.seed, one.claims) for one in checks[:50]}) == 1
+    assert passed == judged()[0]
+
+
+def test_a_slow_check_is_rare_and_a_failed_one_passes_nothing():
+    assert len(judged(lambda effect, _: SpotChecked(effect.tag, (0.0,) * JUDGES, 8.0))[1]) == 1
+    assert not judged(lambda effect, _: LearnFailed(effect.tag, "no data"))[0]
+
+
+def test_nothing_is_checked_without_assigned_data_or_beyond_the_goal():
+    goal = {"tokens": 10**6, "task_config": {"batch_size": 4, "context": 10}}
+    assert judged(**goal)[0]
+    assert judged(can_check=False) == judged(start=10**5 + 1, **goal) == ({}, [])
