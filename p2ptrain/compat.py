@@ -17,7 +17,7 @@ def moved() -> dict[str, Any]:
     return tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
 
 
-_originals: dict[tuple[ModuleType, str], object] = {}
+_originals: dict[tuple[ModuleType, str], list[object]] = {}
 
 
 def _part_with(module: ModuleType, name: str) -> ModuleType | None:
@@ -57,13 +57,13 @@ class _Alias(ModuleType):
             super().__setattr__(name, value)
         else:
             place = self._locate(name)
-            _originals.setdefault(place, getattr(*place, None))
+            _originals.setdefault(place, []).append(getattr(*place, None))
             setattr(*place, value)
 
     def __delattr__(self, name: str) -> None:
         """See `_Split.__delattr__`."""
-        if (place := self._locate(name)) in _originals:
-            setattr(*place, _originals.pop(place))
+        if _originals.get(place := self._locate(name)):
+            setattr(*place, _originals[place].pop())
         else:
             delattr(*place)
 
@@ -78,13 +78,13 @@ class _Split(ModuleType):
 
     def __setattr__(self, name: str, value: object) -> None:
         if owner := _part_with(self, name):
-            _originals.setdefault((owner, name), getattr(owner, name))
+            _originals.setdefault((owner, name), []).append(getattr(owner, name))
         ModuleType.__setattr__(owner or self, name, value)
 
     def __delattr__(self, name: str) -> None:
         """This is how test tools undo their patch of a name that is not in `vars`."""
-        if (owner := _part_with(self, name)) and (owner, name) in _originals:
-            setattr(owner, name, _originals.pop((owner, name)))
+        if (owner := _part_with(self, name)) and _originals.get((owner, name)):
+            setattr(owner, name, _originals[owner, name].pop())
         else:
             super().__delattr__(name)
 

@@ -8,6 +8,7 @@ from importlib.metadata import version as installed
 import click
 
 from p2ptrain import __version__
+from p2ptrain.cli.main import LISTS_ALL
 from p2ptrain.cli.output import EXIT_CODES, json_option, print_result, say, table
 from p2ptrain.protocol.errors import P2PTrainError
 
@@ -24,17 +25,19 @@ COMPLETION = {
 
 @click.command(
     "help",
-    epilog="\b\nExamples:\n  p2ptrain help start\n  p2ptrain help swarm create\n  p2ptrain help exit-codes",
+    epilog="\b\nExamples:\n  p2ptrain help --all\n  p2ptrain help swarm create\n  p2ptrain help exit-codes",
 )
 @click.argument("words", nargs=-1, metavar="[COMMAND]...")
+@click.option("-a", "--all", "lists_all", is_flag=True, help="List every command.")
 @click.pass_context
-def help_(ctx: click.Context, words: tuple[str, ...]) -> None:
+def help_(ctx: click.Context, words: tuple[str, ...], lists_all: bool = False) -> None:
     """Show help for a command, or list the exit codes."""
     if words == ("exit-codes",):
         click.echo(
             table([["CODE", "MEANING"], *([str(int(code)), text] for code, text in EXIT_CODES.items())])
         )
         return
+    ctx.meta[LISTS_ALL] = lists_all
     context = ctx.find_root()
     command = context.command
     for word in words:

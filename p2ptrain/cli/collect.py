@@ -11,7 +11,7 @@ from p2ptrain.daemon.storage.home import Home
 from p2ptrain.protocol.errors import ConfigError
 
 
-@click.command(epilog="\b\nExample:\n  p2ptrain collect && p2ptrain export")
+@click.command(epilog="\b\nExample:\n  p2ptrain collect --timeout 2h")
 @click.argument("swarm", required=False)
 @click.option("--timeout", "timeout_s", type=DURATION, help="How long to wait; by default for ever.")
 @pass_home

@@ -52,8 +52,8 @@ GGUF_FILES = re.compile(r"(model|adapter)\.gguf|Modelfile")
 )
 @click.option("--push", "repository", metavar="OWNER/NAME", help="Also upload the folder to Hugging Face.")
 @click.option("--public", is_flag=True, help="Make the repository public, if --push creates it.")
-@click.option("--licence", "--license", default="", help="For the card; by default that of `swarm publish`.")
-@click.option("--about", default="", help="A description for the card; by default that of `swarm publish`.")
+@click.option("--licence", "--license", default="", help="For the card; by default that of `publish`.")
+@click.option("--about", default="", help="A description for the card; by default that of `publish`.")
 @data_option
 @device_option
 @pass_home

@@ -40,7 +40,7 @@ COMMANDS = {
     "export": ("export", "Export the trained weights with a model card."),
     "collect": ("collect", "Fetch the final model of a swarm of scripts."),
     "evaluate": ("results", "Evaluate weights on a task's data."),
-    "try": ("results", "Try the model on an image or a prompt."),
+    "try": ("results", "Try the model on a prompt, an image, a table or a folder."),
     "report": ("report", "Write an HTML report on a swarm."),
     "page": ("status", "Open the swarm's web page in your browser."),
     "history": ("logs", "Show the training history."),
@@ -62,7 +62,7 @@ COMMANDS = {
     "update": ("update", "Update p2ptrain."),
     "completion": ("about", "Set up tab completion for your shell."),
 }
-"""The module and summary of each command, in the order of `--help`."""
+"""The module and summary of each command, in the order of `help --all`."""
 
 SECTIONS = {
     "start": "Everyday commands",
@@ -72,18 +72,28 @@ SECTIONS = {
     "service": "This computer",
     "help": "About p2ptrain",
 }
-"""Section titles in `--help`, keyed by each section's first command."""
+"""Section titles in `help --all`, keyed by each section's first command."""
 
-FIRST_COMMANDS = ("demo", "start", "status", "stop", "join", "invite", "doctor")
-"""Shown when no command is given."""
+FIRST_COMMANDS = ("start", "join", "invite", "status", "top", "pause", "stop", "try", "export", "doctor")
+"""What most people need. `help --all` sets `LISTS_ALL` to show the others."""
+
+LISTS_ALL = "p2ptrain.lists_all"
 
 EPILOG = """\b
-Examples:
-  p2ptrain demo                     watch three local daemons train together
-  p2ptrain start                    train; `p2ptrain invite` lets others join
-  p2ptrain join LINK                join a swarm that you were invited to
+Train a language model on your own text:
+  p2ptrain start --task text --data my.txt
 
-Run `p2ptrain help COMMAND` for details, or `p2ptrain help exit-codes`.
+\b
+Fine-tune one on conversations, for Ollama:
+  p2ptrain start --task text --data chats.jsonl --set lora=8 --set model=NAME
+  p2ptrain export --as gguf
+
+\b
+Help someone else's swarm, or watch one on this computer:
+  p2ptrain join "LINK"
+  p2ptrain demo
+
+`p2ptrain help --all` lists every command, and `p2ptrain help COMMAND` explains one.
 """
 
 SUMMARY_CHARS = 62
@@ -176,7 +186,11 @@ class RootGroup(click.Group):
         """Find a command, or suggest the closest match."""
         if args and args[0] not in COMMANDS and not args[0].startswith("-"):
             near = difflib.get_close_matches(args[0], COMMANDS, n=1)
-            hint = f"did you mean `{near[0]}`?" if near else f"`{ctx.command_path} --help` lists the commands"
+            hint = (
+                f"did you mean `{near[0]}`?"
+                if near
+                else f"`{ctx.command_path} help --all` lists the commands"
+            )
             raise ConfigError(f"there is no command `{args[0]}`", hint)
         return super().resolve_command(ctx, args)
 
@@ -201,6 +215,8 @@ class RootGroup(click.Group):
             if name in SECTIONS:
                 rows = sections.setdefault(SECTIONS[name], [])
             rows.append((name, text))
+        if not ctx.meta.get(LISTS_ALL):
+            sections = {"Commands": [(name, COMMANDS[name][1]) for name in FIRST_COMMANDS]}
         for title, rows in sections.items():
             with formatter.section(title):
                 formatter.write_dl(rows, col_max=12)
@@ -220,7 +236,7 @@ def cli(ctx: click.Context, home: str | None) -> None:
     if ctx.invoked_subcommand is None:
         click.echo(f"{_daemon_state(home)}\n")
         click.echo("\n".join(f"  p2ptrain {name:<8} {COMMANDS[name][1]}" for name in FIRST_COMMANDS))
-        say("\n`p2ptrain --help` lists all commands")
+        say("\n`p2ptrain --help` has examples, and `p2ptrain help --all` lists all commands")
 
 
 def _daemon_state(home: str | None) -> str:

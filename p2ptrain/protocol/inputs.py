@@ -255,12 +255,14 @@ class Shared(Input, frozen=True):
     """The shared weights now have this label, and this SHA-256 `digest`.
 
     found: the pieces that `OpenShared.sweeps` has found whole.
+    bits: what the codec needs for a value.
     """
 
     tag: str
     label: bytes
     digest: bytes
     found: tuple[BlobId, ...] = ()
+    bits: float = 2.0
 
 
 class Encoded(Input, frozen=True):

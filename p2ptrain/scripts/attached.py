@@ -52,6 +52,8 @@ class Attached:
         disagreement: why `finish` returned False.
     """
 
+    slot, disagreement = 0, ""
+
     def __init__(self, loop: UserLoop, request: AttachRequest, ranks: Ranks | None = None) -> None:
         self._ranks, self._closed, self._pid, self._shared = ranks, False, os.getpid(), (-1, 0)
         self._on_all_ranks(partial(self._open, loop, request))

@@ -14,21 +14,22 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from p2ptrain.compat import keep_moved_names
 from p2ptrain.coordination.contract import Rules
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol import inputs, limits
-from p2ptrain.protocol.effects import Checkpoint, Effect, Fetch, Publish, Send, Train
+from p2ptrain.protocol.effects import Checkpoint, Fetch, Send, Train
 from p2ptrain.protocol.errors import Offence, P2PTrainError
-from p2ptrain.protocol.inputs import Input, LearnFailed
 from p2ptrain.protocol.manifest import Manifest, Settings
 from p2ptrain.protocol.messages import Message, News
 from p2ptrain.protocol.signed_envelope import Verified
 from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.sim.faults import Faults, Poison, draw
+from p2ptrain.sim.faulty_learners import DivergingLearner, FullDiskLearner, LossyLearner
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.invariants import BrokenInvariantError, InvariantChecker
 from p2ptrain.sim.scenario import Scenario, alone_score, build, run, time_limit
-from p2ptrain.sim.toy import ToyBlobs, ToyLearner, Vector
+from p2ptrain.sim.toy import ToyBlobs, ToyLearner
 from p2ptrain.sim.world import World
 from p2ptrain.strategies import load
 from p2ptrain.swarm.report_gossip import ReportGossipConfig
@@ -37,6 +38,9 @@ STEPS = 300
 
 GAIN = 0.85
 """A swarm's loss must be below this fraction of the loss that its peers reach alone."""
+
+LOSSY_MAX = 1.1
+"""Compression may raise the loss by this factor."""
 
 SEEDS = range(5)
 
@@ -163,36 +167,6 @@ class SimSwarm:
         return fmean(self.losses())
 
 
-class DivergingLearner(ToyLearner):
-    """A learner whose training diverges once, at a given step."""
-
-    def __init__(self, seed: int, own_seed: int, blobs: ToyBlobs, breaks_at: int) -> None:
-        super().__init__(seed, own_seed, blobs)
-        self._breaks_at = breaks_at
-
-    def perform(self, effect: Effect) -> Input | None:
-        before = self._step
-        reply = super().perform(effect)
-        if before < self._breaks_at <= self._step:
-            self._own: Vector = (math.nan,) * len(self._own)
-        return reply
-
-
-class FullDiskLearner(ToyLearner):
-    """A learner whose disk is full after it has published `room` blobs."""
-
-    def __init__(self, seed: int, own_seed: int, blobs: ToyBlobs, room: int) -> None:
-        super().__init__(seed, own_seed, blobs)
-        self._room = room
-
-    def perform(self, effect: Effect) -> Input | None:
-        if isinstance(effect, Publish):
-            self._room -= 1
-            if self._room < 0:
-                return LearnFailed(effect.tag, "no space left on device")
-        return super().perform(effect)
-
-
 class NotMetError(P2PTrainError):
     """A strategy does not meet a requirement."""
 
@@ -291,6 +265,19 @@ def survives(profile: str, strategy: str | StrategyVariant) -> None:
         require(bool(faults.liars) or not accused(swarm), f"an honest peer was accused (seed {seed})")
     together, alone = fmean(losses), fmean(solo_loss(strategy, seed) for seed in seeds)
     require(together < alone, f"loss {together:.3f} together, {alone:.3f} alone")
+
+
+def compresses(strategy: str | StrategyVariant) -> None:
+    """Compare `--codec auto` with exact values. Broken error feedback piles up what the codec drops."""
+
+    def loss(codec: str, seed: int) -> float:
+        kind = LossyLearner if codec == "auto" else ToyLearner
+        described, blobs = scenario(strategy, peers=4, seed=seed), ToyBlobs()
+        described = replace(described, manifest=replace(described.manifest, codec=codec))
+        return ended(SimSwarm(described, lambda number: kind(seed, number, blobs))).loss()
+
+    lossy, exact = (fmean(loss(codec, seed) for seed in SEEDS[:2]) for codec in ("auto", "f32"))
+    require(lossy < LOSSY_MAX * exact, f"loss {lossy:.3f} with compression, {exact:.3f} without")
 
 
 def works_with_few(strategy: str | StrategyVariant) -> None:
@@ -460,6 +447,7 @@ REQUIREMENTS = (
     Requirement("finishes with 1, 2, 3 and 5 peers", works_with_few),
     Requirement("learns more together than alone", gains),
     *(Requirement(f"survives {profile}", partial(survives, profile)) for profile in FAULT_PROFILES),
+    Requirement("learns as much with compression", compresses),
     Requirement("takes exactly the planned steps", keeps_to_the_plan),
     Requirement("recovers from NaN without harming peers", recovers),
     Requirement("finishes with a full disk", survives_full_disk),
@@ -472,3 +460,6 @@ REQUIREMENTS = (
     Requirement("changes nothing after finishing", stays_finished),
     Requirement("is deterministic for a given seed", is_deterministic),
 )
+
+
+keep_moved_names(__name__)

@@ -237,11 +237,14 @@ class ToyLearner:
         vector = self._find(effect.ref)
         if vector is None or (effect.base is not None and self._find(effect.base) is None):
             return LearnFailed(effect.tag, "no such weights")
-        vector = cut(self._poisoned(vector), _ORIGIN, effect.ranges)
+        vector = self._compressed(cut(self._poisoned(vector), _ORIGIN, effect.ranges), effect.codec)
         blob = blob_of(vector)
         self._blobs[blob] = vector
         values = sum([end - begin for begin, end in effect.ranges]) or SIZE
         return Published(effect.tag, blob, values * _PACK.size // SIZE)
+
+    def _compressed(self, vector: Vector, codec: str | None) -> Vector:
+        return vector
 
     def _share(self, effect: SharedEffect) -> Input | None:
         if self._shared is None:

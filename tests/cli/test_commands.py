@@ -84,7 +84,7 @@ def test_examples_use_options_that_exist(
         command.make_context(" ".join(path), words[len(path) :])
 
 
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
+PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("[A-Z]*.md"))]
 KNOWN = dict(ALL)
 KNOWN |= {("invite",): KNOWN["invite", "make"], ("peers",): KNOWN["peers", "list"]}
 
@@ -110,7 +110,8 @@ def test_docs_mention_only_commands_and_options_that_exist(page: Path) -> None:
 
 
 def test_help_lists_every_command_with_its_summary() -> None:
-    shown = p2ptrain("--help").out
+    first, shown = p2ptrain("--help").out, p2ptrain("help", "--all").out
+    assert sum(summary in first for _, summary in COMMANDS.values()) == 10
     for name, (_, summary) in COMMANDS.items():
         assert f"{name} " in shown
         assert summary in shown

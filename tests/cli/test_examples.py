@@ -34,6 +34,7 @@ ELSEWHERE = {
     "bench train": "test_bench.py",
     "bench transfer": "test_bench.py",
     "bootstrap": "test_bootstrap.py: needs an inviter",
+    "collect": "test_script_promises.py: needs two scripts",
     "credit accept": "test_credit.py: needs a second computer",
     "credit badge": "test_credit.py: needs another member",
     "credit transfer": "test_credit.py",
@@ -62,6 +63,7 @@ ELSEWHERE = {
     "task check fashion": "test_task.py; the example beside it is run",
     "task compare": "test_task_compare.py",
     "top": "tests/tui: needs a terminal",
+    "try new.csv": "test_table_files.py: needs a table",
     "update": "test_about.py: it would change this program",
 }
 """Prefixes of examples that other tests cover."""

@@ -4,18 +4,22 @@ import json
 import random
 import runpy
 from pathlib import Path
+from pydoc_data.topics import topics
 
+import numpy as np
 import pytest
 
 from p2ptrain.cli import simulate
 from p2ptrain.tasks import text
 from p2ptrain.tasks.models.gpt import SCALE, SCALE_SIZE, SIZES
+from p2ptrain.trainer.shared import rule
 from tests.daemon.helpers import p2ptrain
 from tests.own_files import own_cache
 
 pytestmark = pytest.mark.usefixtures(own_cache.__name__)
 
 LIKE = ("--like", "1M", "--upload", "20Mbit", "--peers", "2", "--steps", "4", "--seed", "1")
+QUICKLY = ("--native", "--no-alone", "--no-checks", "--json", "-")
 
 
 @pytest.fixture
@@ -107,3 +111,38 @@ def test_impossible_options_are_refused(words, complaint):
     done = p2ptrain(*words.split())
     assert done.code != 0
     assert complaint in done.err
+
+
+def test_joining_pays_for_a_language_model(book, monkeypatch):
+    """Small batches and short cycles let a run of seconds stand for a long one."""
+    book.write_text("".join(topics.values()), encoding="utf-8")
+    monkeypatch.setattr(text, "SCALE_TEST_EXAMPLES", 64)
+
+    def loss(peers, steps):
+        words = f"--like 125M --upload 20Mbit --peers {peers} --steps {steps} --seed 1 --set batch_size=1"
+        words += " --step-time 8s --strategy-set interval=2 --strategy-set fragments=2"
+        return p2ptrain("simulate", "text", "--data", book, *words.split(), *QUICKLY).json["loss"]
+
+    assert loss(4, 60) < loss(1, 90)
+
+
+def test_the_codec_and_the_outer_step_are_swapped_in_one_file(monkeypatch):
+    words = (
+        "simulate",
+        "digits",
+        "--set=width=256",
+        "--strategy=diloco",
+        "--peers=2",
+        "--steps=60",
+        "--seed=1",
+        *QUICKLY,
+    )
+    usual, steps = p2ptrain(*words).json, []
+    monkeypatch.setattr(rule, "BITS", 32)
+    monkeypatch.setattr(rule, "encode", lambda values: values.tobytes())
+    monkeypatch.setattr(rule, "decode", lambda data, _: np.frombuffer(data, np.float32))
+    monkeypatch.setattr(rule, "outer_step", lambda velocity, mean, *_: steps.append(mean) or mean)
+    swapped = p2ptrain(*words).json
+    assert len(steps) > 32
+    assert swapped["bytes_per_peer"] > 2 * usual["bytes_per_peer"]
+    assert swapped["loss"] < 1.2 * usual["loss"]

@@ -3,6 +3,7 @@
 import asyncio
 import socket
 import ssl
+import time
 from datetime import timedelta
 from functools import partial
 
@@ -64,10 +65,10 @@ async def told(node, other, body: bytes):
 
 async def test_an_open_port_is_reached_and_proven(swarm):
     one, other = await swarm.pair()
-    seen = await asked(one, other)
+    began, seen = time.monotonic(), await asked(one, other)
     assert (seen.outcome, seen.via) == (DialBackOutcome.REACHED, "127.0.0.1")
     assert seen.address == Address("127.0.0.1", one.transport.port)
-    assert abs(seen.offset_s) < 10
+    assert began - time.monotonic() - 0.05 < seen.offset_s < 0.05  # the reply's travel time counts
 
 
 async def test_a_closed_port_is_refused(swarm, closed_port):
@@ -138,7 +139,8 @@ async def test_clocks_are_compared(swarm, monkeypatch):
     ahead = partial(DialBack, clock=lambda: wall_clock() + timedelta(hours=1))
     monkeypatch.setattr("p2ptrain.net.transport.DialBack", ahead)
     other = await swarm.node()
-    assert abs((await asked(one, other)).offset_s - 3600) < 10
+    began, seen = time.monotonic(), await asked(one, other)
+    assert began - time.monotonic() - 0.05 < seen.offset_s - 3600 < 0.05
 
 
 async def test_two_are_asked_and_no_more(swarm):

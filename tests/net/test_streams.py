@@ -256,12 +256,19 @@ async def test_bandwidth_limits_apply_to_streams(swarm):
     pair = Pair(swarm)
     await pair.start(bandwidth=Bandwidth(up_mbit=8))
     saying = asyncio.create_task(say(pair.offer(), bytes(MIB)))
-    began = time.monotonic()
+
+    async def three_seconds():
+        """On a busy machine they take longer, as the limiter's waits do."""
+        for _ in range(300):
+            await asyncio.sleep(0.01)
+
+    began, limit = time.monotonic(), asyncio.create_task(three_seconds())
     async with pair.read() as reader:
         await reader.read(MIB)
         await reader.expect_end()
     await saying
-    assert 0.8 < time.monotonic() - began < 10
+    assert limit.cancel()
+    assert time.monotonic() - began > 0.8
 
 
 async def test_a_name_is_offered_once_to_the_same_reader(pair):

@@ -2,6 +2,7 @@
 
 import importlib.util
 import json
+import lzma
 import multiprocessing
 import pkgutil
 import re
@@ -82,6 +83,32 @@ def test_its_classes_functions_and_arguments_are_there(released):
     for name, parts in json.loads((released / "python.json").read_text()).items():
         missing |= set(parts) - set(python_names(name, pkgutil.resolve_name(name)))
     assert sorted(missing) == []
+
+
+@pytest.mark.filterwarnings("ignore")  # Lightning's, on import
+def test_all_those_of_ce2e060_are_there_too():
+    """The file holds `python_names` of every public class and function there, except torch's subclasses."""
+    missing = []
+    for name, parts in json.loads(lzma.decompress((HERE / "ce2e060.json.xz").read_bytes())).items():
+        value = pkgutil.resolve_name(name)
+        missing += [name + part for part in parts and set(parts) - set(python_names("", value))]
+    assert missing == []
+
+
+def test_a_former_name_can_be_overridden_and_patched(monkeypatch):
+    from p2ptrain.strategy import finalisation, progress
+
+    from p2ptrain.coordination import stragglers
+
+    class Own(progress.Progress):
+        def tell(self):
+            return ["own", *super().tell()]
+
+    assert Own().report() == Own().tell() == ["own"]
+    monkeypatch.setattr(finalisation, "GAPS", 7)
+    assert stragglers.GAPS == 7
+    monkeypatch.undo()
+    assert stragglers.GAPS == finalisation.GAPS == 3
 
 
 def test_every_old_import_path_leads_to_the_module_of_today():

@@ -5,10 +5,19 @@ from random import Random
 
 import pytest
 
+from p2ptrain.coordination.error_feedback import ErrorFeedback
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.messages import Message
 from p2ptrain.protocol.signed_envelope import Verified
-from p2ptrain.sim.conformance import REQUIREMENTS, Requirement, SimSwarm, scenario, survives_deaths
+from p2ptrain.sim.conformance import (
+    REQUIREMENTS,
+    NotMetError,
+    Requirement,
+    SimSwarm,
+    compresses,
+    scenario,
+    survives_deaths,
+)
 from p2ptrain.sim.scenario import alone_score
 from p2ptrain.strategies import load, names
 from tests.anything import edge_message
@@ -171,3 +180,10 @@ def test_messages_of_other_strategies_are_ignored(strategy: str) -> None:
                 message = kind(**{name: FIELDS[name] for name in kind.__struct_fields__})
             event = inputs.Received(other, Verified(other, 9, 10**6, message, b""))
             assert host.node.handle(swarm.world.now, event) == []
+
+
+def test_error_feedback_that_never_subtracts_what_was_sent_is_found(monkeypatch):
+    right = ErrorFeedback.on_published
+    monkeypatch.setattr(ErrorFeedback, "on_published", lambda *given: right(*given)[:0])
+    with pytest.raises(NotMetError, match="with compression"):
+        compresses("federated")

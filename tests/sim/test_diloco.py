@@ -14,6 +14,7 @@ from p2ptrain.coordination.rounds import member
 from p2ptrain.coordination.rounds.messages import Record
 from p2ptrain.protocol import effects, inputs
 from p2ptrain.protocol.effects import WHOLE
+from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.types import short
 from p2ptrain.sim.conformance import SimSwarm, StrategyVariant, ended, scenario
 from p2ptrain.sim.faults import Faults, Poison
@@ -332,6 +333,17 @@ def test_a_leader_that_lets_its_own_false_mean_pass_is_replaced():
     assert max(worst) <= 1.1 * worst[0]
     assert them.charged() == {short(liar.peer)}
     assert them.count("refused_round")
+
+
+def test_members_that_leave_their_leader_one_by_one_keep_one_history():
+    them = Swarm(6, 100, settings={"fragments": 16}).until(20)
+    leader, followers = them.leader, them.followers
+    for seconds, some in ((25, followers[:2]), (70, followers[2:])):
+        for host in some:
+            host.feed(inputs.Offended(leader.peer, Offence.BAD_WEIGHTS, "a false mean"))
+        them.until(seconds)
+    rosters = {frozenset(record.members) for record in them.between(60, 70)}
+    assert frozenset(host.peer for host in followers) in rosters
 
 
 @pytest.mark.byzantine

@@ -13,8 +13,9 @@ from p2ptrain.coordination.robust_mixing import RobustMixing
 from p2ptrain.protocol.effects import Send, Train
 from p2ptrain.protocol.inputs import TrainerReady
 from p2ptrain.sim import toy
-from p2ptrain.sim.conformance import FullDiskLearner, SimSwarm, scenario
+from p2ptrain.sim.conformance import SimSwarm, scenario
 from p2ptrain.sim.faults import Faults
+from p2ptrain.sim.faulty_learners import FullDiskLearner
 from p2ptrain.sim.scenario import Scenario, alone_score
 from p2ptrain.sim.toy import ToyLearner
 from p2ptrain.strategies.federated.protocol import Update

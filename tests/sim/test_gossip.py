@@ -50,7 +50,7 @@ def test_other_swarm_sizes_reach_approximate_consensus(peers: int, accept_all: N
     def width(them: SimSwarm) -> float:
         return max(math.dist(one, other) for one in weights(them) for other in weights(them))
 
-    assert width(together) < 0.1 * width(alone)
+    assert width(together) < 0.05 * width(alone)
 
 
 def test_averaging_keeps_the_sum(accept_all: None) -> None:

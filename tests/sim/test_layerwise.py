@@ -123,7 +123,9 @@ def test_local_losses_are_faster_than_full_training() -> None:
     them = swarm(4, round_steps=32)
     assert them.finish()
     trained = max(at for host in them.hosts for at, note in host.notes if note.event == "joined")
-    assert trained < 0.8 * STEPS * STEP_S
+    whole = swarm(1)  # a lone peer trains all layers
+    assert whole.world.run_until(lambda: whole.hosts[0].learner.step == STEPS, 1000, STEP_S)
+    assert trained < 0.8 * min(whole.world.now, STEPS * STEP_S)
 
 
 def test_rotation_shows_all_data_to_all_layers() -> None:

@@ -165,12 +165,13 @@ def test_outer_nesterov_helps_in_short_rounds(strategy):
 
 @pytest.mark.thorough
 @averaging
-def test_four_peers_beat_one_with_twice_the_steps_on_a_real_task(strategy):
+def test_four_peers_beat_one_with_up_to_twice_the_steps_on_a_real_task(strategy):
     """Averaging alone would not: at this rate it is no faster than one computer."""
     settings = {"lr": 0.002}
     manifest = Manifest(name="t", task="digits", task_config=settings, strategy=strategy, codec="auto")
     four = Scenario(manifest=manifest, peers=4, faults=Faults(upload=2.5e6), step_s=0.1)
-    assert run(four, 1, 400, target=9).loss < run(replace(four, peers=1), 1, 700).loss
+    alone = 700 if strategy == "parameter_server" else 800  # its rounds are at least 50 steps long
+    assert run(four, 1, 400, target=9).loss < run(replace(four, peers=1), 1, alone).loss
 
 
 @pytest.mark.parametrize("guess", [1, 90, 100, 5000])

@@ -81,6 +81,7 @@ class Member:
     round_s: Seconds = 0.0
     has_borrowed_slot: bool = False
     can_check: bool = False
+    bits: float = 2.0
 
     @classmethod
     def of(cls, ctx: Context, rule: Rule, ready: TrainerReady) -> "Member":
@@ -121,8 +122,8 @@ class Member:
 
     @property
     def fragment_bytes(self) -> float:
-        """The size of a fragment in 2 bits."""
-        return self.parameters / self.fragments / 4
+        """The size of an encoded fragment."""
+        return self.parameters / self.fragments * self.bits / 8
 
     @property
     def proof_rounds(self) -> int:

@@ -98,6 +98,7 @@ class Replica:
                     found if found.digest else Position(0, reply.digest, found.work), records
                 )
                 self.is_open, self.check = True, (found.round, reply.digest)
+                member.bits = reply.bits
                 self._hashes = {found.round: reply.digest}
                 member.pieces.on_found(reply.found)
                 for mean in (mean for record in records for mean in record.means):

@@ -67,8 +67,8 @@ class Debt(Struct):
 
     is_taken_in: bool = False
     served_bytes: int = 0
-    checked: int = 0
     told_at: Seconds = -math.inf
+    checked: int = 0
 
 
 class WorkMeter:

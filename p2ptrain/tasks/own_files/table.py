@@ -140,7 +140,7 @@ class ParsedColumn:
     def __init__(
         self, column: RawColumn, decimal: str, first: Sequence[str] = (), spelling: Spelling | None = None
     ) -> None:
-        self.name, self._cells = self.raw = column
+        self.name, self._cells, self.raw = column.name, column.cells, column
         self._spelling = spelling or Spelling()
         if marks := self._spelling.missing:
             is_missing = pc.is_in(pc.utf8_lower(pc.utf8_trim_whitespace(self._cells)), pa.array(list(marks)))
@@ -148,6 +148,11 @@ class ParsedColumn:
         self._sample = {one: normalise_cell(one) for one in first or first_distinct(self._cells)}
         self._point = decimal_mark(self._sample.values()) or decimal
         self._day_first = self._spelling.day_first
+
+    @property
+    def texts(self) -> list[str]:
+        """The distinct cells, for released programs."""
+        return list(map(normalise_cell, self.raw.texts))
 
     def fall_back_on(self, column: ColumnSpec) -> None:
         """Read unclear numbers and dates as the founder's were read."""

@@ -49,15 +49,19 @@ Block = list[Any]
 Lines = npt.NDArray[np.int64]
 
 
-class RawColumn(NamedTuple):
+class RawColumn:
     """`cells` is a chunked Arrow array of strings, one for each row."""
 
-    name: str
-    cells: Any
+    def __init__(
+        self, name: str, texts: Iterable[str] = (), codes: Iterable[int] = (), *, cells: Any = None
+    ) -> None:
+        if cells is None:
+            cells = pa.chunked_array([list(map(list(texts).__getitem__, codes))], pa.string())
+        self.name, self.cells = name, cells
 
     @classmethod
     def of(cls, name: str, *texts: str) -> "RawColumn":
-        return cls(name, pa.chunked_array([texts], pa.string()))
+        return cls(name, texts, range(len(texts)))
 
     @property
     def texts(self) -> dict[str, int]:
@@ -367,7 +371,7 @@ class _Collector:
         named = {}
         for at, (name, cells) in enumerate(zip(self._header, columns, strict=True)):
             if column_key(name):
-                named[column_key(name)] = RawColumn(tidy(name), cells)
+                named[column_key(name)] = RawColumn(tidy(name), cells=cells)
             elif pc.any(pc.not_equal(cells, "")).as_py():
                 self.account.leave_out("column", "it has no name", f"number {at + 1}")
         return RawTable(named, lines, self._separator, self.account)

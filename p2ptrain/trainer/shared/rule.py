@@ -2,8 +2,8 @@
 
 For each slice of a fragment:
 
-    update = encode(local - shared)                 on every member
-    mean   = encode(robust_mean(all updates))       on the slice's aggregator
+    update = encode(local - shared)                   on every member
+    mean   = encode(robust_mean(all updates))         on the slice's aggregator
     step   = outer_step(velocity, mean)               on every member
     shared += step
     local  += step - update
@@ -24,6 +24,9 @@ import numpy.typing as npt
 from p2ptrain.protocol.errors import WeightsError
 
 Values = npt.NDArray[np.float32]
+
+BITS = 2.0
+"""What `encode` needs for a value. Rounds are timed by it, and far larger pieces are refused."""
 
 BLOCK = 2048
 """Values that share two magnitudes, which adds 0.8 % to their size."""

@@ -317,7 +317,7 @@ class SharedWeights:
         self._undo: deque[Before] = deque(maxlen=min(UNDO, len(shared)))
 
     def _described(self, tag: str) -> Shared:
-        return Shared(tag, self._label, hashlib.sha256(b"".join(self._digests)).digest())
+        return Shared(tag, self._label, hashlib.sha256(b"".join(self._digests)).digest(), bits=rule.BITS)
 
 
 def _finite(parts: list[Values]) -> list[Values]:

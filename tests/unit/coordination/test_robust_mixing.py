@@ -74,7 +74,11 @@ def test_peers_are_judged_separately() -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 def test_sign_flippers_are_found_and_honest_peers_are_not_refused(seed: int) -> None:
-    """A quarter of the flips pass a single test; the running average refuses nearly all."""
+    """A quarter of the flips pass a single test; the running average refuses nine in ten.
+
+    That average has a mean of 0.12 and a deviation of 0.05, so 92 % lie above the limit of 0.05. Refusing
+    95 % takes a test of the peer's own loss, which excludes honest peers with rare classes (decision 0007).
+    """
     rng, mixing = Random(seed), RobustMixing()
     refused = {"honest": 0, "flipped": 0}
     for meeting in range(400):
