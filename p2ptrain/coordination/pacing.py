@@ -1,7 +1,7 @@
 """Turns several members' work into faster training: chooses the gain, exchange interval and codec.
 
 Averaging only removes noise. It saves time when each member also takes longer steps, as a larger batch would
-allow. `gossip`, `federated`, `allreduce` and `parameter_server` all use this module; see docs/SPEED.md.
+allow. `gossip`, `federated`, `allreduce` and `parameter_server` all use this module; see SPEED.md.
 `trainer/training/learning_rate.py` applies the gain, and `coordination/outer_step.py` takes the outer step.
 """
 

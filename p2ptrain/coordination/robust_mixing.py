@@ -1,7 +1,7 @@
 """Robust mixing: decides which peers' weights to accept and how far they may move the local ones.
 
 A single test of a mixture misses a fifth of the attacks. A running average of its effect finds most, and
-costs honest peers almost nothing. See docs/decisions/0007 for the alternatives.
+costs honest peers almost nothing. See decision 0007 for the alternatives.
 """
 
 import math

@@ -215,7 +215,7 @@ class ControlServer:
         return connection
 
     def _write_metrics_files(self) -> None:
-        """Write the files with which Prometheus finds the daemon after each start (docs/CONTROL.md)."""
+        """Write the files with which Prometheus finds the daemon after each start (CONTROL.md)."""
         folder = self._path.with_name("metrics")
         folder.mkdir(mode=0o700, exist_ok=True)
         write_private(folder / "token", self._metrics_token.encode())

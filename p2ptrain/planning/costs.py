@@ -34,7 +34,7 @@ WEIGHT_COPIES = 18
 members (measured)."""
 
 ROUNDS_COPIES = 15
-"""Under `diloco`: two checkpoints, the best weights, means to replay and snapshots; see docs/TRAINING.md."""
+"""Under `diloco`: two checkpoints, the best weights, means to replay and snapshots; see TRAINING.md."""
 
 FIRST_DATA_BYTES = 5 * 10**6
 """The held-out data and the first shards."""

@@ -215,7 +215,7 @@ def refuse_attached(reference: str) -> None:
     if reference.startswith(ATTACHED):
         raise ManifestError(
             f"the members of the swarm `{reference.removeprefix(ATTACHED)}` train in their own scripts",
-            "join from your script with `p2ptrain.attach(net, invite=…)`; see docs/OWN.md",
+            "join from your script with `p2ptrain.attach(net, invite=…)`; see docs/SCRIPTS.md",
         )
 
 

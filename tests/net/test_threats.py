@@ -1,4 +1,4 @@
-"""Attempts by members and outsiders to misuse this node. See docs/THREATS.md."""
+"""Attempts by members and outsiders to misuse this node. See THREATS.md."""
 
 import ast
 import asyncio

@@ -1,6 +1,5 @@
 """Slow members get the role that helps most. `python -m tests.sim.test_roles` prints what that gains."""
 
-import click
 import pytest
 from msgspec.structs import replace
 
@@ -143,15 +142,3 @@ def test_an_evaluator_finishes_with_the_others_and_has_their_result(strategy):
     assert them.world.run_until(lambda: all(host.node.state == "finished" for host in them.hosts), 1000)
     assert them.changes == [(1, "evaluator")]
     assert them.slow.node.view(0).loss <= 1.05 * them.hosts[0].node.view(0).loss
-
-
-if __name__ == "__main__":
-    click.echo(
-        "strategy, peers, slowdown, parts: a fast peer's pace without the slow one, with it, and with roles"
-    )
-    for name in ("gossip", *WAITING):
-        for peers, times, parts in ((2, 10, 1), (4, 2, 1), (4, 4, 1), (4, 20, 1), (4, 4, 4)):
-            absent = pace(swarm(name, peers - 1, step_s=STEP_S), 500, 1000)
-            both = [make(name, times, peers, parts=parts) for make in (without_roles, with_roles)]
-            paces = [f"{value:.0%}" for value in (absent, *(pace(one, 500, 1000) for one in both))]
-            click.echo(f"{name}, {peers}, {times}, {parts}: {' '.join(paces)} {both[1].changes}")

@@ -1,4 +1,4 @@
-"""docs/CONTROL.md is generated from the code, starting at `## Requests`.
+"""CONTROL.md is generated from the code, starting at `## Requests`.
 
 Regenerate it with `python -m tests.unit.test_control_doc`.
 """
@@ -19,7 +19,7 @@ from p2ptrain.control.api import Endpoint, Refused
 from p2ptrain.control.client import Client
 from p2ptrain.control.routes import METRICS, ROUTES, WATCH
 
-PAGE = Path(__file__).parents[2] / "docs" / "CONTROL.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference" / "CONTROL.md"
 HEADING = "## Requests\n"
 PLAIN = {str: "string", int: "integer", float: "number", bool: "boolean"}
 

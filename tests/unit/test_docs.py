@@ -15,6 +15,7 @@ from p2ptrain.trainer.recipe import Recipe
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
+REFERENCE = DOCS / "reference"
 PAGES = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md")])
 BASES = (ROOT, ROOT / "p2ptrain", ROOT / "tests")
 """A cited path is relative to one of these."""
@@ -53,7 +54,7 @@ def path_exists(citation: str) -> bool:
 
 def api_table(heading: str) -> dict[str, str]:
     """Map the name in each row of a table in API.md to the next cell."""
-    section = read(DOCS / "API.md").split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    section = read(REFERENCE / "API.md").split(f"\n## {heading}\n")[1].split("\n## ")[0]
     return dict(re.findall(r"^\| `\**(\w+)[^|]*\| ([^|]*) \|", section, re.MULTILINE))
 
 
@@ -68,7 +69,7 @@ def test_cited_paths_and_tests_exist() -> None:
 
 
 def test_cited_scripts_exist() -> None:
-    paths = [module.replace(".", "/") for _, module in cited(r"[ `](tests(?:\.\w+)+)")]
+    paths = [module.replace(".", "/") for _, module in cited(r"[ `]((?:tests|benchmarks)(?:\.\w+)+)")]
     assert [path for path in paths if not (path_exists(path) or path_exists(f"{path}.py"))] == []
 
 
@@ -87,13 +88,19 @@ def test_pages_cited_by_the_code_exist() -> None:
 def test_the_readme_links_to_every_page() -> None:
     readme = read(ROOT / "README.md")
     assert [page.name for page in DOCS.glob("*.md") if f"(docs/{page.name})" not in readme] == []
+    index = read(REFERENCE / "README.md")
+    assert [page.name for page in REFERENCE.glob("*.md") if f"({page.name})" not in index] == ["README.md"]
+
+
+def test_the_manual_stays_short() -> None:
+    assert sum(len(read(page).split()) for page in [ROOT / "README.md", *DOCS.glob("*.md")]) < 10_000
 
 
 @pytest.mark.parametrize(
     ("page", "names"), [("STRATEGIES.md", strategies.names()), ("TASKS.md", task.known())]
 )
 def test_overviews_list_every_built_in(page: str, names: list[str]) -> None:
-    assert [name for name in names if f"`{name}`" not in read(DOCS / page)] == []
+    assert [name for name in names if f"`{name}`" not in read(REFERENCE / page)] == []
 
 
 def test_the_reference_lists_every_task_field() -> None:
@@ -111,4 +118,4 @@ def test_the_reference_lists_every_attach_argument() -> None:
 
 def test_the_reference_lists_every_member_of_attached() -> None:
     public = {name for name in dir(p2ptrain.Attached) if not name.startswith("_")}
-    assert set(api_table("Attached")) == public | {"slot", "lost"}
+    assert set(api_table("Attached")) == public

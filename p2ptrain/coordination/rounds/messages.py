@@ -1,4 +1,4 @@
-"""The messages of rounds. docs/DILOCO.md follows one round through them."""
+"""The messages of rounds. DILOCO.md follows one round through them."""
 
 import hashlib
 from typing import Annotated, ClassVar

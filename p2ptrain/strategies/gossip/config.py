@@ -42,7 +42,7 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         Attached loops default to 0.1.
     alike_from: two peers count equally if one has at least this share of the other's steps or is at most
         four rounds behind; otherwise they are weighted by steps. Stale weights count far less; see
-        docs/SPEED.md. With 0 all count equally (guess).
+        SPEED.md. With 0 all count equally (guess).
     """
 
     exchange_steps: Annotated[int, Meta(ge=0)] = 0

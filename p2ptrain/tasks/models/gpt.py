@@ -145,7 +145,7 @@ class LlamaSize(NamedTuple):
         return self.layers * ((12 + 2 * self.qk_norm) * self.width + 4 * self.hidden) + self.vocabulary
 
     def memory_bytes(self, sequences: int) -> int:
-        """Estimate a device's memory for micro-batches of this size; see docs/TRAINING.md."""
+        """Estimate a device's memory for micro-batches of this size; see TRAINING.md."""
         values = DEVICE_COPIES * self.parameters + sequences * self.context * self.activations
         return 4 * values + BASE_BYTES
 

@@ -1,6 +1,6 @@
 """The trainer's part in the spot check: does an update descend on its author's examples more than on others?
 
-docs/CREDIT.md explains the check, and `coordination/rounds/judge.py` decides when it runs and what follows.
+CREDIT.md explains the check, and `coordination/rounds/judge.py` decides when it runs and what follows.
 """
 
 from collections.abc import Callable, Sequence
