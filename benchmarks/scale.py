@@ -42,6 +42,19 @@ CASES = {
 }
 """Options of `bench together text`, which replace the usual ones."""
 
+PAGE = Path(__file__).parents[1] / "docs" / "RESULTS.md"
+SHOWN = {
+    "eight": "eight equal members",
+    "speeds": "their speeds differ fourfold",
+    "churn": "each crashes once a minute, and is away a fifth of the time",
+    "flip-contributor": "two of them send reversed updates",
+    "noise-contributor": "two send noise",
+    "flip-aggregator": "two return reversed means",
+    "noise-aggregator": "two return noise as the mean",
+    "six": "the six honest ones alone",
+}
+"""The rows of that page's table."""
+
 FIGURES = ("speedup", "loss", "shown", "busy", "bits", "accused")
 
 
@@ -67,14 +80,29 @@ def run(data: str, cases: tuple[str, ...], seeds: str) -> None:
                 file.write(json.dumps({"case": case, "seed": int(seed), **figures}) + "\n")
 
 
+def runs_of(case: str) -> list[dict[str, float]]:
+    stored = map(json.loads, RESULTS.read_text("utf-8").splitlines())
+    latest = {one["seed"]: one for one in stored if one["case"] == case}
+    return [latest[seed] for seed in sorted(latest)]
+
+
+@main.command()
+def page() -> None:
+    """Write the table of docs/RESULTS.md."""
+    rows = ["<!-- generated -->", "", "| swarm | speedup | seeds | case |", "|---|---|---|---|"]
+    for case, title in SHOWN.items():
+        speedups = [one["speedup"] for one in runs_of(case)]
+        rows.append(f"| {title} | {median(speedups):.1f} | {len(speedups)} | `{case}` |")
+    before, _, rest = PAGE.read_text("utf-8").partition(rows[0])
+    PAGE.write_text(before + "\n".join([*rows, "", rest[rest.index("<!-- end") :]]), "utf-8")
+
+
 @main.command()
 def show() -> None:
     """Print the medians, of the latest run of each seed."""
-    stored = map(json.loads, RESULTS.read_text("utf-8").splitlines())
-    latest = {(one["case"], one["seed"]): one for one in stored}
     click.echo(f"| case | by seed | {' | '.join(FIGURES)} |")
     for case in CASES:
-        if runs := [latest[key] for key in sorted(latest) if key[0] == case]:
+        if runs := runs_of(case):
             figures = [(max if name == "accused" else median)(one[name] for one in runs) for name in FIGURES]
             each = ", ".join(f"{one['speedup']:.2f}" for one in runs)
             click.echo(f"| {case} | {each} | {' | '.join(f'{one:.4g}' for one in figures)} |")
