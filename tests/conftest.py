@@ -26,6 +26,7 @@ os.environ["SSL_CERT_FILE"] = os.devnull  # aiohttp parses the system's roots tw
 gc.set_threshold(200_000)  # the default wastes a quarter of the time that imports take
 
 HERE = Path(__file__).parent
+sys.path.append(str(HERE.parent))  # for `benchmarks`; at the end, so that the installed p2ptrain is tested
 os.environ["PYTHONPATH"] = os.pathsep.join(
     filter(None, [str(HERE / "daemon" / "startup"), os.environ.get("PYTHONPATH")])
 )
@@ -138,6 +139,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         files, (start, end) = list(group), TURNS.get(folder, WAITING_TURN)
         turns |= {file: start + (end - start) * at / len(files) for at, file in enumerate(files)}
     turns[HERE / "unit" / "test_tidy.py"] = 0.8  # the only slow file in its folder
+    turns[HERE / "sim" / "test_conformance.py"] = 0.05  # the longest file must not end last
     items.sort(key=lambda item: turns[item.path])
 
 

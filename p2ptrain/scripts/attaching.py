@@ -84,10 +84,6 @@ def attach(
     plain = unwrapped(net)
     ranks = Ranks(plain) if count_ranks() > 1 else None
     vector = ScriptVector(plain, with_frozen=start == START_SEED)
-    usual: dict[str, Any] = {"codec": AUTO} if start in (None, START_FOUNDER) else {}
-    is_large = vector.spec.trainable >= DILOCO_FROM and not vector.is_mostly_frozen
-    if is_large and "strategy_config" not in founding | (defaults or {}):
-        usual["strategy"] = "diloco"
     request = AttachRequest(
         swarm=swarm,
         invite=invite,
@@ -95,7 +91,7 @@ def attach(
         task_config=first_weights.description(vector, start or START_FOUNDER),
         founding=founding,
         undrawn="" if restart or start != START_SEED else find_unresettable(plain),
-        defaults=usual | (defaults or {}),
+        defaults=_defaults(vector, start, founding, defaults or {}),
         step=None if step is None else max(0, int(step)),
     )
     if sample is None and tokenizer is not None and hasattr(plain, "generate"):
@@ -103,11 +99,7 @@ def attach(
     loop = UserLoop(
         plain, vector, optimizer, evaluate, held_out, loss, restart, False, start, sample, tokenizer
     )
-    if ranks is not None and not ranks.is_first:
-        return Follower(loop, ranks)
-    return Attached(
-        loop._replace(evaluate=ranks.together(evaluate)) if ranks and evaluate else loop, request, ranks
-    )
+    return _attached(loop, request, ranks)
 
 
 def unwrapped(net: nn.Module) -> nn.Module:
@@ -119,6 +111,24 @@ def unwrapped(net: nn.Module) -> nn.Module:
     ):
         raise ConfigError("this model is sharded, as by FSDP or DeepSpeed", "use one process, or DDP")
     return net
+
+
+def _defaults(
+    vector: ScriptVector, start: str | None, founding: dict[str, Any], given: dict[str, Any]
+) -> dict[str, Any]:
+    usual: dict[str, Any] = {"codec": AUTO} if start in (None, START_FOUNDER) else {}
+    is_large = vector.spec.trainable >= DILOCO_FROM and not vector.is_mostly_frozen
+    if is_large and "strategy_config" not in founding | given:
+        usual["strategy"] = "diloco"
+    return usual | given
+
+
+def _attached(loop: UserLoop, request: AttachRequest, ranks: Ranks | None) -> Attached:
+    if ranks is not None and not ranks.is_first:
+        return Follower(loop, ranks)
+    if ranks and loop.evaluate:
+        loop = loop._replace(evaluate=ranks.together(loop.evaluate))
+    return Attached(loop, request, ranks)
 
 
 def _check(net: Any, where: str, evaluate: Any, held_out: Any, start: str | None) -> None:

@@ -164,7 +164,7 @@ def test_tiny_steps_leave_more_of_the_time_to_exchanges_and_evaluations():
 
 
 def test_the_plan_knows_how_many_examples_an_evaluation_has():
-    held = (text._held_examples(text.Config(model=model), "validation") for model in ("", "a/b"))
+    held = (text.Config(model=model).held_examples("validation") for model in ("", "a/b"))
     assert tuple(held) == (VALIDATION_EXAMPLES, TUNING_EXAMPLES)
 
 

@@ -1,8 +1,10 @@
 """Runs the conformance requirements on every strategy in `strategies/`."""
 
 from collections.abc import Iterator
+from functools import cache
 from random import Random
 
+import numpy as np
 import pytest
 
 from p2ptrain.coordination.error_feedback import ErrorFeedback
@@ -20,6 +22,7 @@ from p2ptrain.sim.conformance import (
 )
 from p2ptrain.sim.scenario import alone_score
 from p2ptrain.strategies import load, names
+from p2ptrain.trainer.shared import means, rule
 from tests.anything import edge_message
 from tests.helpers import first_of
 
@@ -45,7 +48,13 @@ def test_requirement(strategy: str, requirement: Requirement) -> None:
 @every_strategy
 @pytest.mark.timeout(600)  # `diloco` takes 100 s of a slow core
 @pytest.mark.parametrize("reports_apart", first_of([4, 1], 1))
-def test_any_peer_may_die_after_any_message(strategy: str, reports_apart: int) -> None:
+def test_any_peer_may_die_after_any_message(strategy: str, reports_apart: int, monkeypatch) -> None:
+    # The runs are alike until the death, so these pure functions mostly repeat themselves.
+    decode, mean_of, exact = cache(rule.decode), cache(means.mean_of), rule.encode
+    encode = cache(lambda data: exact(np.frombuffer(data, np.float32)))
+    monkeypatch.setattr(rule, "encode", lambda values: encode(values.tobytes()))
+    monkeypatch.setattr(rule, "decode", lambda data, count: decode(bytes(data), count).copy())
+    monkeypatch.setattr(means, "mean_of", lambda parts, *rest: mean_of(tuple(parts), *rest))
     works_by_reports = strategy in ("polytope", "restart")
     survives_deaths(strategy, 1 if works_by_reports else reports_apart)
 

@@ -13,7 +13,6 @@ from p2ptrain.protocol.types import OWN
 from p2ptrain.protocol.validation import Size
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import find
-from p2ptrain.trainer.training import memory
 from tests.trainer.helpers import weights
 
 FULL = [
@@ -98,7 +97,7 @@ def metered(engine, monkeypatch):
         return step()
 
     monkeypatch.setattr(trainer, "take_step", take_step)
-    monkeypatch.setattr(memory, "peak_bytes", lambda: peaks[-1] * 2**30)
+    monkeypatch.setattr("p2ptrain.trainer.training.micro_batches.peak_bytes", lambda: peaks[-1] * 2**30)
     one.peaks = peaks
     return one
 

@@ -48,7 +48,7 @@ def test_a_strategy_imports_only_the_core_and_itself(name: str) -> None:
     imported += [alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names]
     for module in imported:
         if module.startswith("p2ptrain"):
-            allowed = ("protocol", "swarm", "strategy", f"strategies.{name}")
+            allowed = ("protocol", "swarm", "coordination", f"strategies.{name}")
             assert any(f"{module}.".startswith(f"p2ptrain.{one}.") for one in allowed), module
 
 

@@ -38,7 +38,7 @@ CATCHES_ALL: dict[str, int] = {
 """The number of catch-all handlers allowed in each file. Tasks, strategies and drivers can raise anything,
 and users should see a message while the traceback goes to a file."""
 
-CORE = ("protocol", "swarm", "strategy", "node", "strategies")
+CORE = ("protocol", "swarm", "coordination", "node", "strategies")
 PURE = (*CORE, "sim")
 """Equal inputs give equal effects here, on any machine and hash seed."""
 

@@ -131,7 +131,7 @@ def _joined(tables: dict[Path, RawTable]) -> RawTable:
     }
     return first._replace(
         columns={
-            key: one._replace(cells=pa.chunked_array(chunks[key], pa.string()))
+            key: RawColumn(one.name, cells=pa.chunked_array(chunks[key], pa.string()))
             for key, one in first.columns.items()
         }
     )
