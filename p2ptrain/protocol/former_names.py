@@ -11,7 +11,7 @@ def former_names(**names: str) -> Callable[[C], C]:
     """Decorate a class with `old="new"`. A subclass that overrides the old name overrides the new one."""
 
     def decorate(base: Any) -> Any:
-        def on_subclass(subclass: Any, **options: object) -> None:
+        def on_subclass(subclass: Any, /, **options: object) -> None:
             super(base, subclass).__init_subclass__(**options)
             for old, new in names.items():
                 if (old in vars(subclass)) != (new in vars(subclass)):
