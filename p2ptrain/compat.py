@@ -2,6 +2,7 @@
 
 import importlib
 import sys
+from collections.abc import Iterator
 from functools import cache
 from importlib.machinery import ModuleSpec
 from pathlib import Path
@@ -20,13 +21,20 @@ def moved() -> dict[str, Any]:
 _originals: dict[tuple[ModuleType, str], list[object]] = {}
 
 
+def _parts(module: ModuleType) -> Iterator[ModuleType]:
+    names = moved()["split"].get(module.__name__.removeprefix("p2ptrain."), ())
+    return (importlib.import_module(f"p2ptrain.{name}") for name in names)
+
+
+def _public_names(module: ModuleType) -> list[str]:
+    return [name for one in (module, *_parts(module)) for name in vars(one) if not name.startswith("_")]
+
+
 def _part_with(module: ModuleType, name: str) -> ModuleType | None:
     """Return the module that took a name along when it was split off from this one."""
     if name.startswith("_") or name in vars(module):
         return None
-    parts = moved()["split"].get(module.__name__.removeprefix("p2ptrain."), ())
-    modules = (importlib.import_module(f"p2ptrain.{part}") for part in parts)
-    return next((part for part in modules if name in vars(part)), None)
+    return next((part for part in _parts(module) if name in vars(part)), None)
 
 
 class _Alias(ModuleType):
@@ -48,7 +56,7 @@ class _Alias(ModuleType):
         module, name = self._locate(name)
         if name == "__all__":
             renamed = [key.rpartition(".") for key in moved()["names"]]
-            names = [*vars(module), *(one for owner, _, one in renamed if owner == old)]
+            names = [*_public_names(module), *(one for owner, _, one in renamed if owner == old)]
             return [one for one in names if not one.startswith("_")]
         return getattr(module, name)
 
@@ -72,6 +80,8 @@ class _Split(ModuleType):
     """A module that still exists. Names that it lacks are looked for in those that were split off from it."""
 
     def __getattr__(self, name: str) -> Any:
+        if name == "__all__":
+            return _public_names(self)
         if (owner := _part_with(self, name)) is None:
             raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
         return getattr(owner, name)

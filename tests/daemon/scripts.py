@@ -97,7 +97,7 @@ def loop(option, out, member, accelerator=None):
     net, loader = built(option)
     model, optimizer, first = net, torch.optim.AdamW(net.parameters(), 0.03), 0
     if option == "resuming":
-        weights, state, first = torch.load(out / "state.pt")  # noqa: TID251 - our own
+        weights, state, first = torch.load(out / "state.pt", weights_only=True)  # noqa: TID251 - our own
         net.load_state_dict(weights), optimizer.load_state_dict(state)
     if accelerator:
         model, optimizer, loader = accelerator.prepare(net, optimizer, loader)
@@ -269,7 +269,7 @@ def lightning(option, out, member):
     )
     run.save_checkpoint(out / "final.ckpt"), member.on_end(swarms)
     for file in [out / "final.ckpt", *[out / "swarm.ckpt"] * len(swarms)] * (option != "two ranks"):
-        saved = torch.load(file)["state_dict"]  # noqa: TID251 - our own
+        saved = torch.load(file, weights_only=True)["state_dict"]  # noqa: TID251 - our own
         assert all(one.equal(saved[f"net.{name}"]) for name, one in net.state_dict().items()), file
     return net.state_dict(), metrics
 

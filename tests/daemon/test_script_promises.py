@@ -74,7 +74,7 @@ def start(name, option, home, joins, **how):
         for one in processes:
             one.join(150)
             assert one.exitcode == 0, (home.home / "said").read_text()
-        return [torch.load(home.home / f"{at}.pt") for at in ranks]  # noqa: TID251 - our own
+        return [torch.load(home.home / f"{at}.pt", weights_only=True) for at in ranks]  # noqa: TID251 - our own
 
     return results
 

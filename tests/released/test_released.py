@@ -111,6 +111,14 @@ def test_a_former_name_can_be_overridden_and_patched(monkeypatch):
     assert stragglers.GAPS == finalisation.GAPS == 3
 
 
+@pytest.mark.parametrize(
+    ("module", "name"), [("strategy.finalisation", "BaseStrategy"), ("net.addresses", "AddressBook")]
+)
+def test_a_star_imports_names_that_have_moved(module, name, tmp_path):
+    (tmp_path / "program.py").write_text(f"from p2ptrain.{module} import *")
+    assert name in runpy.run_path(str(tmp_path / "program.py"))
+
+
 def test_every_old_import_path_leads_to_the_module_of_today():
     for old, new in compat.moved()["modules"].items():
         assert importlib.import_module(f"p2ptrain.{old}").__spec__.origin is None, f"{old} is a real module"
