@@ -6,9 +6,10 @@ partner's weights too: after accepting bad weights early on, it could never mix 
 """
 
 from p2ptrain.coordination.contract import Context, Event
+from p2ptrain.coordination.offer_check import OfferCheck
 from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Note, OptimizerState
 from p2ptrain.protocol.former_names import former_names
-from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, LearnFailed
+from p2ptrain.protocol.inputs import Evaluated
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, BlobId, PeerId
 
@@ -33,6 +34,7 @@ class CatchUp:
     def __init__(self) -> None:
         self.may_join = self.is_final = False
         self.age = 0
+        self._check, self._examples, self._may_adopt = OfferCheck(), 0, False
         self._offer: Offer | None = None
         self._tried: dict[BlobId, PeerId] = {}
 
@@ -67,33 +69,33 @@ class CatchUp:
             return []
         _, self.age, author, self._offer = max(ahead, key=lambda found: found[:3])
         self._tried[self._offer.blob], self.is_final = author, finished
-        return [ctx.fetch(author, self._offer)]
+        return self._check.begin(ctx, author, self._offer, self._compare, self._on_checked)
 
     def handle(self, event: Event, examples_max: int, *, may_adopt: bool) -> list[Effect] | None:
         """Handle a catch-up event; return None for any other event."""
-        offer = self._offer
-        match event:
-            case Fetched(blob=blob) if offer is not None and offer.blob == blob:
-                return self.measure(offer, examples_max, self.age)
-            case Evaluated() if event.tag == TAG and may_adopt:
-                return self.decide(event)
-            case Evaluated() | LearnFailed() if event.tag == TAG:
-                self._offer = None
-            case FetchFailed(blob=blob) if offer is not None and offer.blob == blob:
-                self._offer = None
-            case _:
-                return None
-        return []
+        self._examples, self._may_adopt = examples_max, may_adopt
+        return self._check.handle(event)
 
     def measure(self, offer: Offer, examples_max: int, age: int = 0) -> list[Effect]:
         """Compare fetched weights with the local ones, one offer at a time: replies share a tag."""
         if self._offer not in (None, offer):
             return []
         self._offer, self.age, self.is_final = offer, age, self.is_final and self._offer is not None
-        return [Evaluate(TAG, (OWN, offer.blob), examples_max=examples_max)]
+        self._examples = examples_max
+        return self._check.begin_held(offer, self._compare, self._on_checked)
+
+    def _compare(self) -> list[Effect]:
+        assert self._offer is not None
+        return [Evaluate(TAG, (OWN, self._offer.blob), examples_max=self._examples)]
+
+    def _on_checked(self, event: Evaluated | None) -> list[Effect]:
+        effects = self.decide(event) if event and self._may_adopt else []
+        self._offer = None
+        return effects
 
     def decide(self, event: Evaluated) -> list[Effect]:
         """Adopt the candidate if it is better."""
+        self._check.cancel()
         offer, self._offer = self._offer, None
         if offer is None or not event.losses[1] < event.losses[0]:
             return []

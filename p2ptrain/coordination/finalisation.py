@@ -6,15 +6,17 @@ the best single result on that data. It helps when the results share a lineage.
 """
 
 import math
+from functools import partial
 
 from p2ptrain.coordination import progress
 from p2ptrain.coordination.bookkeeping import finite_or_inf
 from p2ptrain.coordination.claims import claim_limit
 from p2ptrain.coordination.contract import Context, Event
+from p2ptrain.coordination.offer_check import OfferCheck
 from p2ptrain.coordination.progress import Progress
 from p2ptrain.coordination.stragglers import awaits_stragglers
 from p2ptrain.protocol.effects import Adopt, Combine, Effect, Evaluate, Finish, Note, Publish, SetTimer
-from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, LearnFailed, Published, TimerFired
+from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published, TimerFired
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, BlobId, Ref, Seconds, Slot, short
 from p2ptrain.swarm.report_store import SignedReport
@@ -91,7 +93,7 @@ class Finalisation:
         self._settle_s, self._tolerance = settle_s, tolerance
         self._soup = ModelSoup(OWN)
         self._until: Seconds = 0.0
-        self._claim: tuple[SignedReport, Offer] | None = None
+        self._check = OfferCheck()
         self._evaluated: dict[BlobId, None] = {}
 
     def settle(self, ctx: Context, event: Event, own: Progress) -> list[Effect]:
@@ -115,29 +117,15 @@ class Finalisation:
     def handle(self, ctx: Context, event: Event, own: Progress) -> list[Effect]:
         """Handle an event. A soup that beats every single result becomes this node's offer."""
         match event:
-            case TimerFired(key="settle") if self._claim is None:
+            case TimerFired(key="settle") if not self._check.is_busy:
                 return self._wait(ctx)
-            case Fetched(blob=blob) if self._awaits(blob):
-                return self._soup.taste(self._tag(), blob)
-            case FetchFailed(blob=blob) if self._awaits(blob):
-                return self._next(ctx)
-            case Evaluated() if event.tag == self._tag() and self._claim is not None:
-                return self._on_evaluated(ctx, self._claim, event)
-            case LearnFailed() if event.tag == self._tag() and self._claim is not None:
-                return self._next(ctx)
             case Published(tag="final") if self._soup.is_mixed:
                 own.keep.offer = Offer(event.blob, event.size_bytes, self._soup.loss, own.lr_scale)
                 return [*own.report(), *self._end()]
             case LearnFailed(tag="final"):
                 return self._end()
             case _:
-                return []
-
-    def _awaits(self, blob: BlobId) -> bool:
-        return self._claim is not None and self._claim[1].blob == blob
-
-    def _tag(self) -> str:
-        return f"taste:{len(self._evaluated)}"
+                return self._check.handle(event) or []
 
     def _wait(self, ctx: Context) -> list[Effect]:
         """Let slower peers finish, so that all choose from the same offers."""
@@ -147,26 +135,28 @@ class Finalisation:
 
     def _next(self, ctx: Context) -> list[Effect]:
         """Try the next best result, or adopt the soup if none is left."""
-        self._claim = None
         left = [
             (signed, offer)
             for signed, offer in ctx.reports.ranked(ctx.now, math.inf, ctx.me)
             if ctx.trusts(signed.sender) and offer.blob not in self._evaluated
         ]
         if left and len(self._evaluated) < TRIES:
-            signed, offer = self._claim = left[0]
+            signed, offer = left[0]
             self._evaluated[offer.blob] = None
-            return [ctx.fetch(signed.sender, offer)]
+            taste = partial(self._soup.taste, f"taste:{len(self._evaluated)}", offer.blob)
+            decide = partial(self._on_checked, ctx, signed, offer)
+            return self._check.begin(ctx, signed.sender, offer, taste, decide)
         soup, adopt = self._soup, Adopt("final", self._soup.ref)
         if not soup.others:
             return [adopt, *self._end()]
         note = Note("result", {"from": soup.others, "with_own": soup.is_own, "loss": soup.loss})
         return [note, adopt, Publish("final", soup.ref)] if soup.is_mixed else [note, adopt, *self._end()]
 
-    def _on_evaluated(
-        self, ctx: Context, claim: tuple[SignedReport, Offer], event: Evaluated
+    def _on_checked(
+        self, ctx: Context, signed: SignedReport, offer: Offer, event: Evaluated | None
     ) -> list[Effect]:
-        signed, offer = claim
+        if event is None:
+            return self._next(ctx)
         measured = event.losses[1]
         is_true = measured <= claim_limit(offer.loss, self._tolerance, event.errors[1])
         charged = [] if is_true else ctx.refute(signed.sender, offer, measured)

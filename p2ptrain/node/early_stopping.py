@@ -4,6 +4,7 @@ Only local evaluations count. If a peer claims the target, its weights are fetch
 """
 
 import math
+from functools import partial
 from statistics import median_low
 
 import msgspec
@@ -13,8 +14,9 @@ from msgspec.structs import replace
 from p2ptrain.coordination.claims import claim_limit
 from p2ptrain.coordination.contract import Context, Event, Learned, tested_on
 from p2ptrain.coordination.download_queue import OfferBackoff
+from p2ptrain.coordination.offer_check import OfferCheck
 from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Finish, Halt, Note, SetTimer, Split, Tell
-from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, LearnFailed, TimerFired, TrainerReady
+from p2ptrain.protocol.inputs import Evaluated, TimerFired, TrainerReady
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import Offer, Report
 from p2ptrain.protocol.types import PeerId, Seconds, short
@@ -64,7 +66,7 @@ class EarlyStopping:
         self._tolerance: float = getattr(settings, "tolerance", TOLERANCE)
         self._record = StoppingState((manifest.steps or -manifest.swarm_steps, manifest.target_loss))
         self._last_report: Report | None = None
-        self._claim: tuple[PeerId, Offer] | None = None
+        self._check = OfferCheck()
         self._backoff = OfferBackoff()
         self.has_stopped = False
 
@@ -79,7 +81,7 @@ class EarlyStopping:
 
     def resume(self, ready: TrainerReady) -> TrainerReady:
         """Restore the saved state unless the goal changed. Return `ready` with the strategy's memory."""
-        self._claim, self._record = None, StoppingState(self._record.aim, step=ready.step)
+        self._check, self._record = OfferCheck(), StoppingState(self._record.aim, step=ready.step)
         self.has_stopped = False
         if not ready.memory.startswith(MARK):
             return ready
@@ -142,19 +144,9 @@ class EarlyStopping:
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
         """Handle an event that the strategy also receives. Only needed if there is a target loss."""
-        if self._claim is None:
-            return self._fetch_claim(ctx) if isinstance(event, Learned) or event == TimerFired(TAG) else []
-        author, offer = self._claim
-        match event:
-            case Fetched(blob=offer.blob):
-                return [Evaluate(TAG + offer.blob, (offer.blob,))]
-            case Evaluated() if event.tag == TAG + offer.blob:
-                return self._on_evaluated(ctx, author, offer, event)
-            case FetchFailed(blob=name) | LearnFailed(tag=name) if name.removeprefix(TAG) == offer.blob:
-                self._claim = None
-                return [SetTimer(TAG, self._backoff.on_lost(offer.blob, ctx.now))]
-            case _:
-                return []
+        if isinstance(event, Learned) or event == TimerFired(TAG):
+            return self._fetch_claim(ctx)
+        return self._check.handle(event) or []
 
     def _fetch_claim(self, ctx: Context) -> list[Effect]:
         target = self._target
@@ -167,14 +159,19 @@ class EarlyStopping:
             and ctx.trusts(signed.sender)
             and self._backoff.may_try(offer.blob, ctx.now)
         ]
-        if not reached or self._claim is not None or ctx.paused:
+        if not reached or self._check.is_busy or ctx.paused:
             return []
-        self._claim = ctx.rng.choice(reached)  # not the best claim, which liars would always win
-        return [ctx.fetch(*self._claim)]
+        author, offer = ctx.rng.choice(reached)  # not the best claim, which liars would always win
+        evaluate = Evaluate(TAG + offer.blob, (offer.blob,))
+        return self._check.begin(ctx, author, offer, evaluate, partial(self._on_checked, ctx, author, offer))
 
-    def _on_evaluated(self, ctx: Context, author: PeerId, offer: Offer, event: Evaluated) -> list[Effect]:
+    def _on_checked(
+        self, ctx: Context, author: PeerId, offer: Offer, event: Evaluated | None
+    ) -> list[Effect]:
+        if event is None:
+            return [SetTimer(TAG, self._backoff.on_lost(offer.blob, ctx.now))]
         assert self._target is not None
-        self._claim, loss = None, event.losses[0]
+        loss = event.losses[0]
         if not loss <= self._target + self._tolerance * abs(self._target):
             is_lie = not loss <= claim_limit(offer.loss, self._tolerance, event.errors[0])
             self._backoff.on_lie(offer.blob)

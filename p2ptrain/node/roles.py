@@ -1,6 +1,7 @@
 """Chooses how a computer can help its swarm most, and performs the evaluator's role; see ROLES.md."""
 
 import math
+from functools import partial
 from statistics import median_low
 from typing import Literal
 
@@ -11,6 +12,7 @@ from p2ptrain.coordination.claims import claim_limit
 from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.coordination.download_queue import OfferBackoff
 from p2ptrain.coordination.gauges import Gauges
+from p2ptrain.coordination.offer_check import OfferCheck
 from p2ptrain.coordination.pacing import DAY_S, SPEED_WINDOW_S, UNLIKE
 from p2ptrain.coordination.progress import Progress
 from p2ptrain.node.early_stopping import TOLERANCE
@@ -18,8 +20,6 @@ from p2ptrain.protocol.effects import Adopt, Drop, Effect, Evaluate, Finish, Not
 from p2ptrain.protocol.inputs import (
     Assigned,
     Evaluated,
-    Fetched,
-    FetchFailed,
     LearnFailed,
     TimerFired,
     TrainerReady,
@@ -220,7 +220,7 @@ class OfferEvaluator:
     def __init__(self) -> None:
         self._own = Progress()
         self._memory = b""
-        self._claim: tuple[PeerId, Offer] | None = None
+        self._check = OfferCheck()
         self._backoff = OfferBackoff()
         self._due: Seconds = 0.0
         self._has_failed = False
@@ -235,15 +235,12 @@ class OfferEvaluator:
         return self._memory
 
     def activity(self) -> str:
-        return (
-            f"checking the weights of {short(self._claim[0])}"
-            if self._claim
-            else "waiting for better weights"
-        )
+        author = self._check.author
+        return f"checking the weights of {short(author)}" if author else "waiting for better weights"
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
-        if self._claim is not None:
-            return self._check(ctx, event, *self._claim)
+        if self._check.is_busy:
+            return self._check.handle(event) or []
         match event:
             case Evaluated() if event.tag == TAG:
                 self._own.measure(event)
@@ -267,24 +264,19 @@ class OfferEvaluator:
         if ctx.paused or not better or (ctx.now < self._due and (self._has_failed or not is_over)):
             return [SetTimer(TAG, CHECK_EVERY_S)]
         # A peer that keeps claiming the best loss must not get every turn.
-        self._claim = ctx.rng.choice(better) if self._has_failed else better[0]
+        author, offer = ctx.rng.choice(better) if self._has_failed else better[0]
         self._has_failed = True
-        return [ctx.fetch(*self._claim)]
+        decide = partial(self._on_checked, ctx, author, offer)
+        return self._check.begin(ctx, author, offer, Evaluate(TAG, (offer.blob,)), decide)
 
-    def _check(self, ctx: Context, event: Event, author: PeerId, offer: Offer) -> list[Effect]:
-        effects: list[Effect] = []
-        match event:
-            case Fetched(blob=offer.blob):
-                self._due = ctx.now + DAY_S * offer.size_bytes / BYTES_PER_DAY
-                return [Evaluate(TAG, (offer.blob,))]
-            case Evaluated() if event.tag == TAG:
-                effects = self._judge(ctx, event, author, offer)
-            case FetchFailed(blob=name) | LearnFailed(tag=name) if name in (TAG, offer.blob):
-                self._backoff.on_lost(offer.blob, ctx.now)
-            case _:
-                return []
-        self._claim = None
-        return [*effects, SetTimer(TAG, CHECK_EVERY_S)]
+    def _on_checked(
+        self, ctx: Context, author: PeerId, offer: Offer, event: Evaluated | None
+    ) -> list[Effect]:
+        if self._check.has_arrived:
+            self._due = ctx.now + DAY_S * offer.size_bytes / BYTES_PER_DAY
+        if event is None:
+            self._backoff.on_lost(offer.blob, ctx.now)
+        return [*(self._judge(ctx, event, author, offer) if event else []), SetTimer(TAG, CHECK_EVERY_S)]
 
     def _judge(self, ctx: Context, event: Evaluated, author: PeerId, offer: Offer) -> list[Effect]:
         own, loss = self._own, event.losses[0]

@@ -16,6 +16,7 @@ against 72 % without communication and 40 % if all adopt the best at once (measu
 
 import math
 from enum import StrEnum
+from functools import partial
 from random import Random
 from typing import Annotated
 
@@ -27,6 +28,7 @@ from p2ptrain.coordination.bookkeeping import RequestTags
 from p2ptrain.coordination.claims import claim_limit
 from p2ptrain.coordination.contract import Context, Event, Learned
 from p2ptrain.coordination.download_queue import OfferBackoff
+from p2ptrain.coordination.offer_check import OfferCheck
 from p2ptrain.coordination.setting_types import NonNegative, Positive, PositiveInt, Share
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Adopt, Combine, Effect, Evaluate, Fresh, Note, OptimizerState, SetTimer
@@ -128,7 +130,7 @@ class Strategy(BaseStrategy[Phase]):
         self._point = 0  # counts restarts, so that older evaluations are ignored
         self._began_step = -1
         self._trains = False
-        self._claim: Claim | None = None
+        self._check = OfferCheck()
         self._tag = RequestTags()
         self._backoff = OfferBackoff()
         self._diverged = 0
@@ -145,8 +147,8 @@ class Strategy(BaseStrategy[Phase]):
         return [*timers, *self._measure()]
 
     def activity(self) -> str:
-        if self._claim is not None:
-            return f"checking the weights of {short(self._claim.signed.sender)}"
+        if self._check.author is not None:
+            return f"checking the weights of {short(self._check.author)}"
         return str(self._phase)
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
@@ -175,7 +177,7 @@ class Strategy(BaseStrategy[Phase]):
                 self._own.keep.offer = None  # its weights are gone
                 return [self._fresh(ctx.rng)]
             case _:
-                return self._check(ctx, self._claim, event) if self._claim else []
+                return self._check.handle(event) or []
 
     # -- local search ------------------------------------------------------------------------------
 
@@ -219,7 +221,7 @@ class Strategy(BaseStrategy[Phase]):
         if self._trains or self._own.keep.is_writing or not self._own.is_done(ctx):
             return []
         self._advance(STEPS_DONE)
-        self._claim = None
+        self._check.cancel()
         return self._finalisation.begin(ctx, self._own)
 
     # -- step 5 ------------------------------------------------------------------------------------
@@ -230,7 +232,7 @@ class Strategy(BaseStrategy[Phase]):
         return self._compare(ctx) if due and not self._own.is_done(ctx) else []
 
     def _compare(self, ctx: Context) -> list[Effect]:
-        if self._claim is not None or not math.isfinite(self._own.loss):
+        if self._check.is_busy or not math.isfinite(self._own.loss):
             return []
         others = self._others(ctx) if self._is_loser(ctx) else []
         if not others or others[0][1].loss >= self._own.loss - self._config.margin * abs(self._own.loss):
@@ -277,26 +279,17 @@ class Strategy(BaseStrategy[Phase]):
     def _pick(self, ctx: Context, offers: Offers, noise: float = 0.0) -> list[Effect]:
         """Download a random offer of the best quarter: with liars around, the best claim is always a lie."""
         signed, offer = ctx.rng.choice(offers[: max(1, len(offers) // 4)])
-        self._claim = Claim(signed, offer, noise)
         self._tag.advance()
-        return [ctx.fetch(signed.sender, offer)]
+        evaluate = Evaluate(self._tag("claim"), (OWN, offer.blob), examples_max=self._config.claim_examples)
+        decide = partial(self._on_checked, ctx, Claim(signed, offer, noise))
+        return self._check.begin(ctx, signed.sender, offer, evaluate, decide)
 
     # -- checking a peer's weights -----------------------------------------------------------------
 
-    def _check(self, ctx: Context, claim: Claim, event: Event) -> list[Effect]:
-        blob, tag = claim.offer.blob, self._tag("claim")
-        match event:
-            case inputs.Fetched() if event.blob == blob:
-                return [Evaluate(tag, (OWN, blob), examples_max=self._config.claim_examples)]
-            case inputs.Evaluated() if event.tag == tag:
-                self._claim = None
-                return self._on_claim_measured(ctx, claim, event)
-            case inputs.FetchFailed(blob=failed) | inputs.LearnFailed(tag=failed) if failed in (blob, tag):
-                self._claim = None
-                self._backoff.on_lost(blob, ctx.now)
-        return []
-
-    def _on_claim_measured(self, ctx: Context, claim: Claim, event: inputs.Evaluated) -> list[Effect]:
+    def _on_checked(self, ctx: Context, claim: Claim, event: inputs.Evaluated | None) -> list[Effect]:
+        if event is None:
+            self._backoff.on_lost(claim.offer.blob, ctx.now)
+            return []
         own, measured = event.losses[0], event.losses[1]
         if not measured <= claim_limit(claim.offer.loss, self._config.tolerance, event.errors[1]):
             charged = ctx.refute(claim.signed.sender, claim.offer, measured)

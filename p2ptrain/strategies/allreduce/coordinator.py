@@ -7,26 +7,24 @@ No member shares a ring with a peer that it distrusts.
 """
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from hashlib import sha256
-from statistics import median
 
 from msgspec import Struct
 
-from p2ptrain.coordination.bookkeeping import RequestTags, finite_or_inf, offer_of, remember, split_evenly
+from p2ptrain.compat import keep_moved_names
+from p2ptrain.coordination.bookkeeping import offer_of, split_evenly
 from p2ptrain.coordination.contract import Context, Event, Told
 from p2ptrain.coordination.deadlines import AdaptiveDeadline
-from p2ptrain.coordination.download_queue import DownloadQueue
 from p2ptrain.coordination.leader_election import AHEAD_MAX, LeaderElection
-from p2ptrain.protocol.effects import Accuse, Effect, Evaluate, Send, SetTimer
-from p2ptrain.protocol.errors import Offence
+from p2ptrain.protocol.effects import Effect, Send, SetTimer
 from p2ptrain.protocol.former_names import former_names
-from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, LearnFailed, TimerFired
+from p2ptrain.protocol.inputs import TimerFired
 from p2ptrain.protocol.messages import Offer
-from p2ptrain.protocol.types import OWN, PeerId, Seconds
+from p2ptrain.protocol.types import PeerId, Seconds
+from p2ptrain.strategies.allreduce.inspection import Inspection
 from p2ptrain.strategies.allreduce.protocol import (
     COUNT_BITS,
-    RING_MAX,
     USUAL_STEPS,
     Call,
     Config,
@@ -34,12 +32,7 @@ from p2ptrain.strategies.allreduce.protocol import (
     Ring,
     RingMember,
     RingOutcome,
-    ShownWeights,
 )
-
-LIE_FACTOR = 2.0
-"""A contribution is a lie if its loss exceeds this multiple of both the local and the median loss. Honest
-peers with different data may be worse than this node, but then they resemble each other (guess)."""
 
 LATE_MAX = 2
 """A member that misses this many rings in a row is no longer awaited."""
@@ -59,78 +52,6 @@ WAIT_MIN_S = 2.0
 
 ROUND_MAX_S = 600.0
 """The longest round (guess)."""
-
-
-@former_names(hear="on_shown")
-class Inspection:
-    """Evaluates each contribution to a bad mean on `examples` validation examples, to find the liars."""
-
-    def __init__(self, examples: int) -> None:
-        self._examples = examples
-        self._downloads: DownloadQueue[None] = DownloadQueue()
-        self._evaluating: dict[str, PeerId] = {}
-        self._losses: dict[PeerId, float] = {}
-        self._own, self._noise = math.inf, 0.0
-        self._tag = RequestTags()
-        self._announced: dict[PeerId, ShownWeights] = {}
-
-    @property
-    def is_over(self) -> bool:
-        return self._downloads.is_empty and not self._evaluating
-
-    def on_shown(self, author: PeerId, shown: ShownWeights) -> None:
-        """Record a contribution announced by its own author."""
-        remember(self._announced, author, shown, RING_MAX)
-
-    def is_confirmed(self, author: PeerId, shown: ShownWeights) -> bool:
-        """Return whether the author confirmed a contribution. The coordinator could make one up."""
-        return self._announced.get(author) == shown
-
-    def begin(self, ctx: Context, shown: Sequence[tuple[PeerId, Offer]]) -> list[Effect]:
-        """Start a new inspection, discarding the previous one."""
-        self._downloads.clear()
-        self._evaluating.clear()
-        self._losses.clear()
-        effects: list[Effect] = []
-        for author, offer in shown:
-            if author != ctx.me and ctx.trusts(author):
-                effects += self._downloads.add(ctx, author, offer, None)
-        return effects
-
-    def handle(self, ctx: Context, event: Event) -> list[Effect] | None:
-        """Handle an inspection event; return None for any other event."""
-        match event:
-            case Fetched(blob=blob) if download := self._downloads.complete(blob):
-                self._tag.advance()
-                tag = self._tag("inspect")
-                self._evaluating[tag] = download.author
-                return [Evaluate(tag, (OWN, blob), examples_max=self._examples), *self._downloads.go_on(ctx)]
-            case FetchFailed(blob=blob) if self._downloads.complete(blob):
-                return [*self._downloads.go_on(ctx), *self._accuse_outliers()]
-            case Evaluated() if event.tag in self._evaluating:
-                author = self._evaluating.pop(event.tag)
-                self._own, self._losses[author] = event.losses[0], event.losses[1]
-                self._noise = event.errors[0] if math.isfinite(event.errors[0]) else 0.0
-                return self._accuse_outliers()
-            case LearnFailed() if event.tag in self._evaluating:
-                del self._evaluating[event.tag]
-                return self._accuse_outliers()
-            case _:
-                return None
-
-    def _accuse_outliers(self) -> list[Effect]:
-        """Accuse the outliers once all contributions are evaluated."""
-        if not self.is_over or not math.isfinite(self._own):
-            return []
-        losses = finite_or_inf(self._losses.values())
-        usual = max(self._own, median([self._own, *losses]))
-        accused: list[Effect] = []
-        for author, loss in self._losses.items():
-            if not loss <= LIE_FACTOR * abs(usual) + 3 * self._noise:
-                detail = f"contributed weights with loss {loss:.4g}; the typical loss is {usual:.4g}"
-                accused.append(Accuse(author, Offence.FALSE_CLAIM, detail))
-        self._losses.clear()
-        return accused
 
 
 class Placement(Struct, frozen=True):
@@ -382,3 +303,6 @@ class RingCoordinator:
         self._is_inspecting = False
         rings = planner.form(ctx, training, term)
         return [*tick, *(Send(peer, ring) for ring in rings for peer in ring.group)]
+
+
+keep_moved_names(__name__)

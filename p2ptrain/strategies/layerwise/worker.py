@@ -2,6 +2,7 @@
 
 import math
 from enum import StrEnum
+from functools import partial
 
 from msgspec import Struct
 
@@ -11,9 +12,10 @@ from p2ptrain.coordination.claims import is_acceptable
 from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.coordination.global_weights import NewestWeights
 from p2ptrain.coordination.layer_blocks import ranges_of
+from p2ptrain.coordination.offer_check import OfferCheck
 from p2ptrain.coordination.progress import Progress
 from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Guide, Note, OptimizerState, Publish, Train
-from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, Layer, LearnFailed, Published, Trained
+from p2ptrain.protocol.inputs import Evaluated, Layer, LearnFailed, Published, Trained
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, PeerId, Seconds
 from p2ptrain.strategies.layerwise.protocol import LEFT_MAX, STEPS_MAX, Assign, Config, LossMode, Result
@@ -93,7 +95,7 @@ class BlockWorker:
         self.is_held = False
         self._config, self._layers, self._own = config, layers, own
         self._tag = RequestTags()
-        self._checked = ""
+        self._check, self._checked = OfferCheck(), ""
         self._has_diverged = False
         self._fallback = 0
 
@@ -116,7 +118,9 @@ class BlockWorker:
         assign, newest = work.assign, self.newest.weights
         if newest is not None and self._checked == assign.blob == newest.blob:
             return self._accept(ctx, work, newest.loss)
-        return [ctx.fetch(work.author, offer_of(assign))]
+        evaluate = Evaluate(self._tag("look"), (assign.blob,), examples_max=self._config.examples)
+        decide = partial(self._on_checked, ctx, work)
+        return self._check.begin(ctx, work.author, offer_of(assign), evaluate, decide)
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
         """Handle an event. The assignment is over when the phase returns to `WAIT`."""
@@ -124,12 +128,8 @@ class BlockWorker:
         if work is None:
             return []
         match event, self.phase:
-            case Fetched(blob=blob), Phase.CHECK if blob == work.assign.blob:
-                return [Evaluate(self._tag("look"), (blob,), examples_max=self._config.examples)]
-            case FetchFailed(blob=blob), Phase.CHECK if blob == work.assign.blob:
-                return self._on_fetch_failed(ctx, work)
-            case Evaluated(), Phase.CHECK if event.tag == self._tag("look"):
-                return self._on_checked(ctx, work, event)
+            case _, Phase.CHECK:
+                return self._check.handle(event) or []
             case Trained(), Phase.TRAIN:
                 return self._on_trained(work, event)
             case Evaluated(), Phase.PUBLISH if event.tag == self._tag("show"):
@@ -156,7 +156,9 @@ class BlockWorker:
             self.next = work
         return self._end("weights bad or unavailable", is_held=True)
 
-    def _on_checked(self, ctx: Context, work: BlockJob, event: Evaluated) -> list[Effect]:
+    def _on_checked(self, ctx: Context, work: BlockJob, event: Evaluated | None) -> list[Effect]:
+        if event is None:
+            return self._on_fetch_failed(ctx, work)
         loss, error = event.losses[0], event.errors[0]
         known = self.newest.weights.loss if self.newest.weights else math.inf
         claimed = work.assign.loss
@@ -227,10 +229,7 @@ class BlockWorker:
 
     def _on_learn_failed(self, work: BlockJob) -> list[Effect]:
         """Handle evicted weights or a full disk."""
-        match self.phase:
-            case Phase.CHECK:
-                return self._end("weights bad or unavailable", is_held=True)
-            case Phase.PUBLISH:
-                return self._end("nothing to publish", is_held=True)
+        if self.phase is Phase.PUBLISH:
+            return self._end("nothing to publish", is_held=True)
         work.is_void = True
         return []

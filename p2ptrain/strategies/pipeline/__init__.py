@@ -16,6 +16,7 @@ at 8 steps of delay and 0.90 to 0.92 at 40 (measured). Source: GPipe, 1811.06965
 
 import math
 from enum import StrEnum
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -24,6 +25,7 @@ from p2ptrain.coordination.base_strategy import RESULT_CHOSEN, STEPS_DONE, BaseS
 from p2ptrain.coordination.bookkeeping import RequestTags, offer_of
 from p2ptrain.coordination.contract import Context, Event, Told, fetch_s
 from p2ptrain.coordination.layer_blocks import Block, is_block, ranges_of
+from p2ptrain.coordination.offer_check import OfferCheck
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import (
     Adopt,
@@ -98,6 +100,7 @@ class Strategy(BaseStrategy[Phase]):
         self._ready = Ready(0)
         self._base: Offer | None = None
         self._incoming: Offer | None = None
+        self._check = OfferCheck()
         self._failures = self._refused = self._round = 0
         self._room = self._model_bytes = 0
         self._tag = RequestTags()
@@ -187,7 +190,7 @@ class Strategy(BaseStrategy[Phase]):
             self._advance(STEPS_DONE)  # too few are left for the steps that this member has missed
             self._idle_since = ctx.now
             effects += self._follow(ctx, self._plan)
-        if self._failures:
+        if self._failures and not self._check.is_busy:
             effects += self._fetch(ctx)
         if self._is_idle or link.coordinator is not None:
             effects += link.watch(ctx, self._ready)
@@ -231,6 +234,7 @@ class Strategy(BaseStrategy[Phase]):
         if self._phase is Phase.FETCH:
             self._advance("another round")
             self._incoming = None
+            self._check.cancel()
         if not self._is_idle:
             return []
         if plan.round <= self._ready.round:
@@ -253,18 +257,8 @@ class Strategy(BaseStrategy[Phase]):
         return not 0 < ctx.manifest.steps < self._own.step + part.steps
 
     def _take_part(self, ctx: Context, event: Event) -> list[Effect]:
-        incoming, tag = self._incoming, self._tag
+        tag = self._tag
         match event, self._phase:
-            case inputs.Fetched(blob=blob), _ if incoming is not None and incoming.blob == blob:
-                self._failures = 0
-                return self._compare(ctx, blob)
-            case inputs.FetchFailed(blob=blob), _ if incoming is not None and incoming.blob == blob:
-                self._failures += 1
-                return [] if self._failures < FETCH_TRIES else self._skip_weights(ctx)
-            case inputs.Evaluated(), _ if event.tag == tag("base") and incoming is not None:
-                return self._on_compared(ctx, incoming, event)
-            case inputs.LearnFailed(), _ if event.tag == tag("base") and incoming is not None:
-                return self._skip_weights(ctx)
             case inputs.Staged(), Phase.STAGE if event.tag == tag("stage"):
                 return self._on_staged(ctx, event)
             case inputs.Trained(step=step, samples=samples, loss=loss, seconds=seconds), Phase.STAGE:
@@ -280,7 +274,7 @@ class Strategy(BaseStrategy[Phase]):
                 return self._submit(ctx)
             case inputs.LearnFailed(), Phase.WRITE if event.tag == tag("piece"):
                 return self._become_idle(ctx, "submitted")
-        return []
+        return self._check.handle(event) or []
 
     # -- the round's starting weights --------------------------------------------------------------
 
@@ -290,7 +284,9 @@ class Strategy(BaseStrategy[Phase]):
             return []
         if author is None or not (author == ctx.me or ctx.trusts(author)):
             return self._skip_weights(ctx)
-        return [ctx.fetch(author, self._incoming)]
+        compare = partial(self._compare, ctx, self._incoming.blob)
+        decide = partial(self._on_compared, ctx, self._incoming)
+        return self._check.begin(ctx, author, self._incoming, compare, decide)
 
     def _compare(self, ctx: Context, blob: BlobId) -> list[Effect]:
         """Compare the new weights with the best checkpoint, or else with the previous ones."""
@@ -298,7 +294,10 @@ class Strategy(BaseStrategy[Phase]):
         refs = (known[0] if known else OWN, blob)
         return [Evaluate(self._tag("base"), refs, examples_max=self._config.examples)]
 
-    def _on_compared(self, ctx: Context, incoming: Offer, event: inputs.Evaluated) -> list[Effect]:
+    def _on_compared(self, ctx: Context, incoming: Offer, event: inputs.Evaluated | None) -> list[Effect]:
+        if event is None:
+            self._failures += 1
+            return [] if self._failures < FETCH_TRIES else self._skip_weights(ctx)
         best, now = event.losses[0], event.losses[-1]
         if not is_within(now, best, BAD if self._own.step else NEW):
             self._refused += 1
@@ -316,6 +315,7 @@ class Strategy(BaseStrategy[Phase]):
     def _skip_weights(self, ctx: Context) -> list[Effect]:
         """Skip a round whose weights are unavailable or bad."""
         self._incoming = None
+        self._check.cancel()
         if self._phase is Phase.LAST:
             return self._own.evaluate("last")
         if self._phase is not Phase.FETCH:
