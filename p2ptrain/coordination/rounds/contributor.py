@@ -23,6 +23,7 @@ class Contributor:
         self._member, self._ctx, self._out = member, member.ctx, member.out
         self._sent: dict[int, bytes] = {}
         self._offered: dict[int, tuple[bytes, int]] = {}
+        self._upto: dict[int, int] = {}
         self._due: list[Record] = []
         self._throttle = 0.0
         self._allowance = self._allowance_max = SAVED_ROUNDS * 2.1 * member.fragment_bytes
@@ -43,8 +44,12 @@ class Contributor:
         sent, examples = self._offered.get(round_ % self._member.fragments, (None, 0))
         return examples if self.has_sent(round_, digest) and sent == digest else 0
 
+    def on_averaged(self, fragment: int) -> None:
+        """Count the last update's examples as sent. Those of a lost round are in the next update again."""
+        self._member.since[fragment] = self._upto.pop(fragment, self._member.since[fragment])
+
     def forget(self) -> None:
-        self._sent, self._due = {}, []
+        self._sent, self._upto, self._due = {}, {}, []
 
     def on_record(self, record: Record) -> None:
         if record.slices and self._ctx.me in record.members:
@@ -77,7 +82,7 @@ class Contributor:
     def _on_encoded(self, record: Record, digest: bytes, reply: Encoded | None) -> None:
         member, ctx, fragment = self._member, self._ctx, record.round % self._member.fragments
         pieces, samples = (reply.pieces, reply.samples) if reply else ((), member.since[fragment])
-        examples, member.since[fragment] = max(0, samples - member.since[fragment]), samples
+        examples, self._upto[fragment] = max(0, samples - member.since[fragment]), samples
         own = sum(one.end - one.begin for one in record.slices if one.aggregator == ctx.me) / WHOLE
         spent = own * member.fragment_bytes * (len(record.members) - 1)
         allowance, self._offered[fragment] = self._refilled(), (digest, examples)

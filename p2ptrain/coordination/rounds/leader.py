@@ -200,6 +200,8 @@ class Leader:
         slices = self.followers.slices({peer: claims[peer].rate for peer in roster}) if goes_on else ()
         step_s = schedule.common_step_s([claims[peer].step_s for peer in roster])
         round_s, deadline_s = self._times(claims, roster, len(slices), step_s, is_final)
+        if len(roster) > 1:  # a new leader's first rounds are uneven, and the momentum follows this
+            member.round_s = member.round_s or round_s
         wait_s = min(max(before.began + round_s - now, 0.0), WAIT_MAX_S) if before else 0.0
         means = [closed.means[one] for one in closed.record.slices if one in closed.means] if closed else []
         examples = median_low([mean.examples for mean in means] or [0])
@@ -234,8 +236,8 @@ class Leader:
         self._open[record.round] = open_
         self._complete_in(open_, record.wait_s + 1.5 * record.deadline_s)
         if before is not None and len(record.members) > 1:
-            apart_s = min(open_.began - before.began, 4 * self._member.round_s or math.inf)
-            self._member.round_s += (apart_s - self._member.round_s) * (0.1 if self._member.round_s else 1.0)
+            apart_s = min(open_.began - before.began, 4 * self._member.round_s)
+            self._member.round_s += 0.1 * (apart_s - self._member.round_s)
 
     def _times(
         self, claims: dict[PeerId, Ready], roster: list[PeerId], slices: int, step_s: Seconds, is_final: bool

@@ -178,6 +178,8 @@ class Replica:
         change = self._change(record, round_)
         if record.means and change is LocalChange.DROP:
             member.since[fragment] = member.work.samples
+        elif record.means and change is LocalChange.SENT:
+            self._contributor.on_averaged(fragment)
         position = member.history.advance()
         self._applying, label, member.moved[fragment] = record, _label(position), position.digest
         means = tuple((mean.slice.span, mean.piece.blob) for mean in record.means)
