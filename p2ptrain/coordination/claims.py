@@ -2,6 +2,9 @@
 
 import math
 
+BROKEN = (3.0, 1.0)
+"""A loss limit as (factor, offset) of the best local loss. Weights above it are a lie (measured)."""
+
 
 def claim_limit(claimed: float, tolerance: float, error: float) -> float:
     """Return the highest local loss that is consistent with an honest claim.
@@ -18,3 +21,9 @@ def is_acceptable(loss: float, error: float, claimed: float, known: float, toler
     """Return whether weights are as good as claimed, or no worse than a `known` loss."""
     limits = (claim_limit(one, tolerance, error) for one in (claimed, known) if math.isfinite(one))
     return math.isfinite(loss) and loss <= max(limits, default=-math.inf)
+
+
+def is_within(now: float, best: float, limit: tuple[float, float]) -> bool:
+    """Return whether a loss is finite and within a limit of the best, if that is known."""
+    most = limit[0] * abs(best) + limit[1] if math.isfinite(best) else math.inf
+    return math.isfinite(now) and now <= most

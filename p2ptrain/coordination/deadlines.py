@@ -13,6 +13,9 @@ DEVIATIONS = 3.0
 SLACK = 1.25
 """Tolerance for when all replies take the same time (guess)."""
 
+LONGEST_S = 600.0
+"""The longest deadline of a usual round (guess)."""
+
 DECAY = 0.7
 """Decay of the failure detector's mean interval (guess)."""
 
@@ -33,7 +36,7 @@ class AdaptiveDeadline:
     def __init__(
         self, least_s: Seconds, most_s: Seconds, *, first_s: Seconds | None = None, unlike: bool = False
     ) -> None:
-        self._unlike = unlike
+        self.is_uneven = unlike
         self._least_s, self._most_s = least_s, most_s
         self._times: deque[Seconds] = deque(maxlen=SAMPLES_MAX)
         self.usual_s: Seconds | None = None
@@ -42,6 +45,10 @@ class AdaptiveDeadline:
     def add(self, seconds: Seconds) -> None:
         self._times.append(seconds)
         self._update()
+
+    @property
+    def count(self) -> int:
+        return len(self._times)
 
     def scale(self, factor: float) -> None:
         """Rescale the samples after the amount of work per reply has changed."""
@@ -52,8 +59,20 @@ class AdaptiveDeadline:
     def _update(self) -> None:
         self.usual_s = usual = median(self._times)
         deviation = median([abs(time - usual) for time in self._times])
-        late = SLACK * max(self._times) if self._unlike else SLACK * usual + DEVIATIONS * deviation
+        late = SLACK * max(self._times) if self.is_uneven else SLACK * usual + DEVIATIONS * deviation
         self.deadline_s = min(max(self._least_s, late), self._most_s)
+
+
+class Patience:
+    """How long a member waits for another: `factor` times the deadline of earlier waits, or `least_s`."""
+
+    def __init__(self, least_s: Seconds, first_s: Seconds = 0.0, factor: float = 1.0) -> None:
+        self.least_s, self._factor = least_s, factor
+        self.waits = AdaptiveDeadline(0.0, LONGEST_S, first_s=first_s / factor)
+
+    @property
+    def timeout_s(self) -> Seconds:
+        return max(self.least_s, self._factor * self.waits.deadline_s)
 
 
 @former_names(hear="record")

@@ -8,7 +8,7 @@ silent, a new ring is formed at once without it, from the same weights.
 
 Each member evaluates the mean on its validation data and rejects a harmful one. All members then publish
 their contributions. The coordinator inspects all of them and the others a few; liars are accused and
-excluded. The coordinator is elected (coordination/leader_election.py), and replaced if it is silent,
+excluded. The coordinator is elected (coordination/terms/), and replaced if it is silent,
 distrusted or yields no good means. Within one computer, torch.distributed does the same job
 (trainer/training/data_parallel.py).
 
@@ -55,9 +55,6 @@ SILENCE_MIN_S = 4.0
 ATTEMPTS = 3
 """Rings per round: the first, one without silent members and one without liars (guess)."""
 
-FAILED_ROUNDS_MAX = 3
-"""A coordinator is replaced after this many rounds without a good mean (guess)."""
-
 WAIT_FACTOR = 12
 """The longest wait for a ring is this multiple of `patience_s`, or two typical rounds (guess)."""
 
@@ -103,10 +100,9 @@ class Strategy(BaseStrategy[Phase]):
         self._ring: Ring | None = None
         self._mean_turn = 0
         self._lowest = math.inf
-        self._attempts = self._failed_rounds = 0
+        self._attempts = 0
         self._round_began: Seconds = 0.0
         self._round_samples = 0
-        self._waiting_since: Seconds = 0.0
 
     def start(self, ctx: Context, ready: inputs.TrainerReady) -> list[Effect]:
         self._own.resume(ctx, ready)
@@ -202,7 +198,7 @@ class Strategy(BaseStrategy[Phase]):
     def _contribute(self, ctx: Context, shown: ShownWeights | None) -> list[Effect]:
         """Announce a new contribution. After a bad ring, show it to all members of that ring."""
         self._ready = replace(self._ready, number=self._ready.number + 1, shown=shown)
-        self._waiting_since = self._election.heard = ctx.now
+        self._election.wait(ctx.now)
         asked = self._ask(ctx)
         group = self._ring.group if self._ring is not None and shown is not None else ()
         others = [peer for peer in group if peer not in (ctx.me, self._election.holder)]
@@ -210,32 +206,30 @@ class Strategy(BaseStrategy[Phase]):
 
     def _ask(self, ctx: Context) -> list[Effect]:
         """Ask the coordinator for a ring, and schedule a retry in case the message is lost."""
-        patience_s = self._config.patience_s
+        election, patience_s = self._election, self._config.patience_s
         longest_s = max(WAIT_FACTOR * patience_s, 2 * self._coordinator.times.deadline_s)
-        if ctx.now - self._waiting_since > longest_s:
+        if election.waited_s(ctx.now) > longest_s:
             return self._give_up(ctx)
         again = SetTimer("ask", self._config.ask_again_s)
         if ctx.paused:
             return [again]
-        is_me = self._election.watch(ctx, patience_s)
+        election.run(ctx)
         avoided = [peer for peer in ctx.membership.trainers if not ctx.trusts(peer)]
         self._ready = replace(self._ready, term=self._election.term, avoids=tuple(avoided[:AVOIDS_MAX]))
-        if is_me:
+        if election.leads:
             return [again, *self._enter_own_ring(ctx, self._coordinator.on_ready(ctx, ctx.me, self._ready))]
-        return [again, *self._election.send(ctx, self._ready)]
+        return [again, *(election.send(ctx, self._ready) if election.should_ask(ctx.now) else [])]
 
     def _give_up(self, ctx: Context) -> list[Effect]:
         """End the round without a mean, keeping the local weights."""
-        self._failed_rounds += 1
-        if self._failed_rounds >= FAILED_ROUNDS_MAX:
-            self._failed_rounds = 0
-            self._election.watch(ctx, -1.0)
+        self._election.stop_waiting()
+        self._election.on_round_over(has_result=False)
         return self._end_round(ctx)
 
     # -- in a ring ---------------------------------------------------------------------------------
 
     def _on_ring(self, ctx: Context, sender: PeerId, ring: Ring) -> list[Effect]:
-        if sender != ctx.me and not self._election.accept(ctx, sender, ring.term):
+        if not self._election.on_order(ctx, sender, ring.term):
             return []
         group, mine = ring.group, ring.member(ctx.me)
         if self._phase is not Phase.GATHER or mine is None or mine.number != self._ready.number:
@@ -246,6 +240,7 @@ class Strategy(BaseStrategy[Phase]):
             return self._give_up(ctx)
         missed = max(0, ring.turn - self._mean_turn - 1)
         self._ready = replace(self._ready, turn=ring.turn)
+        self._election.stop_waiting()
         self._advance("a ring was formed")
         self._ring = ring
         weight = max(1, self._own.samples - self._round_samples) / (1 + missed)
@@ -265,7 +260,8 @@ class Strategy(BaseStrategy[Phase]):
             return [Note("refused", fields), *self._retry(ctx, RingOutcome.REFUSED, None)]
         self._lowest = min(self._lowest, mean)
         self._catch_up.may_join = False
-        self._failed_rounds, self._mean_turn = 0, ring.turn
+        self._mean_turn = ring.turn
+        self._election.on_round_over(has_result=True)
         self._ready = replace(self._ready, outcome=RingOutcome.WELL, silent=None)
         ctx.pacing.on_merged(ctx.now, 2 * F32_BYTES * ctx.pacing.gauges.numbers * (1 - 1 / len(ring.members)))
         step = self._outer.step("outer", BASE, None, MEAN)

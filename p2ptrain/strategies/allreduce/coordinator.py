@@ -15,8 +15,10 @@ from msgspec import Struct
 from p2ptrain.compat import keep_moved_names
 from p2ptrain.coordination.bookkeeping import offer_of, split_evenly
 from p2ptrain.coordination.contract import Context, Event, Told
-from p2ptrain.coordination.deadlines import AdaptiveDeadline
-from p2ptrain.coordination.leader_election import AHEAD_MAX, LeaderElection
+from p2ptrain.coordination.deadlines import AdaptiveDeadline, Patience
+from p2ptrain.coordination.leader_election import AHEAD_MAX
+from p2ptrain.coordination.terms.barrier import Barrier
+from p2ptrain.coordination.terms.leadership import Leadership
 from p2ptrain.protocol.effects import Effect, Send, SetTimer
 from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.inputs import TimerFired
@@ -66,15 +68,13 @@ class RingPlanner:
     """Decides when to form rings and from which members. `times` tracks the duration of rounds."""
 
     def __init__(self, config: Config, times: AdaptiveDeadline) -> None:
-        self._config, self._times = config, times
+        self._config, self._barrier = config, Barrier(times, config.quorum, LATE_MAX)
         self._ready: dict[PeerId, Ready] = {}
         self._placed: dict[PeerId, Placement] = {}
-        self._late: dict[PeerId, int] = {}
         self._silent: dict[PeerId, None] = {}
         self._suspicion: dict[PeerId, int] = {}
         self._turn = 0
         self._since: Seconds = 0.0
-        self._formed: Seconds = 0.0
         self._called: Seconds = -math.inf
 
     @property
@@ -99,6 +99,7 @@ class RingPlanner:
             return []
         if not self._ready:
             self._since = ctx.now
+            self._barrier.on_first_reply(ctx.now, WAIT_MIN_S)
         self._ready[sender] = ready
         if self._turn < ready.turn <= self._turn + AHEAD_MAX:
             self._turn = ready.turn
@@ -111,7 +112,7 @@ class RingPlanner:
         """Record the outcome of a member's previous ring."""
         group = placed.ring.group
         if ready.outcome is RingOutcome.WELL:
-            self._times.add(ctx.now - placed.at)
+            self._barrier.times.add(ctx.now - placed.at)
             for peer in group:
                 self._suspicion.pop(peer, None)
         elif ready.silent is not None and ready.silent in group:
@@ -127,11 +128,8 @@ class RingPlanner:
         expected = [peer for peer in training if self._is_waited_for(peer)]
         if all(peer in self._ready for peer in expected):
             return True
-        deadline_s = self._times.deadline_s
-        is_new = self._formed < self._since - deadline_s  # then the others' start times are unknown
-        until = max(self._since + WAIT_MIN_S, (self._since if is_new else self._formed) + deadline_s)
-        enough = len(waiting) >= max(2, self._config.quorum * len(expected))
-        return ctx.now >= (until if enough else until + deadline_s)
+        share = len(waiting) / len(expected) if len(waiting) > 1 else 0.0  # one member is no ring
+        return self._barrier.left_s(ctx.now, share) <= 0
 
     def call(self, ctx: Context, training: list[PeerId], term: int) -> list[Effect]:
         """Call the missing members, which may be following another coordinator or none."""
@@ -144,7 +142,7 @@ class RingPlanner:
         return [Send(peer, Call(term)) for peer in missing]
 
     def _is_waited_for(self, peer: PeerId) -> bool:
-        return peer not in self._silent and self._late.get(peer, 0) < LATE_MAX
+        return peer not in self._silent and not self._barrier.is_absent(peer)
 
     def _waiting(self, ctx: Context) -> list[PeerId]:
         return [peer for peer in self._ready if ctx.is_available(peer)]
@@ -174,10 +172,11 @@ class RingPlanner:
         """Put all ready members into rings."""
         self._suspect(ctx)
         waiting = self._waiting(ctx)
-        for peer in training:
-            self._late[peer] = 0 if peer in self._ready else self._late.get(peer, 0) + 1
+        self._barrier.on_missed(training)
+        for peer in self._ready:
+            self._barrier.forgive(peer)
+        self._barrier.open(ctx.now, ())
         self._turn = min(self._turn + 1, TURN_MAX)
-        self._formed = ctx.now
         rings = [self._make(ctx, group, term) for group in self._groups(ctx, waiting)]
         for ring in rings:
             for peer in ring.group:
@@ -244,10 +243,10 @@ class RingCoordinator:
 
     def __init__(self, config: Config) -> None:
         self.times = AdaptiveDeadline(WAIT_MIN_S, ROUND_MAX_S, first_s=config.wait_s)
-        self.election = LeaderElection()
         self.inspection = Inspection(config.examples)
         self.trains = True
         self._planner = RingPlanner(config, self.times)
+        self.election = Leadership(Patience(config.patience_s), self._planner.clear)
         self._has_timer = self._is_inspecting = False
 
     def handle(self, ctx: Context, event: Event) -> list[Effect] | None:
@@ -259,7 +258,7 @@ class RingCoordinator:
             case Told(sender=sender, message=Ready() as ready):
                 return self.on_ready(ctx, sender, ready)
             case Told(sender=sender, message=Call() as call):
-                self.election.accept(ctx, sender, call.term)
+                self.election.on_order(ctx, sender, call.term)
                 return []
             case TimerFired(key=key) if key == TIMER:
                 self._has_timer = False
@@ -274,17 +273,15 @@ class RingCoordinator:
             return []
         if ready.shown is not None:
             self.inspection.on_shown(sender, ready.shown)
-        election.nominate_self(ctx, ready.term)
-        if election.holder is None:
-            election.watch(ctx, 0.0)
-        if election.holder != ctx.me:
+        election.on_request(ctx, ready.term)
+        if not election.leads:
             return []
         return [*self._planner.on_ready(ctx, sender, ready, election.term), *self._coordinate(ctx)]
 
     def _coordinate(self, ctx: Context) -> list[Effect]:
         """Form rings when due. After a bad ring, inspect its contributions first."""
         planner, term = self._planner, self.election.term
-        if self.election.holder != ctx.me or ctx.paused:
+        if ctx.paused:
             planner.clear()
         if not planner.has_requests:
             self._is_inspecting = False

@@ -24,9 +24,6 @@ Sources: FedAvg, McMahan 2017; FedProx, Li 2020; FedBuff, Nguyen 2022; SCAFFOLD,
 control variates expressed as delta per step; personal heads, FedPer, Arivazhagan 2019.
 """
 
-import math
-from functools import partial
-
 import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
@@ -50,9 +47,6 @@ from p2ptrain.strategies.federated.protocol import USUAL_STEPS, Columns, Config,
 from p2ptrain.strategies.federated.vertical import VerticalStrategy
 
 __all__ = ["MESSAGES", "PHASES", "Config", "Phase", "Strategy"]
-
-POLL_FACTOR = 4
-"""A silent coordinator is always polled after this multiple of `ask_again_s` (guess)."""
 
 START_S = 2.0
 """How long a node that reaches no other member waits before it starts alone (guess)."""
@@ -91,7 +85,7 @@ class Strategy:
         self._election = self._coordinator.election
         self._task: Task | None = None
         self._tries = 0
-        self._has_led = False
+        self._election.take_over = self._take_over
 
     def start(self, ctx: Context, ready: inputs.TrainerReady) -> list[Effect]:
         config, client, aggregator = self._config, self._client, self._coordinator.aggregator
@@ -113,6 +107,7 @@ class Strategy:
                 return [Finish(f"the model has only {layers} layers, which leaves no body to share")]
         client.statistics = untrained(client.body or ((0, ready.numbers),), ready.parameters)
         self._coordinator.share(client.body, client.statistics)
+        self._election.wait(ctx.now)
         return [SetTimer("look", START_S if ctx.expects_others() and not ctx.partners() else 0.0)]
 
     def memory(self) -> bytes:
@@ -140,7 +135,9 @@ class Strategy:
         job, phase = self._client.job, self._client.phase
         if not self._coordinator.is_active and job is not None and self._client.adopted == job.task.blob:
             self._newest.set(max(job.task.round, self._newest.round), offer_of(job.task))
-        if phase is Phase.WAIT and before is not phase:
+        if phase is not Phase.WAIT:
+            self._election.stop_waiting()
+        elif before is not phase:
             effects += self._on_job_done(ctx)
         if phase is Phase.DONE and before is not phase:
             shared = "these are the global weights of the last round"
@@ -175,26 +172,16 @@ class Strategy:
     # -- leader election ---------------------------------------------------------------------------
 
     def _run_election(self, ctx: Context) -> list[Effect]:
-        """Run the election. The coordinator can time out only while this client is waiting for it."""
-        if ctx.paused or self._client.phase is Phase.DONE:
+        client = self._client
+        if ctx.paused or client.phase is Phase.DONE:
             return []
-        election, coordinator, waits = self._election, self._coordinator, self._client.phase is Phase.WAIT
-        patience_s = self._config.silence_s if waits else math.inf
-        mine = election.watch(ctx, patience_s, partial(election.is_eligible, ctx))
-        if not election.is_fit and not ctx.active_partners():
-            self._step_down()
-            return self._client.train_alone(ctx) if waits else []
-        if not mine:
-            self._step_down()
-            return []
-        if coordinator.is_active and coordinator.term == election.term:
-            return []
-        return coordinator.take_over(ctx, election.term, self._task.deadline_s if self._task else 0.0)
+        if not self._election.is_fit and not ctx.active_partners():
+            return client.train_alone(ctx) if client.phase is Phase.WAIT else []
+        return self._election.run(ctx)
 
-    def _step_down(self) -> None:
-        if self._coordinator.is_active:
-            self._coordinator.step_down()
-            self._has_led = True
+    def _take_over(self, ctx: Context) -> list[Effect]:
+        deadline_s = self._task.deadline_s if self._task else 0.0
+        return self._coordinator.take_over(ctx, self._election.term, deadline_s)
 
     def _tick(self, ctx: Context) -> list[Effect]:
         """Retry downloads, run the election and poll the coordinator."""
@@ -212,16 +199,12 @@ class Strategy:
         is_acknowledged = task is not None and (
             not task.asked or (submission is not None and task.got == submission.update.number)
         )
-        if is_acknowledged and ctx.now - self._election.heard < POLL_FACTOR * self._config.ask_again_s:
-            return []
-        return self._submit()
+        return self._submit() if not is_acknowledged or self._election.should_ask(ctx.now) else []
 
     def _on_job_done(self, ctx: Context) -> list[Effect]:
         """Submit the finished job, or look for another coordinator if its weights were bad."""
-        if self._client.submission is None:
-            return self._run_election(ctx)
-        self._election.heard = ctx.now  # the timeout starts now
-        return self._submit()
+        self._election.wait(ctx.now)
+        return self._submit() if self._client.submission else self._run_election(ctx)
 
     def _submit(self) -> list[Effect]:
         submission, holder = self._client.submission, self._election.holder
@@ -246,8 +229,7 @@ class Strategy:
             case Update():
                 return self._on_update(ctx, sender, message)
             case Known():
-                self._election.redirect(ctx, message.holder, message.term)
-                self._election.follow(message.term)
+                self._election.on_hint(ctx, message.holder, message.term)
                 return [*self._run_election(ctx), *self._coordinator.on_known(ctx, sender, message)]
             case _:
                 return []
@@ -259,17 +241,15 @@ class Strategy:
         return Known(term, self._newest.round, weights.blob, weights.size_bytes, holder)
 
     def _on_task(self, ctx: Context, sender: PeerId, task: Task) -> list[Effect]:
-        if not self._election.renew(ctx, sender, task.term):
+        if not self._election.on_order(ctx, sender, task.term):
             if self._coordinator.is_active:
                 return self._coordinator.send_task(ctx, sender) if sender != ctx.me else []
             return [Send(sender, self._known())] if task.term <= self._election.term else []
-        if sender != ctx.me:
-            self._step_down()
         if task.round < self._newest.round:
             return [Send(sender, self._known())]
         effects: list[Effect] = []
-        if self._has_led and sender != ctx.me:
-            self._has_led = False
+        if self._coordinator.has_led and sender != ctx.me:
+            self._coordinator.has_led = False
             effects = [Send(sender, self._known())]  # hand over the progress made under this node
         return effects + self._accept(ctx, sender, task)
 
@@ -312,8 +292,7 @@ class Strategy:
         return self._client.start_job(ctx, job)
 
     def _on_update(self, ctx: Context, sender: PeerId, update: Update) -> list[Effect]:
-        self._election.follow(update.term)
-        effects = self._run_election(ctx)
+        effects = self._election.on_request(ctx, update.term)
         if not self._coordinator.is_active:
             return [*effects, Send(sender, self._known())] if update.term <= self._election.term else effects
         return [*effects, *self._coordinator.on_update(ctx, sender, update)]

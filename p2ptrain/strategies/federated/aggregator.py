@@ -1,4 +1,4 @@
-"""Validates and averages the clients' deltas, and merges the two sides of a healed partition.
+"""Validates and averages the clients' deltas.
 
 A delta is accepted if its author's deltas do not harm the global weights on average
 (`coordination/robust_mixing.py`). Only the running mean is kept, so memory does not grow with the clients.
@@ -11,17 +11,16 @@ from statistics import fmean, median_low
 
 from msgspec import Struct
 
+from p2ptrain.compat import keep_moved_names
 from p2ptrain.coordination import deltas
-from p2ptrain.coordination.bookkeeping import RequestTags, describe_claim, finite_or_inf, offer_of
+from p2ptrain.coordination.bookkeeping import RequestTags, describe_claim
 from p2ptrain.coordination.claims import claim_limit
 from p2ptrain.coordination.contract import Context
 from p2ptrain.coordination.robust_mixing import RobustMixing
-from p2ptrain.protocol.effects import Accuse, Combine, Drop, Effect, Evaluate, Note, Publish
+from p2ptrain.protocol.effects import Accuse, Combine, Drop, Effect, Evaluate, Note
 from p2ptrain.protocol.errors import Offence
-from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published
-from p2ptrain.protocol.messages import Offer
+from p2ptrain.protocol.inputs import Evaluated, LearnFailed
 from p2ptrain.protocol.types import BlobId, PeerId, Ranges, Ref, Slot, peer_text, short
-from p2ptrain.strategies.federated.protocol import Known
 
 MEAN = Slot(Ref("mean"))
 SPEEDS = Slot(Ref("speeds"))
@@ -213,55 +212,4 @@ class Aggregator:
         return [*dropped, *self._next()]
 
 
-class PartitionMerge:
-    """Picks the best of two lineages of global weights and their midpoint, by validation loss.
-
-    body: the shared ranges; empty means all.
-    other: the side being compared, if any.
-    chosen: the weights to continue from once `is_decided`; None keeps this side's.
-    """
-
-    def __init__(self, examples: int) -> None:
-        self._examples, self._tag = examples, RequestTags()
-        self._own: Ref | None = None
-        self.body: Ranges = ()
-        self.other: Known | None = None
-        self.chosen: Offer | None = None
-        self.is_decided = False
-
-    def clear(self) -> None:
-        self._own = self.other = self.chosen = None
-        self.is_decided = False
-
-    def give_up(self, other: Known) -> None:
-        """Keep this side's weights because the other side's are unavailable."""
-        self.other, self.is_decided = other, True
-
-    def begin(self, own: Ref, other: Known) -> list[Effect]:
-        """Start the comparison. The other side's weights must be downloaded."""
-        if other.blob is None:
-            return []
-        self.clear()
-        self._own, self.other = own, other
-        self._tag.advance()
-        mix = Combine(self._tag("side"), MIX, ((0.5, own), (0.5, other.blob)))
-        refs = (own, other.blob, MIX)
-        return [mix, Evaluate(self._tag("side"), refs, examples_max=self._examples, ranges=self.body)]
-
-    def handle(self, event: Evaluated | LearnFailed | Published) -> list[Effect]:
-        other = self.other
-        if other is None or other.blob is None or event.tag not in (self._tag("side"), self._tag("joined")):
-            return []
-        if isinstance(event, Published):
-            self.chosen = offer_of(event)
-        if isinstance(event, Evaluated):
-            own, theirs, both = finite_or_inf(event.losses)
-            note = Note("sides", {"own": own, "theirs": theirs, "both": both})
-            if both < min(own, theirs) and self._own is not None:
-                mix = Combine(self._tag("joined"), MIX, ((0.5, self._own), (0.5, other.blob)))
-                return [note, mix, Publish(self._tag("joined"), MIX, ranges=self.body)]
-            self.chosen = Offer(other.blob, other.size_bytes, 0.0) if theirs < own else None
-            self.is_decided = True
-            return [note]
-        self.is_decided = True
-        return []
+keep_moved_names(__name__)

@@ -11,12 +11,15 @@ from msgspec.structs import replace
 
 from p2ptrain.coordination.bookkeeping import RequestTags, offer_of
 from p2ptrain.coordination.contract import Context, Event, fetch_s
+from p2ptrain.coordination.deadlines import Patience
 from p2ptrain.coordination.download_queue import DownloadQueue, QueuedDownload
 from p2ptrain.coordination.error_feedback import ErrorFeedback
 from p2ptrain.coordination.global_weights import NewestWeights
-from p2ptrain.coordination.leader_election import LeaderElection, within_reach
+from p2ptrain.coordination.leader_election import within_reach
 from p2ptrain.coordination.outer_step import OuterStep
 from p2ptrain.coordination.progress import Progress
+from p2ptrain.coordination.terms.leadership import Leadership
+from p2ptrain.coordination.terms.partition_merge import PartitionMerge
 from p2ptrain.protocol.effects import Combine, Effect, Evaluate, Note, Publish, Send, SetTimer
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, PeerUp, Published, TimerFired
 from p2ptrain.protocol.messages import Offer
@@ -26,7 +29,6 @@ from p2ptrain.strategies.federated.aggregator import (
     SPEEDS,
     Aggregator,
     Contribution,
-    PartitionMerge,
     loss_limit,
 )
 from p2ptrain.strategies.federated.participants import Participants, RoundTracker
@@ -68,6 +70,7 @@ class FederatedCoordinator:
 
     control: the global control variate, for SCAFFOLD.
     awaited: the clients that were missing at the last check.
+    has_led: whether it has progress that its successor may not know of.
     """
 
     def __init__(
@@ -79,7 +82,8 @@ class FederatedCoordinator:
         own: Progress,
     ) -> None:
         self._config, self._outer, self._downloads, self._newest = config, outer, downloads, newest
-        self.election = LeaderElection()
+        self.election = Leadership(Patience(config.silence_s), self.step_down)
+        self.has_led = False
         self._peers = Participants(own, config.settle_s)
         misses_max = MISSES_BUFFERED_MAX if config.is_buffered else MISSES_MAX
         self._round = RoundTracker(config.quorum, misses_max, uneven=config.epochs > 0)
@@ -140,7 +144,7 @@ class FederatedCoordinator:
             case Evaluated(), CoordinatorState.MOVE if event.tag == tag("record") and self._next:
                 return self._record(ctx, self._next, event)
             case LearnFailed(), _ if self.is_active and event.tag in map(tag, ("start", "control", "global")):
-                self.election.is_fit = False
+                self.election.resign()
                 return [Note("resigned", {"reason": event.reason[:200]})]
             case LearnFailed(), CoordinatorState.MOVE if event.tag in map(tag, ("speeds", "step", "record")):
                 self._outer.forget()
@@ -175,7 +179,7 @@ class FederatedCoordinator:
         return [Publish(self._tag("start"), OWN, ranges=self._body)]
 
     def step_down(self) -> None:
-        self.state = CoordinatorState.IDLE
+        self.state, self.has_led = CoordinatorState.IDLE, True
         self._side = None
         self._merge.clear()
         self._early.clear()

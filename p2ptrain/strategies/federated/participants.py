@@ -1,13 +1,14 @@
-"""The coordinator's view of its clients: which take part, which have replied, and when a round may close."""
+"""The coordinator's view of its clients: which take part, and which have steps left."""
 
 import math
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 
 from p2ptrain.coordination.contract import Context
-from p2ptrain.coordination.deadlines import SLACK, AdaptiveDeadline
+from p2ptrain.coordination.deadlines import AdaptiveDeadline
 from p2ptrain.coordination.leader_election import seeded_rank
 from p2ptrain.coordination.progress import Progress
 from p2ptrain.coordination.stragglers import settle_s
+from p2ptrain.coordination.terms.barrier import Barrier
 from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.strategies.federated.protocol import Config
@@ -33,98 +34,12 @@ def sample_peers(seed: int, number: int, steps: Mapping[PeerId, int], count: int
     return sorted(sorted(steps, key=lambda peer: (steps[peer], seeded_rank(seed, number, peer)))[:count])
 
 
-class RoundTracker:
-    """Tracks the replies and the deadline of each round.
-
-    Args:
-        quorum: the share of awaited clients that must reply.
-        misses_max: the deadlines that a client may miss before it is no longer awaited.
-        uneven: clients have different amounts of work, which does not make them late.
-
-    Attributes:
-        steps: the round's length; 0 follows the settings.
-        until: when the round may close without the missing clients.
-    """
+class RoundTracker(Barrier):
+    """The barrier of a federated round. `uneven` clients differ in their work, which makes none late."""
 
     def __init__(self, quorum: float, misses_max: int, *, uneven: bool = False) -> None:
-        self.steps = 0
-        self.until = math.inf
-        self._since: Seconds = 0.0
-        self._quorum, self._misses_max, self._uneven = quorum, misses_max, uneven
-        self._deadline = AdaptiveDeadline(DEADLINE_MIN_S, DEADLINE_MAX_S, unlike=uneven)
-        self._asked: dict[PeerId, Seconds] = {}
-        self._awaited: tuple[PeerId, ...] = ()
-        self._answered: dict[PeerId, None] = {}
-        self._misses: dict[PeerId, int] = {}
-
-    def expect(self, deadline_s: Seconds) -> None:
-        """Use the previous coordinator's deadline, unless it is 0, until times have been measured."""
-        if deadline_s and self._deadline.usual_s is None:
-            self._deadline.add(deadline_s / SLACK)
-
-    def plan(self, steps: int) -> None:
-        """Set the steps per round."""
-        self._deadline.scale(steps / (self.steps or steps))
-        self.steps = steps
-
-    def open(self, now: Seconds, peers: Iterable[PeerId]) -> None:
-        self._asked = dict.fromkeys(peers, now)
-        self._awaited = tuple(self._asked)
-        self._answered = {}
-        self._since = now
-        self._set_deadline()
-
-    def ask(self, now: Seconds, peer: PeerId) -> None:
-        """Invite a peer to the open round without waiting for it."""
-        self._asked[peer] = now
-
-    def is_asked(self, peer: PeerId) -> bool:
-        return peer in self._asked
-
-    def is_absent(self, peer: PeerId) -> bool:
-        """Return whether a peer has missed too many deadlines to be awaited."""
-        return self._misses.get(peer, 0) >= self._misses_max
-
-    def answer(self, now: Seconds, peer: PeerId, *, in_time: bool) -> None:
-        """Record a reply. `in_time` means that it belongs to this round."""
-        self._misses.pop(peer, None)
-        if self._uneven and not in_time and self.deadline_s:
-            self._deadline.add(2 * self.deadline_s)  # the deadline was too short
-        if in_time and peer not in self._answered:
-            self._answered[peer] = None
-            if peer in self._asked:
-                self._deadline.add(now - self._asked[peer])
-            self._set_deadline()
-
-    @property
-    def deadline_s(self) -> Seconds:
-        """The time that a client may train; 0 until known."""
-        return self._deadline.deadline_s if self._deadline.usual_s is not None else 0.0
-
-    def missing(self, is_available: Callable[[PeerId], bool]) -> list[PeerId]:
-        """Return the awaited peers that have not replied."""
-        return [
-            peer
-            for peer in self._awaited
-            if peer not in self._answered and not self.is_absent(peer) and is_available(peer)
-        ]
-
-    def is_quorum(self, is_available: Callable[[PeerId], bool]) -> bool:
-        missing = len(self.missing(is_available))
-        answered = sum(peer in self._answered for peer in self._awaited)
-        return answered >= math.ceil(self._quorum * (answered + missing) - 1e-9)
-
-    def expire(self, now: Seconds, is_available: Callable[[PeerId], bool]) -> list[PeerId]:
-        """Extend a deadline that passed without a quorum, and return the peers to ask again."""
-        missing = self.missing(is_available)
-        for peer in missing:
-            self._misses[peer] = self._misses.get(peer, 0) + 1
-        self._since = now
-        self._set_deadline()
-        return missing
-
-    def _set_deadline(self) -> None:
-        self.until = self._since + GRACE * (self.deadline_s or DEADLINE_MAX_S) + GRACE_S
+        times = AdaptiveDeadline(DEADLINE_MIN_S, DEADLINE_MAX_S, unlike=uneven)
+        super().__init__(times, quorum, misses_max, slack=GRACE, grace_s=GRACE_S)
 
 
 @former_names(hear="on_update")

@@ -9,13 +9,12 @@ In `local` mode a block minimises its own loss through an auxiliary head. Later 
 which makes rounds shorter than full training. In `global` mode it minimises the whole model's loss with the
 other layers frozen, and a line search picks the step size.
 
-The coordinator is elected (coordination/leader_election.py). A new one asks all peers for the newest weights
+The coordinator is elected (coordination/terms/). A new one asks all peers for the newest weights
 and resumes from them, keeping the blocks already trained. A lone peer trains the whole model.
 
 Sources: parallel layers, Zykina and Sharun 2025; local losses, Belilovsky 2020 and Nokland 2019.
 """
 
-import math
 from functools import partial
 
 import msgspec
@@ -26,7 +25,6 @@ from p2ptrain.coordination import progress
 from p2ptrain.coordination.base_strategy import RESULT_CHOSEN, STEPS_DONE
 from p2ptrain.coordination.bookkeeping import deliver_own
 from p2ptrain.coordination.contract import Context, Event, Told
-from p2ptrain.coordination.deadlines import AdaptiveDeadline
 from p2ptrain.coordination.finalisation import Finalisation
 from p2ptrain.coordination.global_weights import RoundWeights
 from p2ptrain.coordination.layer_blocks import is_block
@@ -35,21 +33,14 @@ from p2ptrain.coordination.progress import Progress
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Effect, Send, SetTimer
 from p2ptrain.protocol.messages import Message, Offer
-from p2ptrain.protocol.rate_limit import backoff
-from p2ptrain.protocol.types import PeerId, Seconds
+from p2ptrain.protocol.types import PeerId
 from p2ptrain.strategies.layerwise.coordinator import BlockCoordinator
 from p2ptrain.strategies.layerwise.protocol import LEFT_MAX, Assign, Config, Here, Lead, Result
 from p2ptrain.strategies.layerwise.worker import PHASES, BlockJob, BlockWorker, Phase
 
 ALONE_STEPS = 50
 
-SLACK = 1.5
-"""A result is resent when the reply takes this many times as long as usual (guess)."""
-
-BACKOFF_MAX = 8
-"""An idle worker's polling interval grows to this multiple of `ask_again_s` (guess)."""
-
-__all__ = ["MESSAGES", "PHASES", "Config", "Phase", "Strategy"]
+__all__ = ["MESSAGES", "PHASES", "AdaptiveDeadline", "Config", "Phase", "Seconds", "Strategy", "backoff"]
 
 MESSAGES: tuple[type[Message], ...] = (Lead, Here, Assign, Result)
 
@@ -71,9 +62,7 @@ class Strategy:
         self._own = Progress()
         self._finalisation = Finalisation(config.settle_s, config.tolerance)
         self._latest = (0, 0)
-        self._waits = AdaptiveDeadline(config.ask_again_s, config.deadline_s)
-        self._waiting_since = self._ask_at = self._hold_until = self._peers_seen = 0.0
-        self._asked = 0
+        self._hold_until = self._peers_seen = 0.0
         self._build((), 1)
 
     def _build(self, layers: tuple[inputs.Layer, ...], parts: int) -> None:
@@ -93,7 +82,8 @@ class Strategy:
             self._election.term = memory.term
             if memory.newest is not None:
                 self._newest.round, self._newest.weights = memory.newest.number, ctx.held(memory.newest.offer)
-        self._waiting_since = self._peers_seen = ctx.now
+        self._peers_seen = ctx.now
+        self._election.wait(ctx.now)
         return self._tick(ctx)
 
     def memory(self) -> bytes:
@@ -148,41 +138,26 @@ class Strategy:
             return effects
         if ctx.active_partners():
             self._peers_seen = ctx.now
-            patience_s = self._timeout_s() if worker.phase is Phase.WAIT else math.inf
-            if self._election.watch(ctx, patience_s, partial(self._election.is_eligible, ctx)):
-                effects += coordinator.open(ctx)
-            else:
-                coordinator.close()
+            effects += self._election.run(ctx)
+            effects += coordinator.open(ctx) if self._election.leads else []
         effects += coordinator.ask_newest()
         effects += self._coordinated(ctx, coordinator.tick(ctx))
         return [*effects, *(self._find_work(ctx) if worker.phase is Phase.WAIT else [])]
-
-    def _timeout_s(self) -> Seconds:
-        usual = self._waits.usual_s
-        most = 3 * self._config.patience_s if usual is None else 2 * self._waits.deadline_s
-        return max(self._config.patience_s, most)
 
     # -- messages ----------------------------------------------------------------------------------
 
     def _on_message(self, ctx: Context, sender: PeerId, message: Message) -> list[Effect]:
         match message:
-            case Lead() if self._election.renew(ctx, sender, message.term):
-                self._coordinator.close()
+            case Lead() if self._election.on_order(ctx, sender, message.term):
                 result = [Send(sender, self._result())] if self._worker.result else []
                 return [Send(sender, self._here(ctx)), *result]
-            case Assign() if self._election.renew(ctx, sender, message.term):
-                self._coordinator.close()
+            case Assign() if self._election.on_order(ctx, sender, message.term):
                 return self._on_assign(ctx, sender, message)
-            case Here() | Result() if self._is_asked(ctx, message.term):
-                return self._on_asked(ctx, sender, message)
+            case Here() | Result():
+                effects = self._election.on_request(ctx, message.term)
+                return effects + (self._on_asked(ctx, sender, message) if self._election.leads else [])
             case _:
                 return []
-
-    def _is_asked(self, ctx: Context, term: int) -> bool:
-        """Return whether this node coordinates, taking over if the sender has moved to a later term."""
-        if self._election.is_fit:
-            self._election.nominate_self(ctx, term)
-        return self._election.holder == ctx.me
 
     def _on_asked(self, ctx: Context, sender: PeerId, message: Here | Result) -> list[Effect]:
         coordinator = self._coordinator
@@ -210,7 +185,7 @@ class Strategy:
             if worker.phase is not Phase.WAIT:
                 return []
             if author != ctx.me and worker.result is not None:
-                self._waits.add(ctx.now - self._waiting_since)
+                self._election.patience.waits.add(self._election.waited_s(ctx.now))
             return self._find_work(ctx)
         if worker.result is None or worker.result.term == assign.term or author == ctx.me:
             return []
@@ -220,14 +195,10 @@ class Strategy:
 
     def _wait(self, ctx: Context, before: Phase) -> list[Effect]:
         """Become idle, and submit the last result."""
-        config, result, usual = self._config, self._worker.result, self._waits.usual_s or 0.0
-        self._election.heard = self._waiting_since = self._ask_at = ctx.now
-        self._hold_until = ctx.now + (config.ask_again_s if self._worker.is_held else 0.0)
-        self._asked = 0
-        submitted: list[Effect] = []
-        if before is Phase.PUBLISH and result is not None:
-            self._ask_at += max(SLACK * usual, 2 * config.ask_again_s)
-            submitted = self._submit(ctx)
+        has_result = before is Phase.PUBLISH and self._worker.result is not None
+        self._election.wait(ctx.now, is_answered=has_result)
+        self._hold_until = ctx.now + (self._config.ask_again_s if self._worker.is_held else 0.0)
+        submitted = self._submit(ctx) if has_result else []
         return [*submitted, *(self._find_work(ctx) if self._worker.phase is Phase.WAIT else [])]
 
     def _submit(self, ctx: Context) -> list[Effect]:
@@ -251,15 +222,17 @@ class Strategy:
 
     def _find_work(self, ctx: Context) -> list[Effect]:
         """Start the next assignment, or else finish, train alone or poll the coordinator."""
-        worker, peers = self._worker, ctx.active_partners()
+        worker, election, peers = self._worker, self._election, ctx.active_partners()
         if ctx.now < self._hold_until:
             return []
         if worker.next is not None:
+            election.stop_waiting()
             return worker.start_job(ctx, worker.next)
         if self._own.is_done(ctx):
             submitted = worker.result is not None and peers
-            if submitted and ctx.now - self._waiting_since <= self._timeout_s():
+            if submitted and election.waited_s(ctx.now) <= election.patience.timeout_s:
                 return self._ask(ctx)
+            election.stop_waiting()
             worker.advance(STEPS_DONE)
             return self._own.evaluate("last")
         if not peers:
@@ -268,16 +241,11 @@ class Strategy:
         return self._ask(ctx)
 
     def _ask(self, ctx: Context) -> list[Effect]:
-        """Poll the coordinator, with backoff."""
-        if ctx.now < self._ask_at:
-            return []
-        first_s = self._config.ask_again_s
-        self._ask_at = ctx.now + backoff(self._asked, first_s, BACKOFF_MAX * first_s)
-        self._asked += 1
-        return self._submit(ctx)
+        return self._submit(ctx) if self._election.should_ask(ctx.now) else []
 
     def _train_alone(self, ctx: Context) -> list[Effect]:
         worker = self._worker
+        self._election.stop_waiting()
         worker.advance("no peer available")
         look = self._own.evaluate_if_due(ctx, self._config.report_s)
         self._newest.weights = worker.result = None

@@ -12,11 +12,12 @@ from statistics import median
 
 from p2ptrain.coordination.bookkeeping import offer_of, remember
 from p2ptrain.coordination.contract import Context, Event
-from p2ptrain.coordination.deadlines import AdaptiveDeadline
+from p2ptrain.coordination.deadlines import LONGEST_S, AdaptiveDeadline
 from p2ptrain.coordination.download_queue import DownloadQueue
 from p2ptrain.coordination.global_weights import RoundWeights
 from p2ptrain.coordination.layer_blocks import JOINT, Block, BlockMerge, BlockUpdate, MergeVerdict, balanced
 from p2ptrain.coordination.leader_election import LeaderElection
+from p2ptrain.coordination.terms.barrier import Barrier
 from p2ptrain.protocol.effects import Effect, Note, Publish, Send
 from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, Layer, LearnFailed, Published
@@ -39,54 +40,42 @@ BLOCKS_MIN = 2
 FEW = 4
 """With fewer replies than this, the deadline is at least twice their median (guess)."""
 
-LONGEST_S = 600.0
-"""The longest deadline (guess)."""
-
 REMEMBERED = 64
-"""Step times and late peers that are remembered (guess)."""
+"""Step times that are remembered (guess)."""
 
 
 @former_names(take="on_result")
 class BlockScheduler:
-    """Decides each worker's block and steps, and the round's deadline. The data are split into `parts`."""
+    """Decides each worker's block and steps. The data are split into `parts`."""
 
     def __init__(self, config: Config, layers: tuple[Layer, ...], parts: int) -> None:
         self._costs = tuple(layer.cost for layer in layers)
-        self._group, self._steps, self._first_s = config.group, config.round_steps, config.deadline_s
+        self._group, self._steps = config.group, config.round_steps
         self._lead = 1 / 3 if config.mode is LossMode.LOCAL else 0.0
         self._turns = config.turns or (TURNS if parts > 1 else NEVER)
-        # Rounds differ in length, so these times are scaled to `STEPS_MIN` steps.
-        self._deadline = AdaptiveDeadline(config.ask_again_s, LONGEST_S, first_s=config.deadline_s)
-        self._replies = 0
+        times = AdaptiveDeadline(config.ask_again_s, LONGEST_S, first_s=config.deadline_s)
+        self.barrier = Barrier(times, config.quorum, misses_max=1, few=FEW)
+        self.barrier.plan(STEPS_MIN)
         self._overheads: deque[Seconds] = deque(maxlen=REMEMBERED)
         self._paces: dict[PeerId, Seconds] = {}
-        self._late: dict[PeerId, None] = {}
         self._number = 0
-        self._since: Seconds = 0.0
         self._workers = 0
         self._blocks: tuple[Block, ...] = ()
         self._assigned: dict[PeerId, tuple[int, Seconds]] = {}
-        self._round_steps = STEPS_MIN
-        self._returned: dict[PeerId, None] = {}
 
     @property
     def pending(self) -> list[PeerId]:
         """The workers that have not returned this round's result."""
-        return [peer for peer in self._assigned if peer not in self._returned]
+        return self.barrier.pending
 
     def was_late(self, peer: PeerId) -> bool:
         """Return whether a peer missed its last round."""
-        return peer in self._late
+        return self.barrier.is_absent(peer)
 
     @property
     def deadline_s(self) -> Seconds:
         """The time after which a round may close without the missing workers."""
-        usual = self._deadline.usual_s
-        if usual is None:
-            return self._first_s
-        least_s = 2 * usual if self._replies < FEW else 0.0
-        longer = self._round_steps / STEPS_MIN
-        return min(longer * max(self._deadline.deadline_s, least_s) + median(self._overheads), LONGEST_S)
+        return self.barrier.allowed_s
 
     @property
     def steps(self) -> int:
@@ -101,12 +90,11 @@ class BlockScheduler:
 
     def begin(self, now: Seconds, number: int, workers: list[PeerId]) -> None:
         """Start a round with these workers."""
-        for peer in self.pending:
-            remember(self._late, peer, None, REMEMBERED)
-        self._number, self._since, self._assigned, self._returned = number, now, {}, {}
-        self._workers = len(workers)
-        self._round_steps = self.steps
-        in_time = sum(peer not in self._late for peer in workers) or len(workers)
+        self._number, self._assigned, self._workers = number, {}, len(workers)
+        self.barrier.on_missed(self.pending)
+        self.barrier.open(now, ())
+        self.barrier.plan(self.steps)
+        in_time = sum(not self.was_late(peer) for peer in workers) or len(workers)
         most = len(self._costs)
         count = max(1, min(in_time, max(most // self._group, min(BLOCKS_MIN, most))))
         self._blocks = balanced(self._costs, count, self._lead)
@@ -115,7 +103,8 @@ class BlockScheduler:
         """Return a worker's block for this round and its steps, at most `left`."""
         if peer not in self._assigned:
             self._assigned[peer] = (self._emptiest_block(), now)
-        steps, pace, usual = self._round_steps, self._paces.get(peer, 0.0), self._pace()
+            self.barrier.ask(now, peer, is_awaited=True)
+        steps, pace, usual = self.barrier.steps, self._paces.get(peer, 0.0), self._pace()
         if pace > SLOWER * usual > 0:
             steps = max(1, int(steps * usual / pace))
         return self._blocks[self._assigned[peer][0]], min(steps, left)
@@ -123,15 +112,10 @@ class BlockScheduler:
     def on_result(self, peer: PeerId, now: Seconds, steps: int, seconds: Seconds) -> None:
         """Record a result of this round and its training time."""
         self.record_pace(peer, steps, seconds)
-        self._late.pop(peer, None)
-        if peer in self._returned:
-            return
-        self._returned[peer] = None
-        if peer in self._assigned:
-            took = now - self._assigned[peer][1]
-            self._deadline.add(took * STEPS_MIN / self._round_steps)
-            self._replies += 1
-            self._overheads.append(max(0.0, took - seconds))
+        if peer in self._assigned and not self.has(peer):
+            self._overheads.append(max(0.0, now - self._assigned[peer][1] - seconds))
+            self.barrier.grace_s = min(median(self._overheads), LONGEST_S)
+        self.barrier.answer(now, peer, in_time=True)
 
     def record_pace(self, peer: PeerId, steps: int, seconds: Seconds) -> None:
         """Record a worker's time per step."""
@@ -139,15 +123,15 @@ class BlockScheduler:
 
     def forgive(self, peer: PeerId) -> None:
         """Wait for a peer again because it only just missed its round."""
-        self._late.pop(peer, None)
+        self.barrier.forgive(peer)
 
     def has(self, peer: PeerId) -> bool:
         """Return whether a worker has returned this round's result."""
-        return peer in self._returned
+        return self.barrier.has_answered(peer)
 
     def wait_s(self, now: Seconds) -> Seconds:
         """Return the time until the deadline; negative once it has passed."""
-        return self._since + self.deadline_s - now
+        return self.barrier.until - now
 
     def _pace(self) -> Seconds:
         return median(self._paces.values()) if self._paces else 0.0
@@ -279,16 +263,13 @@ class BlockRounds:
         return []
 
     def _try_merge(self, ctx: Context) -> list[Effect]:
-        """Merge when all results are in, or a quorum at the deadline, or any at twice the deadline."""
         if self.stage is not RoundStage.WORK:
             return []
-        pending = [peer for peer in self._scheduler.pending if ctx.is_available(peer)]
-        merge, left_s = self._merge, self._scheduler.wait_s(ctx.now)
-        awaited = any(not self._scheduler.was_late(peer) for peer in pending) or not self._downloads.is_empty
-        if awaited or (pending and not merge.parts):
-            enough = left_s <= 0 and merge.covered >= self._config.quorum
-            if not enough and left_s > -self._scheduler.deadline_s:
-                return []
+        merge, barrier = self._merge, self._scheduler.barrier
+        needs_late_ones = not merge.parts and any(map(ctx.is_available, barrier.pending))
+        is_busy = needs_late_ones or not self._downloads.is_empty
+        if not barrier.is_due(ctx.now, ctx.is_available, merge.covered, is_busy=is_busy):
+            return []
         if not merge.parts:
             self.stage = RoundStage.OVER
             return [Note("round_empty", {"round": self.newest.number})]

@@ -34,10 +34,12 @@ from p2ptrain.strategies.parameter_server.shard_assignment import ShardAssignmen
 from p2ptrain.strategies.parameter_server.worker import (
     BASE,
     GIVE_UP,
-    TIMEOUT_S,
     ShardReply,
     ShardWorker,
     shard_ranges,
+)
+from p2ptrain.strategies.parameter_server.worker import (
+    TIMEOUT_S as TIMEOUT_S,
 )
 from p2ptrain.swarm import report_gossip
 
@@ -92,10 +94,10 @@ class Strategy(BaseStrategy[Phase]):
         """Create the worker and server roles for these shards."""
         config, downloads, may_take_s = self._config, self._downloads, fetch_s(shard_bytes)
         self._ranges = ranges
-        self._assignment = ShardAssignment(len(ranges))
         self._worker = ShardWorker(
             config, ranges, trained, may_take_s, downloads, self._send_request, self._on_pulled
         )
+        self._assignment = ShardAssignment(len(ranges), self._worker.patience)
         self._server = ShardServer(config, trained, downloads, self._workers, self._send_reply, may_take_s)
 
     def start(self, ctx: Context, ready: inputs.TrainerReady) -> list[Effect]:
@@ -186,6 +188,7 @@ class Strategy(BaseStrategy[Phase]):
 
     def _on_pulled(self, ctx: Context, step: int, taken: bool) -> list[Effect]:
         """Continue after a pull has completed or failed."""
+        self._assignment.election.stop_waiting()
         synced = self._worker.sync_server(list(self._server.shards)) if taken else []
         if self._phase is Phase.LAST:
             self._advance("final weights pulled")
@@ -210,7 +213,7 @@ class Strategy(BaseStrategy[Phase]):
         """Reassign the shards as needed, if this node coordinates."""
         election, assignment = self._assignment.election, self._assignment
         if election.holder is None:
-            election.watch(ctx, TIMEOUT_S[1])
+            election.run(ctx)
         if election.holder != ctx.me or ctx.paused or self._phase is Phase.DONE or not assignment.assign(ctx):
             return []
         note = Note("named", {"term": election.term, "servers": [short(peer) for peer in assignment.servers]})
@@ -235,19 +238,13 @@ class Strategy(BaseStrategy[Phase]):
         pull, assignment = self._worker.pull, self._assignment
         if pull is None or not pull.ready or pull.joined or ctx.paused or self._phase is Phase.LAST:
             return []
-        timeout_s = self._worker.timeout_s
-        late = ctx.now - pull.began > 2 * timeout_s
-        lost = [shard for shard in self._worker.missing if late or not assignment.is_served(ctx, shard)]
+        lost = assignment.failed(ctx, self._worker.missing, ctx.now - pull.began)
         if not lost:
             return []
-        if not pull.missed:
-            pull.missed = True
-            assignment.election.reset_timeout(ctx.now)
-        if assignment.election.watch(
-            ctx, timeout_s, lambda peer: peer == ctx.me or assignment.usable(ctx, peer)
-        ):
-            return self._replace(ctx, ctx.me, tuple(lost))
-        return assignment.election.send(ctx, Silent(*assignment.state, tuple(lost)))
+        pull.missed = True
+        return assignment.election.send(ctx, Silent(*assignment.state, lost)) or self._replace(
+            ctx, ctx.me, lost
+        )
 
     def _replace(self, ctx: Context, sender: PeerId, shards: tuple[int, ...]) -> list[Effect]:
         for shard in shards:
@@ -276,7 +273,7 @@ class Strategy(BaseStrategy[Phase]):
                     return self._apply_assignment(ctx)
                 return [Send(sender, assignment.message())] if assignment.state > (term, number) else []
             case Silent(term=term, shards=shards) if not is_done:
-                assignment.election.nominate_self(ctx, term)
+                assignment.election.on_request(ctx, term)
                 named = self._replace(ctx, sender, shards) if assignment.election.holder == ctx.me else []
                 return named or [Send(sender, assignment.message())]
             case _:
@@ -337,7 +334,7 @@ class Strategy(BaseStrategy[Phase]):
 
     def _resign(self, ctx: Context) -> list[Effect]:
         """Hand the local shards over because the disk is full."""
-        self._assignment.election.is_fit = False
+        self._assignment.election.resign()
         resignation = Silent(*self._assignment.state, tuple(self._server.shards))
         return self._assignment.election.send(ctx, resignation) or self._coordinate(ctx)
 

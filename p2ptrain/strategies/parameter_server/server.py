@@ -12,11 +12,12 @@ from msgspec import Struct
 
 from p2ptrain.coordination.bookkeeping import RequestTags, copy_to, offer_of
 from p2ptrain.coordination.contract import Context
-from p2ptrain.coordination.deadlines import AdaptiveDeadline
+from p2ptrain.coordination.deadlines import LONGEST_S, AdaptiveDeadline
 from p2ptrain.coordination.deltas import rebase_delta, untrained
 from p2ptrain.coordination.download_queue import DownloadQueue
 from p2ptrain.coordination.outer_step import Outer, OuterStep
 from p2ptrain.coordination.robust_mixing import WORSE_MAX, RobustMixing
+from p2ptrain.coordination.terms.barrier import Barrier
 from p2ptrain.protocol.effects import Combine, Drop, Effect, Evaluate, Note, Publish, SetTimer
 from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.inputs import Evaluated, Published
@@ -44,9 +45,6 @@ WRITTEN_MAX = 3
 VERSION_S = (2.0, 60.0)
 """The minimum and the initial deadline of a version, counted from its first delta. The initial one is at
 least a shard's download timeout (guess)."""
-
-LONGEST_S = 600.0
-"""The longest deadline (guess)."""
 
 AHEAD_MAX = 10**6
 """A version this far ahead of the local one is a lie (guess)."""
@@ -154,7 +152,8 @@ class ShardServer:
         self._outer = OuterStep(Outer.MOMENTUM, None, config.momentum)
         self.shards: dict[int, ServedShard] = {}
         self._config, self._trained, self._downloads = config, trained, downloads
-        self._deadline = AdaptiveDeadline(VERSION_S[0], LONGEST_S, first_s=max(VERSION_S[1], fetch_s))
+        times = AdaptiveDeadline(VERSION_S[0], LONGEST_S, first_s=max(VERSION_S[1], fetch_s))
+        self._barrier = Barrier(times, config.quorum)
         self._workers, self._send_reply = workers, send_reply
         self._waiting: list[ServerDownload] = []
         self._trial: list[ServerDownload] = []
@@ -215,7 +214,7 @@ class ShardServer:
         """Record how long after the first delta of its version this one arrived."""
         first = served.opened.get(request.version)
         if request.offer is not None and first is not None:
-            self._deadline.add(ctx.now - first)
+            self._barrier.times.add(ctx.now - first)
 
     def on_fetched(self, ctx: Context, incoming: ServerDownload) -> list[Effect]:
         served = self.shards.get(incoming.shard)
@@ -349,25 +348,21 @@ class ShardServer:
         return [Combine("serve", SUM, moved, ranges=ranges), *step, copy_to("serve", SERVED, SUM, ranges)]
 
     def close(self, ctx: Context) -> list[Effect]:
-        """In sync mode, close a version with all deltas, a quorum at the deadline, or any at twice that."""
+        """In sync mode, close the versions that are due."""
         if not self._config.is_sync:
             return []
         effects: list[Effect] = []
         workers = self._workers(ctx)
-        enough = math.ceil(self._config.quorum * workers)
-        deadline_s = self._deadline.deadline_s
         wait_s = math.inf
         for shard, served in self.shards.items():
             if not served.heard and not served.pending:
                 continue
-            age_s = ctx.now - served.opened.get(served.version, ctx.now)
-            soon = len(served.heard) >= enough and not served.pending
-            timeout_s = deadline_s if soon else 2 * deadline_s
-            full = len(served.heard) >= workers and not served.pending
-            if full or (age_s >= timeout_s and served.heard):
+            share = 0.0 if served.pending else len(served.heard) / workers
+            left_s = self._barrier.left_s(ctx.now, share, served.opened.get(served.version, ctx.now))
+            if share >= 1 or (left_s <= 0 and served.heard):
                 effects += self._end_version(ctx, shard, served)
             else:
-                wait_s = min(wait_s, max(timeout_s - age_s, 0.5))
+                wait_s = min(wait_s, max(left_s, 0.5))
         return [*effects, *([SetTimer(TIMER, wait_s)] if wait_s < math.inf else [])]
 
     def _end_version(self, ctx: Context, shard: int, served: ServedShard) -> list[Effect]:

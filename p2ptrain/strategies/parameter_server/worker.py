@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from p2ptrain.coordination.bookkeeping import RequestTags, copy_to, even_ranges, offer_of
 from p2ptrain.coordination.contract import Context
-from p2ptrain.coordination.deadlines import AdaptiveDeadline
+from p2ptrain.coordination.deadlines import Patience
 from p2ptrain.coordination.deltas import compute_delta, untrained
 from p2ptrain.coordination.download_queue import DownloadQueue
 from p2ptrain.coordination.error_feedback import ErrorFeedback
@@ -23,7 +23,7 @@ from p2ptrain.protocol.inputs import Evaluated, Published
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, PeerId, Ranges, Ref, Seconds, Slot
 from p2ptrain.strategies.parameter_server.protocol import Config
-from p2ptrain.strategies.parameter_server.server import LIE, LONGEST_S, SERVED, TRIALS, ShardRequest, is_worse
+from p2ptrain.strategies.parameter_server.server import LIE, SERVED, TRIALS, ShardRequest, is_worse
 
 BASE = Slot(Ref("base"))
 PUSHED = Slot(Ref("pushed"))
@@ -129,7 +129,7 @@ class ShardWorker:
         self._downloads, self._send_request, self._on_pulled = downloads, send_request, on_pulled
         self._tag, self._diverged = RequestTags(), 0
         self._suspicion: dict[PeerId, float] = {}
-        self._times = AdaptiveDeadline(TIMEOUT_S[0], LONGEST_S, first_s=max(TIMEOUT_S[1], fetch_s))
+        self.patience = Patience(TIMEOUT_S[0], max(TIMEOUT_S[1], fetch_s))
         self.round_s: Seconds = 0.0
         self._feedback = ErrorFeedback("change-residual")
         self.has_resumed = False
@@ -137,18 +137,19 @@ class ShardWorker:
     @property
     def timeout_s(self) -> Seconds:
         """The timeout for servers. It allows for peers that are slower than this node."""
-        return max(self._times.deadline_s, self.round_s)
+        return self.patience.timeout_s
 
     @property
     def again_s(self) -> Seconds:
         """The interval for repeating a request."""
-        return max(ASK_AGAIN_S, 0.25 * (self._times.usual_s or 0.0))
+        return max(ASK_AGAIN_S, 0.25 * (self.patience.waits.usual_s or 0.0))
 
     # -- pushing -----------------------------------------------------------------------------------
 
     def begin(self, ctx: Context, step: int, weight: float) -> list[Effect]:
         """Push the delta since the base weights. With a `weight` of 0, only pull."""
         self._tag.advance()
+        self.patience.least_s = max(TIMEOUT_S[0], self.round_s)
         self.pull = Pull(self._tag.count, ctx.now, step, weight)
         keep = [] if self._waits else [copy_to("pushed", PUSHED, OWN)]
         if not weight:
@@ -241,7 +242,7 @@ class ShardWorker:
             return []
         pull.replies[shard] = reply
         if reply.server != ctx.me:
-            self._times.add(ctx.now - pull.began)
+            self.patience.waits.add(ctx.now - pull.began)
         if ctx.holds(reply.offer.blob):
             return self.on_fetched(ctx, WorkerDownload(turn, shard))
         return self._downloads.add(ctx, reply.server, reply.offer, WorkerDownload(turn, shard))

@@ -23,6 +23,7 @@ from msgspec.structs import replace
 from p2ptrain.coordination import progress
 from p2ptrain.coordination.base_strategy import RESULT_CHOSEN, STEPS_DONE, BaseStrategy
 from p2ptrain.coordination.bookkeeping import RequestTags, offer_of
+from p2ptrain.coordination.claims import is_within
 from p2ptrain.coordination.contract import Context, Event, Told, fetch_s
 from p2ptrain.coordination.layer_blocks import Block, is_block, ranges_of
 from p2ptrain.coordination.offer_check import OfferCheck
@@ -40,12 +41,9 @@ from p2ptrain.protocol.effects import (
 )
 from p2ptrain.protocol.messages import Message, Offer
 from p2ptrain.protocol.types import OWN, BlobId, Seconds
-from p2ptrain.strategies.pipeline.coordinator import BAD, NEW, CoordinatorLink, is_within, longest_round_s
+from p2ptrain.strategies.pipeline.coordinator import BAD, NEW, CoordinatorLink, longest_round_s
 from p2ptrain.strategies.pipeline.protocol import Config, Elsewhere, Ready, Round, StageJob
 from p2ptrain.strategies.pipeline.stage_assignment import pace_of
-
-POLL_FACTOR = 5
-"""After a reply, a member polls at this multiple of `ask_again_s` (guess)."""
 
 RENDEZVOUS_FACTOR = 4
 """Other stages may take this many times as long as this node to get the weights (guess)."""
@@ -131,6 +129,8 @@ class Strategy(BaseStrategy[Phase]):
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
         """Handle an event as coordinator and as member, then follow any new plan."""
+        if not self._is_idle:
+            self._link.election.stop_waiting()
         effects = self._link.handle(ctx, event)
         return [*effects, *self._handle(ctx, event), *self._follow_plans(ctx)]
 
@@ -181,8 +181,8 @@ class Strategy(BaseStrategy[Phase]):
     def _ask(self, ctx: Context) -> list[Effect]:
         """Run the election, and keep reporting as idle until there is work."""
         wait_s, link = self._config.ask_again_s, self._link
-        if ctx.paused:  # a paused node receives nothing, so the coordinator would seem silent
-            link.coordinator = None
+        if ctx.paused:
+            link.election.leave_office()
             return [SetTimer("ask", wait_s)]
         effects = link.go_on(ctx)
         has_ended = self._lacks_members and not all(map(ctx.still_trains, ctx.trusted_partners()))
@@ -194,12 +194,11 @@ class Strategy(BaseStrategy[Phase]):
             effects += self._fetch(ctx)
         if self._is_idle or link.coordinator is not None:
             effects += link.watch(ctx, self._ready)
-        if self._is_idle:
+        if self._is_idle and link.election.should_ask(ctx.now):
             effects += link.report(ctx, self._ready)
         if self._phase is Phase.LAST and ctx.now - self._idle_since > longest_round_s(self._config):
             effects += self._own.evaluate("last")
-        responsive = link.coordinator is None and link.is_responsive(ctx.now, POLL_FACTOR * wait_s)
-        return [*effects, SetTimer("ask", wait_s * (POLL_FACTOR if responsive else 1))]
+        return [*effects, SetTimer("ask", wait_s)]
 
     def _follow_plans(self, ctx: Context) -> list[Effect]:
         """Follow the newest plan."""

@@ -11,22 +11,23 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from p2ptrain.coordination.bookkeeping import offer_of, offered
+from p2ptrain.coordination.claims import BROKEN, is_within
 from p2ptrain.coordination.contract import Context, Event
-from p2ptrain.coordination.deadlines import AdaptiveDeadline
+from p2ptrain.coordination.deadlines import AdaptiveDeadline, Patience
 from p2ptrain.coordination.download_queue import DownloadQueue
-from p2ptrain.coordination.global_weights import ROUND_MAX
+from p2ptrain.coordination.global_weights import ROUND_MAX, NewestWeights, RoundWeights
 from p2ptrain.coordination.layer_blocks import JOINT, BlockMerge, BlockUpdate
-from p2ptrain.coordination.leader_election import LeaderElection, within_reach
-from p2ptrain.protocol.effects import Effect, Evaluate, Note, Publish, Send
+from p2ptrain.coordination.leader_election import within_reach
+from p2ptrain.coordination.terms.barrier import Barrier
+from p2ptrain.coordination.terms.failover import Failover
+from p2ptrain.coordination.terms.leadership import Leadership
+from p2ptrain.protocol.effects import Effect, Note, Publish, Send
 from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, Layer, LearnFailed, Published
 from p2ptrain.protocol.messages import Offer
-from p2ptrain.protocol.types import OWN, BlobId, PeerId, Seconds
+from p2ptrain.protocol.types import BlobId, PeerId, Seconds
 from p2ptrain.strategies.pipeline.protocol import PIPELINES_MAX, Config, Elsewhere, Ready, Round
 from p2ptrain.strategies.pipeline.stage_assignment import IdlePeer, Pipeline, assign_stages
-
-BROKEN = (3.0, 1.0)
-"""A loss limit as (factor, offset) of the best local loss. Weights above it are a lie (measured)."""
 
 BAD = (2.0, 0.1)
 """Weights above this limit are not used (guess)."""
@@ -46,7 +47,7 @@ SLACK = 3.0
 WAITS_MAX = 3
 """Retry intervals for which a new coordinator waits for unheard members (guess)."""
 
-BASE, FOUND, JOINED = "lead:base", "lead:found", "lead:joint"
+BASE, JOINED = "lead:base", "lead:joint"
 
 TIMEOUT_S = 15.0
 """The coordinator's timeout. It covers 15 requests, of which half may be lost (guess)."""
@@ -54,12 +55,6 @@ TIMEOUT_S = 15.0
 
 def longest_round_s(config: Config) -> Seconds:
     return SPLIT_ROUND_S if config.split else DEADLINE_S[1]
-
-
-def is_within(now: float, best: float, limit: tuple[float, float]) -> bool:
-    """Return whether a loss is finite and within a limit of the best, if that is known."""
-    most = limit[0] * abs(best) + limit[1] if math.isfinite(best) else math.inf
-    return math.isfinite(now) and now <= most
 
 
 def _work(lines: Sequence[Pipeline]) -> float:
@@ -82,15 +77,14 @@ class PipelineCoordinator:
         self._config, self._layers, self._term = config, layers, term
         self._costs, self._sizes = [layer.cost for layer in layers], sizes
         self._ready: dict[PeerId, Ready] = {}
-        self._counted: dict[PeerId, None] = {}
         self._base: Offer | None = None
-        self._asked: Offer | None = None
+        self._failover: Failover | None = None
         self._lost: dict[BlobId, None] = {}
         self._merge: BlockMerge | None = None
         self._downloads: DownloadQueue[BlockUpdate] = DownloadQueue()
         self._writing = False
         self._loss = math.inf
-        self._deadline = AdaptiveDeadline(DEADLINE_S[0], longest_round_s(config))
+        self._barrier = Barrier(AdaptiveDeadline(DEADLINE_S[0], longest_round_s(config)))
         self._since = now
         self._delayed_until = now
 
@@ -116,12 +110,12 @@ class PipelineCoordinator:
         """Record a member's result and download its layers."""
         plan = self.plan
         part = plan.part(sender) if plan is not None else None
-        if plan is None or part is None or ready.round < plan.round or sender in self._counted:
+        if plan is None or part is None or ready.round < plan.round or self._barrier.has_answered(sender):
             return []
-        self._counted[sender] = None
-        if ready.round > plan.round:
-            return []  # another node has coordinated meanwhile
-        self._deadline.add(ctx.now - self._since)
+        if ready.round > plan.round:  # another node has coordinated meanwhile
+            self._barrier.excuse(sender)
+            return []
+        self._barrier.answer(ctx.now, sender, in_time=True)
         block, taken = part.block, min(ready.taken, part.steps)
         offer = offered(ready.piece, ready.piece_bytes, ready.loss)
         if not taken or offer is None or ready.base != plan.base or block[1] > len(self._layers):
@@ -138,13 +132,10 @@ class PipelineCoordinator:
         if merge is None:
             return [] if ctx.now < self._delayed_until else self._prepare(ctx)
         effects = self._downloads.go_on(ctx)
-        peers = self.plan.peers if self.plan else []
-        missing = [peer for peer in peers if peer not in self._counted]
-        late = ctx.now - self._since > max(self._deadline.deadline_s, SLACK * self._expected_s())
-        awaited = any(ctx.can_take_part(peer) for peer in missing) or not self._downloads.is_empty
-        if awaited and not late:
+        self._barrier.least_s = SLACK * self._expected_s()
+        if not self._barrier.is_due(ctx.now, ctx.can_take_part, 1.0, is_busy=not self._downloads.is_empty):
             return effects
-        for peer in missing:
+        for peer in self._barrier.pending:
             self._ready.pop(peer, None)  # it must report as idle again
         self._downloads.clear()
         if merge.parts:
@@ -172,7 +163,7 @@ class PipelineCoordinator:
             return []
         if self._base is not None:
             return self._begin(ctx)
-        return self._find_base(ctx) if self._asked is None else []
+        return self._find_base(ctx) if self._failover is None else []
 
     def roll_back(self, ctx: Context, best: Offer | None) -> None:
         """Discard this round's bad weights, and start the next from the best checkpoint."""
@@ -183,18 +174,12 @@ class PipelineCoordinator:
 
     def _find_base(self, ctx: Context) -> list[Effect]:
         """Start from the newest weights that any member knows, or else from the local ones."""
-        known = [
-            (ready.round, peer, offer)
-            for peer, ready in self._ready.items()
-            if (peer == ctx.me or ctx.trusts(peer))
-            and (offer := offered(ready.base, ready.base_bytes, math.inf)) is not None
-            and offer.blob not in self._lost
-        ]
-        if not known:
-            self._writing = True
-            return [Publish(BASE)]
-        _, peer, self._asked = max(known, key=lambda found: found[:2])
-        return [ctx.fetch(peer, self._asked)]
+        failover = self._failover = Failover(self._config, BASE, NewestWeights(), list(self._ready), ctx.now)
+        for peer, ready in self._ready.items():
+            offer = offered(ready.base, ready.base_bytes, math.inf)
+            if offer is not None and offer.blob not in self._lost:
+                failover.on_idle(peer, RoundWeights(ready.round, offer))
+        return failover.go_on(ctx)
 
     def _begin(self, ctx: Context) -> list[Effect]:
         """Arrange the idle members into pipelines. If there can be none, announce an empty plan."""
@@ -214,13 +199,16 @@ class PipelineCoordinator:
         if not lines and before is not None and not before.lines:
             return []
         if self._config.split and before is not None and _work(lines) > _work(before.lines):
-            self._deadline = AdaptiveDeadline(DEADLINE_S[0], SPLIT_ROUND_S)  # earlier rounds were shorter
+            self._barrier.times = AdaptiveDeadline(
+                DEADLINE_S[0], SPLIT_ROUND_S
+            )  # earlier rounds were shorter
         number = min(number + 1, ROUND_MAX)
         return self._open(ctx, Round(self._term, number, base.blob, base.size_bytes, tuple(lines)))
 
     def _open(self, ctx: Context, plan: Round) -> list[Effect]:
         assert self._base is not None
-        self.plan, self._since, self._counted = plan, ctx.now, {}
+        self.plan = plan
+        self._barrier.open(ctx.now, plan.peers)
         effects: list[Effect] = [Send(peer, plan) for peer in ctx.trusted_partners()]
         if not plan.lines:
             return effects
@@ -237,40 +225,30 @@ class PipelineCoordinator:
     # -- weights -----------------------------------------------------------------------------------
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
-        merge, asked = self._merge, self._asked
+        merge, failover = self._merge, self._failover
         match event:
-            case Fetched(blob=blob) if asked is not None and asked.blob == blob:
-                return [Evaluate(FOUND, (OWN, blob), examples_max=self._config.examples)]
-            case Evaluated(tag=tag, losses=(own, now)) if tag == FOUND and asked is not None:
-                if not is_within(now, own, BROKEN):
-                    return self._skip_weights(ctx, asked)
-                self._base, self._asked, self._loss = asked, None, now
-            case FetchFailed(blob=blob) if asked is not None and asked.blob == blob:
-                return self._skip_weights(ctx, asked)
-            case LearnFailed(tag=tag) if tag == FOUND and asked is not None:
-                return self._skip_weights(ctx, asked)
+            case _ if failover is not None:
+                effects = failover.handle(ctx, event)
+                self.cannot_write = failover.has_failed
+                if failover.found is None:
+                    return effects
+                self._base, self._failover = failover.found.offer, None
             case Fetched(blob=blob) if download := self._downloads.complete(blob):
                 added = merge.add(download.what) if merge is not None and not merge.is_judging else []
                 return [*added, *self.go_on(ctx)]
             case FetchFailed(blob=blob):
                 self._downloads.fail(ctx, blob)  # retried later
                 return []
-            case Published(tag=tag) if tag in (BASE, JOINED) and self._writing:
+            case Published(tag=tag) if tag == JOINED and self._writing:
                 self._writing = False
                 self._base = offer_of(event, self._loss)
-            case LearnFailed(tag=tag) if tag in (BASE, JOINED):
+            case LearnFailed(tag=tag) if tag == JOINED:
                 self._writing, self.cannot_write = False, True
             case Evaluated() | LearnFailed() if merge is not None and merge.is_judging:
                 return [*merge.answer(event), *self._conclude(ctx, merge)]
             case _:
                 return []
         return self.go_on(ctx)
-
-    def _skip_weights(self, ctx: Context, asked: Offer) -> list[Effect]:
-        """Skip unavailable or broken weights. Members would blame this node for announcing them."""
-        self._lost[asked.blob], self._asked = None, None
-        self._delay(ctx)
-        return []
 
     def _conclude(self, ctx: Context, merge: BlockMerge) -> list[Effect]:
         """Publish the merged weights for the next round, or keep the old ones if the merge was rejected."""
@@ -298,9 +276,10 @@ class CoordinatorLink:
     def __init__(self, config: Config, layers: tuple[Layer, ...], sizes: tuple[int, ...] = ()) -> None:
         self.plan: Round | None = None
         self.coordinator: PipelineCoordinator | None = None
-        self.election = LeaderElection()
+        self.election = Leadership(Patience(TIMEOUT_S), self._step_down)
+        self.election.take_over = self._take_over
         self._config, self._layers, self._sizes = config, layers, sizes
-        self._answered = False  # since this member became idle
+        self._own = Ready(0)
 
     @property
     def _round(self) -> int:
@@ -308,29 +287,29 @@ class CoordinatorLink:
 
     def is_responsive(self, now: Seconds, for_s: Seconds) -> bool:
         """Return whether the coordinator has replied within the last `for_s`."""
-        return self._answered and now - self.election.heard < for_s
+        return not self.election.should_ask(now) and now - self.election.heard < for_s
 
     def reset_timeout(self, now: Seconds) -> None:
-        self.election.reset_timeout(now)
-        self._answered = False
+        self.election.wait(now)
 
     # -- outgoing ----------------------------------------------------------------------------------
 
     def watch(self, ctx: Context, ready: Ready) -> list[Effect]:
         """Run the election, and start or stop coordinating."""
-        election = self.election
-        if not election.watch(ctx, TIMEOUT_S, lambda peer: peer != ctx.me or election.is_fit):
-            self.coordinator = None
-        elif self.coordinator is None:
-            self.coordinator = PipelineCoordinator(
-                self._config, self._layers, ctx.now, election.term, self._sizes
-            )
-            if self.plan is not None and self.plan.base == ready.base:  # already checked and adopted
-                effects = self.coordinator.resume(ctx, self.plan)
-            else:  # any partner that knows a later term redirects this node
-                effects = [Send(peer, replace(ready, term=election.term)) for peer in ctx.trusted_partners()]
-            return [*effects, *self.report(ctx, ready)]
-        return []
+        self._own = ready
+        return self.election.run(ctx)
+
+    def _take_over(self, ctx: Context) -> list[Effect]:
+        term, ready = self.election.term, self._own
+        self.coordinator = PipelineCoordinator(self._config, self._layers, ctx.now, term, self._sizes)
+        if self.plan is not None and self.plan.base == ready.base:  # already checked and adopted
+            effects = self.coordinator.resume(ctx, self.plan)
+        else:  # any partner that knows a later term redirects this node
+            effects = [Send(peer, replace(ready, term=term)) for peer in ctx.trusted_partners()]
+        return [*effects, *self.report(ctx, ready)]
+
+    def _step_down(self) -> None:
+        self.coordinator = None
 
     def report(self, ctx: Context, ready: Ready) -> list[Effect]:
         """Report to the coordinator as idle."""
@@ -343,8 +322,8 @@ class CoordinatorLink:
         if self.coordinator is not None:
             self.coordinator.roll_back(ctx, kept)
             return []
-        self.election.heard = -math.inf
         holder = self.election.holder
+        self.election.depose()
         if holder is None or is_within(now, best, BROKEN):
             return []
         detail = f"announced weights with loss {now:.4g}; the best local loss is {best:.4g}"
@@ -359,10 +338,11 @@ class CoordinatorLink:
         return [] if self.coordinator is None else self._sync(self.coordinator.go_on(ctx))
 
     def on_round(self, ctx: Context, sender: PeerId, plan: Round) -> None:
-        if not self.election.accept(ctx, sender, plan.term):
+        if not self.election.on_order(ctx, sender, plan.term):
             return
-        plan = replace(plan, round=within_reach(plan.round, self._round))
-        self.coordinator, self._answered = None, True
+        if (number := within_reach(plan.round, self._round)) < plan.round:
+            plan = replace(plan, round=number, lines=())  # under another number, no stage would meet this one
+            self.election.wait(ctx.now)
         if self.plan is None or (plan.term, plan.round) > (self.plan.term, self.plan.round):
             self.plan = plan
 
@@ -371,9 +351,8 @@ class CoordinatorLink:
         if not ctx.trusts(sender) or self.election.holder is None:
             return []
         ready = replace(ready, round=within_reach(ready.round, self._round))
-        if self.election.nominate_self(ctx, ready.term):
-            self.coordinator = None
-        effects = self.watch(ctx, own)
+        self._own = own
+        effects = self.election.on_request(ctx, ready.term)
         if self.coordinator is not None:
             return [*effects, *self._sync(self.coordinator.on_ready(ctx, sender, ready))]
         holder = self.election.holder
@@ -384,15 +363,12 @@ class CoordinatorLink:
     def on_elsewhere(self, ctx: Context, sender: PeerId, elsewhere: Elsewhere) -> bool:
         """Follow a redirect, and return whether the coordinator changed."""
         is_news = ctx.trusts(sender) and elsewhere.term > self.election.term
-        if not (is_news and self.election.redirect(ctx, elsewhere.holder, elsewhere.term)):
-            return False
-        self.coordinator = None
-        return True
+        return is_news and self.election.on_hint(ctx, elsewhere.holder, elsewhere.term)
 
     def _sync(self, effects: list[Effect]) -> list[Effect]:
         """Pick up the local coordinator's new plan or its resignation."""
         if self.coordinator is not None:
             self.plan = self.coordinator.plan or self.plan
             if self.coordinator.cannot_write:
-                self.coordinator, self.election.is_fit = None, False
+                self.election.resign()
         return effects

@@ -7,10 +7,10 @@ import pytest
 from p2ptrain.coordination.claims import is_acceptable
 from p2ptrain.coordination.contract import Event
 from p2ptrain.coordination.global_weights import NewestWeights, RoundWeights
+from p2ptrain.coordination.terms.failover import Failover
 from p2ptrain.protocol.effects import Accuse, Effect, Evaluate, Fetch, Publish
 from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, Published
 from p2ptrain.protocol.messages import Offer
-from p2ptrain.strategies.layerwise.coordinator import Failover
 from p2ptrain.strategies.layerwise.protocol import Config
 from tests.helpers import blob, only, peer
 from tests.strategy_helpers import FakeContext

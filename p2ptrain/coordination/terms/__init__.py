@@ -1,0 +1,10 @@
+"""The engine for rounds under an elected coordinator, who holds office for a *term*.
+
+    leadership.py       who coordinates, when members ask again, and when they give a coordinator up
+    barrier.py          when a round closes, and who is no longer waited for
+    failover.py         the weights that a new coordinator resumes from
+    partition_merge.py  the weights to go on with after two coordinators have met
+    posts.py            duties that the coordinator hands out, and takes from members that fail
+
+A strategy supplies its messages, its settings and the work of a round.
+"""
