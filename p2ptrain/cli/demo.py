@@ -17,9 +17,9 @@ import click
 from markupsafe import Markup
 from msgspec import Struct
 
+from p2ptrain.baselines.pipe import BaselinePipe
 from p2ptrain.cli.local_swarm import (
     AccuracyPoint,
-    BaselinePipe,
     LocalDaemon,
     sigterm_as_interrupt,
     start_swarm,

@@ -6,24 +6,20 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
-from typing import BinaryIO, TypeVar, cast
 
-import msgspec
 import psutil
 from msgspec import Struct
 
 from p2ptrain.cli.output import say
 from p2ptrain.cli.progress import poll, waiting
+from p2ptrain.compat import keep_moved_names
 from p2ptrain.control.api import InviteCommand, Status
 from p2ptrain.control.client import Client
 from p2ptrain.daemon.processes import is_started_by
 from p2ptrain.protocol.errors import ControlError, P2PTrainError
 from p2ptrain.protocol.former_names import former_names
-from p2ptrain.trainer.process import messages
-
-T = TypeVar("T")
 
 COMMAND_S = 120.0
 START_S = 120.0
@@ -192,40 +188,6 @@ def start_swarm(
         say(f"{member.name} joined by invite {invite[:24]}…")
 
 
-class BaselinePipe:
-    """Either end of the connection to a process that trains a baseline."""
-
-    def __init__(self, reading: BinaryIO, writing: BinaryIO) -> None:
-        self._reading, self._writing = reading, writing
-
-    @classmethod
-    def start(cls, stack: contextlib.ExitStack, arguments: Sequence[str]) -> "BaselinePipe":
-        """Start Python with these arguments. It does not see Ctrl+C; `stack` kills it."""
-        process = subprocess.Popen(
-            [sys.executable, *arguments],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            start_new_session=True,
-        )
-        stack.callback(stack.enter_context(process).kill)
-        return cls(cast(BinaryIO, process.stdout), cast(BinaryIO, process.stdin))
-
-    def send(self, value: object) -> None:
-        self._writing.write(messages.frame(value))
-        self._writing.flush()
-
-    def each(self, kind: type[T]) -> Iterator[T]:
-        """Yield messages until the other end is gone."""
-        while (body := messages.read_body(self._reading)) is not None:
-            yield msgspec.msgpack.decode(body, type=kind)
-
-    def receive(self, kind: type[T]) -> T:
-        """Return the next message. Raise P2PTrainError if the other end is gone."""
-        if (message := next(self.each(kind), None)) is None:
-            raise P2PTrainError("training the baseline failed, so there is nothing to compare with")
-        return message
-
-
 @contextlib.contextmanager
 def sigterm_as_interrupt() -> Iterator[None]:
     """Raise KeyboardInterrupt on SIGTERM, so that clean-up code runs."""
@@ -238,3 +200,6 @@ def sigterm_as_interrupt() -> Iterator[None]:
         yield
     finally:
         signal.signal(signal.SIGTERM, previous)
+
+
+keep_moved_names(__name__)

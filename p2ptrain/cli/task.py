@@ -19,7 +19,8 @@ from p2ptrain.cli.options import data_option, device_option, parse_settings, set
 from p2ptrain.cli.output import WRAP_WIDTH_MAX, Exit, json_option, print_result, say, table, wrap, write_json
 from p2ptrain.cli.progress import waiting
 from p2ptrain.cli.strategy import BUILT_IN, field_meanings
-from p2ptrain.cli.task_train import compare, run
+from p2ptrain.cli.task_compare import compare
+from p2ptrain.cli.task_train import run
 from p2ptrain.control.formatting import human_bytes
 from p2ptrain.protocol.errors import ConfigError, writing
 from p2ptrain.protocol.types import plural

@@ -1,4 +1,4 @@
-"""The outer step from the members' mean to the next global weights.
+"""The outer step from the members' mean to the next weights. All its momentum is `heavy_ball`.
 
 Sources: FedAvg (McMahan 2017), FedAvgM (Hsu 2019), Nesterov as in DiLoCo (Douillard 2023), FedAdam and
 FedYogi (Reddi 2021). The plain mean is the default: with the gain of `coordination/pacing.py` it is faster
@@ -9,13 +9,17 @@ from enum import StrEnum
 
 from p2ptrain.coordination.bookkeeping import copy_to
 from p2ptrain.protocol.effects import Combine, Effect
-from p2ptrain.protocol.types import Ranges, Ref, Slot
+from p2ptrain.protocol.types import OWN, Ranges, Ref, Slot
 
 FIRST = Slot(Ref("moment-1"))
 SECOND = Slot(Ref("moment-2"))
 SCRATCH = Slot(Ref("mix"))
 BETA_1, BETA_2, TAU = 0.9, 0.99, 1e-3
 """For Adam and Yogi (Reddi 2021)."""
+
+SLOW = Slot(Ref("slow"))
+BEFORE = Slot(Ref("slow-before"))
+SHOWN = Slot(Ref("shown"))
 
 Terms = tuple[tuple[float, Ref], ...]
 
@@ -91,7 +95,7 @@ class OuterStep:
         rate, beta, last = self._rate, self._momentum, FIRST if has_begun else base
         steps: list[tuple[Slot, Terms]]
         if self._kind is Outer.NESTEROV:
-            reached, beyond = ((rate, mean), (1 - rate, base)), ((1 + beta, SCRATCH), (-beta, last))
+            reached, beyond = ((rate, mean), (1 - rate, base)), heavy_ball((), SCRATCH, last, 0.0, beta)
             steps = [(SCRATCH, reached), (mean, beyond), (FIRST, ((1.0, SCRATCH),))]
         else:
             moved = heavy_ball(((1.0, mean),), base, before or last, rate, beta)
@@ -111,3 +115,58 @@ class OuterStep:
             *kept,
             copy_to(tag, mean, SCRATCH),
         ]
+
+
+class SlowWeights:
+    """Pairwise outer momentum (NoLoCo, arXiv 2506.10911): a second optimiser that steps once per exchange.
+
+    With slow weights phi, fast weights w, means over the pair, and (a, b, g) = (momentum, step, pull), g > 0:
+
+        m   <- a m + b mean(w - phi) + g (mean(phi) - phi)
+        phi <- phi + m;  w <- phi plus the steps since the snapshot
+
+    (0, 1, 1) gives the mean of w. Each peer needs to send only v = phi + b/g (w - phi), since then
+    m <- a m + g (mean(v) - phi); v = w if b = g. The previous phi is stored instead of m. All terms are then
+    weights, and the trainer keeps their variances non-negative.
+
+    DiLoCo's outer step needs a common starting point: see `outer=nesterov` in `federated` and `allreduce`.
+    """
+
+    def __init__(self, momentum: float, step: float, pull: float) -> None:
+        self._momentum, self._step, self._pull = momentum, step, pull
+
+    @property
+    def are_plain(self) -> bool:
+        """Whether the rule reduces to the mean, which needs no slow weights."""
+        return (self._momentum, self._step, self._pull) == (0.0, 1.0, 1.0)
+
+    @property
+    def show_own(self) -> bool:
+        """Whether partners need the fast weights as they are."""
+        return self._step == self._pull
+
+    def begin(self) -> list[Effect]:
+        """Reset to the local weights, without momentum."""
+        if self.are_plain:
+            return []
+        return [copy_to("slow", slot, OWN) for slot in (SLOW, BEFORE)]
+
+    def show(self, mine: Ref) -> Combine:
+        """Put what partners need, v, into `SHOWN`."""
+        far = self._step / self._pull
+        return Combine("slow", SHOWN, ((far, mine), (1 - far, SLOW)))
+
+    def target(self, mean: Terms) -> Terms:
+        """Return the next slow weights, given the mean of both peers' v."""
+        return heavy_ball(mean, SLOW, BEFORE, self._pull, self._momentum)
+
+    def move(self, share: float, mine: Ref, reached: Ref, ranges: Ranges, *, plainly: bool) -> list[Effect]:
+        """Follow the fast weights, which moved by `share` from `mine` towards `reached`.
+
+        `plainly` means that this was not an outer step, so the momentum is kept.
+        """
+        if self.are_plain:
+            return []
+        there: Terms = ((1 - share, mine), (share, reached))
+        before: Terms = ((1.0, BEFORE), *there, (-1.0, SLOW)) if plainly else ((1.0, SLOW),)
+        return [Combine("slow", BEFORE, before, ranges=ranges), Combine("slow", SLOW, there, ranges=ranges)]

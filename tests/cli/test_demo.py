@@ -12,8 +12,8 @@ from xml.etree import ElementTree
 import msgspec
 import pytest
 
+from p2ptrain.baselines.pipe import BaselinePipe
 from p2ptrain.cli.demo import DemoPeer, DemoResult, format_result
-from p2ptrain.cli.local_swarm import BaselinePipe
 from p2ptrain.protocol.errors import P2PTrainError
 from tests.daemon.forked_attach import LAUNCHER
 from tests.daemon.helpers import MARK, PACED, PATIENCE_S, end_all, processes, until

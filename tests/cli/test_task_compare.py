@@ -12,7 +12,7 @@ from matplotlib.colors import to_rgb
 from matplotlib.image import imread
 
 from p2ptrain.cli.plots import COLOURS
-from p2ptrain.cli.task_train import VARIANTS_MAX, TaskVariant, combine
+from p2ptrain.cli.task_compare import VARIANTS_MAX, TaskVariant, combine
 from p2ptrain.trainer import solo
 from p2ptrain.trainer.process.messages import Setup
 from tests.daemon.helpers import Outcome, p2ptrain

@@ -21,9 +21,10 @@ import torch
 from msgspec import Struct
 from msgspec.structs import replace
 
-from p2ptrain.cli.bench.text_loops import TextProfile, TextTurn
-from p2ptrain.cli.bench.time_slices import alternating
-from p2ptrain.cli.local_swarm import CONFIG, BaselinePipe, LocalDaemon, sigterm_as_interrupt
+from p2ptrain.baselines.pipe import BaselinePipe
+from p2ptrain.baselines.text_loops import TextProfile, TextTurn
+from p2ptrain.baselines.time_slices import alternating
+from p2ptrain.cli.local_swarm import CONFIG, LocalDaemon, sigterm_as_interrupt
 from p2ptrain.cli.output import table
 from p2ptrain.cli.progress import poll, waiting
 from p2ptrain.control.formatting import human_bytes, percent
@@ -178,7 +179,7 @@ def _write_text(file: Path) -> Path:
 def start_loops(
     stack: contextlib.ExitStack, kind: str, setup: Setup, count: int
 ) -> tuple[Loops, TextProfile]:
-    loops = [BaselinePipe.start(stack, ("-m", "p2ptrain.cli.bench.text_loops", kind)) for _ in range(count)]
+    loops = [BaselinePipe.start(stack, ("-m", "p2ptrain.baselines.text_loops", kind)) for _ in range(count)]
     for loop in loops:
         loop.send(setup)
     profiles = [loop.receive(TextProfile) for loop in loops]

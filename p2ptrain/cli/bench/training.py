@@ -15,8 +15,9 @@ import psutil
 from msgspec import Struct
 from msgspec.structs import replace
 
-from p2ptrain.cli.bench.plain_loop import LoopProfile, LoopTurn
-from p2ptrain.cli.local_swarm import CONFIG, BaselinePipe, LocalDaemon, sigterm_as_interrupt, start_swarm
+from p2ptrain.baselines.pipe import BaselinePipe
+from p2ptrain.baselines.plain_loop import LoopProfile, LoopTurn
+from p2ptrain.cli.local_swarm import CONFIG, LocalDaemon, sigterm_as_interrupt, start_swarm
 from p2ptrain.cli.options import parse_settings
 from p2ptrain.cli.progress import poll
 from p2ptrain.daemon.storage.journal import events
@@ -262,7 +263,7 @@ def _start_loop(stack: contextlib.ExitStack, workload: Workload, threads: int, p
         slot=part,
         parts=MEMBERS,
     )
-    loop = BaselinePipe.start(stack, ("-m", "p2ptrain.cli.bench.plain_loop"))
+    loop = BaselinePipe.start(stack, ("-m", "p2ptrain.baselines.plain_loop"))
     loop.send(setup)
     return loop
 

@@ -23,6 +23,7 @@ from p2ptrain.coordination.bookkeeping import offer_of
 from p2ptrain.coordination.catch_up import AHEAD_ROUNDS, CatchUp
 from p2ptrain.coordination.contract import Context, Event, Told
 from p2ptrain.coordination.outcomes import Outcome
+from p2ptrain.coordination.outer_step import SlowWeights
 from p2ptrain.coordination.pairing import OneWaySchedule, PairSchedule, RandomSchedule
 from p2ptrain.coordination.progress import Progress
 from p2ptrain.coordination.robust_mixing import RobustMixing
@@ -31,7 +32,7 @@ from p2ptrain.protocol.effects import Effect, Finish, Note, Send, SetTimer
 from p2ptrain.protocol.manifest import AUTO
 from p2ptrain.protocol.messages import Message, Offer
 from p2ptrain.protocol.types import PeerId, peer_text, short
-from p2ptrain.strategies.gossip.averaging import Averaging, SlowWeights, Staleness
+from p2ptrain.strategies.gossip.averaging import Averaging, Staleness
 from p2ptrain.strategies.gossip.config import Config
 from p2ptrain.strategies.gossip.ending import PHASES, Ending, Phase
 from p2ptrain.strategies.gossip.exchange import (

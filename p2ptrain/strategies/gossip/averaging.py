@@ -9,7 +9,7 @@ from collections import deque
 from random import Random
 
 from p2ptrain.coordination.bookkeeping import copy_to
-from p2ptrain.coordination.outer_step import Terms, heavy_ball
+from p2ptrain.coordination.outer_step import SHOWN, SlowWeights, Terms
 from p2ptrain.coordination.robust_mixing import RobustMixing, is_harmless, relative_change
 from p2ptrain.protocol.effects import Combine, Effect, Evaluate, Publish
 from p2ptrain.protocol.inputs import Evaluated
@@ -24,10 +24,6 @@ RATIO_MAX = 9.0
 
 AGE_MAX = 2**53
 """The largest integer that a message can hold."""
-
-SLOW = Slot(Ref("slow"))
-BEFORE = Slot(Ref("slow-before"))
-SHOWN = Slot(Ref("shown"))
 
 RECENT = 16
 """Recent quick evaluations that define the typical loss. An honest one is the worst once in 17 times."""
@@ -107,61 +103,6 @@ def fragment_of(seed: int, turn: int, count: int, numbers: int) -> Ranges:
     Random(f"fragments {seed} {block}").shuffle(order)
     piece = order[place]
     return ((numbers * piece // count, numbers * (piece + 1) // count),)
-
-
-class SlowWeights:
-    """Pairwise outer momentum (NoLoCo, arXiv 2506.10911): a second optimiser that steps once per exchange.
-
-    With slow weights phi, fast weights w, means over the pair, and (a, b, g) = (momentum, step, pull), g > 0:
-
-        m   <- a m + b mean(w - phi) + g (mean(phi) - phi)
-        phi <- phi + m;  w <- phi plus the steps since the snapshot
-
-    (0, 1, 1) gives the mean of w. Each peer needs to send only v = phi + b/g (w - phi), since then
-    m <- a m + g (mean(v) - phi); v = w if b = g. The previous phi is stored instead of m. All terms are then
-    weights, and the trainer keeps their variances non-negative.
-
-    DiLoCo's outer step needs a common starting point: see `outer=nesterov` in `federated` and `allreduce`.
-    """
-
-    def __init__(self, momentum: float, step: float, pull: float) -> None:
-        self._momentum, self._step, self._pull = momentum, step, pull
-
-    @property
-    def are_plain(self) -> bool:
-        """Whether the rule reduces to the mean, which needs no slow weights."""
-        return (self._momentum, self._step, self._pull) == (0.0, 1.0, 1.0)
-
-    @property
-    def show_own(self) -> bool:
-        """Whether partners need the fast weights as they are."""
-        return self._step == self._pull
-
-    def begin(self) -> list[Effect]:
-        """Reset to the local weights, without momentum."""
-        if self.are_plain:
-            return []
-        return [copy_to("slow", slot, OWN) for slot in (SLOW, BEFORE)]
-
-    def show(self, mine: Ref) -> Combine:
-        """Put what partners need, v, into `SHOWN`."""
-        far = self._step / self._pull
-        return Combine("slow", SHOWN, ((far, mine), (1 - far, SLOW)))
-
-    def target(self, mean: Terms) -> Terms:
-        """Return the next slow weights, given the mean of both peers' v."""
-        return heavy_ball(mean, SLOW, BEFORE, self._pull, self._momentum)
-
-    def move(self, share: float, mine: Ref, reached: Ref, ranges: Ranges, *, plainly: bool) -> list[Effect]:
-        """Follow the fast weights, which moved by `share` from `mine` towards `reached`.
-
-        `plainly` means that this was not an outer step, so the momentum is kept.
-        """
-        if self.are_plain:
-            return []
-        there: Terms = ((1 - share, mine), (share, reached))
-        before: Terms = ((1.0, BEFORE), *there, (-1.0, SLOW)) if plainly else ((1.0, SLOW),)
-        return [Combine("slow", BEFORE, before, ranges=ranges), Combine("slow", SLOW, there, ranges=ranges)]
 
 
 class Averaging:

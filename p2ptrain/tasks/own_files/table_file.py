@@ -52,6 +52,8 @@ Lines = npt.NDArray[np.int64]
 class RawColumn:
     """`cells` is a chunked Arrow array of strings, one for each row."""
 
+    __match_args__ = ("name", "texts", "codes")
+
     def __init__(
         self, name: str, texts: Iterable[str] = (), codes: Iterable[int] = (), *, cells: Any = None
     ) -> None:

@@ -18,8 +18,8 @@ from msgspec.structs import replace
 from torch import Tensor, nn
 from torch.nn.functional import cosine_similarity, cross_entropy
 
-from p2ptrain.cli.bench.plain_loop import matrix_peak
-from p2ptrain.cli.local_swarm import BaselinePipe
+from p2ptrain.baselines.pipe import BaselinePipe
+from p2ptrain.baselines.plain_loop import matrix_peak
 from p2ptrain.daemon.processes import be_nice
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.trainer import swarm_files

@@ -13,7 +13,7 @@ from msgspec import Struct
 from torch import Tensor, nn
 from torch.utils.flop_counter import FlopCounterMode
 
-from p2ptrain.cli.local_swarm import BaselinePipe
+from p2ptrain.baselines.pipe import BaselinePipe
 from p2ptrain.daemon.processes import be_nice
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.trainer.device import best_step_time, choose, synchronise

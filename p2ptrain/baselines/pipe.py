@@ -1,0 +1,48 @@
+"""Runs a baseline in a process of its own."""
+
+import contextlib
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from typing import BinaryIO, TypeVar, cast
+
+import msgspec
+
+from p2ptrain.protocol.errors import P2PTrainError
+from p2ptrain.trainer.process import messages
+
+T = TypeVar("T")
+
+
+class BaselinePipe:
+    """Either end of the connection to a process that trains a baseline."""
+
+    def __init__(self, reading: BinaryIO, writing: BinaryIO) -> None:
+        self._reading, self._writing = reading, writing
+
+    @classmethod
+    def start(cls, stack: contextlib.ExitStack, arguments: Sequence[str]) -> "BaselinePipe":
+        """Start Python with these arguments. It does not see Ctrl+C; `stack` kills it."""
+        process = subprocess.Popen(
+            [sys.executable, *arguments],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            start_new_session=True,
+        )
+        stack.callback(stack.enter_context(process).kill)
+        return cls(cast(BinaryIO, process.stdout), cast(BinaryIO, process.stdin))
+
+    def send(self, value: object) -> None:
+        self._writing.write(messages.frame(value))
+        self._writing.flush()
+
+    def each(self, kind: type[T]) -> Iterator[T]:
+        """Yield messages until the other end is gone."""
+        while (body := messages.read_body(self._reading)) is not None:
+            yield msgspec.msgpack.decode(body, type=kind)
+
+    def receive(self, kind: type[T]) -> T:
+        """Return the next message. Raise P2PTrainError if the other end is gone."""
+        if (message := next(self.each(kind), None)) is None:
+            raise P2PTrainError("training the baseline failed, so there is nothing to compare with")
+        return message
