@@ -49,9 +49,14 @@ SHOWN = {
     "churn": "each crashes once a minute, and is away a fifth of the time",
     "flip-contributor": "two of them send reversed updates",
     "noise-contributor": "two send noise",
+    "scale-contributor": "two send scaled updates",
+    "scale-aggregator": "two return scaled means",
     "flip-aggregator": "two return reversed means",
     "noise-aggregator": "two return noise as the mean",
     "six": "the six honest ones alone",
+    "budget": "eight with 5 GB a day, mostly from its first burst",
+    "350M-50Mbit": "350 million parameters at 50 Mbit/s",
+    "350M-10Mbit": "the same at 10 Mbit/s: slower than one computer in so short a run",
 }
 """The rows of that page's table."""
 

@@ -10,6 +10,7 @@ import click
 import psutil
 
 from benchmarks.simulated.credit import codec_of
+from benchmarks.store import store
 from p2ptrain.daemon.public.credit import CreditFiles
 from p2ptrain.daemon.storage.swarms import Swarms
 from p2ptrain.net.trust.certificates import wall_clock
@@ -32,13 +33,13 @@ from p2ptrain.swarm.credit.records import (
 def timed(what: str) -> Iterator[None]:
     began = time.process_time()
     yield
-    click.echo(f"{what}: {time.process_time() - began:.2f} CPU s")
+    store({"what": what, "cpu_s": round(time.process_time() - began, 2)})
 
 
 def main(path: Path) -> None:
     me, at = Identity.create(), int(wall_clock().timestamp())
     folder = Swarms(path).create(Manifest(name="large", task="toy"), me, 0)
-    files, chain, store = (
+    files, chain, credit = (
         CreditFiles(folder, me, click.echo),
         folder.membership().chain,
         CreditStore(BOOTSTRAP_BYTES_MAX),
@@ -56,13 +57,13 @@ def main(path: Path) -> None:
         raw = codec_of(peer).sign(
             CreditRecord(peer, chain, at, 1, trained=trained, sent=trained, receipts=receipts)
         )
-        store.learn(witnesses[0].open_record(raw))
+        credit.learn(witnesses[0].open_record(raw))
     grown = psutil.Process().memory_info().rss - before
-    click.echo(f"{len(store.records)} records of {len(raw)} bytes take {grown / 1e6:.0f} MB of memory")
+    store({"records": len(credit.records), "bytes_each": len(raw), "memory_mb": round(grown / 1e6)})
     with timed("ranking"):
-        store.table(at)
+        credit.table(at)
     with timed("saving"):
-        files.save_records(store.records.values())
+        files.save_records(credit.records.values())
     with timed("loading"):
         CreditStore(BOOTSTRAP_BYTES_MAX, saved=files.records())
 

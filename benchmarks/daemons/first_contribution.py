@@ -16,6 +16,7 @@ import tempfile
 import time
 from pathlib import Path
 
+from benchmarks.store import store
 from p2ptrain.cli.foreground import DEFAULT_SETTINGS, DEFAULT_TASK
 from tests.daemon.homes import POLL_S, Daemon
 from tests.net.nat_lab import Lab
@@ -81,10 +82,9 @@ async def measure(folder: Path, create: list[str], ages_s: list[float]) -> bool:
             await asyncio.sleep(began + age_s - time.monotonic())
             user = User(lab, f"new{number}", "symmetric", folder)
             there = await member.until(lambda _: True, "it has stopped")
-            title = f"after {time.monotonic() - began:.0f} s, at step {there.node.step} ({there.node.state})"
+            age = {"age_s": time.monotonic() - began, "step": there.node.step}
             times = await time_newcomer(user, there.peer, link)
-            stages = ", ".join(f"{stage} {seconds:.1f} s" for stage, seconds in times.items())
-            os.write(1, f"{title}, load {os.getloadavg()[0]:.1f}: {stages}\n".encode())
+            store({**age, "load": os.getloadavg()[0], "seconds": times})
             passed &= "relayed" in times and times.get("accepted", TIMEOUT_S) < TARGET_S
             await user.command("stop")
         return passed

@@ -9,7 +9,6 @@ The result is printed as JSON.
 """
 
 import asyncio
-import json
 import os
 import pty
 import re
@@ -26,6 +25,7 @@ import psutil
 import pyarrow
 from pyarrow import parquet
 
+from benchmarks.store import store
 from p2ptrain.control.api import Status
 from p2ptrain.control.client import Client
 from p2ptrain.daemon.storage.swarms import Swarms
@@ -196,7 +196,7 @@ def public(task: str, data: Path, settings: tuple[str, ...], prompt: str, uses_h
         for user in (founder, *strangers):
             user.run("try", prompt)
             user.run("export", "-o", "model.safetensors")
-    click.echo(json.dumps(results, indent=1))
+    store({"results": results})
 
 
 @main.command("corpus-size")
@@ -217,7 +217,7 @@ def corpus_size(data: Path) -> None:
             results[f"{size / 1e9:.0f} GB"] = {"founder": first, "stranger": joined}
             for user in (stranger, founder, server):
                 user.run("stop")
-    click.echo(json.dumps(results, indent=1))
+    store({"results": results})
 
 
 @main.command()
@@ -253,7 +253,7 @@ def plan(data: Path, tokens: str, settings: tuple[str, ...], computers: int, str
         }
         for user in users:
             user.run("status")
-    click.echo(json.dumps(result, indent=1))
+    store(result)
 
 
 if __name__ == "__main__":

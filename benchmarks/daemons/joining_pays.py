@@ -11,6 +11,7 @@ from pathlib import Path
 
 import click
 
+from benchmarks.store import store
 from p2ptrain.cli.local_swarm import CONFIG, LocalDaemon
 from p2ptrain.control import formatting
 from p2ptrain.daemon.storage.journal import events
@@ -80,9 +81,7 @@ def alone(strategies):
             plain = json.loads(member.command("task", "run", "digits", "--for", "12s", "--json", "-"))
             rate, busy = training(member)
         ratio = rate * plain["seconds"] / plain["steps"]
-        click.echo(
-            f"{strategy:17} {rate:5.0f} steps/s, {ratio:.2f} of `task run`, {busy:.3f} of the time in steps"
-        )
+        store({"strategy": strategy, "steps_per_s": rate, "over_task_run": ratio, "share_in_steps": busy})
 
 
 @main.command(context_settings=LOOSE)
@@ -99,7 +98,14 @@ def pair(steps, words, beside):
             ended = max(
                 at for one in members for at, event in journal(one) if getattr(event, "tag", "") == "own"
             )
-        click.echo(f"{count}: test loss {node.test_loss:.4f} after {ended:.1f} s  {formatting.speed(node)}")
+        store(
+            {
+                "members": count,
+                "test_loss": node.test_loss,
+                "seconds": ended,
+                "status": formatting.speed(node),
+            }
+        )
 
 
 @main.command()
@@ -112,9 +118,7 @@ def finished(count):
         before = sum(one.bytes[0] for one in members if one.refresh())
         time.sleep(90)
         sent = sum(one.bytes[0] for one in members if one.refresh()) - before
-        click.echo(
-            f"{sent * 86400 / 90 / 1e6:.0f} MB a day from all; trainer: {members[0].status.trainer_pid}"
-        )
+        store({"mb_a_day": sent * 86400 / 90 / 1e6, "has_trainer": bool(members[0].status.trainer_pid)})
 
 
 @main.command()
@@ -131,7 +135,7 @@ def line(task, upload, peers, seconds):
         for member in members:
             notes = {name: member.status.notes.get(name, 0) for name in ("averaged", "fetch_failed")}
             said = formatting.exchanges(member.status.node)
-            click.echo(f"{training(member)[1]:.3f} of the time in {member.step} steps; {notes}; {said}")
+            store({"share_in_steps": training(member)[1], "steps": member.step, **notes, "status": said})
 
 
 if __name__ == "__main__":

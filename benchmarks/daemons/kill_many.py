@@ -14,6 +14,7 @@ from threading import Event
 
 import click
 
+from benchmarks.store import store
 from p2ptrain.cli.output import say, table
 from tests.daemon.helpers import Home, StallMonitor, until
 
@@ -135,7 +136,7 @@ def main() -> int:
     click.echo(table([HEAD, *(one.row for one in kills)], right="r  rrrrrrr"))
     wrong = sum(bool(one.violations) for one in kills)
     longest = max(one.pause_s for one in kills)
-    click.echo(f"{len(kills)} kills, {wrong} with a violation; longest pause of a survivor: {longest:.2f} s")
+    store({"kills": len(kills), "with_a_violation": wrong, "longest_pause_s": longest})
     return min(wrong, 1)
 
 

@@ -10,6 +10,7 @@ import click
 import psutil
 
 from benchmarks.daemons.joining_pays import LOOSE, wait
+from benchmarks.store import store
 from p2ptrain.cli.local_swarm import CONFIG, LocalDaemon
 
 HOUSE = CONFIG.replace("[limits]", 'map_port = false\n[limits]\nupload = "20Mbit"')
@@ -62,8 +63,7 @@ def train(text, count, steps, seed, kill, words):
         seconds, sent = time.monotonic() - began, max(one.bytes[0] for one in members) / 1e6
         first.stop()
         score = json.loads(first.command("evaluate", f"--data={folder}/unseen.txt", "--json", "-"))
-    traffic = f"{sent:.1f} MB sent in {seconds:.0f} s, {sent * 3600 / seconds:.0f} MB/h"
-    click.echo(f"{count} x {steps} steps: loss {score['loss']:.4f} on unseen text; {traffic}")
+    store({"members": count, "steps": steps, "loss": score["loss"], "sent_mb": sent, "seconds": seconds})
 
 
 @main.command(context_settings=LOOSE)
@@ -79,7 +79,7 @@ def begin(text, words):
         seconds = time.monotonic() - began
         time.sleep(30)
         memory = psutil.Process(member.status.trainer_pid).memory_info().rss
-        click.echo(f"first step after {seconds:.1f} s; trainer {memory / 1e6:.0f} MB")
+        store({"first_step_s": seconds, "trainer_mb": memory / 1e6})
         click.echo("\n".join(one for one in member.command("logs").splitlines() if "tokenising" in one))
 
 

@@ -5,7 +5,6 @@
 Short steps and cycles let eight members share two cores. The result is printed as JSON, in megabytes.
 """
 
-import json
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -13,6 +12,7 @@ import click
 
 from benchmarks.daemons.joining import laboratory, size_of
 from benchmarks.daemons.rounds import FRAGMENTS, Member, logs_option, swarm, wait
+from benchmarks.store import store
 from p2ptrain.cli.bench.text import resident_peak, start_loops, take_turn
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.daemon.storage.swarms import Swarms
@@ -52,7 +52,7 @@ def main(data: Path, size: str, count: int, cycles: int, logs: Path | None) -> N
         )
         loops, _ = start_loops(stack, "plain", setup, 1)
         peaks["plain_loop"] = take_turn(loops, 20.0).memory_bytes
-    click.echo(json.dumps({name: round(one / 1e6) for name, one in peaks.items()}))
+    store({name: round(one / 1e6) for name, one in peaks.items()})
 
 
 if __name__ == "__main__":

@@ -5,7 +5,6 @@ python -m benchmarks.daemons.page_crowd [MEMBERS [VISITORS [FILES]]]
 It needs Linux, `ss` and Chromium. FILES is the bootstrap's hard limit on open files.
 """
 
-# ruff: noqa: T201
 import asyncio
 import json
 import os
@@ -20,6 +19,7 @@ from tempfile import TemporaryDirectory
 import aiohttp
 import psutil
 
+from benchmarks.store import store
 from p2ptrain.daemon.page.server import room_for_visitors
 from p2ptrain.daemon.page.summary import (
     WITNESSES_MAX,
@@ -74,14 +74,14 @@ def populate(folder: SwarmFolder, members: int) -> None:
     summaries.save()
 
 
-def first_paint(browser: Browser, port: int) -> str:
+def first_paint(browser: Browser, port: int) -> dict[str, float]:
     browser.call("/url", url=f"http://page.test:{port}/")
     paint = "performance.getEntriesByName('first-contentful-paint')[0]?.startTime"
     painted = until(partial(browser.value, paint), "nothing was painted")
     timing = browser.value("performance.getEntriesByType('navigation')[0].toJSON()")
     waited = timing["responseEnd"] - timing["requestStart"]
     browser.call("/url", url=f"http://page.test:{port}/nothing")
-    return f"{painted:.0f} ms, of which {waited:.0f} ms for the reply of {timing['transferSize']} bytes"
+    return {"first_paint_ms": painted, "reply_ms": waited, "bytes": timing["transferSize"]}
 
 
 def sent_bytes(port: int) -> int:
@@ -90,7 +90,7 @@ def sent_bytes(port: int) -> int:
     return sum(map(int, re.findall(r"bytes_sent:(\d+)", lines)))
 
 
-async def crowd(port: int, visitors: int, process: psutil.Process) -> str:
+async def crowd(port: int, visitors: int, process: psutil.Process) -> dict[str, float]:
     """Let all visitors load the page at once, and follow its stream for the rest of the phase."""
 
     async def visit() -> aiohttp.ClientResponse:
@@ -111,7 +111,7 @@ async def crowd(port: int, visitors: int, process: psutil.Process) -> str:
         files = process.num_fds()
         for stream in streams:
             stream.close()
-        return f"{len(streams)} visitors in {took_s:.1f} s, {cpu_s:.1f} CPU s, {files} open files"
+        return {"visitors": len(streams), "seconds": took_s, "cpu_s": cpu_s, "open_files": files}
 
 
 async def measure(folder: SwarmFolder, port: int, visitors: int, process: psutil.Process) -> None:
@@ -121,12 +121,12 @@ async def measure(folder: SwarmFolder, port: int, visitors: int, process: psutil
     with chromium() as browser:
         for _ in range(3):
             await asyncio.sleep(11)  # every cache expires
-            print(f"first paint: {await asyncio.to_thread(first_paint, browser, port)}")
+            store(await asyncio.to_thread(first_paint, browser, port))
     assert await member.transport.dial(peer, [f"127.0.0.1:{members_port}"])
     await asyncio.sleep(2)
     for count in (0, visitors):
         before = sent_bytes(members_port)
-        print(f"{await crowd(port, count, process)}; {sent_bytes(members_port) - before} bytes to members")
+        store(await crowd(port, count, process) | {"bytes_to_members": sent_bytes(members_port) - before})
     assert peer in member.transport.connected
     # In a thread of its own, so that the member does not wait behind the visitors in this process.
     rush, delays = asyncio.create_task(asyncio.to_thread(asyncio.run, crowd(port, visitors, process))), []
@@ -135,7 +135,7 @@ async def measure(folder: SwarmFolder, port: int, visitors: int, process: psutil
         await ask(member.transport, "GET", peer, "/v1/state", bytes_max=1 << 16)
         delays.append(time.monotonic() - began)
         await asyncio.sleep(0.1)
-    print(f"{await rush}; a member waited at most {1000 * max(delays):.0f} ms")
+    store(await rush | {"longest_wait_ms": 1000 * max(delays)})
     await member.transport.close()
 
 
@@ -152,9 +152,9 @@ def main(members: int = 10_000, visitors: int = 1000, files: int = 4096) -> None
             try:
                 until(home.control.exists, "the bootstrap does not start", 300)
                 facts = json.loads(fetch(port, "/page.json")[1])
-                print(f"{facts['online']} members online, {facts['credited']} with credit")
+                store({"online": facts["online"], "credited": facts["credited"]})
                 asyncio.run(measure(home.folder, port, visitors, process))
-                print(f"memory {process.memory_info().rss / 1e6:.0f} MB, load {os.getloadavg()[0]:.1f}")
+                store({"memory_mb": process.memory_info().rss / 1e6, "load": os.getloadavg()[0]})
             finally:
                 process.terminate()
 

@@ -5,13 +5,13 @@
 One member is killed half-way. The result is printed as JSON.
 """
 
-import json
 from pathlib import Path
 
 import click
 
 from benchmarks.daemons.joining import laboratory, size_of
 from benchmarks.daemons.rounds import SETTINGS, Member, logs_option, swarm, wait
+from benchmarks.store import store
 from p2ptrain.cli.bench.text import resident_peak
 from p2ptrain.daemon.storage.home import Home
 
@@ -62,7 +62,7 @@ def main(data: Path, memory: str, steps: int, settings: tuple[str, ...], logs: P
                 "test_losses": [one.seen.node.test_loss for one in rest],
                 "sample": rest[0].command("try", "The")[:80],
             }
-    click.echo(json.dumps(result, indent=1))
+    store(result)
 
 
 if __name__ == "__main__":

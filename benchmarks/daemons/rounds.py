@@ -23,6 +23,7 @@ import click
 import psutil
 
 from benchmarks.daemons.joining import laboratory, size_of
+from benchmarks.store import store
 from p2ptrain.cli.local_swarm import CONFIG, LocalDaemon
 from p2ptrain.control.api import Status
 from p2ptrain.daemon.storage.home import Home
@@ -274,7 +275,7 @@ def line(
             ],
             "same_hash": len({(one.shared[1], one.seen.node.reason) for one in members}) == 1,
         }
-    click.echo(json.dumps(result, indent=1))
+    store(result)
 
 
 class Run(NamedTuple):
@@ -343,7 +344,7 @@ def pair(
         "speedup": round(1 / share, 2),
         "status_over_measured": long.speedup and round(long.speedup * share, 2),
     }
-    click.echo(json.dumps(result, indent=1))
+    store(result)
 
 
 if __name__ == "__main__":

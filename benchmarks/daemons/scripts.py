@@ -16,6 +16,7 @@ from pathlib import Path
 
 import click
 
+from benchmarks.store import store
 from p2ptrain.control.client import Client
 from p2ptrain.protocol.errors import ControlError
 
@@ -65,8 +66,8 @@ def run(text: str, members: int, steps: int, options: tuple[str, ...]) -> dict[s
 def main(text: str, options: tuple[str, ...], steps: int, share: float, alone: bool) -> None:
     """OPTIONS go to the script."""
     if alone:
-        click.echo(json.dumps(run(text, 1, steps, options)))
-    click.echo(json.dumps(run(text, 2, round(share * steps), options)))
+        store(run(text, 1, steps, options))
+    store(run(text, 2, round(share * steps), options))
 
 
 if __name__ == "__main__":

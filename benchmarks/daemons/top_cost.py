@@ -17,6 +17,7 @@ from pathlib import Path
 import msgspec
 import psutil
 
+from benchmarks.store import store
 from tests.tui.made import frames
 
 SETTLES_S = 8.0
@@ -33,8 +34,7 @@ def main() -> None:
             path.write_bytes(b"".join(msgspec.json.encode(one) + b"\n" for one in frames(peers, seconds)))
             for screen, key in SCREENS.items():
                 cpu, memory = measure(path, key)
-                row = f"{peers:5} peers  {screen:9} {100 * cpu:5.1f} % of a core  {memory / 1e6:4.0f} MB"
-                sys.stdout.write(row + "\n")
+                store({"peers": peers, "screen": screen, "cores": cpu, "memory_mb": memory / 1e6})
 
 
 def measure(path: Path, key: bytes) -> tuple[float, int]:

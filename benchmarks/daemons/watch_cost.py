@@ -7,9 +7,9 @@ import threading
 import time
 from pathlib import Path
 
-import click
 import psutil
 
+from benchmarks.store import store
 from p2ptrain.control.client import Client
 from p2ptrain.daemon.storage.swarms import SwarmFolder
 from p2ptrain.net.trust.certificates import Role
@@ -70,7 +70,7 @@ def show(client: Client, watchers: int, seconds: float) -> None:
     over.set()
     for thread in threads:
         thread.join()
-    click.echo(f"{watchers} watch: {share:.2%} of a core, {daemon.memory_info().rss / 1e6:.0f} MB")
+    store({"watchers": watchers, "cores": share, "memory_mb": daemon.memory_info().rss / 1e6})
 
 
 if __name__ == "__main__":

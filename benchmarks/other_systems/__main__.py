@@ -6,7 +6,6 @@ unplugged. Needs root for network namespaces. hivemind is optional; 1.1.12 needs
 
 import argparse
 import asyncio
-import json
 import sys
 import time
 from asyncio.subprocess import Process
@@ -18,6 +17,7 @@ from typing import NamedTuple
 from benchmarks.other_systems.cable import INTERFACE
 from benchmarks.other_systems.pair import Pair, pair
 from benchmarks.other_systems.ring import seconds_of_means
+from benchmarks.store import store
 
 TIMEOUT_S = 300.0
 TOGETHER_S, AFTER_S = 40.0, 60.0
@@ -139,7 +139,7 @@ async def main() -> None:
             figures["longest_step_after_s"].append(after.longest_s if after else float("inf"))
         sys.stderr.write(f"{system}, {steps}: {dict(figures)}\n")
     medians = {name: {key: median(all_) for key, all_ in figures.items()} for name, figures in found.items()}
-    sys.stdout.write(json.dumps({"line_s": 32e-6 * chosen.numbers / chosen.mbit, **medians}, indent=2) + "\n")
+    store({"line_s": 32e-6 * chosen.numbers / chosen.mbit, **medians})
 
 
 if __name__ == "__main__":

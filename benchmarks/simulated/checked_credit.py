@@ -12,10 +12,10 @@ from collections import defaultdict
 from functools import partial
 from statistics import fmean
 
-import click
 from msgspec.structs import replace
 
 from benchmarks.simulated.credit import TICK_S, Replay, Training
+from benchmarks.store import store
 from p2ptrain.cli import bench, simulated
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol.effects import Note
@@ -69,7 +69,7 @@ def record(world: World, most_s: float) -> Training:
     return run
 
 
-def report(run: Training, cheats: list[str]) -> str:
+def report(run: Training, cheats: list[str]) -> None:
     scores, costs, replay = defaultdict(list), defaultdict(int), Replay(run)
     for _, seen in run.ticks:
         for peer, _, _, effects in seen:
@@ -79,16 +79,11 @@ def report(run: Training, cheats: list[str]) -> str:
                 if isinstance(effect, Note) and effect.event == "spot_checked":
                     for name, score in map(str.split, filter(None, effect.fields["scores"].split(", "))):
                         scores[name].append(float(score))
-    lines = ["conduct  examples  checked   share  training  checks  mean score  cost"]
     conducts = ["honest"] * (len(run.world.hosts) - len(cheats)) + cheats
     for conduct, peer in zip(conducts, run.world.hosts, strict=True):
         total, own = replay.row(peer).total, scores[short(peer)]
-        lines.append(
-            f"{conduct:7} {total.examples:9} {total.checked:8} {total.checked / total.examples:7.1%} "
-            f"{total.training_s:7} s {len(own):7} {fmean(own or [0]):11.2f} "
-            f"{costs[peer] / total.examples:5.1%}"
-        )
-    return "\n".join(lines)
+        checks = {"checks": len(own), "mean_score": fmean(own or [0]), "cost": costs[peer] / total.examples}
+        store({"member": conduct, "examples": total.examples, "credited": total.checked, **checks})
 
 
 def main(arguments: list[str]) -> Training:
@@ -98,7 +93,7 @@ def main(arguments: list[str]) -> Training:
         seed = options["seed"] or 1
         cheats = list(CHEATS) if scenario.peers >= 7 else ["echo"]
         run = train(replace(scenario, seed=seed, manifest=replace(scenario.manifest, seed=seed)), cheats)
-    click.echo(report(run, cheats))
+    report(run, cheats)
     return run
 
 

@@ -16,9 +16,9 @@ from contextlib import suppress
 from random import Random
 from typing import Any, NamedTuple
 
-import click
 from msgspec.structs import replace
 
+from benchmarks.store import store
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Effect, Fetch, Publish, Send, Sign, Train
 from p2ptrain.protocol.errors import RemoteProtocolError
@@ -388,10 +388,10 @@ def main() -> None:
             with gc_disabled():
                 for name, values in measure(options.what, peers, seed, options.minutes):
                     found.setdefault(name, []).append(values)
-        click.echo(f"{peers} peers, least and most in %: training, online, training in a week, bytes served")
+        kinds = "training", "online", "training in a week", "bytes served"
         for name, rows in found.items():
-            spans = (f"{100 * min(one):+8.3g} {100 * max(one):+8.3g} |" for one in zip(*rows, strict=True))
-            click.echo(f"  {name:<36} {' '.join(spans)}")
+            spans = {kind: (min(one), max(one)) for kind, *one in zip(kinds, *rows, strict=False)}
+            store({"peers": peers, "case": name, "least_and_most": spans})
 
 
 if __name__ == "__main__":

@@ -25,6 +25,7 @@ from dataclasses import dataclass, field
 from random import Random
 from unittest.mock import patch
 
+from benchmarks.store import store
 from p2ptrain.daemon.peers import reachability
 from p2ptrain.daemon.public.credit import CreditService
 from p2ptrain.daemon.reporting.recorder import ProgressRecorder
@@ -197,4 +198,5 @@ if __name__ == "__main__":
     gc.set_threshold(*COLLECT)
     survival, errors = run(**vars(command.parse_args()))
     say(f"{survival}; {len(errors)} errors; {time.process_time():.0f} CPU s", *errors[:10], sep="\n")
+    store({"share_joined": survival.share, "weights_missing": survival.missing, "errors": len(errors)})
     raise SystemExit(bool(errors or survival.missing or survival.share < 0.99))

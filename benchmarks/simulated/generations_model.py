@@ -15,6 +15,7 @@ from datetime import datetime, timedelta
 from random import Random
 
 from benchmarks.simulated import generations as cases
+from benchmarks.store import store
 from p2ptrain.daemon.peers.invites import choose_entry_points
 from p2ptrain.net.members.admission import Admission, AdmissionBook, JoinRefusedError
 from p2ptrain.net.members.invite import NO_COUNT, create_invite
@@ -191,4 +192,6 @@ class LightSwarm:
 if __name__ == "__main__":
     given = cases.options(__doc__, 100).parse_args()
     swarm = LightSwarm(given.case, given.peers, given.seed)
-    say(f"{swarm.run(given.days)}; highest slot {swarm.slot_max}; {time.process_time():.0f} CPU s")
+    survival = swarm.run(given.days)
+    store({"share_joined": survival.share, "weights_missing": survival.missing})
+    say(f"{survival}; highest slot {swarm.slot_max}; {time.process_time():.0f} CPU s")

@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterable
 from statistics import fmean, pstdev
 
+from benchmarks.store import store
 from p2ptrain.coordination.contract import Context, Event, Rules
 from p2ptrain.node.node import NodeSetup
 from p2ptrain.protocol.effects import Effect
@@ -176,7 +177,7 @@ class Report:
     def broadcast(self, what: str, wait_s: Seconds = SPREAD_S) -> None:
         overlay = self._overlay
         reached, payloads, names = overlay.broadcast(overlay.world.rng.choice(overlay.living), wait_s)
-        self.say(f"{what}: {reached:.4%} reached, {payloads:.2f} payloads and {names:.2f} names each")
+        store({"broadcast": what, "reached": reached, "payloads_each": payloads, "names_each": names})
 
 
 def main() -> None:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from statistics import fmean
 from typing import Any
 
+from benchmarks.store import store
 from p2ptrain.protocol.manifest import Manifest, Settings
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.scenario import Scenario, SimSummary, alone_score, build, run, run_to_end
@@ -247,8 +248,7 @@ def main() -> None:
         first = asked.first if asked.first >= 0 else first
         began = time.process_time()
         for what, measured, due in make(range(first, first + (asked.seeds or count))):
-            sys.stdout.write(f"{name.upper()} | {what} | {measured} | {due}\n")
-            sys.stdout.flush()
+            store({"figure": name, "what": what, "measured": measured, "expected": due})
         sys.stdout.write(f"{name.upper()} took {time.process_time() - began:.0f} CPU s\n")
 
 

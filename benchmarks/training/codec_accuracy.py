@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 
 import torch
 
+from benchmarks.store import store
 from p2ptrain.protocol.effects import Combine, Drop, Effect, Evaluate, Publish, Split, Train
 from p2ptrain.protocol.inputs import Combined, Evaluated, Published
 from p2ptrain.protocol.types import OWN, BlobId, Ref, Slot
@@ -123,7 +124,7 @@ def train(plan: Plan, codec: str, seed: int) -> Result:
 
 
 def report(plan: Plan, codecs: Sequence[str], seeds: Sequence[int]) -> list[Result]:
-    """Train with each codec and seed, and print a table."""
+    """Train with each codec and seed."""
     sys.stdout.write(f"{plan}\n")
     results: list[Result] = []
     for codec in codecs:
@@ -133,12 +134,8 @@ def report(plan: Plan, codecs: Sequence[str], seeds: Sequence[int]) -> list[Resu
         first = [result for result in results if result.codec == codecs[0]]
         behind = accuracy - mean(result.accuracy for result in first)
         fewer = first[0].sent_bytes / same[0].sent_bytes
-        each = " ".join(f"{100 * result.accuracy:.2f}" for result in same)
-        sys.stdout.write(
-            f"{codec:7} {100 * accuracy:.2f} % ({each})  {100 * behind:+.2f} points"
-            f"  {same[0].sent_bytes:,} bytes a peer, {fewer:.0f} times fewer\n"
-        )
-        sys.stdout.flush()
+        each = [result.accuracy for result in same]
+        store({"codec": codec, "accuracies": each, "above_the_first": behind, "times_fewer_bytes": fewer})
     return results
 
 

@@ -16,6 +16,7 @@ from typing import Any
 import click
 import torch
 
+from benchmarks.store import store
 from benchmarks.training import llama_cpp
 from p2ptrain.tasks import text
 from p2ptrain.tasks.texts import packing, vocabulary
@@ -97,7 +98,7 @@ def main(play: Path, model: str, steps: int) -> None:
         found["perplexity"] = in_llama_cpp(net, cfg, sample)
         net, seconds = with_trl(cfg, model, splits["train"], steps, scratch)
         found["trl"] = {"cpu_s": round(seconds), "loss": held_out_loss(net, cfg)}
-    click.echo(json.dumps(found, indent=1))
+    store(found)
 
 
 if __name__ == "__main__":

@@ -5,8 +5,6 @@ Each block is timed alone on one thread, and a round waits for the slowest. `spe
 """
 
 import argparse
-import json
-import sys
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -17,6 +15,7 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
+from benchmarks.store import store
 from p2ptrain.coordination.layer_blocks import balanced
 from p2ptrain.protocol.effects import Guide, Train
 from p2ptrain.protocol.inputs import Trained
@@ -101,8 +100,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     torch.set_num_threads(1)
     for net in options.nets:
         for local in (True, False):
-            sys.stdout.write(json.dumps(measure(net, options.group, options.turns, local)) + "\n")
-            sys.stdout.flush()
+            store(measure(net, options.group, options.turns, local))
 
 
 if __name__ == "__main__":

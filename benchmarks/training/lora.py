@@ -5,7 +5,6 @@
 Both train the same adapters on the same number of tokens. The result is printed as JSON.
 """
 
-import json
 import multiprocessing
 import tempfile
 import time
@@ -20,6 +19,7 @@ import click
 import torch
 from msgspec.structs import replace
 
+from benchmarks.store import store
 from p2ptrain.tasks import text
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.libraries import require
@@ -75,7 +75,7 @@ def main(data: str, model: str, steps: int) -> None:
     with ProcessPoolExecutor(2, multiprocessing.get_context("spawn")) as pool:
         own = pool.submit(measure, ours, replace(setup, precision="auto"), model)
         other = pool.submit(measure, theirs, setup, model)
-        click.echo(json.dumps({"p2ptrain": own.result(), "trainer": other.result()}, indent=1))
+        store({"p2ptrain": own.result(), "trainer": other.result()})
 
 
 if __name__ == "__main__":

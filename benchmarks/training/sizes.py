@@ -3,13 +3,13 @@
 python -m benchmarks.training.sizes
 """
 
-import sys
 import time
 from typing import NamedTuple
 
 import torch
 from torch.nn.functional import cross_entropy
 
+from benchmarks.store import store
 from p2ptrain.tasks import models
 from p2ptrain.trainer.weights import packing
 from p2ptrain.trainer.weights.vector import Vector
@@ -50,14 +50,12 @@ def step(name: str, size: int, classes: int) -> StepResult:
 
 def main() -> None:
     torch.set_num_threads(1)
-    write = sys.stdout.write
-    write(f"{'model':12} pixels classes{'parameters':>13}{'blob MB':>9}{'build s':>9}{'step s':>8}\n")
     for name in models.MODELS:
         for size, classes in (CIFAR, TINY, imagenet(name)):
             seen = step(name, size, classes)
             assert seen.gradient > 0, name
-            write(f"{name:12}{size:7}{classes:8}{seen.trainable:13,}{seen.blob_bytes / 1e6:9.1f}")
-            write(f"{seen.build_s:9.2f}{seen.step_s:8.2f}\n")
+            figures = {one: getattr(seen, one) for one in ("trainable", "blob_bytes", "build_s", "step_s")}
+            store({"model": name, "pixels": size, "classes": classes, **figures})
 
 
 if __name__ == "__main__":

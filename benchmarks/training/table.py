@@ -5,7 +5,6 @@
 The result is printed as JSON. Memory is the peak of all the daemon's processes together.
 """
 
-import json
 import os
 import subprocess
 import sys
@@ -20,6 +19,7 @@ import click
 import numpy as np
 import psutil
 
+from benchmarks.store import store
 from p2ptrain.cli.local_swarm import LocalDaemon
 from p2ptrain.cli.progress import poll
 
@@ -76,7 +76,7 @@ def main(megabytes: int, turns: int) -> None:
         )
         rows = [(pandas_s(large), *measure(small), *measure(large)) for _ in range(turns)]
     names = "pandas_s", "small_s", "small_mb", "large_s", "large_mb"
-    click.echo(json.dumps({name: round(median(found), 2) for name, *found in zip(names, *rows, strict=True)}))
+    store({name: round(median(found), 2) for name, *found in zip(names, *rows, strict=True)})
 
 
 if __name__ == "__main__":

@@ -1,0 +1,38 @@
+"""Prints a benchmark's figures as JSON, and adds them to `results/PROGRAM.jsonl`."""
+
+import json
+import os
+import platform
+import re
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import click
+import msgspec
+
+RESULTS = Path(__file__).parent / "results"
+
+
+def processor() -> str:
+    name = platform.processor()
+    with suppress(OSError, IndexError):
+        name = re.findall(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text("utf-8"))[0]
+    return f"{os.cpu_count()} cores of {name}"
+
+
+def store(figures: object) -> None:
+    """Store a dict or a Struct, with the arguments and the hardware. Under a test, only print it."""
+    row = msgspec.to_builtins(figures, str_keys=True)
+    click.echo(json.dumps(row))
+    package, _, program = getattr(sys.modules["__main__"].__spec__, "name", "").partition(".")
+    if package == "benchmarks":
+        arguments = " ".join(re.sub(r"(^|=)[./~].*/", r"\1", word) for word in sys.argv[1:])  # no folders
+        with (RESULTS / f"{program.removesuffix('.__main__')}.jsonl").open("a", encoding="utf-8") as file:
+            file.write(json.dumps({**row, "arguments": arguments, "hardware": processor()}) + "\n")
+
+
+def stored(program: str) -> list[dict[str, Any]]:
+    """Return a program's figures, oldest first."""
+    return list(map(json.loads, (RESULTS / f"{program}.jsonl").read_text("utf-8").splitlines()))
