@@ -12,7 +12,6 @@ from hashlib import sha256
 
 from msgspec import Struct
 
-from p2ptrain.compat import keep_moved_names
 from p2ptrain.coordination.bookkeeping import offer_of, split_evenly
 from p2ptrain.coordination.contract import Context, Event, Told
 from p2ptrain.coordination.deadlines import AdaptiveDeadline, Patience
@@ -24,6 +23,7 @@ from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.inputs import TimerFired
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import PeerId, Seconds
+from p2ptrain.strategies.allreduce.inspection import LIE_FACTOR as LIE_FACTOR
 from p2ptrain.strategies.allreduce.inspection import Inspection
 from p2ptrain.strategies.allreduce.protocol import (
     COUNT_BITS,
@@ -300,6 +300,3 @@ class RingCoordinator:
         self._is_inspecting = False
         rings = planner.form(ctx, training, term)
         return [*tick, *(Send(peer, ring) for ring in rings for peer in ring.group)]
-
-
-keep_moved_names(__name__)

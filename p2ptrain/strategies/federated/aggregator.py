@@ -11,12 +11,12 @@ from statistics import fmean, median_low
 
 from msgspec import Struct
 
-from p2ptrain.compat import keep_moved_names
 from p2ptrain.coordination import deltas
 from p2ptrain.coordination.bookkeeping import RequestTags, describe_claim
 from p2ptrain.coordination.claims import claim_limit
 from p2ptrain.coordination.contract import Context
 from p2ptrain.coordination.robust_mixing import RobustMixing
+from p2ptrain.coordination.terms.partition_merge import PartitionMerge as PartitionMerge
 from p2ptrain.protocol.effects import Accuse, Combine, Drop, Effect, Evaluate, Note
 from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed
@@ -210,6 +210,3 @@ class Aggregator:
         done, self._current = self._current, None
         dropped: list[Effect] = [Drop(done[1])] if done is not None and not done[0].is_own else []
         return [*dropped, *self._next()]
-
-
-keep_moved_names(__name__)

@@ -1,6 +1,5 @@
 """The coordinator role: find the newest good weights after an election, then run rounds from them."""
 
-from p2ptrain.compat import keep_moved_names
 from p2ptrain.coordination.bookkeeping import offer_of
 from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.coordination.deadlines import Patience
@@ -8,6 +7,7 @@ from p2ptrain.coordination.global_weights import NewestWeights, RoundWeights
 from p2ptrain.coordination.layer_blocks import BlockUpdate
 from p2ptrain.coordination.progress import Progress
 from p2ptrain.coordination.terms.failover import REPLY_S, Failover
+from p2ptrain.coordination.terms.failover import TRIES as TRIES
 from p2ptrain.coordination.terms.leadership import Leadership
 from p2ptrain.protocol.effects import Effect, Send
 from p2ptrain.protocol.former_names import former_names
@@ -127,6 +127,3 @@ class BlockCoordinator:
         if peer in self._left:
             return self._left[peer]
         return max(0, ctx.manifest.steps - ctx.step_of(peer)) if ctx.manifest.steps else LEFT_MAX
-
-
-keep_moved_names(__name__)

@@ -1,7 +1,8 @@
 """Translates between the assignment of shards and its message."""
 
-from p2ptrain.compat import keep_moved_names
 from p2ptrain.coordination.contract import Context
+from p2ptrain.coordination.terms.posts import COMPLAINT_S as COMPLAINT_S
+from p2ptrain.coordination.terms.posts import PASSED_OVER_S as PASSED_OVER_S
 from p2ptrain.coordination.terms.posts import Posts
 from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.types import PeerId
@@ -17,6 +18,3 @@ class ShardAssignment(Posts):
 
     def on_servers(self, ctx: Context, sender: PeerId, message: Servers) -> bool:
         return self.adopt(ctx, sender, message.holder, (message.term, message.number), message.servers)
-
-
-keep_moved_names(__name__)
