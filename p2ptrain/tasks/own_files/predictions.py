@@ -67,7 +67,8 @@ def predict_with_export(folder: Path, source: Any) -> list[Any]:
     """Predict a file, or a pandas DataFrame, with the model that was exported to a folder."""
     schema = msgspec.json.decode((folder / "columns.json").read_bytes(), type=TableSchema)
     how, spelling = msgspec.json.decode((folder / "reader.json").read_bytes(), type=tuple[Dialect, Spelling])
-    weights = load_file(folder / "model.safetensors")
+    # Copies are aligned as the trainer's weights are. Some CPUs round differently otherwise.
+    weights = {name: one.clone() for name, one in load_file(folder / "model.safetensors").items()}
 
     def net(values: Tensor) -> Tensor:
         for layer in (0, 3, 6):
