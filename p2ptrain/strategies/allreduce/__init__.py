@@ -61,6 +61,9 @@ WAIT_FACTOR = 12
 INSPECTIONS = 2
 """Contributions that a member inspects after a bad mean (guess)."""
 
+FAILED_ROUNDS_MAX = 3
+"""Only for released programs; see `coordination/terms/`."""
+
 MESSAGES: tuple[type[Message], ...] = (Ready, Ring, Call)
 
 

@@ -9,7 +9,9 @@ from collections import deque
 from random import Random
 
 from p2ptrain.coordination.bookkeeping import copy_to
+from p2ptrain.coordination.outer_step import BEFORE as BEFORE
 from p2ptrain.coordination.outer_step import SHOWN, SlowWeights, Terms
+from p2ptrain.coordination.outer_step import SLOW as SLOW
 from p2ptrain.coordination.robust_mixing import RobustMixing, is_harmless, relative_change
 from p2ptrain.protocol.effects import Combine, Effect, Evaluate, Publish
 from p2ptrain.protocol.inputs import Evaluated

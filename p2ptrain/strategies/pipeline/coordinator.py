@@ -49,6 +49,9 @@ WAITS_MAX = 3
 
 BASE, JOINED = "lead:base", "lead:joint"
 
+FOUND = "lead:found"
+"""Only for released programs; see `coordination/terms/`."""
+
 TIMEOUT_S = 15.0
 """The coordinator's timeout. It covers 15 requests, of which half may be lost (guess)."""
 
