@@ -201,7 +201,9 @@ class Strategy:
     def _go_on(self, ctx: Context, rounds: Rounds) -> list[Effect]:
         """Take more steps, or end the run."""
         own, work = self._own, rounds.member.work
-        work.is_done = own.is_done(ctx) or self._left_s(ctx, rounds) <= rounds.last_cycle_s
+        left_s = self._left_s(ctx, rounds) - rounds.last_cycle_s
+        work.is_done = own.is_done(ctx) or left_s <= 0
+        work.done_at = ctx.now + left_s
         if not own.is_done(ctx):
             return [] if self._is_training or rounds.is_catching_up else [self._train(ctx, rounds.record)]
         if self._is_training:
@@ -221,7 +223,7 @@ class Strategy:
 
     def _left_s(self, ctx: Context, rounds: Rounds) -> Seconds:
         """Return how long this member will go on training with others; inf if that is not known."""
-        record = rounds.record
+        record = rounds.member.history.latest  # also between two leaders
         if record is None or not record.step_s or not rounds.member.goal:
             return math.inf
         return self._own.steps_left(ctx, 0) * record.step_s / (len(record.members) if ctx.count.goal else 1)

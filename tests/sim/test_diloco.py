@@ -127,6 +127,15 @@ def test_a_budget_lengthens_rounds_once_its_burst_is_used():
     assert all(min(held(record)) == 3 for record in them.between(500, 900))
 
 
+def test_a_budget_does_not_put_off_the_end():
+    them = Swarm(3, 400, like=LIKE // 10, budget=10**9).until(1)
+    for host in them.hosts:
+        host.node._context.pacing.budget.spend(1, 0.25e9)
+    assert them.agrees()
+    assert max(record.wait_s for _, record in them.records) > 100
+    assert them.records[-1][0] < 430
+
+
 def test_batches_follow_speeds_so_that_all_take_the_same_steps():
     them = Swarm(speeds=(2.0, 1.0, 0.5, 0.5)).until(60)
     before = [(host.learner.step, host.learner.samples) for host in them.hosts]
@@ -185,6 +194,15 @@ def test_a_lost_member_costs_at_most_its_open_rounds_and_replays_when_it_returns
     lost.start()
     assert them.agrees()
     assert them.count("caught_up") == them.count("left_history") == 0
+
+
+def test_a_new_leader_finishes_the_last_cycle():
+    them = Swarm(4, 80, settings={"fragments": 16}).until(20)
+    assert them.world.run_until(lambda: them.records[-1][1].final >= 12, 120, every=0.1)
+    count = len(them.records)
+    them.leader.crash()
+    assert them.agrees()
+    assert sum(bool(record.slices) for _, record in them.records[count:]) <= 6
 
 
 def test_a_leader_that_dies_with_a_record_that_nobody_could_apply_comes_back_without_a_snapshot():

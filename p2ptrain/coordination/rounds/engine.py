@@ -138,7 +138,8 @@ class Rounds:
 
         The few steps that it misses have the lowest learning rate of the run.
         """
-        members, member = len(self.record.members) if self.record else 1, self.member
+        latest, member = self._history.latest, self.member
+        members = len(latest.members) if latest else 1
         size_bytes = member.fragments * schedule.sent_bytes(member.fragment_bytes, members, members)
         sending_s = size_bytes / max(self._contributor.rate, schedule.USUAL_RATE)
         return max(sending_s, schedule.CYCLE_S_PER_MEMBER * members)

@@ -73,7 +73,7 @@ class Leader:
         self._published = 0
         self._held_at: Seconds = math.inf
         self._gathers_until: Seconds = math.inf
-        self._solo_rounds = self._final_rounds = 0
+        self._solo_rounds = 0
 
     @property
     def is_active(self) -> bool:
@@ -98,7 +98,6 @@ class Leader:
             if self.long_work:
                 cycles = 1 + math.ceil(math.log2(self._member.unsent / self._member.cycle_examples))
                 self._solo_rounds = min(cycles, SOLO_CYCLES_MAX) * self._member.fragments
-            self._final_rounds = 0
             self._publish()
 
     def _misses_members(self) -> bool:
@@ -193,8 +192,9 @@ class Leader:
         closed = self._open.pop(tip.round + 1 - member.overlap, None)
         claims = self._claims()
         roster = list(claims)
-        is_last = self._final_rounds >= member.fragments
-        goes_on, is_final = len(roster) > 1 and not is_last, self._is_over(claims)
+        final = self._final_rounds(claims)
+        is_last = final >= member.fragments
+        goes_on, is_final = len(roster) > 1 and not is_last, final > 0 or self._is_over(claims)
         if goes_on and self._solo_rounds:
             self._solo_rounds, roster, is_final = self._solo_rounds - 1, roster[:1], False
         slices = self.followers.slices({peer: claims[peer].rate for peer in roster}) if goes_on else ()
@@ -202,7 +202,10 @@ class Leader:
         round_s, deadline_s = self._times(claims, roster, len(slices), step_s, is_final)
         if len(roster) > 1:  # a new leader's first rounds are uneven, and the momentum follows this
             member.round_s = member.round_s or round_s
-        wait_s = min(max(before.began + round_s - now, 0.0), WAIT_MAX_S) if before else 0.0
+        begins = before.began + round_s if before else now
+        if before and not is_final:  # all would idle until a round that a budget has put off past the end
+            begins = min(begins, max(member.work.done_at, before.began + deadline_s / member.overlap))
+        wait_s = min(max(begins - now, 0.0), WAIT_MAX_S)
         means = [closed.means[one] for one in closed.record.slices if one in closed.means] if closed else []
         examples = median_low([mean.examples for mean in means] or [0])
         (checked, check), (rate, momentum) = self._replica.check, self._outer(closed, step_s)
@@ -223,10 +226,10 @@ class Leader:
             checked=checked,
             check=check,
             wants_snapshot=self.wants_snapshot,
+            final=final + bool(slices and is_final),
         )
         self.wants_snapshot, self._published, self._held_at = False, record.round, math.inf
         if slices:
-            self._final_rounds = self._final_rounds + 1 if is_final else 0
             self._begin(OpenRound(record, now + wait_s, dict.fromkeys(slices, False), is_final), before)
         for peer in (self._ctx.me, *self.followers.audience()):
             self._out.send(peer, record)
@@ -269,6 +272,13 @@ class Leader:
         interval = self._member.round_s * member.fragments / step_s if step_s else member.rule.interval
         steps = manifest.steps or manifest.swarm_steps / members or math.inf
         return member.rule.outer(members, interval, steps)
+
+    def _final_rounds(self, claims: dict[PeerId, Ready]) -> int:
+        """A last cycle goes on whoever comes or goes, unless the goal was raised or all had parted."""
+        latest = self._member.history.latest
+        if latest is None or latest.ended or self._solo_rounds:
+            return 0
+        return latest.final if any(one.is_done for one in claims.values()) else 0
 
     def _is_over(self, claims: dict[PeerId, Ready]) -> bool:
         """End once most members are done: the few that are left would pull the result towards their own."""

@@ -1,5 +1,6 @@
 """What all parts of one member's rounds share."""
 
+import math
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -47,6 +48,7 @@ class Work:
     batch: the task's examples per step.
     step_s: the time of a step with that batch; 0 if not known.
     is_done: whether its last steps take no longer than a last cycle would.
+    done_at: when that is expected; inf if it is not known.
     """
 
     step: int = 0
@@ -54,6 +56,7 @@ class Work:
     batch: int = 1
     step_s: Seconds = 0.0
     is_done: bool = False
+    done_at: Seconds = math.inf
 
 
 @dataclass

@@ -76,6 +76,7 @@ class Record(Message, frozen=True):
     step: the steps of the median member, which a latecomer's learning rate follows.
     checked, check: a recent round, and the hash of the shared weights after its record.
     wants_snapshot: the first members write a snapshot after this record.
+    final: the rounds of the run's last cycle so far, so that a new leader can finish it. It is not hashed.
     """
 
     round: Natural
@@ -94,11 +95,11 @@ class Record(Message, frozen=True):
     checked: Natural
     check: Digest
     wants_snapshot: bool
+    final: Natural = 0
 
     def position(self) -> Position:
-        return Position(
-            self.round, hashlib.sha256(msgspec.msgpack.encode(self)).digest(), self.work, self.ended
-        )
+        hashed = msgspec.msgpack.encode(msgspec.structs.astuple(self)[:-1])
+        return Position(self.round, hashlib.sha256(hashed).digest(), self.work, self.ended)
 
     @property
     def is_sound(self) -> bool:
