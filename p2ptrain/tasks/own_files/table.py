@@ -8,9 +8,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from functools import cached_property
-from itertools import accumulate
 from math import isfinite, nan
 from typing import Any, Literal, NamedTuple
 
@@ -26,7 +24,6 @@ from p2ptrain.compat import keep_moved_names
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks.own_files.account import listed, notify
 from p2ptrain.tasks.own_files.cells import (
-    CHARS_MAX,
     MISSING,
     PLAIN,
     Spelling,
@@ -40,7 +37,7 @@ from p2ptrain.tasks.own_files.cells import (
 from p2ptrain.tasks.own_files.cells import column_key as column_key
 from p2ptrain.tasks.own_files.cells import parse_date as parse_date
 from p2ptrain.tasks.own_files.cells import parse_number as parse_number
-from p2ptrain.tasks.own_files.table_file import RawColumn, RawTable
+from p2ptrain.tasks.own_files.table_file import RawColumn, RawTable, as_floats
 
 CATEGORIES_MAX, CLASSES_MAX, NUMBERED_CLASSES_MAX = 100, 1000, 10
 SEEN_MIN = 3
@@ -120,8 +117,8 @@ class Values(NamedTuple):
         odd = [
             at for at, value in enumerate(found) if distinct.texts[at] not in MISSING and not isfinite(value)
         ]
-        rows = np.array(found, np.float64)[distinct.codes]
-        return cls(rows, int(distinct.counts[odd].sum()), [distinct.spelt[at] for at in odd])
+        rows = np.array(found, np.float64).take(distinct.codes)
+        return cls(rows, int(distinct.counts[odd].sum()) if odd else 0, [distinct.spelt[at] for at in odd])
 
 
 def first_distinct(cells: Any, count: int = SAMPLE_CELLS) -> list[str]:
@@ -314,28 +311,22 @@ class ParsedColumn:
 
     @cached_property
     def _numbers(self) -> Values:
-        rows, chunks = np.empty(len(self)), self._cells.chunks
-        is_other = np.empty(len(self), bool)
-
-        def parse(cells: Any, end: int) -> None:
-            found = rows[end - len(cells) : end] = self._plain_numbers(cells)
-            is_other[end - len(cells) : end] = ~(np.abs(found) < 1e100)
-
-        with ThreadPoolExecutor(THREADS) as threads:  # Arrow frees the GIL
-            list(threads.map(parse, chunks, accumulate(map(len, chunks))))
-        if not is_other.any():
+        rows = self.raw.floats if self._point == "." and self._cells is self.raw.cells else None
+        if rows is None:
+            with ThreadPoolExecutor(THREADS) as threads:  # Arrow frees the GIL
+                rows = np.concatenate([np.zeros(0), *threads.map(self._plain_numbers, self._cells.chunks)])
+        if -1e100 < rows.min(initial=0) <= rows.max(initial=0) < 1e100:
             return Values(rows, 0, [])
+        is_other = ~(np.abs(rows) < 1e100)
         others = Values.of(Distinct.of(self._cells.filter(is_other)), self._parse_numbers)
         rows[is_other] = others.rows
         return others._replace(rows=rows)
 
     def _plain_numbers(self, cells: Any) -> Any:
         """Return NaN for every cell that is not a plain number."""
-        none, lengths = pa.scalar(None, pa.string()), pc.min_max(pc.binary_length(cells))
-        if self._point == "." and (lengths["max"].as_py() or 0) <= CHARS_MAX:
-            with suppress(pa.ArrowInvalid):
-                given = cells if lengths["min"].as_py() else pc.if_else(pc.equal(cells, ""), none, cells)
-                return pc.cast(given, pa.float64()).to_numpy(zero_copy_only=False)
+        if self._point == "." and (found := as_floats(cells)) is not None:
+            return found
+        none = pa.scalar(None, pa.string())
         plain = pc.if_else(pc.match_substring_regex(cells, PLAIN[self._point].pattern), cells, none)
         return pc.cast(pc.replace_substring(plain, ",", "."), pa.float64()).to_numpy(zero_copy_only=False)
 

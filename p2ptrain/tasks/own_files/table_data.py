@@ -23,6 +23,9 @@ from p2ptrain.tasks.own_files.table_file import RawColumn, RawTable
 ROWS_MIN, INPUT_BYTES_MAX = 20, 4 * GIB
 SAMPLE_ROWS = 10_000
 
+CACHED_ROWS = 16_384
+"""So many keys stay in the processor's cache from column to column."""
+
 
 def find(source: Path, how: Dialect, account: Account, *, by_name: bool = True) -> dict[Path, int]:
     """Return the file itself, or a folder's tables, each with its split. Raises ConfigError."""
@@ -120,7 +123,9 @@ class OwnTable:
 
 
 def _joined(tables: dict[Path, RawTable]) -> RawTable:
-    first = next(iter(tables.values()))
+    first, *others = tables.values()
+    if not others:
+        return first
     for file, table in tables.items():
         if differing := listed(sorted(table.columns.keys() ^ first.columns.keys())):
             raise ConfigError(
@@ -139,10 +144,12 @@ def _joined(tables: dict[Path, RawTable]) -> RawTable:
 
 def _keys(inputs: Any) -> splits.Numbers:
     keys = np.zeros(inputs.shape[1], np.uint64)
-    for column in inputs:
-        keys += column.view(np.uint32)
-        keys *= np.uint64(0x9E3779B97F4A7C15)
-        keys ^= keys >> np.uint64(29)
+    for first in range(0, len(keys), CACHED_ROWS):
+        some = keys[first : first + CACHED_ROWS]
+        for column in inputs[:, first : first + CACHED_ROWS]:
+            some += column.view(np.uint32)
+            some *= np.uint64(0x9E3779B97F4A7C15)
+            some ^= some >> np.uint64(29)
     return keys.view(np.int64)
 
 

@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from functools import cached_property
 from itertools import islice
 from pathlib import Path
 from typing import IO, Any, NamedTuple
@@ -25,7 +26,7 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import GIB, MIB
 from p2ptrain.tasks.own_files import rows as row_readers
 from p2ptrain.tasks.own_files.account import PLACES, Account, listed
-from p2ptrain.tasks.own_files.cells import column_key, tidy
+from p2ptrain.tasks.own_files.cells import CHARS_MAX, column_key, tidy
 from p2ptrain.tasks.own_files.encoding import open_text, suffix_of, unreadable
 from p2ptrain.tasks.own_files.rows import CSV, HEADER_ROWS_MAX, WORKBOOKS, Dialect, Header, Row
 from p2ptrain.trainer.activity import doing
@@ -41,7 +42,7 @@ SUMS = ("total", "grand total", "sum", "totals", "subtotal")
 SWITCH_S = 1e-4
 """Each call of Arrow must wait this long to get the GIL back from a busy thread."""
 
-BLOCK_BYTES, BLOCK_CELLS = 2 * MIB, 200_000
+BLOCK_BYTES, BLOCK_CELLS = 8 * MIB, 200_000
 
 Block = list[Any]
 """Some rows, as an Arrow array of strings for each cell of the header."""
@@ -64,6 +65,17 @@ class RawColumn:
     @classmethod
     def of(cls, name: str, *texts: str) -> "RawColumn":
         return cls(name, texts, range(len(texts)))
+
+    @cached_property
+    def floats(self) -> npt.NDArray[np.float64] | None:
+        """Every cell as `as_floats` reads it, or None."""
+        rows, end = np.empty(len(self.cells)), 0
+        for cells in self.cells.chunks:
+            if (found := as_floats(cells)) is None:
+                return None
+            rows[end : end + len(cells)] = found
+            end += len(cells)
+        return rows
 
     @property
     def texts(self) -> dict[str, int]:
@@ -113,11 +125,18 @@ def reading_ahead(source: Path, target: str) -> Iterator[None]:
     try:
         with ThreadPoolExecutor(1) as thread:
             if source.is_file():
-                _ahead[*asked, source.stat().st_mtime_ns] = thread.submit(_read_any, *asked, ())
+                _ahead[*asked, source.stat().st_mtime_ns] = thread.submit(_read_with_floats, *asked)
             yield
     finally:
         _ahead.clear()
         sys.setswitchinterval(before)
+
+
+def _read_with_floats(file: Path, names: tuple[str, ...], how: Dialect) -> RawTable:
+    table = _read_any(file, names, how, ())
+    for column in table.columns.values():
+        _ = column.floats
+    return table
 
 
 def release(columns: dict[str, Any]) -> None:
@@ -161,6 +180,19 @@ def _read_parquet(table: "_Collector") -> None:
                 activity.done += len(batch)
     except (pa.ArrowException, OSError) as error:
         raise unreadable(table.file, error, "download or copy the file again") from None
+
+
+def as_floats(cells: Any) -> Any:
+    """Read strings with a decimal point as float64, and empty ones as NaN. Return None if any is neither."""
+    lengths = pc.min_max(pc.binary_length(cells))
+    if (lengths["max"].as_py() or 0) > CHARS_MAX:
+        return None
+    if not lengths["min"].as_py():
+        cells = pc.if_else(pc.equal(cells, ""), pa.scalar(None, pa.string()), cells)
+    try:
+        return pc.cast(cells, pa.float64()).to_numpy(zero_copy_only=False)
+    except pa.ArrowInvalid:
+        return None
 
 
 def as_text(cells: Any) -> Any:
