@@ -42,24 +42,6 @@ CASES = {
 }
 """Options of `bench together text`, which replace the usual ones."""
 
-PAGE = Path(__file__).parents[1] / "docs" / "RESULTS.md"
-SHOWN = {
-    "eight": "eight equal members",
-    "speeds": "their speeds differ fourfold",
-    "churn": "each crashes once a minute, and is away a fifth of the time",
-    "flip-contributor": "two of them send reversed updates",
-    "noise-contributor": "two send noise",
-    "scale-contributor": "two send scaled updates",
-    "scale-aggregator": "two return scaled means",
-    "flip-aggregator": "two return reversed means",
-    "noise-aggregator": "two return noise as the mean",
-    "six": "the six honest ones alone",
-    "budget": "eight with 5 GB a day, mostly from its first burst",
-    "350M-50Mbit": "350 million parameters at 50 Mbit/s",
-    "350M-10Mbit": "the same at 10 Mbit/s: slower than one computer in so short a run",
-}
-"""The rows of that page's table."""
-
 FIGURES = ("speedup", "loss", "shown", "busy", "bits", "accused")
 
 
@@ -89,17 +71,6 @@ def runs_of(case: str) -> list[dict[str, float]]:
     stored = map(json.loads, RESULTS.read_text("utf-8").splitlines())
     latest = {one["seed"]: one for one in stored if one["case"] == case}
     return [latest[seed] for seed in sorted(latest)]
-
-
-@main.command()
-def page() -> None:
-    """Write the table of docs/RESULTS.md."""
-    rows = ["<!-- generated -->", "", "| swarm | speedup | seeds | case |", "|---|---|---|---|"]
-    for case, title in SHOWN.items():
-        speedups = [one["speedup"] for one in runs_of(case)]
-        rows.append(f"| {title} | {median(speedups):.1f} | {len(speedups)} | `{case}` |")
-    before, _, rest = PAGE.read_text("utf-8").partition(rows[0])
-    PAGE.write_text(before + "\n".join([*rows, "", rest[rest.index("<!-- end") :]]), "utf-8")
 
 
 @main.command()

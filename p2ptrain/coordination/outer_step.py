@@ -1,7 +1,7 @@
 """The outer step from the members' mean to the next weights. All its momentum is `heavy_ball`.
 
 Sources: FedAvg (McMahan 2017), FedAvgM (Hsu 2019), Nesterov as in DiLoCo (Douillard 2023), FedAdam and
-FedYogi (Reddi 2021). The plain mean is the default: with the gain of `coordination/pacing.py` it is faster
+FedYogi (Reddi 2021). The plain mean is the default: with the gain of `averaging_rule.py` it is faster
 than Nesterov on `mnist` (measured).
 """
 

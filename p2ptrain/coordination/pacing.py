@@ -1,9 +1,4 @@
-"""Turns several members' work into faster training: chooses the gain, exchange interval and codec.
-
-Averaging only removes noise. It saves time when each member also takes longer steps, as a larger batch would
-allow. `gossip`, `federated`, `allreduce` and `parameter_server` all use this module; see SPEED.md.
-`trainer/training/learning_rate.py` applies the gain, and `coordination/outer_step.py` takes the outer step.
-"""
+"""Follows a member's measurements, and chooses its gain, interval and codec by `averaging_rule.py`."""
 
 import math
 from statistics import median_high
@@ -11,69 +6,22 @@ from typing import Protocol
 
 from msgspec import Struct
 
+from p2ptrain.coordination import averaging_rule as rule
+from p2ptrain.coordination.budget import Budget
 from p2ptrain.coordination.gauges import Gauges
 from p2ptrain.coordination.outcomes import Outcomes
 from p2ptrain.coordination.speedup import Speedup
 from p2ptrain.protocol.inputs import Trained, TrainerReady
 from p2ptrain.protocol.manifest import AUTO, Manifest
-from p2ptrain.protocol.rate_limit import TokenBucket
 from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.swarm.report_store import ReportStore, StoredReport
 from p2ptrain.swarm.step_count import StepCount
 
-DAY_S = 86_400.0
-PER_DAY = 5 * 10**9
-"""The default daily budget for sending weights, in bytes (guess)."""
-
-BURST = 0.25
-"""The share of the daily budget that may be spent at once: exchanges help most early in a run."""
-
-UPLOAD_SHARE = 0.8
-"""The share of an upload limit for exchanges. The rest serves newcomers and results (guess)."""
-
-RISE_STEPS, FALL_STEPS = 300, 20
-"""Steps for the gain to reach its target, and to halve. A faster rise ends worse (measured)."""
-
-MUON_RISE_STEPS = 20
-"""The same rise for Muon, whose steps cannot blow up early (measured)."""
-
-LATE_RISE_STEPS = 50
-"""The same rise for a member that joins or returns later, when training is stable (guess)."""
-
-STALE, STALE_INTERVAL_MIN = 3.0, 15
-"""Weights are stale if they lag a partner's by 3 exchange intervals of at least 15 steps each (guess)."""
-
 AGE_SLACK = 1.5
 """Ages are claims. They advance the schedule to at most this multiple of the median member's steps."""
 
-TUNING_RISE_STEPS, TUNING_APART = 10, 30
-"""The rise and the exchange interval on a frozen base, where runs are short and stable."""
-
-DRIFT = 32.0
-"""Members drift apart between exchanges: the gain stays below this / sqrt(steps between them) (measured)."""
-
-CRITICAL = 2.0
-"""The gain stays below about this many times the critical batch size, counted in members (measured)."""
-
-UNLIKE, WEIGHT_MAX = 3.0, 9.0
-"""Partners over 3 times as fast or slow are weighted by speed, up to a factor of 9. Reports are too coarse
-for smaller differences (guess)."""
-
 SPEED_WINDOW_S = 18.0
 """Speed weighting needs reports this far apart, because each may be delayed by seconds."""
-
-FADE = 0.1
-"""In this last share of a planned run the gain returns to 1, so that members end close together."""
-
-PATIENCE_STEPS = 600
-"""Exchanging every H steps loses about H * members / this of the progress (measured); in a longer run, H *
-members / the steps so far (guess)."""
-
-COST_SHARE = 0.04
-"""Exchanges beside training may take this share of the time for each doubling of the members, up to 16."""
-
-COST_MIN = 0.1
-"""An exchange is taken to cost at least this many steps."""
 
 INTERVAL_MIN_S, PAIR_INTERVAL_MIN_S = 0.25, 0.5
 """Every exchange also costs the daemon about 15 ms of CPU time (measured). One is enough for a pair to
@@ -81,9 +29,6 @@ agree, so it can wait longer."""
 
 OWN_DATA_S = 2.0
 """The minimum interval when members bring their own data and steps are very fast (guess)."""
-
-STALLED = 8
-"""The interval grows by up to this factor while the loss does not improve (guess)."""
 
 ALONE_S = 2.0
 """The minimum duration of a lone member's round. A newcomer waits for it to end (guess)."""
@@ -104,51 +49,6 @@ class PacingContext(Protocol):
 
     def is_alone(self) -> bool: ...
     def is_working(self, peer: PeerId) -> bool: ...
-
-
-class Budget:
-    """The user's traffic budget for any 24 hours. It spaces exchanges out and never stops training.
-
-    `per_day` is in bytes and `upload` in bytes a second; 0 means unlimited. For `line`, see `Budgeted`.
-    """
-
-    def __init__(self) -> None:
-        self.per_day, self.upload, self.line = PER_DAY, 0.0, 0.0
-        self._served = self._spent = self._last_bytes = 0.0
-        self._bucket = TokenBucket(0.0, 0.0)
-
-    def add(self, size_bytes: float) -> None:
-        """Count bytes served to peers towards the current exchange."""
-        self._served += size_bytes
-
-    def spend(self, now: Seconds, size_bytes: float) -> None:
-        """Record a completed exchange."""
-        size_bytes, self._served = size_bytes + self._served, 0.0
-        if (burst := BURST * self.per_day) != self._bucket.burst:  # the user changed the budget
-            self._bucket = TokenBucket(self._refill, burst)
-            self._bucket.take(now, min(self._spent, burst))
-        if burst:  # earlier debt is forgiven: `interval_s` has waited for it
-            self._bucket.borrow(now, size_bytes + min(0.0, self._bucket.available(now)))
-        self._spent, self._last_bytes = burst - self._bucket.available(now), size_bytes
-
-    def is_tight(self) -> bool:
-        """Return whether the last exchange used up the burst."""
-        return bool(self.per_day) and self._spent + self._last_bytes > BURST * self.per_day
-
-    def interval_s(self) -> Seconds:
-        """Return the minimum time between the last exchange and another of the same size."""
-        by_upload = self._last_bytes / (UPLOAD_SHARE * self.upload) if self.upload else 0.0
-        return max(by_upload, self._last_bytes / self._refill if self.is_tight() else 0.0)
-
-    @property
-    def rate(self) -> float:
-        """The bytes a second that may be sent now in the long run; 0 if unlimited."""
-        limits = UPLOAD_SHARE * self.upload, self._refill if self.is_tight() else 0.0
-        return min(filter(None, limits), default=0.0)
-
-    @property
-    def _refill(self) -> float:
-        return (1 - BURST) * self.per_day / DAY_S
 
 
 class TogetherView(Struct, frozen=True):
@@ -231,27 +131,24 @@ class Pacing:
             self.outcomes.on_alone()
         if not self._scales:
             return
-        rise = RISE_STEPS if self._first_step + self.ahead < RISE_STEPS else LATE_RISE_STEPS
-        rise = MUON_RISE_STEPS if gauges.is_muon else rise
-        rise = TUNING_RISE_STEPS if self._manifest.fine_tunes else rise
-        apart = TUNING_APART if apart is None and self._manifest.fine_tunes else apart
-        usable = 1.0 if apart is None else max(1.0, DRIFT / math.sqrt(apart))
+        apart = rule.TUNING_APART if apart is None and self._manifest.fine_tunes else apart
         rates = gauges.rates(working, SPEED_WINDOW_S)
         speeds = {
             one.report.sender: rate * gauges.step_s for one, rate in zip(working, rates, strict=True) if rate
         }
-        self._unlike = {peer: speed for peer, speed in speeds.items() if not 1 / UNLIKE < speed < UNLIKE}
-        aim = min(self._contributing(working), usable, 1 + CRITICAL * gauges.critical)
+        self._unlike = {
+            peer: speed for peer, speed in speeds.items() if not 1 / rule.UNLIKE < speed < rule.UNLIKE
+        }
+        aim = rule.gain_max(self._contributing(working), apart, gauges.critical)
         if not self.outcomes.is_mixing:
             self.speedup.interrupt()
         # While the gain is below its aim, the others' batches lower the noise, which is worth as much.
         self.speedup.add(ctx.now, steps, gauges, gauges.rates(working), aim)
-        aim = max(1.0, aim / self._caution)
-        if planned := self._manifest.steps or ctx.count.goal:
-            done = ctx.count.total if ctx.count.goal else event.step + self.ahead
-            aim = 1 + (aim - 1) * min(1.0, max(0, planned - done) / (FADE * planned))
-        most = self.gain + (min(self.members, 16) - 1) * steps / rise
-        self.gain = min(max(aim, self.gain * 0.5 ** (steps / FALL_STEPS)), most)
+        planned = self._manifest.steps or ctx.count.goal or math.inf
+        left = 1 - (ctx.count.total if ctx.count.goal else event.step + self.ahead) / planned
+        first, fine_tunes = self._first_step + self.ahead, self._manifest.fine_tunes
+        risen = steps / rule.rise_steps(first, is_muon=gauges.is_muon, fine_tunes=fine_tunes)
+        self.gain = rule.next_gain(self.gain, aim / self._caution, self.members, risen, left)
 
     def _contributing(self, working: list[StoredReport]) -> float:
         """Return how many members' work goes into the local weights. Slow members count in part."""
@@ -290,11 +187,11 @@ class Pacing:
         apart = self.gauges.steps_apart
         if apart is None and not self._first_step:
             return math.inf  # any lag may be normal, unless this member is back from an absence
-        return STALE * max(apart or 0.0, STALE_INTERVAL_MIN)
+        return rule.STALE * max(apart or 0.0, rule.STALE_INTERVAL_MIN)
 
     def weight_of(self, peer: PeerId) -> float:
         """Return a partner's mixing weight relative to this node. A much slower one would hold it back."""
-        return min(max(self._unlike.get(peer, 1.0), 1 / WEIGHT_MAX), WEIGHT_MAX)
+        return min(max(self._unlike.get(peer, 1.0), 1 / rule.WEIGHT_MAX), rule.WEIGHT_MAX)
 
     def on_stall(self, stall: float) -> None:
         """Halve the gain at each quarter of `stall`, the progress towards early stopping from 0 to 1."""
@@ -330,9 +227,6 @@ class Pacing:
     def interval(self, usual: int, *, overlaps: bool = False) -> int:
         """Return the steps from one exchange to the next.
 
-        An exchange that costs c steps is best made every sqrt(c * patience) steps: then as much time goes
-        into exchanges as is lost by drifting apart.
-
         Args:
             usual: the strategy's default, used when noise is not measured or rounds select the data.
             overlaps: whether training continues during the transfer.
@@ -341,7 +235,7 @@ class Pacing:
         if not gauges.step_s or self._manifest.formation != "static":
             return usual
         self._is_asked = True
-        usual = min(usual, TUNING_APART) if self._manifest.fine_tunes else usual
+        usual = min(usual, rule.TUNING_APART) if self._manifest.fine_tunes else usual
         steps, least_s = float(usual), self.budget.interval_s()
         least_s = (
             max(least_s, OWN_DATA_S)
@@ -352,13 +246,10 @@ class Pacing:
             steps, least_s = plan.exchange_steps, max(least_s, plan.exchange_s)
         # Members with different validation data reject each other more after short rounds (measured).
         elif gauges.signal is not None and self._manifest.has_common_measure:
-            cost, members = max(COST_MIN, gauges.exchange_cost or 0.0), min(max(2, self.members), 16)
-            # Transfers of seconds also cost time outside the trainer, and soon use up the budget.
-            share = COST_SHARE if gauges.bandwidth else COST_SHARE * math.log2(members)
-            affordable = cost / share if overlaps else 2 * cost
-            best = math.sqrt(cost * max(PATIENCE_STEPS, gauges.step) / members)
-            shortest_s = PAIR_INTERVAL_MIN_S if members == 2 else INTERVAL_MIN_S
-            steps = max(best, affordable, shortest_s / gauges.step_s) * STALLED**self._stall
+            cost, is_slow = gauges.exchange_cost or 0.0, bool(gauges.bandwidth)
+            best = rule.interval(cost, self.members, gauges.step, overlaps=overlaps, is_slow=is_slow)
+            shortest_s = PAIR_INTERVAL_MIN_S if self.members <= 2 else INTERVAL_MIN_S
+            steps = max(best, shortest_s / gauges.step_s) * rule.STALLED**self._stall
         return min(round(max(steps, least_s / gauges.step_s)), STEPS_MAX)
 
     def follow(self, ctx: PacingContext, named: int, usual: int) -> int:

@@ -2,7 +2,7 @@
 
 from math import ceil, inf, log2
 
-from p2ptrain.coordination.pacing import BURST, DAY_S
+from p2ptrain.coordination.budget import BURST, DAY_S
 from p2ptrain.coordination.progress import EARLY_SHARE, MEASURING_SHARE, QUICK_S
 from p2ptrain.planning import rounds
 from p2ptrain.protocol.manifest import Manifest

@@ -14,6 +14,7 @@ from typing import Any
 from torch import Tensor
 
 from p2ptrain.control.client import Client
+from p2ptrain.coordination.averaging_rule import RATE_POWER
 from p2ptrain.coordination.progress import SNAPSHOT
 from p2ptrain.protocol import effects, types
 from p2ptrain.protocol.errors import ControlError, P2PTrainError, WeightsError
@@ -27,7 +28,7 @@ from p2ptrain.trainer.process.attach import START_FOUNDER, AttachRequest, Daemon
 from p2ptrain.trainer.process.statements import Statement, SwarmNews
 from p2ptrain.trainer.sampling import sample_reply
 from p2ptrain.trainer.shared.weights import IMMEDIATE, SharedWeights
-from p2ptrain.trainer.training.learning_rate import RATE_POWER, LoopGain
+from p2ptrain.trainer.training.learning_rate import LoopGain
 from p2ptrain.trainer.weights import packing
 from p2ptrain.trainer.weights.blobs import FolderBlobs
 from p2ptrain.trainer.weights.checkpoint import LATEST, PREVIOUS, CheckpointState, FolderCheckpoints, peek

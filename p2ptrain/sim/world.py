@@ -14,7 +14,7 @@ from itertools import count
 from random import Random
 from typing import Any
 
-from p2ptrain.coordination.pacing import PER_DAY
+from p2ptrain.coordination.budget import PER_DAY
 from p2ptrain.node.lifecycle import State
 from p2ptrain.node.node import NodeSetup
 from p2ptrain.protocol.effects import Dial, Fetch, Halt, Hangup, Pull, Reduce, Send, Stage, Throttle

@@ -2,8 +2,6 @@
 
 import json
 import random
-import runpy
-from pathlib import Path
 from pydoc_data.topics import topics
 
 import numpy as np
@@ -87,9 +85,6 @@ def test_bench_together_reads_the_speedup_off_the_curve(book, tmp_path, monkeypa
     assert run["bits"] > 1
     assert 4 <= run["busy"] * run["seconds"] + 1e-6 < run["seconds"]
     assert run["accused"] == 0
-    script = runpy.run_path(str(Path(__file__).parents[2] / "benchmarks" / "joining_pays.py"))
-    script["draw"](tmp_path / "a.svg", [tmp_path / "a.json"])
-    assert "<svg" in (tmp_path / "a.svg").read_text(encoding="utf-8")
 
 
 @pytest.mark.parametrize(

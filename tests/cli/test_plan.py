@@ -6,7 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from p2ptrain.cli import plan as shown
-from p2ptrain.coordination.pacing import Budget, Pacing
+from p2ptrain.coordination.budget import Budget
+from p2ptrain.coordination.pacing import Pacing
 from p2ptrain.coordination.rounds import schedule
 from p2ptrain.daemon.storage.config import Config, load_config
 from p2ptrain.daemon.storage.home import Home

@@ -87,7 +87,7 @@ def test_its_classes_functions_and_arguments_are_there(released):
 
 @pytest.mark.filterwarnings("ignore")  # Lightning's, on import
 def test_all_those_of_ce2e060_are_there_too():
-    """The file holds `python_names` of every public class and function there, except torch's subclasses."""
+    """The file has its constants, and `python_names` of its functions and classes, except torch's."""
     missing = []
     for name, parts in json.loads(lzma.decompress((HERE / "ce2e060.json.xz").read_bytes())).items():
         value = pkgutil.resolve_name(name)

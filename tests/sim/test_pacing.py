@@ -68,6 +68,14 @@ def test_no_gain_or_speedup_if_unsafe_or_disabled(agreed):
     assert view(them).together.speedup is None
 
 
+@pytest.mark.parametrize(("settings", "named"), [({}, []), ({"fragments": 2}, ["fragments"])])
+def test_a_setting_that_fixes_the_interval_is_named(settings, named):
+    them = swarm(strategy_config=settings)
+    them.world.run(1)
+    notes = [note for _, note in them.hosts[0].notes if note.event == "fixed_interval"]
+    assert [note.fields["settings"] for note in notes] == named
+
+
 def test_the_critical_batch_size_limits_the_gain_and_is_reported():
     them = swarm(signal=0.9)
     them.world.run(40)

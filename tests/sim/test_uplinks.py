@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.coordination.pacing import PER_DAY
+from p2ptrain.coordination.budget import PER_DAY
 from p2ptrain.protocol.effects import Fetch, Pull, Throttle
 from p2ptrain.protocol.inputs import Encoded, Fetched, FetchFailed, Pulled, PullFailed, TrainerReady
 from p2ptrain.protocol.limits import MIB

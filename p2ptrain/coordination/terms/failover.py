@@ -1,6 +1,7 @@
 """Finds the newest good weights for a new coordinator to resume from."""
 
 import math
+from collections.abc import Container
 from functools import partial
 
 from p2ptrain.coordination.bookkeeping import describe_claim, offer_of
@@ -18,8 +19,17 @@ from p2ptrain.protocol.types import OWN, PeerId, Seconds
 TRIES = 3
 """Candidates that a new coordinator evaluates, since the newest may be lies (guess)."""
 
+WAITS_MAX = 3
+"""Retry intervals for which a new coordinator waits for unheard members (guess)."""
+
 REPLY_S = 2.0
 """How long a new coordinator waits for replies (guess)."""
+
+
+def is_gathering(ctx: Context, heard: Container[PeerId], since: Seconds, ask_again_s: Seconds) -> bool:
+    """Return whether a new coordinator should wait for more members to report."""
+    waits = WAITS_MAX if any(peer not in heard for peer in ctx.active_partners()) else ctx.expects_others()
+    return ctx.now < since + waits * ask_again_s
 
 
 @former_names(hear="on_idle")

@@ -13,6 +13,9 @@ from p2ptrain.protocol.types import PeerId, Seconds
 POLL_SHARE = 1 / 3
 """A coordinator that has answered is asked again after this share of the timeout."""
 
+WAIT_FACTOR = 12
+"""The longest wait for an order is this multiple of the patience, or two typical rounds (guess)."""
+
 FRUITLESS_MAX = 3
 """A coordinator is replaced after this many rounds in a row without a result (guess)."""
 
@@ -120,6 +123,10 @@ class Leadership(LeaderElection):
 
     def stop_waiting(self) -> None:
         self.is_waiting = False
+
+    def is_overdue(self, now: Seconds, round_s: Seconds) -> bool:
+        """Return whether to go on without an order, although the coordinator answers."""
+        return self.waited_s(now) > max(WAIT_FACTOR * self.patience.least_s, 2 * round_s)
 
     def waited_s(self, now: Seconds) -> Seconds:
         return now - self._since

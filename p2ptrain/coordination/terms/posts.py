@@ -11,6 +11,9 @@ from p2ptrain.protocol.types import PeerId, Seconds
 PASSED_OVER_S = 60.0
 """How long a failed server is passed over, if there are alternatives (guess)."""
 
+GIVE_UP = 5
+"""After this many timeouts a worker continues with the shards that it has (guess)."""
+
 COMPLAINT_S = 30.0
 """How long a complaint counts (guess)."""
 
@@ -109,6 +112,10 @@ class Posts:
                 election.wait(ctx.now)
             election.run(ctx)
         return shards
+
+    def is_overdue(self, waited_s: Seconds, *, is_last: bool) -> bool:
+        """Return whether to go on without the missing shards. Nobody replaces a server after the run."""
+        return waited_s > self.election.patience.timeout_s * (1 if is_last else GIVE_UP)
 
     def pass_over(self, ctx: Context, server: PeerId) -> None:
         self._passed_over = {peer: until for peer, until in self._passed_over.items() if until > ctx.now}

@@ -50,7 +50,7 @@ NOTIFY_EVERY_S: Seconds = 600.0
 SOLO_MARGIN = 1.25
 """The speedup is an estimate, and is divided by this before anything is claimed (guess)."""
 
-SAMPLING_SHARE = 0.01
+SAMPLING_SHARE = 0.002
 """The share of time spent looking for a first sentence (guess)."""
 
 UnixTime = Annotated[float, Meta(ge=0, le=2**34)]

@@ -16,7 +16,7 @@ from msgspec import Struct
 from msgspec.structs import asdict, replace
 
 from p2ptrain.control.api import DeviceView, DiskView, LineView, Manners, PauseCommand
-from p2ptrain.coordination.pacing import PER_DAY
+from p2ptrain.coordination.budget import PER_DAY
 from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.daemon.resources.policy import Pause, PolicyDecision, PolicyInput, evaluate_policy
 from p2ptrain.daemon.resources.readings import Readings, Trends

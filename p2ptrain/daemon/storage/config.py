@@ -20,7 +20,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import FieldInfo, replace
 
 from p2ptrain.control.schedule import Hours
-from p2ptrain.coordination.pacing import PER_DAY
+from p2ptrain.coordination.budget import PER_DAY
 from p2ptrain.net.addresses import (
     PORT_MIN,
     Address,

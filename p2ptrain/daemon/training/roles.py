@@ -4,7 +4,7 @@ import asyncio
 
 from p2ptrain.control.api import RoleView
 from p2ptrain.control.formatting import human_seconds
-from p2ptrain.coordination.pacing import DAY_S, PER_DAY
+from p2ptrain.coordination.budget import DAY_S, PER_DAY
 from p2ptrain.daemon.driver import Driver
 from p2ptrain.daemon.peers.network import SwarmNetwork
 from p2ptrain.daemon.public.credit import CreditService

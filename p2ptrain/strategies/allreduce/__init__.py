@@ -28,6 +28,7 @@ from p2ptrain.coordination.claims import claim_limit
 from p2ptrain.coordination.contract import Context, Event, Told
 from p2ptrain.coordination.deadlines import AdaptiveDeadline
 from p2ptrain.coordination.outer_step import Outer, OuterStep
+from p2ptrain.coordination.terms.leadership import WAIT_FACTOR as WAIT_FACTOR
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Note, Publish, Reduce, Send, SetTimer
 from p2ptrain.protocol.messages import Message
@@ -54,9 +55,6 @@ SILENCE_MIN_S = 4.0
 
 ATTEMPTS = 3
 """Rings per round: the first, one without silent members and one without liars (guess)."""
-
-WAIT_FACTOR = 12
-"""The longest wait for a ring is this multiple of `patience_s`, or two typical rounds (guess)."""
 
 INSPECTIONS = 2
 """Contributions that a member inspects after a bad mean (guess)."""
@@ -209,9 +207,8 @@ class Strategy(BaseStrategy[Phase]):
 
     def _ask(self, ctx: Context) -> list[Effect]:
         """Ask the coordinator for a ring, and schedule a retry in case the message is lost."""
-        election, patience_s = self._election, self._config.patience_s
-        longest_s = max(WAIT_FACTOR * patience_s, 2 * self._coordinator.times.deadline_s)
-        if election.waited_s(ctx.now) > longest_s:
+        election = self._election
+        if election.is_overdue(ctx.now, self._coordinator.times.deadline_s):
             return self._give_up(ctx)
         again = SetTimer("ask", self._config.ask_again_s)
         if ctx.paused:

@@ -104,6 +104,9 @@ class Strategy:
             averaging.mixing, averaging.age.offset = memory.mixing, memory.older
             self._push_sum.mass.now, self._has_averaged = memory.mass, memory.has_averaged
         begun = averaging.start(manifest.seed, ready.numbers, self._turn_at(manifest.steps or ctx.count.goal))
+        if (settings := self._config.in_lockstep) and not self._config.exchange_steps:
+            fields = {"settings": ", ".join(settings), "steps": self._config.round_steps}
+            begun.append(Note("fixed_interval", fields))
         return [*begun, *self._next_round(ctx)]
 
     def memory(self) -> bytes:

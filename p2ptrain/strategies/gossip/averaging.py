@@ -8,6 +8,9 @@ import math
 from collections import deque
 from random import Random
 
+from p2ptrain.coordination import averaging_rule as rule
+from p2ptrain.coordination.averaging_rule import RATIO_MAX as RATIO_MAX
+from p2ptrain.coordination.averaging_rule import STALE_RATIO as STALE_RATIO
 from p2ptrain.coordination.bookkeeping import copy_to
 from p2ptrain.coordination.outer_step import BEFORE as BEFORE
 from p2ptrain.coordination.outer_step import SHOWN, SlowWeights, Terms
@@ -17,12 +20,6 @@ from p2ptrain.protocol.effects import Combine, Effect, Evaluate, Publish
 from p2ptrain.protocol.inputs import Evaluated
 from p2ptrain.protocol.types import OWN, Ranges, Ref, Slot, peer_text
 from p2ptrain.strategies.gossip.exchange import Meeting
-
-STALE_RATIO = 30.0
-"""Current weights count this many times as much as stale ones (measured)."""
-
-RATIO_MAX = 9.0
-"""Keeps a partner's share between 0.1 and 0.9 (guess)."""
 
 AGE_MAX = 2**53
 """The largest integer that a message can hold."""
@@ -63,19 +60,8 @@ class Staleness:
         return bool(self._alike_from) and other - age > self.stale_steps
 
     def ratio(self, own: int, theirs: int) -> float:
-        """Return the partner's weight relative to this node's.
-
-        A partner that is halfway to stale already counts little, or it would hold the swarm back. It still
-        meets this node in the middle, since a larger share must first prove itself.
-        """
-        young, old = sorted((own, theirs))
-        if self.is_stale(young, old):
-            return STALE_RATIO if theirs > own else 1 / STALE_RATIO
-        if self.is_stale(2 * theirs, 2 * own):
-            return 1 / RATIO_MAX
-        if old - young <= self._slack or young >= self._alike_from * old:
-            return 1.0
-        return min(max(theirs / max(own, 1), 1 / RATIO_MAX), RATIO_MAX)
+        """Return the partner's weight relative to this node's."""
+        return rule.ratio(own, theirs, self.stale_steps, self._slack, self._alike_from)
 
     def mix(self, own: int, theirs: int, share: float) -> None:
         """Average the partner's claimed age in with the same share as its weights."""

@@ -23,6 +23,7 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
     exchange_steps: optimiser steps per round; 0 chooses from the cost of an exchange and the user's budget.
         With a non-default `mode`, `partners`, `exchanges`, `fragments` or outer step, 0 means 50.
+        A fixed interval ignores the budget.
     exchanges: consecutive exchanges per round; use log2 of the number of peers for skewed data.
     mix_examples: validation examples for evaluating a mixture; 0 means four batches, from 16 to 128.
     report_s: the time between evaluations of the local loss, at least 200 times their duration (guess).
@@ -71,8 +72,13 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     @property
     def is_paced(self) -> bool:
         """Whether each exchange schedules the next. Otherwise they follow the step count."""
-        is_plain = (self.outer, self.b, self.g, self.exchanges, self.fragments) == (0, 1, 1, 1, 1)
-        return not self.exchange_steps and is_plain and (self.mode, self.partners) == ("swap", "pairs")
+        return not (self.exchange_steps or self.in_lockstep)
+
+    @property
+    def in_lockstep(self) -> list[str]:
+        """The settings in use for which all members must count the same turns."""
+        names, usual = ("outer", "b", "g", "exchanges", "fragments", "mode", "partners"), Config()
+        return [name for name in names if getattr(self, name) != getattr(usual, name)]
 
     def examples(self, ctx: Context) -> int:
         """Return the number of validation examples for evaluating a mixture."""

@@ -33,7 +33,6 @@ from p2ptrain.strategies.parameter_server.server import TIMER, ServerDownload, S
 from p2ptrain.strategies.parameter_server.shard_assignment import ShardAssignment
 from p2ptrain.strategies.parameter_server.worker import (
     BASE,
-    GIVE_UP,
     ShardReply,
     ShardWorker,
     shard_ranges,
@@ -363,13 +362,13 @@ class Strategy(BaseStrategy[Phase]):
         return self._await_stragglers(ctx) if key == "poll" else self._ask_again(ctx)
 
     def _ask_again(self, ctx: Context) -> list[Effect]:
-        pull, timeout_s = self._worker.pull, self._worker.timeout_s
+        pull = self._worker.pull
         if pull is None:
             return []
         timer = SetTimer("ask", self._worker.again_s)
         if ctx.paused:
             pull.began = ctx.now
-        if ctx.now - pull.began > timeout_s * (1 if self._phase is Phase.LAST else GIVE_UP):
+        if self._assignment.is_overdue(ctx.now - pull.began, is_last=self._phase is Phase.LAST):
             return [timer, *self._worker.join(ctx)]
         return [timer, *self._worker.ask(ctx), *self._report_missing(ctx), *self._downloads.go_on(ctx)]
 

@@ -18,6 +18,7 @@ from p2ptrain.coordination.download_queue import DownloadQueue
 from p2ptrain.coordination.error_feedback import ErrorFeedback
 from p2ptrain.coordination.progress import Progress
 from p2ptrain.coordination.robust_mixing import WORSE_MAX
+from p2ptrain.coordination.terms.posts import GIVE_UP as GIVE_UP
 from p2ptrain.protocol.effects import Adopt, Combine, Drop, Effect, Evaluate, Note, OptimizerState
 from p2ptrain.protocol.inputs import Evaluated, Published
 from p2ptrain.protocol.messages import Offer
@@ -36,9 +37,6 @@ ASK_AGAIN_S = 2.0
 TIMEOUT_S = (10.0, 30.0)
 """The minimum and the initial timeout for a server. The initial one is at least a shard's download
 timeout (guess)."""
-
-GIVE_UP = 5
-"""After this many timeouts a worker continues with the shards that it has (guess)."""
 
 SUSPICION_DECAY = 0.5
 """Decay of the suspicion against a server, since small harms may be bad luck (guess)."""

@@ -19,7 +19,8 @@ from p2ptrain.coordination.global_weights import ROUND_MAX, NewestWeights, Round
 from p2ptrain.coordination.layer_blocks import JOINT, BlockMerge, BlockUpdate
 from p2ptrain.coordination.leader_election import within_reach
 from p2ptrain.coordination.terms.barrier import Barrier
-from p2ptrain.coordination.terms.failover import Failover
+from p2ptrain.coordination.terms.failover import WAITS_MAX as WAITS_MAX
+from p2ptrain.coordination.terms.failover import Failover, is_gathering
 from p2ptrain.coordination.terms.leadership import Leadership
 from p2ptrain.protocol.effects import Effect, Note, Publish, Send
 from p2ptrain.protocol.former_names import former_names
@@ -43,9 +44,6 @@ SPLIT_ROUND_S = 4 * 3600.0
 
 SLACK = 3.0
 """The deadline is at least this multiple of the expected compute time (guess)."""
-
-WAITS_MAX = 3
-"""Retry intervals for which a new coordinator waits for unheard members (guess)."""
 
 BASE, JOINED = "lead:base", "lead:joint"
 
@@ -160,9 +158,7 @@ class PipelineCoordinator:
 
     def _prepare(self, ctx: Context) -> list[Effect]:
         """Start a round. Before the first, wait briefly for all members to report."""
-        unheard = any(peer not in self._ready for peer in ctx.active_partners())
-        waits = WAITS_MAX if unheard else ctx.expects_others()
-        if self.plan is None and ctx.now < self._since + waits * self._config.ask_again_s:
+        if self.plan is None and is_gathering(ctx, self._ready, self._since, self._config.ask_again_s):
             return []
         if self._base is not None:
             return self._begin(ctx)

@@ -1,6 +1,6 @@
 """Decides the step size: learning rate schedules, and scaling for the swarm's size.
 
-The gain is the number of members' batches behind a step (`coordination/pacing.py` decides it). Multiplying
+The gain is the number of members' batches behind a step (`coordination/averaging_rule.py`). Multiplying
 the learning rate by it would make a member diverge between exchanges. So part of it goes into more momentum,
 which is as fast in the long run and gives the members' noise time to cancel.
 """
@@ -12,31 +12,11 @@ import torch
 from torch import optim
 
 from p2ptrain.compat import keep_moved_names
+from p2ptrain.coordination import averaging_rule as rule
 from p2ptrain.trainer.recipe import Recipe
 from p2ptrain.trainer.training import optimizer as optimizers
 from p2ptrain.trainer.training.gradients import SAMPLE, GradientSignal
 from p2ptrain.trainer.training.optimizer import Muon
-
-MOMENTUM_POWER = 0.5
-"""Momentum multiplies the step by gain ** this. In SGD, the rest goes into the learning rate (measured)."""
-
-RATE_POWER = 0.5
-"""Other optimisers multiply their learning rate by gain ** this (Malladi 2022, arXiv 2205.10287)."""
-
-MUON_POWER, SLOW_POWER = 0.65, 0.65
-"""The same for the rate of Muon's matrices, and for its slow momentum. They sum to more than 1 because a mean
-of orthogonal updates is short (measured)."""
-
-HORIZON_POWER = 1 / 3
-"""Muon's momentum gets shorter by gain ** this, or its lag would add to the slow momentum's (measured)."""
-
-TUNING_GAIN_MAX = 4.0
-"""For adapters the whole gain, up to this, goes into the learning rate. Each member's Adam divides by its own
-noise, so the mean of n members at n times the rate has the drift and noise of n single steps."""
-
-LEAD_MAX = 4.0
-"""Long momentum oscillates. Extra weight on the newest gradient, up to this, damps it, as in quasi-hyperbolic
-momentum (Ma 2019, arXiv 1810.06801; the value is measured)."""
 
 FINAL_MAX = 0.5
 """Members do not raise the last learning rate above this share of the first."""
@@ -50,14 +30,16 @@ def take_step(optimizer: optim.Optimizer, rates: list[float | None], rate: float
     groups = optimizer.param_groups
     is_heavy_ball = type(optimizer) is optim.SGD and all(group["momentum"] for group in groups)
     if gain == 1 or not (is_heavy_ball or type(optimizer) is Muon):
-        return optimizers.take_step(optimizer, rates, rate * gain**RATE_POWER)
-    lead, before = min(gain - 1, LEAD_MAX), [dict(group) for group in groups]
+        return optimizers.take_step(optimizer, rates, rate * gain**rule.RATE_POWER)
+    lead, before = min(gain - 1, rule.LEAD_MAX), [dict(group) for group in groups]
     for group, base in zip(groups, rates, strict=True):
         if is_heavy_ball:
-            power, group["momentum"] = 1 - MOMENTUM_POWER, 1 - (1 - group["momentum"]) / gain**MOMENTUM_POWER
+            power, group["momentum"] = (
+                1 - rule.MOMENTUM_POWER,
+                1 - (1 - group["momentum"]) / gain**rule.MOMENTUM_POWER,
+            )
         else:
-            power, group["lead"] = MUON_POWER * group["orthogonal"], lead
-            group["momentum"] = 1 - (1 - group["momentum"]) * gain**HORIZON_POWER
+            power, group["lead"] = rule.MUON_POWER * group["orthogonal"], lead
         group["lr"] = (base or 0.0) * rate * gain**power
     optimizer.step()
     for group, settings in zip(groups, before, strict=True):
@@ -101,7 +83,7 @@ class LoopGain:
             return
         self._rates = [(group, group["lr"]) for group in optimizer.param_groups if group.get("lr")]
         for group, rate in self._rates:
-            group["lr"] = rate * min((self.gain or 1.0) ** self.power, TUNING_GAIN_MAX)
+            group["lr"] = rate * min((self.gain or 1.0) ** self.power, rule.TUNING_GAIN_MAX)
 
     def _after(self, optimizer: optim.Optimizer, *_: object) -> None:
         self._restore()

@@ -6,10 +6,7 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor
 
-from p2ptrain.trainer.training.learning_rate import SLOW_POWER
-
-SLOW_STEPS, SLOW_EXCHANGES = 15, 2
-"""Slow momentum averages over this many steps or exchanges, whichever is longer (measured)."""
+from p2ptrain.coordination import averaging_rule as rule
 
 JUMP = 3.0
 """A move between steps that multiplies the velocity by more than this is a jump to other weights (guess)."""
@@ -40,9 +37,9 @@ class SlowMomentum:
         mean, distance = self._state["slow/mean"], self._state["slow/distance"]
         torch.where(torch.dist(weights, mean) <= JUMP * distance, mean, weights, out=mean)
         yield
-        horizon = max(SLOW_STEPS, SLOW_EXCHANGES * apart)
+        horizon = max(rule.SLOW_STEPS, rule.SLOW_EXCHANGES * apart)
         mean.lerp_(weights, 1 / horizon)
-        weights.lerp_(mean, (gain**-SLOW_POWER - 1) / (horizon - 1))
+        weights.lerp_(mean, (gain**-rule.SLOW_POWER - 1) / (horizon - 1))
         distance.copy_(torch.dist(weights, mean))
 
     def state(self, *, copies: bool = True) -> dict[str, Tensor]:

@@ -1,0 +1,86 @@
+"""Writes the stored figures into the docs, and draws the README's picture: `python -m benchmarks.pages`.
+
+A page marks a table with `<!-- generated: NAME -->` and `<!-- end -->`.
+"""
+
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from statistics import median
+
+from benchmarks.scale import SIZES, runs_of
+from benchmarks.store import stored
+from p2ptrain.cli.bench import SPEEDUP_AXIS
+from p2ptrain.cli.plots import draw_scaling
+
+DOCS = Path(__file__).parents[1] / "docs"
+PAGES = DOCS / "RESULTS.md", DOCS / "reference" / "MEASUREMENTS.md"
+
+Rows = Iterator[tuple[object, ...]]
+
+TROUBLES = {
+    "eight": "eight equal members",
+    "speeds": "their speeds differ fourfold",
+    "churn": "each crashes once a minute, and is away a fifth of the time",
+    "flip-contributor": "two of them send reversed updates",
+    "noise-contributor": "two send noise",
+    "scale-contributor": "two send scaled updates",
+    "scale-aggregator": "two return scaled means",
+    "flip-aggregator": "two return reversed means",
+    "noise-aggregator": "two return noise as the mean",
+    "six": "the six honest ones alone",
+    "budget": "eight with 5 GB a day, mostly from its first burst",
+    "350M-50Mbit": "350 million parameters at 50 Mbit/s",
+    "350M-10Mbit": "the same at 10 Mbit/s: slower than one computer in so short a run",
+}
+
+
+def middle(case: str, figure: str = "speedup") -> float:
+    return median(one[figure] for one in runs_of(case))
+
+
+def listed(values: list[float]) -> str:
+    return ", ".join(f"{one:.2f}" for one in values)
+
+
+def sizes() -> Rows:
+    yield "members × steps", "test loss", "speedup, by seed", "`status` shows"
+    for peers, steps in SIZES.items():
+        case = f"{peers}x{steps}"
+        speedups = listed([one["speedup"] for one in runs_of(case)])
+        yield f"{peers} × {steps:,}", f"{middle(case, 'loss'):.3f}", speedups, f"{middle(case, 'shown'):.2f}"
+
+
+def troubles() -> Rows:
+    yield "swarm", "speedup", "seeds", "case"
+    for case, title in TROUBLES.items():
+        yield title, f"{middle(case):.1f}", len(runs_of(case)), f"`{case}`"
+
+
+def pacing() -> Rows:
+    yield "rule", "swarm", "with it", "without"
+    latest = {(one["swarm"], one["without"]): listed(one["speedups"]) for one in stored("simulated.pacing")}
+    yield from ((rule, swarm, latest[swarm, ""], found) for (swarm, rule), found in latest.items() if rule)
+
+
+TABLES = {one.__name__: one for one in (sizes, troubles, pacing)}
+
+
+def filled(page: str) -> str:
+    def table(found: re.Match[str]) -> str:
+        head, *rows = (f"| {' | '.join(map(str, row))} |" for row in TABLES[found[2]]())
+        return "\n".join([found[1], "", head, "|---" * (head.count("|") - 1) + "|", *rows, "", ""])
+
+    return re.sub(r"(<!-- generated: (\w+) -->).*?(?=<!-- end -->)", table, page, flags=re.DOTALL)
+
+
+def draw(out: Path) -> None:
+    peers, speedups = [1, *SIZES], [1, *(middle(f"{count}x{steps}") for count, steps in SIZES.items())]
+    title = "text like 125M parameters on 20 Mbit/s"
+    draw_scaling(out, title, SPEEDUP_AXIS, peers, {"ideal": peers, "diloco": speedups})
+
+
+if __name__ == "__main__":
+    for file in PAGES:
+        file.write_text(filled(file.read_text("utf-8")), "utf-8")
+    draw(DOCS / "pictures" / "joining-pays.svg")

@@ -1,0 +1,4 @@
+"""Released constants of rules that are gone. They can be imported, and have no effect."""
+
+FALL_STEPS = 20
+HORIZON_POWER = 1 / 3
