@@ -26,7 +26,6 @@ SWARMS = {
     "large batch": "digits --peers 8 --steps 300 --set batch_size=1024",
     "constant rate": f"{MNIST} --set schedule=constant",
     "churn": f"{MNIST} --steps 900 --churn 20% --session 30s",
-    "slow": f"{MNIST} --steps 900 --slow 75%",
     "GPT": f"{GPT} --peers 4 --steps 300",
 }
 """Arguments of `bench together`."""
@@ -45,7 +44,6 @@ WITHOUT: dict[str, dict[str, dict[str, float]]] = {
         "a latecomer's quick rise": {"LATE_RISE_STEPS": 300},
         "stale weights": {"STALE": math.inf},
     },
-    "slow": {"shares by speed": {"UNLIKE": math.inf}},
     "GPT": {
         "Muon's quick rise": {"MUON_RISE_STEPS": 300},
         "slow momentum": {"SLOW_POWER": 0},

@@ -85,8 +85,7 @@ RATIO_MAX = 9.0
 """Keeps a partner's share between 0.1 and 0.9 (guess)."""
 
 UNLIKE, WEIGHT_MAX = 3.0, 9.0
-"""Partners over 3 times as fast or slow are weighted by speed, up to a factor of 9. Reports are too coarse
-for smaller differences (guess)."""
+"""A partner that is 3 times slower has no share in the final averaging. Speeds are capped at 9 (guess)."""
 
 
 def gain_max(members: float, apart: float | None, critical: float) -> float:

@@ -21,7 +21,7 @@ AGE_SLACK = 1.5
 """Ages are claims. They advance the schedule to at most this multiple of the median member's steps."""
 
 SPEED_WINDOW_S = 18.0
-"""Speed weighting needs reports this far apart, because each may be delayed by seconds."""
+"""Comparing speeds needs reports this far apart, because each may be delayed by seconds."""
 
 INTERVAL_MIN_S, PAIR_INTERVAL_MIN_S = 0.25, 0.5
 """Every exchange also costs the daemon about 15 ms of CPU time (measured). One is enough for a pair to
@@ -151,11 +151,9 @@ class Pacing:
         self.gain = rule.next_gain(self.gain, aim / self._caution, self.members, risen, left)
 
     def _contributing(self, working: list[StoredReport]) -> float:
-        """Return how many members' work goes into the local weights. Slow members count in part."""
+        """Return how many members' work goes into the local weights."""
         peers = [] if self.outcomes.is_failing else [entry.report.sender for entry in working]
-        return 1 + sum(
-            min(1.0, self._unlike.get(peer, 1.0)) for peer in peers if peer not in self.outcomes.refused
-        )
+        return 1 + sum(peer not in self.outcomes.refused for peer in peers)
 
     def gain_in(self, ctx: PacingContext, *, scales: bool) -> float | None:
         """Return the gain of the next steps, for a strategy that averages weights; 1 unless it `scales`."""
@@ -190,7 +188,7 @@ class Pacing:
         return rule.STALE * max(apart or 0.0, rule.STALE_INTERVAL_MIN)
 
     def weight_of(self, peer: PeerId) -> float:
-        """Return a partner's mixing weight relative to this node. A much slower one would hold it back."""
+        """Return a partner's speed relative to this node, or 1 if they are about alike."""
         return min(max(self._unlike.get(peer, 1.0), 1 / rule.WEIGHT_MAX), rule.WEIGHT_MAX)
 
     def on_stall(self, stall: float) -> None:

@@ -85,13 +85,12 @@ def test_the_critical_batch_size_limits_the_gain_and_is_reported():
     assert "batch" in formatting.limit(shown)
 
 
-def test_slow_members_count_by_their_speed():
+def test_the_shown_speedup_counts_slow_members_by_their_speed():
     even, uneven = swarm(), swarm()
     for host in uneven.hosts[1:]:
         host.step_s *= 10
     for them in (even, uneven):
         them.world.run(120)
-    assert view(uneven).together.gain == pytest.approx(1.3, abs=0.1)
     assert 0.9 < view(uneven).together.speedup < 1.3 < 2.4 < view(even).together.speedup < 4
 
 

@@ -370,7 +370,6 @@ class Strategy:
         is_paced = self._timing is not None and self._phase is not Phase.CONSENSUS
         self._averaging.age.stale_steps = ctx.pacing.stale_steps if is_paced else math.inf
         ratio = self._averaging.age.ratio(meeting.age, meeting.their_age)
-        ratio = ctx.pacing.weight_of(meeting.partner) if ratio == 1 else ratio
         meeting.share = (
             self._push_sum.mass.share(meeting.mass, ratio) if self._is_push_sum else ratio / (1 + ratio)
         )

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from p2ptrain.coordination import averaging_rule
 from p2ptrain.protocol.effects import Train
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.former_names import former_names
@@ -309,7 +310,7 @@ class Trainer:
             return learning_rate.take_inner_step(self._optimizer, self._rates, rate)
         gain = self.request.gain or 1.0
         if self.vector.is_mostly_frozen:
-            rate, gain = rate * min(gain, learning_rate.TUNING_GAIN_MAX), 1.0
+            rate, gain = rate * min(gain, averaging_rule.TUNING_GAIN_MAX), 1.0
         with self._slow.added(gain if self.is_muon else 1.0, self.request.apart):
             learning_rate.take_step(self._optimizer, self._rates, rate, gain)
 
