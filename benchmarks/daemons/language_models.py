@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import shutil
 import tempfile
 import time
 from pathlib import Path
@@ -12,6 +13,8 @@ import psutil
 from benchmarks.daemons.joining_pays import LOOSE, wait
 from benchmarks.store import store
 from p2ptrain.cli.local_swarm import CONFIG, LocalDaemon
+from p2ptrain.daemon.storage.home import Home
+from p2ptrain.daemon.storage.swarms import Swarms
 
 HOUSE = CONFIG.replace("[limits]", 'map_port = false\n[limits]\nupload = "20Mbit"')
 PIECE = 10_000
@@ -51,6 +54,9 @@ def train(text, count, steps, seed, kill, words):
         first.start("start", "--paused", f"--data={first.home}.txt")
         for member in others:
             member.command("join", first.invite(), "--yes", f"--data={member.home}.txt")
+            # The founder would finish alone while its line serves a local model.
+            files = [Swarms(Home(one.home).swarms).find(None).files for one in (first, member)]
+            shutil.copytree(*files, dirs_exist_ok=True)
             member.start("start", "--paused")
         for member in members:
             member.command("resume")
