@@ -79,7 +79,10 @@ def show() -> None:
     click.echo(f"| case | by seed | {' | '.join(FIGURES)} |")
     for case in CASES:
         if runs := runs_of(case):
-            figures = [(max if name == "accused" else median)(one[name] for one in runs) for name in FIGURES]
+            figures = [
+                (max if name == "accused" else median)(one[name] for one in runs if name in one)
+                for name in FIGURES
+            ]
             each = ", ".join(f"{one['speedup']:.2f}" for one in runs)
             click.echo(f"| {case} | {each} | {' | '.join(f'{one:.4g}' for one in figures)} |")
 
