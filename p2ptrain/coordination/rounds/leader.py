@@ -204,7 +204,8 @@ class Leader:
             member.round_s = member.round_s or round_s
         begins = before.began + round_s if before else now
         if before and not is_final:  # all would idle until a round that a budget has put off past the end
-            begins = min(begins, max(member.work.done_at, before.began + deadline_s / member.overlap))
+            least_s, _ = self._times(claims, roster, len(slices), step_s, is_final=True)
+            begins = min(begins, max(member.work.done_at, before.began + least_s))
         wait_s = min(max(begins - now, 0.0), WAIT_MAX_S)
         means = [closed.means[one] for one in closed.record.slices if one in closed.means] if closed else []
         examples = median_low([mean.examples for mean in means] or [0])
