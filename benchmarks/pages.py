@@ -29,6 +29,7 @@ TROUBLES = {
     "flip-aggregator": "two return reversed means",
     "noise-aggregator": "two return noise as the mean",
     "six": "the six honest ones alone",
+    "64": "64 members: slower than eight in so short a run",
     "budget": "eight with 5 GB a day, mostly from its first burst",
     "350M-50Mbit": "350 million parameters at 50 Mbit/s",
     "350M-10Mbit": "the same at 10 Mbit/s: slower than one computer in so short a run",
