@@ -28,13 +28,17 @@ __all__ = ["Node", "NodeSetup"]
 CHECKPOINT_TIMER = "checkpoint"
 CHECKPOINT_MIN_S: Seconds = 5.0
 CHECKPOINT_MAX_S: Seconds = 300.0
-CHECKPOINT_SHARE = 0.02
-"""The fraction of time to spend on checkpoints, within the two intervals above (guess)."""
+CHECKPOINT_SHARE, CHECKPOINT_SHARE_MIN = 0.02, 0.005
+"""The fraction of time to spend on checkpoints at first and later, within the two intervals above (guess)."""
 
 
-def schedule_checkpoint(took_s: Seconds = 0.0) -> SetTimer:
-    """Schedule the next checkpoint, given how long the last one took."""
-    return SetTimer(CHECKPOINT_TIMER, min(CHECKPOINT_MAX_S, max(CHECKPOINT_MIN_S, took_s / CHECKPOINT_SHARE)))
+def schedule_checkpoint(took_s: Seconds = 0.0, trained_s: Seconds = 0.0) -> SetTimer:
+    """Schedule the next checkpoint, given how long the last one took and how long the trainer has run.
+
+    A trainer that has run for long will hardly fail soon, and each checkpoint wears the disk.
+    """
+    wait_s = min(max(trained_s / 4, took_s / CHECKPOINT_SHARE), took_s / CHECKPOINT_SHARE_MIN)
+    return SetTimer(CHECKPOINT_TIMER, min(CHECKPOINT_MAX_S, max(CHECKPOINT_MIN_S, wait_s)))
 
 
 @former_names(ledger="reports")
@@ -43,6 +47,7 @@ class Node(StrategyRunner):
 
     def __init__(self, setup: NodeSetup, members: Members | None = None) -> None:
         super().__init__(setup, members)
+        self._ready_at: Seconds = 0.0
         self._gossip = ReportGossip(setup.spread, setup.me, self._rng, self._reports, self._membership)
 
     def handle(self, now: Seconds, event: Input) -> list[Effect]:
@@ -264,6 +269,7 @@ class Node(StrategyRunner):
         event = self._stopping.resume(replace(event, memory=memory))
         initial = self._strategy.start(self._context, event)  # even after a stop, to load its memory
         requested = self._stopping.conclude(self._context) if self._stopping.has_stopped else initial
+        self._ready_at = self._context.now
         return [note, schedule_checkpoint(), *counted, *self._grant(requested)]
 
     def _on_trainer_lost(self, event: inputs.TrainerLost) -> list[Effect]:
@@ -299,7 +305,10 @@ class Node(StrategyRunner):
 
     def _on_saved(self, event: inputs.Saved) -> list[Effect]:
         self._saved_step, self.trainer_lifetime.must_save = event.step, False
-        return [Note("saved", {"step": event.step}), schedule_checkpoint(event.seconds)]
+        return [
+            Note("saved", {"step": event.step}),
+            schedule_checkpoint(event.seconds, self._context.now - self._ready_at),
+        ]
 
     # -- the node itself ---------------------------------------------------------------------------
 

@@ -5,6 +5,7 @@ import pytest
 from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.node import node
 from p2ptrain.node.lifecycle import TEST_TAG, State
+from p2ptrain.node.node import schedule_checkpoint
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.effects import (
     OWN,
@@ -218,6 +219,11 @@ def test_saving_takes_a_bounded_share_of_the_time() -> None:
     for took_s, wait_s in ((0.01, node.CHECKPOINT_MIN_S), (1.0, 50.0), (60.0, node.CHECKPOINT_MAX_S)):
         assert SetTimer(node.CHECKPOINT_TIMER, pytest.approx(wait_s)) in table.feed(Saved(50, took_s))
     assert table.node.view(0.0).saved_step == 50
+
+
+def test_checkpoints_get_rarer_while_the_trainer_keeps_running() -> None:
+    timers = [schedule_checkpoint(0.5, trained_s) for trained_s in (0, 200, 3600)]
+    assert timers == [effects.SetTimer("checkpoint", wait_s) for wait_s in (25, 50, 100)]
 
 
 def test_a_failed_checkpoint_is_retried() -> None:
