@@ -43,9 +43,6 @@ CLEARLY = 0.02
 ROUND_STEPS = 50
 """Data that is divided anew changes this often, and a member that lags by more takes the others' rate."""
 
-LONELY_S: Seconds = 20.0
-"""A member without steps left looks this long for others to end the run with."""
-
 
 class Config(Struct, frozen=True, forbid_unknown_fields=True):
     """Settings of `diloco`.
@@ -103,7 +100,7 @@ class Strategy:
         self._rounds: Rounds | None = None
         self._finalisation = Finalisation(0.0, TOLERANCE)
         self._phase, self._is_training, self._has_diverged = Phase.TRAINING, False, False
-        self._done_at, self._tag, self._has_failed = math.inf, "own", False
+        self._has_reported, self._tag, self._has_failed = False, "own", False
 
     def memory(self) -> bytes:
         rounds = self._rounds.memory() if self._rounds else None
@@ -204,18 +201,14 @@ class Strategy:
         left_s = self._left_s(ctx, rounds) - rounds.last_cycle_s
         work.is_done = own.is_done(ctx) or left_s <= 0
         work.done_at = ctx.now + left_s
-        if not own.is_done(ctx):
+        is_cut_short = rounds.has_ended and rounds.member.is_near_end and not rounds.has_gone_on
+        if not own.is_done(ctx) and (ctx.manifest.is_attached or ctx.count.goal or not is_cut_short):
             return [] if self._is_training or rounds.is_catching_up else [self._train(ctx, rounds.record)]
         if self._is_training:
             return []
-        effects = own.report() if self._done_at == math.inf else []
-        self._done_at = min(self._done_at, ctx.now)
-        if not rounds.is_alone:
-            self._done_at = ctx.now
-        is_lonely = rounds.is_alone and (not ctx.active_partners() or ctx.now - self._done_at > LONELY_S)
-        if not (rounds.has_ended or is_lonely):
+        effects, self._has_reported = [] if self._has_reported else own.report(), True
+        if not rounds.stop_if_over():
             return effects
-        rounds.stop()
         if rounds.has_ended and rounds.has_gone_on:
             self._phase, self._tag, shared = Phase.COMPARING, "", progress.SNAPSHOT
             return [*effects, ReadShared("shared", shared), Evaluate("compare", (shared, OWN))]

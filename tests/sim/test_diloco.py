@@ -11,6 +11,8 @@ import pytest
 from msgspec.structs import replace
 
 from p2ptrain.coordination.rounds import member
+from p2ptrain.coordination.rounds.following import Following
+from p2ptrain.coordination.rounds.leader import Leader
 from p2ptrain.coordination.rounds.messages import Record
 from p2ptrain.protocol import effects, inputs
 from p2ptrain.protocol.effects import WHOLE
@@ -194,6 +196,38 @@ def test_a_lost_member_costs_at_most_its_open_rounds_and_replays_when_it_returns
     lost.start()
     assert them.agrees()
     assert them.count("caught_up") == them.count("left_history") == 0
+
+
+def test_a_new_leader_closes_the_open_rounds_with_the_means_of_the_others():
+    them = Swarm(4, 120, settings={"fragments": 16}).until(60)
+    count = len(them.records)
+    them.leader.crash()
+    assert them.agrees()
+    assert [len(record.means) for _, record in them.records[count : count + 2]] == [3, 3]
+
+
+def test_a_member_that_was_away_for_a_while_ends_with_the_others():
+    them = Swarm(4, 400).until(60)
+    (late := them.followers[0]).crash()
+    them.until(120)
+    late.start()
+    assert them.agrees()
+    assert 300 < late.learner.step < 380
+
+
+def test_a_new_leader_does_not_believe_in_a_last_cycle_long_before_the_end(monkeypatch):
+    them = Swarm(4, 400).until(60)
+    lost, friend, ready = them.leader, them.records[-1][1].members[-1], Following._ready
+    rounds = Leader._final_rounds
+    monkeypatch.setattr(
+        Leader, "_final_rounds", lambda it, claims: int(it._ctx.me == lost.peer) or rounds(it, claims)
+    )
+    monkeypatch.setattr(
+        Following, "_ready", lambda it, **how: replace(ready(it, **how), is_done=it._ctx.me == friend)
+    )
+    assert them.until(90).records[-1][1].final
+    lost.crash()
+    assert not any(record.ended for _, record in them.until(200).records)
 
 
 def test_a_new_leader_finishes_the_last_cycle():

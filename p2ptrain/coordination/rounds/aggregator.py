@@ -14,6 +14,7 @@ from p2ptrain.coordination.rounds.messages import (
     Challenge,
     Contribution,
     Proof,
+    Recall,
     Record,
     bits_of,
 )
@@ -62,6 +63,7 @@ class Aggregator:
         self._duties: dict[int, Duty] = {}
         self._early: dict[tuple[PeerId, int], tuple[Told, Contribution]] = {}
         self._proofs: dict[int, Proof] = {}
+        self._told: dict[bytes, Aggregated] = {}
         self._judge, self._agreement = Judge(member), Agreement()
 
     def on_record(self, record: Record) -> None:
@@ -106,6 +108,9 @@ class Aggregator:
     def on_challenge(self, sender: PeerId, message: Challenge) -> None:
         if proof := self._proofs.get(message.round):
             self._out.send(sender, proof)
+
+    def on_recall(self, sender: PeerId, message: Recall) -> None:
+        self._out.send(sender, self._told.get(message.digest) or Aggregated(message.round, None, b"", 0, 0))
 
     def _on_delivered(self, duty: Duty, sender: PeerId, part: Part | None, has_arrived: bool) -> None:
         if duty is not self._duties.get(duty.record.round) or duty.awaited.pop(sender, None) is None:
@@ -153,6 +158,6 @@ class Aggregator:
         self._judge.on_mean(record, record.slices[duty.index].span, delivered)
         holds = bits_of([record.members.index(senders[at]) for at in used])
         examples = min(sum(duty.parts[senders[at]].examples for at in used), 2**53)
-        self._out.send(
-            record.members[0], Aggregated(record.round, mean, holds, examples, sum(duty.awaited.values()))
-        )
+        told = Aggregated(record.round, mean, holds, examples, sum(duty.awaited.values()))
+        remember(self._told, duty.digest, told, member.proof_rounds)
+        self._out.send(record.members[0], told)

@@ -1,5 +1,6 @@
 """Routes a member's events to the parts of a round."""
 
+import math
 from collections.abc import Callable
 from itertools import accumulate
 
@@ -20,6 +21,9 @@ from p2ptrain.protocol.inputs import PeerDown, Pulled, PullFailed, TrainerReady
 from p2ptrain.protocol.types import PeerId, Seconds, remember
 
 TICK_S: Seconds = 1.5
+
+LONELY_S: Seconds = 20.0
+"""A member without steps left looks this long for others to end the run with."""
 
 AUDIT_CYCLES = 4
 """A member audits one mean in this many cycles, at a random time and of each aggregator in turn. That adds
@@ -53,7 +57,7 @@ class Rounds:
             member, self._contributor, self._auditor, self._take_part, self._on_applied
         )
         self._leader, self._replica = own.leader, own.replica
-        self._has_stopped = False
+        self._has_stopped, self._alone_at = False, math.inf
         self._audited: dict[PeerId, int] = {}
 
     def start(self, memory: RoundsMemory | None) -> None:
@@ -79,13 +83,9 @@ class Rounds:
             self.member.moved,
         )
 
-    def stop(self) -> None:
-        """Leave the weights alone from now on. Members that have missed the last records still get them."""
-        self._has_stopped = True
-
     def handle(self, event: Event | None) -> list[Effect]:
         """Handle an event, if any, and return the effects since the last call."""
-        if self._has_stopped:
+        if self._has_stopped:  # members that have missed the last records still get them
             if isinstance(event, Told) and isinstance(event.message, Ready):
                 answers.resend(self._own, event.sender, event.message)
             return self._out.drain()
@@ -131,6 +131,14 @@ class Rounds:
     def has_gone_on(self) -> bool:
         """Whether the member has trained for long since its last round."""
         return self._leader.long_work > 0
+
+    def stop_if_over(self) -> bool:
+        """Stop a member without steps left, once the run has ended or nobody has come to end it with."""
+        now = self._ctx.now
+        self._alone_at = min(self._alone_at, now) if self.is_alone else now
+        is_lonely = self.is_alone and (not self._ctx.active_partners() or now - self._alone_at > LONELY_S)
+        self._has_stopped = self.has_ended or is_lonely
+        return self._has_stopped
 
     @property
     def last_cycle_s(self) -> Seconds:
@@ -182,6 +190,8 @@ class Rounds:
                 self._aggregator.on_contribution(told, message)
             case messages.Aggregated():
                 self._leader.on_aggregated(sender, message)
+            case messages.Recall():
+                self._aggregator.on_recall(sender, message)
             case messages.Challenge():
                 self._aggregator.on_challenge(sender, message)
             case messages.Proof():

@@ -10,7 +10,7 @@ from p2ptrain.coordination.rounds import schedule
 from p2ptrain.coordination.rounds.auditor import Auditor, Verdict
 from p2ptrain.coordination.rounds.followers import Followers
 from p2ptrain.coordination.rounds.member import Member
-from p2ptrain.coordination.rounds.messages import WAIT_MAX_S, Aggregated, Mean, Ready, Record, Slice
+from p2ptrain.coordination.rounds.messages import WAIT_MAX_S, Aggregated, Mean, Ready, Recall, Record, Slice
 from p2ptrain.coordination.rounds.replica import Replica
 from p2ptrain.protocol.types import PeerId, Seconds
 
@@ -20,6 +20,9 @@ GATHER_S: Seconds = 2.5
 STRAGGLE_S: Seconds = 10.0
 """It waits up to this much longer for the last round's members. They leave a lying leader one by one, and the
 last to leave has the longest history."""
+
+INHERIT_S: Seconds = 3.0
+"""And this long for the means of open rounds. They exist already, and all await its first record."""
 
 LONG_CYCLES, SOLO_CYCLES_MAX = 2, 7
 """Work of more than two cycles is too much for one update of 2 bits, so the leader first sends it alone.
@@ -41,7 +44,11 @@ SETTLE_S: Seconds = 120.0
 
 @dataclass
 class OpenRound:
-    """awaited: the slices that have no verdict yet, and whether their aggregator has answered."""
+    """A round that no record has closed.
+
+    awaited: the slices that have no verdict yet, and whether their aggregator has answered.
+    is_inherited: whether the last leader opened it.
+    """
 
     record: Record
     began: Seconds
@@ -52,6 +59,7 @@ class OpenRound:
     late: int = 0
     has_quorum: bool = False
     is_complete: bool = False
+    is_inherited: bool = False
 
 
 class Leader:
@@ -98,7 +106,24 @@ class Leader:
             if self.long_work:
                 cycles = 1 + math.ceil(math.log2(self._member.unsent / self._member.cycle_examples))
                 self._solo_rounds = min(cycles, SOLO_CYCLES_MAX) * self._member.fragments
-            self._publish()
+            else:
+                self._inherit(claims)
+            if history.tip.round + 1 - self._member.overlap not in self._open:
+                self._publish()
+
+    def _inherit(self, claims: dict[PeerId, Ready]) -> None:
+        """Collect the means of the last leader's open rounds, or their fragments would miss a whole cycle."""
+        member, history = self._member, self._member.history
+        self._published = history.tip.round
+        for record in history.records[-member.overlap :]:
+            awaited = {one: False for one in record.slices if one.aggregator in claims}
+            if not awaited or not self._replica.offered(record.round):  # it could not test them
+                continue
+            open_ = OpenRound(record, self._ctx.now, awaited, record.final > 0, is_inherited=True)
+            self._open[record.round] = open_
+            self._complete_in(open_, INHERIT_S)
+            for one in awaited:
+                self._out.send(one.aggregator, Recall(record.round, history.digest(record.round) or b""))
 
     def _misses_members(self) -> bool:
         latest, here = self._member.history.latest, [self._ctx.me, *self.followers.audience()]
@@ -163,7 +188,9 @@ class Leader:
             open_.means[slice_] = mean
         if not open_.awaited:
             self._complete(open_)
-        elif not open_.has_quorum and 2 * len(open_.means) >= len(open_.record.slices):
+        elif not (open_.has_quorum or open_.is_inherited) and 2 * len(open_.means) >= len(
+            open_.record.slices
+        ):
             open_.has_quorum, spent_s = True, self._ctx.now - open_.began
             self._complete_in(open_, schedule.cut_off_s(spent_s, open_.record.deadline_s, 0.75) - spent_s)
 
@@ -175,9 +202,10 @@ class Leader:
         if not self._is_waiting(open_):
             return
         open_.is_complete, slices = True, open_.record.slices
-        is_hasty = 2 * (open_.late + sum(open_.awaited.values())) >= len(slices) or not open_.means
-        self._patience = min(max(self._patience * (1.3 if is_hasty else 0.8), 1.0), PATIENCE_MAX)
-        self.followers.judge([one for one in slices if one not in open_.excused], open_.means)
+        if not open_.is_inherited:
+            is_hasty = 2 * (open_.late + sum(open_.awaited.values())) >= len(slices) or not open_.means
+            self._patience = min(max(self._patience * (1.3 if is_hasty else 0.8), 1.0), PATIENCE_MAX)
+            self.followers.judge([one for one in slices if one not in open_.excused], open_.means)
         self.go_on()
 
     # -- the next record -----------------------------------------------------------------------------
@@ -189,6 +217,7 @@ class Leader:
     def _publish(self) -> None:
         member, tip, now = self._member, self._member.history.tip, self._ctx.now
         before = self._open.get(tip.round)
+        before = None if before and before.is_inherited else before
         closed = self._open.pop(tip.round + 1 - member.overlap, None)
         claims = self._claims()
         roster = list(claims)
@@ -279,7 +308,10 @@ class Leader:
         latest = self._member.history.latest
         if latest is None or latest.ended or self._solo_rounds:
             return 0
-        return latest.final if any(one.is_done for one in claims.values()) else 0
+        done = sum(one.is_done for one in claims.values())
+        # A liar could name a last cycle, resign, and then claim to be done.
+        is_believed = latest.members[0] == self._ctx.me or self._member.is_near_end or 2 * done > len(claims)
+        return latest.final if done and is_believed else 0
 
     def _is_over(self, claims: dict[PeerId, Ready]) -> bool:
         """End once most members are done: the few that are left would pull the result towards their own."""

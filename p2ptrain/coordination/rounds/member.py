@@ -23,6 +23,9 @@ PROOF_CYCLES = 1
 
 FRAGMENT_VALUES_MIN, OVERLAP = 4, 3
 
+NEAR_END = 0.75
+"""A member with this share of its steps ends the run when the others do (guess)."""
+
 
 class Rule(Protocol):
     """What a strategy decides about its rounds.
@@ -122,6 +125,14 @@ class Member:
     def goal(self) -> int:
         """The planned steps, of each member or of all; 0 if there is no plan."""
         return self.ctx.manifest.steps or self.ctx.manifest.swarm_steps
+
+    @property
+    def is_near_end(self) -> bool:
+        """Whether this member can see for itself that a leader who ends the run takes little from it."""
+        count = self.ctx.count
+        return self.work.is_done or 0 < NEAR_END * self.goal <= (
+            count.total if count.goal else self.work.step
+        )
 
     @property
     def fragment_bytes(self) -> float:

@@ -194,6 +194,13 @@ class Aggregated(Message, frozen=True):
     late: Natural
 
 
+class Recall(Message, frozen=True):
+    """A new leader asks an aggregator to repeat its `Aggregated`, for the record with this digest."""
+
+    round: Natural
+    digest: Digest
+
+
 class Challenge(Message, frozen=True):
     """A member asks an aggregator to prove its mean of a recent round."""
 
@@ -222,7 +229,19 @@ class Complaint(Message, frozen=True):
     aggregator: PeerName
 
 
-MESSAGES = (Record, Bid, Redirect, Ready, Snapshot, Contribution, Aggregated, Challenge, Proof, Complaint)
+MESSAGES = (
+    Record,
+    Bid,
+    Redirect,
+    Ready,
+    Snapshot,
+    Contribution,
+    Aggregated,
+    Challenge,
+    Proof,
+    Complaint,
+    Recall,
+)
 
 
 def bits_of(indices: list[int]) -> bytes:
