@@ -1,5 +1,7 @@
 """Decides how long a finished member waits for slower ones."""
 
+import math
+
 from p2ptrain.coordination.contract import Context
 from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.types import PeerId, Seconds
@@ -41,3 +43,19 @@ class Stragglers:
             ctx.now - since <= max(patience_s, GAPS * gap) and ctx.is_working(peer)
             for peer, (_, since, gap) in self._known.items()
         )
+
+    def are_awaited(self, ctx: Context, least_s: Seconds, began: Seconds, done: Seconds) -> bool:
+        """Return whether a node that trained from `began` until `done` should wait on."""
+        longest_s = max(least_s, done - began)  # a peer may only pretend to be slow
+        return ctx.now - done < longest_s and self.moving(ctx, settle_s(least_s, ctx.now - began))
+
+
+class Release:
+    """Lets a coordinator's finished members go once they have waited long enough. Its term began `now`."""
+
+    def __init__(self, least_s: Seconds, now: Seconds = 0.0) -> None:
+        self._least_s, self._began, self._since = least_s, now, math.inf
+
+    def due(self, now: Seconds, waiting: list[PeerId]) -> list[PeerId]:
+        self._since = min(self._since, now) if waiting else math.inf
+        return waiting if now - self._since >= settle_s(self._least_s, now - self._began) else []

@@ -15,6 +15,7 @@ Source: Nelder and Mead 1965.
 
 import math
 from enum import StrEnum
+from functools import partial
 from typing import Annotated
 
 from msgspec import Meta, Struct
@@ -25,6 +26,7 @@ from p2ptrain.coordination.base_strategy import RESULT_CHOSEN, STEPS_DONE, BaseS
 from p2ptrain.coordination.bookkeeping import RequestTags, copy_to, finite_or_inf, remember
 from p2ptrain.coordination.contract import Context, Event, Told
 from p2ptrain.coordination.deadlines import FailureDetector
+from p2ptrain.coordination.offer_check import OfferCheck
 from p2ptrain.coordination.setting_types import NonNegative, Positive, PositiveInt, Share
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import (
@@ -197,6 +199,10 @@ class Visit(Struct):
     asked: tuple[float, ...] = ()
     taken: float = 0.0
 
+    @property
+    def offer(self) -> Offer:
+        return Offer(self.chain.mean, self.chain.size_bytes, 0.0)
+
     def awaits(self, blob: BlobId) -> bool:
         return self.chain.mean == blob and not self.asked
 
@@ -216,7 +222,7 @@ class Strategy(BaseStrategy[Phase]):
         self._newest = (0.0 if simplex else 0.5) if config.newest is None else config.newest
         self._held: list[Visit] = []
         self._visit: Visit | None = None
-        self._tag = RequestTags()
+        self._tag, self._check = RequestTags(), OfferCheck()
         self._may_visit = False
         self._seen: dict[tuple[bytes, int], int] = {}
         self._turn = 0
@@ -237,6 +243,8 @@ class Strategy(BaseStrategy[Phase]):
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
         if self._phase is Phase.SETTLE and not isinstance(event, inputs.Trained):
             return self._settle(ctx, event)
+        if (checked := self._check.handle(event)) is not None:
+            return checked
         match event:
             case inputs.Trained() if self._phase is Phase.RUN:
                 self._own.update(event)
@@ -248,13 +256,7 @@ class Strategy(BaseStrategy[Phase]):
                 return self._own.on_kept(event)
             case Told(sender=sender, message=Chain() as chain) if self._phase is Phase.RUN:
                 return self._on_chain(ctx, sender, chain)
-            case inputs.Fetched(blob=blob) if self._visit is not None and self._visit.awaits(blob):
-                return [copy_to(self._tag("look"), BASE, OWN), *self._evaluate(self._visit, (0.0, 1.0))]
-            case inputs.FetchFailed(blob=blob) if self._visit is not None and self._visit.awaits(blob):
-                return self._end_visit(ctx)
-            case inputs.Evaluated() if event.tag == self._tag("look") and self._visit is not None:
-                return self._on_evaluated(ctx, self._visit, event)
-            case inputs.LearnFailed() if event.tag in map(self._tag, ("look", "move", "mean")):
+            case inputs.LearnFailed() if event.tag in map(self._tag, ("move", "mean")):
                 return self._end_visit(ctx)
             case inputs.Published() if event.tag == self._tag("mean") and self._visit is not None:
                 return self._forward(ctx, self._visit, event)
@@ -277,6 +279,7 @@ class Strategy(BaseStrategy[Phase]):
         """Visit a queued chain or start one, then keep training."""
         if self._own.is_done(ctx):
             self._visit = None
+            self._check.cancel()
             return self._end_training()
         round_s, self._round_began = ctx.now - self._round_began, ctx.now
         self._may_visit = True
@@ -307,9 +310,14 @@ class Strategy(BaseStrategy[Phase]):
             return []
         self._may_visit = False
         self._tag.advance()
-        self._visit = self._held.pop(0)
-        chain = self._visit.chain
-        return [ctx.fetch(self._visit.sender, Offer(chain.mean, chain.size_bytes, 0.0))]
+        visit = self._visit = self._held.pop(0)
+
+        def evaluate() -> list[Effect]:
+            return [copy_to(self._tag("look"), BASE, OWN), *self._evaluate(visit, (0.0, 1.0))]
+
+        return self._check.begin(
+            ctx, visit.sender, visit.offer, evaluate, partial(self._on_evaluated, ctx, visit)
+        )
 
     # -- line search -------------------------------------------------------------------------------
 
@@ -320,10 +328,10 @@ class Strategy(BaseStrategy[Phase]):
         refs = (BASE, *(visit.at(t) for t in ts if t))
         return [*points, Evaluate(tag, refs, examples_max=self._config.examples)]
 
-    def _on_evaluated(self, ctx: Context, visit: Visit, event: inputs.Evaluated) -> list[Effect]:
+    def _on_evaluated(self, ctx: Context, visit: Visit, event: inputs.Evaluated | None) -> list[Effect]:
         asked = [t for t in visit.asked if t]
-        if len(event.losses) != 1 + len(asked):
-            return []  # a duplicate of an earlier reply
+        if event is None or len(event.losses) != 1 + len(asked):
+            return self._end_visit(ctx)
         losses = finite_or_inf(event.losses)
         visit.line.losses |= dict(zip((0.0, *asked), losses, strict=True))
         visit.line.errors |= dict(zip((0.0, *asked), event.differences, strict=False))
@@ -337,7 +345,9 @@ class Strategy(BaseStrategy[Phase]):
         if better < math.ceil(self._worse_than * len(others)):
             return self._extend(visit)
         if more := visit.line.next(min(others.values(), default=math.inf)):
-            return self._evaluate(visit, more)
+            self._tag.advance()
+            decide = partial(self._on_evaluated, ctx, visit)
+            return self._check.begin_held(visit.offer, partial(self._evaluate, visit, more), decide)
         return [*self._move(visit), *self._extend(visit)]
 
     def _loss_limit(self, loss: float) -> float:

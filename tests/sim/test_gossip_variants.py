@@ -9,6 +9,7 @@ import pytest
 from msgspec.msgpack import decode
 from msgspec.structs import replace
 
+from p2ptrain.coordination.pair_exchange import Swap
 from p2ptrain.coordination.robust_mixing import RobustMixing
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol.effects import Send, Train
@@ -22,7 +23,6 @@ from p2ptrain.sim.scenario import Scenario, alone_score, toy_learner
 from p2ptrain.sim.toy import SIZE
 from p2ptrain.strategies import load, settings
 from p2ptrain.strategies.gossip import Memory, Strategy
-from p2ptrain.strategies.gossip.exchange import Swap
 from tests.helpers import first_of
 from tests.sim.test_fuzz import Watched
 from tests.strategy_helpers import vector

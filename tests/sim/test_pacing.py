@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from p2ptrain.control import formatting
+from p2ptrain.coordination.pair_exchange import Swap
 from p2ptrain.protocol.effects import Combine, Publish, Send, Train
 from p2ptrain.protocol.inputs import Budgeted, Trained
 from p2ptrain.protocol.manifest import Manifest
@@ -15,7 +16,6 @@ from p2ptrain.sim.scenario import Scenario, own_seed
 from p2ptrain.sim.speedup import TimedRun, best_rate, run, shortest
 from p2ptrain.sim.toy import ToyLearner
 from p2ptrain.strategies.gossip.averaging import MIX, Staleness
-from p2ptrain.strategies.gossip.exchange import Swap
 from tests.helpers import RELEASED_STRATEGIES
 
 averaging = pytest.mark.parametrize("strategy", ["gossip", "federated", "allreduce", "parameter_server"])

@@ -3,8 +3,10 @@
     leadership.py       who coordinates, when members ask again, and when they give a coordinator up
     barrier.py          when a round closes, and who is no longer waited for
     failover.py         the weights that a new coordinator resumes from
+    handover.py         the same for one that begins at once, and is shown newer weights later
     partition_merge.py  the weights to go on with after two coordinators have met
     posts.py            duties that the coordinator hands out, and takes from members that fail
+    lockstep.py         when a round closes among equals, who have no coordinator
 
 A strategy supplies its messages, its settings and the work of a round.
 """

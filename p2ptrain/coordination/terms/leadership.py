@@ -128,6 +128,14 @@ class Leadership(LeaderElection):
         """Return whether to go on without an order, although the coordinator answers."""
         return self.waited_s(now) > max(WAIT_FACTOR * self.patience.least_s, 2 * round_s)
 
+    def awaits_receipt(self, now: Seconds) -> bool:
+        """Return whether a member that is done should still wait for its last result to be taken."""
+        return self.waited_s(now) <= self.patience.timeout_s
+
+    def is_responsive(self, now: Seconds, for_s: Seconds) -> bool:
+        """Return whether the coordinator has replied within the last `for_s`."""
+        return not self.should_ask(now) and now - self.heard < for_s
+
     def waited_s(self, now: Seconds) -> Seconds:
         return now - self._since
 

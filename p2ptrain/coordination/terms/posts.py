@@ -1,12 +1,16 @@
 """Assigns shards of work to servers, and replaces servers that fail. Members gossip the assignment."""
 
+from abc import ABC, abstractmethod
+from collections.abc import Callable
 from hashlib import sha256
 
 from p2ptrain.coordination.contract import Context
 from p2ptrain.coordination.deadlines import Patience
 from p2ptrain.coordination.leader_election import within_reach
 from p2ptrain.coordination.terms.leadership import Leadership
-from p2ptrain.protocol.types import PeerId, Seconds
+from p2ptrain.protocol.effects import Effect, Note, Send
+from p2ptrain.protocol.messages import Message
+from p2ptrain.protocol.types import PeerId, Seconds, short
 
 PASSED_OVER_S = 60.0
 """How long a failed server is passed over, if there are alternatives (guess)."""
@@ -18,17 +22,19 @@ COMPLAINT_S = 30.0
 """How long a complaint counts (guess)."""
 
 
-class Posts:
+class Posts(ABC):
     """One node's view of which peers serve the `count` shards.
 
     number: counts assignments. A higher (term, number) is newer.
     servers: the server of each shard; empty until known.
+    on_assigned: called when this node has made a new assignment.
     """
 
     def __init__(self, count: int, patience: Patience | None = None) -> None:
         self.election = Leadership(patience or Patience(COMPLAINT_S))
         self.number = 0
         self.servers: tuple[PeerId, ...] = ()
+        self.on_assigned: Callable[[Context], list[Effect]] = lambda _: []
         self._count = count
         self._passed_over: dict[PeerId, Seconds] = {}
         self._complaints: dict[tuple[int, PeerId], Seconds] = {}
@@ -48,6 +54,53 @@ class Posts:
     def is_served(self, ctx: Context, shard: int) -> bool:
         server = self.of(shard)
         return server is not None and self.usable(ctx, server)
+
+    # -- messages ----------------------------------------------------------------------------------
+
+    @abstractmethod
+    def message(self) -> Message:
+        """Return the assignment as the strategy sends it."""
+
+    @abstractmethod
+    def complaint(self, shards: tuple[int, ...]) -> Message:
+        """Return the message that says that these shards are not served."""
+
+    def ask(self, ctx: Context) -> list[Effect]:
+        """Poll the coordinator until the servers are known."""
+        return [] if self.servers else self.election.send(ctx, self.message())
+
+    def coordinate(self, ctx: Context) -> list[Effect]:
+        """Reassign the shards as needed, if this node coordinates."""
+        election = self.election
+        if election.holder is None:
+            election.run(ctx)
+        if election.holder != ctx.me or ctx.paused or not self.assign(ctx):
+            return []
+        note = Note("named", {"term": election.term, "servers": [short(peer) for peer in self.servers]})
+        return [note, *(Send(peer, self.message()) for peer in ctx.partners()), *self.on_assigned(ctx)]
+
+    def report(self, ctx: Context, shards: tuple[int, ...], workers: int) -> list[Effect]:
+        """Tell the coordinator about shards that have `failed`."""
+        return self.election.send(ctx, self.complaint(shards)) or self._replace(ctx, ctx.me, shards, workers)
+
+    def on_complaint(
+        self, ctx: Context, sender: PeerId, term: int, shards: tuple[int, ...], workers: int
+    ) -> list[Effect]:
+        self.election.on_request(ctx, term)
+        named = self._replace(ctx, sender, shards, workers) if self.election.holder == ctx.me else []
+        return named or [Send(sender, self.message())]
+
+    def resign(self, ctx: Context, shards: tuple[int, ...]) -> list[Effect]:
+        """Hand over the local shards, because they cannot be published."""
+        self.election.resign()
+        return self.election.send(ctx, self.complaint(shards)) or self.coordinate(ctx)
+
+    def _replace(self, ctx: Context, sender: PeerId, shards: tuple[int, ...], workers: int) -> list[Effect]:
+        for shard in shards:
+            self.complain(ctx, sender, shard, workers)
+        return self.coordinate(ctx)
+
+    # -- decisions ---------------------------------------------------------------------------------
 
     def adopt(
         self,

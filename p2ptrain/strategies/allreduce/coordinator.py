@@ -6,7 +6,6 @@ its members are split into smaller, separate rings, which soon isolates a member
 No member shares a ring with a peer that it distrusts.
 """
 
-import math
 from collections.abc import Iterator
 from hashlib import sha256
 
@@ -16,7 +15,7 @@ from p2ptrain.coordination.bookkeeping import offer_of, split_evenly
 from p2ptrain.coordination.contract import Context, Event, Told
 from p2ptrain.coordination.deadlines import AdaptiveDeadline, Patience
 from p2ptrain.coordination.leader_election import AHEAD_MAX
-from p2ptrain.coordination.terms.barrier import Barrier
+from p2ptrain.coordination.terms.barrier import REMIND_EVERY_S, Barrier
 from p2ptrain.coordination.terms.leadership import Leadership
 from p2ptrain.protocol.effects import Effect, Send, SetTimer
 from p2ptrain.protocol.former_names import former_names
@@ -39,8 +38,8 @@ from p2ptrain.strategies.allreduce.protocol import (
 LATE_MAX = 2
 """A member that misses this many rings in a row is no longer awaited."""
 
-CALL_EVERY_S: Seconds = 5.0
-"""The minimum interval between calls to missing members (guess)."""
+CALL_EVERY_S = REMIND_EVERY_S
+"""Only for released programs."""
 
 TURN_MAX = 2**52
 """Keeps the ring counter within the range of a message."""
@@ -74,8 +73,6 @@ class RingPlanner:
         self._silent: dict[PeerId, None] = {}
         self._suspicion: dict[PeerId, int] = {}
         self._turn = 0
-        self._since: Seconds = 0.0
-        self._called: Seconds = -math.inf
 
     @property
     def has_requests(self) -> bool:
@@ -98,7 +95,6 @@ class RingPlanner:
         if known is not None and _is_older(ready.number, known.number):
             return []
         if not self._ready:
-            self._since = ctx.now
             self._barrier.on_first_reply(ctx.now, WAIT_MIN_S)
         self._ready[sender] = ready
         if self._turn < ready.turn <= self._turn + AHEAD_MAX:
@@ -132,14 +128,9 @@ class RingPlanner:
         return self._barrier.left_s(ctx.now, share) <= 0
 
     def call(self, ctx: Context, training: list[PeerId], term: int) -> list[Effect]:
-        """Call the missing members, which may be following another coordinator or none."""
+        """Call the missing members."""
         away = [peer for peer in training if peer not in self._ready and peer != ctx.me and ctx.trusts(peer)]
-        is_overdue = ctx.now >= self._since + WAIT_MIN_S
-        missing = [peer for peer in away if is_overdue or not self._is_waited_for(peer)]
-        if not missing or ctx.now < self._called + CALL_EVERY_S:
-            return []
-        self._called = ctx.now
-        return [Send(peer, Call(term)) for peer in missing]
+        return [Send(peer, Call(term)) for peer in self._barrier.remind(ctx.now, away, self._is_waited_for)]
 
     def _is_waited_for(self, peer: PeerId) -> bool:
         return peer not in self._silent and not self._barrier.is_absent(peer)

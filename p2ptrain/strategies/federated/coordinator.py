@@ -7,23 +7,21 @@ import math
 from enum import StrEnum
 from statistics import fmean
 
-from msgspec.structs import replace
-
 from p2ptrain.coordination.bookkeeping import RequestTags, offer_of
-from p2ptrain.coordination.contract import Context, Event, fetch_s
+from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.coordination.deadlines import Patience
 from p2ptrain.coordination.download_queue import DownloadQueue, QueuedDownload
 from p2ptrain.coordination.error_feedback import ErrorFeedback
 from p2ptrain.coordination.global_weights import NewestWeights
-from p2ptrain.coordination.leader_election import within_reach
 from p2ptrain.coordination.outer_step import OuterStep
 from p2ptrain.coordination.progress import Progress
+from p2ptrain.coordination.terms.handover import Handover
 from p2ptrain.coordination.terms.leadership import Leadership
 from p2ptrain.coordination.terms.partition_merge import PartitionMerge
 from p2ptrain.protocol.effects import Combine, Effect, Evaluate, Note, Publish, Send, SetTimer
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, PeerUp, Published, TimerFired
 from p2ptrain.protocol.messages import Offer
-from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ranges, Seconds
+from p2ptrain.protocol.types import BlobId, PeerId, Ranges, Seconds
 from p2ptrain.strategies.federated.aggregator import (
     MEAN,
     SPEEDS,
@@ -95,11 +93,16 @@ class FederatedCoordinator:
         self._best: tuple[float, Offer | None] = math.inf, None
         self._last_loss = -math.inf
         self.term = 0
-        self._end_by: Seconds = math.inf
         self._tag = RequestTags()
         self._next: Offer | None = None
-        self._merge = PartitionMerge(RECORD_EXAMPLES)
-        self._side: Known | None = None
+        self._handover = Handover(
+            newest,
+            downloads,
+            PartitionMerge(RECORD_EXAMPLES),
+            self._open,
+            outer.forget,
+            lambda: self.state is CoordinatorState.MOVE,
+        )
         self._early: list[tuple[PeerId, Update]] = []
         self._received: dict[PeerId | BlobId, int] = {}
         self._train_losses: list[float] = []
@@ -109,7 +112,7 @@ class FederatedCoordinator:
 
     def share(self, body: Ranges, statistics: Ranges) -> None:
         """Restrict the global weights to `body`, unless it is empty. Its `statistics` are not trained."""
-        self._body = self.aggregator.body = self._merge.body = body
+        self._body = self.aggregator.body = self._handover.merge.body = body
         self._outer.statistics = self.aggregator.statistics = statistics
 
     @property
@@ -131,11 +134,6 @@ class FederatedCoordinator:
                 return self._on_deadline(ctx)
             case TimerFired(key="end"), CoordinatorState.CONCLUDE:
                 return self._on_end(ctx)
-            case Published(), CoordinatorState.OPEN if event.tag == tag("start") and not ctx.held(
-                newest.weights
-            ):
-                newest.set(max(1, newest.round), offer_of(event))
-                return self._open(ctx, newest.round)
             case Published(), CoordinatorState.MOVE if event.tag == tag("control"):
                 self.control = offer_of(event)
                 return self._move(ctx)
@@ -143,7 +141,11 @@ class FederatedCoordinator:
                 return self._on_moved(ctx, newest.weights, offer_of(event))
             case Evaluated(), CoordinatorState.MOVE if event.tag == tag("record") and self._next:
                 return self._record(ctx, self._next, event)
-            case LearnFailed(), _ if self.is_active and event.tag in map(tag, ("start", "control", "global")):
+            case LearnFailed(), _ if self.is_active and event.tag in (
+                self._handover.tag,
+                tag("control"),
+                tag("global"),
+            ):
                 self.election.resign()
                 return [Note("resigned", {"reason": event.reason[:200]})]
             case LearnFailed(), CoordinatorState.MOVE if event.tag in map(tag, ("speeds", "step", "record")):
@@ -153,17 +155,14 @@ class FederatedCoordinator:
                 return [*effects, *self.try_close(ctx)]
             case Evaluated() | LearnFailed() | Published(), _:
                 closed = self.try_close(ctx) if isinstance(event, LearnFailed) else []
-                return [*closed, *self._merge.handle(event), *self._take_side(ctx)]
+                return [*closed, *self._handover.handle(ctx, event)]
             case _:
                 return []
 
     # -- taking over -------------------------------------------------------------------------------
 
     def take_over(self, ctx: Context, term: int, deadline_s: Seconds) -> list[Effect]:
-        """Resume from the newest global weights, or start from the local ones.
-
-        `deadline_s` is the previous coordinator's deadline, or 0 if unknown.
-        """
+        """Begin a term. `deadline_s` is the previous coordinator's deadline, or 0 if unknown."""
         self.term = term
         self._round.expect(deadline_s)
         self._peers.begin(ctx.now)
@@ -173,15 +172,14 @@ class FederatedCoordinator:
         self._outer.forget()
         self._best, self._last_loss = (math.inf, None), -math.inf
         self.state = CoordinatorState.OPEN
-        if ctx.held(self._newest.weights) is not None:
-            return self._open(ctx, max(1, self._newest.round))
-        self._tag.advance()
-        return [Publish(self._tag("start"), OWN, ranges=self._body)]
+        return self._handover.begin(ctx)
+
+    def on_known(self, ctx: Context, peer: PeerId, known: Known) -> list[Effect]:
+        return self._handover.on_shown(ctx, peer, known) if self.is_active else []
 
     def step_down(self) -> None:
         self.state, self.has_led = CoordinatorState.IDLE, True
-        self._side = None
-        self._merge.clear()
+        self._handover.end()
         self._early.clear()
         self.aggregator.close()
 
@@ -202,7 +200,6 @@ class FederatedCoordinator:
         if self._config.is_plain and not self._config.round_steps:
             self._round.plan(ctx.pacing.round_steps(ctx, ctx.pacing.interval(USUAL_STEPS)))
         self._round.open(ctx.now, asked)
-        self._end_by = math.inf
         for peer in self._peers.stuck(ctx):  # its connection may have recovered
             self._round.ask(ctx.now, peer)
         recent = {one: at for one, at in self._received.items() if at >= number - STALE_MAX}
@@ -210,13 +207,12 @@ class FederatedCoordinator:
         self.aggregator.open(weights.blob, len(asked))
         self._train_losses.clear()
         self.awaited = self.missing(ctx)
-        effects: list[Effect] = [SetTimer("close", self._wait_s(ctx))]
+        effects: list[Effect] = [SetTimer("close", self._round.wait_s(ctx.now))]
         effects += self._broadcast(ctx) if is_announced else []
         early, self._early = self._early, []
         for peer, update in early:
             effects += self._download_delta(ctx, peer, update)
-        side, self._side = self._side, None
-        return effects + (self._compare(ctx, side) if side is not None else self._take_side(ctx))
+        return effects + self._handover.on_opened(ctx)
 
     def is_over(self, number: int) -> bool:
         """Return whether a round number is past the planned rounds."""
@@ -228,15 +224,13 @@ class FederatedCoordinator:
         loss, best = self._best
         if best is not None and COLLAPSE * loss < self._last_loss and ctx.holds(best.blob):
             self._newest.set(number, best)
-        size = self._newest.weights.size_bytes if self._newest.weights is not None else 0
-        self._end_by = min(self._end_by, ctx.now + fetch_s(size))
+        self._handover.on_concluded(ctx.now)
         self._round.open(ctx.now, ())
         return [*self._broadcast(ctx, without=ctx.me), SetTimer("end", GRACE_S)]
 
     def _on_end(self, ctx: Context) -> list[Effect]:
         """Finish, unless a peer's weights are still being downloaded or compared."""
-        is_idle = self._downloads.is_empty and self._merge.other is None
-        if is_idle or ctx.now >= self._end_by:
+        if self._handover.is_settled(ctx.now):
             return [Send(ctx.me, self.task_for(ctx.me))]
         return [SetTimer("end", GRACE_S)]
 
@@ -315,15 +309,13 @@ class FederatedCoordinator:
         blob = download.offer.blob
         if isinstance(download.what, Contribution):
             return [*self.aggregator.add_delta(download.what, blob), *self.try_close(ctx)]
-        return self._compare(ctx, download.what) if isinstance(download.what, Known) else []
+        return self._handover.on_fetched(ctx, download.what)
 
     def on_lost(self, ctx: Context, download: QueuedDownload[object]) -> list[Effect]:
         """Handle a download that failed despite retries."""
         if isinstance(download.what, Contribution):
             return self.try_close(ctx)
-        if isinstance(download.what, Known) and self._merge.other is None:
-            self._merge.give_up(download.what)
-        return self._take_side(ctx)
+        return self._handover.on_lost(ctx, download.what)
 
     def missing(self, ctx: Context) -> list[PeerId]:
         return self._round.missing(ctx.can_take_part) if self.state is CoordinatorState.OPEN else []
@@ -338,21 +330,17 @@ class FederatedCoordinator:
             size = self._config.buffer or max(BUFFER_MIN, math.ceil(BUFFER_SHARE * working))
             full = self.aggregator.count >= max(1, min(size, working))
             return self._close(ctx) if full or not working else []
-        missing = self.awaited = self.missing(ctx)
-        late = ctx.now >= self._round.until and self._round.is_quorum(ctx.can_take_part)
-        if not missing or late:
+        self.awaited = self.missing(ctx)
+        if self._round.is_quorum_due(ctx.now, ctx.can_take_part):
             return self._close(ctx)
-        return [SetTimer("close", self._wait_s(ctx))]
+        return [SetTimer("close", self._round.wait_s(ctx.now))]
 
     def _is_working(self, ctx: Context, peer: PeerId) -> bool:
         return self._peers.has_steps(ctx, peer) and not self._round.is_absent(peer)
 
-    def _wait_s(self, ctx: Context) -> Seconds:
-        return max(0.0, self._round.until - ctx.now)
-
     def _on_deadline(self, ctx: Context) -> list[Effect]:
         """Close without the late clients, or ask them again if there is no quorum."""
-        is_late = self._is_collecting and ctx.now >= self._round.until
+        is_late = self._is_collecting and not self._round.wait_s(ctx.now)
         effects = self.try_close(ctx)
         if not (is_late and self.aggregator.is_idle and self.missing(ctx)):
             return effects
@@ -421,39 +409,3 @@ class FederatedCoordinator:
             Note("round", fields),
             *self._open(ctx, number + 1, is_announced=not self._config.is_buffered),
         ]
-
-    # -- merging partitions ------------------------------------------------------------------------
-
-    def on_known(self, ctx: Context, peer: PeerId, known: Known) -> list[Effect]:
-        """Fetch a peer's global weights if they are from a later round or another lineage."""
-        if not self.is_active or self._newest.weights is None or known.blob is None:
-            return []
-        number = within_reach(known.round, self._newest.round)
-        if number <= self._newest.round and not self._newest.is_new(known.blob):
-            return []
-        self._newest.mark_seen(known.blob)
-        offer = Offer(known.blob, known.size_bytes, 0.0)
-        return self._downloads.add(ctx, peer, offer, replace(known, round=number))
-
-    def _compare(self, ctx: Context, side: Known) -> list[Effect]:
-        """Compare the other side's weights as soon as the global weights are not moving."""
-        weights = ctx.held(self._newest.weights)
-        if self.state is CoordinatorState.MOVE or self._merge.other is not None:
-            self._side = side
-            return []
-        return self._merge.begin(weights.blob if weights is not None else OWN, side)
-
-    def _take_side(self, ctx: Context) -> list[Effect]:
-        """Continue from the chosen weights, in a round later than either side's."""
-        merge, side = self._merge, self._merge.other
-        if not merge.is_decided or side is None or self.state is CoordinatorState.MOVE:
-            return []
-        number, chosen = self._newest.round, merge.chosen
-        merge.clear()
-        if chosen is not None:
-            self._newest.set(number, chosen)
-            self._newest.before = None  # momentum would overshoot the chosen weights
-            self._outer.forget()
-        elif side.round <= number:
-            return []
-        return self._open(ctx, max(number, side.round) + 1)

@@ -7,7 +7,7 @@ from p2ptrain.coordination.contract import Context
 from p2ptrain.coordination.deadlines import AdaptiveDeadline
 from p2ptrain.coordination.leader_election import seeded_rank
 from p2ptrain.coordination.progress import Progress
-from p2ptrain.coordination.stragglers import settle_s
+from p2ptrain.coordination.stragglers import Release
 from p2ptrain.coordination.terms.barrier import Barrier
 from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.types import PeerId, Seconds
@@ -48,14 +48,13 @@ class Participants:
 
     def __init__(self, own: Progress, settle_s: Seconds) -> None:
         self._own, self._settle_s = own, settle_s
-        self._since: Seconds = 0.0
-        self._waiting_since: Seconds = math.inf
+        self._release = Release(settle_s)
         self._taken: dict[PeerId, int] = {}
         self._steps: dict[PeerId, tuple[int, int]] = {}
 
     def begin(self, now: Seconds) -> None:
         """Start a term. Earlier updates went to another coordinator."""
-        self._since, self._waiting_since = now, math.inf
+        self._release = Release(self._settle_s, now)
         self._taken.clear()
 
     def audience(self, ctx: Context) -> list[PeerId]:
@@ -77,9 +76,7 @@ class Participants:
     def released(self, ctx: Context, working: Collection[PeerId]) -> list[PeerId]:
         """Return the peers that have waited long enough for stragglers and may finish now."""
         waiting = [one for one in ctx.available_peers() if one not in working and not ctx.has_finished(one)]
-        self._waiting_since = min(self._waiting_since, ctx.now) if waiting else math.inf
-        enough_s = settle_s(self._settle_s, ctx.now - self._since)
-        return waiting if ctx.now - self._waiting_since >= enough_s else []
+        return self._release.due(ctx.now, waiting)
 
     def on_update(self, peer: PeerId, number: int, step: int) -> bool:
         """Record a peer's update, and return whether it is new."""

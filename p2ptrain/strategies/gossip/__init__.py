@@ -24,18 +24,7 @@ from p2ptrain.coordination.catch_up import AHEAD_ROUNDS, CatchUp
 from p2ptrain.coordination.contract import Context, Event, Told
 from p2ptrain.coordination.outcomes import Outcome
 from p2ptrain.coordination.outer_step import SlowWeights
-from p2ptrain.coordination.pairing import OneWaySchedule, PairSchedule, RandomSchedule
-from p2ptrain.coordination.progress import Progress
-from p2ptrain.coordination.robust_mixing import RobustMixing
-from p2ptrain.protocol import inputs
-from p2ptrain.protocol.effects import Effect, Finish, Note, Send, SetTimer
-from p2ptrain.protocol.manifest import AUTO
-from p2ptrain.protocol.messages import Message, Offer
-from p2ptrain.protocol.types import PeerId, peer_text, short
-from p2ptrain.strategies.gossip.averaging import Averaging, Staleness
-from p2ptrain.strategies.gossip.config import Config
-from p2ptrain.strategies.gossip.ending import PHASES, Ending, Phase
-from p2ptrain.strategies.gossip.exchange import (
+from p2ptrain.coordination.pair_exchange import (
     DOWNLOAD_FAILED,
     Answer,
     Busy,
@@ -47,6 +36,17 @@ from p2ptrain.strategies.gossip.exchange import (
     announce_swap,
     receipt,
 )
+from p2ptrain.coordination.pairing import OneWaySchedule, PairSchedule, RandomSchedule
+from p2ptrain.coordination.progress import Progress
+from p2ptrain.coordination.robust_mixing import RobustMixing
+from p2ptrain.protocol import inputs
+from p2ptrain.protocol.effects import Effect, Finish, Note, Send, SetTimer
+from p2ptrain.protocol.manifest import AUTO
+from p2ptrain.protocol.messages import Message, Offer
+from p2ptrain.protocol.types import PeerId, peer_text, short
+from p2ptrain.strategies.gossip.averaging import Averaging, Staleness
+from p2ptrain.strategies.gossip.config import Config
+from p2ptrain.strategies.gossip.ending import PHASES, Ending, Phase
 from p2ptrain.strategies.gossip.push_sum import Give, PushSum, Took, announce_push
 from p2ptrain.strategies.gossip.timer import ExchangeTimer
 

@@ -15,11 +15,11 @@ from p2ptrain.coordination.bookkeeping import copy_to
 from p2ptrain.coordination.outer_step import BEFORE as BEFORE
 from p2ptrain.coordination.outer_step import SHOWN, SlowWeights, Terms
 from p2ptrain.coordination.outer_step import SLOW as SLOW
+from p2ptrain.coordination.pair_exchange import Meeting
 from p2ptrain.coordination.robust_mixing import RobustMixing, is_harmless, relative_change
 from p2ptrain.protocol.effects import Combine, Effect, Evaluate, Publish
 from p2ptrain.protocol.inputs import Evaluated
 from p2ptrain.protocol.types import OWN, Ranges, Ref, Slot, peer_text
-from p2ptrain.strategies.gossip.exchange import Meeting
 
 AGE_MAX = 2**53
 """The largest integer that a message can hold."""

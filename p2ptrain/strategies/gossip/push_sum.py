@@ -11,12 +11,12 @@ from msgspec import Meta
 
 from p2ptrain.coordination.bookkeeping import offer_of, remember
 from p2ptrain.coordination.contract import Context
+from p2ptrain.coordination.pair_exchange import Busy, Exchange, Meeting, RequestKind
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.effects import Effect, Send
 from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Offer
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds
-from p2ptrain.strategies.gossip.exchange import Busy, Exchange, Meeting, RequestKind
 
 PushMass = Annotated[float, Meta(ge=0.0, le=limits.PEERS_MAX)]
 

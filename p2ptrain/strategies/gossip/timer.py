@@ -5,10 +5,10 @@ import math
 from p2ptrain.coordination.bookkeeping import remember
 from p2ptrain.coordination.contract import Context
 from p2ptrain.coordination.gauges import SLOW_TRANSFER_S
+from p2ptrain.coordination.pair_exchange import WAIT_MAX_S, Meeting
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.strategies.gossip.config import USUAL_STEPS
-from p2ptrain.strategies.gossip.exchange import WAIT_MAX_S, Meeting
 
 CHUNK_STEPS, CHUNK_S = 10, 0.25
 """The gain is updated after this many steps, or this many seconds if that is longer."""

@@ -25,6 +25,7 @@ from p2ptrain.coordination import progress
 from p2ptrain.coordination.base_strategy import RESULT_CHOSEN, STEPS_DONE
 from p2ptrain.coordination.bookkeeping import deliver_own
 from p2ptrain.coordination.contract import Context, Event, Told
+from p2ptrain.coordination.deadlines import FailureDetector
 from p2ptrain.coordination.finalisation import Finalisation
 from p2ptrain.coordination.global_weights import RoundWeights
 from p2ptrain.coordination.layer_blocks import is_block
@@ -65,7 +66,7 @@ class Strategy:
         self._own = Progress()
         self._finalisation = Finalisation(config.settle_s, config.tolerance)
         self._latest = (0, 0)
-        self._hold_until = self._peers_seen = 0.0
+        self._hold_until, self._company = 0.0, FailureDetector()
         self._build((), 1)
 
     def _build(self, layers: tuple[inputs.Layer, ...], parts: int) -> None:
@@ -85,7 +86,7 @@ class Strategy:
             self._election.term = memory.term
             if memory.newest is not None:
                 self._newest.round, self._newest.weights = memory.newest.number, ctx.held(memory.newest.offer)
-        self._peers_seen = ctx.now
+        self._company.heard = ctx.now
         self._election.wait(ctx.now)
         return self._tick(ctx)
 
@@ -140,7 +141,7 @@ class Strategy:
         if ctx.paused:
             return effects
         if ctx.active_partners():
-            self._peers_seen = ctx.now
+            self._company.heard = ctx.now
             effects += self._election.run(ctx)
             effects += coordinator.open(ctx) if self._election.leads else []
         effects += coordinator.ask_newest()
@@ -233,13 +234,13 @@ class Strategy:
             return worker.start_job(ctx, worker.next)
         if self._own.is_done(ctx):
             submitted = worker.result is not None and peers
-            if submitted and election.waited_s(ctx.now) <= election.patience.timeout_s:
+            if submitted and election.awaits_receipt(ctx.now):
                 return self._ask(ctx)
             election.stop_waiting()
             worker.advance(STEPS_DONE)
             return self._own.evaluate("last")
         if not peers:
-            waits = ctx.expects_others() and ctx.now - self._peers_seen < self._config.wait_s
+            waits = ctx.expects_others() and not self._company.is_silent(ctx.now, 1, self._config.wait_s)
             return [] if waits else self._train_alone(ctx)
         return self._ask(ctx)
 

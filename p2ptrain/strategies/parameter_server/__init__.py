@@ -23,11 +23,11 @@ from p2ptrain.coordination.bookkeeping import copy_to, offer_of
 from p2ptrain.coordination.contract import Context, Event, Learned, Told, fetch_s
 from p2ptrain.coordination.download_queue import DownloadQueue
 from p2ptrain.coordination.robust_mixing import RobustMixing
-from p2ptrain.coordination.stragglers import Stragglers, settle_s
+from p2ptrain.coordination.stragglers import Stragglers
 from p2ptrain.protocol import inputs
-from p2ptrain.protocol.effects import Effect, Note, Send, SetTimer
+from p2ptrain.protocol.effects import Effect, Send, SetTimer
 from p2ptrain.protocol.messages import Message, Offer
-from p2ptrain.protocol.types import OWN, PeerId, Ranges, short
+from p2ptrain.protocol.types import OWN, PeerId, Ranges
 from p2ptrain.strategies.parameter_server.protocol import Config, Grad, Params, Servers, ShardBlob, Silent
 from p2ptrain.strategies.parameter_server.server import TIMER, ServerDownload, ShardRequest, ShardServer
 from p2ptrain.strategies.parameter_server.shard_assignment import ShardAssignment
@@ -97,6 +97,7 @@ class Strategy(BaseStrategy[Phase]):
             config, ranges, trained, may_take_s, downloads, self._send_request, self._on_pulled
         )
         self._assignment = ShardAssignment(len(ranges), self._worker.patience)
+        self._assignment.on_assigned = self._apply_assignment
         self._server = ShardServer(config, trained, downloads, self._workers, self._send_reply, may_take_s)
 
     def start(self, ctx: Context, ready: inputs.TrainerReady) -> list[Effect]:
@@ -111,7 +112,7 @@ class Strategy(BaseStrategy[Phase]):
         self._began, self._samples = ctx.now, ready.samples
         self._turn = ctx.rng.randrange(64)
         begin = [copy_to("base", BASE, OWN), SetTimer("posts", POLL_S)]
-        return [*begin, *self._coordinate(ctx), *self._next_round(ctx)]
+        return [*begin, *self._assignment.coordinate(ctx), *self._next_round(ctx)]
 
     def memory(self) -> bytes:
         return msgspec.msgpack.encode(Memory(self._own.memory(), self._server.mixing))
@@ -167,7 +168,7 @@ class Strategy(BaseStrategy[Phase]):
             ctx.membership.trainers, ctx.me, self._turn, lambda peer: self._assignment.usable(ctx, peer)
         )
         sent = [Send(to, self._assignment.message())] if to is not None and self._assignment.servers else []
-        return [*look, *sent, *self._coordinate(ctx)]
+        return [*look, *sent, *self._assignment.coordinate(ctx)]
 
     def _on_trained(self, ctx: Context) -> list[Effect]:
         """Push the delta. In `async` mode, keep training meanwhile."""
@@ -202,23 +203,6 @@ class Strategy(BaseStrategy[Phase]):
 
     # -- shard assignment --------------------------------------------------------------------------
 
-    def _find_servers(self, ctx: Context) -> list[Effect]:
-        """Poll the coordinator until the servers are known."""
-        assignment = self._assignment
-        request = [] if assignment.servers else assignment.election.send(ctx, assignment.message())
-        return [*request, SetTimer("posts", self._worker.again_s)] if request else []
-
-    def _coordinate(self, ctx: Context) -> list[Effect]:
-        """Reassign the shards as needed, if this node coordinates."""
-        election, assignment = self._assignment.election, self._assignment
-        if election.holder is None:
-            election.run(ctx)
-        if election.holder != ctx.me or ctx.paused or self._phase is Phase.DONE or not assignment.assign(ctx):
-            return []
-        note = Note("named", {"term": election.term, "servers": [short(peer) for peer in assignment.servers]})
-        sent = [Send(peer, assignment.message()) for peer in ctx.partners()]
-        return [note, *sent, *self._apply_assignment(ctx)]
-
     def _apply_assignment(self, ctx: Context) -> list[Effect]:
         """Start or stop serving after a new assignment, and resend open requests."""
         effects: list[Effect] = []
@@ -241,14 +225,7 @@ class Strategy(BaseStrategy[Phase]):
         if not lost:
             return []
         pull.missed = True
-        return assignment.election.send(ctx, Silent(*assignment.state, lost)) or self._replace(
-            ctx, ctx.me, lost
-        )
-
-    def _replace(self, ctx: Context, sender: PeerId, shards: tuple[int, ...]) -> list[Effect]:
-        for shard in shards:
-            self._assignment.complain(ctx, sender, shard, self._workers(ctx))
-        return self._coordinate(ctx)
+        return assignment.report(ctx, lost, self._workers(ctx))
 
     def _workers(self, ctx: Context) -> int:
         return max(1, sum(map(ctx.is_working, ctx.membership.trainers)) + (not self._own.is_done(ctx)))
@@ -272,9 +249,7 @@ class Strategy(BaseStrategy[Phase]):
                     return self._apply_assignment(ctx)
                 return [Send(sender, assignment.message())] if assignment.state > (term, number) else []
             case Silent(term=term, shards=shards) if not is_done:
-                assignment.election.on_request(ctx, term)
-                named = self._replace(ctx, sender, shards) if assignment.election.holder == ctx.me else []
-                return named or [Send(sender, assignment.message())]
+                return assignment.on_complaint(ctx, sender, term, shards, self._workers(ctx))
             case _:
                 return []
 
@@ -327,15 +302,13 @@ class Strategy(BaseStrategy[Phase]):
                 measured = [*server.on_written(ctx, event), *worker.on_written(ctx, event)]
             case inputs.LearnFailed():
                 if server.on_not_written(tag):
-                    return self._resign(ctx)
+                    return (
+                        []
+                        if self._phase is Phase.DONE
+                        else self._assignment.resign(ctx, tuple(server.shards))
+                    )
                 measured = [*server.on_failed(ctx, tag), *worker.on_failed(ctx, tag)]
         return measured or self._settle(ctx, event)
-
-    def _resign(self, ctx: Context) -> list[Effect]:
-        """Hand the local shards over because the disk is full."""
-        self._assignment.election.resign()
-        resignation = Silent(*self._assignment.state, tuple(self._server.shards))
-        return self._assignment.election.send(ctx, resignation) or self._coordinate(ctx)
 
     def _on_fetch(self, ctx: Context, event: inputs.Fetched | inputs.FetchFailed) -> list[Effect]:
         succeeded = isinstance(event, inputs.Fetched)
@@ -358,7 +331,9 @@ class Strategy(BaseStrategy[Phase]):
         if self._phase is Phase.DONE:
             return []
         if key == "posts":
-            return self._find_servers(ctx) or self._coordinate(ctx) or self._report_missing(ctx)
+            if request := self._assignment.ask(ctx):
+                return [*request, SetTimer("posts", self._worker.again_s)]
+            return self._assignment.coordinate(ctx) or self._report_missing(ctx)
         return self._await_stragglers(ctx) if key == "poll" else self._ask_again(ctx)
 
     def _ask_again(self, ctx: Context) -> list[Effect]:
@@ -378,9 +353,7 @@ class Strategy(BaseStrategy[Phase]):
         """Keep serving while stragglers make progress, then pull the final weights."""
         if self._phase is not Phase.SERVE:
             return []
-        timeout_s = settle_s(self._config.settle_s, ctx.now - self._began)
-        longest_s = max(self._config.settle_s, self._done - self._began)  # a peer may only pretend to be slow
-        if ctx.now - self._done < longest_s and self._stragglers.moving(ctx, timeout_s):
-            return [SetTimer("poll", POLL_S), *self._coordinate(ctx)]
+        if self._stragglers.are_awaited(ctx, self._config.settle_s, self._began, self._done):
+            return [SetTimer("poll", POLL_S), *self._assignment.coordinate(ctx)]
         self._advance("all peers done")
         return [*self._worker.begin(ctx, self._own.step, 0), SetTimer("ask", self._worker.again_s)]

@@ -17,7 +17,9 @@ from p2ptrain.coordination.deltas import rebase_delta, untrained
 from p2ptrain.coordination.download_queue import DownloadQueue
 from p2ptrain.coordination.outer_step import Outer, OuterStep
 from p2ptrain.coordination.robust_mixing import WORSE_MAX, RobustMixing
+from p2ptrain.coordination.terms import handover
 from p2ptrain.coordination.terms.barrier import Barrier
+from p2ptrain.coordination.terms.handover import AHEAD_MAX as AHEAD_MAX
 from p2ptrain.protocol.effects import Combine, Drop, Effect, Evaluate, Note, Publish, SetTimer
 from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.inputs import Evaluated, Published
@@ -45,9 +47,6 @@ WRITTEN_MAX = 3
 VERSION_S = (2.0, 60.0)
 """The minimum and the initial deadline of a version, counted from its first delta. The initial one is at
 least a shard's download timeout (guess)."""
-
-AHEAD_MAX = 10**6
-"""A version this far ahead of the local one is a lie (guess)."""
 
 TIMER = "serve"
 
@@ -100,8 +99,7 @@ class ServedShard(Struct):
     due: requests waiting for a version to be published.
     taken: each worker's last delta.
     pending, heard: workers whose delta is being checked, and those whose delta was applied or rejected.
-    early: requests based on a version newer than the local one.
-    refused: a supposedly newer version that was bad.
+    early, refused: see `handover.Post`.
     weight: the total weight in the running sum.
     written: the most recently published versions.
     """
@@ -180,9 +178,7 @@ class ShardServer:
         if served is None:
             return []
         sender, offer = request.sender, request.offer
-        ahead = request.version - served.version
-        if 0 < ahead <= AHEAD_MAX and request.base and request.base.blob != served.refused:
-            served.early[sender] = request
+        if request.base and handover.hold_if_newer(served, sender, request, request.version, request.base):
             return self._downloads.add(ctx, sender, request.base, ServerDownload(shard, request, newer=True))
         if offer is None or self._is_late(ctx, served, request):
             self._note_arrival(ctx, served, request)
@@ -280,8 +276,7 @@ class ShardServer:
         sender = incoming.request.sender
         own, loss = event.losses[0], event.losses[index]
         if incoming.newer:
-            bad = is_worse(event, index, WORSE_MAX)
-            return self._refuse(ctx, incoming) if bad else self._renew(ctx, incoming)
+            return self._on_base_checked(ctx, incoming, is_good=not is_worse(event, index, WORSE_MAX))
         if self.mixing.accepts(peer_text(sender), own, loss):
             return self._accept(ctx, incoming, self.mixing.share(2 * event.distances[index]))
         note = Note("refused", {"peer": short(sender), "loss": own, "mixed": loss})
@@ -295,8 +290,7 @@ class ShardServer:
         if served is None:
             return []
         if incoming.newer:
-            served.refused = request.base.blob if request.base else None
-            return self._retry_early(ctx, incoming.shard, served)
+            return self._on_base_checked(ctx, incoming, is_good=False)
         served.pending.pop(request.sender, None)
         if not self._config.is_sync:
             return self._reply(ctx, incoming.shard, served, request)
@@ -304,20 +298,16 @@ class ShardServer:
             served.heard[request.sender] = None
         return []
 
-    def _renew(self, ctx: Context, incoming: ServerDownload) -> list[Effect]:
-        """Resume from a newer version that a worker got from the previous server."""
-        served, request = self.shards[incoming.shard], incoming.request
-        base = request.base
-        if base is None or request.version <= served.version:
-            return self._retry_early(ctx, incoming.shard, served)
-        note = Note("renewed", {"shard": incoming.shard, "version": request.version})
-        effects = [note, *self._reset_to(served.ranges, base.blob)]
-        effects += self._begin_version(ctx, incoming.shard, request.version, base)
-        return [*effects, *self._retry_early(ctx, incoming.shard, served)]
-
-    def _retry_early(self, ctx: Context, shard: int, served: ServedShard) -> list[Effect]:
-        early, served.early = served.early, {}
-        return [effect for request in early.values() for effect in self.on_request(ctx, shard, request)]
+    def _on_base_checked(self, ctx: Context, incoming: ServerDownload, *, is_good: bool) -> list[Effect]:
+        shard, version, base = incoming.shard, incoming.request.version, incoming.request.base
+        assert base is not None
+        resumes, held = handover.release(self.shards[shard], version, base, is_good=is_good)
+        effects: list[Effect] = []
+        if resumes:
+            effects.append(Note("renewed", {"shard": shard, "version": version}))
+            effects += self._reset_to(self.shards[shard].ranges, base.blob)
+            effects += self._begin_version(ctx, shard, version, base)
+        return effects + [effect for request in held for effect in self.on_request(ctx, shard, request)]
 
     # -- applying ----------------------------------------------------------------------------------
 

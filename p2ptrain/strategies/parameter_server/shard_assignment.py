@@ -1,4 +1,4 @@
-"""Translates between the assignment of shards and its message."""
+"""Translates between the assignment of shards and its messages."""
 
 from p2ptrain.coordination.contract import Context
 from p2ptrain.coordination.terms.posts import COMPLAINT_S as COMPLAINT_S
@@ -6,7 +6,7 @@ from p2ptrain.coordination.terms.posts import PASSED_OVER_S as PASSED_OVER_S
 from p2ptrain.coordination.terms.posts import Posts
 from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.types import PeerId
-from p2ptrain.strategies.parameter_server.protocol import Servers
+from p2ptrain.strategies.parameter_server.protocol import Servers, Silent
 
 
 @former_names(hear="on_servers")
@@ -15,6 +15,9 @@ class ShardAssignment(Posts):
         return Servers(
             self.election.term, self.election.holder or PeerId(bytes(32)), self.number, self.servers
         )
+
+    def complaint(self, shards: tuple[int, ...]) -> Silent:
+        return Silent(*self.state, shards)
 
     def on_servers(self, ctx: Context, sender: PeerId, message: Servers) -> bool:
         return self.adopt(ctx, sender, message.holder, (message.term, message.number), message.servers)

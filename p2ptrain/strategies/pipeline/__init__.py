@@ -25,6 +25,7 @@ from p2ptrain.coordination.base_strategy import RESULT_CHOSEN, STEPS_DONE, BaseS
 from p2ptrain.coordination.bookkeeping import RequestTags, offer_of
 from p2ptrain.coordination.claims import is_within
 from p2ptrain.coordination.contract import Context, Event, Told, fetch_s
+from p2ptrain.coordination.deadlines import FailureDetector
 from p2ptrain.coordination.layer_blocks import Block, is_block, ranges_of
 from p2ptrain.coordination.offer_check import OfferCheck
 from p2ptrain.protocol import inputs
@@ -97,7 +98,7 @@ class Strategy(BaseStrategy[Phase]):
         self._layers: tuple[inputs.Layer, ...] = ()
         self._link = CoordinatorLink(config, self._layers)
         self._plan: Round | None = None
-        self._planned = self._idle_since = 0.0
+        self._planned, self._plans = 0.0, FailureDetector()
         self._ready = Ready(0)
         self._base: Offer | None = None
         self._incoming: Offer | None = None
@@ -191,7 +192,7 @@ class Strategy(BaseStrategy[Phase]):
         has_ended = self._lacks_members and not all(map(ctx.still_trains, ctx.trusted_partners()))
         if has_ended and self._plan is not None and self._plan is link.plan:
             self._advance(STEPS_DONE)  # too few are left for the steps that this member has missed
-            self._idle_since = ctx.now
+            self._plans.heard = ctx.now
             effects += self._follow(ctx, self._plan)
         if self._failures and not self._check.is_busy:
             effects += self._fetch(ctx)
@@ -199,7 +200,7 @@ class Strategy(BaseStrategy[Phase]):
             effects += link.watch(ctx, self._ready)
         if self._is_idle and link.election.should_ask(ctx.now):
             effects += link.report(ctx, self._ready)
-        if self._phase is Phase.LAST and ctx.now - self._idle_since > longest_round_s(self._config):
+        if self._phase is Phase.LAST and self._plans.is_silent(ctx.now, 1, longest_round_s(self._config)):
             effects += self._own.evaluate("last")
         return [*effects, SetTimer("ask", wait_s)]
 
@@ -223,7 +224,7 @@ class Strategy(BaseStrategy[Phase]):
             self._advance(cause)
         if self._own.is_done(ctx):
             self._advance(STEPS_DONE)
-        self._idle_since = ctx.now
+        self._plans.heard = ctx.now
         self._link.reset_timeout(ctx.now)
         plan = self._plan
         if plan is not None and plan.round > self._ready.round and (effects := self._follow(ctx, plan)):

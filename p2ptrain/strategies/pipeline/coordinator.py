@@ -285,8 +285,7 @@ class CoordinatorLink:
         return self.plan.round if self.plan is not None else 0
 
     def is_responsive(self, now: Seconds, for_s: Seconds) -> bool:
-        """Return whether the coordinator has replied within the last `for_s`."""
-        return not self.election.should_ask(now) and now - self.election.heard < for_s
+        return self.election.is_responsive(now, for_s)
 
     def reset_timeout(self, now: Seconds) -> None:
         self.election.wait(now)

@@ -2,6 +2,7 @@
 
 import pytest
 
+from p2ptrain.coordination.pair_exchange import Meeting
 from p2ptrain.protocol.effects import Effect, Train
 from p2ptrain.protocol.inputs import Evaluated, Published
 from p2ptrain.protocol.messages import Offer
@@ -15,7 +16,6 @@ from p2ptrain.strategies.gossip.averaging import (
     Staleness,
     fragment_of,
 )
-from p2ptrain.strategies.gossip.exchange import Meeting
 from tests.helpers import peer
 from tests.strategy_helpers import vector
 

@@ -1,4 +1,4 @@
-"""Validates the other parties' output tables, and decides how long to wait for them.
+"""Validates the other parties' output tables, and says which are missing.
 
 If only one party has labels, its table carries a target for each row's sum (`trainer/vertical.py`). The
 others train towards those targets and cannot compute a loss themselves.
@@ -14,6 +14,9 @@ from p2ptrain.coordination.contract import Context
 from p2ptrain.coordination.download_queue import DownloadQueue
 from p2ptrain.coordination.progress import Progress
 from p2ptrain.coordination.robust_mixing import RobustMixing
+from p2ptrain.coordination.terms.lockstep import LATE_S as LATE_S
+from p2ptrain.coordination.terms.lockstep import START_S as START_S
+from p2ptrain.coordination.terms.lockstep import Lockstep
 from p2ptrain.protocol.effects import Drop, Effect, Evaluate, Note
 from p2ptrain.protocol.inputs import Evaluated
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ranges, Seconds, peer_text, short
@@ -25,12 +28,6 @@ LABEL_PART = 0
 STANDARD_ERRORS = 1.0
 """Extra tolerance for tables, in standard errors, because a rejected party's columns cannot be replaced.
 With 2, noise in the last round cost 0.06 (measured)."""
-
-START_S = 30.0
-"""The minimum wait for parties that are still starting, since training alone is of little use (guess)."""
-
-LATE_S = 5.0
-"""Parties are awaited for as long as the last local round took, but at least this long (guess)."""
 
 
 class LabelSource:
@@ -149,23 +146,17 @@ class TableValidator:
         return given, [*effects, Drop(blob), *self._try_next()]
 
 
-class PartyTimeouts:
-    """Decides whether to keep waiting for other parties.
-
-    since, round_s: when the last local round ended, and how long it took.
-    """
+class PartyTimeouts(Lockstep):
+    """Says which parties are awaited."""
 
     def __init__(
         self, others: dict[PeerId, Party], rows: RowMatcher, labels: LabelSource, silence_s: Seconds
     ) -> None:
-        self._parties, self._rows, self._labels, self._silence_s = others, rows, labels, silence_s
-        self.since = self.round_s = 0.0
+        super().__init__(silence_s)
+        self._parties, self._rows, self._labels = others, rows, labels
 
     def _available(self, ctx: Context) -> list[Party | None]:
         return [self._parties.get(peer) for peer in ctx.trusted_partners()]
-
-    def _timeout_s(self) -> Seconds:
-        return self._silence_s + 3 * self.round_s
 
     def is_matched(self, ctx: Context) -> bool:
         """Return whether rows are matched with all available parties, or matching has timed out."""
@@ -173,8 +164,7 @@ class PartyTimeouts:
         if others and all(party is not None and self._rows.knows(party) for party in others):
             return True
         moved = max([self._rows.moved, *(party.since for party in others if party is not None)])
-        timeout_s = max(START_S, self._silence_s) + 2 * len(others) * self._rows.blinding_s
-        return ctx.now - moved > timeout_s
+        return self.has_stalled(ctx.now, moved, 2 * len(others) * self._rows.blinding_s)
 
     def active(self, ctx: Context) -> list[Party]:
         """Return the matched parties that train other columns."""
@@ -182,25 +172,14 @@ class PartyTimeouts:
 
     def is_over(self, ctx: Context) -> bool:
         """Return whether all tables of this round are in. A late party is not awaited again."""
-        waited_s = ctx.now - self.since
-        if waited_s <= self._timeout_s() and self._labels.are_missed():
-            return False
-        awaited = [
-            party
-            for party in self.active(ctx)
-            if not (party.is_fresh or party.is_late or (party.state and party.state.last))
-        ]
-        if waited_s <= max(LATE_S, self.round_s):
-            return not awaited
-        for party in awaited:
-            party.is_late = True
-        return True
+        missing = [one for one in self.active(ctx) if not (one.is_fresh or (one.state and one.state.last))]
+        return self.close(ctx.now, missing, is_useless=self._labels.are_missed())
 
     def is_complete(self, ctx: Context) -> bool:
         """Return whether every party has sent its final table or timed out."""
         return all(
             party.state is None
-            or ctx.now - party.since >= self._timeout_s()
+            or self.is_silent(ctx.now, party.since)
             or (party.state.last and party.taken >= party.state.round)
             for party in self.active(ctx)
         )
