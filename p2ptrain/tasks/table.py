@@ -3,6 +3,7 @@
 import hashlib
 import re
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -125,8 +126,14 @@ def _infer_schema(cfg: Config, table: OwnTable) -> tuple[TableSchema, list[str]]
             "give `--set predict=number` or `--set predict=classes`",
         )
     inputs, left_out = [], []
-    for at, one in ((at, one) for at, one in table.columns.items() if at != key):
-        found = "ignored" if at in ignored else one.describe(as_category=at in coded)
+
+    def describe(at: str) -> ColumnSpec | str:
+        return "ignored" if at in ignored else table.columns[at].describe(as_category=at in coded)
+
+    others = {at: one for at, one in table.columns.items() if at != key}
+    with ThreadPoolExecutor(table_file.THREADS) as threads:
+        described = list(threads.map(describe, others))
+    for one, found in zip(others.values(), described, strict=True):
         if isinstance(found, str):
             left_out.append(f"{one.name} ({found})")
             continue

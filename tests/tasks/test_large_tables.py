@@ -57,10 +57,17 @@ def split(file, is_regular):
 
 
 @settings(max_examples=150, derandomize=True, deadline=None)
-@given(st.lists(ROWS, max_size=8), st.sampled_from(["y,a,b", "a,b,y"]))
-def test_both_ways_to_split_a_file_agree(tmp_path_factory, rows, header):
+@given(
+    st.lists(ROWS, max_size=8),
+    st.sampled_from(["y,a,b", "a,b,y"]),
+    st.lists(ROWS, max_size=3),
+    st.sampled_from(["\n", "\r\n", "\r"]),
+    st.sampled_from(["utf-8", "utf-8-sig", "utf-16"]),
+)
+def test_both_ways_to_split_a_file_agree(tmp_path_factory, rows, header, top, newline, encoding):
     file = tmp_path_factory.getbasetemp() / "split.csv"
-    file.write_text("\n".join([header, *["1,2,3"] * 52, *map(",".join, rows)]), "utf-8")
+    lines = [header, *map(",".join, top), *(f"{at},2,3" for at in range(52)), *map(",".join, rows)]
+    file.write_text("\n".join(lines), encoding, newline=newline)
     try:
         fast = split(file, True)
     except table_file._IrregularError:

@@ -109,7 +109,7 @@ def _blocks(stream: IO[bytes]) -> Iterator[bytes]:
 
 def _is_utf8(stream: IO[bytes]) -> bool:
     try:
-        return all(codecs.iterdecode(_blocks(stream), "utf-8"))
+        return all(map(bytes.isascii, _blocks(stream))) or all(codecs.iterdecode(_blocks(stream), "utf-8"))
     except UnicodeDecodeError:
         return False
 

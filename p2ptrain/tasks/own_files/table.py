@@ -37,7 +37,7 @@ from p2ptrain.tasks.own_files.cells import (
 from p2ptrain.tasks.own_files.cells import column_key as column_key
 from p2ptrain.tasks.own_files.cells import parse_date as parse_date
 from p2ptrain.tasks.own_files.cells import parse_number as parse_number
-from p2ptrain.tasks.own_files.table_file import RawColumn, RawTable, as_floats
+from p2ptrain.tasks.own_files.table_file import SAMPLE_CELLS, RawColumn, RawTable, as_floats
 
 CATEGORIES_MAX, CLASSES_MAX, NUMBERED_CLASSES_MAX = 100, 1000, 10
 SEEN_MIN = 3
@@ -47,7 +47,6 @@ TYPE_FRACTION_MIN = 0.9
 WORDS_MAX = 3
 """Among many numbers, so few distinct words are marks such as `None` or `unknown`, however frequent."""
 
-SAMPLE_CELLS = 1000
 CLIP = 10.0
 ID = re.compile(r"(^|[ _-])(?i:id|index|uuid)$|[a-z](ID|Id)$|^(?i:unnamed|customerid|userid|rownumber)")
 
@@ -95,7 +94,9 @@ class Distinct(NamedTuple):
 
     @classmethod
     def of(cls, cells: Any) -> "Distinct":
-        encoded = pc.dictionary_encode(cells).combine_chunks()
+        encoded = (
+            cells if isinstance(cells, pa.DictionaryArray) else pc.dictionary_encode(cells).combine_chunks()
+        )
         codes, spelt = encoded.indices.to_numpy(), encoded.dictionary.to_pylist()
         return cls(spelt, [tidy(text).casefold() for text in spelt], codes)
 
@@ -261,7 +262,7 @@ class ParsedColumn:
 
     @cached_property
     def _distinct(self) -> Distinct:
-        return Distinct.of(self._cells)
+        return Distinct.of(self.raw.encoded if self._cells is self.raw.cells else self._cells)
 
     @cached_property
     def _kind(self) -> Kind:
@@ -301,9 +302,9 @@ class ParsedColumn:
 
     @cached_property
     def _days(self) -> Distinct:
-        has_times = any(":" in text for text in self._sample)
-        days = pc.replace_substring_regex(self._cells, TIMESTAMP, r"\1") if has_times else self._cells
-        return Distinct.of(days)
+        if not any(":" in text for text in self._sample):
+            return self._distinct
+        return Distinct.of(pc.replace_substring_regex(self._cells, TIMESTAMP, r"\1"))
 
     @cached_property
     def _dates(self) -> Values:
@@ -353,7 +354,7 @@ class ParsedColumn:
 
 def parse_columns(table: RawTable, spelling: Spelling) -> dict[str, ParsedColumn]:
     """A column whose decimal mark is unclear has that of the others."""
-    first = {name: first_distinct(one.cells) for name, one in table.columns.items()}
+    first = {name: one.first for name, one in table.columns.items()}
     texts = (normalise_cell(text) for some in first.values() for text in some)
     decimal = spelling.decimal or decimal_mark(texts) or ("." if table.separator == "," else "")
     return {name: ParsedColumn(one, decimal, first[name], spelling) for name, one in table.columns.items()}
@@ -362,13 +363,14 @@ def parse_columns(table: RawTable, spelling: Spelling) -> dict[str, ParsedColumn
 def encode_rows(schema: TableSchema, rows: Tensor) -> Tensor:
     """Expand the output of `ParsedColumn.read` from (rows, columns) to (rows, model inputs)."""
     widths = [column.width for column in schema.inputs]
-    inputs = torch.empty(sum(widths), len(rows), device=rows.device)  # by columns, which is faster to fill
+    # By columns, and in the huge pages that numpy asks for, it is faster to fill.
+    inputs = torch.from_numpy(np.empty((sum(widths), len(rows)), np.float32)).to(rows.device)
     for column, values, out in zip(schema.inputs, rows.T, torch.split(inputs, widths), strict=True):
         if column.kind == "category":
             torch.eq(values, torch.arange(column.width, device=rows.device)[:, None], out=out)
         else:
             torch.nan_to_num(values, out=out[0]).clamp_(-CLIP, CLIP)
-            torch.ne(values, values, out=out[1])
+            out[1] = values.isnan() if values.sum().isnan() else 0
     return inputs.T
 
 

@@ -1,5 +1,6 @@
 """Turns the user's table, or their training and test tables, into rows of numbers, each in a split."""
 
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -86,10 +87,15 @@ class OwnTable:
         if 4 * count * sum(one.width for one in schema.inputs) > INPUT_BYTES_MAX:
             raise ConfigError("the table would take over 4 GiB of memory", table_file.SUBSET_HINT)
         values = np.empty((len(specs) + 1, count), np.float32)
-        for at, spec in enumerate(specs):
-            column = self.columns[column_key(spec.name)]
-            values[at] = column.read(spec, quietly=True)
-            gaps = np.flatnonzero(np.isnan(values[at]))
+        columns = [self.columns[column_key(spec.name)] for spec in specs]
+
+        def fill(at: int) -> splits.Numbers:
+            values[at] = columns[at].read(specs[at], quietly=True)
+            return np.flatnonzero(np.isnan(values[at]))
+
+        with ThreadPoolExecutor(table_file.THREADS) as threads:
+            empty = list(threads.map(fill, range(len(specs))))
+        for spec, column, gaps in zip(specs, columns, empty, strict=True):
             if spec is schema.target:
                 reason = f"`{spec.name}` is {column.spelt(gaps)}; `--set missing=a,b` lists what means empty"
                 self.account.leave_out("row", reason, *self._places(gaps), count=len(gaps))

@@ -1,17 +1,17 @@
 """Reads a table as columns of text, and accounts for titles, empty rows, repeated headers and totals.
 
 Arrow splits a regular CSV file, ten times faster than `rows.py`. The latter takes over if rows differ in
-length, span lines or have odd quotes.
+length, span lines, have odd quotes or mix encodings.
 """
 
 import io
 import re
 import sys
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Collection, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import islice
 from pathlib import Path
 from typing import IO, Any, NamedTuple
@@ -42,7 +42,8 @@ SUMS = ("total", "grand total", "sum", "totals", "subtotal")
 SWITCH_S = 1e-4
 """Each call of Arrow must wait this long to get the GIL back from a busy thread."""
 
-BLOCK_BYTES, BLOCK_CELLS = 8 * MIB, 200_000
+BLOCK_BYTES, BLOCK_CELLS, BLOCKS_AHEAD = 8 * MIB, 200_000, 16
+SAMPLE_CELLS, THREADS = 1000, 2
 
 Block = list[Any]
 """Some rows, as an Arrow array of strings for each cell of the header."""
@@ -69,6 +70,8 @@ class RawColumn:
     @cached_property
     def floats(self) -> npt.NDArray[np.float64] | None:
         """Every cell as `as_floats` reads it, or None."""
+        if as_floats(self.cells[:SAMPLE_CELLS]) is None:  # Arrow is slow to fail on many cells
+            return None
         rows, end = np.empty(len(self.cells)), 0
         for cells in self.cells.chunks:
             if (found := as_floats(cells)) is None:
@@ -76,6 +79,18 @@ class RawColumn:
             rows[end : end + len(cells)] = found
             end += len(cells)
         return rows
+
+    @cached_property
+    def encoded(self) -> Any:
+        """The cells as an Arrow dictionary array, whose values are in the order of their first rows."""
+        return pc.dictionary_encode(self.cells).combine_chunks()
+
+    @cached_property
+    def first(self) -> list[str]:
+        """The first distinct cells. A column with few is read to its end, so it is `encoded` on the way."""
+        found = pc.unique(self.cells[: 16 * SAMPLE_CELLS])
+        is_enough = len(found) >= SAMPLE_CELLS or len(self.cells) <= 16 * SAMPLE_CELLS
+        return list((found if is_enough else self.encoded.dictionary)[:SAMPLE_CELLS].to_pylist())
 
     @property
     def texts(self) -> dict[str, int]:
@@ -134,8 +149,8 @@ def reading_ahead(source: Path, target: str) -> Iterator[None]:
 
 def _read_with_floats(file: Path, names: tuple[str, ...], how: Dialect) -> RawTable:
     table = _read_any(file, names, how, ())
-    for column in table.columns.values():
-        _ = column.floats
+    with ThreadPoolExecutor(THREADS) as threads:
+        list(threads.map(lambda column: (column.floats, column.first), table.columns.values()))
     return table
 
 
@@ -212,13 +227,33 @@ def _read_csv(table: "_Collector", *, is_regular: bool) -> None:
         stream.seek(0)
         counted: Any = _Counted(stream)
         rows = row_readers.csv_rows(file, counted, header, how, account)
-        table.begin(header, rows)
-        is_regular &= counted.lines == table.line >= header.line + HEADER_ROWS_MAX
-        while not is_regular and table.add(islice(rows, BLOCK_CELLS // len(header.names) + 1)):
+        first = list(islice(rows, header.line + HEADER_ROWS_MAX))
+        if is_regular and first and counted.lines == first[-1][0] >= header.line + HEADER_ROWS_MAX:
+            with _ahead_of_use(_split_regular(*counted.rest(), header, how)) as blocks:
+                table.begin(header, iter(first))  # which can take a second, since Arrow imports pandas
+                for block in blocks:
+                    table.add_block([_checked(cells) for cells in block])
+                    activity.done = table.text_bytes
+            return
+        table.begin(header, iter(first))
+        while table.add(islice(rows, BLOCK_CELLS // len(header.names) + 1)):
             activity.done = table.text_bytes
-        for block in _split_regular(counted, header, how) if is_regular else ():
-            table.add_block(block)
-            activity.done = table.text_bytes
+
+
+@contextmanager
+def _ahead_of_use(blocks: Iterator[Block]) -> Iterator[Iterator[Block]]:
+    """Have another thread produce the blocks, from now on."""
+    thread, next_block = ThreadPoolExecutor(1), partial(next, blocks, [])
+    coming = deque(thread.submit(next_block) for _ in range(BLOCKS_AHEAD))
+
+    def take() -> Any:
+        coming.append(thread.submit(next_block))
+        return coming.popleft().result()
+
+    try:
+        yield iter(take, [])
+    finally:
+        thread.shutdown(cancel_futures=True)
 
 
 class _Counted(io.RawIOBase):
@@ -232,6 +267,13 @@ class _Counted(io.RawIOBase):
         self.lines += 1
         return line
 
+    def rest(self) -> tuple[Any, int]:
+        """Return a stream of UTF-8, and the lines to skip in it. Decoding would hold the GIL."""
+        if not isinstance(self._stream, io.TextIOWrapper) or self._stream.encoding != "utf-8-sig":
+            return self, 0
+        self._stream.buffer.seek(0)
+        return self._stream.buffer, self.lines
+
     def readable(self) -> bool:
         return True
 
@@ -241,32 +283,30 @@ class _Counted(io.RawIOBase):
         return data[:size]
 
 
-def _split_regular(stream: _Counted, header: Header, how: Dialect) -> Iterator[Block]:
+def _split_regular(stream: IO[bytes], skipped: int, header: Header, how: Dialect) -> Iterator[Block]:
     names, quote = list(map(str, range(len(header.names)))), how.quotes is not False and '"'
     try:
         batches = pyarrow.csv.open_csv(
             stream,
-            pyarrow.csv.ReadOptions(column_names=names, block_size=BLOCK_BYTES, use_threads=False),
+            pyarrow.csv.ReadOptions(
+                column_names=names, skip_rows=skipped, block_size=BLOCK_BYTES, use_threads=False
+            ),
             pyarrow.csv.ParseOptions(
                 delimiter=header.separator,
                 quote_char=quote,
                 newlines_in_values=True,
                 ignore_empty_lines=False,
             ),
-            pyarrow.csv.ConvertOptions(column_types=dict.fromkeys(names, pa.string()), check_utf8=False),
+            pyarrow.csv.ConvertOptions(column_types=dict.fromkeys(names, pa.string())),
         )
-        with ThreadPoolExecutor(1) as thread:  # the next block is split while this one is checked
-            coming = thread.submit(next, batches, None)
-            while (batch := coming.result()) is not None:
-                coming = thread.submit(next, batches, None)
-                yield [_checked(cells) for cells in batch.columns]
+        yield from (batch.columns for batch in batches)
     except pa.ArrowInvalid:
         raise _IrregularError from None
 
 
 def _checked(cells: Any) -> Any:
     """Skip the spaces after a separator. Arrow takes a quote after those for text, and lets one stay open."""
-    if b"\n" in (text := (cells.buffers()[2] or pa.py_buffer(b"")).to_pybytes()):
+    if b"\n" in (text := (cells.buffers()[2] or pa.py_buffer(b"")).to_pybytes()) or b"\r" in text:
         raise _IrregularError
     if b" " not in text:
         return cells
