@@ -315,14 +315,14 @@ def train(count: int, tokens: int, logs: Path | None, words: Sequence[object]) -
 @click.option("--data", type=click.Path(exists=True, path_type=Path, resolve_path=True), required=True)
 @click.option("--tokens", default="1M", help="For the daemon that is alone.")
 @click.option("--factors", nargs=2, default=(1.1, 1.4), help="Multiples of --tokens for the pair's runs.")
-@click.option("--strategy", default="diloco")
+@click.option("--strategy", help="By default the plan chooses.")
 @click.option("--set", "settings", multiple=True, default=("size=1m",))
 @logs_option
 def pair(
     data: Path,
     tokens: str,
     factors: tuple[float, float],
-    strategy: str,
+    strategy: str | None,
     settings: tuple[str, ...],
     logs: Path | None,
 ) -> None:
@@ -330,7 +330,8 @@ def pair(
 
     The rate decays towards the end of a run, so the time to a loss is read off between two whole runs.
     """
-    words = "--data", data, "--strategy", strategy, *(f"--set={one}" for one in settings)
+    words = ["--data", data, *(f"--set={one}" for one in settings)]
+    words += ["--strategy", strategy] if strategy else []
     alone = train(1, int(Count.read(tokens)), logs, words)
     short, long = (train(2, round(factor * alone.tokens), logs, words) for factor in factors)
     between = (short.test_loss - alone.test_loss) / (short.test_loss - long.test_loss or math.nan)
