@@ -64,7 +64,18 @@ def pacing() -> Rows:
     yield from ((rule, swarm, latest[swarm, ""], found) for (swarm, rule), found in latest.items() if rule)
 
 
-TABLES = {one.__name__: one for one in (sizes, troubles, pacing)}
+def roles() -> Rows:
+    names, rows = ("gossip", "federated", "allreduce", "parameter_server"), {}
+    yield "slow member", *(f"`{name}`" for name in names)
+    for one in stored("simulated.roles"):
+        case = f"one of {one['peers']}, {one['slowdown']} times as slow"
+        case += ", with data that no other has" * (one["parts"] > 1)
+        shares = f"{100 * one['without_roles']:.0f}, {100 * one['with_roles']:.0f}"
+        rows.setdefault(case, {})[one["strategy"]] = shares
+    yield from ((case, *map(row.get, names)) for case, row in rows.items())
+
+
+TABLES = {one.__name__: one for one in (sizes, troubles, pacing, roles)}
 
 
 def filled(page: str) -> str:

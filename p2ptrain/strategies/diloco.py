@@ -101,6 +101,7 @@ class Strategy:
         self._finalisation = Finalisation(0.0, TOLERANCE)
         self._phase, self._is_training, self._has_diverged = Phase.TRAINING, False, False
         self._has_reported, self._tag, self._has_failed = False, "own", False
+        self._accepts_end = False
 
     def memory(self) -> bytes:
         rounds = self._rounds.memory() if self._rounds else None
@@ -201,15 +202,15 @@ class Strategy:
         left_s = self._left_s(ctx, rounds) - rounds.last_cycle_s
         work.is_done = own.is_done(ctx) or left_s <= 0
         work.done_at = ctx.now + left_s
-        is_cut_short = rounds.has_ended and rounds.member.is_near_end and not rounds.has_gone_on
-        if not own.is_done(ctx) and (ctx.manifest.is_attached or ctx.count.goal or not is_cut_short):
+        self._accepts_end |= rounds.has_ended and rounds.member.is_near_end and not rounds.has_gone_on
+        if not own.is_done(ctx):
             return [] if self._is_training or rounds.is_catching_up else [self._train(ctx, rounds.record)]
         if self._is_training:
             return []
         effects, self._has_reported = [] if self._has_reported else own.report(), True
         if not rounds.stop_if_over():
             return effects
-        if rounds.has_ended and rounds.has_gone_on:
+        if rounds.has_ended and rounds.has_gone_on and not self._accepts_end:
             self._phase, self._tag, shared = Phase.COMPARING, "", progress.SNAPSHOT
             return [*effects, ReadShared("shared", shared), Evaluate("compare", (shared, OWN))]
         return effects + self._take_result(rounds, is_shared=rounds.has_ended)

@@ -109,6 +109,7 @@ STRATEGIES: dict[str, dict[str, Message]] = {
         "diloco-snapshot": rounds.Snapshot(PIECE, rounds.Position(9, bytes(32), 1280, 0), (AUTHOR,)),
         "diloco-contribution": rounds.Contribution(9, bytes(32), 1, PIECE, 112, 640),
         "diloco-aggregated": rounds.Aggregated(9, PIECE, b"\x03", 224, 0),
+        "diloco-recall": rounds.Recall(9, bytes(32)),
         "diloco-challenge": rounds.Challenge(9),
         "diloco-proof": rounds.Proof(9, PIECE, None, 0, ()),
         "diloco-complaint": rounds.Complaint(9, AUTHOR),

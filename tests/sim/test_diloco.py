@@ -206,13 +206,13 @@ def test_a_new_leader_closes_the_open_rounds_with_the_means_of_the_others():
     assert [len(record.means) for _, record in them.records[count : count + 2]] == [3, 3]
 
 
-def test_a_member_that_was_away_for_a_while_ends_with_the_others():
+def test_a_member_that_was_away_for_a_while_ends_with_the_shared_weights():
     them = Swarm(4, 400).until(60)
     (late := them.followers[0]).crash()
     them.until(120)
     late.start()
     assert them.agrees()
-    assert 300 < late.learner.step < 380
+    assert late.learner.step == 400
 
 
 def test_a_new_leader_does_not_believe_in_a_last_cycle_long_before_the_end(monkeypatch):

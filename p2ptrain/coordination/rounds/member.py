@@ -24,7 +24,7 @@ PROOF_CYCLES = 1
 FRAGMENT_VALUES_MIN, OVERLAP = 4, 3
 
 NEAR_END = 0.75
-"""A member with this share of its steps ends the run when the others do (guess)."""
+"""A member that has this share of its steps when the run ends takes the shared result (guess)."""
 
 
 class Rule(Protocol):

@@ -19,9 +19,11 @@ class Awaited(Protocol):
 class Lockstep:
     """since, round_s: when the last local round ended, and how long it took."""
 
+    since: Seconds = 0.0
+    round_s: Seconds = 0.0
+
     def __init__(self, silence_s: Seconds) -> None:
         self._silence_s = silence_s
-        self.since = self.round_s = 0.0
 
     def has_stalled(self, now: Seconds, moved: Seconds, work_s: Seconds) -> bool:
         """Return whether to give up a start that last `moved` then, and whose next step takes `work_s`."""
