@@ -229,7 +229,8 @@ def _read_csv(table: "_Collector", *, is_regular: bool) -> None:
         rows = row_readers.csv_rows(file, counted, header, how, account)
         first = list(islice(rows, header.line + HEADER_ROWS_MAX))
         if is_regular and first and counted.lines == first[-1][0] >= header.line + HEADER_ROWS_MAX:
-            with _ahead_of_use(_split_regular(*counted.rest(), header, how)) as blocks:
+            rest, skipped = counted.rest()
+            with _ahead_of_use(_split_regular(rest, skipped, header, how)) as blocks:
                 table.begin(header, iter(first))  # which can take a second, since Arrow imports pandas
                 for block in blocks:
                     table.add_block([_checked(cells) for cells in block])
