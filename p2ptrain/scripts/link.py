@@ -369,7 +369,11 @@ class Link:
     def _stop_daemon(self, daemon: DaemonProcess) -> None:
         deadline = time.monotonic() + SHUTDOWN_TIMEOUT_S
         try:
-            Client(Path(daemon.info.control)).stop()
+            client = Client(Path(daemon.info.control))
+            # A request can overtake the pipe, and a daemon that knows no trainer yet would save nothing.
+            while client.status().node.state == "starting" and time.monotonic() < deadline:
+                time.sleep(0.05)
+            client.stop()
         except ControlError:
             return
         while not self.lost and (left_s := deadline - time.monotonic()) > 0:

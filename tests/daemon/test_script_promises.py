@@ -7,6 +7,7 @@ import os
 import socket
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from threading import Timer
 
 import pytest
 import torch
@@ -15,7 +16,9 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from p2ptrain import attach
+from p2ptrain.protocol.inputs import TrainerReady
 from p2ptrain.scripts import batches
+from p2ptrain.scripts.link import Link
 from p2ptrain.trainer.libraries import require
 from tests.daemon.forked_attach import forked_attach  # noqa: F401
 from tests.daemon.helpers import MARK, until
@@ -141,6 +144,18 @@ def test_equal_batches_are_noticed_and_a_member_that_left_collects_the_result(ho
         assert collected.result().out.startswith("agreed")
     b.call("export", "-o", tmp_path / "w.safetensors")
     assert_equal(load_file(tmp_path / "w.safetensors"), net.state_dict())
+
+
+def test_a_script_that_ends_before_its_daemon_has_read_the_pipe_is_saved(home, monkeypatch):
+    def slowly(self, reply, send=Link.send):
+        Timer(1, send, (self, reply)).start() if isinstance(reply, TrainerReady) else send(self, reply)
+
+    monkeypatch.setattr(Link, "send", slowly)
+    net, swarm = attached(home)
+    swarm.step()
+    swarm.close()
+    saved = load_file(home.folder.checkpoint / "checkpoint.safetensors")
+    assert torch.equal(saved["weights"], nn.utils.parameters_to_vector(net.parameters()))
 
 
 def test_a_longer_run_after_a_trial_starts_over_and_an_error_shows_at_once(home, caplog):
