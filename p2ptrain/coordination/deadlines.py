@@ -19,6 +19,13 @@ LONGEST_S = 600.0
 DECAY = 0.7
 """Decay of the failure detector's mean interval (guess)."""
 
+RENDEZVOUS_FACTOR = 4
+"""Other members may take this many times as long as this one to get a round's weights (guess)."""
+
+RENDEZVOUS_SHARE = 1 / 8
+"""They also get at least this share of the download timeout, because the coordinator needs no time at all.
+The share doubles whenever it was too small (guess)."""
+
 
 class AdaptiveDeadline:
     """A deadline derived from recent response times.
@@ -40,7 +47,11 @@ class AdaptiveDeadline:
         self._least_s, self._most_s = least_s, most_s
         self._times: deque[Seconds] = deque(maxlen=SAMPLES_MAX)
         self.usual_s: Seconds | None = None
-        self.deadline_s = most_s if first_s is None else first_s
+        self.deadline_s = self._first_s = most_s if first_s is None else first_s
+
+    def forget(self) -> None:
+        self._times.clear()
+        self.usual_s, self.deadline_s = None, self._first_s
 
     def add(self, seconds: Seconds) -> None:
         self._times.append(seconds)
@@ -73,6 +84,25 @@ class Patience:
     @property
     def timeout_s(self) -> Seconds:
         return max(self.least_s, self._factor * self.waits.deadline_s)
+
+
+class Rendezvous:
+    """How long a member that has a round's weights waits for the others, up to `most_s`.
+
+    The bound is needed because a clock jump can make this member seem hours late.
+    """
+
+    def __init__(self, most_s: Seconds) -> None:
+        self._most_s, self._share, self._since = most_s, RENDEZVOUS_SHARE, 0.0
+
+    def begin(self, now: Seconds) -> None:
+        self._since = now
+
+    def wait_s(self, now: Seconds, download_s: Seconds) -> Seconds:
+        return min(max(RENDEZVOUS_FACTOR * (now - self._since), self._share * download_s), self._most_s)
+
+    def on_missed(self) -> None:
+        self._share = min(1.0, 2 * self._share)
 
 
 @former_names(hear="record")

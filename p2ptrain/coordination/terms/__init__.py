@@ -4,6 +4,7 @@
     barrier.py          when a round closes, and who is no longer waited for
     failover.py         the weights that a new coordinator resumes from
     handover.py         the same for one that begins at once, and is shown newer weights later
+    plans.py            the same for one that can finish the open round
     partition_merge.py  the weights to go on with after two coordinators have met
     posts.py            duties that the coordinator hands out, and takes from members that fail
     lockstep.py         when a round closes among equals, who have no coordinator

@@ -25,7 +25,16 @@ from p2ptrain.coordination.base_strategy import RESULT_CHOSEN, STEPS_DONE, BaseS
 from p2ptrain.coordination.bookkeeping import RequestTags, offer_of
 from p2ptrain.coordination.claims import is_within
 from p2ptrain.coordination.contract import Context, Event, Told, fetch_s
-from p2ptrain.coordination.deadlines import FailureDetector
+from p2ptrain.coordination.deadlines import (
+    RENDEZVOUS_FACTOR as RENDEZVOUS_FACTOR,
+)
+from p2ptrain.coordination.deadlines import (
+    RENDEZVOUS_SHARE as RENDEZVOUS_SHARE,
+)
+from p2ptrain.coordination.deadlines import (
+    FailureDetector,
+    Rendezvous,
+)
 from p2ptrain.coordination.layer_blocks import Block, is_block, ranges_of
 from p2ptrain.coordination.offer_check import OfferCheck
 from p2ptrain.protocol import inputs
@@ -45,13 +54,6 @@ from p2ptrain.protocol.types import OWN, BlobId, Seconds
 from p2ptrain.strategies.pipeline.coordinator import BAD, NEW, CoordinatorLink, longest_round_s
 from p2ptrain.strategies.pipeline.protocol import Config, Elsewhere, Ready, Round, StageJob
 from p2ptrain.strategies.pipeline.stage_assignment import pace_of
-
-RENDEZVOUS_FACTOR = 4
-"""Other stages may take this many times as long as this node to get the weights (guess)."""
-
-RENDEZVOUS_SHARE = 1 / 8
-"""They also get at least this share of the download timeout, because the coordinator needs no time at all.
-The share doubles whenever it was too small (guess)."""
 
 FETCH_TRIES = 3
 REFUSALS_MAX = 3
@@ -98,7 +100,7 @@ class Strategy(BaseStrategy[Phase]):
         self._layers: tuple[inputs.Layer, ...] = ()
         self._link = CoordinatorLink(config, self._layers)
         self._plan: Round | None = None
-        self._planned, self._plans = 0.0, FailureDetector()
+        self._plans = FailureDetector()
         self._ready = Ready(0)
         self._base: Offer | None = None
         self._incoming: Offer | None = None
@@ -108,7 +110,7 @@ class Strategy(BaseStrategy[Phase]):
         self._tag = RequestTags()
         self._part: StageJob | None = None
         self._pace: Seconds = 0.0
-        self._rendezvous_share = RENDEZVOUS_SHARE
+        self._rendezvous = Rendezvous(longest_round_s(config))
         self._must_reset = True
         self._piece: Offer | None = None
         self._piece_loss: float | None = None
@@ -233,7 +235,8 @@ class Strategy(BaseStrategy[Phase]):
 
     def _follow(self, ctx: Context, plan: Round) -> list[Effect]:
         """Take this node's stage in a round, or only the weights if its steps are done."""
-        before, self._plan, self._planned = self._plan, plan, ctx.now
+        before, self._plan = self._plan, plan
+        self._rendezvous.begin(ctx.now)
         if self._phase is Phase.FETCH:
             self._advance("another round")
             self._incoming = None
@@ -336,17 +339,11 @@ class Strategy(BaseStrategy[Phase]):
     # -- training the stage ------------------------------------------------------------------------
 
     def _start_stage(self, ctx: Context) -> list[Effect]:
-        """Start the stage, allowing the others time to download the same weights.
-
-        The wait is capped at the longest round, because a clock jump can make this node seem hours late.
-        """
+        """Start the stage, allowing the others time to download the same weights."""
         self._advance("good weights")
         self._prepare_report()
         size_bytes = self._base.size_bytes if self._base else 0
-        late_s = max(
-            RENDEZVOUS_FACTOR * (ctx.now - self._planned), self._rendezvous_share * fetch_s(size_bytes)
-        )
-        return [self._stage(self._config.silence_s + min(late_s, longest_round_s(self._config)))]
+        return [self._stage(self._config.silence_s + self._rendezvous.wait_s(ctx.now, fetch_s(size_bytes)))]
 
     def _stage(self, meet_s: Seconds) -> Train | Stage:
         """Request the steps. A single stage trains normally, so the model need not be divisible."""
@@ -375,7 +372,7 @@ class Strategy(BaseStrategy[Phase]):
             fields = {"reason": event.reason, "steps": event.taken, "silent": event.silent}
             notes = [Note("line_ended", fields)]
         if event.taken <= 0:
-            self._rendezvous_share = min(1.0, 2 * self._rendezvous_share)
+            self._rendezvous.on_missed()
             return [*notes, *self._become_idle(ctx, "no steps taken")]
         if not math.isfinite(event.loss):
             return [*notes, *self._diverged(), *self._become_idle(ctx, "no steps taken")]

@@ -1,4 +1,4 @@
-"""Coordinates the pipelines: the rounds and each member's link to the coordinator.
+"""Coordinates the pipelines: the stages of a round, and the merging of their layers.
 
 Every idle member gets a stage. The trained layers are merged and evaluated (`coordination/layer_blocks.py`)
 and published as the start of the next round. One message describes a whole round, so any member can take it
@@ -11,17 +11,16 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from p2ptrain.coordination.bookkeeping import offer_of, offered
-from p2ptrain.coordination.claims import BROKEN, is_within
 from p2ptrain.coordination.contract import Context, Event
-from p2ptrain.coordination.deadlines import AdaptiveDeadline, Patience
+from p2ptrain.coordination.deadlines import AdaptiveDeadline
 from p2ptrain.coordination.download_queue import DownloadQueue
 from p2ptrain.coordination.global_weights import ROUND_MAX, NewestWeights, RoundWeights
 from p2ptrain.coordination.layer_blocks import JOINT, BlockMerge, BlockUpdate
-from p2ptrain.coordination.leader_election import within_reach
 from p2ptrain.coordination.terms.barrier import Barrier
 from p2ptrain.coordination.terms.failover import WAITS_MAX as WAITS_MAX
 from p2ptrain.coordination.terms.failover import Failover, is_gathering
-from p2ptrain.coordination.terms.leadership import Leadership
+from p2ptrain.coordination.terms.plans import TIMEOUT_S as TIMEOUT_S
+from p2ptrain.coordination.terms.plans import PlanLink
 from p2ptrain.protocol.effects import Effect, Note, Publish, Send
 from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, Layer, LearnFailed, Published
@@ -49,9 +48,6 @@ BASE, JOINED = "lead:base", "lead:joint"
 
 FOUND = "lead:found"
 """Only for released programs; see `coordination/terms/`."""
-
-TIMEOUT_S = 15.0
-"""The coordinator's timeout. It covers 15 requests, of which half may be lost (guess)."""
 
 
 def longest_round_s(config: Config) -> Seconds:
@@ -198,9 +194,7 @@ class PipelineCoordinator:
         if not lines and before is not None and not before.lines:
             return []
         if self._config.split and before is not None and _work(lines) > _work(before.lines):
-            self._barrier.times = AdaptiveDeadline(
-                DEADLINE_S[0], SPLIT_ROUND_S
-            )  # earlier rounds were shorter
+            self._barrier.times.forget()  # earlier rounds were shorter
         number = min(number + 1, ROUND_MAX)
         return self._open(ctx, Round(self._term, number, base.blob, base.size_bytes, tuple(lines)))
 
@@ -265,108 +259,18 @@ class PipelineCoordinator:
         return [*charged, Note("joined", fields), Publish(JOINED, JOINT)]
 
 
-class CoordinatorLink:
-    """Connects a member to the coordinator, whether that is a peer or this node.
-
-    plan: the newest known round.
-    coordinator: set while this node coordinates.
-    """
+class CoordinatorLink(PlanLink[Round, Ready]):
+    """Gives the engine this strategy's coordinator and messages."""
 
     def __init__(self, config: Config, layers: tuple[Layer, ...], sizes: tuple[int, ...] = ()) -> None:
-        self.plan: Round | None = None
-        self.coordinator: PipelineCoordinator | None = None
-        self.election = Leadership(Patience(TIMEOUT_S), self._step_down)
-        self.election.take_over = self._take_over
+        super().__init__(Ready(0))
         self._config, self._layers, self._sizes = config, layers, sizes
-        self._own = Ready(0)
 
-    @property
-    def _round(self) -> int:
-        return self.plan.round if self.plan is not None else 0
+    def planner(self, now: Seconds, term: int) -> PipelineCoordinator:
+        return PipelineCoordinator(self._config, self._layers, now, term, self._sizes)
 
-    def is_responsive(self, now: Seconds, for_s: Seconds) -> bool:
-        return self.election.is_responsive(now, for_s)
+    def without_work(self, plan: Round) -> Round:
+        return replace(plan, lines=())
 
-    def reset_timeout(self, now: Seconds) -> None:
-        self.election.wait(now)
-
-    # -- outgoing ----------------------------------------------------------------------------------
-
-    def watch(self, ctx: Context, ready: Ready) -> list[Effect]:
-        """Run the election, and start or stop coordinating."""
-        self._own = ready
-        return self.election.run(ctx)
-
-    def _take_over(self, ctx: Context) -> list[Effect]:
-        term, ready = self.election.term, self._own
-        self.coordinator = PipelineCoordinator(self._config, self._layers, ctx.now, term, self._sizes)
-        if self.plan is not None and self.plan.base == ready.base:  # already checked and adopted
-            effects = self.coordinator.resume(ctx, self.plan)
-        else:  # any partner that knows a later term redirects this node
-            effects = [Send(peer, replace(ready, term=term)) for peer in ctx.trusted_partners()]
-        return [*effects, *self.report(ctx, ready)]
-
-    def _step_down(self) -> None:
-        self.coordinator = None
-
-    def report(self, ctx: Context, ready: Ready) -> list[Effect]:
-        """Report to the coordinator as idle."""
-        if self.coordinator is not None:
-            return self._sync(self.coordinator.on_ready(ctx, ctx.me, ready))
-        return self.election.send(ctx, replace(ready, term=self.election.term))
-
-    def refuse(self, ctx: Context, now: float, best: float, kept: Offer | None) -> list[Effect]:
-        """Abandon a coordinator that sent bad weights. If it is this node, roll back to `kept`."""
-        if self.coordinator is not None:
-            self.coordinator.roll_back(ctx, kept)
-            return []
-        holder = self.election.holder
-        self.election.depose()
-        if holder is None or is_within(now, best, BROKEN):
-            return []
-        detail = f"announced weights with loss {now:.4g}; the best local loss is {best:.4g}"
-        return ctx.blame(holder, detail, now)
-
-    # -- incoming ----------------------------------------------------------------------------------
-
-    def handle(self, ctx: Context, event: Event) -> list[Effect]:
-        return [] if self.coordinator is None else self._sync(self.coordinator.handle(ctx, event))
-
-    def go_on(self, ctx: Context) -> list[Effect]:
-        return [] if self.coordinator is None else self._sync(self.coordinator.go_on(ctx))
-
-    def on_round(self, ctx: Context, sender: PeerId, plan: Round) -> None:
-        if not self.election.on_order(ctx, sender, plan.term):
-            return
-        if (number := within_reach(plan.round, self._round)) < plan.round:
-            plan = replace(plan, round=number, lines=())  # under another number, no stage would meet this one
-            self.election.wait(ctx.now)
-        if self.plan is None or (plan.term, plan.round) > (self.plan.term, self.plan.round):
-            self.plan = plan
-
-    def on_ready(self, ctx: Context, sender: PeerId, ready: Ready, own: Ready) -> list[Effect]:
-        """Handle a member that addresses this node as the coordinator."""
-        if not ctx.trusts(sender) or self.election.holder is None:
-            return []
-        ready = replace(ready, round=within_reach(ready.round, self._round))
-        self._own = own
-        effects = self.election.on_request(ctx, ready.term)
-        if self.coordinator is not None:
-            return [*effects, *self._sync(self.coordinator.on_ready(ctx, sender, ready))]
-        holder = self.election.holder
-        if holder == sender or ready.term >= self.election.term:
-            return effects
-        return [*effects, Send(sender, Elsewhere(self.election.term, holder))]
-
-    def on_elsewhere(self, ctx: Context, sender: PeerId, elsewhere: Elsewhere) -> bool:
-        """Follow a redirect, and return whether the coordinator changed."""
-        is_news = ctx.trusts(sender) and elsewhere.term > self.election.term
-        return is_news and self.election.on_hint(ctx, elsewhere.holder, elsewhere.term)
-
-    def _sync(self, effects: list[Effect]) -> list[Effect]:
-        """Pick up the local coordinator's new plan or its resignation."""
-        if self.coordinator is not None:
-            self.plan = self.coordinator.plan or self.plan
-            if self.coordinator.cannot_write:
-                self.election.resign()
-        return effects
+    def redirect(self, term: int, holder: PeerId) -> Elsewhere:
+        return Elsewhere(term, holder)
