@@ -26,7 +26,7 @@ from p2ptrain.protocol.types import SNAPSHOT as SNAPSHOT
 
 TAG = "keep"
 
-MEASURING_SHARE, EARLY_SHARE = 0.005, 0.015
+MEASURING_SHARE, EARLY_SHARE = 0.005, 0.01
 """The share of time spent on evaluation for reports, and the most at the start of a run (guess)."""
 
 QUICK_S: Seconds = 1.0

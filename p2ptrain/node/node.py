@@ -31,6 +31,9 @@ CHECKPOINT_MAX_S: Seconds = 300.0
 CHECKPOINT_SHARE, CHECKPOINT_SHARE_MIN = 0.02, 0.005
 """The fraction of time to spend on checkpoints at first and later, within the two intervals above (guess)."""
 
+CHECKPOINT_S_PER_PARAMETER = 4e-8
+"""Assumed until the first has been timed: 16 bytes at 400 MB/s."""
+
 
 def schedule_checkpoint(took_s: Seconds = 0.0, trained_s: Seconds = 0.0) -> SetTimer:
     """Schedule the next checkpoint, given how long the last one took and how long the trainer has run.
@@ -270,7 +273,8 @@ class Node(StrategyRunner):
         initial = self._strategy.start(self._context, event)  # even after a stop, to load its memory
         requested = self._stopping.conclude(self._context) if self._stopping.has_stopped else initial
         self._ready_at = self._context.now
-        return [note, schedule_checkpoint(), *counted, *self._grant(requested)]
+        timer = schedule_checkpoint(CHECKPOINT_S_PER_PARAMETER * event.parameters)
+        return [note, timer, *counted, *self._grant(requested)]
 
     def _on_trainer_lost(self, event: inputs.TrainerLost) -> list[Effect]:
         self._has_trainer, self._postponed = False, None

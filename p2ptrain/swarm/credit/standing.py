@@ -27,6 +27,10 @@ class Standing:
         self._paces: deque[int] = deque(maxlen=PACES)
         self._allowed = 0
 
+    @property
+    def passes(self) -> bool:
+        return self.evidence >= PASSED
+
     def claim(self, samples: int, examples: int) -> int:
         """Return how many of the `examples` before the position `samples` are new. None counts twice."""
         new = max(0, min(examples, samples - self._position))
@@ -45,7 +49,7 @@ class Standing:
 
     def take_passed(self) -> int:
         """Return the examples that pass now. Rare, huge claims would escape the checks, so they wait."""
-        if self.evidence < PASSED:
+        if not self.passes:
             return 0
         self._allowed += SLACK * median_high(self._paces) * self._rounds
         passed = min(self.waiting, self._allowed)

@@ -30,7 +30,7 @@ def compare(
             vector.load(values)
             scores.append(score())
             first = values if first is None else first
-            distances.append(distance(values, first))
+            distances.append(0.0 if values is first else distance(values, first))
     finally:
         vector.load(own)
     return scores, distances

@@ -6,10 +6,11 @@ Windows cannot be told to release pages, but takes them back by itself when memo
 
 import mmap
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from tempfile import TemporaryFile
 from threading import Lock
+from typing import IO
 from weakref import WeakSet
 
 import torch
@@ -28,13 +29,27 @@ _lock = Lock()
 
 def zeros(folder: str, count: int, dtype: torch.dtype = torch.float32) -> Tensor:
     """Return a vector whose file vanishes with it. Raises WeightsError if the disk is full."""
-    size_bytes = count * dtype.itemsize
+
+    def allocate(file: IO[bytes]) -> None:
+        file.truncate(count * dtype.itemsize)
+        if hasattr(os, "posix_fallocate"):  # or a full disk would kill the process later
+            os.posix_fallocate(file.fileno(), 0, count * dtype.itemsize)
+
+    return _in_file(folder, allocate, dtype)
+
+
+def clone(folder: str, vector: Tensor) -> Tensor:
+    """Like `zeros`, with a vector's values. Writing them saves a fault for every page."""
+    parts = (part.cpu().numpy().data for (part,) in chunks(vector))
+    return _in_file(folder, lambda file: file.writelines(parts), vector.dtype)
+
+
+def _in_file(folder: str, fill: Callable[[IO[bytes]], None], dtype: torch.dtype) -> Tensor:
     try:
         with TemporaryFile(dir=folder or None) as file:
-            file.truncate(size_bytes)
-            if hasattr(os, "posix_fallocate"):  # or a full disk would kill the process later
-                os.posix_fallocate(file.fileno(), 0, size_bytes)
-            mapped = mmap.mmap(file.fileno(), size_bytes)
+            fill(file)
+            file.flush()
+            mapped = mmap.mmap(file.fileno(), 0)
     except OSError as error:
         raise WeightsError(f"the weights could not be written: {error}", "free some disk space") from error
     track(mapped)

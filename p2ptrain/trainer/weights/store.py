@@ -155,9 +155,7 @@ class WeightStore:
         if self._is_large and (effect.out, effect.terms, effect.ranges) == (SNAPSHOT, ((1.0, OWN),), ()):
             self.refs.slots.pop(SNAPSHOT, None)
             with suppress(WeightsError):  # with a full disk, it stays in memory
-                return self.refs.put(
-                    SNAPSHOT, disk.copy(disk.zeros(self._folder, spec.count), self._vector.flat)
-                )
+                return self.refs.put(SNAPSHOT, disk.clone(self._folder, self._vector.flat))
         vector_ops.check_ranges(effect.ranges, spec.count)
         ranges = effect.ranges or ((0, spec.count),)
         coefficients = [coefficient for coefficient, _ in effect.terms]
