@@ -117,7 +117,7 @@ class Engine:
         self._checkpoints = checkpoints or MemoryCheckpoints()
         self._run: TrainRun | None = None
         self.tuner: Tuner | None = None
-        self._mixing_s: Seconds = 0.0
+        self._mixing_s = self._copying_s = 0.0
         self.part: PipelineStage | None = None
         self._side_stream = SideStream(self.device)
         vector = self._trainer.vector
@@ -177,6 +177,8 @@ class Engine:
         started = self._clock()
         outcome = _or_failed(effect, lambda: self._begin(effect))
         self._mixing_s += self._clock() - started if effects.is_mixing(effect) else 0.0
+        if isinstance(effect, effects.Combine) and effect.out == SNAPSHOT:
+            self._copying_s = self._clock() - started
         return outcome
 
     def advance(self, steps: int | None = None, seconds: Seconds = math.inf) -> inputs.Trained | None:
@@ -376,7 +378,8 @@ class Engine:
         losses, _, accuracies, *_ = zip(*scores, strict=True) if scores else ((), (), ())
         errors = tuple(score.noise for score in scores)
         differences = tuple(difference_error(scores[0], score) for score in scores)
-        seconds = self._clock() - started
+        # On a GPU, taking a large snapshot can cost more than evaluating it.
+        seconds = self._clock() - started + self._copying_s * (effect.refs == (SNAPSHOT,))
         return inputs.Evaluated(
             effect.tag, losses, errors, accuracies, tuple(distances), len(examples), seconds, differences
         )
