@@ -127,9 +127,17 @@ def test_members_share_no_example_and_anyone_can_recompute_them():
         order = ShardOrder(counts, seed, slot)
         return [order.place(position) for position in range(order.total // 8)]
 
-    assert len({one for slot in range(8) for one in examples(1, slot)}) == sum(counts)
+    assert len({one[:2] for slot in range(8) for one in examples(1, slot)}) == sum(counts)
     assert examples(1, 5) == examples(1, 5) != examples(2, 5)
-    assert examples(1, 5)[:2] == [(25, 18, 0), (25, 0, 0)], "members of different versions would disagree"
+    assert examples(1, 5)[:2] == [(25, 18, 20), (25, 0, 20)], "members of different versions would disagree"
+
+
+@pytest.mark.parametrize("members", [2, 8])
+def test_each_pass_of_a_swarm_covers_all_the_data_in_new_windows(members):
+    orders, share = [ShardOrder([5] * 16, 1, slot) for slot in range(members)], 80 // members
+    passes = [[one.place(turn * share + at) for one in orders for at in range(share)] for turn in range(4)]
+    assert [len({one[:2] for one in places}) for places in passes] == [80] * 4
+    assert len({one for places in passes for one in places}) == 4 * 80
 
 
 def test_a_member_reads_only_the_shards_that_it_needs_next(stories, monkeypatch):
