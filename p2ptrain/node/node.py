@@ -119,7 +119,7 @@ class Node(StrategyRunner):
             parameters=self._parameters,
             peers=tuple(self._view_peer(peer, now) for peer in others),
             is_personal=self._tested_on is Split.ALIKE,
-            measured_step=last.step if last else None,
+            measured_step=self._measured_step if last else None,
             together=self._context.pacing.view(),
             trained_alone=self._trained_alone,
             partners=len(self._membership.partners(now)) if is_plain else None,
@@ -295,6 +295,7 @@ class Node(StrategyRunner):
     def _on_evaluated(self, event: inputs.Evaluated) -> list[Effect]:
         event = event.believable()
         if event.tag != TEST_TAG:
+            self._has_evaluated = True
             return self._to_strategy(event)
         self._tested, self.trainer_lifetime.must_test = event, False
         return [Note("tested", {"loss": event.losses[0], "accuracy": event.accuracies[0]})]

@@ -94,7 +94,8 @@ class StrategyRunner:
         self._tested: inputs.Evaluated | None = None
         self._tested_on = tested_on(setup.settings)
         self._stopping = EarlyStopping(setup.manifest, setup.settings)
-        self._saved_step = 0
+        self._saved_step = self._measured_step = 0
+        self._has_evaluated = False
         self._trains, self.roles = True, RoleChooser(self._context)
         self._trained_alone = False
 
@@ -196,6 +197,8 @@ class StrategyRunner:
         )
         if self._last_report is not None:
             self._must_announce |= self._flags(report) != self._flags(self._last_report)
+        if self._has_evaluated or self._last_report is None or report.loss != self._last_report.loss:
+            self._measured_step, self._has_evaluated = report.step, False  # other reports repeat the loss
         self._last_report = report
         if report.offer is not None:
             self._blobs.pin(report.offer.blob)

@@ -457,3 +457,9 @@ def test_records_that_a_restart_undoes_leave_the_local_weights_alone():
     assert changes[:FRAGMENTS] == [effects.LocalChange.TAKEN] * FRAGMENTS
     assert effects.LocalChange.TAKEN not in changes[FRAGMENTS:]
     assert them.agrees()
+
+
+def test_status_names_the_step_of_the_last_evaluation_and_not_of_the_last_report(monkeypatch):
+    monkeypatch.setattr("p2ptrain.strategies.diloco.REPORT_S", 1000.0)
+    node = Swarm(2).until(100).hosts[0].node
+    assert node.view(100).measured_step <= 2 < 60 < node.reports.of(node.setup.me).report.message.step
