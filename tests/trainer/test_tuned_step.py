@@ -160,10 +160,10 @@ def test_when_one_example_does_not_fit_activations_are_computed_twice(gpt):
 def test_muon_takes_its_matrices_one_by_one_when_memory_is_short(gpt, monkeypatch):
     whole, short, orthogonalised = gpt(), gpt(), muon.orthogonalised
 
-    def refusing(matrices):
+    def refusing(matrices, **how):
         if len(matrices) > 1:
             raise torch.OutOfMemoryError
-        return orthogonalised(matrices)
+        return orthogonalised(matrices, **how)
 
     whole.perform(Train(1))
     monkeypatch.setattr(muon, "orthogonalised", refusing)
@@ -176,6 +176,19 @@ def test_the_short_way_for_wide_matrices_gives_the_usual_result():
     wide = torch.randn(2, 64, 8) @ torch.randn(2, 8, 192) + 0.01 * torch.randn(2, 64, 192)
     exact = muon.orthogonalised(wide.double())
     assert torch.dist(muon.orthogonalised(wide), exact) < 0.01 * exact.norm()
+
+
+@pytest.mark.parametrize("shape", [(250, 250), (250, 600), (600, 250)])
+@pytest.mark.parametrize("rank", [2, 250])
+def test_mirrored_products_give_the_usual_result_in_fewer_operations(shape, rank):
+    torch.manual_seed(0)
+    matrices, counts = torch.randn(2, shape[0], rank) @ torch.randn(2, rank, shape[1]), []
+    exact = muon.orthogonalised(matrices.double())
+    for mirrors in (False, True):
+        with FlopCounterMode(display=False) as counter:
+            assert torch.dist(muon.orthogonalised(matrices, mirrors=mirrors), exact) < 0.002 * exact.norm()
+        counts.append(counter.get_total_flops())
+    assert counts[1] < 0.8 * counts[0]
 
 
 def test_evaluating_needs_no_copy_of_the_weights_and_leaves_training_alone(gpt):

@@ -1,6 +1,6 @@
 """The optimiser Muon."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from math import sqrt
 from typing import Any
 
@@ -21,6 +21,11 @@ QUICK_LEAD, QUICK_ADAM_RATE = 3.0, 2.0
 
 AT_ONCE = {"cpu": 1 << 20, "cuda": 1 << 24, "mps": 1 << 24}
 """Values that are updated together. They bound a step's own memory, and a CPU gains nothing from more."""
+
+BAND = 96
+"""Rows of a symmetric product that are computed at once (measured)."""
+
+Product = Callable[[Tensor, Tensor], Tensor]
 
 EPSILON = 1e-8
 _WITH_MATRIX = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d)
@@ -53,9 +58,10 @@ class Muon(optim.Optimizer):
     Attributes:
         is_quick: whether it lags less behind the gradient; see `QUICK_LEAD`.
         dtype: of the orthogonalisation.
+        mirrors: whether a CPU computes only one triangle of each symmetric product in float32.
     """
 
-    is_quick, dtype = False, torch.float32
+    is_quick, dtype, mirrors = False, torch.float32, False
 
     def __init__(self, groups: Iterable[dict[str, Any]], lr: float = 1e-3, weight_decay: float = 0.0) -> None:
         defaults = {"lr": lr, "weight_decay": weight_decay, "momentum": MUON_MOMENTUM, "orthogonal": False}
@@ -91,7 +97,9 @@ class Muon(optim.Optimizer):
         share = (1 + lead) * (1 - MUON_MOMENTUM)
         try:
             matrices = (self.state[one]["mean"].lerp(one.grad, share).flatten(1) for one in alike)
-            updates = orthogonalised(torch.stack([one.to(self.dtype) for one in matrices]))
+            updates = orthogonalised(
+                torch.stack([one.to(self.dtype) for one in matrices]), mirrors=self.mirrors
+            )
         except torch.OutOfMemoryError:
             if len(alike) == 1:
                 raise
@@ -121,28 +129,45 @@ def _adam(parameter: Any, state: dict[str, Any], rate: float, lead: float) -> No
         )
 
 
-def orthogonalised(matrices: Tensor) -> Tensor:
+def orthogonalised(matrices: Tensor, *, mirrors: bool = False) -> Tensor:
     """Bring all singular values near 1 by Newton-Schulz iteration. Shape (count, rows, columns)."""
-    if matrices.shape[1] > matrices.shape[2]:
-        return orthogonalised(matrices.mT.contiguous()).mT  # the wide form has the smaller Gram matrix
-    linear, cubic, quintic = POLYNOMIAL
+    if matrices.shape[1] > matrices.shape[2]:  # the wide form has the smaller Gram matrix
+        return orthogonalised(matrices.mT.contiguous(), mirrors=mirrors).mT
     wide: Tensor = matrices / torch.linalg.matrix_norm(matrices, keepdim=True).clamp_min(EPSILON)
-    if wide.device.type == "cpu" and wide.dtype == torch.float32 and wide.shape[2] >= 2 * wide.shape[1]:
-        return _factor(wide.bmm(wide.mT)).bmm(wide)
+    is_exact = wide.device.type == "cpu" and wide.dtype == torch.float32
+    times = _mirrored if mirrors and is_exact and wide.shape[1] > 2 * BAND else torch.bmm
+    if is_exact and wide.shape[2] >= 2 * wide.shape[1]:
+        return _factor(times(wide, wide.mT), times).bmm(wide)
     for _ in range(ITERATIONS):
-        gram = wide.bmm(wide.mT)
-        wide = wide.baddbmm(gram.baddbmm(gram, gram, beta=cubic, alpha=quintic), wide, beta=linear)
+        wide = wide.baddbmm(_higher_terms(times(wide, wide.mT), times), wide, beta=POLYNOMIAL[0])
     return wide
 
 
-def _factor(gram: Tensor) -> Tensor:
+def _higher_terms(gram: Tensor, times: Product) -> Tensor:
+    _, cubic, quintic = POLYNOMIAL
+    if times is torch.bmm:  # in one operation, since 16 bits would round the product
+        return gram.baddbmm(gram, gram, beta=cubic, alpha=quintic)
+    return times(gram, gram).mul_(quintic).add_(gram, alpha=cubic)
+
+
+def _factor(gram: Tensor, times: Product) -> Tensor:
     """Return what all iterations multiply a wide matrix by. That is less work, but needs every bit of f32."""
-    linear, cubic, quintic = POLYNOMIAL
     product = None
     for left in reversed(range(ITERATIONS)):
-        factor = gram.baddbmm(gram, gram, beta=cubic, alpha=quintic)
-        factor.diagonal(dim1=1, dim2=2).add_(linear)
-        product = factor if product is None else factor.bmm(product)
-        gram = factor.bmm(gram).bmm(factor) if left else gram
+        factor = _higher_terms(gram, times)
+        factor.diagonal(dim1=1, dim2=2).add_(POLYNOMIAL[0])
+        product = factor if product is None else factor.bmm(product)  # mirrored, it has 40 times the error
+        gram = times(times(factor, gram), factor) if left else gram
     assert product is not None
+    return product
+
+
+def _mirrored(left: Tensor, right: Tensor) -> Tensor:
+    """Return a product that is known to be symmetric, from its bands up to the diagonal."""
+    count, rows, _ = left.shape
+    product = left.new_empty(count, rows, rows)
+    for begin in range(0, rows, BAND):
+        end = begin + BAND
+        band = product[:, begin:end, :end] = left[:, begin:end].bmm(right[:, :, :end])
+        product[:, :begin, begin:end] = band[:, :, :begin].mT
     return product
