@@ -26,12 +26,11 @@ def alternating(first: Sequence[int], second: Sequence[int]) -> Iterator[None]:
 
     def alternate() -> None:
         until = time.monotonic()
-        for group in cycle(groups):
-            signal(group, runs=False)
-            is_over.wait((until := until + SLICE_S) - time.monotonic())
-            signal(group, runs=True)
-            if is_over.is_set():
-                return
+        for resting, running in cycle((groups, groups[::-1])):
+            signal(resting, runs=False)  # first, or it would run on while the others crowd this thread out
+            signal(running, runs=True)
+            if is_over.wait((until := until + SLICE_S) - time.monotonic()):
+                return signal(resting, runs=True)
 
     (thread := Thread(target=alternate)).start()
     try:

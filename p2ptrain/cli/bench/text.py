@@ -281,7 +281,9 @@ def _beside(
     plain: Loops, members: list[LocalDaemon], seconds: Seconds, turns: list[TextTurn]
 ) -> Iterator[None]:
     """Let the plain loops alternate with the daemons, and collect their turns."""
-    pids = [pid for one in members if one.status for pid in (one.status.pid, one.status.trainer_pid) if pid]
+    known = [one.status for one in members if one.status]
+    # Trainers resume first, since a daemon would delay that by answering this process.
+    pids = [*(one.trainer_pid for one in known if one.trainer_pid), *(one.pid for one in known)]
     is_over = Event()
 
     def train(pid: int) -> None:
