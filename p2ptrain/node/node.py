@@ -31,8 +31,9 @@ CHECKPOINT_MAX_S: Seconds = 300.0
 CHECKPOINT_SHARE, CHECKPOINT_SHARE_MIN = 0.02, 0.005
 """The fraction of time to spend on checkpoints at first and later, within the two intervals above (guess)."""
 
-CHECKPOINT_S_PER_PARAMETER = 4e-8
-"""Assumed until the first has been timed: 16 bytes at 400 MB/s."""
+FIRST_S_PER_PARAMETER, FIRST_MAX_S = 4e-8, 0.6
+"""The time assumed for a run's first checkpoint: 16 bytes at 400 MB/s. The bound keeps it within 30 s, or a
+computer that keeps crashing would never save."""
 
 
 def schedule_checkpoint(took_s: Seconds = 0.0, trained_s: Seconds = 0.0) -> SetTimer:
@@ -273,7 +274,9 @@ class Node(StrategyRunner):
         initial = self._strategy.start(self._context, event)  # even after a stop, to load its memory
         requested = self._stopping.conclude(self._context) if self._stopping.has_stopped else initial
         self._ready_at = self._context.now
-        timer = schedule_checkpoint(CHECKPOINT_S_PER_PARAMETER * event.parameters)
+        timer = schedule_checkpoint(
+            0.0 if event.step else min(FIRST_S_PER_PARAMETER * event.parameters, FIRST_MAX_S)
+        )
         return [note, timer, *counted, *self._grant(requested)]
 
     def _on_trainer_lost(self, event: inputs.TrainerLost) -> list[Effect]:

@@ -11,6 +11,8 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from p2ptrain.coordination.bookkeeping import offer_of, offered
+from p2ptrain.coordination.claims import BROKEN as BROKEN
+from p2ptrain.coordination.claims import is_within as is_within
 from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.coordination.deadlines import AdaptiveDeadline
 from p2ptrain.coordination.download_queue import DownloadQueue

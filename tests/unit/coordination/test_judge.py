@@ -26,6 +26,7 @@ def scored(effect, _):
 def judged(answer=scored, can_check=True, start=0, **agreed):
     """Return the examples that passed and the checks that were asked for, in rounds of a second."""
     ctx = SimpleNamespace(me=ME, now=0.0, rng=Random(1), manifest=Manifest(name="j", task="text", **agreed))
+    ctx.is_available = PEERS.__contains__
     member = Member.of(ctx, Config(fragments=8), TrainerReady(0, 0, 1000, 1000, can_check=can_check))
     judge, passed, checks, gone = Judge(member), Counter(), [], set()
     for number in range(ROUNDS):
@@ -57,6 +58,12 @@ def test_a_judge_follows_a_few_members_cheaply_and_vouches_for_those_that_pass()
         assert sorted(fragment for fragment, _ in check.slices) == list(range(8))
         claim = check.claims[0]
         assert claim.pieces[0] == f"{claim.peer.hex()}{(claim.first + claim.count) // PACE}"
+
+
+def test_checks_are_rarer_while_every_member_passes():
+    passed, checks = judged(lambda effect, _: SpotChecked(effect.tag, (5.0,) * JUDGES))
+    assert passed == dict.fromkeys(PEERS[1 : 1 + JUDGES], PACE * (ROUNDS - 1))
+    assert 1 < len(checks) <= len(judged()[1]) / 2
 
 
 def test_pieces_stay_while_shards_download():

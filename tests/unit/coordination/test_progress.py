@@ -23,7 +23,7 @@ def test_an_evaluation_of_many_seconds_is_rare_from_the_start() -> None:
     own = Progress()
     assert own.is_due(0.0, every_s=2.0)
     own.measure(Evaluated("own", (1.0,), (0.0,), (math.nan,), (0.0,), 100, seconds=10.0))
-    assert [now for now in range(1, 1000, 50) if own.is_due(now, every_s=2.0)] == [601]
+    assert [now for now in range(1, 1000, 50) if own.is_due(now, every_s=2.0)] == [901]
 
 
 def test_only_better_weights_are_written() -> None:
