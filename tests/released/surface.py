@@ -26,7 +26,8 @@ def python_names(name, value):
             yield f"{name}({'*' if one.kind >= one.KEYWORD_ONLY else place} {one.name})"
     elif inspect.isclass(value):
         yield from (f"{name}({at} {one})" for at, one in enumerate(getattr(value, "__match_args__", ())))
-        for one in dis.get_instructions(value.__init__) if inspect.isfunction(value.__init__) else ():
+        inits = filter(inspect.isfunction, (base.__init__ for base in value.__mro__))
+        for one in (step for init in inits for step in dis.get_instructions(init)):
             if one.opname == "STORE_ATTR" and not one.argval.startswith("_"):
                 yield f"{name}.{one.argval}"
         for member in dir(value):
