@@ -71,6 +71,11 @@ class Home(Computer):
         where = self.router or Internet
         routes6 = [f"route replace default via {where.GATEWAY6} dev eth0"] if self.address6 else []
         self.ip(*first, "link set eth0 up", f"route replace default via {where.GATEWAY}", *routes6)
+        # The kernel confirms an IPv6 address later. A dial before that would keep a link-local source.
+        until = time.monotonic() + TIMEOUT_S
+        while self.address6 and (unconfirmed := self.now("ip", "-6", "address", "show", "tentative")):
+            assert time.monotonic() < until, unconfirmed
+            time.sleep(0.02)
 
 
 class Router(Computer):
