@@ -180,13 +180,14 @@ def test_the_short_way_for_wide_matrices_gives_the_usual_result():
 
 @pytest.mark.parametrize("shape", [(250, 250), (250, 600), (600, 250)])
 @pytest.mark.parametrize("rank", [2, 250])
-def test_mirrored_products_give_the_usual_result_in_fewer_operations(shape, rank):
+def test_mirrored_products_give_the_usual_result_in_fewer_operations(monkeypatch, shape, rank):
     torch.manual_seed(0)
     matrices, counts = torch.randn(2, shape[0], rank) @ torch.randn(2, rank, shape[1]), []
     exact = muon.orthogonalised(matrices.double())
-    for mirrors in (False, True):
+    for band in (1000, muon.BAND):
+        monkeypatch.setattr(muon, "BAND", band)
         with FlopCounterMode(display=False) as counter:
-            assert torch.dist(muon.orthogonalised(matrices, mirrors=mirrors), exact) < 0.002 * exact.norm()
+            assert torch.dist(muon.orthogonalised(matrices), exact) < 0.002 * exact.norm()
         counts.append(counter.get_total_flops())
     assert counts[1] < 0.8 * counts[0]
 

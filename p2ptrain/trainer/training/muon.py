@@ -58,10 +58,9 @@ class Muon(optim.Optimizer):
     Attributes:
         is_quick: whether it lags less behind the gradient; see `QUICK_LEAD`.
         dtype: of the orthogonalisation.
-        mirrors: whether a CPU computes only one triangle of each symmetric product in float32.
     """
 
-    is_quick, dtype, mirrors = False, torch.float32, False
+    is_quick, dtype = False, torch.float32
 
     def __init__(self, groups: Iterable[dict[str, Any]], lr: float = 1e-3, weight_decay: float = 0.0) -> None:
         defaults = {"lr": lr, "weight_decay": weight_decay, "momentum": MUON_MOMENTUM, "orthogonal": False}
@@ -97,9 +96,7 @@ class Muon(optim.Optimizer):
         share = (1 + lead) * (1 - MUON_MOMENTUM)
         try:
             matrices = (self.state[one]["mean"].lerp(one.grad, share).flatten(1) for one in alike)
-            updates = orthogonalised(
-                torch.stack([one.to(self.dtype) for one in matrices]), mirrors=self.mirrors
-            )
+            updates = orthogonalised(torch.stack([one.to(self.dtype) for one in matrices]))
         except torch.OutOfMemoryError:
             if len(alike) == 1:
                 raise
@@ -129,13 +126,13 @@ def _adam(parameter: Any, state: dict[str, Any], rate: float, lead: float) -> No
         )
 
 
-def orthogonalised(matrices: Tensor, *, mirrors: bool = False) -> Tensor:
+def orthogonalised(matrices: Tensor) -> Tensor:
     """Bring all singular values near 1 by Newton-Schulz iteration. Shape (count, rows, columns)."""
     if matrices.shape[1] > matrices.shape[2]:  # the wide form has the smaller Gram matrix
-        return orthogonalised(matrices.mT.contiguous(), mirrors=mirrors).mT
+        return orthogonalised(matrices.mT.contiguous()).mT
     wide: Tensor = matrices / torch.linalg.matrix_norm(matrices, keepdim=True).clamp_min(EPSILON)
     is_exact = wide.device.type == "cpu" and wide.dtype == torch.float32
-    times = _mirrored if mirrors and is_exact and wide.shape[1] > 2 * BAND else torch.bmm
+    times = _mirrored if is_exact and wide.shape[1] > 2 * BAND else torch.bmm
     if is_exact and wide.shape[2] >= 2 * wide.shape[1]:
         return _factor(times(wide, wide.mT), times).bmm(wide)
     for _ in range(ITERATIONS):

@@ -306,7 +306,6 @@ class Trainer:
         """Update all weights. `rate` scales the learning rate."""
         if type(self._optimizer) is Muon:  # fp16 has too little range for it
             self._optimizer.dtype = torch.bfloat16 if self.compute_mode.bf16 else torch.float32
-            self._optimizer.mirrors = True
         if self.request.members:
             return learning_rate.take_inner_step(self._optimizer, self._rates, rate)
         gain = self.request.gain or 1.0
