@@ -69,6 +69,18 @@ def _chunks(hidden: Tensor, weight: Tensor) -> list[slice]:
     return [slice(at, at + size) for at in range(0, len(hidden), size)]
 
 
+def _nats_and_error(hidden: Tensor, weight: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the losses in float32, and their gradients in the logits, which take the logits' memory."""
+    logits = weight @ hidden.T  # a CPU multiplies faster with short rows (measured)
+    top = logits.amax(0, keepdim=True).float()
+    shifted = logits.sub_(top) if logits.dtype == top.dtype else logits - top
+    right = shifted.gather(0, targets[None])
+    total = shifted.exp_().sum(0, keepdim=True)
+    nats = total.log() - right
+    error = torch.mul(shifted, total.reciprocal(), out=logits)
+    return nats[0].float(), error.scatter_(0, targets[None], (-nats).expm1().to(error.dtype)).T
+
+
 class _NextToken(torch.autograd.Function):
     """A token's gradient in its logits is its softmax, less 1 at the target, so nothing is computed twice.
 
@@ -79,10 +91,8 @@ class _NextToken(torch.autograd.Function):
     def forward(ctx: Any, hidden: Tensor, weight: Tensor, targets: Tensor) -> Tensor:
         losses, slopes, errors = [], [], []
         for part in _chunks(hidden, weight):
-            logs = (hidden[part] @ weight.T).log_softmax(1, dtype=torch.float32)
-            right = logs.gather(1, targets[part, None])
-            error = logs.exp_().scatter_(1, targets[part, None], right.expm1()).to(weight.dtype)
-            losses.append(-right[:, 0])
+            nats, error = _nats_and_error(hidden[part], weight, targets[part])
+            losses.append(nats)
             slopes.append(error @ weight)
             errors += [error] if ctx.needs_input_grad[1] else []
         ctx.parts = _chunks(hidden, weight)
