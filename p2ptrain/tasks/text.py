@@ -16,7 +16,7 @@ from p2ptrain.control.formatting import human_bytes
 from p2ptrain.protocol.manifest import SHARED, Settings
 from p2ptrain.protocol.types import TURN
 from p2ptrain.tasks.models import pretrained
-from p2ptrain.tasks.models.gpt import Llama, size_named
+from p2ptrain.tasks.models.gpt import KvCache, Llama, size_named
 from p2ptrain.tasks.models.pretrained import config_of as config_of
 from p2ptrain.tasks.own_files import (
     check_range,
@@ -156,10 +156,11 @@ def sample(net: nn.Module, cfg: Config, prompt: str) -> str:
     tokenizer, asked = vocabulary.text_encoder(cfg).tokenizer, prompt.replace(TURN, "") or "\n"
     if cfg.form == "conversation" and prompt:
         asked, prompt = as_document(Conversation(sampling.messages_of(prompt)), asks=True), TURN
-    tokens, device = tokenizer.encode(asked).ids, next(net.parameters()).device
+    assert isinstance(net, Llama)
+    tokens, cache = tokenizer.encode(asked).ids, KvCache()
     given = len(tokens)
     while len(tokens) < given + sampling.NEW_TOKENS and (len(tokens) < given + 2 or tokens[-1]):
-        best = net(torch.tensor([tokens[-cfg.context :]], device=device))[0, -1].cpu().topk(sampling.TOP_K)
+        best = net.next_logits(tokens, cache).cpu().topk(sampling.TOP_K)
         tokens.append(int(best.indices[(best.values / sampling.TEMPERATURE).softmax(0).multinomial(1)]))
     return ("" if prompt.startswith(TURN) else prompt) + str(tokenizer.decode(tokens[given:]))
 

@@ -345,3 +345,14 @@ def test_the_plan_for_350m_fits_a_card_of_8_gb():
     size = text_plan.shape("350m", text.Config(), card, None)
     assert text_plan.fits(size, card)
     assert size.memory_bytes(1) < 8e9
+
+
+@pytest.mark.parametrize("prompt", [1, 5, 12])
+@torch.no_grad()
+def test_cached_keys_give_the_logits_of_the_whole_window(prompt):
+    torch.manual_seed(0)
+    net, tokens, cache = Llama(LlamaSize(128, 2, 50, 8, 0.0, qk_norm=True)), torch.randint(50, (14,)), {}
+    for end in range(prompt, 15):
+        torch.testing.assert_close(
+            net.next_logits(tokens[:end].tolist(), cache), net(tokens[:end][None, -8:])[0, -1]
+        )

@@ -170,6 +170,10 @@ def size_named(name: str) -> LlamaSize:
     return SCALE_SIZE if name == SCALE else SIZES[name]
 
 
+KvCache = dict[nn.Module, tuple[Tensor, Tensor]]
+"""Each block's keys and values so far, of shape (examples, heads, tokens, `HEAD_WIDTH`)."""
+
+
 class LlamaBlock(nn.Module):
     """A pre-norm block of attention and SwiGLU."""
 
@@ -187,16 +191,21 @@ class LlamaBlock(nn.Module):
         self.cos = nn.Buffer(angles.cos().repeat(1, 2), persistent=False)
         self.sin = nn.Buffer(torch.cat([-angles.sin(), angles.sin()], 1), persistent=False)
 
-    def forward(self, hidden: Tensor) -> Tensor:
-        """Input and output have shape (examples, tokens, width)."""
+    def forward(self, hidden: Tensor, cache: KvCache | None = None) -> Tensor:
+        """Input and output have shape (examples, tokens, width). A filled cache takes one token at a time."""
         normed = self.input_layernorm(hidden)
         queries, keys, values = (
             self.self_attn[f"{name}_proj"](normed).unflatten(2, (-1, HEAD_WIDTH)).transpose(1, 2)
             for name in "qkv"
         )
-        mixed = scaled_dot_product_attention(
-            self._rotate(queries, "q_norm"), self._rotate(keys, "k_norm"), values, is_causal=True
-        )
+        past = cache.get(self) if cache else None
+        first = past[0].shape[2] if past else 0
+        queries, keys = self._rotate(queries, "q_norm", first), self._rotate(keys, "k_norm", first)
+        if past:
+            keys, values = torch.cat([past[0], keys], 2), torch.cat([past[1], values], 2)
+        if cache is not None:
+            cache[self] = keys, values
+        mixed = scaled_dot_product_attention(queries, keys, values, is_causal=not past)
         hidden = hidden + self.self_attn["o_proj"](mixed.transpose(1, 2).flatten(2))
         normed = self.post_attention_layernorm(hidden)
         added: Tensor = self.mlp["down_proj"](
@@ -204,10 +213,10 @@ class LlamaBlock(nn.Module):
         )
         return hidden + added
 
-    def _rotate(self, heads: Tensor, norm: str) -> Tensor:
-        length = heads.shape[2]
+    def _rotate(self, heads: Tensor, norm: str, first: int) -> Tensor:
+        end = first + heads.shape[2]
         heads = self.self_attn[norm](heads.float()) if norm in self.self_attn else heads
-        return heads * self.cos[:length] + heads.roll(HEAD_WIDTH // 2, 3) * self.sin[:length]
+        return heads * self.cos[first:end] + heads.roll(HEAD_WIDTH // 2, 3) * self.sin[first:end]
 
 
 class Llama(nn.Module):
@@ -233,6 +242,18 @@ class Llama(nn.Module):
     def forward(self, tokens: Tensor) -> Tensor:
         scores: Tensor = self.lm_head(self.model(tokens))
         return scores
+
+    def next_logits(self, tokens: list[int], cache: KvCache) -> Tensor:
+        """Return the logits after a text. `cache` is empty, or from the call with one token less."""
+        if len(tokens) > self.size.context:  # the window moves
+            cache.clear()
+        embed, layers, norm = self.model
+        new = tokens[-1:] if cache else tokens[-self.size.context :]
+        hidden = embed(torch.tensor([new], device=self.lm_head.weight.device))
+        for block in layers.children():
+            hidden = block(hidden, cache)
+        logits: Tensor = self.lm_head(norm(hidden[0, -1]))
+        return logits
 
     def transformers_config(self) -> dict[str, Any]:
         """Return the model's `config.json`. Token 0 ends a document."""
