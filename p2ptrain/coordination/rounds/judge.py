@@ -21,7 +21,7 @@ from p2ptrain.swarm.credit.standing import Standing
 
 SHARE, PASSED_SHARE = 0.02, 0.005
 """Checks take this share of a judge's examples, and with their downloads at most this share of its time.
-The second holds while every member passes, and so no credit is waiting."""
+The second holds while every member passes, and so no credit is waiting. It is also the most per member."""
 
 JUDGES = 7
 """A member is judged by this many aggregators, however large the swarm is. Three must agree."""
@@ -156,8 +156,10 @@ class Judge:
         self._rounds_left = round(
             chance * member.fragments * min(CYCLES_MAX, self._checks // CHECKS_PER_CYCLE)
         )
-        present = (one for peer, one in self._standings.items() if self._ctx.is_available(peer))
-        share = PASSED_SHARE if all(one.passes for one in present) else SHARE
+        present = [one for peer, one in self._standings.items() if self._ctx.is_available(peer)]
+        share = (
+            PASSED_SHARE if all(one.passes for one in present) else min(SHARE, PASSED_SHARE * len(present))
+        )
         self._due_samples = member.work.samples + round(chance * (len(case.claims) + case.controls) / share)
         self._due_at = self._ctx.now + (0.5 + chance) * seconds / share
 
