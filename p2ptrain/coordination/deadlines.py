@@ -1,8 +1,10 @@
 """Timeouts that adapt to observed response times, so that they suit both fast and slow links."""
 
+import math
 from collections import deque
 from statistics import median
 
+from p2ptrain.protocol.effects import Effect, SetTimer
 from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.types import Seconds
 
@@ -103,6 +105,29 @@ class Rendezvous:
 
     def on_missed(self) -> None:
         self._share = min(1.0, 2 * self._share)
+
+
+class WorkLimit:
+    """Fires the timer `TIMER` when a member's time for a round is up."""
+
+    TIMER = "deadline"
+    began: Seconds = 0.0
+
+    def allow(self, now: Seconds, deadline_s: Seconds) -> list[Effect]:
+        """The deadline counts from `began`. It is 0 until the coordinator knows one."""
+        return [SetTimer(self.TIMER, max(0.0, deadline_s - (now - self.began)))] if deadline_s else []
+
+
+class Cooldown:
+    """A pause before something that failed is tried again."""
+
+    _until: Seconds = -math.inf
+
+    def begin(self, now: Seconds, seconds: Seconds) -> None:
+        self._until = now + seconds
+
+    def is_over(self, now: Seconds) -> bool:
+        return now >= self._until
 
 
 @former_names(hear="record")

@@ -15,6 +15,17 @@ def settle_s(least_s: Seconds, worked_s: Seconds) -> Seconds:
     return max(least_s, worked_s / 4)
 
 
+def wait_until(ctx: Context, least_s: Seconds, began: Seconds) -> Seconds:
+    """Return when a node that is done now stops waiting.
+
+    With a goal in tokens all members stop at once, so slow ones need no extra time. A script decides by
+    itself how long it waits.
+    """
+    if ctx.manifest.is_attached and "settle_s" not in ctx.manifest.strategy_config:
+        return math.inf
+    return ctx.now + settle_s(least_s, 0.0 if ctx.count.goal else ctx.now - began)
+
+
 def awaits_stragglers(ctx: Context, until: Seconds) -> bool:
     """Return whether a partner has steps left and the deadline has not passed."""
     return ctx.now < until and any(map(ctx.still_trains, ctx.partners()))

@@ -162,7 +162,7 @@ class Strategy:
 
     def _take_result(self, rounds: Rounds, *, is_shared: bool) -> list[Effect]:
         self._phase = Phase.MEASURING if is_shared else Phase.CHOOSING
-        return [*([ReadShared("result", OWN)] if is_shared else []), *self._look(rounds, "last")]
+        return [*([ReadShared("result", OWN)] if is_shared else []), *self._evaluate(rounds, "last")]
 
     def _on_trained(self, ctx: Context, rounds: Rounds, event: Trained) -> list[Effect]:
         own, steps = self._own, event.step - self._own.step
@@ -187,9 +187,11 @@ class Strategy:
             if is_spoilt:
                 rounds.start_over("the loss has risen far above its best")
             return effects + rounds.handle(None)
-        return self._look(rounds, "own") if own.is_due_in(ctx, REPORT_S) else self._gauges.report_if_due(own)
+        return (
+            self._evaluate(rounds, "own") if own.is_due_in(ctx, REPORT_S) else self._gauges.report_if_due(own)
+        )
 
-    def _look(self, rounds: Rounds, tag: str) -> list[Effect]:
+    def _evaluate(self, rounds: Rounds, tag: str) -> list[Effect]:
         rounds.member.has_borrowed_slot, self._tag = False, tag
         return self._own.evaluate(tag)
 

@@ -1,6 +1,7 @@
 """Imports follow the layers of the architecture."""
 
 import ast
+import re
 import subprocess
 import sys
 from graphlib import TopologicalSorter
@@ -50,6 +51,15 @@ def test_a_strategy_imports_only_the_core_and_itself(name: str) -> None:
         if module.startswith("p2ptrain"):
             allowed = ("protocol", "swarm", "coordination", f"strategies.{name}")
             assert any(f"{module}.".startswith(f"p2ptrain.{one}.") for one in allowed), module
+
+
+@pytest.mark.parametrize("name", ["allreduce", "federated", "layerwise", "parameter_server", "pipeline"])
+def test_a_coordinator_leaves_deadlines_elections_and_failover_to_the_engine(name: str) -> None:
+    """It may measure how long something took, but not name a later time or check whether one has come."""
+    own = re.compile(r"now (\+|[<>]=?) |[<>]=? (ctx\.)?now\b|\b(Failover|LeaderElection)\(|\.left_s\(")
+    files = list((REPOSITORY / "p2ptrain" / "strategies" / name).rglob("*.py"))
+    assert files
+    assert [line for file in files for line in file.read_text("utf-8").splitlines() if own.search(line)] == []
 
 
 def test_no_files_import_each_other() -> None:

@@ -2,7 +2,9 @@
 
     leadership.py       who coordinates, when members ask again, and when they give a coordinator up
     barrier.py          when a round closes, and who is no longer waited for
-    failover.py         the weights that a new coordinator resumes from
+    quorum.py           the same for a round that never closes without a quorum
+    roll_call.py        the same for members that report unasked
+    failover.py         the weights that a new coordinator resumes from; recovery.py runs that search
     handover.py         the same for one that begins at once, and is shown newer weights later
     plans.py            the same for one that can finish the open round
     partition_merge.py  the weights to go on with after two coordinators have met

@@ -7,8 +7,8 @@ from p2ptrain.coordination.deadlines import SLACK, AdaptiveDeadline
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.types import PeerId, Seconds, remember
 
-REMIND_EVERY_S: Seconds = 5.0
-"""The least time between calls to missing members (guess)."""
+TICK_S: Seconds = 0.5
+"""How often a round is checked whose end no single timer can tell (guess)."""
 
 IsAvailable = Callable[[PeerId], bool]
 
@@ -43,7 +43,6 @@ class Barrier:
         self.times, self.grace_s, self.least_s = times, grace_s, 0.0
         self._quorum, self._misses_max, self._slack, self._few = quorum, misses_max, slack, few
         self._misses: dict[PeerId, float] = {}
-        self._remind_at = self._reminded = -math.inf
         self.open(math.inf, ())
 
     # -- members -----------------------------------------------------------------------------------
@@ -129,12 +128,6 @@ class Barrier:
     def until(self) -> Seconds:
         return self._since + self.allowed_s
 
-    def on_first_reply(self, now: Seconds, wait_s: Seconds) -> None:
-        """Give the others at least `wait_s`. If all are late, their start is unknown, so time it anew."""
-        if not self._since <= now <= self.until:
-            self._since = now
-        self.least_s, self._remind_at = now - self._since + wait_s, now + wait_s
-
     def left_s(self, now: Seconds, share: float, since: Seconds | None = None) -> Seconds:
         """Return how much longer to wait, with this share of the work in. `since` is another start."""
         deadlines = 1 if self._is_enough(share) else 2
@@ -152,27 +145,10 @@ class Barrier:
     def is_quorum(self, is_available: IsAvailable) -> bool:
         return self._is_enough(self.share(is_available))
 
-    def is_quorum_due(self, now: Seconds, is_available: IsAvailable) -> bool:
-        """Like `is_due`, for a round that never closes without a quorum. See `expire`."""
-        return not self.missing(is_available) or (not self.wait_s(now) and self.is_quorum(is_available))
-
-    def wait_s(self, now: Seconds) -> Seconds:
-        """Return the time until the deadline; 0 once it has passed."""
-        return max(0.0, self.until - now)
-
-    def remind(self, now: Seconds, away: list[PeerId], is_awaited: IsAvailable) -> list[PeerId]:
-        """Return whom to call now, since they may follow another coordinator or none."""
-        due = [peer for peer in away if now >= self._remind_at or not is_awaited(peer)]
-        if not due or now < self._reminded + REMIND_EVERY_S:
-            return []
-        self._reminded = now
-        return due
-
-    def expire(self, now: Seconds, is_available: IsAvailable) -> list[PeerId]:
-        """Begin another deadline, and return the members that missed this one, to ask them again."""
-        missing, self._since = self.missing(is_available), now
-        self.on_missed(missing)
-        return missing
+    def check_in_s(self, now: Seconds, share: float, since: Seconds, *, has_replies: bool) -> Seconds:
+        """Return when to look again at one of several open rounds; 0 if it closes now."""
+        left_s = self.left_s(now, share, since)
+        return 0.0 if share >= 1 or (left_s <= 0 and has_replies) else max(left_s, TICK_S)
 
     def _is_enough(self, share: float) -> bool:
         return share >= self._quorum - 1e-9

@@ -198,10 +198,10 @@ class Reachability:
 
     async def _watch(self) -> None:
         while True:
-            self._look()
+            self._check_addresses()
             await _wait(POLL_EVERY_S, self._soon)
 
-    def _look(self) -> None:
+    def _check_addresses(self) -> None:
         local, slept = self._own(), self._has_slept()
         if is_only_here(local) and not is_only_here(self._local):
             self._is_offline = True  # no peer can be notified

@@ -15,8 +15,9 @@ from p2ptrain.coordination.bookkeeping import offer_of, split_evenly
 from p2ptrain.coordination.contract import Context, Event, Told
 from p2ptrain.coordination.deadlines import AdaptiveDeadline, Patience
 from p2ptrain.coordination.leader_election import AHEAD_MAX
-from p2ptrain.coordination.terms.barrier import REMIND_EVERY_S, Barrier
+from p2ptrain.coordination.terms.barrier import TICK_S as TICK_S
 from p2ptrain.coordination.terms.leadership import Leadership
+from p2ptrain.coordination.terms.roll_call import REMIND_EVERY_S, RollCall
 from p2ptrain.protocol.effects import Effect, Send, SetTimer
 from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.inputs import TimerFired
@@ -45,8 +46,6 @@ TURN_MAX = 2**52
 """Keeps the ring counter within the range of a message."""
 
 TIMER = "coordinate"
-TICK_S = 0.5
-"""The interval at which the coordinator checks its deadline (guess)."""
 
 WAIT_MIN_S = 2.0
 """The minimum wait for further members, since messages can be this late (guess)."""
@@ -64,13 +63,12 @@ class Placement(Struct, frozen=True):
 
 @former_names(take="on_ready")
 class RingPlanner:
-    """Decides when to form rings and from which members. `times` tracks the duration of rounds."""
+    """Forms rings of the members that are ready. `times` tracks the duration of rounds."""
 
     def __init__(self, config: Config, times: AdaptiveDeadline) -> None:
-        self._config, self._barrier = config, Barrier(times, config.quorum, LATE_MAX)
+        self._config, self._barrier = config, RollCall(times, config.quorum, LATE_MAX, WAIT_MIN_S)
         self._ready: dict[PeerId, Ready] = {}
         self._placed: dict[PeerId, Placement] = {}
-        self._silent: dict[PeerId, None] = {}
         self._suspicion: dict[PeerId, int] = {}
         self._turn = 0
 
@@ -94,12 +92,10 @@ class RingPlanner:
             return [Send(sender, Call(term))] if sender != ctx.me else []
         if known is not None and _is_older(ready.number, known.number):
             return []
-        if not self._ready:
-            self._barrier.on_first_reply(ctx.now, WAIT_MIN_S)
+        self._barrier.on_ready(ctx.now, sender, is_first=not self._ready)
         self._ready[sender] = ready
         if self._turn < ready.turn <= self._turn + AHEAD_MAX:
             self._turn = ready.turn
-        self._silent.pop(sender, None)
         if placed is not None and ready.turn == placed.ring.turn:
             self._record_outcome(ctx, ready, placed)
         return []
@@ -112,31 +108,15 @@ class RingPlanner:
             for peer in group:
                 self._suspicion.pop(peer, None)
         elif ready.silent is not None and ready.silent in group:
-            self._silent[PeerId(ready.silent)] = None
-
-    # -- timing ------------------------------------------------------------------------------------
+            self._barrier.on_silent(PeerId(ready.silent))
 
     def is_due(self, ctx: Context, training: list[PeerId]) -> bool:
         """Return whether to form rings now. `training` lists the members with steps left."""
-        waiting = self._waiting(ctx)
-        if not waiting:
-            return False
-        expected = [peer for peer in training if self._is_waited_for(peer)]
-        if all(peer in self._ready for peer in expected):
-            return True
-        share = len(waiting) / len(expected) if len(waiting) > 1 else 0.0  # one member is no ring
-        return self._barrier.left_s(ctx.now, share) <= 0
+        return self._barrier.is_over(ctx, training, self._ready)
 
     def call(self, ctx: Context, training: list[PeerId], term: int) -> list[Effect]:
         """Call the missing members."""
-        away = [peer for peer in training if peer not in self._ready and peer != ctx.me and ctx.trusts(peer)]
-        return [Send(peer, Call(term)) for peer in self._barrier.remind(ctx.now, away, self._is_waited_for)]
-
-    def _is_waited_for(self, peer: PeerId) -> bool:
-        return peer not in self._silent and not self._barrier.is_absent(peer)
-
-    def _waiting(self, ctx: Context) -> list[PeerId]:
-        return [peer for peer in self._ready if ctx.is_available(peer)]
+        return [Send(peer, Call(term)) for peer in self._barrier.remind(ctx, training, self._ready)]
 
     # -- grouping ----------------------------------------------------------------------------------
 
@@ -162,11 +142,8 @@ class RingPlanner:
     def form(self, ctx: Context, training: list[PeerId], term: int) -> list[Ring]:
         """Put all ready members into rings."""
         self._suspect(ctx)
-        waiting = self._waiting(ctx)
-        self._barrier.on_missed(training)
-        for peer in self._ready:
-            self._barrier.forgive(peer)
-        self._barrier.open(ctx.now, ())
+        waiting = list(filter(ctx.is_available, self._ready))
+        self._barrier.close(ctx.now, training, self._ready)
         self._turn = min(self._turn + 1, TURN_MAX)
         rings = [self._make(ctx, group, term) for group in self._groups(ctx, waiting)]
         for ring in rings:

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from p2ptrain.coordination.bookkeeping import RequestTags, copy_to, offer_of, offered
 from p2ptrain.coordination.contract import Context, Event
+from p2ptrain.coordination.deadlines import WorkLimit
 from p2ptrain.coordination.deltas import compute_delta
 from p2ptrain.coordination.download_queue import DownloadQueue
 from p2ptrain.coordination.error_feedback import ErrorFeedback
@@ -24,13 +25,12 @@ from p2ptrain.protocol.effects import (
     Halt,
     Note,
     OptimizerState,
-    SetTimer,
 )
 from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published, TimerFired, Trained
 from p2ptrain.protocol.messages import Offer
-from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ranges, Ref, Seconds, Slot, short
+from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ranges, Ref, Slot, short
 from p2ptrain.strategies.federated.aggregator import LIMIT_NON_IID, MIX, SLACK_NON_IID, loss_limit
 from p2ptrain.strategies.federated.protocol import Algorithm, Config, Task, Update
 
@@ -124,7 +124,7 @@ class FederatedClient:
         self.adopted: BlobId | None = None
         self._tag = RequestTags()
         self._since = (0, 0)
-        self._began: Seconds = 0.0
+        self._limit = WorkLimit()
         self._start: Ref = OWN
         self._train_loss = 0.0
         self._control: BlobId | None = None
@@ -144,7 +144,7 @@ class FederatedClient:
         self.job = job
         busy = busy and self.phase is not Phase.HALT
         if busy and before is not None and before.task.blob == job.task.blob and not job.is_last:
-            return self._apply_deadline(ctx, job)
+            return self._limit.allow(ctx.now, job.task.deadline_s) if self.phase is Phase.TRAIN else []
         if self.phase in (Phase.TRAIN, Phase.ALONE):
             self._advance("task received")
             return [Halt()]
@@ -152,12 +152,6 @@ class FederatedClient:
             return []
         self._advance("task received")
         return self._begin(ctx, job)
-
-    def _apply_deadline(self, ctx: Context, job: ClientJob) -> list[Effect]:
-        """Apply a deadline that may have been unknown when training started."""
-        if self.phase is not Phase.TRAIN or not job.task.deadline_s:
-            return []
-        return [SetTimer("deadline", max(0.0, self._began + job.task.deadline_s - ctx.now))]
 
     def _begin(self, ctx: Context, job: ClientJob) -> list[Effect]:
         self._tag.advance()
@@ -251,7 +245,7 @@ class FederatedClient:
 
     def _train(self, ctx: Context, job: ClientJob) -> list[Effect]:
         self._since = self.own.step, self.own.samples
-        self._began = ctx.now
+        self._limit.began = ctx.now
         effects: list[Effect] = []
         guide, self._start = None, job.task.blob
         if self.body:
@@ -266,8 +260,7 @@ class FederatedClient:
             terms = terms if self._counted else terms[:1]
             effects.append(Combine(self._tag("shift"), SHIFT, terms))
             guide = Guide(shift=SHIFT)
-        if job.task.deadline_s:
-            effects.append(SetTimer("deadline", job.task.deadline_s))
+        effects += self._limit.allow(ctx.now, job.task.deadline_s)
         scales = self._config.scale_lr and self._config.is_plain
         train = self.own.train_together(
             ctx, min(job.task.steps, STEPS_MAX) or self.round_steps, scales=scales
@@ -280,7 +273,7 @@ class FederatedClient:
             case Trained(), _:
                 self.own.update(event)
                 return self._on_trained(ctx, event)
-            case TimerFired(key="deadline"), Phase.TRAIN:
+            case TimerFired(key=WorkLimit.TIMER), Phase.TRAIN:
                 return [Halt()]
             case LearnFailed(tag="train"), Phase.TRAIN:
                 return self._abandon(ctx, "failed")

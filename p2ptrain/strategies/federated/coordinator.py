@@ -119,10 +119,10 @@ class FederatedCoordinator:
     def is_active(self) -> bool:
         return self.state is not CoordinatorState.IDLE
 
-    @property
-    def _is_collecting(self) -> bool:
-        """Whether a round is open. The first opens only once its weights are published."""
-        return self.state is CoordinatorState.OPEN and self._newest.weights is not None
+    def _is_idle(self) -> bool:
+        """Whether an open round only waits. The first opens once its weights are published."""
+        is_open = self.state is CoordinatorState.OPEN and self._newest.weights is not None
+        return is_open and self.aggregator.is_idle
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
         """Handle a timer, a new peer or a reply from the trainer."""
@@ -130,8 +130,8 @@ class FederatedCoordinator:
         match event, self.state:
             case PeerUp(peer=peer), _:
                 return self.send_task(ctx, peer)
-            case TimerFired(key="close"), _:
-                return self._on_deadline(ctx)
+            case TimerFired(key=RoundTracker.TIMER), _:
+                return self._round.on_timer(ctx, self.try_close, self._is_idle, self.task_for)
             case TimerFired(key="end"), CoordinatorState.CONCLUDE:
                 return self._on_end(ctx)
             case Published(), CoordinatorState.MOVE if event.tag == tag("control"):
@@ -207,7 +207,7 @@ class FederatedCoordinator:
         self.aggregator.open(weights.blob, len(asked))
         self._train_losses.clear()
         self.awaited = self.missing(ctx)
-        effects: list[Effect] = [SetTimer("close", self._round.wait_s(ctx.now))]
+        effects = self._round.timer(ctx.now)
         effects += self._broadcast(ctx) if is_announced else []
         early, self._early = self._early, []
         for peer, update in early:
@@ -323,7 +323,7 @@ class FederatedCoordinator:
     def try_close(self, ctx: Context) -> list[Effect]:
         """Close the round if all deltas are in, or if a quorum is and the deadline has passed."""
         self.aggregator.review(self._downloads.wants)
-        if not self._is_collecting or not self.aggregator.is_idle:
+        if not self._is_idle():
             return []
         if self._config.is_buffered:
             working = sum(self._is_working(ctx, peer) for peer in ctx.available_peers())
@@ -333,20 +333,10 @@ class FederatedCoordinator:
         self.awaited = self.missing(ctx)
         if self._round.is_quorum_due(ctx.now, ctx.can_take_part):
             return self._close(ctx)
-        return [SetTimer("close", self._round.wait_s(ctx.now))]
+        return self._round.timer(ctx.now)
 
     def _is_working(self, ctx: Context, peer: PeerId) -> bool:
         return self._peers.has_steps(ctx, peer) and not self._round.is_absent(peer)
-
-    def _on_deadline(self, ctx: Context) -> list[Effect]:
-        """Close without the late clients, or ask them again if there is no quorum."""
-        is_late = self._is_collecting and not self._round.wait_s(ctx.now)
-        effects = self.try_close(ctx)
-        if not (is_late and self.aggregator.is_idle and self.missing(ctx)):
-            return effects
-        missing = self._round.expire(ctx.now, lambda peer: peer != ctx.me and ctx.can_take_part(peer))
-        again: list[Effect] = [Send(peer, self.task_for(peer)) for peer in (*missing, ctx.me)]
-        return [*again, *self.try_close(ctx)]
 
     # -- moving the global weights -----------------------------------------------------------------
 

@@ -8,7 +8,7 @@ from p2ptrain.coordination.deadlines import AdaptiveDeadline
 from p2ptrain.coordination.leader_election import seeded_rank
 from p2ptrain.coordination.progress import Progress
 from p2ptrain.coordination.stragglers import Release
-from p2ptrain.coordination.terms.barrier import Barrier
+from p2ptrain.coordination.terms.quorum import QuorumBarrier
 from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.strategies.federated.protocol import Config
@@ -34,7 +34,7 @@ def sample_peers(seed: int, number: int, steps: Mapping[PeerId, int], count: int
     return sorted(sorted(steps, key=lambda peer: (steps[peer], seeded_rank(seed, number, peer)))[:count])
 
 
-class RoundTracker(Barrier):
+class RoundTracker(QuorumBarrier):
     """The barrier of a federated round. `uneven` clients differ in their work, which makes none late."""
 
     def __init__(self, quorum: float, misses_max: int, *, uneven: bool = False) -> None:

@@ -291,7 +291,7 @@ class Strategy:
             return self._answer_when_done(sender, swap)
         if not ctx.trusts(sender):
             return [Send(sender, Busy(swap.number))]
-        self._hear_of_turn(ctx, swap.turn)
+        self._on_peer_turn(ctx, swap.turn)
         awaited = self._turns.reaches(swap.turn)
         if self._phase is Phase.CONSENSUS and awaited:
             return []
@@ -314,7 +314,7 @@ class Strategy:
         self._exchange.end(ctx, succeeded=False)
         return self._next_exchange(ctx)
 
-    def _hear_of_turn(self, ctx: Context, turn: int) -> None:
+    def _on_peer_turn(self, ctx: Context, turn: int) -> None:
         """Join the final averaging if a peer has already started it."""
         if self._phase is Phase.SETTLE and turn >= self._turn_at(ctx.count.goal or self._own.step):
             self._begin_consensus(ctx)
@@ -331,7 +331,7 @@ class Strategy:
         if self._phase is Phase.DONE:
             age = self._averaging.age.at(self._own.step)
             return self._push_sum.give_result(sender, give, self._own.keep.offer, age)
-        self._hear_of_turn(ctx, give.turn)
+        self._on_peer_turn(ctx, give.turn)
         push = self._push_sum.on_give(ctx, sender, give)
         return self._meet(ctx, self._push_sum.incoming, push) if isinstance(push, Meeting) else push
 

@@ -1,10 +1,9 @@
 """The end of a run: how long to wait for the others, and how often to average without training."""
 
-import math
 from enum import StrEnum
 
 from p2ptrain.coordination.contract import Context
-from p2ptrain.coordination.stragglers import awaits_stragglers, settle_s
+from p2ptrain.coordination.stragglers import awaits_stragglers, wait_until
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.strategies.gossip.config import Config
 from p2ptrain.swarm import report_gossip
@@ -42,14 +41,7 @@ class Ending:
         self._tries_left = 0
 
     def begin_waiting(self, ctx: Context) -> None:
-        """With a goal in tokens all members stop at once, so slow ones need no extra time.
-
-        A script decides by itself how long it waits.
-        """
-        worked_s = 0.0 if ctx.count.goal else ctx.now - self.began
-        self._until = ctx.now + settle_s(self._config.settle_s, worked_s)
-        if ctx.manifest.is_attached and "settle_s" not in ctx.manifest.strategy_config:
-            self._until = math.inf
+        self._until = wait_until(ctx, self._config.settle_s, self.began)
 
     def is_waiting(self, ctx: Context) -> bool:
         return awaits_stragglers(ctx, self._until)

@@ -25,7 +25,7 @@ from p2ptrain.coordination import progress
 from p2ptrain.coordination.base_strategy import RESULT_CHOSEN, STEPS_DONE
 from p2ptrain.coordination.bookkeeping import deliver_own
 from p2ptrain.coordination.contract import Context, Event, Told
-from p2ptrain.coordination.deadlines import FailureDetector
+from p2ptrain.coordination.deadlines import Cooldown, FailureDetector
 from p2ptrain.coordination.finalisation import Finalisation
 from p2ptrain.coordination.global_weights import RoundWeights
 from p2ptrain.coordination.layer_blocks import is_block
@@ -66,7 +66,7 @@ class Strategy:
         self._own = Progress()
         self._finalisation = Finalisation(config.settle_s, config.tolerance)
         self._latest = (0, 0)
-        self._hold_until, self._company = 0.0, FailureDetector()
+        self._cooldown, self._company = Cooldown(), FailureDetector()
         self._build((), 1)
 
     def _build(self, layers: tuple[inputs.Layer, ...], parts: int) -> None:
@@ -201,7 +201,7 @@ class Strategy:
         """Become idle, and submit the last result."""
         has_result = before is Phase.PUBLISH and self._worker.result is not None
         self._election.wait(ctx.now, is_answered=has_result)
-        self._hold_until = ctx.now + (self._config.ask_again_s if self._worker.is_held else 0.0)
+        self._cooldown.begin(ctx.now, self._config.ask_again_s if self._worker.is_held else 0.0)
         submitted = self._submit(ctx) if has_result else []
         return [*submitted, *(self._find_work(ctx) if self._worker.phase is Phase.WAIT else [])]
 
@@ -227,7 +227,7 @@ class Strategy:
     def _find_work(self, ctx: Context) -> list[Effect]:
         """Start the next assignment, or else finish, train alone or poll the coordinator."""
         worker, election, peers = self._worker, self._election, ctx.active_partners()
-        if ctx.now < self._hold_until:
+        if not self._cooldown.is_over(ctx.now):
             return []
         if worker.next is not None:
             election.stop_waiting()
@@ -251,11 +251,11 @@ class Strategy:
         worker = self._worker
         self._election.stop_waiting()
         worker.advance("no peer available")
-        look = self._own.evaluate_if_due(ctx, self._config.report_s)
+        evaluation = self._own.evaluate_if_due(ctx, self._config.report_s)
         self._newest.weights = worker.result = None
         self._newest.round += 1
         train = self._own.train(ctx, ctx.pacing.round_steps(ctx, ALONE_STEPS))
-        return [*look, replace(train, round=self._newest.round)]
+        return [*evaluation, replace(train, round=self._newest.round)]
 
     def _settle(self, ctx: Context, event: Event) -> list[Effect]:
         effects = self._finalisation.settle(ctx, event, self._own)

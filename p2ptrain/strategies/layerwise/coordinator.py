@@ -1,4 +1,4 @@
-"""The coordinator role: find the newest good weights after an election, then run rounds from them."""
+"""The coordinator role: runs rounds from the weights that the engine has recovered."""
 
 from p2ptrain.coordination.bookkeeping import offer_of
 from p2ptrain.coordination.contract import Context, Event
@@ -6,9 +6,11 @@ from p2ptrain.coordination.deadlines import Patience
 from p2ptrain.coordination.global_weights import NewestWeights, RoundWeights
 from p2ptrain.coordination.layer_blocks import BlockUpdate
 from p2ptrain.coordination.progress import Progress
-from p2ptrain.coordination.terms.failover import REPLY_S, Failover
+from p2ptrain.coordination.terms.failover import REPLY_S as REPLY_S
 from p2ptrain.coordination.terms.failover import TRIES as TRIES
+from p2ptrain.coordination.terms.failover import Failover as Failover
 from p2ptrain.coordination.terms.leadership import Leadership
+from p2ptrain.coordination.terms.recovery import Recovery
 from p2ptrain.protocol.effects import Effect, Send
 from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.inputs import Layer
@@ -31,19 +33,18 @@ class BlockCoordinator:
         self._config, self._layers, self._own, self._newest = config, layers, own, newest
         self._scheduler = BlockScheduler(config, layers, parts)
         self._rounds: BlockRounds | None = None
-        self._failover: Failover | None = None
+        self._recovery = Recovery(config, self._begin_rounds, self.election.resign)
         self._terms = 0
         self._left: dict[PeerId, int] = {}
         self._finished: dict[PeerId, None] = {}
 
     @property
     def is_active(self) -> bool:
-        return self._rounds is not None or self._failover is not None
+        return self._rounds is not None or self._recovery.is_busy
 
     def ask_newest(self) -> list[Effect]:
         """Ask the peers that have yet to report their newest weights."""
-        missing = self._failover.missing if self._failover else ()
-        return [Send(peer, Lead(self.election.term)) for peer in missing]
+        return [Send(peer, Lead(self.election.term)) for peer in self._recovery.missing]
 
     def open(self, ctx: Context) -> list[Effect]:
         """Start a term if there are peers to work with."""
@@ -52,21 +53,23 @@ class BlockCoordinator:
             return []
         self._terms += 1
         self._finished = {}
-        tag = f"newest:{self._terms}"
-        self._failover = Failover(self._config, tag, self._newest, others, ctx.now + REPLY_S)
-        return self._failover.go_on(ctx)
+        return self._recovery.ask(ctx, f"newest:{self._terms}", self._newest, others)
+
+    def _begin_rounds(self, weights: RoundWeights) -> None:
+        tag = f"round:{self._terms}"
+        self._rounds = BlockRounds(self._config, tag, self._layers, self._scheduler, self.election, weights)
 
     def close(self) -> None:
-        self._rounds = self._failover = None
+        self._rounds = None
+        self._recovery.cancel()
 
     # -- events ------------------------------------------------------------------------------------
 
     def on_idle(self, ctx: Context, peer: PeerId, left: int, newest: RoundWeights | None) -> list[Effect]:
         """Handle an idle worker's report."""
         self._left[peer] = left
-        if self._failover is not None:
-            self._failover.on_idle(peer, newest)
-            return self._proceed(ctx, self._failover.go_on(ctx))
+        if self._recovery.is_busy:
+            return self._proceed(ctx, self._recovery.on_report(ctx, peer, newest))
         rounds = self._rounds
         if rounds is None:
             return []
@@ -91,23 +94,13 @@ class BlockCoordinator:
         return self._proceed(ctx, rounds.on_result(ctx, part, result.seconds))
 
     def tick(self, ctx: Context) -> list[Effect]:
-        effects = self._failover.go_on(ctx) if self._failover else []
-        return self._proceed(ctx, [*effects, *(self._rounds.tick(ctx) if self._rounds else [])])
+        return self._proceed(ctx, self._rounds.tick(ctx) if self._rounds else self._recovery.go_on(ctx))
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
-        effects = self._failover.handle(ctx, event) if self._failover else []
-        return self._proceed(ctx, [*effects, *(self._rounds.handle(ctx, event) if self._rounds else [])])
+        return self._proceed(ctx, (self._rounds or self._recovery).handle(ctx, event))
 
     def _proceed(self, ctx: Context, effects: list[Effect]) -> list[Effect]:
-        """Move from the failover to the rounds, and from each round to the next."""
-        failover = self._failover
-        if failover is not None and failover.has_failed:
-            self.election.resign()
-        elif failover is not None and failover.found is not None:
-            tag, self._failover = f"round:{self._terms}", None
-            self._rounds = BlockRounds(
-                self._config, tag, self._layers, self._scheduler, self.election, failover.found
-            )
+        """Move from each round to the next."""
         rounds = self._rounds
         if rounds is not None and rounds.is_lost:
             self.close()

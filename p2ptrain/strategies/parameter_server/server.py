@@ -348,11 +348,11 @@ class ShardServer:
             if not served.heard and not served.pending:
                 continue
             share = 0.0 if served.pending else len(served.heard) / workers
-            left_s = self._barrier.left_s(ctx.now, share, served.opened.get(served.version, ctx.now))
-            if share >= 1 or (left_s <= 0 and served.heard):
-                effects += self._end_version(ctx, shard, served)
+            since = served.opened.get(served.version, ctx.now)
+            if left_s := self._barrier.check_in_s(ctx.now, share, since, has_replies=bool(served.heard)):
+                wait_s = min(wait_s, left_s)
             else:
-                wait_s = min(wait_s, max(left_s, 0.5))
+                effects += self._end_version(ctx, shard, served)
         return [*effects, *([SetTimer(TIMER, wait_s)] if wait_s < math.inf else [])]
 
     def _end_version(self, ctx: Context, shard: int, served: ServedShard) -> list[Effect]:

@@ -14,20 +14,21 @@ from p2ptrain.coordination.bookkeeping import offer_of, offered
 from p2ptrain.coordination.claims import BROKEN as BROKEN
 from p2ptrain.coordination.claims import is_within as is_within
 from p2ptrain.coordination.contract import Context, Event
-from p2ptrain.coordination.deadlines import AdaptiveDeadline
+from p2ptrain.coordination.deadlines import AdaptiveDeadline, Cooldown
 from p2ptrain.coordination.download_queue import DownloadQueue
-from p2ptrain.coordination.global_weights import ROUND_MAX, NewestWeights, RoundWeights
+from p2ptrain.coordination.global_weights import ROUND_MAX, RoundWeights
 from p2ptrain.coordination.layer_blocks import JOINT, BlockMerge, BlockUpdate
 from p2ptrain.coordination.terms.barrier import Barrier
 from p2ptrain.coordination.terms.failover import WAITS_MAX as WAITS_MAX
-from p2ptrain.coordination.terms.failover import Failover, is_gathering
+from p2ptrain.coordination.terms.failover import is_gathering
 from p2ptrain.coordination.terms.plans import TIMEOUT_S as TIMEOUT_S
 from p2ptrain.coordination.terms.plans import PlanLink
+from p2ptrain.coordination.terms.recovery import Recovery
 from p2ptrain.protocol.effects import Effect, Note, Publish, Send
 from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, Layer, LearnFailed, Published
 from p2ptrain.protocol.messages import Offer
-from p2ptrain.protocol.types import BlobId, PeerId, Seconds
+from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.strategies.pipeline.protocol import PIPELINES_MAX, Config, Elsewhere, Ready, Round
 from p2ptrain.strategies.pipeline.stage_assignment import IdlePeer, Pipeline, assign_stages
 
@@ -77,18 +78,17 @@ class PipelineCoordinator:
         self._costs, self._sizes = [layer.cost for layer in layers], sizes
         self._ready: dict[PeerId, Ready] = {}
         self._base: Offer | None = None
-        self._failover: Failover | None = None
-        self._lost: dict[BlobId, None] = {}
+        self._recovery = Recovery(config, self._on_found, self._resign)
         self._merge: BlockMerge | None = None
         self._downloads: DownloadQueue[BlockUpdate] = DownloadQueue()
         self._writing = False
         self._loss = math.inf
         self._barrier = Barrier(AdaptiveDeadline(DEADLINE_S[0], longest_round_s(config)))
         self._since = now
-        self._delayed_until = now
+        self._cooldown = Cooldown()
 
     def resume(self, ctx: Context, plan: Round) -> list[Effect]:
-        """Resume the previous coordinator's round if its weights are stored locally."""
+        """Open a round that is planned already, if it has work and its weights are here."""
         if not plan.lines or not ctx.holds(plan.base):
             return []
         self._base = Offer(plan.base, plan.size_bytes, math.inf)
@@ -129,7 +129,7 @@ class PipelineCoordinator:
         if self.cannot_write or self._writing or ctx.paused or (merge is not None and merge.is_judging):
             return []
         if merge is None:
-            return [] if ctx.now < self._delayed_until else self._prepare(ctx)
+            return self._prepare(ctx) if self._cooldown.is_over(ctx.now) else []
         effects = self._downloads.go_on(ctx)
         self._barrier.least_s = SLACK * self._expected_s()
         if not self._barrier.is_due(ctx.now, ctx.can_take_part, 1.0, is_busy=not self._downloads.is_empty):
@@ -152,7 +152,8 @@ class PipelineCoordinator:
         return min(max(times, default=0.0), longest_round_s(self._config))
 
     def _delay(self, ctx: Context) -> None:
-        self._merge, self._delayed_until = None, ctx.now + self._config.ask_again_s
+        self._merge = None
+        self._cooldown.begin(ctx.now, self._config.ask_again_s)
 
     def _prepare(self, ctx: Context) -> list[Effect]:
         """Start a round. Before the first, wait briefly for all members to report."""
@@ -160,23 +161,27 @@ class PipelineCoordinator:
             return []
         if self._base is not None:
             return self._begin(ctx)
-        return self._find_base(ctx) if self._failover is None else []
+        return [] if self._recovery.is_busy else self._recovery.choose(ctx, BASE, self._reported())
 
     def roll_back(self, ctx: Context, best: Offer | None) -> None:
         """Discard this round's bad weights, and start the next from the best checkpoint."""
         if self._base is not None:
-            self._lost[self._base.blob] = None
+            self._recovery.refuse(self._base.blob)
         self._base = ctx.held(best)
         self._loss = math.inf
 
-    def _find_base(self, ctx: Context) -> list[Effect]:
-        """Start from the newest weights that any member knows, or else from the local ones."""
-        failover = self._failover = Failover(self._config, BASE, NewestWeights(), list(self._ready), ctx.now)
-        for peer, ready in self._ready.items():
-            offer = offered(ready.base, ready.base_bytes, math.inf)
-            if offer is not None and offer.blob not in self._lost:
-                failover.on_idle(peer, RoundWeights(ready.round, offer))
-        return failover.go_on(ctx)
+    def _reported(self) -> dict[PeerId, RoundWeights]:
+        return {
+            peer: RoundWeights(ready.round, offer)
+            for peer, ready in self._ready.items()
+            if (offer := offered(ready.base, ready.base_bytes, math.inf))
+        }
+
+    def _on_found(self, weights: RoundWeights) -> None:
+        self._base = weights.offer
+
+    def _resign(self) -> None:
+        self.cannot_write = True
 
     def _begin(self, ctx: Context) -> list[Effect]:
         """Arrange the idle members into pipelines. If there can be none, announce an empty plan."""
@@ -220,14 +225,11 @@ class PipelineCoordinator:
     # -- weights -----------------------------------------------------------------------------------
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
-        merge, failover = self._merge, self._failover
+        merge = self._merge
         match event:
-            case _ if failover is not None:
-                effects = failover.handle(ctx, event)
-                self.cannot_write = failover.has_failed
-                if failover.found is None:
-                    return effects
-                self._base, self._failover = failover.found.offer, None
+            case _ if self._recovery.is_busy:
+                effects = self._recovery.handle(ctx, event)
+                return effects if self._recovery.is_busy else self.go_on(ctx)
             case Fetched(blob=blob) if download := self._downloads.complete(blob):
                 added = merge.add(download.what) if merge is not None and not merge.is_judging else []
                 return [*added, *self.go_on(ctx)]
