@@ -7,6 +7,7 @@ The result is printed as JSON.
 """
 
 import json
+import math
 import re
 import shutil
 import socket
@@ -312,18 +313,39 @@ def train(count: int, tokens: int, logs: Path | None, words: Sequence[object]) -
 
 @main.command()
 @click.option("--data", type=click.Path(exists=True, path_type=Path, resolve_path=True), required=True)
-@click.option("--members", default=2)
-@click.option("--tokens", default="1M")
+@click.option("--tokens", default="1M", help="For the daemon that is alone.")
+@click.option("--factors", nargs=2, default=(1.1, 1.4), help="Multiples of --tokens for the pair's runs.")
 @click.option("--strategy", help="By default the plan chooses.")
+@click.option("--set", "settings", multiple=True, default=("size=1m",))
 @logs_option
-def text(data: Path, members: int, tokens: str, strategy: str | None, logs: Path | None) -> None:
-    """Daemons of one thread each, with shared text and the default settings.
+def pair(
+    data: Path,
+    tokens: str,
+    factors: tuple[float, float],
+    strategy: str | None,
+    settings: tuple[str, ...],
+    logs: Path | None,
+) -> None:
+    """Two daemons of one thread each against one.
 
-    The rate decays towards the end of a run, so compare whole runs: one member, then two with more tokens.
+    The rate decays towards the end of a run, so the time to a loss is read off between two whole runs.
     """
-    words = ["--data", data, *(["--strategy", strategy] if strategy else [])]
-    run = train(members, int(Count.read(tokens)), logs, words)
-    store({"members": members, "strategy": strategy, **run._asdict()})
+    words = ["--data", data, *(f"--set={one}" for one in settings)]
+    words += ["--strategy", strategy] if strategy else []
+    alone = train(1, int(Count.read(tokens)), logs, words)
+    short, long = (train(2, round(factor * alone.tokens), logs, words) for factor in factors)
+    between = (short.test_loss - alone.test_loss) / (short.test_loss - long.test_loss or math.nan)
+    share = short.seconds * (long.seconds / short.seconds) ** between / alone.seconds
+    result = {
+        "alone": alone._asdict(),
+        "pairs": [short._asdict(), long._asdict()],
+        "is_extrapolated": not 0 <= between <= 1,
+        "multiple_of_tokens": round(factors[0] * (factors[1] / factors[0]) ** between, 2),
+        "share_of_time": round(share, 3),
+        "speedup": round(1 / share, 2),
+        "status_over_measured": long.speedup and round(long.speedup * share, 2),
+    }
+    store(result)
 
 
 if __name__ == "__main__":
