@@ -40,7 +40,7 @@ LINE = ("root", "tbf", "rate", "20mbit", "burst", "16kb", "latency", "300ms")
 """The queue is as long as a home router's, so that a full line shows in the ping."""
 
 TASK, BATCH, FRAGMENTS = "tests.daemon.drifting:task", 16, diloco.Config().fragments
-POLL_S, PING_S, PATIENCE_S = 0.25, 0.05, 900.0
+POLL_S, PING_S, PATIENCE_S = 0.25, 0.05, 3600.0
 
 SETTINGS = CONFIG.replace('listen = "127.0.0.1"', "map_port = false").replace(
     "[limits]", "[limits]\nbudget = 0"
