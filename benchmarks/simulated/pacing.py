@@ -46,6 +46,7 @@ WITHOUT: dict[str, dict[str, dict[str, float]]] = {
     },
     "GPT": {
         "Muon's quick rise": {"MUON_RISE_STEPS": 300},
+        "Muon's shorter momentum": {"HORIZON_POWER": 0},
         "slow momentum": {"SLOW_POWER": 0},
     },
 }

@@ -47,6 +47,9 @@ MUON_POWER, SLOW_POWER = 0.65, 0.65
 """The same for the rate of Muon's matrices, and for its slow momentum. They sum to more than 1 because a mean
 of orthogonal updates is short (measured)."""
 
+HORIZON_POWER = 1 / 3
+"""Muon's momentum gets shorter by gain ** this, or its lag would add to the slow momentum's (measured)."""
+
 TUNING_GAIN_MAX = 4.0
 """For adapters the whole gain, up to this, goes into the learning rate. Each member's Adam divides by its own
 noise, so the mean of n members at n times the rate has the drift and noise of n single steps."""

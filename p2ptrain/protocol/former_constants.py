@@ -1,4 +1,3 @@
 """Released constants of rules that are gone. They can be imported, and have no effect."""
 
 FALL_STEPS = 20
-HORIZON_POWER = 1 / 3

@@ -40,6 +40,7 @@ def take_step(optimizer: optim.Optimizer, rates: list[float | None], rate: float
             )
         else:
             power, group["lead"] = rule.MUON_POWER * group["orthogonal"], lead
+            group["momentum"] = 1 - (1 - group["momentum"]) * gain**rule.HORIZON_POWER
         group["lr"] = (base or 0.0) * rate * gain**power
     optimizer.step()
     for group, settings in zip(groups, before, strict=True):
