@@ -88,7 +88,29 @@ def line() -> Rows:
     yield "the largest home folder at the end", f"{max(run['disk_mb']) / 1000:.1f} GB"
 
 
-TABLES = {one.__name__: one for one in (sizes, troubles, pacing, roles, line)}
+def small_models() -> Rows:
+    latest = {(one["case"], one["peers"]): one for one in stored("simulated.small_models")}
+    yield "CASE", "computers", "speedup", "by seed", "`status` shows"
+    for (case, peers), one in latest.items():
+        yield f"`{case}`", peers, f"{one['speedup']:.2f}", listed(one["speedups"]), f"{one['shown']:.2f}"
+
+
+def broadcasts() -> Rows:
+    yield "broadcast", "nodes reached", "copies per node"
+    for name, one in {one["broadcast"]: one for one in stored("simulated.overlay")}.items():
+        yield name, f"{100 * one['reached']:.2f} %", f"{one['payloads_each']:.2f}"
+
+
+def lora() -> Rows:
+    yield "daemons", "loss", "sent by the busiest"
+    for one in stored("daemons.language_models"):
+        if "SmolLM2" in one["arguments"]:
+            strategy = one["arguments"].partition("--strategy=")[2]
+            name = f"{one['members']} with `{strategy}`" if strategy else one["members"]
+            yield name, f"{one['loss']:.3f}", f"{one['sent_mb']:.0f} MB"
+
+
+TABLES = {one.__name__: one for one in (sizes, troubles, pacing, roles, line, small_models, broadcasts, lora)}
 
 
 def filled(page: str) -> str:
