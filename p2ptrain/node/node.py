@@ -27,7 +27,7 @@ __all__ = ["Node", "NodeSetup"]
 
 CHECKPOINT_TIMER = "checkpoint"
 CHECKPOINT_MIN_S: Seconds = 5.0
-CHECKPOINT_MAX_S: Seconds = 900.0
+CHECKPOINT_MAX_S: Seconds = 300.0
 CHECKPOINT_SHARE, CHECKPOINT_SHARE_MIN = 0.02, 0.005
 """The fraction of time to spend on checkpoints at first and later, within the two intervals above (guess)."""
 
@@ -41,7 +41,7 @@ def schedule_checkpoint(took_s: Seconds = 0.0, trained_s: Seconds = 0.0) -> SetT
 
     A trainer that has run for long will hardly fail soon, and each checkpoint wears the disk.
     """
-    wait_s = min(max(trained_s / 2, took_s / CHECKPOINT_SHARE), took_s / CHECKPOINT_SHARE_MIN)
+    wait_s = min(max(trained_s / 4, took_s / CHECKPOINT_SHARE), took_s / CHECKPOINT_SHARE_MIN)
     return SetTimer(CHECKPOINT_TIMER, min(CHECKPOINT_MAX_S, max(CHECKPOINT_MIN_S, wait_s)))
 
 

@@ -222,7 +222,7 @@ def test_saving_takes_a_bounded_share_of_the_time() -> None:
 
 
 def test_checkpoints_get_rarer_while_the_trainer_keeps_running() -> None:
-    timers = [schedule_checkpoint(0.5, trained_s) for trained_s in (0, 100, 3600)]
+    timers = [schedule_checkpoint(0.5, trained_s) for trained_s in (0, 200, 3600)]
     assert timers == [SetTimer("checkpoint", wait_s) for wait_s in (25, 50, 100)]
 
 
