@@ -61,15 +61,18 @@ async def seen_from(home: Home, *others: Home) -> list[tuple[str, int]]:
     return seen
 
 
-async def open_together(first: Home, second: Home, *, ipv6: bool = False, tries: int = 20) -> str:
-    """Attempt a TCP simultaneous open and exchange a greeting."""
+async def open_together(first: Home, second: Home, *, ipv6: bool = False, wait_s: float = 10.0) -> str:
+    """Attempt a TCP simultaneous open and exchange a greeting.
+
+    One that is given up just after it has connected blocks its port, so the kernel is left to repeat the SYN.
+    """
     loop = asyncio.get_running_loop()
 
     async def one_side(home: Home, other: Home) -> str:
-        for _ in range(tries):
+        for _ in range(3):
             with home.socket(PORT, ipv6=ipv6) as one:
                 try:
-                    async with asyncio.timeout(SOON_S):
+                    async with asyncio.timeout(wait_s):
                         await loop.sock_connect(one, (other.address6 if ipv6 else other.outside, PORT))
                         await loop.sock_sendall(one, b"hello")
                         return (await loop.sock_recv(one, 5)).decode()
@@ -132,8 +135,8 @@ async def test_a_symmetric_router_gives_another_port_for_each_destination(lab):
     ],
 )
 async def test_two_homes_dial_each_other_at_once(lab, kind, other, expected):
-    tries = 3 if "failed" in expected else 20  # a new link can lose its first packets
-    assert await open_together(lab.home("a", kind), lab.home("b", other), tries=tries) == expected
+    wait_s = SOON_S if "failed" in expected else 10.0  # a new link can lose its first packets
+    assert await open_together(lab.home("a", kind), lab.home("b", other), wait_s=wait_s) == expected
 
 
 @pytest.mark.parametrize("kind", [thorough("port-preserving"), "symmetric"])
