@@ -156,11 +156,14 @@ def sample(net: nn.Module, cfg: Config, prompt: str) -> str:
     tokenizer, asked = vocabulary.text_encoder(cfg).tokenizer, prompt.replace(TURN, "") or "\n"
     if cfg.form == "conversation" and prompt:
         asked, prompt = as_document(Conversation(sampling.messages_of(prompt)), asks=True), TURN
-    assert isinstance(net, Llama)
     tokens, cache = tokenizer.encode(asked).ids, KvCache()
     given = len(tokens)
     while len(tokens) < given + sampling.NEW_TOKENS and (len(tokens) < given + 2 or tokens[-1]):
-        best = net.next_logits(tokens, cache).cpu().topk(sampling.TOP_K)
+        if type(net) is Llama:
+            logits = net.next_logits(tokens, cache)
+        else:  # a wrapper must be called as a whole
+            logits = net(torch.tensor([tokens[-cfg.context :]], device=next(net.parameters()).device))[0, -1]
+        best = logits.cpu().topk(sampling.TOP_K)
         tokens.append(int(best.indices[(best.values / sampling.TEMPERATURE).softmax(0).multinomial(1)]))
     return ("" if prompt.startswith(TURN) else prompt) + str(tokenizer.decode(tokens[given:]))
 
