@@ -88,7 +88,7 @@ class PipelineCoordinator:
         self._cooldown = Cooldown()
 
     def resume(self, ctx: Context, plan: Round) -> list[Effect]:
-        """Open a round that is planned already, if it has work and its weights are here."""
+        """Resume the previous coordinator's round if its weights are stored locally."""
         if not plan.lines or not ctx.holds(plan.base):
             return []
         self._base = Offer(plan.base, plan.size_bytes, math.inf)
