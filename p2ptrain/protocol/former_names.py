@@ -1,6 +1,7 @@
 """Keeps the released names of methods and attributes working. `compat.toml` does that for modules."""
 
 from collections.abc import Callable
+from inspect import getattr_static
 from operator import attrgetter
 from typing import Any, TypeVar
 
@@ -19,7 +20,7 @@ def former_names(**names: str) -> Callable[[C], C]:
                     setattr(subclass, missing, vars(subclass)[given])
 
         for old, new in names.items():
-            setattr(base, old, vars(base).get(new) or _forward(new))
+            setattr(base, old, getattr_static(base, new, None) or _forward(new))
         base.__init_subclass__ = classmethod(on_subclass)
         return base
 

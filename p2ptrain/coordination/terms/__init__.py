@@ -6,7 +6,7 @@
     roll_call.py        the same for members that report unasked
     failover.py         the weights that a new coordinator resumes from; recovery.py runs that search
     handover.py         the same for one that begins at once, and is shown newer weights later
-    plans.py            the same for one that can finish the open round
+    planner.py          the same for one that can finish the open round; plans.py links members to it
     partition_merge.py  the weights to go on with after two coordinators have met
     posts.py            duties that the coordinator hands out, and takes from members that fail
     lockstep.py         when a round closes among equals, who have no coordinator

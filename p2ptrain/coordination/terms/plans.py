@@ -1,7 +1,7 @@
 """Links a member to a coordinator that states each round in one message, which a successor can finish."""
 
 from abc import ABC, abstractmethod
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Generic
 
 from msgspec.structs import replace
 
@@ -10,29 +10,13 @@ from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.coordination.deadlines import Patience
 from p2ptrain.coordination.leader_election import within_reach
 from p2ptrain.coordination.terms.leadership import Leadership
+from p2ptrain.coordination.terms.planner import Plan, Planner, Report
 from p2ptrain.protocol.effects import Effect, Send
 from p2ptrain.protocol.messages import Message, Offer
 from p2ptrain.protocol.types import PeerId, Seconds
 
-Plan = TypeVar("Plan", bound=Any)
-Report = TypeVar("Report", bound=Any, contravariant=True)
-"""A strategy's messages from and to the coordinator. Both have a `term`, a `round` and its weights `base`."""
-
 TIMEOUT_S = 15.0
 """The coordinator's timeout. It covers 15 requests, of which half may be lost (guess)."""
-
-
-class Planner(Protocol[Plan, Report]):
-    """The work of a term. `cannot_write` makes this member resign."""
-
-    plan: Plan | None
-    cannot_write: bool
-
-    def resume(self, ctx: Context, plan: Plan) -> list[Effect]: ...
-    def on_ready(self, ctx: Context, sender: PeerId, ready: Report) -> list[Effect]: ...
-    def handle(self, ctx: Context, event: Event) -> list[Effect]: ...
-    def go_on(self, ctx: Context) -> list[Effect]: ...
-    def roll_back(self, ctx: Context, best: Offer | None) -> None: ...
 
 
 class PlanLink(ABC, Generic[Plan, Report]):

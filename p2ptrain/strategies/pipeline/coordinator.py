@@ -14,20 +14,19 @@ from p2ptrain.coordination.bookkeeping import offer_of, offered
 from p2ptrain.coordination.claims import BROKEN as BROKEN
 from p2ptrain.coordination.claims import is_within as is_within
 from p2ptrain.coordination.contract import Context, Event
-from p2ptrain.coordination.deadlines import AdaptiveDeadline, Cooldown
+from p2ptrain.coordination.deadlines import AdaptiveDeadline
 from p2ptrain.coordination.download_queue import DownloadQueue
-from p2ptrain.coordination.global_weights import ROUND_MAX, RoundWeights
+from p2ptrain.coordination.global_weights import ROUND_MAX
 from p2ptrain.coordination.layer_blocks import JOINT, BlockMerge, BlockUpdate
 from p2ptrain.coordination.terms.barrier import Barrier
 from p2ptrain.coordination.terms.failover import WAITS_MAX as WAITS_MAX
-from p2ptrain.coordination.terms.failover import is_gathering
+from p2ptrain.coordination.terms.planner import BASE as BASE
+from p2ptrain.coordination.terms.planner import Planner
 from p2ptrain.coordination.terms.plans import TIMEOUT_S as TIMEOUT_S
 from p2ptrain.coordination.terms.plans import PlanLink
-from p2ptrain.coordination.terms.recovery import Recovery
 from p2ptrain.protocol.effects import Effect, Note, Publish, Send
 from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, Layer, LearnFailed, Published
-from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.strategies.pipeline.protocol import PIPELINES_MAX, Config, Elsewhere, Ready, Round
 from p2ptrain.strategies.pipeline.stage_assignment import IdlePeer, Pipeline, assign_stages
@@ -47,7 +46,7 @@ SPLIT_ROUND_S = 4 * 3600.0
 SLACK = 3.0
 """The deadline is at least this multiple of the expected compute time (guess)."""
 
-BASE, JOINED = "lead:base", "lead:joint"
+JOINED = "lead:joint"
 
 FOUND = "lead:found"
 """Only for released programs; see `coordination/terms/`."""
@@ -62,48 +61,20 @@ def _work(lines: Sequence[Pipeline]) -> float:
 
 
 @former_names(hear="on_ready")
-class PipelineCoordinator:
-    """Runs the rounds of one term.
-
-    plan: the current round; None before the first.
-    cannot_write: publishing failed, so another member must coordinate.
-    """
+class PipelineCoordinator(Planner[Round, Ready]):
+    """Runs the rounds of one term."""
 
     def __init__(
         self, config: Config, layers: tuple[Layer, ...], now: Seconds, term: int, sizes: tuple[int, ...] = ()
     ) -> None:
-        self.plan: Round | None = None
-        self.cannot_write = False
-        self._config, self._layers, self._term = config, layers, term
+        super().__init__(config, now, term)
+        self._config, self._layers = config, layers
         self._costs, self._sizes = [layer.cost for layer in layers], sizes
-        self._ready: dict[PeerId, Ready] = {}
-        self._base: Offer | None = None
-        self._recovery = Recovery(config, self._on_found, self._resign)
         self._merge: BlockMerge | None = None
         self._downloads: DownloadQueue[BlockUpdate] = DownloadQueue()
         self._writing = False
         self._loss = math.inf
         self._barrier = Barrier(AdaptiveDeadline(DEADLINE_S[0], longest_round_s(config)))
-        self._since = now
-        self._cooldown = Cooldown()
-
-    def resume(self, ctx: Context, plan: Round) -> list[Effect]:
-        """Resume the previous coordinator's round if its weights are stored locally."""
-        if not plan.lines or not ctx.holds(plan.base):
-            return []
-        self._base = Offer(plan.base, plan.size_bytes, math.inf)
-        return self._open(ctx, replace(plan, term=self._term))
-
-    # -- members' reports --------------------------------------------------------------------------
-
-    def on_ready(self, ctx: Context, sender: PeerId, ready: Ready) -> list[Effect]:
-        """Handle an idle member. A repeated or outdated report means that it missed the plan."""
-        again = self._ready.get(sender) == ready
-        self._ready[sender] = ready
-        plan, effects = self.plan, list[Effect]()
-        if plan is not None and sender != ctx.me and (again or ready.round < plan.round):
-            effects.append(Send(sender, plan))
-        return [*effects, *self._count(ctx, sender, ready), *self.go_on(ctx)]
 
     def _count(self, ctx: Context, sender: PeerId, ready: Ready) -> list[Effect]:
         """Record a member's result and download its layers."""
@@ -129,7 +100,7 @@ class PipelineCoordinator:
         if self.cannot_write or self._writing or ctx.paused or (merge is not None and merge.is_judging):
             return []
         if merge is None:
-            return self._prepare(ctx) if self._cooldown.is_over(ctx.now) else []
+            return self._prepare(ctx)
         effects = self._downloads.go_on(ctx)
         self._barrier.least_s = SLACK * self._expected_s()
         if not self._barrier.is_due(ctx.now, ctx.can_take_part, 1.0, is_busy=not self._downloads.is_empty):
@@ -139,9 +110,8 @@ class PipelineCoordinator:
         self._downloads.clear()
         if merge.parts:
             return [*effects, *merge.judge()]
-        if self.plan is not None and any(one.round > self.plan.round for one in self._ready.values()):
-            self._base = None  # there are newer weights
-        self._delay(ctx)
+        self._merge = None
+        self._on_empty_round(ctx)
         return effects
 
     def _expected_s(self) -> Seconds:
@@ -150,38 +120,6 @@ class PipelineCoordinator:
         paces = {peer: ready.pace for peer, ready in self._ready.items()}
         times = (line.steps * max(paces.get(place.peer, 0.0) for place in line.places) for line in lines)
         return min(max(times, default=0.0), longest_round_s(self._config))
-
-    def _delay(self, ctx: Context) -> None:
-        self._merge = None
-        self._cooldown.begin(ctx.now, self._config.ask_again_s)
-
-    def _prepare(self, ctx: Context) -> list[Effect]:
-        """Start a round. Before the first, wait briefly for all members to report."""
-        if self.plan is None and is_gathering(ctx, self._ready, self._since, self._config.ask_again_s):
-            return []
-        if self._base is not None:
-            return self._begin(ctx)
-        return [] if self._recovery.is_busy else self._recovery.choose(ctx, BASE, self._reported())
-
-    def roll_back(self, ctx: Context, best: Offer | None) -> None:
-        """Discard this round's bad weights, and start the next from the best checkpoint."""
-        if self._base is not None:
-            self._recovery.refuse(self._base.blob)
-        self._base = ctx.held(best)
-        self._loss = math.inf
-
-    def _reported(self) -> dict[PeerId, RoundWeights]:
-        return {
-            peer: RoundWeights(ready.round, offer)
-            for peer, ready in self._ready.items()
-            if (offer := offered(ready.base, ready.base_bytes, math.inf))
-        }
-
-    def _on_found(self, weights: RoundWeights) -> None:
-        self._base = weights.offer
-
-    def _resign(self) -> None:
-        self.cannot_write = True
 
     def _begin(self, ctx: Context) -> list[Effect]:
         """Arrange the idle members into pipelines. If there can be none, announce an empty plan."""
@@ -224,12 +162,9 @@ class PipelineCoordinator:
 
     # -- weights -----------------------------------------------------------------------------------
 
-    def handle(self, ctx: Context, event: Event) -> list[Effect]:
+    def _handle(self, ctx: Context, event: Event) -> list[Effect]:
         merge = self._merge
         match event:
-            case _ if self._recovery.is_busy:
-                effects = self._recovery.handle(ctx, event)
-                return effects if self._recovery.is_busy else self.go_on(ctx)
             case Fetched(blob=blob) if download := self._downloads.complete(blob):
                 added = merge.add(download.what) if merge is not None and not merge.is_judging else []
                 return [*added, *self.go_on(ctx)]
@@ -254,8 +189,8 @@ class PipelineCoordinator:
             return []
         number = plan.round if plan else 0
         if verdict is None or not verdict.share:
-            self._delay(ctx)
-            self._base = None if merge.is_lost else self._base
+            self._merge = None
+            self._on_lost_round(ctx, keeps_base=not merge.is_lost)
             return [Note("round_lost", {"round": number, "parts": len(merge.parts)})]
         self._merge, self._writing, self._loss = None, True, verdict.loss
         fields = {"round": number, "parts": len(merge.parts), "loss": verdict.loss}

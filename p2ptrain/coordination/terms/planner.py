@@ -1,0 +1,118 @@
+"""Decides where the next round of a term starts: in a lost coordinator's round, or from the best weights."""
+
+import math
+from abc import ABC, abstractmethod
+from typing import Any, Generic, TypeVar
+
+from msgspec.structs import replace
+
+from p2ptrain.coordination.bookkeeping import offered
+from p2ptrain.coordination.contract import Context, Event
+from p2ptrain.coordination.deadlines import Cooldown
+from p2ptrain.coordination.global_weights import RoundWeights
+from p2ptrain.coordination.layer_blocks import BlockConfig
+from p2ptrain.coordination.terms.failover import is_gathering
+from p2ptrain.coordination.terms.recovery import Recovery
+from p2ptrain.protocol.effects import Effect, Send
+from p2ptrain.protocol.messages import Offer
+from p2ptrain.protocol.types import PeerId, Seconds
+
+Plan = TypeVar("Plan", bound=Any)
+"""The coordinator's message: `term`, `round`, the weights `base` of `size_bytes`, and the working `peers`."""
+
+Report = TypeVar("Report", bound=Any)
+"""An idle member's message: `term`, its last `round`, and that round's weights `base` of `base_bytes`."""
+
+BASE = "lead:base"
+
+
+class Planner(ABC, Generic[Plan, Report]):
+    """The coordinator of one term. A strategy adds the work of a round.
+
+    plan: the current round; None before the first.
+    cannot_write: publishing failed, so another member must coordinate.
+    """
+
+    def __init__(self, config: BlockConfig, now: Seconds, term: int) -> None:
+        self.plan: Plan | None = None
+        self.cannot_write = False
+        self._term, self._since, self._ask_again_s = term, now, config.ask_again_s
+        self._ready: dict[PeerId, Report] = {}
+        self._base: Offer | None = None
+        self._recovery, self._cooldown = Recovery(config, self._on_found, self._resign), Cooldown()
+
+    @abstractmethod
+    def go_on(self, ctx: Context) -> list[Effect]:
+        """Advance the round if due, or call `_prepare` if there is none."""
+
+    @abstractmethod
+    def _begin(self, ctx: Context) -> list[Effect]:
+        """Plan and open a round that starts from `_base`."""
+
+    @abstractmethod
+    def _open(self, ctx: Context, plan: Plan) -> list[Effect]: ...
+
+    @abstractmethod
+    def _count(self, ctx: Context, sender: PeerId, ready: Report) -> list[Effect]: ...
+
+    @abstractmethod
+    def _handle(self, ctx: Context, event: Event) -> list[Effect]: ...
+
+    def resume(self, ctx: Context, plan: Plan) -> list[Effect]:
+        """Resume the previous coordinator's round if its weights are stored locally."""
+        if not plan.peers or not ctx.holds(plan.base):
+            return []
+        self._base = Offer(plan.base, plan.size_bytes, math.inf)
+        return self._open(ctx, replace(plan, term=self._term))
+
+    def on_ready(self, ctx: Context, sender: PeerId, ready: Report) -> list[Effect]:
+        """Handle an idle member. A repeated or outdated report means that it missed the plan."""
+        again = self._ready.get(sender) == ready
+        self._ready[sender] = ready
+        plan, effects = self.plan, list[Effect]()
+        if plan is not None and sender != ctx.me and (again or ready.round < plan.round):
+            effects.append(Send(sender, plan))
+        return [*effects, *self._count(ctx, sender, ready), *self.go_on(ctx)]
+
+    def handle(self, ctx: Context, event: Event) -> list[Effect]:
+        if not self._recovery.is_busy:
+            return self._handle(ctx, event)
+        effects = self._recovery.handle(ctx, event)
+        return effects if self._recovery.is_busy else self.go_on(ctx)
+
+    def roll_back(self, ctx: Context, best: Offer | None) -> None:
+        """Discard this round's bad weights, and start the next from the best checkpoint."""
+        if self._base is not None:
+            self._recovery.refuse(self._base.blob)
+        self._base = ctx.held(best)
+
+    def _prepare(self, ctx: Context) -> list[Effect]:
+        """Start a round. Before the first, wait briefly for all members to report."""
+        is_early = self.plan is None and is_gathering(ctx, self._ready, self._since, self._ask_again_s)
+        if is_early or not self._cooldown.is_over(ctx.now):
+            return []
+        if self._base is not None:
+            return self._begin(ctx)
+        return [] if self._recovery.is_busy else self._recovery.choose(ctx, BASE, self._reported())
+
+    def _on_empty_round(self, ctx: Context) -> None:
+        """Nobody has delivered, perhaps because another coordinator has made newer weights."""
+        number = self.plan.round if self.plan is not None else math.inf
+        self._on_lost_round(ctx, keeps_base=all(one.round <= number for one in self._ready.values()))
+
+    def _on_lost_round(self, ctx: Context, *, keeps_base: bool) -> None:
+        self._base = self._base if keeps_base else None
+        self._cooldown.begin(ctx.now, self._ask_again_s)
+
+    def _reported(self) -> dict[PeerId, RoundWeights]:
+        return {
+            peer: RoundWeights(ready.round, offer)
+            for peer, ready in self._ready.items()
+            if (offer := offered(ready.base, ready.base_bytes, math.inf))
+        }
+
+    def _on_found(self, weights: RoundWeights) -> None:
+        self._base = weights.offer
+
+    def _resign(self) -> None:
+        self.cannot_write = True
