@@ -337,6 +337,16 @@ def test_after_a_partition_the_history_with_more_work_wins():
     )
 
 
+def test_one_link_is_enough_to_heal_a_partition():
+    them = Swarm(5, 600, like=LIKE // 10).until(60)
+    lost = them.leader
+    them.world.cut_off([lost.peer])
+    them.until(300)  # by now, dials are minutes apart
+    them.world.cut_off([])
+    lost.feed(inputs.PeerUp(next(host for host in them.followers if host is not lost).peer))
+    assert lost.peer in them.until(335).records[-1][1].members
+
+
 def test_a_member_whose_shared_weights_differ_notices_and_mends_them():
     them = Swarm(3, 300, like=LIKE // 10).until(200)
     odd = them.followers[0]

@@ -52,7 +52,10 @@ class Election:
         return self.candidate if self.leads else self.leader
 
     def accepts(self, peer: PeerId) -> bool:
-        return self._ctx.is_trusted_partner(peer) and self._ctx.now >= self._shunned.get(peer, (0, 0.0))[1]
+        return self._ctx.is_trusted_partner(peer) and not self._is_shunned(peer)
+
+    def _is_shunned(self, peer: PeerId) -> bool:
+        return self._ctx.now < self._shunned.get(peer, (0, 0.0))[1]
 
     def follow(self, peer: PeerId) -> None:
         self.leader, self.candidate, self.heard = peer, None, self._ctx.now
@@ -91,8 +94,10 @@ class Election:
             self._out.send(sender, own)
 
     def on_redirect(self, message: Redirect) -> None:
-        if self.other is None and self.accepts(message.leader):
-            self.bid_to(message.leader)
+        """Bid even to a leader that seems to be away: after a partition, its next dial can be minutes off."""
+        ctx, leader = self._ctx, message.leader
+        if self.other is None and leader != ctx.me and ctx.trusts(leader) and not self._is_shunned(leader):
+            self.bid_to(leader)
 
     def bid_to(self, peer: PeerId) -> None:
         if (
