@@ -28,6 +28,7 @@ LATER = (GENERATION, "special_tokens_map.json", "chat_template.json")
 """Released versions refuse a swarm that pins these."""
 
 REPOSITORY = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?")
+CARD = "README.md"
 LICENCE = re.compile(r"^license:\s*(?:- *)?['\"]?([\w.+-]{1,60})", re.M)
 
 
@@ -43,7 +44,7 @@ def pin(cfg: PretrainedConfig, check: Callable[[dict[str, Any]], None] | None = 
     others = (*OTHERS, *LATER * (not cfg.has_first_reader))
     if check and not is_local:  # before gigabytes are downloaded
         check(read_json(_snapshot(repository, cfg.revision, ["config.json"]) / "config.json"))
-    wanted = [*others, "README.md", "model.safetensors", "model*-*-of-*.safetensors"]
+    wanted = [*others, CARD, "model.safetensors", "model*-*-of-*.safetensors"]
     folder = local if is_local else _snapshot(repository, cfg.revision, wanted)
     names = sorted(one.name for one in folder.iterdir() if one.name in others or WEIGHTS.fullmatch(one.name))
     if "config.json" not in names or not any(map(WEIGHTS.fullmatch, names)):
@@ -57,7 +58,7 @@ def pin(cfg: PretrainedConfig, check: Callable[[dict[str, Any]], None] | None = 
         index[name] = store.put(pieces) if is_local else swarm_files.reference_of(pieces)
         if not is_local:  # files in the hub's cache never change, unlike the user's
             swarm_files.link(folder / name, store.path(index[name]))
-    card = folder / "README.md"
+    card = folder / CARD
     stated = LICENCE.search(card.read_text("utf-8", "replace")) if card.is_file() else None
     return {
         "model": local.resolve().name if is_local else repository,
@@ -116,6 +117,9 @@ def _snapshot(repository: str, revision: str, wanted: list[str]) -> Path:
             repository, revision=revision or None, allow_patterns=wanted, local_files_only=offline
         )
     except Exception as error:  # huggingface_hub lets its HTTP client's errors through
+        if type(error).__name__ == "IncompleteSnapshotError" and CARD in wanted:  # transformers caches none
+            notify(f"the hub is offline, so the licence of {repository} may be unknown")
+            return _snapshot(repository, revision, [name for name in wanted if name != CARD])
         why, hint = explain(error, repository)
         raise ConfigError(
             f"the model {repository} cannot be fetched from Hugging Face: {why}",
