@@ -27,7 +27,7 @@ __all__ = ["Node", "NodeSetup"]
 
 CHECKPOINT_TIMER = "checkpoint"
 CHECKPOINT_MIN_S: Seconds = 5.0
-CHECKPOINT_MAX_S: Seconds = 300.0
+CHECKPOINT_MAX_S: Seconds = 600.0
 CHECKPOINT_SHARE, CHECKPOINT_SHARE_MIN = 0.02, 0.005
 """The fraction of time to spend on checkpoints at first and later, within the two intervals above (guess)."""
 

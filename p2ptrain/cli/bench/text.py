@@ -42,6 +42,7 @@ STEPS = 48
 """Three exchanges, at the least."""
 
 TIMEOUT_S: Seconds = 3600.0
+STEP_MAX_S: Seconds = 600.0
 POLL_S: Seconds = 3.0
 
 TEXT_WORDS, VOCABULARY = 1_000_000, 60_000
@@ -256,7 +257,7 @@ def _train_daemons(
             else contextlib.nullcontext()
         ):
             first, since = max(member.step for member in members), time.monotonic()
-            if not (is_tuned and poll(lambda: watch(first + steps), TIMEOUT_S)):
+            if not (is_tuned and poll(lambda: watch(first + steps), TIMEOUT_S + steps * STEP_MAX_S)):
                 raise P2PTrainError("the daemons did not train in time")
             until = time.monotonic()
     turns, in_steps_s = [], 0.0

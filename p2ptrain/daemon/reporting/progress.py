@@ -42,7 +42,7 @@ RISES_MIN, SPAN_MIN_S = 3, 30.0
 """An estimate needs this many increases of the count, over this time: members often report in a cluster."""
 
 SAMPLE_EVERY_S: Seconds = 60.0
-SAMPLING_SHARE = 0.005
+SAMPLING_SHARE = 0.002
 """Samples take at most this share of the trainer's time. A large model writes slowly."""
 
 SAMPLE_CHARS_MAX = 800
