@@ -56,7 +56,9 @@ def test_rare_reports_a_night_off_and_late_news_do_not_bend_the_rate():
 
 
 class Writer:
-    """Stands in for a node, and for a trainer that takes 20 s to write."""
+    """Stands in for a node, and for a trainer that is slow to write."""
+
+    writing_s = 20
 
     def __init__(self) -> None:
         self.setup = SimpleNamespace(manifest=Manifest(name="x", task="text"))
@@ -65,11 +67,11 @@ class Writer:
 
     def view(self, now: float, **_: Any) -> NodeView:
         step = int(now) if self.state is State.TRAINING else 1
-        return NodeView(self.state, "", "", "", step, 0, 0, 2.0, *[None] * 4, 0, 8, (), False, step)
+        return NodeView(self.state.value, "", "", "", step, 0, 0, 2.0, *[None] * 4, 0, 8, (), False, step)
 
     async def sample(self, _: object) -> SampleReply:
         self.samples += 1
-        await asyncio.sleep(20)
+        await asyncio.sleep(self.writing_s)
         return SampleReply(7, "To be\x1b[2J\nor not" + "!" * 5000)
 
 
@@ -86,6 +88,17 @@ def test_samples_take_a_small_share_of_the_trainers_time(tmp_path: Path, state: 
     if most:
         assert tracker.sample.text.startswith("To be·[2J\nor not")
         assert len(tracker.sample.text) <= 800
+
+
+@pytest.mark.parametrize(("writing_s", "samples"), [(2, 6), (20, 2)])
+def test_a_run_of_ten_minutes_gets_several_quick_samples_and_always_a_last_one(tmp_path, writing_s, samples):
+    writer, loop = Writer(), VirtualLoop()
+    writer.writing_s = writing_s
+    loop.call_later(600, setattr, writer, "state", State.FINISHED)
+    with pytest.raises(TimeoutError):
+        loop.run_until_complete(asyncio.wait_for(ProgressTracker(tmp_path, writer, writer).run(), 700))
+    loop.close()
+    assert writer.samples == samples
 
 
 def test_status_dims_old_figures_and_quotes_the_sample():

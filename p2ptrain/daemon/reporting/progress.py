@@ -45,6 +45,9 @@ SAMPLE_EVERY_S: Seconds = 60.0
 SAMPLING_SHARE = 0.002
 """Samples take at most this share of the trainer's time. A large model writes slowly."""
 
+QUICK_S: Seconds = 5.0
+"""Samples this quick first come at doubling intervals, because the text improves most at the start."""
+
 SAMPLE_CHARS_MAX = 800
 
 UnixTime = Annotated[float, Meta(ge=0, le=2**34)]
@@ -210,7 +213,7 @@ class ProgressTracker:
         return (steps, members) if steps else None
 
     async def _sample_in_turn(self) -> None:
-        sampled = None
+        sampled, first_at, due_at = None, math.inf, -math.inf
         while True:
             await asyncio.sleep(EVERY_S)
             node = self._node.view(began := loop_time(), with_peers=False)
@@ -219,12 +222,16 @@ class ProgressTracker:
             has_learnt = node.measured_step or not self._trains  # untrained weights write only noise
             if not (self._trainer.writes_text and is_free and has_learnt) or weights == sampled:
                 continue
+            if began < due_at and node.state == State.TRAINING:
+                continue
             with suppress(P2PTrainError):  # the trainer has gone; the last sample stays, and ages
                 reply = await self._trainer.sample(SampleRequest(""))
                 lines = reply.text.strip()[:SAMPLE_CHARS_MAX].replace("\t", " ").splitlines()
                 text = "\n".join(clean(line, SAMPLE_CHARS_MAX) for line in lines)
                 self.sample, sampled = RecentSample(wall_clock().timestamp(), reply.step, text), weights
-            await asyncio.sleep(max(SAMPLE_EVERY_S, (loop_time() - began) / SAMPLING_SHARE))
+            took_s, first_at = loop_time() - began, min(first_at, began)
+            due_at = began + min(took_s / SAMPLING_SHARE, began - first_at if took_s < QUICK_S else math.inf)
+            await asyncio.sleep(SAMPLE_EVERY_S)
 
     def _save(self, data: bytes) -> None:
         with suppress(OSError):  # the resource policy reports a full disk
