@@ -14,7 +14,7 @@ from pyarrow import parquet
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.tasks import pictures, table, text
 from p2ptrain.tasks.own_files.corpus import END
-from p2ptrain.tasks.own_files.hub import explain
+from p2ptrain.tasks.own_files.hub import _snapshot, explain
 from p2ptrain.tasks.shared_data import hub_survey, hub_text
 from p2ptrain.tasks.shared_data.hub_text import HubText
 from p2ptrain.trainer import swarm_files
@@ -267,3 +267,17 @@ def test_an_index_cannot_name_another_address(change):
     for reference in ("hub:1:0:1", "hub:0:0:10", "hub:0:3:3", "hub:00:0:1", "../x"):
         with pytest.raises(ManifestError):
             load().hub.range_of(reference)
+
+
+def test_a_cached_model_without_its_card_is_used_offline(monkeypatch, tmp_path):
+    import huggingface_hub
+
+    def download(*_, allow_patterns, **__):
+        if set(allow_patterns) - {"config.json"}:
+            raise huggingface_hub.errors.IncompleteSnapshotError("files are missing", str(tmp_path))
+        return str(tmp_path)
+
+    monkeypatch.setattr(huggingface_hub, "snapshot_download", download)
+    assert _snapshot("us/model", "", ["config.json", "README.md"]) == tmp_path
+    with pytest.raises(ConfigError, match="cannot be reached"):
+        _snapshot("us/model", "", ["model.safetensors", "README.md"])
