@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 import torch
+from msgspec.structs import replace
 
 from p2ptrain.protocol import effects
 from p2ptrain.protocol.effects import WHOLE, Aggregate, Apply, Encode, OpenShared, Train
@@ -193,6 +194,21 @@ def test_a_pair_loses_nothing_to_the_two_bits_of_its_mean():
         one.perform(apply)
     assert not np.allclose(local(members[0]), before[0])
     assert sum(map(local, members)) == pytest.approx(sum(before), abs=1e-6)
+
+
+def test_a_slice_without_a_mean_moves_by_its_momentum():
+    one, half, seen = learner(), (0, WHOLE // 2), []
+    one.perform(Train(5))
+    whole = exchange([one], 0)
+    mean = one.perform(Encode("", 0, (half, (WHOLE // 2, WHOLE)))).pieces[0].blob
+    for apply in (replace(whole, means=()), whole, replace(whole, means=((half, mean),))):
+        one.perform(apply)
+        one.perform(effects.ReadShared("", "copy"))
+        views = Fragments(2410, 2).views(one.contribution("copy", ()).numpy(), 0)
+        seen.append(np.concatenate([view.ravel() for view in views])[-500:])
+    first, second = np.diff(seen, axis=0)
+    assert first.any()
+    assert second == pytest.approx(first * 0.5**2 / 1.5, rel=0.02, abs=1e-7)
 
 
 def test_what_two_bits_drop_is_sent_later():

@@ -222,9 +222,11 @@ class SharedWeights:
         update, (own_mean, owed) = self._sent.pop(at, None), self._owed.pop(at, (None, None))
         self._undo.append(self._now(at))
         if slices:
-            steps, velocity = np.zeros_like(self._shared[at]), rule.from_bfloat16(self._velocity[at])
+            means, velocity = np.zeros_like(self._shared[at]), rule.from_bfloat16(self._velocity[at])
             for where, mean in slices:
-                steps[where] = rule.outer_step(velocity[where], mean, effect.rate, effect.momentum)
+                means[where] = mean
+            # A slice without a mean moves by its momentum, or it would fall behind the rest (measured).
+            steps = rule.outer_step(velocity, means, effect.rate, effect.momentum)
             self._shared[at], self._velocity[at] = self._shared[at] + steps, rule.to_bfloat16(velocity)
             self._digests[at] = hashlib.sha256(self._shared[at].data).digest()
             rms = max(rule.norm(mean) / max(1, len(mean)) ** 0.5 for _, mean in slices)
