@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 from statistics import median
+from typing import Any
 
 from benchmarks.scale import SIZES, runs_of
 from benchmarks.store import stored
@@ -110,7 +111,56 @@ def lora() -> Rows:
             yield name, f"{one['loss']:.3f}", f"{one['sent_mb']:.0f} MB"
 
 
-TABLES = {one.__name__: one for one in (sizes, troubles, pacing, roles, line, small_models, broadcasts, lora)}
+def results_of(table: str) -> dict[str, Any]:
+    return {one["row"]: one["result"] for one in stored("commands") if one["table"] == table}
+
+
+def train() -> Rows:
+    *_, run = results_of("train").values()
+    yield "", "tokens a second", "ratio", "peak memory"
+    for name, title in {"plain": "a plain PyTorch loop", "alone": "`task run`", "daemon": "a daemon"}.items():
+        one, gigabytes = run[name], run[name]["memory_bytes"] / 1e9
+        yield title, round(one["tokens_per_s"]), f"{one['over_plain_loop']:.3f}", f"{gigabytes:.1f} GB"
+
+
+def csv() -> Rows:
+    run = stored("training.table")[-1]
+    yield "", "time", "peak memory"
+    for name, title in {"large": "100 MB", "small": "a small table"}.items():
+        yield f"to the first step with {title}", f"{run[f'{name}_s']} s", f"{run[f'{name}_mb']:.0f} MB"
+    yield "`pandas.read_csv` of 100 MB", f"{run['pandas_s']} s", ""
+
+
+def faults() -> Rows:
+    yield "options", "test accuracy"
+    yield from ((f"`{row}`", f"{100 * one['accuracy']:.0f} %") for row, one in results_of("faults").items())
+
+
+def ring() -> Rows:
+    runs = list(results_of("ring").values())
+    yield "model", "step", *runs[0]["images_per_s"]
+    for one in runs:
+        rates = (f"{rate:.1f}" for (rate,) in one["images_per_s"].values())
+        yield f"`{one['model']}`", f"{one['step_s']:.1f} s", *rates
+
+
+TABLES = {
+    one.__name__: one
+    for one in (
+        sizes,
+        troubles,
+        pacing,
+        roles,
+        line,
+        small_models,
+        broadcasts,
+        lora,
+        train,
+        csv,
+        faults,
+        ring,
+    )
+}
 
 
 def filled(page: str) -> str:

@@ -1,0 +1,45 @@
+"""Runs the `p2ptrain` commands behind some tables, and stores their JSON.
+
+    python -m benchmarks.commands faults ring
+
+`train` takes an hour, and needs idle cores.
+"""
+
+import json
+import subprocess
+import sys
+
+import click
+
+from benchmarks.store import store
+
+TABLES = {
+    "train": ("bench train --task text --set size=15m", ["--rounds 3 --seconds 25 --steps 84"]),
+    "faults": (
+        "simulate mnist --peers 8 --steps 600 --seed 1 --native --no-alone",
+        ["--skew 0.1 --pool 500", "--skew 0.1", "--liars 30%", "--loss 20% --churn 20% --partition 20%"],
+    ),
+    "ring": (
+        "bench together imagenet_synthetic --set batch_size=4 --upload 1Gbit --latency 1ms --peers 16",
+        [
+            *(f"--set model={name}" for name in ("vgg16", "vgg19", "resnet50", "resnet152")),
+            "--set model=inceptionv4 --set size=299",
+        ],
+    ),
+}
+"""The words that a table's commands share, and those of each row."""
+
+
+@click.command()
+@click.argument("tables", nargs=-1, required=True, type=click.Choice(list(TABLES)))
+def main(tables: tuple[str, ...]) -> None:
+    for table in tables:
+        shared, rows = TABLES[table]
+        for row in rows:
+            words = f"-m p2ptrain {shared} {row} --json".split()
+            result = json.loads(subprocess.check_output([sys.executable, *words]))
+            store({"table": table, "row": row, "result": result})
+
+
+if __name__ == "__main__":
+    main()
