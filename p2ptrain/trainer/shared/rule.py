@@ -10,6 +10,7 @@ For each slice of a fragment:
 
 The last line keeps the steps taken meanwhile. It also keeps what two bits could not express, which is sent
 next time: error feedback that needs no buffer. An aggregator also keeps `owed` of its mean in that way.
+If only some slices get a mean, the others step with a mean of 0, and their updates stay in `local`.
 
 All arrays are float32 of shape (values,). `decode` and `outer_step` must give the same bits on every
 computer, so this is numpy on the CPU, where each operation is rounded by itself. Torch may fuse them.
