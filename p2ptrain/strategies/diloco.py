@@ -54,7 +54,7 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True):
     scale_batch: whether a member's batch follows its speed.
     """
 
-    fragments: Annotated[int, Meta(ge=1, le=64)] = 16
+    fragments: Annotated[int, Meta(ge=1, le=64)] = 32
     interval: PositiveInt = 16
     outer_rate: Annotated[float, Meta(gt=0, le=2)] | None = None
     outer_momentum: Annotated[float, Meta(ge=0, le=0.99)] | None = None
