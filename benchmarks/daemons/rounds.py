@@ -307,8 +307,18 @@ def train(count: int, tokens: int, logs: Path | None, words: Sequence[object]) -
             click.echo(members[0].command("status"), err=True)
     assert loss is not None
     run = Run(tokens, round(seconds, 1), round(loss, 4), round(median(said), 2) if said else None)
-    click.echo(f"{count}: {run}", err=True)
+    store({"daemons": count, **run._asdict()})
     return run
+
+
+@main.command()
+@click.option("--data", type=click.Path(exists=True, path_type=Path, resolve_path=True), required=True)
+@click.option("--daemons", default=2)
+@click.option("--tokens", default="1M")
+@logs_option
+def once(data: Path, daemons: int, tokens: str, logs: Path | None) -> None:
+    """One of the runs of `pair`, with default settings."""
+    train(daemons, int(Count.read(tokens)), logs, ["--data", data])
 
 
 @main.command()

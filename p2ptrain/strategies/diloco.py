@@ -47,7 +47,7 @@ ROUND_STEPS = 50
 class Config(Struct, frozen=True, forbid_unknown_fields=True):
     """Settings of `diloco`.
 
-    fragments: the parts of the model that travel in turn. More arrive sooner, but leave the line idle more.
+    fragments: the parts of the model that travel in turn. More lose less in a crash, but idle the line more.
     interval: the fewest steps before a fragment travels again. A slow line or a budget makes it longer.
     outer_rate, outer_momentum: by default they follow from the members and the interval.
     scale_lr: whether the learning rate decays less with more members.
