@@ -14,7 +14,7 @@ CYCLE_BYTES = 0.5 * 1.03
 """Per parameter in a large swarm: a contribution and a mean in 2 bits each, with scales and messages."""
 
 CYCLE_STEPS_MIN = 16
-CYCLE_MIN_S = 4.0
+CYCLE_MIN_S = 8.0
 """With the default settings, a cycle is never shorter than either."""
 
 LINE_USE = 0.84

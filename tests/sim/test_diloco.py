@@ -27,6 +27,7 @@ from tests.helpers import first_of
 from tests.sim.wide import BATCH, WideLearner
 
 LIKE, LINE, FRAGMENTS = 125_000_000, 2.5e6, 4
+USUAL = {"fragments": Config().fragments}
 
 
 class Swarm(SimSwarm):
@@ -199,7 +200,7 @@ def test_a_lost_member_costs_at_most_its_open_rounds_and_replays_when_it_returns
 
 
 def test_a_new_leader_closes_the_open_rounds_with_the_means_of_the_others():
-    them = Swarm(4, 120, settings={"fragments": 16}).until(60)
+    them = Swarm(4, 120, settings=USUAL).until(60)
     count = len(them.records)
     them.leader.crash()
     assert them.agrees()
@@ -231,8 +232,8 @@ def test_a_new_leader_does_not_believe_in_a_last_cycle_long_before_the_end(monke
 
 
 def test_a_new_leader_finishes_the_last_cycle():
-    them = Swarm(4, 80, settings={"fragments": 16}).until(20)
-    assert them.world.run_until(lambda: them.records[-1][1].final >= 12, 120, every=0.1)
+    them = Swarm(4, 80, settings=USUAL).until(20)
+    assert them.world.run_until(lambda: them.records[-1][1].final >= USUAL["fragments"] - 4, 120, every=0.1)
     count = len(them.records)
     them.leader.crash()
     assert them.agrees()
@@ -256,14 +257,14 @@ def test_a_leader_that_dies_with_a_record_that_nobody_could_apply_comes_back_wit
 
 @pytest.mark.parametrize("seed", first_of(range(2, 8), 1))
 def test_most_work_survives_when_each_member_crashes_every_minute(seed):
-    them = Swarm(6, 1000, faults={"churn": 0.2}, settings={"fragments": 16}, seed=seed).until(300)
+    them = Swarm(6, 1000, faults={"churn": 0.2}, settings=USUAL, seed=seed).until(300)
     work = max(record.work for _, record in them.records)
     assert work > 0.6 * sum(host.learner.samples for host in them.hosts), f"seed {seed}"
 
 
 @pytest.mark.parametrize("seed", first_of(range(1, 5), 1))
 def test_members_that_return_take_part_again_soon(seed):
-    them, alive = Swarm(8, 1000, faults={"churn": 0.2}, settings={"fragments": 16}, seed=seed), []
+    them, alive = Swarm(8, 1000, faults={"churn": 0.2}, settings=USUAL, seed=seed), []
     for second in range(100, 300, 5):
         alive.append(len(them.until(second).honest))
     taking_part = fmean(len(record.members) for record in them.between(100, 300))
@@ -386,7 +387,7 @@ def test_liars_do_little_harm_and_no_honest_member_is_excluded(role, poison):
 
 @pytest.mark.byzantine
 def test_a_leader_that_lets_its_own_false_mean_pass_is_replaced():
-    them = Swarm(5, 100, settings={"fragments": 16}).until(40)
+    them = Swarm(5, 100, settings=USUAL).until(40)
     liar = them.leader
     with_liars([liar], "aggregator", Poison.SCALE, them)
     worst = []
@@ -398,7 +399,7 @@ def test_a_leader_that_lets_its_own_false_mean_pass_is_replaced():
 
 
 def test_members_that_leave_their_leader_one_by_one_keep_one_history():
-    them = Swarm(6, 100, settings={"fragments": 16}).until(20)
+    them = Swarm(6, 100, settings=USUAL).until(20)
     leader, followers = them.leader, them.followers
     for seconds, some in ((25, followers[:2]), (70, followers[2:])):
         for host in some:

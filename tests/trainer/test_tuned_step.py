@@ -4,6 +4,7 @@ import gc
 import sys
 import warnings
 from dataclasses import dataclass
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -356,3 +357,16 @@ def test_cached_keys_give_the_logits_of_the_whole_window(prompt):
         torch.testing.assert_close(
             net.next_logits(tokens[:end].tolist(), cache), net(tokens[:end][None, -8:])[0, -1]
         )
+
+
+@torch.no_grad()
+def test_a_wrapped_model_writes_the_same_sample(monkeypatch):
+    tokenizer = SimpleNamespace(encode=lambda _: SimpleNamespace(ids=[1, 2]), decode=str)
+    monkeypatch.setattr(text.vocabulary, "text_encoder", lambda _: SimpleNamespace(tokenizer=tokenizer))
+    torch.manual_seed(0)
+    net, samples = Llama(LlamaSize(64, 1, 96, 8, 0.0)), []
+    for model in (net, torch.nn.Sequential(net)):
+        torch.manual_seed(0)
+        samples.append(text.sample(model, text.Config(context=8), "a"))
+    assert samples[0] == samples[1]
+    assert samples[0].count(",") > 8, "too short to move the window"
