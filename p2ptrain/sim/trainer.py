@@ -18,7 +18,6 @@ from p2ptrain.protocol.effects import (
     Evaluate,
     Guide,
     Halt,
-    LocalChange,
     OpenShared,
     Screen,
     Split,
@@ -150,6 +149,7 @@ class SimTrainer:
         self._ready, self._fragments = ready, 1
         self._deferred: list[tuple[Seconds, Encode | Apply]] = []
         self._means_until: Seconds = 0.0
+        self._running: Input | None = None
         self.last = Trained(ready.step, ready.samples, math.nan, 0.0)
 
     def perform(self, now: Seconds, effect: Effect) -> None:
@@ -174,6 +174,8 @@ class SimTrainer:
             self._step_s = self.whole_step_s * share
             self._schedule(now)
         elif type(effect) is Halt:
+            if self._running is not None:
+                self._take_steps(1)
             if self._todo:
                 self._todo = 0
                 self._finish()
@@ -192,11 +194,8 @@ class SimTrainer:
                 self._schedule(now)
 
     def _defer(self, now: Seconds, effect: Encode | Apply) -> None:
-        """As in the real trainer, the local weights are read and moved only between steps."""
-        due = now + self._work_s(effect) if type(effect) is Apply else now
-        # The real trainer replies before it moves them, so a replay is not held to one record per step.
-        is_replayed = type(effect) is Apply and effect.change is not LocalChange.SENT
-        due = due if is_replayed else self._step_end(due)
+        """As in the real trainer, `Encode` waits for the end of a step, and the reply to `Apply` does not."""
+        due = now + self._work_s(effect) if type(effect) is Apply else self._step_end(now)
         due = max([due, *(at for at, one in self._deferred if one.fragment == effect.fragment)])
         self._deferred.append((due, effect))
         self._wake(due - now + ROUNDING * self._step_s, DEFERRED)
@@ -209,6 +208,9 @@ class SimTrainer:
         due = [effect for at, effect in self._deferred if at <= now]
         self._deferred = [one for one in self._deferred if one[0] > now]
         for effect in due:
+            if type(effect) is Apply and self._todo and self._since < now < math.inf:
+                # The step under way began on the old weights. Its result counts when it ends.
+                self._running = self._running or self._learner.perform(replace(self._train, steps=1))
             self._answer(self._work_s(effect) if type(effect) is Encode else 0.0, effect)
 
     def _work_s(self, effect: Encode | Apply | Aggregate | Screen) -> Seconds:
@@ -254,9 +256,15 @@ class SimTrainer:
     def _catch_up(self, now: Seconds) -> None:
         """Take the steps that are due by now, so that the next effect sees current weights."""
         due = min(self._todo, int((now - self._since) / self._step_s))
-        if due <= 0:  # an evaluation may have postponed the next step
-            return
-        result = self._learner.perform(replace(self._train, steps=due))
+        if due > 0 and self._running is not None:
+            self._take_steps(1)
+            due = min(self._todo, due - 1)
+        if due > 0:  # an evaluation may have postponed the next step
+            self._take_steps(due)
+
+    def _take_steps(self, due: int) -> None:
+        result = self._running or self._learner.perform(replace(self._train, steps=due))
+        self._running = None
         if not isinstance(result, Trained):
             self._todo = 0
             if result is not None:

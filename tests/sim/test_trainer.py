@@ -2,8 +2,20 @@
 
 import pytest
 
-from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Guide, Halt, Publish, Sign, Train
-from p2ptrain.protocol.inputs import Evaluated, Input, Published, Trained
+from p2ptrain.protocol.effects import (
+    Adopt,
+    Apply,
+    Effect,
+    Evaluate,
+    Guide,
+    Halt,
+    LocalChange,
+    OpenShared,
+    Publish,
+    Sign,
+    Train,
+)
+from p2ptrain.protocol.inputs import Evaluated, Input, Published, Shared, Trained
 from p2ptrain.protocol.types import OWN, Seconds
 from p2ptrain.sim.conformance import SimSwarm, scenario
 from p2ptrain.sim.host import Host
@@ -70,6 +82,20 @@ def test_halting_reports_the_steps_taken() -> None:
     assert bench.trained() == [(2.05, 20)]
     bench.perform(Halt(), at=21.0)
     assert len(bench.answers) == 1, "an idle trainer does not reply"
+
+
+@pytest.mark.parametrize(("halt_at", "trained"), [(9.0, (0.5, 5)), (0.29, (0.29, 3))])
+def test_records_are_applied_during_a_step_which_keeps_the_old_weights(halt_at, trained) -> None:
+    bench = Bench()
+    bench.perform(OpenShared("open", 2, True), at=0.0)
+    bench.perform(Train(5), at=0.0)
+    for fragment, at in enumerate((0.22, 0.24)):
+        bench.perform(Apply("", fragment, (), 1.0, 0.0, LocalChange.SENT, b""), at=at)
+    bench.run(0.25)
+    assert [round(at, 3) for at, one in bench.answers if isinstance(one, Shared)] == [0.0, 0.22, 0.24]
+    assert (bench.learner.step, bench.trainer.last.step) == (3, 2)
+    bench.perform(Halt(), at=halt_at)
+    assert bench.trained() == [trained]
 
 
 def test_an_interleaved_effect_sees_the_current_weights() -> None:
