@@ -17,6 +17,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from p2ptrain.coordination import progress
+from p2ptrain.coordination.claims import claim_limit
 from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.coordination.finalisation import Finalisation
 from p2ptrain.coordination.progress import Progress
@@ -125,6 +126,8 @@ class Strategy:
         rounds, own = self._rounds, self._own
         assert rounds is not None
         effects = rounds.handle(event)
+        if self._phase is Phase.MEASURING and self._is_poor_result(ctx, rounds, event):
+            self._phase = Phase.CHOOSING
         if self._phase is Phase.CHOOSING:
             effects += self._finalisation.settle(ctx, event, own)
             self._phase = Phase.FINISHED if self._finalisation.is_over else self._phase
@@ -146,6 +149,16 @@ class Strategy:
         return effects + (
             self._go_on(ctx, rounds) if self._phase is Phase.TRAINING else self._end(rounds, event)
         )
+
+    def _is_poor_result(self, ctx: Context, rounds: Rounds, event: Event) -> bool:
+        """A run can end among too few members to outvote a liar, with no steps left to notice it."""
+        best, last = self._own.keep.offer, rounds.member.history.latest
+        if best is None or last is None or not isinstance(event, Evaluated) or event.tag != "last":
+            return False
+        known = {signed.sender for signed, _ in ctx.reports.ranked(ctx.now, math.inf, ctx.me)}
+        if known.issubset(last.members):  # all took part, and should end with the same weights
+            return False
+        return not event.losses[0] <= claim_limit(best.loss, TOLERANCE, 0.0)
 
     def _end(self, rounds: Rounds, event: Event) -> list[Effect]:
         match self._phase, event:
