@@ -41,6 +41,10 @@ def middle(case: str, figure: str = "speedup") -> float:
     return median(one[figure] for one in runs_of(case))
 
 
+def mark(case: str) -> str:
+    return " †" * any("fragments" in one for one in runs_of(case))
+
+
 def listed(values: list[float]) -> str:
     return ", ".join(f"{one:.2f}" for one in values)
 
@@ -49,14 +53,20 @@ def sizes() -> Rows:
     yield "members × steps", "test loss", "speedup, by seed", "`status` shows"
     for peers, steps in SIZES.items():
         case = f"{peers}x{steps}"
-        speedups = listed([one["speedup"] for one in runs_of(case)])
+        speedups = listed([one["speedup"] for one in runs_of(case)]) + mark(case)
         yield f"{peers} × {steps:,}", f"{middle(case, 'loss'):.3f}", speedups, f"{middle(case, 'shown'):.2f}"
+
+
+def curve() -> Rows:
+    losses = max((one.get("alone", {}) for one in stored("scale")), key=len)
+    yield "one computer, steps", *(f"{int(steps):,}" for steps in losses)
+    yield "test loss", *(f"{loss:.3f}" for loss in losses.values())
 
 
 def troubles() -> Rows:
     yield "swarm", "speedup", "seeds", "case"
     for case, title in TROUBLES.items():
-        yield title, f"{middle(case):.1f}", len(runs_of(case)), f"`{case}`"
+        yield title, f"{middle(case):.1f}{mark(case)}", len(runs_of(case)), f"`{case}`"
 
 
 def pacing() -> Rows:
@@ -148,6 +158,7 @@ TABLES = {
     one.__name__: one
     for one in (
         sizes,
+        curve,
         troubles,
         pacing,
         roles,

@@ -61,8 +61,10 @@ def run(data: str, cases: tuple[str, ...], seeds: str) -> None:
         for seed in seeds.split(","):
             words = f"-m p2ptrain bench together text {USUAL} {CASES[case]} --seed {seed} --json".split()
             printed = subprocess.check_output([sys.executable, *words, "--data", data])
-            (found,) = json.loads(printed)["rows"][0]["runs"]
+            result = json.loads(printed)
+            (found,) = result["rows"][0]["runs"]
             figures = {name: round(found[name] or 0, 4) for name in FIGURES}
+            figures["alone"] = {one["steps"]: round(one["loss"], 4) for one in result["curve"]}
             with RESULTS.open("a", encoding="utf-8") as file:
                 file.write(json.dumps({"case": case, "seed": int(seed), **figures}) + "\n")
 
