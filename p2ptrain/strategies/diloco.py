@@ -155,8 +155,8 @@ class Strategy:
         best, last = self._own.keep.offer, rounds.member.history.latest
         if best is None or last is None or not isinstance(event, Evaluated) or event.tag != "last":
             return False
-        known = {signed.sender for signed, _ in ctx.reports.ranked(ctx.now, math.inf, ctx.me)}
-        if known.issubset(last.members):  # all took part, and should end with the same weights
+        known = ctx.reports.ranked(ctx.now, math.inf, ctx.me)
+        if all(signed.sender in last.members for signed, _ in known):  # they should end with the same weights
             return False
         return not event.losses[0] <= claim_limit(best.loss, TOLERANCE, 0.0)
 
