@@ -13,7 +13,30 @@ import click
 
 from benchmarks.store import store
 
+GPT = "shakespeare --set width=48 --set layers=2 --set context=32 --steps 600 --seed 1"
+
 TABLES = {
+    "muon": (
+        f"task run {GPT}",
+        [
+            "--set batch_size=16 --set optimizer=adamw --set lr=0.003",
+            "--set batch_size=16",
+            "--set batch_size=64",
+        ],
+    ),
+    "muon-swarm": (
+        f"simulate {GPT} --native --no-alone --parts 1 --upload 50Mbit --latency 25ms",
+        ["--set batch_size=16 --peers 4 --strategy-set exchange_steps=50"],
+    ),
+    "liars": (
+        "simulate mnist --peers 10 --parts 10 --steps 1200 --seed 1 --native --no-alone",
+        ["--liars 0%", "--liars 30%"],
+    ),
+    "simulator": (
+        "simulate toy --peers 1000 --loss 20% --for 60s --seed 7 --no-alone",
+        ["--strategy restart", "--strategy gossip"],
+    ),
+    "transfer": ("bench", ["transfer"]),
     "train": ("bench train --task text --set size=15m", ["--rounds 3 --seconds 25 --steps 84"]),
     "faults": (
         "simulate mnist --peers 8 --steps 600 --seed 1 --native --no-alone",

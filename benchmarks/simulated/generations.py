@@ -68,6 +68,16 @@ class Survival:
         self.uncopied += leaving < min(staying, self.best)
         self.best = min(self.best, max(leaving, staying))
 
+    def figures(self) -> dict[str, float]:
+        return {
+            "joined": len(self.waits),
+            "refused": self.refusals.total(),
+            "slowest_s": max(self.waits, default=0.0),
+            "departures": self.checks,
+            "missing": self.missing,
+            "uncopied": self.uncopied,
+        }
+
     def __str__(self) -> str:
         slowest = f" (slowest {max(self.waits):.1f} s)" if any(self.waits) else ""
         return (
@@ -198,5 +208,5 @@ if __name__ == "__main__":
     gc.set_threshold(*COLLECT)
     survival, errors = run(**vars(command.parse_args()))
     say(f"{survival}; {len(errors)} errors; {time.process_time():.0f} CPU s", *errors[:10], sep="\n")
-    store({"share_joined": survival.share, "weights_missing": survival.missing, "errors": len(errors)})
+    store(survival.figures() | {"errors": len(errors)})
     raise SystemExit(bool(errors or survival.missing or survival.share < 0.99))

@@ -193,5 +193,5 @@ if __name__ == "__main__":
     given = cases.options(__doc__, 100).parse_args()
     swarm = LightSwarm(given.case, given.peers, given.seed)
     survival = swarm.run(given.days)
-    store({"share_joined": survival.share, "weights_missing": survival.missing})
+    store(survival.figures())
     say(f"{survival}; highest slot {swarm.slot_max}; {time.process_time():.0f} CPU s")

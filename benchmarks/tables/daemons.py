@@ -1,0 +1,100 @@
+"""Tables of real daemons that train."""
+
+from benchmarks.store import stored
+from benchmarks.tables.rows import Rows, latest, span, table
+
+
+@table
+def line() -> Rows:
+    run = [one for one in stored("daemons.rounds") if "share_in_steps" in one][-1]
+    shares, steady, ping = run["share_in_steps"], run["steady"], run["ping_ms"]
+    yield "", "measured"
+    yield "time spent in steps", f"{100 * min(shares):.1f} to {100 * max(shares):.1f} %"
+    yield "upload per parameter and cycle", f"{steady['bytes_per_parameter_and_cycle']:.2f} bytes"
+    yield "a cycle", f"{steady['cycle_s']:.0f} s"
+    yield "ping through a member's line: median, 95th percentile", f"{ping['median']} ms, {ping['p95']} ms"
+    yield "from its restart until the killed member is back in the rounds", f"{run['back_in_rounds_s']} s"
+    yield "all end with the same hash", "yes" if run["same_hash"] else "no"
+    yield "the largest home folder at the end", f"{max(run['disk_mb']) / 1000:.1f} GB"
+
+
+@table
+def lora() -> Rows:
+    yield "daemons", "loss", "sent by the busiest"
+    for one in latest("daemons.language_models"):
+        if "SmolLM2" in one["arguments"]:
+            strategy = one["arguments"].partition("--strategy=")[2]
+            name = f"{one['members']} with `{strategy}`" if strategy else one["members"]
+            yield name, f"{one['loss']:.3f}", f"{one['sent_mb']:.0f} MB"
+
+
+@table
+def pair() -> Rows:
+    runs = sorted(latest("daemons.rounds", "once", by="daemons"), key=lambda one: one["daemons"])
+    yield "daemons", "tokens", "test loss", "time", "speedup", "`status` shows"
+    for one in runs:
+        times = f"{one['seconds']:,.0f} s", f"{runs[0]['seconds'] / one['seconds']:.2f}"
+        yield one["daemons"], f"{one['tokens'] / 1e6}M", one["test_loss"], *times, one["speedup"] or ""
+
+
+@table
+def memory() -> Rows:
+    yield "OPTIONS", "trainer and daemon", "a plain loop", "the weights", "home folder"
+    for one in latest("daemons.memory"):
+        sizes = one["trainer"] + one["daemon"], one["plain_loop"], one["weights"], one["home"]
+        yield f"`{one['arguments']}`", *(f"{size / 1000:.2f} GB" for size in sizes)
+
+
+@table
+def alone() -> Rows:
+    yield "strategy", "time spent in steps", "speed against `task run`"
+    for one in latest("daemons.joining_pays", "alone", by="strategy"):
+        yield f"`{one['strategy']}`", f"{100 * one['share_in_steps']:.1f} %", f"{one['over_task_run']:.2f}"
+
+
+@table
+def begin() -> Rows:
+    yield "TEXT", "from `start` to the first step", "the trainer's memory, 30 s later"
+    for one in latest("daemons.language_models", "begin"):
+        yield (
+            f"`{one['arguments'].split()[1]}`",
+            f"{one['first_step_s']:.0f} s",
+            f"{one['trainer_mb']:.0f} MB",
+        )
+
+
+@table
+def plan() -> Rows:
+    yield "OPTIONS", "strategy", "time: planned, taken", "sent by each: planned, counted"
+    for one in latest("daemons.joining", "plan"):
+        seconds = f"{one['planned_s']} s, {one['took_s']} s"
+        sent = f"{one['planned_mb_each_way']:.0f} MB, {span(one['sent_mb'])} MB"
+        yield f"`{one['arguments'].removeprefix('plan ')}`", f"`{one['strategy']}`", seconds, sent
+
+
+@table
+def top() -> Rows:
+    yield "screen", "share of a core", "memory"
+    for screen in ("overview", "peers", "network"):
+        runs = {one["peers"]: one for one in stored("daemons.top_cost") if one["screen"] == screen}.values()
+        cores, sizes = [100 * one["cores"] for one in runs], [one["memory_mb"] for one in runs]
+        yield screen, f"{span(cores, 1)} %", f"{span(sizes)} MB"
+
+
+@table
+def other_systems() -> Rows:
+    run = stored("other_systems")[-1]
+    systems = [name for name in ("p2ptrain", "hivemind", "gloo") if name in run]
+    often, rarely = ", exchange after 50 steps", ", exchange after 2000 steps"
+    solo = run["nobody, exchange after 0 steps"]["steps_a_second"]
+    rows = {
+        f"seconds to average 10 million values; the link alone needs {run['line_s']:.1f}": ("", "mean_s"),
+        "MB sent by each member for that": ("", "mean_mb"),
+        f"steps a second, exchanging every 50 steps; {solo:.0f} alone": (often, "steps_a_second"),
+        "the same, every 2,000 steps": (rarely, "steps_a_second"),
+        "longest step at 50, in seconds": (often, "longest_step_s"),
+        "the same in the minute after the other member is unplugged": (often, "longest_step_after_s"),
+    }
+    yield "", *systems
+    for title, (case, figure) in rows.items():
+        yield title, *(f"{run[system + case][figure]:.3g}" for system in systems)

@@ -1,0 +1,63 @@
+"""Tables of public swarms."""
+
+from benchmarks.store import stored
+from benchmarks.tables.rows import Rows, latest, listed, span, table
+
+
+@table
+def roles() -> Rows:
+    names, rows = ("gossip", "federated", "allreduce", "parameter_server"), {}
+    yield "slow member", *(f"`{name}`" for name in names)
+    for one in stored("simulated.roles"):
+        case = f"one of {one['peers']}, {one['slowdown']} times as slow"
+        case += ", with data that no other has" * (one["parts"] > 1)
+        shares = f"{100 * one['without_roles']:.0f}, {100 * one['with_roles']:.0f}"
+        rows.setdefault(case, {})[one["strategy"]] = shares
+    yield from ((case, *map(row.get, names)) for case, row in rows.items())
+
+
+@table
+def joining() -> Rows:
+    yield "COMMAND", "each stranger's first step", "data fetched by then"
+    for one in latest("daemons.joining", "public"):
+        _, *strangers = one["results"].values()
+        seconds = listed((each["seconds"] for each in strangers), 0)
+        fetched = span(100 * each["share_of_data"] for each in strangers)
+        yield f"`{one['arguments']}`", f"{seconds} s", f"{fetched} %"
+
+
+@table
+def corpus_size() -> Rows:
+    yield "`corpus-size`, a stranger", "first step", "memory", "disk"
+    for size, users in latest("daemons.joining", "corpus-size")[-1]["results"].items():
+        one = users["stranger"]
+        yield size, f"{one['seconds']} s", f"{one['memory_mb']:,} MB", f"{one['disk_mb']} MB"
+
+
+@table
+def page() -> Rows:
+    *paints, quiet, crowd, rush, _ = stored("daemons.page_crowd")[-7:]
+    yield "", "measured"
+    yield "first paint in Chromium, three times", f"{span(one['first_paint_ms'] for one in paints)} ms"
+    cost = f"{crowd['cpu_s']:.1f} CPU s; a member waited at most {rush['longest_wait_ms']:.0f} ms"
+    yield f"{crowd['visitors']:,} visitors at once", cost
+    sent = listed((one["bytes_to_members"] for one in (quiet, crowd)), 0)
+    yield "bytes sent to members, without and with those visitors", sent
+
+
+@table
+def generations() -> Rows:
+    yield "peers", "options", "strangers that got in", "departures that left the kept weights offline"
+    for program, peers in {"generations": "16 daemons", "generations_model": "100 modelled"}.items():
+        for one in latest(f"simulated.{program}"):
+            joined = f"{one['joined']:,} of {one['joined'] + one['refused']:,}"
+            joined += f"; slowest {one['slowest_s']:.1f} s" * bool(one["slowest_s"])
+            yield peers, f"`{one['arguments']}`", joined, f"{one['missing']:,} of {one['departures']:,}"
+
+
+@table
+def checked_credit() -> Rows:
+    yield "member", "examples claimed", "credited", "spent on checking others"
+    for one in stored("simulated.checked_credit")[-7:]:
+        shares = one["credited"] / one["examples"], one["cost"]
+        yield one["member"], f"{one['examples']:,}", *(f"{100 * share:.1f} %" for share in shares)

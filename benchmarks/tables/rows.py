@@ -1,0 +1,33 @@
+"""What the tables share."""
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+from benchmarks.store import stored
+
+Rows = Iterator[tuple[object, ...]]
+
+TABLES: dict[str, Callable[[], Rows]] = {}
+
+
+def table(make: Callable[[], Rows]) -> Callable[[], Rows]:
+    TABLES[make.__name__] = make
+    return make
+
+
+def latest(program: str, command: str = "", by: str = "arguments") -> list[dict[str, Any]]:
+    """Return the newest row for each value of `by`, of the runs whose arguments start with `command`."""
+    return list({one[by]: one for one in stored(program) if one["arguments"].startswith(command)}.values())
+
+
+def results_of(name: str) -> dict[str, Any]:
+    return {one["row"]: one["result"] for one in stored("commands") if one["table"] == name}
+
+
+def listed(values: Iterable[float], digits: int = 2) -> str:
+    return ", ".join(f"{one:.{digits}f}" for one in values)
+
+
+def span(values: Iterable[float], digits: int = 0) -> str:
+    texts = [f"{one:z.{digits}f}" for one in sorted(values)]
+    return texts[0] if texts[0] == texts[-1] else f"{texts[0]} to {texts[-1]}"

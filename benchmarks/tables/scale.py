@@ -1,0 +1,55 @@
+"""Tables of the scale model."""
+
+from statistics import median
+
+from benchmarks.scale import SIZES, runs_of
+from benchmarks.store import stored
+from benchmarks.tables.rows import Rows, listed, table
+
+TROUBLES = {
+    "eight": "eight equal members",
+    "speeds": "their speeds differ fourfold",
+    "churn": "each crashes once a minute, and is away a fifth of the time",
+    "flip-contributor": "two of them send reversed updates",
+    "noise-contributor": "two send noise",
+    "scale-contributor": "two send scaled updates",
+    "scale-aggregator": "two return scaled means",
+    "flip-aggregator": "two return reversed means",
+    "noise-aggregator": "two return noise as the mean",
+    "six": "the six honest ones alone",
+    "64": "64 members: slower than eight in so short a run",
+    "budget": "eight with 5 GB a day, mostly from its first burst",
+    "350M-50Mbit": "350 million parameters at 50 Mbit/s",
+    "350M-10Mbit": "the same at 10 Mbit/s: slower than one computer in so short a run",
+}
+
+
+def middle(case: str, figure: str = "speedup") -> float:
+    return median(one[figure] for one in runs_of(case))
+
+
+def mark(case: str) -> str:
+    return " †" * any("fragments" in one for one in runs_of(case))
+
+
+@table
+def sizes() -> Rows:
+    yield "members × steps", "test loss", "speedup, by seed", "`status` shows"
+    for peers, steps in SIZES.items():
+        case = f"{peers}x{steps}"
+        speedups = listed([one["speedup"] for one in runs_of(case)]) + mark(case)
+        yield f"{peers} × {steps:,}", f"{middle(case, 'loss'):.3f}", speedups, f"{middle(case, 'shown'):.2f}"
+
+
+@table
+def curve() -> Rows:
+    losses = max((one.get("alone", {}) for one in stored("scale")), key=len)
+    yield "one computer, steps", *(f"{int(steps):,}" for steps in losses)
+    yield "test loss", *(f"{loss:.3f}" for loss in losses.values())
+
+
+@table
+def troubles() -> Rows:
+    yield "swarm", "speedup", "seeds", "case"
+    for case, title in TROUBLES.items():
+        yield title, f"{middle(case):.1f}{mark(case)}", len(runs_of(case)), f"`{case}`"

@@ -1,0 +1,41 @@
+"""Tables of simulations with small models."""
+
+from benchmarks.store import stored
+from benchmarks.tables.rows import Rows, listed, results_of, table
+
+
+@table
+def pacing() -> Rows:
+    yield "rule", "swarm", "with it", "without"
+    newest = {(one["swarm"], one["without"]): listed(one["speedups"]) for one in stored("simulated.pacing")}
+    yield from ((rule, swarm, newest[swarm, ""], found) for (swarm, rule), found in newest.items() if rule)
+
+
+@table
+def small_models() -> Rows:
+    newest = {(one["case"], one["peers"]): one for one in stored("simulated.small_models")}
+    yield "CASE", "computers", "speedup", "by seed", "`status` shows"
+    for (case, peers), one in newest.items():
+        yield f"`{case}`", peers, f"{one['speedup']:.2f}", listed(one["speedups"]), f"{one['shown']:.2f}"
+
+
+@table
+def broadcasts() -> Rows:
+    yield "broadcast", "nodes reached", "copies per node"
+    for name, one in {one["broadcast"]: one for one in stored("simulated.overlay")}.items():
+        yield name, f"{100 * one['reached']:.2f} %", f"{one['payloads_each']:.2f}"
+
+
+@table
+def faults() -> Rows:
+    yield "options", "test accuracy"
+    yield from ((f"`{row}`", f"{100 * one['accuracy']:.0f} %") for row, one in results_of("faults").items())
+
+
+@table
+def ring() -> Rows:
+    runs = list(results_of("ring").values())
+    yield "model", "step", *runs[0]["images_per_s"]
+    for one in runs:
+        rates = (f"{rate:.1f}" for (rate,) in one["images_per_s"].values())
+        yield f"`{one['model']}`", f"{one['step_s']:.1f} s", *rates
