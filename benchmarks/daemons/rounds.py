@@ -302,7 +302,7 @@ def train(count: int, tokens: int, logs: Path | None, words: Sequence[object]) -
         with swarm(members, logs, "--task", "text", "--share-data", "--yes", "--tokens", tokens, *words):
             wait(members[:1], lambda one: one.seen.node.state == "training")
             began = time.monotonic()
-            wait(members, has_finished, 2 * POLL_S)
+            wait(members, has_finished, 2.0)  # asking takes time from the trainers
             seconds, loss = time.monotonic() - began, members[0].seen.node.test_loss
             click.echo(members[0].command("status"), err=True)
     assert loss is not None

@@ -7,9 +7,10 @@ from statistics import median
 from msgspec import Struct
 from msgspec.structs import replace
 
+from p2ptrain.coordination.averaging_rule import COST_SHARE
 from p2ptrain.planning import rounds
 from p2ptrain.planning import text as text_plan
-from p2ptrain.planning.costs import UPLINK, bytes_per_value
+from p2ptrain.planning.costs import EXCHANGE_TOKENS, UPLINK, bytes_per_value
 from p2ptrain.planning.hardware import Hardware
 from p2ptrain.protocol.manifest import SHARED, Manifest, Plan, Settings, read_settings
 from p2ptrain.protocol.types import Seconds
@@ -31,8 +32,12 @@ COUNT_TOKENS = ("gossip", "diloco")
 LINE_SHARE = 0.5
 """The exchanges of `gossip` take at most this share of the uplink, which leaves room for a video call."""
 
-EXCHANGE_STEPS_MIN, EXCHANGE_MIN_S = 16, 1.0
-"""An exchange costs the trainer about half a step and the daemon 15 ms, so more would slow training."""
+SHARED_STEPS_MIN, SHARED_STEPS_MAX = 8, 16
+"""Steps between exchanges of `gossip` on shared data. Fewer gain little, and with more, members drift apart
+(measured)."""
+
+EXCHANGE_MIN_S: Seconds = 1.0
+"""An exchange also costs the daemon 15 ms."""
 
 EXCHANGE_STEPS_MAX = 10**6
 """The most that a `Plan` can hold."""
@@ -112,7 +117,11 @@ def with_exchanges(plan: Plan, manifest: Manifest, uplink: float) -> Plan:
         return replace(plan, exchange_s=max(sending_s, EXCHANGE_MIN_S), exchange_steps=steps)
     if manifest.strategy != "gossip" or manifest.strategy_config.get("exchange_steps"):
         return plan
-    steps = USUAL_STEPS if manifest.task_config.get("data", "own") == "own" else EXCHANGE_STEPS_MIN
+    if manifest.task_config.get("data", "own") == "own":
+        steps = USUAL_STEPS
+    else:
+        affordable = round(EXCHANGE_TOKENS / COST_SHARE / max(1, manifest.step_tokens))
+        steps = min(max(affordable, SHARED_STEPS_MIN), SHARED_STEPS_MAX)
     sending_s = plan.parameters * bytes_per_value(manifest) / (LINE_SHARE * uplink)
     return replace(plan, exchange_s=max(sending_s, EXCHANGE_MIN_S), exchange_steps=steps)
 

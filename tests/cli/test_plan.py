@@ -243,3 +243,12 @@ def test_a_new_pipeline_splits_a_large_model(home, tmp_path, words, micro):
     task = "--task", "text", "--data", write_story(tmp_path / "a.txt")
     assert home.call("swarm", "create", *task, "--strategy", "pipeline", *words).code == 0
     assert trainer_setup(home.folder.manifest(), Config(), home.folder).split == micro
+
+
+@pytest.mark.parametrize(
+    ("data", "batch", "steps"), [("shared", 16, 8), ("shared", 8, 10), ("shared", 1, 16), ("own", 16, 50)]
+)
+def test_gossip_exchanges_after_fewer_steps_if_they_are_large(data, batch, steps):
+    settings = LARGE.task_config | {"data": data, "batch_size": batch, "context": 128}
+    manifest = replace(LARGE, strategy="gossip", task_config=settings)
+    assert plan.with_exchanges(LARGE.plan, manifest, 2.5e6).exchange_steps == steps
