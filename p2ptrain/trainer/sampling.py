@@ -1,5 +1,6 @@
 """A model's output, for `try`, `status` and the page."""
 
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -96,8 +97,9 @@ def gallery_reply(task: Task, cfg: Any, net: nn.Module, step: int) -> SampleRepl
 
 def sample_reply(show: Callable[[str], tuple[int, str]], prompt: str) -> SampleReply:
     """Reply to a `SampleRequest`."""
+    began = time.perf_counter()
     try:
         step, text = show(prompt)
     except P2PTrainError as error:
         return SampleReply(0, reason=error.message, hint=error.hint)
-    return SampleReply(step, text[:SAMPLE_CHARS_MAX])
+    return SampleReply(step, text[:SAMPLE_CHARS_MAX], seconds=time.perf_counter() - began)

@@ -58,7 +58,7 @@ def test_rare_reports_a_night_off_and_late_news_do_not_bend_the_rate():
 class Writer:
     """Stands in for a node, and for a trainer that is slow to write."""
 
-    writing_s = 20
+    writing_s, busy_s = 20, 0
 
     def __init__(self) -> None:
         self.setup = SimpleNamespace(manifest=Manifest(name="x", task="text"))
@@ -71,8 +71,8 @@ class Writer:
 
     async def sample(self, _: object) -> SampleReply:
         self.samples += 1
-        await asyncio.sleep(self.writing_s)
-        return SampleReply(7, "To be\x1b[2J\nor not" + "!" * 5000)
+        await asyncio.sleep(self.busy_s + self.writing_s)
+        return SampleReply(7, "To be\x1b[2J\nor not" + "!" * 5000, seconds=self.writing_s)
 
 
 @pytest.mark.parametrize(("state", "most"), [(State.TRAINING, 5), (State.FINISHED, 1), (State.PAUSED, 0)])
@@ -90,10 +90,12 @@ def test_samples_take_a_small_share_of_the_trainers_time(tmp_path: Path, state: 
         assert len(tracker.sample.text) <= 800
 
 
-@pytest.mark.parametrize(("writing_s", "samples"), [(2, 6), (20, 2)])
-def test_a_run_of_ten_minutes_gets_several_quick_samples_and_always_a_last_one(tmp_path, writing_s, samples):
+@pytest.mark.parametrize(("writing_s", "busy_s", "samples"), [(2, 0, 6), (2, 4, 6), (20, 0, 2)])
+def test_a_run_of_ten_minutes_gets_several_quick_samples_and_always_a_last_one(
+    tmp_path, writing_s, busy_s, samples
+):
     writer, loop = Writer(), VirtualLoop()
-    writer.writing_s = writing_s
+    writer.writing_s, writer.busy_s = writing_s, busy_s
     loop.call_later(600, setattr, writer, "state", State.FINISHED)
     with pytest.raises(TimeoutError):
         loop.run_until_complete(asyncio.wait_for(ProgressTracker(tmp_path, writer, writer).run(), 700))

@@ -224,12 +224,16 @@ class ProgressTracker:
                 continue
             if began < due_at and node.state == State.TRAINING:
                 continue
-            with suppress(P2PTrainError):  # the trainer has gone; the last sample stays, and ages
+            try:
                 reply = await self._trainer.sample(SampleRequest(""))
+            except P2PTrainError:  # the last sample stays, and ages
+                took_s = loop_time() - began
+            else:
+                took_s = reply.seconds
                 lines = reply.text.strip()[:SAMPLE_CHARS_MAX].replace("\t", " ").splitlines()
                 text = "\n".join(clean(line, SAMPLE_CHARS_MAX) for line in lines)
                 self.sample, sampled = RecentSample(wall_clock().timestamp(), reply.step, text), weights
-            took_s, first_at = loop_time() - began, min(first_at, began)
+            first_at = min(first_at, began)
             due_at = began + min(took_s / SAMPLING_SHARE, began - first_at if took_s < QUICK_S else math.inf)
             await asyncio.sleep(SAMPLE_EVERY_S)
 

@@ -298,13 +298,17 @@ class LabelledImage(Struct, frozen=True):
 
 
 class SampleReply(Struct, frozen=True, tag=True):
-    """The model's output at `step`, or the `reason` and `hint` for a failure."""
+    """The model's output at `step`, or the `reason` and `hint` for a failure.
+
+    seconds: the time for writing the text, without the wait for the trainer.
+    """
 
     step: int
     text: str = ""
     reason: str = ""
     hint: str = ""
     images: tuple[LabelledImage, ...] = ()
+    seconds: float = 0.0
 
 
 class DeviceInfo(Struct, frozen=True):
