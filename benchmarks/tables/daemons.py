@@ -30,10 +30,12 @@ def lora() -> Rows:
 
 @table
 def pair() -> Rows:
-    runs = sorted(latest("daemons.rounds", "once", by="daemons"), key=lambda one: one["daemons"])
-    yield "daemons", "tokens", "test loss", "time", "speedup", "`status` shows"
-    for one in runs:
-        times = f"{one['seconds']:,.0f} s", f"{runs[0]['seconds'] / one['seconds']:.2f}"
+    runs = latest("daemons.rounds", "once")
+    single = [one for one in runs if one["daemons"] == 1][-1]
+    pairs = sorted([one for one in runs if one["daemons"] == 2][-2:], key=lambda one: one["tokens"])
+    yield "daemons", "tokens", "test loss", "time", "share of one daemon's time", "`status` shows"
+    for one in (single, *pairs):
+        times = f"{one['seconds']:,.0f} s", f"{one['seconds'] / single['seconds']:.3f}"
         yield one["daemons"], f"{one['tokens'] / 1e6}M", one["test_loss"], *times, one["speedup"] or ""
 
 
