@@ -61,6 +61,7 @@ def main(tables: tuple[str, ...]) -> None:
         for row in rows:
             words = f"-m p2ptrain {shared} {row} --json".split()
             result = json.loads(subprocess.check_output([sys.executable, *words]))
+            result.pop("lineage", None)  # long, and in no table
             store({"table": table, "row": row, "result": result})
 
 

@@ -9,6 +9,7 @@ All cases take hours, so each run is stored when it ends. Several commands can s
 import json
 import subprocess
 import sys
+from math import nan
 from pathlib import Path
 from statistics import median
 
@@ -82,7 +83,7 @@ def show() -> None:
     for case in CASES:
         if runs := runs_of(case):
             figures = [
-                (max if name == "accused" else median)(one[name] for one in runs if name in one)
+                (max if name == "accused" else median)([one[name] for one in runs if name in one] or [nan])
                 for name in FIGURES
             ]
             each = ", ".join(f"{one['speedup']:.2f}" for one in runs)

@@ -30,11 +30,10 @@ def lora() -> Rows:
 
 @table
 def pair() -> Rows:
-    runs = latest("daemons.rounds", "once")
-    single = [one for one in runs if one["daemons"] == 1][-1]
-    pairs = sorted([one for one in runs if one["daemons"] == 2][-2:], key=lambda one: one["tokens"])
+    runs = [one for one in stored("daemons.rounds") if one["arguments"].startswith("once")]
+    single, both = ([one for one in runs if one["daemons"] == count][-1] for count in (1, 2))
     yield "daemons", "tokens", "test loss", "time", "share of one daemon's time", "`status` shows"
-    for one in (single, *pairs):
+    for one in (single, both):
         times = f"{one['seconds']:,.0f} s", f"{one['seconds'] / single['seconds']:.3f}"
         yield one["daemons"], f"{one['tokens'] / 1e6}M", one["test_loss"], *times, one["speedup"] or ""
 

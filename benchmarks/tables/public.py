@@ -17,24 +17,6 @@ def roles() -> Rows:
 
 
 @table
-def joining() -> Rows:
-    yield "COMMAND", "each stranger's first step", "data fetched by then"
-    for one in latest("daemons.joining", "public"):
-        _, *strangers = one["results"].values()
-        seconds = listed((each["seconds"] for each in strangers), 0)
-        fetched = span(100 * each["share_of_data"] for each in strangers)
-        yield f"`{one['arguments']}`", f"{seconds} s", f"{fetched} %"
-
-
-@table
-def corpus_size() -> Rows:
-    yield "`corpus-size`, a stranger", "first step", "memory", "disk"
-    for size, users in latest("daemons.joining", "corpus-size")[-1]["results"].items():
-        one = users["stranger"]
-        yield size, f"{one['seconds']} s", f"{one['memory_mb']:,} MB", f"{one['disk_mb']} MB"
-
-
-@table
 def page() -> Rows:
     *paints, quiet, crowd, rush, _ = stored("daemons.page_crowd")[-7:]
     yield "", "measured"
@@ -52,7 +34,12 @@ def generations() -> Rows:
         for one in latest(f"simulated.{program}"):
             joined = f"{one['joined']:,} of {one['joined'] + one['refused']:,}"
             joined += f"; slowest {one['slowest_s']:.1f} s" * bool(one["slowest_s"])
-            yield peers, f"`{one['arguments']}`", joined, f"{one['missing']:,} of {one['departures']:,}"
+            yield (
+                peers,
+                one["arguments"] and f"`{one['arguments']}`",
+                joined,
+                f"{one['missing']:,} of {one['departures']:,}",
+            )
 
 
 @table
@@ -61,3 +48,17 @@ def checked_credit() -> Rows:
     for one in stored("simulated.checked_credit")[-7:]:
         shares = one["credited"] / one["examples"], one["cost"]
         yield one["member"], f"{one['examples']:,}", *(f"{100 * share:.1f} %" for share in shares)
+
+
+@table
+def cheats() -> Rows:
+    def gain(share: float) -> str:
+        return "**any**" if share > 100 else f"{100 * max(share, 0):.1f} %"
+
+    kinds, cases = ("training", "online", "training in a week"), {}
+    for what in ("cheats", "idle"):
+        for one in latest("simulated.credit", what, by="case"):
+            gains = tuple(gain(one["least_and_most"][kind][1]) for kind in kinds)
+            cases.setdefault((what, gains), []).append(one["case"])
+    yield "WHAT", "cheat", *kinds
+    yield from ((f"`{what}`", "; ".join(names), *gains) for (what, gains), names in cases.items())

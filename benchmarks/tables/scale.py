@@ -25,7 +25,7 @@ TROUBLES = {
 
 
 def middle(case: str, figure: str = "speedup") -> float:
-    return median(one[figure] for one in runs_of(case))
+    return median(one[figure] for one in runs_of(case) if figure in one)
 
 
 def mark(case: str) -> str:

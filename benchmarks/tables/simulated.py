@@ -39,3 +39,27 @@ def ring() -> Rows:
     for one in runs:
         rates = (f"{rate:.1f}" for (rate,) in one["images_per_s"].values())
         yield f"`{one['model']}`", f"{one['step_s']:.1f} s", *rates
+
+
+@table
+def liars() -> Rows:
+    yield "options", "test accuracy"
+    yield from ((f"`{row}`", f"{100 * one['accuracy']:.1f} %") for row, one in results_of("liars").items())
+
+
+@table
+def muon() -> Rows:
+    adamw, alone, synchronous = (f"{one['test']['loss']:.2f}" for one in results_of("muon").values())
+    (swarm,) = results_of("muon-swarm").values()
+    yield "", "test loss"
+    yield "one computer, AdamW at the best of three rates", adamw
+    yield "one computer, Muon", alone
+    yield "four computers, int8 every 50 steps", f"{swarm['loss']:.2f}"
+    yield "synchronous with the same total tokens, at the default rate", synchronous
+
+
+@table
+def simulator() -> Rows:
+    yield "strategy", "times as fast as real time"
+    for one in results_of("simulator").values():
+        yield f"`{one['strategy']}`", f"{one['virtual_s'] / one['cpu_s']:.1f}"

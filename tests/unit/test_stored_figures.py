@@ -12,6 +12,11 @@ def test_generated_tables_are_current(page):
     assert pages.filled(text) == text, "run `python -m benchmarks.pages`"
 
 
+def test_every_table_is_shown():
+    text = "".join(page.read_text("utf-8") for page in pages.PAGES)
+    assert [name for name in pages.TABLES if f"<!-- generated: {name} -->" not in text] == []
+
+
 def test_the_readme_states_the_stored_speedups():
     readme = " ".join((pages.DOCS.parent / "README.md").read_text("utf-8").split())
     speedups = [pages.middle(f"{peers}x{steps}") for peers, steps in pages.SIZES.items()]
