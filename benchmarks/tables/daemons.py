@@ -30,8 +30,7 @@ def lora() -> Rows:
 
 @table
 def pair() -> Rows:
-    runs = [one for one in stored("daemons.rounds") if one["arguments"].startswith("once")]
-    single, both = ([one for one in runs if one["daemons"] == count][-1] for count in (1, 2))
+    single, both = sorted(latest("daemons.rounds", "once", by="daemons"), key=lambda one: one["daemons"])
     yield "daemons", "tokens", "test loss", "time", "share of one daemon's time", "`status` shows"
     for one in (single, both):
         times = f"{one['seconds']:,.0f} s", f"{one['seconds'] / single['seconds']:.3f}"

@@ -26,10 +26,19 @@ def broadcasts() -> Rows:
         yield name, f"{100 * one['reached']:.2f} %", f"{one['payloads_each']:.2f}"
 
 
+def accuracies(name: str) -> Rows:
+    yield "options", "test accuracy"
+    yield from ((f"`{row}`", f"{100 * one['accuracy']:.1f} %") for row, one in results_of(name).items())
+
+
 @table
 def faults() -> Rows:
-    yield "options", "test accuracy"
-    yield from ((f"`{row}`", f"{100 * one['accuracy']:.0f} %") for row, one in results_of("faults").items())
+    return accuracies("faults")
+
+
+@table
+def liars() -> Rows:
+    return accuracies("liars")
 
 
 @table
@@ -39,12 +48,6 @@ def ring() -> Rows:
     for one in runs:
         rates = (f"{rate:.1f}" for (rate,) in one["images_per_s"].values())
         yield f"`{one['model']}`", f"{one['step_s']:.1f} s", *rates
-
-
-@table
-def liars() -> Rows:
-    yield "options", "test accuracy"
-    yield from ((f"`{row}`", f"{100 * one['accuracy']:.1f} %") for row, one in results_of("liars").items())
 
 
 @table
