@@ -123,8 +123,8 @@ def interval(cost: float, members: int, step: int, *, overlaps: bool, is_slow: b
 def ratio(own: int, theirs: int, stale_steps: float, slack: int, alike_from: float) -> float:
     """Return a partner's weight relative to this member's, by the steps behind both; see `Staleness`.
 
-    A partner that is halfway to stale already counts little, or it would hold the swarm back. It still
-    meets this member in the middle, since a larger share must first prove itself.
+    A partner that is halfway to stale already counts little, or it would hold the swarm back. That partner
+    still gives this member an equal weight, as a larger one is refused unless it lowers the loss.
     """
     young, old = sorted((own, theirs))
     if not alike_from:

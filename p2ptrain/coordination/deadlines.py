@@ -4,9 +4,10 @@ import math
 from collections import deque
 from statistics import median
 
+from p2ptrain.protocol import limits
 from p2ptrain.protocol.effects import Effect, SetTimer
 from p2ptrain.protocol.former_names import former_names
-from p2ptrain.protocol.types import Seconds
+from p2ptrain.protocol.types import PeerId, Seconds, remember
 
 SAMPLES_MAX = 32
 DEVIATIONS = 3.0
@@ -80,8 +81,13 @@ class Patience:
     """How long a member waits for another: `factor` times the deadline of earlier waits, or `least_s`."""
 
     def __init__(self, least_s: Seconds, first_s: Seconds = 0.0, factor: float = 1.0) -> None:
-        self.least_s, self._factor = least_s, factor
+        self.least_s = self._floor_s = least_s
+        self._factor = factor
         self.waits = AdaptiveDeadline(0.0, LONGEST_S, first_s=first_s / factor)
+
+    def allow_for(self, work_s: Seconds) -> None:
+        """Wait at least as long as this work takes, since the other member may be busy with its own."""
+        self.least_s = max(self._floor_s, work_s)
 
     @property
     def timeout_s(self) -> Seconds:
@@ -130,6 +136,19 @@ class Cooldown:
         return now >= self._until
 
 
+class PeerCooldowns:
+    """A pause for each peer."""
+
+    def __init__(self) -> None:
+        self._until: dict[PeerId, Seconds] = {}
+
+    def begin(self, peer: PeerId, since: Seconds, seconds: Seconds) -> None:
+        remember(self._until, peer, since + seconds, limits.REPORTS_MAX)
+
+    def wait_s(self, now: Seconds, peer: PeerId) -> Seconds:
+        return max(0.0, self._until.get(peer, now) - now)
+
+
 @former_names(hear="record")
 class FailureDetector:
     """Notices when a recurring event stops. `heard` is its last time, or when waiting started."""
@@ -137,6 +156,10 @@ class FailureDetector:
     def __init__(self) -> None:
         self.heard: Seconds = 0.0
         self._usual: Seconds = 0.0
+
+    def reset(self, now: Seconds) -> None:
+        """Count the silence from now, without learning an interval."""
+        self.heard = now
 
     def record(self, now: Seconds) -> None:
         gap, self.heard = now - self.heard, now

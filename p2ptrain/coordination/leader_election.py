@@ -38,7 +38,7 @@ class LeaderElection:
     term: starts at 0.
     holder: the coordinator; None before `renew` or `watch`.
     heard: when the coordinator was last heard, or when the term started here.
-    is_fit: whether this node can coordinate. A strategy clears it when publishing weights fails.
+    is_fit: whether this node can coordinate; see `resign`.
     """
 
     def __init__(self) -> None:
@@ -73,6 +73,10 @@ class LeaderElection:
     def nominate_self(self, ctx: Context, term: int) -> bool:
         """Take over if a peer addresses this node as the coordinator of a later term."""
         return term > self.term and self.renew(ctx, ctx.me, term)
+
+    def resign(self) -> None:
+        """Never coordinate again, because weights cannot be published."""
+        self.is_fit = False
 
     def reset_timeout(self, now: Seconds) -> None:
         """Count the coordinator's silence from now: until now it had no reason to send anything."""

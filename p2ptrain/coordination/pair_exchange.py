@@ -117,6 +117,10 @@ class Meeting(Struct):
         """Whether the local snapshot is published or not needed."""
         return self.mine is not None or not self.publishes
 
+    def suspend_timeout(self) -> None:
+        """Both snapshots are here, so the rest does not depend on the partner."""
+        self.until = math.inf
+
 
 def announce_swap(meeting: Meeting) -> list[Effect]:
     """Announce the local snapshot in a request or a reply."""

@@ -214,9 +214,8 @@ class Strategy:
     def _go_on(self, ctx: Context, rounds: Rounds) -> list[Effect]:
         """Take more steps, or end the run."""
         own, work = self._own, rounds.member.work
-        left_s = self._left_s(ctx, rounds) - rounds.last_cycle_s
-        work.is_done = own.is_done(ctx) or left_s <= 0
-        work.done_at = ctx.now + left_s
+        work.expect_end(ctx.now, self._left_s(ctx, rounds) - rounds.last_cycle_s)
+        work.is_done |= own.is_done(ctx)
         self._accepts_end |= rounds.has_ended and rounds.member.is_near_end and not rounds.has_gone_on
         if not own.is_done(ctx):
             return [] if self._is_training or rounds.is_catching_up else [self._train(ctx, rounds.record)]

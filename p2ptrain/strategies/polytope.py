@@ -231,7 +231,8 @@ class Strategy(BaseStrategy[Phase]):
 
     def start(self, ctx: Context, ready: inputs.TrainerReady) -> list[Effect]:
         self._own.resume(ctx, ready)
-        self._detector.heard = self._round_began = ctx.now
+        self._round_began = ctx.now
+        self._detector.reset(ctx.now)
         self._turn = ctx.rng.randrange(64)
         return [*(self._begin(ctx) if ready.step == 0 else []), *self._next_round(ctx)]
 
@@ -415,7 +416,7 @@ class Strategy(BaseStrategy[Phase]):
 
     def _begin_chain(self, ctx: Context) -> list[Effect]:
         """Start a chain from the local weights if there is a peer to send it to."""
-        self._detector.heard = ctx.now
+        self._detector.reset(ctx.now)
         if not math.isfinite(self._own.loss) or not ctx.partners():
             return []
         return [Publish(f"chain:{ctx.rng.getrandbits(48)}")]

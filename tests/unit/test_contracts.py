@@ -53,11 +53,14 @@ def test_a_strategy_imports_only_the_core_and_itself(name: str) -> None:
             assert any(f"{module}.".startswith(f"p2ptrain.{one}.") for one in allowed), module
 
 
-@pytest.mark.parametrize("name", ["allreduce", "federated", "layerwise", "parameter_server", "pipeline"])
-def test_a_coordinator_leaves_deadlines_elections_and_failover_to_the_engine(name: str) -> None:
+@pytest.mark.parametrize("name", names())
+def test_a_strategy_leaves_deadlines_elections_and_failover_to_the_engine(name: str) -> None:
     """It may measure how long something took, but not name a later time or check whether one has come."""
-    own = re.compile(r"now (\+|[<>]=?) |[<>]=? (ctx\.)?now\b|\b(Failover|LeaderElection)\(|\.left_s\(")
-    files = list((REPOSITORY / "p2ptrain" / "strategies" / name).rglob("*.py"))
+    times = r"(?<!self\.)(?<!mass\.)now (\+|[<>]=?) |[<>]=? (ctx\.)?now\b|\.left_s\("
+    state = r"\.(least_s|grace_s|until|is_fit)(, \S+)* = |\.heard = ctx|[<>]=? \S*election\.term"
+    own = re.compile(rf"{times}|{state}|\b(Failover|LeaderElection)\(")
+    folder = REPOSITORY / "p2ptrain" / "strategies"
+    files = [*folder.glob(f"{name}.py"), *folder.glob(f"{name}/**/*.py")]
     assert files
     assert [line for file in files for line in file.read_text("utf-8").splitlines() if own.search(line)] == []
 

@@ -61,6 +61,10 @@ class Work:
     is_done: bool = False
     done_at: Seconds = math.inf
 
+    def expect_end(self, now: Seconds, left_s: Seconds) -> None:
+        """`left_s` is the time until a last cycle must begin."""
+        self.is_done, self.done_at = left_s <= 0, now + left_s
+
 
 @dataclass
 class Member:

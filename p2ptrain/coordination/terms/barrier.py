@@ -1,9 +1,10 @@
 """Decides when a round closes: with all replies, with a quorum at the deadline, or else at twice that."""
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
+from statistics import median
 
-from p2ptrain.coordination.deadlines import SLACK, AdaptiveDeadline
+from p2ptrain.coordination.deadlines import LONGEST_S, SLACK, AdaptiveDeadline
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.types import PeerId, Seconds, remember
 
@@ -106,6 +107,14 @@ class Barrier:
         """Use the previous coordinator's deadline, unless it is 0, until times have been measured."""
         if deadline_s and not self.times.count:
             self.times.add(deadline_s / SLACK)
+
+    def allow_for(self, work_s: Seconds) -> None:
+        """Give this round at least this time, however quick the earlier ones were."""
+        self.least_s = work_s
+
+    def allow_for_overheads(self, overheads: Collection[Seconds]) -> None:
+        """Lengthen the deadline by the time that members usually spend on other things than steps."""
+        self.grace_s = min(median(overheads), LONGEST_S)
 
     def plan(self, steps: int) -> None:
         """Set the steps per round. Longer rounds get more time."""

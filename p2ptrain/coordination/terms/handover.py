@@ -13,13 +13,16 @@ from p2ptrain.coordination.download_queue import DownloadQueue
 from p2ptrain.coordination.global_weights import NewestWeights
 from p2ptrain.coordination.leader_election import within_reach
 from p2ptrain.coordination.terms.partition_merge import PartitionMerge, Side
-from p2ptrain.protocol.effects import Effect, Publish
+from p2ptrain.protocol.effects import Effect, Publish, SetTimer
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Seconds
 
 AHEAD_MAX = 10**6
 """A version this far ahead of the local one is a lie (guess)."""
+
+GRACE_S = 2.0
+"""The time that peers get to offer better weights before the run ends (guess)."""
 
 Request = TypeVar("Request")
 
@@ -41,6 +44,8 @@ class Handover:
         is_moving: whether a round's result is being written. Nothing is compared or replaced meanwhile.
     """
 
+    TIMER = "end"
+
     def __init__(
         self,
         newest: NewestWeights,
@@ -61,13 +66,16 @@ class Handover:
         """Of the request that publishes the local weights."""
         return self._tag("start")
 
-    def on_concluded(self, now: Seconds) -> None:
+    def on_concluded(self, now: Seconds) -> list[Effect]:
         """The last round is over. Members get the time of one download to show better weights."""
         weights = self._newest.weights
         self._end_by = min(self._end_by, now + fetch_s(weights.size_bytes if weights else 0))
+        return [SetTimer(self.TIMER, GRACE_S)]
 
-    def is_settled(self, now: Seconds) -> bool:
-        return (self._downloads.is_empty and self.merge.other is None) or now >= self._end_by
+    def on_timer(self, now: Seconds) -> list[Effect]:
+        """Wait on while a member's weights are downloaded or compared. Without effects, the run is over."""
+        is_settled = (self._downloads.is_empty and self.merge.other is None) or now >= self._end_by
+        return [] if is_settled else [SetTimer(self.TIMER, GRACE_S)]
 
     def begin(self, ctx: Context) -> list[Effect]:
         """Resume from the newest global weights, or else start from the local ones."""

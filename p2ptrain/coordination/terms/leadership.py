@@ -41,7 +41,7 @@ class Leadership(LeaderElection):
         self.is_waiting = self._is_answered = False
         self._led: int | None = None
         self._since: Seconds = 0.0
-        self._fruitless = 0
+        self._fruitless, self._has_led = 0, False
 
     @property
     def leads(self) -> bool:
@@ -66,12 +66,11 @@ class Leadership(LeaderElection):
     def leave_office(self) -> None:
         """Stop coordinating. If this node is still elected, the next `run` takes over afresh."""
         if self.leads:
-            self._led = None
+            self._led, self._has_led = None, True
             self._step_down()
 
     def resign(self) -> None:
-        """Never coordinate again, because weights cannot be published."""
-        self.is_fit = False
+        super().resign()
         self.leave_office()
 
     def depose(self) -> None:
@@ -113,6 +112,17 @@ class Leadership(LeaderElection):
         self._is_answered = False
         self.leave_office()
         return True
+
+    def should_redirect(self, term: int) -> bool:
+        """Return whether to name the coordinator to a member that has addressed the wrong one in `term`."""
+        return term <= self.term
+
+    def hands_over(self, ctx: Context, successor: PeerId) -> bool:
+        """Return whether this node's progress as coordinator may be new to its successor. True only once."""
+        if successor == ctx.me:
+            return False
+        has_led, self._has_led = self._has_led, False
+        return has_led
 
     # -- waiting -----------------------------------------------------------------------------------
 

@@ -188,7 +188,10 @@ SENTENCES: Mapping[str, tuple[str, ...]] = {
     "resumed": ("resumed",),
     "finished": ("finished: {reason}",),
     "diverged": ("training diverged at step {step}",),
-    "fixed_interval": ("because of {settings}, exchanges come every {steps} steps and ignore the budget",),
+    "fixed_interval": (
+        "because of {settings}, exchanges come every {steps} steps, ignore the budget and do not discount "
+        "stale weights",
+    ),
     "learn_failed": ("{what} failed: {reason}",),
     "fetch_failed": ("could not fetch weights: {reason}",),
     "exchange_failed": ("the exchange with {peer} failed: {reason}",),

@@ -247,14 +247,11 @@ class Strategy:
         if not self._election.on_order(ctx, sender, task.term):
             if self._coordinator.is_active:
                 return self._coordinator.send_task(ctx, sender) if sender != ctx.me else []
-            return [Send(sender, self._known())] if task.term <= self._election.term else []
+            return [Send(sender, self._known())] if self._election.should_redirect(task.term) else []
         if task.round < self._newest.round:
             return [Send(sender, self._known())]
-        effects: list[Effect] = []
-        if self._coordinator.has_led and sender != ctx.me:
-            self._coordinator.has_led = False
-            effects = [Send(sender, self._known())]  # hand over the progress made under this node
-        return effects + self._accept(ctx, sender, task)
+        progress = [Send(sender, self._known())] if self._election.hands_over(ctx, sender) else []
+        return [*progress, *self._accept(ctx, sender, task)]
 
     def _accept(self, ctx: Context, sender: PeerId, task: Task) -> list[Effect]:
         """Train from the task's weights, or resubmit the delta already computed from them."""
@@ -296,6 +293,7 @@ class Strategy:
 
     def _on_update(self, ctx: Context, sender: PeerId, update: Update) -> list[Effect]:
         effects = self._election.on_request(ctx, update.term)
-        if not self._coordinator.is_active:
-            return [*effects, Send(sender, self._known())] if update.term <= self._election.term else effects
-        return [*effects, *self._coordinator.on_update(ctx, sender, update)]
+        if self._coordinator.is_active:
+            return [*effects, *self._coordinator.on_update(ctx, sender, update)]
+        redirects = self._election.should_redirect(update.term)
+        return [*effects, Send(sender, self._known())] if redirects else effects

@@ -15,10 +15,11 @@ from p2ptrain.coordination.error_feedback import ErrorFeedback
 from p2ptrain.coordination.global_weights import NewestWeights
 from p2ptrain.coordination.outer_step import OuterStep
 from p2ptrain.coordination.progress import Progress
+from p2ptrain.coordination.terms.handover import GRACE_S as GRACE_S
 from p2ptrain.coordination.terms.handover import Handover
 from p2ptrain.coordination.terms.leadership import Leadership
 from p2ptrain.coordination.terms.partition_merge import PartitionMerge
-from p2ptrain.protocol.effects import Combine, Effect, Evaluate, Note, Publish, Send, SetTimer
+from p2ptrain.protocol.effects import Combine, Effect, Evaluate, Note, Publish, Send
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, PeerUp, Published, TimerFired
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import BlobId, PeerId, Ranges, Seconds
@@ -52,9 +53,6 @@ EARLY_MAX = 64
 COLLAPSE = 1.1
 """The best weights become the result if the last ones have this multiple of their loss (guess)."""
 
-GRACE_S = 2.0
-"""The time that peers get to offer better weights before the run ends (guess)."""
-
 
 class CoordinatorState(StrEnum):
     IDLE = "not coordinating"
@@ -68,7 +66,6 @@ class FederatedCoordinator:
 
     control: the global control variate, for SCAFFOLD.
     awaited: the clients that were missing at the last check.
-    has_led: whether it has progress that its successor may not know of.
     """
 
     def __init__(
@@ -81,7 +78,6 @@ class FederatedCoordinator:
     ) -> None:
         self._config, self._outer, self._downloads, self._newest = config, outer, downloads, newest
         self.election = Leadership(Patience(config.silence_s), self.step_down)
-        self.has_led = False
         self._peers = Participants(own, config.settle_s)
         misses_max = MISSES_BUFFERED_MAX if config.is_buffered else MISSES_MAX
         self._round = RoundTracker(config.quorum, misses_max, uneven=config.epochs > 0)
@@ -132,8 +128,8 @@ class FederatedCoordinator:
                 return self.send_task(ctx, peer)
             case TimerFired(key=RoundTracker.TIMER), _:
                 return self._round.on_timer(ctx, self.try_close, self._is_idle, self.task_for)
-            case TimerFired(key="end"), CoordinatorState.CONCLUDE:
-                return self._on_end(ctx)
+            case TimerFired(key=Handover.TIMER), CoordinatorState.CONCLUDE:
+                return self._handover.on_timer(ctx.now) or [Send(ctx.me, self.task_for(ctx.me))]
             case Published(), CoordinatorState.MOVE if event.tag == tag("control"):
                 self.control = offer_of(event)
                 return self._move(ctx)
@@ -178,7 +174,7 @@ class FederatedCoordinator:
         return self._handover.on_shown(ctx, peer, known) if self.is_active else []
 
     def step_down(self) -> None:
-        self.state, self.has_led = CoordinatorState.IDLE, True
+        self.state = CoordinatorState.IDLE
         self._handover.end()
         self._early.clear()
         self.aggregator.close()
@@ -224,15 +220,8 @@ class FederatedCoordinator:
         loss, best = self._best
         if best is not None and COLLAPSE * loss < self._last_loss and ctx.holds(best.blob):
             self._newest.set(number, best)
-        self._handover.on_concluded(ctx.now)
         self._round.open(ctx.now, ())
-        return [*self._broadcast(ctx, without=ctx.me), SetTimer("end", GRACE_S)]
-
-    def _on_end(self, ctx: Context) -> list[Effect]:
-        """Finish, unless a peer's weights are still being downloaded or compared."""
-        if self._handover.is_settled(ctx.now):
-            return [Send(ctx.me, self.task_for(ctx.me))]
-        return [SetTimer("end", GRACE_S)]
+        return [*self._broadcast(ctx, without=ctx.me), *self._handover.on_concluded(ctx.now)]
 
     def _broadcast(self, ctx: Context, without: PeerId | None = None) -> list[Effect]:
         return [Send(peer, self.task_for(peer)) for peer in self._peers.audience(ctx) if peer != without]

@@ -62,7 +62,7 @@ class Memory(Struct, frozen=True):
     keep: Offer | None
     mixing: RobustMixing
     mass: float = 1.0
-    older: float = 0.0
+    older: float = 0.0  # `Staleness.offset`; checkpoints hold this name
     lr_scale: float = 1.0
     has_averaged: bool = False
 
@@ -112,9 +112,9 @@ class Strategy:
     def memory(self) -> bytes:
         aside = self._exchange.meeting.mass if self._exchange.meeting else 0.0
         mass, averaging = self._push_sum.mass.now + aside, self._averaging
-        own, older = self._own, averaging.age.offset
+        own, offset = self._own, averaging.age.offset
         return msgspec.msgpack.encode(
-            Memory(own.keep.offer, averaging.mixing, mass, older, own.lr_scale, self._has_averaged)
+            Memory(own.keep.offer, averaging.mixing, mass, offset, own.lr_scale, self._has_averaged)
         )
 
     def activity(self) -> str:
@@ -303,7 +303,7 @@ class Strategy:
         paces = self._exchange.meeting is None and self._phase is Phase.RUN
         if paces and self._timing and (wait_s := self._timing.wait_s(ctx, sender)):
             return [Send(sender, Busy(swap.number, wait_s))]
-        if kind is RequestKind.NEW or not self._averaging.shows_alike(before, self._exchange.turn):
+        if kind is RequestKind.NEW or not self._averaging.has_same_snapshot(before, self._exchange.turn):
             return self._meet(ctx, self._exchange, request)
         return self._exchange.show(ctx)
 
@@ -365,16 +365,19 @@ class Strategy:
     def _measure(
         self, ctx: Context, exchange: Exchange, meeting: Meeting, *, quick: bool = False
     ) -> list[Effect]:
-        meeting.until = math.inf  # no timeout during evaluation
-        # The final averaging must end with equal weights, so nothing is stale there.
-        is_paced = self._timing is not None and self._phase is not Phase.CONSENSUS
-        self._averaging.age.stale_steps = ctx.pacing.stale_steps if is_paced else math.inf
+        meeting.suspend_timeout()
+        self._averaging.age.stale_steps = self._stale_steps(ctx)
         ratio = self._averaging.age.ratio(meeting.age, meeting.their_age)
         meeting.share = (
             self._push_sum.mass.share(meeting.mass, ratio) if self._is_push_sum else ratio / (1 + ratio)
         )
         few = self._config.quick_examples(ctx) if quick else 0
         return self._averaging.measure(exchange.tag("mix"), meeting, self._config.examples(ctx), few)
+
+    def _stale_steps(self, ctx: Context) -> float:
+        """A fixed interval is the plain algorithm, and the final averaging must end with equal weights."""
+        is_paced = self._timing is not None and self._phase is not Phase.CONSENSUS
+        return ctx.pacing.stale_steps if is_paced else math.inf
 
     def _on_mixture(self, ctx: Context, exchange: Exchange, event: inputs.Evaluated) -> list[Effect]:
         """Move towards an accepted mixture. If it is rejected, consider adopting the partner's weights."""
@@ -393,26 +396,26 @@ class Strategy:
         if not accepted:
             if self._timing is not None and self._phase is Phase.RUN:
                 self._timing.on_refused(ctx, meeting)
-            notes, look = [Note("refused", fields)], list[Effect]()
+            notes, check = [Note("refused", fields)], list[Effect]()
             if not math.isfinite(event.losses[0]):
                 notes.append(Note("diverged", {"step": self._own.step}))
             is_stale = averaging.age.is_stale(meeting.their_age, meeting.age)
             if averaging.moves_all(meeting.turn) and not is_stale:
-                look = self._catch_up.measure(meeting.theirs, self._config.examples(ctx), meeting.their_age)
-            return [*notes, *look, *self._end(ctx, exchange)]
-        share, told = averaging.usual_share(meeting, event), list[Effect]()
+                check = self._catch_up.measure(meeting.theirs, self._config.examples(ctx), meeting.their_age)
+            return [*notes, *check, *self._end(ctx, exchange)]
+        share, replies = averaging.usual_share(meeting, event), list[Effect]()
         if self._phase is not Phase.RUN and ctx.pacing.weight_of(meeting.partner) < 1:
             share = 0.0  # a slow partner is still at a high learning rate, and would spoil the result
         if self._is_push_sum:
             part, took = self._push_sum.accept_mass(meeting, share * meeting.share)
-            share, told = part / meeting.share, [took]
+            share, replies = part / meeting.share, [took]
         if self._catch_up.may_join and self._timing is not None and meeting.their_age >= self._far_ahead:
-            told += self._catch_up.measure(meeting.theirs, self._config.examples(ctx), meeting.their_age)
+            replies += self._catch_up.measure(meeting.theirs, self._config.examples(ctx), meeting.their_age)
         self._catch_up.may_join, self._has_averaged = False, True
         ctx.pacing.gauges.on_merged()
         ctx.pacing.outcomes.on_merged()
         note = Note("averaged", {"peer": short(meeting.partner), "loss": event.losses[-1]})
-        return [*averaging.move(meeting, share), note, *told, *self._end(ctx, exchange, succeeded=True)]
+        return [*averaging.move(meeting, share), note, *replies, *self._end(ctx, exchange, succeeded=True)]
 
     def _end(self, ctx: Context, exchange: Exchange, *, succeeded: bool = False) -> list[Effect]:
         """End an exchange that was completed or rejected."""
@@ -423,7 +426,7 @@ class Strategy:
         if self._is_push_sum:
             refused = [] if succeeded else [self._push_sum.accept_mass(meeting, 0.0)[1]]
             return [*refused, *self._wake()]
-        told = receipt(meeting, Outcome.USED if succeeded else Outcome.REFUSED)
+        sent = receipt(meeting, Outcome.USED if succeeded else Outcome.REFUSED)
         if self._timing is not None and self._phase is Phase.RUN:
             self._timing.on_met(ctx, meeting)
             self._turns.begin(self._timing.turn, 0)
@@ -431,7 +434,7 @@ class Strategy:
             self._turns.end()
         else:
             self._turns.meet(ctx.membership.trainers, ctx.me, meeting.partner, meeting.turn)
-        return [*told, *self._next_exchange(ctx)]
+        return [*sent, *self._next_exchange(ctx)]
 
     def _fail(self, ctx: Context, exchange: Exchange, why: str) -> list[Effect]:
         """Retry when a busy partner should be free, and eventually try another."""
@@ -445,8 +448,8 @@ class Strategy:
             self._push_sum.mass.give_up(meeting.partner, meeting.number, meeting.mass)
         again = self._turns.fail() <= 2 * FAILURES_MAX or self._phase is Phase.CONSENSUS
         wait_s = ctx.rng.uniform(0.25, 0.75) * exchange.usual_s
-        told = receipt(meeting, Outcome.NOT_RECEIVED) if why == DOWNLOAD_FAILED else []
-        return [note, *told, *([SetTimer("turn", wait_s)] if again else [])]
+        sent = receipt(meeting, Outcome.NOT_RECEIVED) if why == DOWNLOAD_FAILED else []
+        return [note, *sent, *([SetTimer("turn", wait_s)] if again else [])]
 
     # -- finishing ---------------------------------------------------------------------------------
 

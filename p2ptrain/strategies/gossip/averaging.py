@@ -18,6 +18,7 @@ from p2ptrain.coordination.outer_step import SLOW as SLOW
 from p2ptrain.coordination.pair_exchange import Meeting
 from p2ptrain.coordination.robust_mixing import RobustMixing, is_harmless, relative_change
 from p2ptrain.protocol.effects import Combine, Effect, Evaluate, Publish
+from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.inputs import Evaluated
 from p2ptrain.protocol.types import OWN, Ranges, Ref, Slot, peer_text
 
@@ -25,7 +26,8 @@ AGE_MAX = 2**53
 """The largest integer that a message can hold."""
 
 RECENT = 16
-"""Recent quick evaluations that define the typical loss. An honest one is the worst once in 17 times."""
+"""A quick evaluation is repeated in full if its loss is above this many recent ones. By chance, that happens
+to one honest exchange in 17."""
 
 MIX = Slot(Ref("mix"))
 MINE = Slot(Ref("mine"))
@@ -93,6 +95,7 @@ def fragment_of(seed: int, turn: int, count: int, numbers: int) -> Ranges:
     return ((numbers * piece // count, numbers * (piece + 1) // count),)
 
 
+@former_names(shows_alike="has_same_snapshot")
 class Averaging:
     """Averages the local weights with one partner at a time.
 
@@ -124,7 +127,7 @@ class Averaging:
         """Return whether a turn exchanges complete weights."""
         return not self._ranges(turn)
 
-    def shows_alike(self, turn: int, other: int) -> bool:
+    def has_same_snapshot(self, turn: int, other: int) -> bool:
         """Return whether a snapshot published for one turn also fits another."""
         return self._ranges(turn) == self._ranges(other) and self._shows_own(turn) == self._shows_own(other)
 

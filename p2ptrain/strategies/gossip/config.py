@@ -23,7 +23,7 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
     exchange_steps: optimiser steps per round; 0 chooses from the cost of an exchange and the user's budget.
         With a non-default `mode`, `partners`, `exchanges`, `fragments` or outer step, 0 means 50.
-        A fixed interval ignores the budget.
+        A fixed interval ignores the budget, and does not discount stale weights.
     exchanges: consecutive exchanges per round; use log2 of the number of peers for skewed data.
     mix_examples: validation examples for evaluating a mixture; 0 means four batches, from 16 to 128.
     report_s: the time between evaluations of the local loss, at least 200 times their duration (guess).

@@ -4,9 +4,9 @@ import math
 
 from p2ptrain.coordination.bookkeeping import remember
 from p2ptrain.coordination.contract import Context
+from p2ptrain.coordination.deadlines import PeerCooldowns
 from p2ptrain.coordination.gauges import SLOW_TRANSFER_S
 from p2ptrain.coordination.pair_exchange import WAIT_MAX_S, Meeting
-from p2ptrain.protocol import limits
 from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.strategies.gossip.config import USUAL_STEPS
 
@@ -31,8 +31,7 @@ class ExchangeTimer:
 
     def __init__(self) -> None:
         self.turn, self._began = 1, -math.inf
-        self._resting: dict[PeerId, Seconds] = {}
-        self._refused: dict[PeerId, Seconds] = {}
+        self._resting, self._refused = PeerCooldowns(), PeerCooldowns()
         self._uploads: dict[PeerId, Seconds] = {}
 
     def steps(self, ctx: Context) -> int:
@@ -52,8 +51,8 @@ class ExchangeTimer:
         steps = pacing.interval(USUAL_STEPS, overlaps=True) + (gauges.exchange_cost or 0.0)
         wanted_s = max(steps * gauges.step_s, self._upload_s(ctx))
         interval_s = max(wanted_s * (EARLY if asker else 1.0), pacing.budget.interval_s())
-        until = max(self._began + interval_s, self._refused.get(asker, -math.inf) if asker else -math.inf)
-        return min(round(max(0.0, until - ctx.now), 3), WAIT_MAX_S)
+        refused_s = self._refused.wait_s(ctx.now, asker) if asker else 0.0
+        return min(round(max(refused_s, self._began + interval_s - ctx.now), 3), WAIT_MAX_S)
 
     def on_met(self, ctx: Context, meeting: Meeting) -> None:
         """Record an exchange. Turns from the planned step count up are reserved for the final averaging."""
@@ -74,13 +73,11 @@ class ExchangeTimer:
 
     def on_busy(self, now: Seconds, peer: PeerId, wait_s: Seconds) -> None:
         """Do not ask this partner for a while."""
-        self._resting = {other: until for other, until in self._resting.items() if until > now}
-        self._resting[peer] = now + wait_s
+        self._resting.begin(peer, now, wait_s)
 
     def on_refused(self, ctx: Context, meeting: Meeting) -> None:
         """Avoid a partner for a while. Its weights need a full evaluation, which takes several steps."""
-        until = meeting.begun + USUAL_STEPS * ctx.pacing.gauges.step_s
-        remember(self._refused, meeting.partner, until, limits.REPORTS_MAX)
+        self._refused.begin(meeting.partner, meeting.begun, USUAL_STEPS * ctx.pacing.gauges.step_s)
 
     def may_ask(self, now: Seconds, peer: PeerId) -> bool:
-        return max(self._resting.get(peer, now), self._refused.get(peer, now)) <= now
+        return not (self._resting.wait_s(now, peer) or self._refused.wait_s(now, peer))

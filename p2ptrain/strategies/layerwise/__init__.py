@@ -86,7 +86,7 @@ class Strategy:
             self._election.term = memory.term
             if memory.newest is not None:
                 self._newest.round, self._newest.weights = memory.newest.number, ctx.held(memory.newest.offer)
-        self._company.heard = ctx.now
+        self._company.reset(ctx.now)
         self._election.wait(ctx.now)
         return self._tick(ctx)
 
@@ -141,7 +141,7 @@ class Strategy:
         if ctx.paused:
             return effects
         if ctx.active_partners():
-            self._company.heard = ctx.now
+            self._company.reset(ctx.now)
             effects += self._election.run(ctx)
             effects += coordinator.open(ctx) if self._election.leads else []
         effects += coordinator.ask_newest()

@@ -114,7 +114,7 @@ class BlockScheduler:
         self.record_pace(peer, steps, seconds)
         if peer in self._assigned and not self.has(peer):
             self._overheads.append(max(0.0, now - self._assigned[peer][1] - seconds))
-            self.barrier.grace_s = min(median(self._overheads), LONGEST_S)
+            self.barrier.allow_for_overheads(self._overheads)
         self.barrier.answer(now, peer, in_time=True)
 
     def record_pace(self, peer: PeerId, steps: int, seconds: Seconds) -> None:
@@ -237,7 +237,8 @@ class BlockRounds:
                 assert self._merge.verdict is not None
                 self._end(offer_of(event, self._merge.verdict.loss))
             case LearnFailed() if event.tag == self._name:
-                self.is_lost, self._election.is_fit = True, False
+                self.is_lost = True
+                self._election.resign()
         return []
 
     @property

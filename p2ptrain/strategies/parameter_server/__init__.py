@@ -163,12 +163,12 @@ class Strategy(BaseStrategy[Phase]):
         self._stragglers.update(ctx)
         self._turn += 1
         is_due = self._own.is_due_in(ctx, self._config.report_s) or self._own.is_done(ctx)
-        look = self._own.evaluate("own") if is_due else []
+        evaluation = self._own.evaluate("own") if is_due else []
         to = report_gossip.expo(
             ctx.membership.trainers, ctx.me, self._turn, lambda peer: self._assignment.usable(ctx, peer)
         )
         sent = [Send(to, self._assignment.message())] if to is not None and self._assignment.servers else []
-        return [*look, *sent, *self._assignment.coordinate(ctx)]
+        return [*evaluation, *sent, *self._assignment.coordinate(ctx)]
 
     def _on_trained(self, ctx: Context) -> list[Effect]:
         """Push the delta. In `async` mode, keep training meanwhile."""

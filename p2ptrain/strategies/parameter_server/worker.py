@@ -147,7 +147,7 @@ class ShardWorker:
     def begin(self, ctx: Context, step: int, weight: float) -> list[Effect]:
         """Push the delta since the base weights. With a `weight` of 0, only pull."""
         self._tag.advance()
-        self.patience.least_s = max(TIMEOUT_S[0], self.round_s)
+        self.patience.allow_for(self.round_s)
         self.pull = Pull(self._tag.count, ctx.now, step, weight)
         keep = [] if self._waits else [copy_to("pushed", PUSHED, OWN)]
         if not weight:

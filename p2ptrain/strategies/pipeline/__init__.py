@@ -187,7 +187,7 @@ class Strategy(BaseStrategy[Phase]):
         has_ended = self._lacks_members and not all(map(ctx.still_trains, ctx.trusted_partners()))
         if has_ended and self._plan is not None and self._plan is link.plan:
             self._advance(STEPS_DONE)  # too few are left for the steps that this member has missed
-            self._plans.heard = ctx.now
+            self._plans.reset(ctx.now)
             effects += self._follow(ctx, self._plan)
         if self._failures and not self._check.is_busy:
             effects += self._fetch(ctx)
@@ -219,7 +219,7 @@ class Strategy(BaseStrategy[Phase]):
             self._advance(cause)
         if self._own.is_done(ctx):
             self._advance(STEPS_DONE)
-        self._plans.heard = ctx.now
+        self._plans.reset(ctx.now)
         self._link.reset_timeout(ctx.now)
         plan = self._plan
         if plan is not None and plan.round > self._ready.round and (effects := self._follow(ctx, plan)):

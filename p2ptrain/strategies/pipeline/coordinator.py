@@ -102,7 +102,7 @@ class PipelineCoordinator(Planner[Round, Ready]):
         if merge is None:
             return self._prepare(ctx)
         effects = self._downloads.go_on(ctx)
-        self._barrier.least_s = SLACK * self._expected_s()
+        self._barrier.allow_for(SLACK * self._expected_s())
         if not self._barrier.is_due(ctx.now, ctx.can_take_part, 1.0, is_busy=not self._downloads.is_empty):
             return effects
         for peer in self._barrier.pending:
