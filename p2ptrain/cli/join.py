@@ -87,7 +87,7 @@ def join(
     swarms`. Without it, this searches the local network, and prompts for an invite if it finds no swarm.
     With --yes, only a link or an ID starts training; otherwise add -d.
 
-    Nothing received from the network is ever run as code.
+    Members cannot send you programs. A model's chat template runs in Jinja's sandbox.
     """
     explicit = start_now or detach
     if no_start and explicit:

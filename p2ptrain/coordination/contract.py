@@ -197,7 +197,7 @@ class Context:
         Honest weights can look like that if peers have different validation data. In such a swarm only a
         non-finite loss counts.
         """
-        is_sure = self.manifest.has_common_measure or not math.isfinite(loss)
+        is_sure = self.manifest.has_comparable_losses or not math.isfinite(loss)
         return [Accuse(peer, Offence.FALSE_CLAIM, detail)] if is_sure and peer != self.me else []
 
     def refute(self, author: PeerId, offer: Offer, loss: float) -> list[Effect]:

@@ -243,7 +243,7 @@ class Pacing:
         if (plan := self._manifest.plan) and plan.exchange_s:  # members have agreed to its traffic
             steps, least_s = plan.exchange_steps, max(least_s, plan.exchange_s)
         # Members with different validation data reject each other more after short rounds (measured).
-        elif gauges.signal is not None and self._manifest.has_common_measure:
+        elif gauges.signal is not None and self._manifest.has_comparable_losses:
             cost, is_slow = gauges.exchange_cost or 0.0, bool(gauges.bandwidth)
             best = rule.interval(cost, self.members, gauges.step, overlaps=overlaps, is_slow=is_slow)
             shortest_s = PAIR_INTERVAL_MIN_S if self.members <= 2 else INTERVAL_MIN_S

@@ -181,7 +181,7 @@ class Node(StrategyRunner):
         kind = type(message.message)
         if kind is Leave:
             return self._on_leave(via, message)
-        self._membership.on_heard(via)
+        self._membership.on_activity(via)
         if kind is News:
             return self._on_news(via, message)
         if isinstance(message.message, Steps):

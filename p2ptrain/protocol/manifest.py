@@ -7,6 +7,7 @@ from msgspec import Meta, Struct
 
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ManifestError
+from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.messages import Natural, Number
 from p2ptrain.protocol.validation import explain
 
@@ -45,6 +46,7 @@ class Plan(Struct, frozen=True, kw_only=True):
     step_bytes: Annotated[float, Meta(ge=0, le=1e12)] = 0.0
 
 
+@former_names(has_common_measure="has_comparable_losses")
 class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The signed description of what a swarm trains.
 
@@ -161,7 +163,7 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         return self.skew == 0 and self.balance in (None, 1.0)
 
     @property
-    def has_common_measure(self) -> bool:
+    def has_comparable_losses(self) -> bool:
         """Whether losses evaluated by different members are comparable."""
         return (self.has_alike_parts or self.pool > 0) and not self.has_own_data
 

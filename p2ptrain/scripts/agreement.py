@@ -120,14 +120,14 @@ class Agreement:
             self.state(pulse=int(time.monotonic() / PULSE_S))
             return self._refuse(reference, "does not send its result") if has_stalled else None
         try:
-            self._take(reference)
+            self._load_checked(reference)
         except WeightsError as error:
             if self.own.result:
                 self._model.load(self._store.path(self.own.result))
             return self._refuse(reference, error.message)
         return self.state(result=reference, loss=offer.loss, was_agreed=offer.was_agreed)
 
-    def _take(self, reference: str) -> None:
+    def _load_checked(self, reference: str) -> None:
         self._model.load(self._store.path(reference))
         if not torch.isfinite((tensors := self._model.tensors())[0]).all():
             raise WeightsError("has weights that are not finite")

@@ -11,6 +11,7 @@ from typing import Any, cast
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.effects import Effect, Note, Remember, Send, SetTimer, Sign
 from p2ptrain.protocol.errors import RemoteProtocolError
+from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.messages import (
     ID_BYTES,
     Compare,
@@ -43,6 +44,7 @@ SMALL_PEERS_MAX = broadcast.FLOOD_PEERS_MAX
 """Directories up to this size are sent whole on connection. Larger ones rely on anti-entropy."""
 
 
+@former_names(on_heard="on_activity")
 class Membership:
     """Members, their contacts and the connections to them."""
 
@@ -179,7 +181,7 @@ class Membership:
         self._down[peer] = reason[:200]
         return [Note("peer_down", {"peer": short(peer), "reason": reason[:200]})]
 
-    def on_heard(self, peer: PeerId) -> None:
+    def on_activity(self, peer: PeerId) -> None:
         """Mark a peer as alive because a message from it arrived."""
         self._down.pop(peer, None)
         if peer not in self._members.index and len(self._members) < limits.PEERS_MAX:

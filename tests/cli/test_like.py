@@ -54,7 +54,7 @@ def test_like_gives_text_the_scale_model_and_a_real_swarms_plan(book, monkeypatc
     assert (scenario.like, scenario.budget, scenario.step_s, scenario.alone) == (125_000_000, 0, 1.0, False)
     assert (manifest.task_config["size"], manifest.parts, manifest.codec) == (SCALE, 1, "auto")
     assert (manifest.steps, manifest.tokens, manifest.plan.exchange_s) == (0, 2 * 4 * 256, 100.0)
-    assert manifest.has_common_measure
+    assert manifest.has_comparable_losses
 
 
 def test_options_override_the_defaults_of_like(book, monkeypatch):

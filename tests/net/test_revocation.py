@@ -205,7 +205,7 @@ class Party:
 
     def decide(self, raw: bytes) -> None:
         assert self.store.adopt(raw)
-        self.gossip.tell_all()
+        self.gossip.broadcast()
 
 
 @pytest.fixture

@@ -50,7 +50,7 @@ class Rounds:
         self, ctx: Context, rule: Rule, ready: TrainerReady, on_applied: Callable[[Record], None]
     ) -> None:
         member = self.member = Member.of(ctx, rule, ready)
-        self._ctx, self._out, self._history, self._tell = ctx, member.out, member.history, on_applied
+        self._ctx, self._out, self._history, self._notify = ctx, member.out, member.history, on_applied
         self._contributor, self._aggregator = Contributor(member), Aggregator(member)
         self._auditor = Auditor(member)
         own = self._own = Following(
@@ -212,4 +212,4 @@ class Rounds:
             chosen = min(others, key=lambda peer: (self._audited.get(peer, 0), ctx.rng.random()))
             remember(self._audited, chosen, record.round, messages.MEMBERS_MAX)
             self._own.audit(record, chosen)
-        self._tell(record)
+        self._notify(record)

@@ -71,7 +71,7 @@ class Snapshots:
     ) -> None:
         piece, limit, reads = offer.snapshot, math.inf, list[Combined | None]()
         # With other data than the swarm's, the local weights may always look better here.
-        if own is not None and math.isfinite(own.losses[0]) and self._ctx.manifest.has_common_measure:
+        if own is not None and math.isfinite(own.losses[0]) and self._ctx.manifest.has_comparable_losses:
             limit = claim_limit(own.losses[0], TOLERANCE, own.errors[0])
 
         def on_pulled(has_arrived: bool) -> None:

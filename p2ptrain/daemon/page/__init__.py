@@ -135,11 +135,11 @@ class SummaryGossip:
     ) -> SummaryExchange | None:
         data = msgspec.msgpack.encode(mine)
         reply = await ask(transport, "POST", peer, SUMMARIES_PATH, data=data, bytes_max=EXCHANGE_BYTES_MAX)
-        return self._take(decode(reply.body, SummaryExchange)) if reply.status == 200 else None
+        return self._merge(decode(reply.body, SummaryExchange)) if reply.status == 200 else None
 
     async def _serve(self, request: web.Request) -> web.Response:
         throttle(self._rates, request)
-        theirs = self._take(await read_message(request, SummaryExchange, EXCHANGE_BYTES_MAX))
+        theirs = self._merge(await read_message(request, SummaryExchange, EXCHANGE_BYTES_MAX))
         if not self.is_active:
             raise web.HTTPNotFound
         mine = self._message(theirs.held)
@@ -149,7 +149,7 @@ class SummaryGossip:
             self.greet(peer_of(request))
         return reply_with(mine)
 
-    def _take(self, theirs: SummaryExchange) -> SummaryExchange:
+    def _merge(self, theirs: SummaryExchange) -> SummaryExchange:
         if theirs.shows_page:
             self._wanted_until = loop_time() + 3 * AGAIN_S
         if self.is_active:

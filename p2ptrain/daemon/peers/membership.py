@@ -317,7 +317,7 @@ class MembershipManager:
     def reload(self) -> str:
         """Load and broadcast a swarm state that a command has written, and return its description."""
         if self._state_store.adopt(self._folder.state()):
-            self._state_gossip.tell_all()
+            self._state_gossip.broadcast()
         self.stewardship.reload()
         self.reloaded()
         return self._state_store.describe()

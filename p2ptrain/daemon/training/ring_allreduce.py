@@ -245,7 +245,7 @@ class _Ring:
                 piece = np.empty(min(PIECE_VALUES, end - at), np.float32)
                 async with asyncio.timeout(stalled_s):
                     await reader.read_into(piece.data.cast("B"))
-                self._take(at, piece, turn - (count - 2))
+                self._accumulate(at, piece, turn - (count - 2))
         async with asyncio.timeout(stalled_s):
             await reader.expect_end()
 
@@ -272,7 +272,7 @@ class _Ring:
         self._received = 1
         self._progress.set()
 
-    def _take(self, at: int, piece: Values, left: int) -> None:
+    def _accumulate(self, at: int, piece: Values, left: int) -> None:
         """Add a piece (`left` <= 0) or store a finished one. `left` is 0 in the last summing step."""
         target = self._values[at : at + len(piece)]
         if left <= 0:

@@ -19,6 +19,7 @@ from p2ptrain.net.members.swarm_state import STATE_BYTES_MAX, SwarmStateStore
 from p2ptrain.net.reach.client import Requester, ask, read_body
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import Offence, RemoteProtocolError, UnreachableError
+from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.types import PeerId, Seconds
 
@@ -45,6 +46,7 @@ class GossipTransport(Requester, Protocol):
         """Return whether a peer had the same state when it connected."""
 
 
+@former_names(tell_all="broadcast")
 class StateGossip:
     """Spreads the swarm state. Set `transport` first. `offended` reports protocol violations."""
 
@@ -69,7 +71,7 @@ class StateGossip:
         throttle(self._rates, request)
         peer = peer_of(request)
         try:
-            self._take(await read_body(request, STATE_BYTES_MAX), peer)
+            self._adopt(await read_body(request, STATE_BYTES_MAX), peer)
         except RemoteProtocolError as error:
             self._offended(peer, error.offence, error.detail)
             raise web.HTTPBadRequest from None
@@ -85,7 +87,7 @@ class StateGossip:
         """The tag of this node's state."""
         return tag_of(self._store.raw).strip('"')
 
-    def tell_all(self, source: PeerId | None = None) -> None:
+    def broadcast(self, source: PeerId | None = None) -> None:
         """Push the state to all connected peers except its source."""
         for peer in self.transport.connected:
             if peer != source:
@@ -111,7 +113,7 @@ class StateGossip:
             reply = await ask(
                 self.transport, "GET", peer, STATE_PATH, headers=headers, bytes_max=STATE_BYTES_MAX
             )
-            if reply.status == 200 and not self._take(reply.body, peer) and reply.body != self._store.raw:
+            if reply.status == 200 and not self._adopt(reply.body, peer) and reply.body != self._store.raw:
                 await self._push(peer)
 
     async def _push(self, peer: PeerId) -> None:
@@ -120,10 +122,10 @@ class StateGossip:
                 self.transport, "PUT", peer, STATE_PATH, data=self._store.raw, bytes_max=STATE_BYTES_MAX
             )
 
-    def _take(self, raw: bytes, source: PeerId) -> bool:
+    def _adopt(self, raw: bytes, source: PeerId) -> bool:
         newer = self._store.adopt(raw)
         if newer:
-            self.tell_all(source)
+            self.broadcast(source)
         return newer
 
 

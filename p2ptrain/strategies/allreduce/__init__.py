@@ -262,7 +262,7 @@ class Strategy(BaseStrategy[Phase]):
         self._catch_up.may_join = False
         self._mean_turn = ring.turn
         self._election.on_round_over(has_result=True)
-        self._ready = replace(self._ready, outcome=RingOutcome.WELL, silent=None)
+        self._ready = replace(self._ready, outcome=RingOutcome.OK, silent=None)
         ctx.pacing.on_merged(ctx.now, 2 * F32_BYTES * ctx.pacing.gauges.numbers * (1 - 1 / len(ring.members)))
         step = self._outer.step("outer", BASE, None, MEAN)
         return [Note("averaged", fields), *step, Adopt("mean", MEAN), *self._end_round(ctx)]

@@ -103,7 +103,7 @@ class RingPlanner:
     def _record_outcome(self, ctx: Context, ready: Ready, placed: Placement) -> None:
         """Record the outcome of a member's previous ring."""
         group = placed.ring.group
-        if ready.outcome is RingOutcome.WELL:
+        if ready.outcome is RingOutcome.OK:
             self._barrier.times.add(ctx.now - placed.at)
             for peer in group:
                 self._suspicion.pop(peer, None)
@@ -135,7 +135,7 @@ class RingPlanner:
         for peer, ready in self._ready.items():
             placed = self._placed.get(peer)
             if placed is not None and ready.turn == placed.ring.turn:
-                bad = ready.outcome is not RingOutcome.WELL and ready.silent is None
+                bad = ready.outcome is not RingOutcome.OK and ready.silent is None
                 votes.setdefault(placed.ring.name, (placed.ring, []))[1].append(bad)
         return [ring for ring, bad in votes.values() if 2 * sum(bad) > len(bad)]
 

@@ -63,7 +63,8 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 class RingOutcome(IntEnum):
     """The outcome of a member's last ring."""
 
-    WELL = 0
+    OK = 0
+    WELL = OK  # the released name
     FAILED = 1
     REFUSED = 2
     """The ring completed, but its mean was worse than the member's weights."""

@@ -364,7 +364,7 @@ class FederatedCoordinator:
         # Clients compare with the weights they hold, which may be the best so far.
         limit = loss_limit(ctx, self._own.step, min(before, self._best[0]), event.errors[1])
         # Only representative validation data can pick the best weights.
-        can_compare = ctx.manifest.has_common_measure and not self._config.is_personal
+        can_compare = ctx.manifest.has_comparable_losses and not self._config.is_personal
         if can_compare and self.aggregator.count <= self._idle:
             # A few stragglers must not spoil the majority's result, so require a significant improvement.
             error = event.differences[1] if event.differences else 0.0

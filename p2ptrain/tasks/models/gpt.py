@@ -93,6 +93,7 @@ class Attention(nn.Module):
     def __init__(self, width: int, heads: int) -> None:
         super().__init__()
         self._heads = heads
+        # The projections to queries, keys and values, and to the output. Checkpoints hold these names.
         self.asked = nn.Linear(width, 3 * width, bias=False)
         self.joined = nn.Linear(width, width, bias=False)
 

@@ -247,12 +247,12 @@ def _ahead_of_use(blocks: Iterator[Block]) -> Iterator[Iterator[Block]]:
     thread, next_block = ThreadPoolExecutor(1), partial(next, blocks, [])
     coming = deque(thread.submit(next_block) for _ in range(BLOCKS_AHEAD))
 
-    def take() -> Any:
+    def pop_block() -> Any:
         coming.append(thread.submit(next_block))
         return coming.popleft().result()
 
     try:
-        yield iter(take, [])
+        yield iter(pop_block, [])
     finally:
         thread.shutdown(cancel_futures=True)
 

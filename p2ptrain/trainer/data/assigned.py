@@ -63,9 +63,9 @@ class AssignedParts:
 
     def find(self, wanted: Sequence[Wanted]) -> Found:
         parts = {slot: self._part(slot) for slot in dict.fromkeys(one.slot for one in wanted)}
-        return Found([self._take(parts[one.slot], one) for one in wanted])
+        return Found([self._select(parts[one.slot], one) for one in wanted])
 
-    def _take(self, part: Tensor, one: Wanted) -> Any:
+    def _select(self, part: Tensor, one: Wanted) -> Any:
         order = BatchOrder(len(part), self._batch_size, self._seed, one.slot)
         return self._source.take(part[order.run(one.position, 1)])
 
@@ -86,14 +86,14 @@ class AssignedShards:
             return None
         loaded, self._loading = self._loading[1], None
         rows, seconds = loaded.result()
-        return Found([self._take(rows.get(place.shard), place) for place in places], seconds)
+        return Found([self._select(rows.get(place.shard), place) for place in places], seconds)
 
     def _place(self, one: Wanted) -> Place:
         return ShardOrder(self._data.counts.tolist(), self._seed, one.slot, self._data.mix).place(
             one.position
         )
 
-    def _take(self, rows: Rows | None, place: Place) -> Any:
+    def _select(self, rows: Rows | None, place: Place) -> Any:
         if rows is None:
             return None
         loader = BatchLoader([rows(place.row, place.epoch)], self._device, self._collate)

@@ -64,7 +64,7 @@ def test_a_node_is_a_member_but_not_its_own_partner() -> None:
 
 def test_a_peer_becomes_a_member_by_connecting_or_sending() -> None:
     them = member()
-    them.on_heard(peer(ANNA))
+    them.on_activity(peer(ANNA))
     them.on_up(peer(BERT), now=0.0)
     assert them.partners(now=0.0) == [peer(ANNA), peer(BERT)]
 
@@ -80,7 +80,7 @@ def test_an_unreachable_peer_is_not_a_partner_until_it_sends() -> None:
     them.on_down(peer(ANNA), "no answer", now=0.0)
     assert them.partners(now=0.0) == []
     assert them.trouble(peer(ANNA)) == "no answer"
-    them.on_heard(peer(ANNA))
+    them.on_activity(peer(ANNA))
     assert them.partners(now=0.0) == [peer(ANNA)]
     assert them.trouble(peer(ANNA)) == ""
 
@@ -129,7 +129,7 @@ def test_a_newcomer_counts_as_a_trainer() -> None:
     them = member()
     them.start([Author(ANNA).contact(trains=False)], now=0.0)
     assert them.trainers == (peer(ME),)
-    them.on_heard(peer(BERT))
+    them.on_activity(peer(BERT))
     assert them.trainers == (peer(ME), peer(BERT))
 
 
@@ -355,7 +355,7 @@ def test_strangers_that_go_leave_nothing_behind(monkeypatch: pytest.MonkeyPatch)
     them = member()
     for number in range(100, 200):
         them.on_down(peer(number), "never seen", now=0.0)
-        them.on_heard(peer(number))
+        them.on_activity(peer(number))
         them.on_down(peer(number), "gone", now=0.0)
     assert len(them.members) <= 20
     assert sum(bool(them.trouble(peer(number))) for number in range(100, 200)) <= 20

@@ -52,7 +52,7 @@ class Storm:
         """Deliver a random message from a connected peer."""
         author = self.rng.choice(self.others)
         if author.peer in self.up:
-            self.them.on_heard(author.peer)
+            self.them.on_activity(author.peer)
             message = author.sends(self.rng.choice(ANYTHING)(self)).message
             self._do(self.them.on_message(author.peer, message, self.now))
 
