@@ -10,8 +10,8 @@ DILOCO_FROM_PARAMETERS = 10**7
 """From here a GPT from scratch learns faster with `diloco` (measured). A smaller one keeps `gossip`, whose
 members need not all reach each other."""
 
-CYCLE_BYTES = 0.5 * 1.03
-"""Per parameter in a large swarm: a contribution and a mean in 2 bits each, with scales and messages."""
+OVERHEAD = 1.03
+"""What scales and messages add to the encoded values."""
 
 CYCLE_STEPS_MIN = 16
 CYCLE_MIN_S = 8.0
@@ -49,8 +49,10 @@ def is_large(parameters: float, step_s: Seconds, uplink: float, *, is_pretrained
 
 
 def cycle_bytes(parameters: float, computers: int | None = None) -> float:
-    """Return what a member sends in a cycle; its own slice stays at home. None gives the upper bound."""
-    return CYCLE_BYTES * parameters * (1 - 1 / computers if computers else 1)
+    """Return what a member sends in a cycle: its update and means, less its own slice. None gives a bound."""
+    from p2ptrain.trainer.shared import rule  # numpy would slow down every command's start
+
+    return 2 * rule.BITS / 8 * OVERHEAD * parameters * (1 - 1 / computers if computers else 1)
 
 
 def shortest_s(computers: int) -> Seconds:

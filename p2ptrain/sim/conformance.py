@@ -203,8 +203,7 @@ def examine(strategy: str) -> Iterator[tuple[str, str]]:
     Raises:
         ManifestError: the strategy does not exist.
     """
-    load(strategy)
-    for requirement in REQUIREMENTS:
+    for requirement in (*_rule_requirements(load(strategy)), *REQUIREMENTS):
         try:
             with FailureReporter():
                 requirement.try_(strategy)
@@ -212,6 +211,17 @@ def examine(strategy: str) -> Iterator[tuple[str, str]]:
             yield requirement.name, error.message
         else:
             yield requirement.name, ""
+
+
+def _rule_requirements(rules: Rules) -> list[Requirement]:
+    if rules.name != "diloco":
+        return []
+    from p2ptrain.sim.rule_checks import RULE_CHECKS  # no other strategy needs numpy here
+
+    def try_(check: Callable[[], str], _: object) -> None:
+        require(not (fault := check()), fault)
+
+    return [Requirement(name, partial(try_, check)) for name, check in RULE_CHECKS.items()]
 
 
 # -- progress --------------------------------------------------------------------------------------

@@ -86,10 +86,8 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
     def quick_examples(self, ctx: Context) -> int:
         """Return that number for a partner with a good record. Serious harm shows on a quarter of a batch."""
-        few = ctx.pacing.gauges.batch // 4 or 1
-        return self.mix_examples or min(
-            few if ctx.manifest.has_comparable_losses else 128, self.examples(ctx)
-        )
+        few = (ctx.pacing.gauges.batch // 4 or 1) if ctx.manifest.has_comparable_losses else 128
+        return self.mix_examples or min(few, self.examples(ctx))
 
     def leeway(self, ctx: Context) -> tuple[float, float]:
         """Return the arguments `unlike` and `most` of `Averaging.accepts`."""

@@ -130,7 +130,7 @@ def owed(mean: Values, sent: Values, members: int) -> Values:
 
 
 def outer_step(velocity: Values, mean: Values, rate: float, momentum: float) -> Values:
-    """Return a step of Nesterov momentum, and update `velocity` in place."""
+    """Return a step of Nesterov momentum, and update `velocity` in place. It is kept as bfloat16."""
     velocity += mean
     velocity *= np.float32(momentum)
     return np.float32(rate) * (mean + velocity)
