@@ -30,7 +30,9 @@ from p2ptrain.protocol.validation import Duration
 if TYPE_CHECKING:
     from p2ptrain.daemon.storage.swarms import SwarmFolder
 
-STOP_TIMEOUT_S = 60.0
+STOP_TIMEOUT_S = 150.0
+"""Longer than a daemon waits for its trainer."""
+
 PAUSE_HINT = "try 15m, 3h, until 22:00 or until resumed"
 
 
@@ -196,10 +198,11 @@ def stop(home: Home, now: bool, timeout_s: float) -> None:
         _kill(pid)
         say("the daemon did not respond and was killed; the last checkpoint is kept")
     if home.unsaved.exists():
+        cause = home.unsaved.read_text("utf-8", "replace") or f"the disk of {home.path} may be full"
         home.unsaved.unlink()
         raise P2PTrainError(
             "stopped, but the last checkpoint was not saved: the steps since the one before are lost",
-            f"the disk of {home.path} may be full; `p2ptrain logs` has the cause",
+            f"{cause}; `p2ptrain logs` has more",
         )
     say("stopped")
 

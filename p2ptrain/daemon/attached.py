@@ -152,6 +152,9 @@ class LoopTrainer(TrainerProcess):
         if not await wait_for_event(self._ended, QUIT_S):
             self._log("the loop did not answer in time")
 
+    def interrupt(self) -> None:
+        """Do nothing: the loop is the user's code."""
+
     def kill(self) -> None:
         """Do nothing: the process belongs to the user."""
 

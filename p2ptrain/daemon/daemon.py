@@ -38,7 +38,7 @@ from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms
 from p2ptrain.daemon.training.roles import RoleManager
 from p2ptrain.daemon.training.shards import ShardService
 from p2ptrain.daemon.training.shared_files import SharedFileFetcher
-from p2ptrain.daemon.training.trainer import NoTrainer, TrainerProcess, trainer_setup
+from p2ptrain.daemon.training.trainer import HANGS_S, NoTrainer, TrainerProcess, trainer_setup
 from p2ptrain.net.blobs.chunks import clear_parts
 from p2ptrain.net.channel.traffic import TransferRates
 from p2ptrain.net.event_loop import Background, loop_time
@@ -59,7 +59,7 @@ ANNOUNCE_S: Seconds = 1.0
 """Time to pass on a new training goal before restarting. Peers that miss it receive it afterwards."""
 
 SAVE_S: Seconds = 10.0
-"""Timeout for the final checkpoint."""
+"""Timeout for the final checkpoint of a built-in data set's model, which is small."""
 
 
 class StartMode(Enum):
@@ -333,11 +333,8 @@ class Daemon:
         await self._enforcer.close()
         if has_started and not self._skip_checkpoint:
             self._driver.feed(inputs.Leaving())
-            save_s = SAVE_S * (4 if self._manifest.reads_files else 1)  # a large model may be evaluating
-            if self._trainer.pid is not None and not await self._driver.saved(save_s):
-                logger.warning("the last checkpoint could not be saved; the one before is kept")
-                with contextlib.suppress(OSError):
-                    self._home.unsaved.touch()
+            self._trainer.interrupt()
+            await self._wait_until_saved()
             await self._trainer.quit()
         self._trainer.kill()
         await self._background.cancel()
@@ -349,6 +346,16 @@ class Daemon:
         self._watch_feed.close()
         await self._control.close()
         logger.info("stopped")
+
+    async def _wait_until_saved(self) -> None:
+        """Wait for the final checkpoint. If there is none, leave the cause for `p2ptrain stop`."""
+        save_s = HANGS_S if self._manifest.reads_files else SAVE_S
+        if self._trainer.pid is None or await self._driver.saved(save_s):
+            return
+        cause = self._driver.save_failure or f"the trainer did not answer within {save_s:.0f} s"
+        logger.warning("the last checkpoint could not be saved (%s); the one before is kept", cause)
+        with contextlib.suppress(OSError):
+            self._home.unsaved.write_text(cause, encoding="utf-8")
 
     def _listen_to_signals(self) -> None:
         loop, hangup = asyncio.get_running_loop(), getattr(signal, "SIGHUP", None)

@@ -102,6 +102,8 @@ class Driver:
         self._error: Exception | None = None
         self._saving: asyncio.Future[bool] | None = None
         self._saving_since: Seconds = 0.0
+        self._saves_pending = 0
+        self.save_failure = ""
         self._handlers: dict[type[Effect], Callable[[Any], None]] = {
             Send: self._send,
             Sign: self._sign,
@@ -150,8 +152,7 @@ class Driver:
 
     def _handle(self, event: Input) -> list[Effect]:
         if self._saving is not None and _ends_saving(event):
-            self._saving.set_result(isinstance(event, inputs.Saved))
-            self._saving = None
+            self._on_save_ended(self._saving, event)
         if isinstance(event, inputs.TrainerReady | inputs.Trained | inputs.Staged):
             self._error = None  # training continues despite the error
         at = loop_time()
@@ -362,9 +363,20 @@ class Driver:
         self.feed(inputs.TimerFired(key))
 
     def _to_trainer(self, effect: Any) -> None:
-        if self._saving is None and isinstance(effect, Checkpoint):
-            self._saving, self._saving_since = asyncio.get_running_loop().create_future(), loop_time()
+        if isinstance(effect, Checkpoint):
+            self._saves_pending += 1
+            if self._saving is None:
+                self._saving, self._saving_since = asyncio.get_running_loop().create_future(), loop_time()
         self.trainer.send(effect)
+
+    def _on_save_ended(self, saving: asyncio.Future[bool], event: Input) -> None:
+        """Only the reply to the last request counts: an earlier checkpoint lacks the latest steps."""
+        self._saves_pending = 0 if isinstance(event, inputs.TrainerLost) else self._saves_pending - 1
+        self._saving_since = loop_time()
+        if not self._saves_pending:
+            self.save_failure = getattr(event, "reason", "")
+            saving.set_result(isinstance(event, inputs.Saved))
+            self._saving = None
 
 
 def _ends_saving(event: Input) -> bool:

@@ -25,6 +25,7 @@ from p2ptrain.trainer.activity import doing
 from p2ptrain.trainer.data.loader import Selection
 from p2ptrain.trainer.data.row_names import are_names, unpack
 from p2ptrain.trainer.device import SideStream, set_fastest_threads
+from p2ptrain.trainer.interruption import Interrupted
 from p2ptrain.trainer.learner import LearnerParts, parts_of_task
 from p2ptrain.trainer.process.messages import Outcome, Setup, TrainerEffect
 from p2ptrain.trainer.seeds import derive_seed
@@ -187,7 +188,7 @@ class Engine:
         if run is None:
             return None
         started = self._clock()
-        with self._randomness.borrowed(), suppress(StepAbandonedError):
+        with self._randomness.borrowed(), suppress(StepAbandonedError, Interrupted):
             for _ in range(run.left if steps is None else min(run.left, steps)):
                 self.shared.settle()
                 run.loss_sum += (self.tuner or self._trainer).take_step()

@@ -4,6 +4,7 @@
 """
 
 import os
+import shutil
 import signal
 import time
 from collections.abc import Iterator
@@ -109,6 +110,30 @@ def test_sigterm_saves_notifies_peers_and_cleans_up(pair: tuple[Home, Home]) -> 
     assert leaver.call("status").code == 3
     leaver.trains()
     assert resumed_at(leaver) >= step
+
+
+def test_stop_interrupts_the_compiler_and_loses_no_step(home: Home) -> None:
+    assert home.call("config", "set", "training.compile", "true").code == 0
+    home.found(task="never_compiled:task")
+    home.start()
+    until(lambda: "the compiler runs" in home.log, "it does not compile")
+    assert home.now().node.saved_step == 0
+    assert home.call("stop").code == 0
+    until(lambda: not home.processes, "the compiler outlives it")
+    home.trains()
+    assert resumed_at(home) > 0
+
+
+@pytest.mark.parametrize("cause", ["could not be written", "did not answer"])
+def test_stop_names_the_cause_of_a_lost_checkpoint(home: Home, cause: str) -> None:
+    home.found()
+    home.trains()
+    if cause == "did not answer":
+        os.kill(home.now().trainer_pid, signal.SIGSTOP)
+    else:
+        shutil.move(home.folder.checkpoint, home.home / "elsewhere")
+    outcome = home.call("stop")
+    assert (outcome.code, cause in outcome.err, "may be full" in outcome.err) == (1, True, False)
 
 
 def test_ctrl_c_while_loading_does_not_wait_for_a_checkpoint(

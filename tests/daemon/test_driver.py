@@ -258,6 +258,16 @@ async def test_shutdown_waits_until_the_checkpoint_succeeds_or_fails(tmp_path: P
         assert await harness.driver.saved(60.0), "nothing is being written"
 
 
+async def test_an_earlier_checkpoint_does_not_stand_for_the_last(tmp_path: Path) -> None:
+    harness = Harness(tmp_path, approve)
+    harness.node.effects[inputs.Leaving] = [Checkpoint(b""), Checkpoint(b"")]
+    harness.driver.feed(inputs.Leaving())
+    harness.driver.feed(inputs.Saved(1, 0.1))
+    asyncio.get_running_loop().call_soon(harness.driver.feed, inputs.LearnFailed("checkpoint", "full"))
+    assert not await harness.driver.saved(60.0)
+    assert harness.driver.save_failure == "full"
+
+
 async def test_an_input_from_within_an_effect_waits_for_its_turn(tmp_path: Path) -> None:
     harness = Harness(tmp_path, approve)
     statements: list[Any] = ["first", "second"]

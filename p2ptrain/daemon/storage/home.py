@@ -39,7 +39,7 @@ class Home:
         self.control = path / "control.json"
         self.manners = path / "manners.json"
         self.lock = path / "daemon.lock"
-        self.unsaved = path / "unsaved"  # empty, so that a full disk has room for it
+        self.unsaved = path / "unsaved"  # why the last checkpoint failed; empty if the disk is full
         self.log = path / "daemon.log"
         self.swarms = path / "swarms"
 

@@ -33,7 +33,7 @@ QUIT_S: Seconds = 10.0
 """Time to finish writing a file before the trainer is killed."""
 
 HANGS_S: Seconds = 120.0
-"""Time to save and exit when unloading, after which it is killed. Large models save slowly (guess)."""
+"""Time for a large model to end an evaluation, save and exit, after which it is killed (guess)."""
 
 LINE_BYTES_MAX = 4096
 """Only the end of a longer line is kept."""
@@ -207,6 +207,10 @@ class TrainerProcess:
         """Allow the process to start again."""
         self._awake.set()
 
+    def interrupt(self) -> None:
+        """Have the process give up compiling. It must exit soon after, since it cannot compile again."""
+        self.send(messages.Interrupt())
+
     async def quit(self) -> None:
         """Stop the process for good, once it has finished writing."""
         self._quitting = True
@@ -222,6 +226,7 @@ class TrainerProcess:
             self.kill()
         else:
             self.send(messages.Quit())
+            self.interrupt()
 
     async def _wait_for_exit(self, process: asyncio.subprocess.Process) -> int:
         """Return the exit code, killing the process if it takes too long."""

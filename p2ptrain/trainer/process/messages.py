@@ -237,6 +237,10 @@ class ShardReply(Struct, frozen=True, tag=True):
     reason: str = ""
 
 
+class Interrupt(Struct, frozen=True, tag=True):
+    """Give up compiling, so that the commands before `Quit` need not wait for it. There is no reply."""
+
+
 class Quit(Struct, frozen=True, tag=True):
     """Finish pending writes and exit."""
 
@@ -252,6 +256,7 @@ Command = (
     | ShareFrozen
     | ShardReply
     | SwarmNews
+    | Interrupt
     | Quit
 )
 

@@ -24,7 +24,7 @@ from p2ptrain.protocol.effects import Halt, SharedEffect
 from p2ptrain.protocol.errors import P2PTrainError, WeightsError
 from p2ptrain.protocol.inputs import Staged
 from p2ptrain.protocol.types import BlobId, Seconds
-from p2ptrain.trainer import activity, swarm_files
+from p2ptrain.trainer import activity, interruption, swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.device import choose_all, describe, identify, synchronise, unused_gpu
 from p2ptrain.trainer.engine import Engine
@@ -234,6 +234,8 @@ class TrainerWorker:
             while (body := messages.read_body(self._reading)) is not None:
                 if isinstance(command := messages.decode_command(body), messages.ShardReply):
                     self._link.on_reply(command)
+                elif isinstance(command, messages.Interrupt):
+                    interruption.interrupt()
                 elif isinstance(command, IMMEDIATE) and self._is_serving:  # a whole swarm waits for these
                     thread = self._means if isinstance(command, STATELESS) else self._rounds
                     thread.submit(self._engine.shared.begin(command)).add_done_callback(self._reply)
@@ -244,6 +246,7 @@ class TrainerWorker:
             self._link.close()
             self._items.put(messages.Quit())
             self._halts_read += 1
+            interruption.interrupt()
 
     def _handle(self, item: messages.Command | Future[Any]) -> None:
         match item:
@@ -322,6 +325,7 @@ def _check_blob(blob: BlobId, check: Callable[[], None]) -> messages.TrainerRepl
 def main() -> int:
     """Run a trainer for the daemon at the other end of stdin and stdout; return the exit code."""
     ignore_signals()
+    interruption.listen()
     reading, writing = take_pipes()
     send = partial(_send, writing)
     body = messages.read_body(reading)

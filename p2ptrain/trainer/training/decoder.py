@@ -6,7 +6,7 @@ steps are affected: evaluation, sampling and tracing see the plain model, and ne
 
 import os
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import cached_property, partial
 from typing import Any
 
@@ -14,6 +14,8 @@ import torch
 from platformdirs import user_cache_path
 from torch import nn
 from torch.utils.checkpoint import checkpoint
+
+from p2ptrain.trainer.interruption import Interrupted, interruptible
 
 
 def decoder_layers(net: nn.Module) -> list[nn.Module]:
@@ -37,7 +39,7 @@ class Decoder:
 
     def __init__(self, net: nn.Module) -> None:
         self.layers = decoder_layers(net)
-        self.is_compiled = self.recomputes = False
+        self.is_compiled = self.recomputes = self._is_warm = False
 
     @cached_property
     def _compiled(self) -> list[Callable[..., Any]]:
@@ -45,15 +47,21 @@ class Decoder:
 
     @contextmanager
     def applied(self, *, compiles: bool = True) -> Iterator[None]:
+        """Surround a forward and backward pass. The one that runs the compiler may raise `Interrupted`."""
         compiles = compiles and self.is_compiled
         layers = self.layers if compiles or self.recomputes else []
-        for at, layer in enumerate(layers):
-            call = self._compiled[at] if compiles else layer._call_impl
-            layer._compiled_call_impl = (
-                partial(checkpoint, call, use_reentrant=False) if self.recomputes else call
-            )
         try:
-            yield
+            with interruptible() if compiles and not self._is_warm else nullcontext():
+                for at, layer in enumerate(layers):
+                    call = self._compiled[at] if compiles else layer._call_impl
+                    layer._compiled_call_impl = (
+                        partial(checkpoint, call, use_reentrant=False) if self.recomputes else call
+                    )
+                yield
+            self._is_warm |= compiles
+        except Interrupted:
+            self.is_compiled = False
+            raise
         finally:
             for layer in layers:
                 layer._compiled_call_impl = None
