@@ -113,12 +113,14 @@ def test_joining_pays_for_a_language_model(book, monkeypatch):
     book.write_text("".join(topics.values()), encoding="utf-8")
     monkeypatch.setattr(text, "SCALE_TEST_EXAMPLES", 64)
 
-    def loss(peers, steps):
+    def run(peers, steps):
         words = f"--like 125M --upload 20Mbit --peers {peers} --steps {steps} --seed 1 --set batch_size=1"
         words += " --step-time 8s --strategy-set interval=2 --strategy-set fragments=2"
-        return p2ptrain("simulate", "text", "--data", book, *words.split(), *QUICKLY).json["loss"]
+        return p2ptrain("simulate", "text", "--data", book, *words.split(), *QUICKLY).json
 
-    assert loss(4, 60) < loss(1, 90)
+    together, alone = run(4, 60), run(1, 90)
+    assert together["loss"] < alone["loss"]
+    assert together["virtual_s"] < alone["virtual_s"]
 
 
 def test_the_codec_and_the_outer_step_are_swapped_in_one_file(monkeypatch):

@@ -8,7 +8,9 @@ import shutil
 import signal
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 
+import psutil
 import pytest
 
 from tests.daemon.conftest import MakeHome, homes_in
@@ -128,11 +130,14 @@ def test_stop_interrupts_the_compiler_and_loses_no_step(home: Home) -> None:
 def test_stop_names_the_cause_of_a_lost_checkpoint(home: Home, cause: str) -> None:
     home.found()
     home.trains()
+    trainer = psutil.Process(home.now().trainer_pid)
     if cause == "did not answer":
-        os.kill(home.now().trainer_pid, signal.SIGSTOP)
+        trainer.suspend()
     else:
         shutil.move(home.folder.checkpoint, home.home / "elsewhere")
     outcome = home.call("stop")
+    with suppress(psutil.NoSuchProcess):
+        trainer.kill()  # a forked one is not the daemon's child
     assert (outcome.code, cause in outcome.err, "may be full" in outcome.err) == (1, True, False)
 
 

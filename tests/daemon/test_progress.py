@@ -76,7 +76,8 @@ class Writer:
 
 
 @pytest.mark.parametrize(("state", "most"), [(State.TRAINING, 5), (State.FINISHED, 1), (State.PAUSED, 0)])
-def test_samples_take_a_small_share_of_the_trainers_time(tmp_path: Path, state: State, most: int):
+def test_samples_take_a_small_share_of_the_trainers_time(tmp_path, monkeypatch, state: State, most: int):
+    monkeypatch.setattr("p2ptrain.daemon.reporting.progress.EVERY_S", 60.0)  # the run takes 14 hours
     writer, loop = Writer(), VirtualLoop()
     writer.state = state
     (tmp_path / FILE).write_bytes(b"\xff")

@@ -32,8 +32,8 @@ BLOB = random.Random(5).randbytes(CHUNK + 1000)
 AT_ONCE = 5
 TIMEOUT_S = 40.0
 
-STAGGER_S = 1.0
-"""A busy computer must not let a worse route win."""
+STAGGER_S = 2.5
+"""A worse route must not win on a busy computer, or because a lost SYN is sent again after a second."""
 
 KINDS = ("open", "port-preserving", "symmetric", "resets")
 
