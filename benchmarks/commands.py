@@ -36,7 +36,16 @@ TABLES = {
         "simulate toy --peers 1000 --loss 20% --for 60s --seed 7 --no-alone",
         ["--strategy restart", "--strategy gossip"],
     ),
-    "transfer": ("bench", ["transfer"]),
+    "overheads": ("bench", ["transfer", "train"]),
+    "scaffold": (
+        "simulate mnist --peers 10 --parts 10 --strategy federated --skew 0.1 --pool 1000 --steps 920 "
+        "--seed 1 --native --no-alone --set round_steps=184 --set participation=0.5 --set lr=0.1",
+        ["--set algorithm=scaffold", "--set algorithm=fedavg"],
+    ),
+    "layerwise": (
+        "simulate tests.trainer.deep_nets:mlp5 --peers 5 --parts 1 --steps 1600 --seed 1 --native --alone",
+        ["--set examples=10000 --strategy layerwise --set group=1 --set mode=global"],
+    ),
     "train": ("bench train --task text --set size=15m", ["--rounds 3 --seconds 25 --steps 84"]),
     "faults": (
         "simulate mnist --peers 8 --steps 600 --seed 1 --native --no-alone",

@@ -33,6 +33,7 @@ CASES = {
     },
     "64": "--peers 64",
     "budget": "--budget 5GB",
+    "350M": "--like 350M --step-time 1.9s",
     "350M-10Mbit": "--like 350M --upload 10Mbit",
     "350M-50Mbit": "--like 350M --upload 50Mbit",
     **{

@@ -169,15 +169,24 @@ def b1(seeds: range) -> Iterator[Line]:
     )
 
 
+RUN: dict[str, Any] = {"steps": 1200, "task_config": MNIST}
+OFTEN: Settings = {"round_steps": 25}
+
+
 def b2(seeds: range) -> Iterator[Line]:
     """Chains on real models."""
-    mnist: dict[str, Any] = {"steps": 1200, "task_config": MNIST}
-    often: Settings = {"round_steps": 25}
-    even = [summary("mnist", "polytope", seed, often, **mnist) for seed in seeds]
+    even = [summary("mnist", "polytope", seed, OFTEN, **RUN) for seed in seeds]
     yield "MNIST-10k, even parts: node mean; alone", _together_and_alone(even), ".92; .88"
-    spread: Settings = {**often, "lr_spread": 2.0}
-    chains = [summary("mnist", "polytope", seed, spread, **mnist) for seed in seeds]
-    plain = [summary("mnist", PLAIN, seed, spread, **mnist) for seed in seeds]
+    yield from rates(seeds)
+    yield from _spirals(seeds)
+    yield from _cheated(seeds, {**RUN, "peers": 10, "alone": False}, OFTEN)
+
+
+def rates(seeds: range) -> Iterator[Line]:
+    """Chains of members with random learning rates."""
+    spread: Settings = {**OFTEN, "lr_spread": 2.0}
+    chains = [summary("mnist", "polytope", seed, spread, **RUN) for seed in seeds]
+    plain = [summary("mnist", PLAIN, seed, spread, **RUN) for seed in seeds]
     yield "the same, rates x e^U(-2,2): node mean; alone", _together_and_alone(chains), ""
     mean = gathered(chains, "accuracy")
     gains = (
@@ -191,8 +200,6 @@ def b2(seeds: range) -> Iterator[Line]:
         several(gains, 3),
         ".15; .01; .10",
     )
-    yield from _spirals(seeds)
-    yield from _cheated(seeds, {**mnist, "peers": 10, "alone": False}, often)
 
 
 def _together_and_alone(runs: list[SimSummary]) -> str:
@@ -232,6 +239,7 @@ FIGURES: dict[str, tuple[Callable[[range], Iterator[Line]], int, int]] = {
     "a4": (a4, 100, 20),
     "b1": (b1, 0, 20),
     "b2": (b2, 1, 3),
+    "rates": (rates, 1, 3),
 }
 """Each figure's function, first seed and number of seeds."""
 

@@ -1,7 +1,7 @@
 """Tables of real daemons that train."""
 
 from benchmarks.store import stored
-from benchmarks.tables.rows import Rows, latest, span, table
+from benchmarks.tables.rows import Rows, latest, results_of, span, table
 
 
 @table
@@ -50,6 +50,42 @@ def alone() -> Rows:
     yield "strategy", "time spent in steps", "speed against `task run`"
     for one in latest("daemons.joining_pays", "alone", by="strategy"):
         yield f"`{one['strategy']}`", f"{100 * one['share_in_steps']:.1f} %", f"{one['over_task_run']:.2f}"
+
+
+@table
+def small_daemons() -> Rows:
+    yield "COMMAND", "measured"
+    runs = stored("daemons.joining_pays")
+    for arguments in dict.fromkeys(one["arguments"] for one in runs if one["arguments"].startswith("pair")):
+        one, two = [one for one in runs if one["arguments"] == arguments][-2:]
+        ends = (f"{each['test_loss']:.3f} in {each['seconds']:.0f} s" for each in (one, two))
+        yield f"`{arguments}`", "test loss of one daemon: {}; of two: {}".format(*ends)
+    members = [one for one in runs if one["arguments"].startswith("line")][-4:]
+    shares = span(100 * one["share_in_steps"] for one in members)
+    yield f"`{members[0]['arguments']}`", f"{shares} % of the time in steps"
+    for one in latest("daemons.joining_pays", "finished"):
+        yield f"`{one['arguments']}`", f"after the end, both together send {one['mb_a_day']:.0f} MB a day"
+
+
+@table
+def own_texts() -> Rows:
+    yield "OPTIONS", "loss", "sent by the busiest member"
+    for one in latest("daemons.language_models", "train tinyshakespeare.txt --set=context=64"):
+        sent = f"{one['sent_mb']:.0f} MB in {one['seconds']:.0f} s" * (one["members"] > 1)
+        yield f"`{one['arguments'].split(maxsplit=3)[3]}`", f"{one['loss']:.3f}", sent
+
+
+@table
+def overheads() -> Rows:
+    runs, kills = results_of("overheads"), stored("daemons.kill_many")[-1]
+    yield "", "measured"
+    for model, one in runs["train"]["models"].items():
+        title = f"speed of two daemons that train `{model}` and exchange, against plain PyTorch loops"
+        yield title, f"{one['over_plain_loop']:.2f}"
+    title = "speed of an encrypted transfer between two processes, against a plain TLS socket"
+    yield title, f"{runs['transfer']['get_over_blocking_tls']:.2f}"
+    title = f"longest pause of the other members in {kills['kills']} kills, without waits for a core"
+    yield title, f"{kills['longest_pause_s']:.2f} s"
 
 
 @table

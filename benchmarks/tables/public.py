@@ -17,6 +17,24 @@ def roles() -> Rows:
 
 
 @table
+def joining() -> Rows:
+    yield "COMMAND", "each stranger's first step", "data fetched by then"
+    for one in latest("daemons.joining", "public"):
+        _, *strangers = one["results"].values()
+        seconds = listed((each["seconds"] for each in strangers), 0)
+        fetched = span(100 * each["share_of_data"] for each in strangers)
+        yield f"`{one['arguments']}`", f"{seconds} s", f"{fetched} %"
+
+
+@table
+def corpus_size() -> Rows:
+    yield "`corpus-size`, a stranger", "first step", "memory", "disk"
+    for size, users in latest("daemons.joining", "corpus-size")[-1]["results"].items():
+        one = users["stranger"]
+        yield size, f"{one['seconds']} s", f"{one['memory_mb']:,} MB", f"{one['disk_mb']} MB"
+
+
+@table
 def page() -> Rows:
     *paints, quiet, crowd, rush, _ = stored("daemons.page_crowd")[-7:]
     yield "", "measured"

@@ -18,8 +18,9 @@ TROUBLES = {
     "noise-aggregator": "two return noise as the mean",
     "six": "the six honest ones alone",
     "64": "64 members: slower than eight in so short a run",
-    "budget": "eight with 5 GB a day, mostly from its first burst",
-    "350M-50Mbit": "350 million parameters at 50 Mbit/s",
+    "budget": "eight with 5 GB a day, of which a short run may use a quarter at once",
+    "350M": "350 million parameters with steps of 1.9 s, as planned for an RTX 4090",
+    "350M-50Mbit": "the same with steps of 1 s, at 50 Mbit/s",
     "350M-10Mbit": "the same at 10 Mbit/s: slower than one computer in so short a run",
 }
 
@@ -29,7 +30,8 @@ def middle(case: str, figure: str = "speedup") -> float:
 
 
 def mark(case: str) -> str:
-    return " †" * any("fragments" in one for one in runs_of(case))
+    marks = {"fragments": " †", "note": " ‡"}
+    return "".join(sign for key, sign in marks.items() if any(key in one for one in runs_of(case)))
 
 
 @table
@@ -46,6 +48,13 @@ def curve() -> Rows:
     losses = max((one.get("alone", {}) for one in stored("scale")), key=len)
     yield "one computer, steps", *(f"{int(steps):,}" for steps in losses)
     yield "test loss", *(f"{loss:.3f}" for loss in losses.values())
+
+
+@table
+def diloco_or_gossip() -> Rows:
+    yield "case", "speedup", "bits sent per parameter and step"
+    for case in ("diloco-10M", "gossip-10M"):
+        yield f"`{case}`", f"{middle(case):.2f}{mark(case)}", f"{middle(case, 'bits'):.2f}"
 
 
 @table

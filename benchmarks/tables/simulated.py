@@ -1,7 +1,9 @@
 """Tables of simulations with small models."""
 
+from statistics import fmean
+
 from benchmarks.store import stored
-from benchmarks.tables.rows import Rows, listed, results_of, table
+from benchmarks.tables.rows import Rows, latest, listed, results_of, table
 
 
 @table
@@ -59,6 +61,24 @@ def muon() -> Rows:
     yield "one computer, Muon", alone
     yield "four computers, int8 every 50 steps", f"{swarm['loss']:.2f}"
     yield "synchronous with the same total tokens, at the default rate", synchronous
+
+
+@table
+def other_methods() -> Rows:
+    def row(title: str, accuracy: float, other: str, compared: float) -> tuple[str, ...]:
+        return title, f"{100 * accuracy:.1f} %", f"{other}: {100 * compared:.1f} %"
+
+    yield "method", "test accuracy", "compared with"
+    scaffold, fedavg = (one["accuracy"] for one in results_of("scaffold").values())
+    yield row("SCAFFOLD on skewed MNIST, one seed", scaffold, "FedAvg", fedavg)
+    (one,) = results_of("layerwise").values()
+    title = "`layerwise` with the global loss on MNIST, one seed"
+    yield row(title, one["accuracy"], "one computer", one["alone_accuracy"])
+    together, _, alone = latest("simulated.search", "rates", by="what")[0]["measured"].rpartition("; ")
+    title = "`polytope` on MNIST with random learning rates, three seeds"
+    yield row(title, float(together.split()[0]), "each alone", float(alone))
+    whole, sparse = (fmean(one["accuracies"]) for one in stored("training.codec_accuracy")[-2:])
+    yield row("the largest 1 % of each update, every 25 steps, three seeds", sparse, "all values", whole)
 
 
 @table

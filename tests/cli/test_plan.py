@@ -1,6 +1,8 @@
 """Plans: what `start`, `advise` and `join` choose, print and set."""
 
+import re
 import shlex
+from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
@@ -116,6 +118,15 @@ def test_advise_plans_a_large_model_without_building_it(home, monkeypatch):
     assert planned["seconds"]["2"] < 0.6 * planned["seconds"]["1"]
     assert planned["sent_per_day"] == pytest.approx(0.5 * 2.5e6 * 86_400)
     assert "limits.budget = 144GB" in home.call(*words).out
+
+
+def test_the_readme_states_the_plan_of_its_first_command(home):
+    readme = " ".join((Path(__file__).parents[2] / "README.md").read_text("utf-8").split())
+    advised = home.call("advise", "text", "--gpu", "RTX 3060")
+    assert "p2ptrain start --task text --data fineweb-edu" in readme
+    assert all(words in advised.out for words in ("such as fineweb-edu", "size 125m", "--strategy diloco"))
+    assert "125 million parameters on an RTX 3060, with [`diloco`]" in readme
+    assert re.findall(r"at most (\d+ GB a day)", advised.out) == re.findall(r"up to (\d+ GB a day)", readme)
 
 
 def test_the_plan_chooses_diloco_where_the_line_is_too_slow_for_gossip(home):

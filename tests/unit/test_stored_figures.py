@@ -3,6 +3,7 @@
 import pytest
 
 from benchmarks import pages
+from benchmarks.tables.rows import latest
 
 
 @pytest.mark.parametrize("page", pages.PAGES, ids=lambda page: page.name)
@@ -23,6 +24,8 @@ def test_the_readme_states_the_stored_speedups():
     claim = "{:.1f} times as fast as one, four {:.1f} times, eight {:.1f} times and sixteen {:.1f} times"
     assert claim.format(*speedups) in readme
     assert f"125 million parameters {speedups[2]:.1f} times" in readme
+    single, both = sorted(latest("daemons.rounds", "once", by="daemons"), key=lambda one: one["daemons"])
+    assert f"two real daemons were [{single['seconds'] / both['seconds']:.1f} times as fast]" in readme
 
 
 def test_the_picture_is_drawn(tmp_path):
