@@ -43,6 +43,16 @@ def wait_for_contact(home: Home, other: Home) -> None:
     until(lambda: any(peer_of(other) in raw for raw in home.folder.contacts()), "the contact is not saved")
 
 
+def leave_to(founder: Home, *bootstraps: Home) -> None:
+    """Stop the founder once its invites name these nodes. Their addresses arrive after the connection."""
+
+    def named() -> set[PeerId]:
+        return {entry.peer for entry in entry_points(founder.folder, peer_of(founder), ())}
+
+    until(lambda: named() >= set(map(peer_of, bootstraps)), "invites do not name the bootstraps")
+    assert founder.terminate() == 0
+
+
 def wait_for_connection(home: Home, other: Home) -> None:
     peer = peer_from_text(other.now().peer)
     home.until(
@@ -118,7 +128,7 @@ def test_an_invite_survives_the_loss_of_a_bootstrap_node(founder: Home, homes: M
     one, other, guest = homes("one"), homes("other"), homes("guest")
     serve(founder, one)
     serve(founder, other)
-    assert founder.terminate() == 0
+    leave_to(founder, one, other)
     invite = founder.invite()
     first, second, last = issuers_of(invite)
     assert {first, second} == {peer_of(one), peer_of(other)}
@@ -133,7 +143,7 @@ def test_an_issuer_admitted_by_a_bootstrap_node_is_appointed_when_the_founder_re
 ) -> None:
     one, other = homes("one"), homes("other")
     serve(founder, one)
-    assert founder.terminate() == 0
+    leave_to(founder, one)
     invite = founder.invite("--role", "issuer")
     other.start("bootstrap", invite, "--trust", PACED)
     slot = other.now().swarm.slot
@@ -152,7 +162,7 @@ def test_a_returning_member_finds_known_peers_without_a_bootstrap_node(
 ) -> None:
     bootstrap, guest = homes("bootstrap"), homes("guest")
     serve(founder, bootstrap)
-    assert founder.terminate() == 0
+    leave_to(founder, bootstrap)
     assert guest.join(founder.invite()).code == 0
     founder.start("bootstrap")
     guest.start("bootstrap")

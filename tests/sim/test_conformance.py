@@ -50,10 +50,9 @@ def test_requirement(strategy: str, requirement: Requirement) -> None:
 @pytest.mark.parametrize("reports_apart", first_of([4, 1], 1))
 def test_any_peer_may_die_after_any_message(strategy: str, reports_apart: int, monkeypatch) -> None:
     # The runs are alike until the death, so these pure functions mostly repeat themselves.
-    decode, mean_of, exact = cache(rule.decode), cache(means.mean_of), rule.encode
+    mean_of, exact = cache(means.mean_of), rule.encode
     encode = cache(lambda data: exact(np.frombuffer(data, np.float32)))
     monkeypatch.setattr(rule, "encode", lambda values: encode(values.tobytes()))
-    monkeypatch.setattr(rule, "decode", lambda data, count: decode(bytes(data), count).copy())
     monkeypatch.setattr(means, "mean_of", lambda parts, *rest: mean_of(tuple(parts), *rest))
     works_by_reports = strategy in ("polytope", "restart")
     survives_deaths(strategy, 1 if works_by_reports else reports_apart)

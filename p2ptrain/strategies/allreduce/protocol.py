@@ -63,8 +63,8 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 class RingOutcome(IntEnum):
     """The outcome of a member's last ring."""
 
-    OK = 0
-    WELL = OK  # the released name
+    WELL = 0  # the released name
+    OK = WELL
     FAILED = 1
     REFUSED = 2
     """The ring completed, but its mean was worse than the member's weights."""
