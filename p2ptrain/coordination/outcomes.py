@@ -113,8 +113,8 @@ class Outcomes:
         """Describe what keeps this node from using its partners' work, or them from using its own."""
         found = []
         remedy = (
-            "the members' files differ too much; use more similar files, or create a swarm with "
-            "`--set unlike=1` to mix anyway"
+            "the members' files differ too much, or their models drifted apart between exchanges; "
+            "create a swarm with `--share-data`, or with `--set unlike=1` to mix anyway"
             if self._has_own_data
             else "a member may have diverged or be lying; compare the losses in `p2ptrain peers`"
         )

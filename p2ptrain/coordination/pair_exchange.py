@@ -92,6 +92,7 @@ class Meeting(Struct):
     until: the timeout starts only then, because a transfer or the local trainer is busy.
     share: the partner's share in the mixture.
     quick_loss: the mixture's loss in a quick evaluation, if it had one.
+    is_provisional: whether the comparison in progress has few examples, so that it can only accept.
     """
 
     partner: PeerId
@@ -111,6 +112,7 @@ class Meeting(Struct):
     failures: int = 0
     share: float = 0.5
     quick_loss: float | None = None
+    is_provisional: bool = False
 
     @property
     def is_prepared(self) -> bool:

@@ -54,6 +54,11 @@ def is_harmless(before: float, after: float) -> bool:
     return relative_change(before, after) <= WORSE_MAX
 
 
+def is_clearly_harmless(before: float, after: float, error: float) -> bool:
+    """Return whether a mixture is two standard errors within the limit for own data. NaN is not."""
+    return relative_change(before, after + 2 * error) <= OWN_DATA_WORSE_MAX
+
+
 class RobustMixing(Struct):
     """The average effect of mixing with each peer, and the lengths of recent moves.
 

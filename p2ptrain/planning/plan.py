@@ -7,7 +7,7 @@ from statistics import median
 from msgspec import Struct
 from msgspec.structs import replace
 
-from p2ptrain.coordination.averaging_rule import COST_SHARE
+from p2ptrain.coordination.averaging_rule import COST_SHARE, TEXT_APART
 from p2ptrain.planning import rounds
 from p2ptrain.planning import text as text_plan
 from p2ptrain.planning.costs import EXCHANGE_TOKENS, UPLINK, bytes_per_value
@@ -15,7 +15,7 @@ from p2ptrain.planning.hardware import Hardware
 from p2ptrain.protocol.manifest import SHARED, Manifest, Plan, Settings, read_settings
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.strategies import diloco
-from p2ptrain.strategies.gossip.config import USUAL_STEPS
+from p2ptrain.strategies.gossip.config import usual_steps
 from p2ptrain.tasks import text
 from p2ptrain.trainer import device
 from p2ptrain.trainer.learner import parts_of_task
@@ -32,9 +32,8 @@ COUNT_TOKENS = ("gossip", "diloco")
 LINE_SHARE = 0.5
 """The exchanges of `gossip` take at most this share of the uplink, which leaves room for a video call."""
 
-SHARED_STEPS_MIN, SHARED_STEPS_MAX = 8, 16
-"""Steps between exchanges of `gossip` on shared data. Fewer gain little, and with more, members drift apart
-(measured)."""
+SHARED_STEPS_MIN = 8
+"""Steps between exchanges of `gossip` on shared data. Fewer gain little (measured)."""
 
 EXCHANGE_MIN_S: Seconds = 1.0
 """An exchange also costs the daemon 15 ms."""
@@ -118,10 +117,10 @@ def with_exchanges(plan: Plan, manifest: Manifest, uplink: float) -> Plan:
     if manifest.strategy != "gossip" or manifest.strategy_config.get("exchange_steps"):
         return plan
     if manifest.task_config.get("data", "own") == "own":
-        steps = USUAL_STEPS
+        steps = usual_steps(manifest)
     else:
         affordable = round(EXCHANGE_TOKENS / COST_SHARE / max(1, manifest.step_tokens))
-        steps = min(max(affordable, SHARED_STEPS_MIN), SHARED_STEPS_MAX)
+        steps = min(max(affordable, SHARED_STEPS_MIN), TEXT_APART)
     sending_s = plan.parameters * bytes_per_value(manifest) / (LINE_SHARE * uplink)
     return replace(plan, exchange_s=max(sending_s, EXCHANGE_MIN_S), exchange_steps=steps)
 

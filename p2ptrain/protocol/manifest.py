@@ -158,6 +158,11 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         return self.reads_files and bool(settings.get("lora") or settings.get("freeze"))
 
     @property
+    def pretrains(self) -> bool:
+        """Whether a language model is trained from scratch, by the task `text`."""
+        return self.task == "text" and not self.task_config.get("model")
+
+    @property
     def has_alike_parts(self) -> bool:
         """Whether all parts have the same class distribution."""
         return self.skew == 0 and self.balance in (None, 1.0)

@@ -257,9 +257,16 @@ def test_a_new_pipeline_splits_a_large_model(home, tmp_path, words, micro):
 
 
 @pytest.mark.parametrize(
-    ("data", "batch", "steps"), [("shared", 16, 8), ("shared", 8, 10), ("shared", 1, 16), ("own", 16, 50)]
+    ("data", "batch", "steps"), [("shared", 16, 8), ("shared", 8, 10), ("shared", 1, 16), ("own", 16, 16)]
 )
 def test_gossip_exchanges_after_fewer_steps_if_they_are_large(data, batch, steps):
     settings = LARGE.task_config | {"data": data, "batch_size": batch, "context": 128}
+    manifest = replace(LARGE, strategy="gossip", task_config=settings)
+    assert plan.with_exchanges(LARGE.plan, manifest, 2.5e6).exchange_steps == steps
+
+
+@pytest.mark.parametrize(("lora", "steps"), [(8, 30), (0, 50)])
+def test_a_plan_keeps_the_usual_interval_of_a_pretrained_model(lora, steps):
+    settings = LARGE.task_config | {"data": "own", "schema": "blob:", "model": "some/model", "lora": lora}
     manifest = replace(LARGE, strategy="gossip", task_config=settings)
     assert plan.with_exchanges(LARGE.plan, manifest, 2.5e6).exchange_steps == steps

@@ -358,8 +358,7 @@ class Strategy:
     def _on_fetched(self, ctx: Context, event: inputs.Fetched) -> list[Effect]:
         for exchange in (self._exchange, self._push_sum.incoming):
             if exchange.meeting is not None and exchange.is_complete(event.blob):
-                is_quick = self._timing is not None and not ctx.pacing.outcomes.must_measure(self._own.step)
-                return self._measure(ctx, exchange, exchange.meeting, quick=is_quick)
+                return self._measure(ctx, exchange, exchange.meeting, quick=self._timing is not None)
         return []
 
     def _measure(
@@ -371,8 +370,13 @@ class Strategy:
         meeting.share = (
             self._push_sum.mass.share(meeting.mass, ratio) if self._is_push_sum else ratio / (1 + ratio)
         )
-        few = self._config.quick_examples(ctx) if quick else 0
-        return self._averaging.measure(exchange.tag("mix"), meeting, self._config.examples(ctx), few)
+        config, averaging, tag = self._config, self._averaging, exchange.tag("mix")
+        examples, few = config.examples(ctx), config.compared_examples(ctx)
+        meeting.is_provisional = quick and few < examples and averaging.is_routine(meeting)
+        if meeting.is_provisional:
+            return averaging.measure(tag, meeting, few)
+        skips_own = quick and not ctx.pacing.outcomes.must_measure(self._own.step)
+        return averaging.measure(tag, meeting, examples, config.quick_examples(ctx) if skips_own else 0)
 
     def _stale_steps(self, ctx: Context) -> float:
         """A fixed interval is the plain algorithm, and the final averaging must end with equal weights."""

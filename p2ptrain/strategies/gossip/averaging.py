@@ -16,7 +16,12 @@ from p2ptrain.coordination.outer_step import BEFORE as BEFORE
 from p2ptrain.coordination.outer_step import SHOWN, SlowWeights, Terms
 from p2ptrain.coordination.outer_step import SLOW as SLOW
 from p2ptrain.coordination.pair_exchange import Meeting
-from p2ptrain.coordination.robust_mixing import RobustMixing, is_harmless, relative_change
+from p2ptrain.coordination.robust_mixing import (
+    RobustMixing,
+    is_clearly_harmless,
+    is_harmless,
+    relative_change,
+)
 from p2ptrain.protocol.effects import Combine, Effect, Evaluate, Publish
 from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.inputs import Evaluated
@@ -161,12 +166,19 @@ class Averaging:
             made = [(MIX, self._target(meeting))]
         rest = [copy_to(tag, slot, MINE) for slot, _ in made] if ranges else []
         mixed = [Combine(tag, slot, terms, ranges=ranges) for slot, terms in made]
-        if quick and meeting.share <= 0.5 and self.mixing.has_good_record(peer_text(meeting.partner)):
+        if quick and self.is_routine(meeting):
             return [*rest, *mixed, Evaluate(tag, (MIX,), examples_max=quick, origin=alone)]
         return [*rest, *mixed, Evaluate(tag, (alone, MIX), examples_max=examples_max)]
 
+    def is_routine(self, meeting: Meeting) -> bool:
+        """Return whether a few examples may do: the partner has a good record, and no more than half."""
+        return meeting.share <= 0.5 and self.mixing.has_good_record(peer_text(meeting.partner))
+
     def is_in_doubt(self, meeting: Meeting, event: Evaluated) -> bool:
-        """Return whether a quick evaluation found an unusual loss or distance, and needs a full one."""
+        """Return whether a few examples left the verdict open, so that it needs a full evaluation."""
+        if meeting.is_provisional:
+            error = event.differences[-1] if event.differences else math.nan
+            return not is_clearly_harmless(event.losses[0], event.losses[-1], error)
         if len(event.losses) > 1:
             return False
         meeting.quick_loss, worst = event.losses[0], max(self._recent, default=math.nan)
@@ -178,7 +190,8 @@ class Averaging:
     ) -> bool:
         """Decide by the partner's running effect. `unlike` is the setting of that name.
 
-        This mixture itself may raise the loss by the share `most`.
+        This mixture itself may raise the loss by the share `most`. Under such a limit, one that lowers the
+        loss needs no good record: every refusal lets the two drift further apart.
         Age is only a claim, so a share above one half must actually lower the loss.
         """
         own, mixed = event.losses[0], event.losses[-1]
@@ -186,10 +199,11 @@ class Averaging:
         error = event.differences[-1] if event.differences else 0.0
         excused = (error / 2 if math.isfinite(error) else 0.0) + unlike * (abs(own) + 1)
         judged = max(own, mixed - excused) if mixed > own else mixed
-        accepted = len(event.losses) == 1 or self.mixing.accepts(peer_text(meeting.partner), own, judged)
-        accepted = (
-            accepted and (meeting.share <= 0.5 or mixed < own) and not relative_change(own, judged) > most
-        )
+        is_welcome = len(event.losses) == 1 or self.mixing.accepts(peer_text(meeting.partner), own, judged)
+        if mixed < own:
+            accepted = is_welcome or (math.isfinite(most) and math.isfinite(own - mixed))
+        else:
+            accepted = is_welcome and meeting.share <= 0.5 and not relative_change(own, judged) > most
         if accepted and meeting.quick_loss is not None:
             self._recent.append(meeting.quick_loss)
         return accepted

@@ -5,17 +5,29 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
+from p2ptrain.coordination import averaging_rule as rule
 from p2ptrain.coordination.contract import Context
 from p2ptrain.coordination.robust_mixing import OWN_DATA_WORSE_MAX
 from p2ptrain.coordination.setting_types import PositiveInt
+from p2ptrain.protocol.manifest import Manifest
 
 USUAL_STEPS = 50
+
+COMPARED_MIN = 8
+"""Fewer examples give no useful standard error."""
 
 SCRIPTS_UNLIKE = 0.1
 """The default of `unlike` for attached loops, whose scripts count on ending with one model."""
 
 MOMENTUM_MAX = 0.9
 """Pairwise averaging diverges from this momentum up (measured)."""
+
+
+def usual_steps(manifest: Manifest) -> int:
+    """Return the steps between exchanges, where their cost does not decide."""
+    if manifest.fine_tunes:
+        return rule.TUNING_APART
+    return rule.TEXT_APART if manifest.pretrains else USUAL_STEPS
 
 
 class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -88,6 +100,12 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         """Return that number for a partner with a good record. Serious harm shows on a quarter of a batch."""
         few = (ctx.pacing.gauges.batch // 4 or 1) if ctx.manifest.has_comparable_losses else 128
         return self.mix_examples or min(few, self.examples(ctx))
+
+    def compared_examples(self, ctx: Context) -> int:
+        """Return those of a first comparison. A full one costs nearly 3 steps in every `TEXT_APART`."""
+        if self.mix_examples or not (ctx.manifest.has_own_data and ctx.manifest.pretrains):
+            return self.examples(ctx)
+        return max(COMPARED_MIN, self.examples(ctx) // 4)
 
     def leeway(self, ctx: Context) -> tuple[float, float]:
         """Return the arguments `unlike` and `most` of `Averaging.accepts`."""

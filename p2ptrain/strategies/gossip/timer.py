@@ -8,7 +8,7 @@ from p2ptrain.coordination.deadlines import PeerCooldowns
 from p2ptrain.coordination.gauges import SLOW_TRANSFER_S
 from p2ptrain.coordination.pair_exchange import WAIT_MAX_S, Meeting
 from p2ptrain.protocol.types import PeerId, Seconds
-from p2ptrain.strategies.gossip.config import USUAL_STEPS
+from p2ptrain.strategies.gossip.config import USUAL_STEPS, usual_steps
 
 CHUNK_STEPS, CHUNK_S = 10, 0.25
 """The gain is updated after this many steps, or this many seconds if that is longer."""
@@ -48,7 +48,7 @@ class ExchangeTimer:
         pacing, gauges = ctx.pacing, ctx.pacing.gauges
         if not gauges.step_s and self._began > -math.inf:
             return CHUNK_S  # exchanges without a pause would keep the first steps from ever ending
-        steps = pacing.interval(USUAL_STEPS, overlaps=True) + (gauges.exchange_cost or 0.0)
+        steps = pacing.interval(usual_steps(ctx.manifest), overlaps=True) + (gauges.exchange_cost or 0.0)
         wanted_s = max(steps * gauges.step_s, self._upload_s(ctx))
         interval_s = max(wanted_s * (EARLY if asker else 1.0), pacing.budget.interval_s())
         refused_s = self._refused.wait_s(ctx.now, asker) if asker else 0.0

@@ -1,5 +1,7 @@
 """Gossip averaging against its formulas, with staleness and fragments."""
 
+import math
+
 import pytest
 
 from p2ptrain.coordination.pair_exchange import Meeting
@@ -161,6 +163,28 @@ def test_dissimilar_data_get_more_tolerance(mixed, unlike, accepted):
     side, _ = pair()
     measured = Evaluated("mix", (5.0, mixed), (0.0, 0.0), (0.0, 0.0), (0.0, 1.0), 10)
     assert side.averaging.accepts(side.meeting, measured, unlike) is accepted
+
+
+@pytest.mark.parametrize(
+    ("own", "mixed", "most", "accepted"),
+    [(4, 3.9, 0.005, True), (4, 4.01, 0.005, False), (4, 3.9, math.inf, False), (math.inf, 4, 0.005, False)],
+)
+def test_with_own_data_a_mixture_that_helps_needs_no_good_record(own, mixed, most, accepted):
+    side, _ = pair()
+    assert not side.averaging.accepts(side.meeting, measured(4.0, 6.0), 0.0, most)
+    assert side.averaging.accepts(side.meeting, measured(own, mixed), 0.0, most) is accepted
+
+
+@pytest.mark.parametrize(
+    ("mixed", "error", "is_open"),
+    [(3.9, 0.02, False), (3.9, 0.1, True), (4.1, 0.0, True), (3.9, math.nan, True), (math.nan, 0.0, True)],
+)
+def test_a_comparison_on_few_examples_settles_only_a_clear_case(mixed, error, is_open):
+    side, _ = pair()
+    event = Evaluated("mix", (4.0, mixed), (0.1, 0.1), (0.0, 0.0), (0.0, 1.0), 8, differences=(0.0, error))
+    assert not side.averaging.is_in_doubt(side.meeting, event)
+    side.meeting.is_provisional = True
+    assert side.averaging.is_in_doubt(side.meeting, event) is is_open
 
 
 def age(alike_from: float = 0.5) -> Staleness:

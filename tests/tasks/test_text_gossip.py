@@ -1,0 +1,70 @@
+"""Members that bring their own texts to a real language model, with the defaults of `gossip`."""
+
+from pydoc_data.topics import topics
+
+import pytest
+
+from p2ptrain.protocol.effects import Evaluate
+from p2ptrain.protocol.manifest import AUTO, Manifest
+from p2ptrain.sim.scenario import Scenario, build
+from p2ptrain.sim.torch_learner import TorchLearner
+from p2ptrain.tasks import text
+from p2ptrain.tasks.models.gpt import SCALE
+from p2ptrain.trainer.data import folders
+from tests.own_files import own_cache
+
+pytestmark = pytest.mark.usefixtures(own_cache.__name__)
+
+LINES = list(dict.fromkeys(" ".join(line.split()) for line in "".join(topics.values()).splitlines()))
+FIRST, SECOND = "\n".join(LINES[::2]), "\n".join(LINES[1::2])
+SETTINGS = {"size": SCALE, "edition": 2, "reader": 2, "context": 32, "batch_size": 8}
+
+
+@pytest.fixture
+def train(tmp_path, monkeypatch):
+    """Return a function that gives the founder's test loss, its host, and the examples of its comparisons."""
+    monkeypatch.setattr(text, "SCALE_TEST_EXAMPLES", 128)
+
+    def use(texts, number):
+        (file := tmp_path / f"{number}.txt").write_text(texts[number], encoding="utf-8")
+        monkeypatch.setenv(folders.OWN_VARIABLE, str(file))
+
+    def run(texts, steps):
+        use(texts, 0)
+        settings, compared = text.task.completed(SETTINGS), []
+        manifest = Manifest(
+            name="own", task="text", task_config=settings, strategy="gossip", codec=AUTO, steps=steps, seed=1
+        )
+
+        def learner(number):
+            use(texts, number)
+            return TorchLearner(manifest, number)
+
+        def observe(host, _):
+            found = [one for one in host.effects if isinstance(one, Evaluate) and len(one.refs) == 2]
+            compared.extend(one.examples_max for one in found if host is founder)
+
+        world = build(Scenario(manifest=manifest, peers=len(texts), seed=1, step_s=0.3), learner)
+        founder = next(iter(world.hosts.values()))
+        world.observers.append(observe)
+        world.run_until(world.has_finished, steps)
+        assert world.has_finished()
+        return founder.learner.score()[0], founder, compared
+
+    return run
+
+
+def test_joining_pays_with_similar_texts(train):
+    (loss, founder, compared), (alone_loss, alone, _) = train([FIRST, SECOND], 120), train([FIRST], 150)
+    assert loss < alone_loss
+    assert founder.world.now < alone.world.now
+    assert "refused" not in founder.note_counts
+    assert compared[0] == 32
+    assert compared.count(8) > compared.count(32)
+
+
+def test_frequent_exchanges_do_not_let_an_unrelated_text_in(train):
+    loss, founder, compared = train([FIRST, SECOND.upper()], 40)
+    assert loss < 1.01 * train([FIRST], 40)[0]
+    assert founder.note_counts["refused"] > founder.note_counts.get("averaged", 0)
+    assert compared[:3] == [32, 8, 32]  # no refusal rests on a few examples
