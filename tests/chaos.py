@@ -15,7 +15,6 @@ from p2ptrain.protocol.effects import (
     Evaluate,
     Fetch,
     Fresh,
-    OpenShared,
     Publish,
     Reduce,
     SetTimer,
@@ -26,6 +25,7 @@ from p2ptrain.protocol.effects import (
 from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.messages import Contact, Contacts, Leave, Message, News, Offer, Report
+from p2ptrain.protocol.shared_effects import OpenShared
 from p2ptrain.protocol.types import BlobId
 from p2ptrain.strategies.allreduce.protocol import RingMember, RingOutcome, ShownWeights
 from p2ptrain.strategies.parameter_server.protocol import SHARDS_MAX, ShardBlob

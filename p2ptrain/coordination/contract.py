@@ -52,7 +52,7 @@ from p2ptrain.swarm.reputation import Reputation
 from p2ptrain.swarm.step_count import StepCount
 
 
-class Told(Struct, frozen=True, gc=False):
+class PeerMessage(Struct, frozen=True, gc=False):
     """A peer sent one of this strategy's messages.
 
     raw: its signed envelope, if the message `is_forwarded`.
@@ -63,6 +63,9 @@ class Told(Struct, frozen=True, gc=False):
     message: Message
     raw: bytes = b""
     carried: tuple[Verified[Any], ...] = ()
+
+
+Told = PeerMessage  # its released name
 
 
 class Learned(Struct, frozen=True, gc=False):
@@ -92,7 +95,7 @@ Event = (
     | SpotChecked
     | Staged
     | TimerFired
-    | Told
+    | PeerMessage
     | Trained
 )
 

@@ -15,7 +15,7 @@ from p2ptrain.protocol.effects import (
     Note,
     OptimizerState,
     Publish,
-    Tell,
+    SendReport,
     Train,
 )
 from p2ptrain.protocol.former_names import former_names
@@ -168,7 +168,7 @@ class Progress:
         """Send a report, provided that the loss is known and finite."""
         if not math.isfinite(self.loss):
             return []
-        return [Tell(Report(self.step, self.samples, self.loss, self.accuracy, self.keep.offer))]
+        return [SendReport(Report(self.step, self.samples, self.loss, self.accuracy, self.keep.offer))]
 
     def diverge(self) -> Note:
         """Halve the learning rate after divergence, and return the event to log."""

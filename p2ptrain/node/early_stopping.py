@@ -15,7 +15,7 @@ from p2ptrain.coordination.claims import claim_limit
 from p2ptrain.coordination.contract import Context, Event, Learned, tested_on
 from p2ptrain.coordination.download_queue import OfferBackoff
 from p2ptrain.coordination.offer_check import OfferCheck
-from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Finish, Halt, Note, SetTimer, Split, Tell
+from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Finish, Halt, Note, SendReport, SetTimer, Split
 from p2ptrain.protocol.inputs import Evaluated, TimerFired, TrainerReady
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import Offer, Report
@@ -95,7 +95,7 @@ class EarlyStopping:
         result = self._record.result
         assert result is not None
         offer = result.offer if result.offer and ctx.holds(result.offer.blob) else None
-        return [Tell(replace(result, offer=offer)), Finish(self._record.reason)]
+        return [SendReport(replace(result, offer=offer)), Finish(self._record.reason)]
 
     # -- the local loss ------------------------------------------------------------------------------
 

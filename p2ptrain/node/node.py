@@ -6,7 +6,7 @@ from typing import Any, cast
 
 from msgspec.structs import replace
 
-from p2ptrain.coordination.contract import Learned, Told
+from p2ptrain.coordination.contract import Learned, PeerMessage
 from p2ptrain.node.lifecycle import TEST_TAG, NodeView, PeerView, State, Trigger, default_reason
 from p2ptrain.node.roles import OfferEvaluator
 from p2ptrain.node.runner import STRATEGY_TIMER, NodeSetup, StrategyRunner
@@ -192,7 +192,7 @@ class Node(StrategyRunner):
         if self.state is State.PAUSED:
             return []  # the user needs the computer; peers know about the pause and ask elsewhere
         raw = message.raw if kind.is_forwarded else b""
-        return self._to_strategy(Told(via, message.message, raw, message.carried))
+        return self._to_strategy(PeerMessage(via, message.message, raw, message.carried))
 
     def _on_leave(self, via: PeerId, leave: Verified[Any]) -> list[Effect]:
         reason = f"left: {leave.message.reason}"

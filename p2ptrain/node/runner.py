@@ -25,17 +25,17 @@ from p2ptrain.protocol.effects import (
     Halt,
     Note,
     Reduce,
+    SendReport,
     SetTimer,
-    SharedRequest,
     Sign,
     Stage,
-    Tell,
     Train,
     TrainerRequest,
 )
 from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import Contact, Report
+from p2ptrain.protocol.shared_effects import SharedRequest
 from p2ptrain.protocol.spot_check import SpotCheck
 from p2ptrain.protocol.types import OWN, PeerId
 from p2ptrain.swarm.blob_index import TOO_LARGE, BlobIndex
@@ -180,7 +180,7 @@ class StrategyRunner:
         self._context.pacing.gauges.on_transfer(self._context.now, effect.tag)
         return [effect]
 
-    def _report(self, effect: Tell) -> list[Effect]:
+    def _report(self, effect: SendReport) -> list[Effect]:
         last = self._sign_report(effect.report)
         if self.state is State.FINISHED or self._stopping.has_stopped:
             return last
@@ -229,7 +229,7 @@ GRANTS: dict[type[Effect], Callable[[StrategyRunner, Any], list[Effect]]] = {
     Fetch: StrategyRunner._fetch,
     Drop: lambda node, effect: node._blobs.drop(effect.blob),
     Reduce: StrategyRunner._reduce,
-    Tell: StrategyRunner._report,
+    SendReport: StrategyRunner._report,
     Accuse: lambda node, it: node._on_offended(inputs.Offended(it.peer, it.offence, it.detail)),
     Finish: StrategyRunner._finish,
     SetTimer: lambda _, effect: [SetTimer(STRATEGY_TIMER + effect.key, effect.after_s)],

@@ -1,6 +1,7 @@
 """Effects: the actions that a node requests. Their names are imperatives, and their replies are inputs.
 
 A node never holds weights. It names them by `Ref` and sees only scalars such as losses.
+`shared_effects.py` and `spot_check.py` have the effects that only `diloco` needs.
 """
 
 from enum import StrEnum
@@ -332,122 +333,6 @@ class Checkpoint(Effect, frozen=True):
     memory: bytes
 
 
-# -- shared weights ----------------------------------------------------------------------------------
-
-WHOLE = 1 << 12
-"""A `Span` counts in these parts of a fragment, so a strategy need not know the model's layout."""
-
-Span = tuple[int, int]
-"""A slice of a fragment: a half-open range from 0 to `WHOLE`."""
-
-
-class OpenShared(Effect, frozen=True):
-    """Set up the weights that all members hold alike. Reply: `Shared`.
-
-    They come from the `snapshot`, which also replaces the local weights; or else from the checkpoint, unless
-    `is_fresh`; or else from the local weights. A `label` is any bytes, and is saved with them.
-
-    A checkpoint has them as they were a few `Apply` earlier, in case no other member has applied those.
-
-    rewinds: undo those few now.
-    sweeps: list the pieces that an earlier run has left, and delete those that are not whole.
-    """
-
-    tag: str
-    fragments: int
-    is_fresh: bool = False
-    snapshot: BlobId | None = None
-    label: bytes = b""
-    rewinds: bool = False
-    sweeps: bool = False
-
-
-class Encode(Effect, frozen=True):
-    """Write how a fragment of the local weights differs from the shared ones. Reply: `Encoded`."""
-
-    tag: str
-    fragment: int
-    spans: tuple[Span, ...]
-
-
-class Aggregate(Effect, frozen=True):
-    """Write the robust mean of members' pieces, given with their examples. Reply: `Encoded`.
-
-    claimed: write nothing, but test whether this piece is that mean. The reply is then `Checked`.
-    doubted: the indices of parts that are compared with the others, but left out.
-    """
-
-    tag: str
-    fragment: int
-    span: Span
-    parts: tuple[tuple[int, BlobId], ...]
-    claimed: BlobId | None = None
-    doubted: tuple[int, ...] = ()
-
-
-class Screen(Effect, frozen=True):
-    """Test cheaply whether a mean looks like earlier ones, and like the own update. Reply: `Checked`.
-
-    cosine: the least that an honest mean has with the fragment's last `Encode`; None if there is none.
-    """
-
-    tag: str
-    fragment: int
-    span: Span
-    mean: BlobId
-    cosine: float | None
-
-
-class LocalChange(StrEnum):
-    """What `Apply` does with the difference between a fragment's local and shared weights."""
-
-    SENT = "sent"
-    """The last `Encode` was for these means, so only the rest is kept."""
-    DROP = "drop"
-    TAKEN = "taken"
-    """The local weights took this step before it was undone, so they stay as they are."""
-
-
-class Apply(Effect, frozen=True):
-    """Take the outer step on some slices of a fragment, and move the local weights along. Reply: `Shared`.
-
-    is_last: nothing up to here will be undone; see `OpenShared`.
-    """
-
-    tag: str
-    fragment: int
-    means: tuple[tuple[Span, BlobId], ...]
-    rate: float
-    momentum: float
-    change: LocalChange
-    label: bytes
-    is_last: bool = False
-
-
-class WriteSnapshot(Effect, frozen=True):
-    """Write the shared weights and their momentum as one piece, alike on every member. Reply: `Encoded`."""
-
-    tag: str
-
-
-class ReadShared(Effect, frozen=True):
-    """Copy the shared weights, or those in a snapshot, to a slot or `OWN`. Reply: `Combined`."""
-
-    tag: str
-    out: Slot
-    snapshot: BlobId | None = None
-
-
-class Discard(Effect, frozen=True):
-    """Delete pieces."""
-
-    blobs: tuple[BlobId, ...]
-
-
-SharedRequest = OpenShared | Encode | Aggregate | Screen | Apply | WriteSnapshot | ReadShared
-SharedEffect = SharedRequest | Discard
-
-
 # -- the node itself -------------------------------------------------------------------------------
 
 
@@ -458,10 +343,13 @@ class SetTimer(Effect, frozen=True):
     after_s: Seconds
 
 
-class Tell(Effect, frozen=True):
+class SendReport(Effect, frozen=True, tag="Tell"):  # journals hold this tag
     """Have the node sign a report and gossip it to the swarm."""
 
     report: Report
+
+
+Tell = SendReport  # its released name
 
 
 class Accuse(Effect, frozen=True):

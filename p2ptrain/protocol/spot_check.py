@@ -5,7 +5,8 @@ from collections.abc import Callable
 from msgspec import Struct
 from msgspec.structs import replace
 
-from p2ptrain.protocol.effects import Effect, Span
+from p2ptrain.protocol.effects import Effect
+from p2ptrain.protocol.shared_effects import Span
 from p2ptrain.protocol.types import BlobId, PeerId
 
 

@@ -16,7 +16,7 @@ from torch import Tensor
 from p2ptrain.control.client import Client
 from p2ptrain.coordination.averaging_rule import RATE_POWER
 from p2ptrain.coordination.progress import SNAPSHOT
-from p2ptrain.protocol import effects, types
+from p2ptrain.protocol import effects, shared_effects, types
 from p2ptrain.protocol.errors import ControlError, P2PTrainError, WeightsError
 from p2ptrain.protocol.inputs import Adopted, Evaluated, LearnFailed, Trained
 from p2ptrain.protocol.rate_limit import backoff
@@ -255,7 +255,7 @@ class Link:
         return not self.had_peers and self.info.strategy in ("gossip", "diloco")
 
     def _run_effect(self, effect: messages.TrainerEffect) -> None:
-        is_shared, outcome = isinstance(effect, effects.SharedEffect), self._engine.begin(effect)
+        is_shared, outcome = isinstance(effect, shared_effects.SharedEffect), self._engine.begin(effect)
         if callable(outcome):
             pool, then = (
                 (self._rounds, self._on_round_done) if is_shared else (self._files, self._send_result)

@@ -6,7 +6,7 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from p2ptrain.protocol import effects
+from p2ptrain.protocol import shared_effects
 from p2ptrain.protocol.inputs import Checked
 from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.types import BlobId
@@ -36,7 +36,7 @@ class SimSharedWeights(SharedWeights):
         self._owner = owner
         self._last_means: dict[int, Values] = {}
 
-    def perform(self, effect: effects.SharedEffect) -> Reply:
+    def perform(self, effect: shared_effects.SharedEffect) -> Reply:
         """Run an effect to its end."""
         reply = self.begin(effect)()
         self.settle()
@@ -45,10 +45,10 @@ class SimSharedWeights(SharedWeights):
     def _lies_as(self, role: str) -> Poison | None:
         return self._owner.poison if self._owner.lies_as in (role, "both") else None
 
-    def _screen(self, effect: effects.Screen) -> Reply:
+    def _screen(self, effect: shared_effects.Screen) -> Reply:
         return Checked(effect.tag, True) if self._lies_as("aggregator") else super()._screen(effect)
 
-    def _apply(self, effect: effects.Apply) -> Reply:
+    def _apply(self, effect: shared_effects.Apply) -> Reply:
         reply = super()._apply(effect)
         if self._owner.poison is Poison.ECHO:
             last = self._last_means[effect.fragment] = np.zeros_like(self._shared[effect.fragment])
@@ -59,7 +59,7 @@ class SimSharedWeights(SharedWeights):
                 )
         return reply
 
-    def _put_update(self, fragment: int, span: effects.Span, data: bytes) -> Piece:
+    def _put_update(self, fragment: int, span: shared_effects.Span, data: bytes) -> Piece:
         if poison := self._lies_as("contributor"):
             values = rule.decode(data, self._count(fragment, span))
             if poison is Poison.ECHO:

@@ -26,7 +26,7 @@ from p2ptrain.trainer.process.messages import PipelineSide, Setup, TrainerEffect
 from p2ptrain.trainer.seeds import derive_seed
 from p2ptrain.trainer.training.pipeline_stage import PipelineStage
 from p2ptrain.trainer.weights import codecs
-from p2ptrain.trainer.weights import vector as pieces
+from p2ptrain.trainer.weights import vector as vector_ops
 from p2ptrain.trainer.weights.blobs import Buffer, MemoryBlobs
 from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints
 from p2ptrain.trainer.weights.packing import EXACT, kind_of
@@ -58,7 +58,7 @@ class PoisonedBlobs(MemoryBlobs):
         kind = kind_of(header)
         assert kind is not None
         count = (
-            pieces.count_values(pieces.clip_ranges(kind.ranges, 0, self.trained))
+            vector_ops.count_values(vector_ops.clip_ranges(kind.ranges, 0, self.trained))
             if kind.ranges
             else self.trained
         )

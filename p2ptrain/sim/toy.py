@@ -28,7 +28,6 @@ from p2ptrain.protocol.effects import (
     Guide,
     Match,
     Publish,
-    SharedEffect,
     Split,
     Stage,
     Train,
@@ -45,6 +44,7 @@ from p2ptrain.protocol.inputs import (
     Trained,
     TrainerReady,
 )
+from p2ptrain.protocol.shared_effects import SharedEffect
 from p2ptrain.protocol.types import OWN, BlobId, Ranges, Ref, Slot
 from p2ptrain.sim.faults import ALIE_DEVIATIONS, CHANGES, SEEN_MAX, Poison
 

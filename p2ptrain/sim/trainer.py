@@ -7,25 +7,19 @@ from typing import Any, Protocol
 from msgspec.structs import replace
 
 from p2ptrain.protocol.effects import (
-    WHOLE,
-    Aggregate,
-    Apply,
     Combine,
-    Discard,
     Drop,
     Effect,
-    Encode,
     Evaluate,
     Guide,
     Halt,
-    OpenShared,
-    Screen,
     Split,
     Stage,
     Train,
     is_mixing,
 )
 from p2ptrain.protocol.inputs import Evaluated, Input, Layer, Trained, TrainerReady
+from p2ptrain.protocol.shared_effects import WHOLE, Aggregate, Apply, Discard, Encode, OpenShared, Screen
 from p2ptrain.protocol.spot_check import SpotCheck
 from p2ptrain.protocol.types import OWN, BlobId, Ranges, Ref, Seconds, Slot
 from p2ptrain.sim.faults import Poison

@@ -26,8 +26,9 @@ from p2ptrain.coordination.rounds.gauges import LossWatch, RoundGauges
 from p2ptrain.coordination.rounds.messages import MESSAGES as MESSAGES
 from p2ptrain.coordination.rounds.messages import Record
 from p2ptrain.coordination.setting_types import PositiveInt
-from p2ptrain.protocol.effects import Adopt, Drop, Effect, Evaluate, Finish, OptimizerState, ReadShared
+from p2ptrain.protocol.effects import Adopt, Drop, Effect, Evaluate, Finish, OptimizerState
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published, Trained, TrainerReady
+from p2ptrain.protocol.shared_effects import ReadShared
 from p2ptrain.protocol.types import OWN, Seconds
 
 RATE_GAIN, MOMENTUM_MAX, MOMENTUM_SLOPE, HORIZONS = 0.55, 0.75, 1.1, 10

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from p2ptrain.coordination import progress
 from p2ptrain.coordination.base_strategy import RESULT_CHOSEN, STEPS_DONE, BaseStrategy
 from p2ptrain.coordination.bookkeeping import RequestTags, copy_to, finite_or_inf, remember
-from p2ptrain.coordination.contract import Context, Event, Told
+from p2ptrain.coordination.contract import Context, Event, PeerMessage
 from p2ptrain.coordination.deadlines import FailureDetector
 from p2ptrain.coordination.offer_check import OfferCheck
 from p2ptrain.coordination.setting_types import NonNegative, Positive, PositiveInt, Share
@@ -255,7 +255,7 @@ class Strategy(BaseStrategy[Phase]):
                 return self._own.on_measured(ctx, event, ctx.manifest.seed if is_common else None)
             case inputs.Published(tag=progress.TAG) | inputs.LearnFailed(tag=progress.TAG):
                 return self._own.on_kept(event)
-            case Told(sender=sender, message=Chain() as chain) if self._phase is Phase.RUN:
+            case PeerMessage(sender=sender, message=Chain() as chain) if self._phase is Phase.RUN:
                 return self._on_chain(ctx, sender, chain)
             case inputs.LearnFailed() if event.tag in map(self._tag, ("move", "mean")):
                 return self._end_visit(ctx)

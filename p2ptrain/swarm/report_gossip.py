@@ -151,7 +151,7 @@ class ReportGossip:
         self._received_at = now
         reports, message = self._reports, news.message
         before = reports.best_rank
-        reports.take_in(news.carried, now, self._membership.trusts)
+        reports.learn_all(news.carried, now, self._membership.trusts)
         best = reports.best()
         if best is None:
             return None, []
@@ -207,7 +207,7 @@ class ReportGossip:
     def _news(self, held: dict[BlobId, None], hops: int, *, reply: bool = False) -> News:
         others = OTHERS_BY_MEMBERS // len(self._membership.members) or 1
         carried, here = [], []
-        for report in self._reports.telling(self._me, others):
+        for report in self._reports.to_send(self._me, others):
             offer = report.message.offer
             carried.append(report.raw)
             here.append(offer is not None and offer.blob in held)

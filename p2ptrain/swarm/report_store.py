@@ -9,6 +9,7 @@ from operator import attrgetter
 from msgspec import Struct
 
 from p2ptrain.protocol import limits
+from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.messages import Offer, Report
 from p2ptrain.protocol.signed_envelope import Verified
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds, remember
@@ -35,6 +36,7 @@ def rank(report: SignedReport) -> Rank:
     return (offer.loss, offer.blob, report.sender)
 
 
+@former_names(take_in="learn_all", telling="to_send")
 class ReportStore:
     """Reports by author, ranked by their claimed loss or, once refuted, by the locally evaluated loss.
 
@@ -51,7 +53,7 @@ class ReportStore:
         self._forgotten: dict[PeerId, SignedReport] = {}
         self._refuted: dict[str, float] = {}
 
-    def take_in(
+    def learn_all(
         self, reports: Iterable[SignedReport], now: Seconds, trusts: Callable[[PeerId, Seconds], bool]
     ) -> None:
         """Store new reports from trusted authors. Most are duplicates, so those are skipped first."""
@@ -117,7 +119,7 @@ class ReportStore:
         entry = self._entries.get(self._turn.popitem()[0]) if self._turn else None
         return entry.report if entry is not None else None
 
-    def telling(self, author: PeerId, others: int) -> list[SignedReport]:
+    def to_send(self, author: PeerId, others: int) -> list[SignedReport]:
         """Select reports to send: all if they fit, or else the best, the author's and `others` more."""
         if len(self._entries) <= others and len(self._entries) <= limits.REPORTS_PER_NEWS_MAX:
             return [entry.report for entry in self._entries.values()]

@@ -14,7 +14,7 @@ import msgspec
 import torch
 from torch import Tensor
 
-from p2ptrain.protocol import effects, inputs, limits
+from p2ptrain.protocol import effects, inputs, limits, shared_effects
 from p2ptrain.protocol.effects import OptimizerState
 from p2ptrain.protocol.errors import P2PTrainError, WeightsError
 from p2ptrain.protocol.former_names import former_names
@@ -282,7 +282,7 @@ class Engine:
 
     def _begin(self, effect: TrainerEffect) -> Outcome | Job | None:
         self._trainer.vector.settle()
-        if isinstance(effect, effects.SharedEffect):
+        if isinstance(effect, shared_effects.SharedEffect):
             return self.shared.begin(effect)
         if isinstance(effect, SpotCheck):
             job = begin_spot_check(self._trainer, effect, self.shared.read_piece, self._clock)

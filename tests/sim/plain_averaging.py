@@ -8,7 +8,7 @@ from enum import StrEnum
 
 from msgspec import Struct
 
-from p2ptrain.coordination.contract import Context, Event, Told
+from p2ptrain.coordination.contract import Context, Event, PeerMessage
 from p2ptrain.coordination.progress import Progress
 from p2ptrain.protocol.effects import Combine, Effect, Evaluate, Finish, Fresh, Publish, Send
 from p2ptrain.protocol.inputs import Evaluated, Fetched, Published, Trained, TrainerReady
@@ -79,7 +79,7 @@ class Strategy:
                 return self._next_round(ctx)
             case Published():
                 return self._on_published(ctx, event)
-            case Told(sender=sender, message=Swap() as swap):
+            case PeerMessage(sender=sender, message=Swap() as swap):
                 return self._on_swap(ctx, sender, swap)
             case Fetched(blob=blob) if blob in self._mine:
                 terms = ((1.0, OWN), (0.5, blob), (-0.5, self._mine.pop(blob)))

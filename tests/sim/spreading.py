@@ -9,7 +9,7 @@ import msgspec
 
 from p2ptrain.coordination.contract import Context, Event, Rules
 from p2ptrain.node.node import NodeSetup
-from p2ptrain.protocol.effects import Effect, Tell
+from p2ptrain.protocol.effects import Effect, SendReport
 from p2ptrain.protocol.inputs import TrainerReady
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import Offer, Report
@@ -27,7 +27,7 @@ class Reporter:
 
     def start(self, ctx: Context, ready: TrainerReady) -> list[Effect]:
         blob = BlobId(Ref(f"{ctx.rng.getrandbits(256):064x}"))
-        return [Tell(Report(0, 0, 1.0, None, Offer(blob, 64, ctx.rng.random())))]
+        return [SendReport(Report(0, 0, 1.0, None, Offer(blob, 64, ctx.rng.random())))]
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
         return []

@@ -14,9 +14,9 @@ from p2ptrain.coordination.rounds import member
 from p2ptrain.coordination.rounds.following import Following
 from p2ptrain.coordination.rounds.leader import Leader
 from p2ptrain.coordination.rounds.messages import Record
-from p2ptrain.protocol import effects, inputs
-from p2ptrain.protocol.effects import WHOLE
+from p2ptrain.protocol import effects, inputs, shared_effects
 from p2ptrain.protocol.errors import Offence
+from p2ptrain.protocol.shared_effects import WHOLE
 from p2ptrain.protocol.types import short
 from p2ptrain.sim.conformance import SimSwarm, StrategyVariant, ended, scenario
 from p2ptrain.sim.faults import Faults, Poison
@@ -460,13 +460,13 @@ def test_records_that_a_restart_undoes_leave_the_local_weights_alone():
     lost.crash()
     them.world.observers.append(
         lambda host, _: changes.extend(
-            one.change for one in host.effects if host is lost and isinstance(one, effects.Apply)
+            one.change for one in host.effects if host is lost and isinstance(one, shared_effects.Apply)
         )
     )
     lost.start()
     them.until(130)
-    assert changes[:FRAGMENTS] == [effects.LocalChange.TAKEN] * FRAGMENTS
-    assert effects.LocalChange.TAKEN not in changes[FRAGMENTS:]
+    assert changes[:FRAGMENTS] == [shared_effects.LocalChange.TAKEN] * FRAGMENTS
+    assert shared_effects.LocalChange.TAKEN not in changes[FRAGMENTS:]
     assert them.agrees()
 
 

@@ -16,8 +16,8 @@ from p2ptrain.protocol.effects import (
     Publish,
     Reduce,
     Send,
+    SendReport,
     SetTimer,
-    Tell,
     Train,
 )
 from p2ptrain.protocol.inputs import Fetched, Published, Reduced, TimerFired, Trained, TrainerReady
@@ -46,7 +46,7 @@ class Shares:
         effects: list[Effect] = []
         if isinstance(event, Published):
             effects.append(
-                Tell(Report(0, 0, 1.0, None, Offer(event.blob, event.size_bytes, ctx.rng.random())))
+                SendReport(Report(0, 0, 1.0, None, Offer(event.blob, event.size_bytes, ctx.rng.random())))
             )
         if isinstance(event, Trained):
             effects.append(Train(10))
@@ -147,7 +147,7 @@ BUGS: dict[str, tuple[Bug, str]] = {
     "mixes after the end": (after_the_end(Combine("x", OWN, ((1.0, OWN),))), "Combine after"),
     "offers worse weights than before": (offers_worse, "worse weights than before"),
     "offers weights it does not have": (
-        every_round(Tell(Report(0, 0, 1.0, None, Offer(blob(1), 64, -1.0)))),
+        every_round(SendReport(Report(0, 0, 1.0, None, Offer(blob(1), 64, -1.0)))),
         "does not have it",
     ),
     "sends to itself": (sends_to_itself, "sends to itself"),

@@ -2,20 +2,9 @@
 
 import pytest
 
-from p2ptrain.protocol.effects import (
-    Adopt,
-    Apply,
-    Effect,
-    Evaluate,
-    Guide,
-    Halt,
-    LocalChange,
-    OpenShared,
-    Publish,
-    Sign,
-    Train,
-)
+from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Guide, Halt, Publish, Sign, Train
 from p2ptrain.protocol.inputs import Evaluated, Input, Published, Shared, Trained
+from p2ptrain.protocol.shared_effects import Apply, LocalChange, OpenShared
 from p2ptrain.protocol.types import OWN, Seconds
 from p2ptrain.sim.conformance import SimSwarm, scenario
 from p2ptrain.sim.host import Host

@@ -5,7 +5,7 @@ import math
 
 import numpy as np
 
-from p2ptrain.protocol import effects, inputs
+from p2ptrain.protocol import effects, inputs, shared_effects
 from p2ptrain.protocol.types import OWN
 from p2ptrain.sim.liars import SimSharedWeights
 
@@ -58,7 +58,7 @@ class WideLearner:
             case effects.Checkpoint():
                 self._saved = self.own.copy(), self.step, self.samples, effect.memory, self._shared.state()
                 return inputs.Saved(self.step, 0.5)
-            case _ if isinstance(effect, effects.SharedEffect):
+            case _ if isinstance(effect, shared_effects.SharedEffect):
                 return self._shared.perform(effect)
         return None
 

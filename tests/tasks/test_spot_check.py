@@ -7,8 +7,9 @@ import pytest
 import torch
 from msgspec.structs import replace
 
-from p2ptrain.protocol.effects import WHOLE, Encode, OpenShared, Train
+from p2ptrain.protocol.effects import Train
 from p2ptrain.protocol.inputs import LearnFailed
+from p2ptrain.protocol.shared_effects import WHOLE, Encode, OpenShared
 from p2ptrain.protocol.spot_check import Claim, SpotCheck
 from p2ptrain.tasks import text
 from p2ptrain.trainer.data.assigned import Wanted

@@ -8,11 +8,12 @@ import pytest
 import torch
 from msgspec.structs import replace
 
-from p2ptrain.protocol import effects
-from p2ptrain.protocol.effects import WHOLE, Aggregate, Apply, Encode, OpenShared, Train
+from p2ptrain.protocol import effects, shared_effects
+from p2ptrain.protocol.effects import Train
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.inputs import LearnFailed
 from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.shared_effects import WHOLE, Aggregate, Apply, Encode, OpenShared
 from p2ptrain.protocol.types import OWN
 from p2ptrain.sim.torch_learner import TorchLearner
 from p2ptrain.trainer.shared import means, rule
@@ -166,7 +167,9 @@ def exchange(members, fragment, momentum=0.5, is_last=False):
     )
     for one in members:
         one.pieces[mean] = members[0].pieces[mean]
-    return Apply("", fragment, ((ALL, mean),), 1.0, momentum, effects.LocalChange.SENT, b"label", is_last)
+    return Apply(
+        "", fragment, ((ALL, mean),), 1.0, momentum, shared_effects.LocalChange.SENT, b"label", is_last
+    )
 
 
 def test_members_end_with_the_same_shared_weights_and_keep_the_steps_taken_meanwhile():
@@ -203,7 +206,7 @@ def test_a_slice_without_a_mean_moves_by_its_momentum():
     mean = one.perform(Encode("", 0, (half, (WHOLE // 2, WHOLE)))).pieces[0].blob
     for apply in (replace(whole, means=()), whole, replace(whole, means=((half, mean),))):
         one.perform(apply)
-        one.perform(effects.ReadShared("", "copy"))
+        one.perform(shared_effects.ReadShared("", "copy"))
         views = Fragments(2410, 2).views(one.contribution("copy", ()).numpy(), 0)
         seen.append(np.concatenate([view.ravel() for view in views])[-500:])
     first, second = np.diff(seen, axis=0)
@@ -218,7 +221,7 @@ def test_what_two_bits_drop_is_sent_later():
     for _ in range(7):
         for fragment in (0, 1):
             one.perform(exchange([one], fragment, 0.0))
-        one.perform(effects.ReadShared("", "copy"))
+        one.perform(shared_effects.ReadShared("", "copy"))
         errors.append(rule.norm(one.contribution("copy", ()).numpy() - trained))
     assert local(one) == pytest.approx(trained, abs=2e-3)  # alone, rounds do not disturb training
     assert errors[-1] < 0.05 * errors[0]
@@ -228,7 +231,7 @@ def test_a_snapshot_and_a_checkpoint_continue_with_the_same_bits():
     first, second = learner(0), learner(1)
     first.perform(Train(5))
     first.perform(exchange([first], 0))
-    snapshot = first.perform(effects.WriteSnapshot("")).pieces[0].blob
+    snapshot = first.perform(shared_effects.WriteSnapshot("")).pieces[0].blob
     second.pieces |= first.pieces
     opened = second.perform(OpenShared("", 2, snapshot=snapshot, label=b"label"))
     second.perform(effects.Checkpoint(b""))
@@ -254,8 +257,13 @@ def test_jobs_take_effect_in_order_whichever_thread_runs_them():
         member.perform(Train(5))
     apply = exchange([one], 0)
     assert exchange([other], 0) == apply
-    expected = [other.perform(effect) for effect in (apply, effects.WriteSnapshot(""), Encode("", 0, (ALL,)))]
-    jobs = [one._engine.begin(effect) for effect in (apply, effects.WriteSnapshot(""), Encode("", 0, (ALL,)))]
+    expected = [
+        other.perform(effect) for effect in (apply, shared_effects.WriteSnapshot(""), Encode("", 0, (ALL,)))
+    ]
+    jobs = [
+        one._engine.begin(effect)
+        for effect in (apply, shared_effects.WriteSnapshot(""), Encode("", 0, (ALL,)))
+    ]
     with ThreadPoolExecutor(3) as threads:
         assert list(threads.map(lambda job: job(), jobs[::-1]))[::-1] == expected
 

@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 from functools import partial
 
-from p2ptrain.coordination.contract import Told
+from p2ptrain.coordination.contract import PeerMessage
 from p2ptrain.coordination.rounds.agreement import Agreement
 from p2ptrain.coordination.rounds.judge import Delivery, Judge
 from p2ptrain.coordination.rounds.member import Member
@@ -19,10 +19,11 @@ from p2ptrain.coordination.rounds.messages import (
     bits_of,
 )
 from p2ptrain.coordination.rounds.schedule import cut_off_s
-from p2ptrain.protocol.effects import Accuse, Aggregate
+from p2ptrain.protocol.effects import Accuse
 from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.inputs import Encoded
 from p2ptrain.protocol.messages import Piece
+from p2ptrain.protocol.shared_effects import Aggregate
 from p2ptrain.protocol.types import PeerId, Seconds, remember
 
 
@@ -61,7 +62,7 @@ class Aggregator:
     def __init__(self, member: Member) -> None:
         self._member, self._ctx, self._out = member, member.ctx, member.out
         self._duties: dict[int, Duty] = {}
-        self._early: dict[tuple[PeerId, int], tuple[Told, Contribution]] = {}
+        self._early: dict[tuple[PeerId, int], tuple[PeerMessage, Contribution]] = {}
         self._proofs: dict[int, Proof] = {}
         self._told: dict[bytes, Aggregated] = {}
         self._judge, self._agreement = Judge(member), Agreement()
@@ -81,23 +82,23 @@ class Aggregator:
             record, self._member.history.tip.digest, index, ctx.now + record.wait_s, awaited
         )
         self._close_in(duty, record.wait_s + record.deadline_s)
-        for told, contribution in early.values():
-            self.on_contribution(told, contribution)
+        for incoming, contribution in early.values():
+            self.on_contribution(incoming, contribution)
 
-    def on_contribution(self, told: Told, message: Contribution) -> None:
-        member, duty, sender = self._member, self._duties.get(message.round), told.sender
+    def on_contribution(self, incoming: PeerMessage, message: Contribution) -> None:
+        member, duty, sender = self._member, self._duties.get(message.round), incoming.sender
         if message.round > member.history.tip.round:  # it has overtaken the leader's record
-            return remember(self._early, (sender, message.round), (told, message), 2 * MEMBERS_MAX)
+            return remember(self._early, (sender, message.round), (incoming, message), 2 * MEMBERS_MAX)
         if duty is None or (message.digest, message.index) != (duty.digest, duty.index):
             return None
         if sender not in duty.record.members or sender in duty.heard:
             return None
         duty.heard[sender], duty.awaited[sender] = None, False  # it may have seemed to be away
         update, slice_ = message.update, duty.record.slices[duty.index]
-        if update is None or not member.fits(update, slice_) or len(told.raw) > CONTRIBUTION_BYTES_MAX:
+        if update is None or not member.fits(update, slice_) or len(incoming.raw) > CONTRIBUTION_BYTES_MAX:
             return self._on_delivered(duty, sender, None, False)
         duty.awaited[sender] = True
-        part = Part(max(1, message.examples), update, told.raw, message.samples)
+        part = Part(max(1, message.examples), update, incoming.raw, message.samples)
         then = partial(self._on_delivered, duty, sender, part)
         return member.pieces.pull(update, [sender], duty.record.deadline_s + 1, member.proof_rounds, then)
 
@@ -158,6 +159,6 @@ class Aggregator:
         self._judge.on_mean(record, record.slices[duty.index].span, delivered)
         holds = bits_of([record.members.index(senders[at]) for at in used])
         examples = min(sum(duty.parts[senders[at]].examples for at in used), 2**53)
-        told = Aggregated(record.round, mean, holds, examples, sum(duty.awaited.values()))
-        remember(self._told, duty.digest, told, member.proof_rounds)
-        self._out.send(record.members[0], told)
+        incoming = Aggregated(record.round, mean, holds, examples, sum(duty.awaited.values()))
+        remember(self._told, duty.digest, incoming, member.proof_rounds)
+        self._out.send(record.members[0], incoming)

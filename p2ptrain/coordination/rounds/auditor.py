@@ -5,14 +5,15 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import partial
 
-from p2ptrain.coordination.contract import Told
+from p2ptrain.coordination.contract import PeerMessage
 from p2ptrain.coordination.rounds.member import Member
 from p2ptrain.coordination.rounds.messages import Challenge, Contribution, Mean, Proof, Record, has_bit
 from p2ptrain.coordination.rounds.schedule import UNLIKE_MAX
-from p2ptrain.protocol.effects import Accuse, Aggregate, Note, Screen
+from p2ptrain.protocol.effects import Accuse, Note
 from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.inputs import Checked
 from p2ptrain.protocol.messages import Piece
+from p2ptrain.protocol.shared_effects import Aggregate, Screen
 from p2ptrain.protocol.types import PeerId, Seconds, short
 
 ASK_AGAIN_S: Seconds = 2.0
@@ -121,13 +122,13 @@ class Auditor:
         key = f"audit:{audit.opening.round}:{short(aggregator)}"
         self._out.after(key, max(ASK_AGAIN_S, audit.opening.deadline_s / ASKS), partial(self._ask, audit))
 
-    def on_proof(self, told: Told, proof: Proof) -> None:
-        member, audit = self._member, self._audits.get((proof.round, told.sender))
+    def on_proof(self, incoming: PeerMessage, proof: Proof) -> None:
+        member, audit = self._member, self._audits.get((proof.round, incoming.sender))
         if audit is None or audit.parts:
             return
         opening, index = audit.opening, audit.opening.slices.index(audit.mean.slice)
-        given = {told.sender: (proof.examples, proof.update)}
-        for signed in told.carried:
+        given = {incoming.sender: (proof.examples, proof.update)}
+        for signed in incoming.carried:
             one: Contribution = signed.message
             if (one.digest, one.index) == (audit.digest, index):
                 given.setdefault(signed.sender, (one.examples, one.update))
@@ -141,7 +142,7 @@ class Auditor:
         audit.parts, audit.missing = [(examples, update) for _, examples, update in parts], len(parts)
         timeout_s, then = 4 * opening.deadline_s + 1, partial(self._on_pulled, audit)
         for peer, _, update in parts:
-            member.pieces.pull(update, [peer, told.sender], timeout_s, member.proof_rounds, then)
+            member.pieces.pull(update, [peer, incoming.sender], timeout_s, member.proof_rounds, then)
 
     def _on_pulled(self, audit: Audit, has_arrived: bool) -> None:
         if not has_arrived:

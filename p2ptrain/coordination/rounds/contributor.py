@@ -5,8 +5,9 @@ from functools import partial
 
 from p2ptrain.coordination.rounds.member import Member
 from p2ptrain.coordination.rounds.messages import Contribution, Record
-from p2ptrain.protocol.effects import WHOLE, Encode, Throttle
+from p2ptrain.protocol.effects import Throttle
 from p2ptrain.protocol.inputs import Encoded
+from p2ptrain.protocol.shared_effects import WHOLE, Encode
 from p2ptrain.protocol.types import Seconds
 
 LINE_SHARE = 0.85

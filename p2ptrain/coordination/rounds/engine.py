@@ -6,7 +6,7 @@ from itertools import accumulate
 
 from msgspec import Struct
 
-from p2ptrain.coordination.contract import Context, Event, Told
+from p2ptrain.coordination.contract import Context, Event, PeerMessage
 from p2ptrain.coordination.rounds import answers, messages, schedule
 from p2ptrain.coordination.rounds.aggregator import Aggregator
 from p2ptrain.coordination.rounds.auditor import Auditor
@@ -86,12 +86,12 @@ class Rounds:
     def handle(self, event: Event | None) -> list[Effect]:
         """Handle an event, if any, and return the effects since the last call."""
         if self._has_stopped:  # members that have missed the last records still get them
-            if isinstance(event, Told) and isinstance(event.message, Ready):
+            if isinstance(event, PeerMessage) and isinstance(event.message, Ready):
                 answers.resend(self._own, event.sender, event.message)
             return self._out.drain()
         match event:
-            case Told():
-                self._on_told(event)
+            case PeerMessage():
+                self._on_peer_message(event)
             case Pulled() | PullFailed():
                 self.member.pieces.on_pulled(event)
             case PeerDown():
@@ -101,7 +101,7 @@ class Rounds:
             case _ if event is not None:
                 self._out.deliver(event)
         while self._out.own and not self._has_stopped:
-            self._on_told(self._out.own.popleft())
+            self._on_peer_message(self._out.own.popleft())
         return self._out.drain()
 
     # -- the member's state --------------------------------------------------------------------------
@@ -171,8 +171,8 @@ class Rounds:
         self._out.after("tick", TICK_S, self._on_tick)
         self._own.on_tick()
 
-    def _on_told(self, told: Told) -> None:
-        sender, message, own = told.sender, told.message, self._own
+    def _on_peer_message(self, incoming: PeerMessage) -> None:
+        sender, message, own = incoming.sender, incoming.message, self._own
         if not self._replica.is_open or not (sender == self._ctx.me or self._ctx.trusts(sender)):
             return
         match message:
@@ -187,7 +187,7 @@ class Rounds:
             case messages.Snapshot():
                 own.on_snapshot(sender, message)
             case messages.Contribution():
-                self._aggregator.on_contribution(told, message)
+                self._aggregator.on_contribution(incoming, message)
             case messages.Aggregated():
                 self._leader.on_aggregated(sender, message)
             case messages.Recall():
@@ -195,7 +195,7 @@ class Rounds:
             case messages.Challenge():
                 self._aggregator.on_challenge(sender, message)
             case messages.Proof():
-                self._auditor.on_proof(told, message)
+                self._auditor.on_proof(incoming, message)
             case Complaint() if self._leader.is_active and self._leader.followers.ready(sender):
                 self._own.audit(self._history.record(message.round + self.member.overlap), message.aggregator)
 

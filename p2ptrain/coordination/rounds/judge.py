@@ -11,10 +11,11 @@ from typing import NamedTuple
 
 from p2ptrain.coordination.rounds.member import Member
 from p2ptrain.coordination.rounds.messages import MEMBERS_MAX, Record
-from p2ptrain.protocol.effects import Note, Span
+from p2ptrain.protocol.effects import Note
 from p2ptrain.protocol.inputs import SpotChecked
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import Piece
+from p2ptrain.protocol.shared_effects import Span
 from p2ptrain.protocol.spot_check import Claim, SpotCheck, Vouch, Work
 from p2ptrain.protocol.types import PeerId, Seconds, remember, short
 from p2ptrain.swarm.credit.standing import Standing

@@ -10,9 +10,9 @@ from p2ptrain.coordination.rounds.messages import Record, Slice
 from p2ptrain.coordination.rounds.outbox import Outbox
 from p2ptrain.coordination.rounds.pieces import Pieces
 from p2ptrain.coordination.rounds.schedule import USUAL_RATE
-from p2ptrain.protocol.effects import WHOLE
 from p2ptrain.protocol.inputs import TrainerReady
 from p2ptrain.protocol.messages import Piece
+from p2ptrain.protocol.shared_effects import WHOLE
 from p2ptrain.protocol.types import Seconds
 
 REPLAY_CYCLES = 32

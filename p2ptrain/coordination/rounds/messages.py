@@ -6,8 +6,8 @@ from typing import Annotated, ClassVar
 import msgspec
 from msgspec import Meta, Struct
 
-from p2ptrain.protocol.effects import WHOLE, Span
 from p2ptrain.protocol.messages import Message, Natural, PeerName, Piece, Share, SignedBytes
+from p2ptrain.protocol.shared_effects import WHOLE, Span
 
 MEMBERS_MAX = 128
 """Members of one round. The proof of a mean then fills two thirds of a frame."""

@@ -6,10 +6,11 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from p2ptrain.coordination.contract import Event, Told
-from p2ptrain.protocol.effects import Effect, Evaluate, Send, SetTimer, SharedRequest
+from p2ptrain.coordination.contract import Event, PeerMessage
+from p2ptrain.protocol.effects import Effect, Evaluate, Send, SetTimer
 from p2ptrain.protocol.inputs import Input, TimerFired
 from p2ptrain.protocol.messages import Message
+from p2ptrain.protocol.shared_effects import SharedRequest
 from p2ptrain.protocol.spot_check import SpotCheck
 from p2ptrain.protocol.types import PeerId, Seconds
 
@@ -23,7 +24,7 @@ class Outbox:
 
     def __init__(self, me: PeerId) -> None:
         self._me = me
-        self.own: deque[Told] = deque()
+        self.own: deque[PeerMessage] = deque()
         self._effects: list[Effect] = []
         self._replies: dict[str, tuple[type, Callable[[Any], None]]] = {}
         self._timers: dict[str, Callable[[], None]] = {}
@@ -34,7 +35,7 @@ class Outbox:
 
     def send(self, to: PeerId, message: Message) -> None:
         if to == self._me:
-            self.own.append(Told(to, message))
+            self.own.append(PeerMessage(to, message))
         else:
             self._effects.append(Send(to, message))
 

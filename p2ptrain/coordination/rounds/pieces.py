@@ -5,9 +5,10 @@ from dataclasses import dataclass
 
 from p2ptrain.coordination.contract import Context
 from p2ptrain.coordination.rounds.outbox import Outbox
-from p2ptrain.protocol.effects import Discard, Pull
+from p2ptrain.protocol.effects import Pull
 from p2ptrain.protocol.inputs import Pulled, PullFailed
 from p2ptrain.protocol.messages import Piece
+from p2ptrain.protocol.shared_effects import Discard
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds
 
 TRIES = 3

@@ -11,9 +11,10 @@ from p2ptrain.coordination.rounds.auditor import Auditor, Verdict
 from p2ptrain.coordination.rounds.contributor import Contributor
 from p2ptrain.coordination.rounds.member import Member
 from p2ptrain.coordination.rounds.messages import Mean, Position, Record
-from p2ptrain.protocol.effects import Apply, LocalChange, Note, OpenShared
+from p2ptrain.protocol.effects import Note
 from p2ptrain.protocol.inputs import Shared
 from p2ptrain.protocol.messages import Piece
+from p2ptrain.protocol.shared_effects import Apply, LocalChange, OpenShared
 from p2ptrain.protocol.types import Seconds, remember
 
 AHEAD = 6

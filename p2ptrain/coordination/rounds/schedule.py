@@ -6,7 +6,7 @@ from random import Random
 from statistics import harmonic_mean, median_low
 
 from p2ptrain.coordination.rounds.messages import SLICES_MAX, Slice
-from p2ptrain.protocol.effects import WHOLE
+from p2ptrain.protocol.shared_effects import WHOLE
 from p2ptrain.protocol.types import PeerId, Seconds
 
 USUAL_RATE = 0.85 * 20e6 / 8

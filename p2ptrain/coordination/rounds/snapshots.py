@@ -9,9 +9,10 @@ from p2ptrain.coordination.progress import SNAPSHOT
 from p2ptrain.coordination.rounds.member import Member
 from p2ptrain.coordination.rounds.messages import Position, Snapshot
 from p2ptrain.protocol import limits
-from p2ptrain.protocol.effects import Accuse, Evaluate, ReadShared, WriteSnapshot
+from p2ptrain.protocol.effects import Accuse, Evaluate
 from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.inputs import Combined, Encoded, Evaluated
+from p2ptrain.protocol.shared_effects import ReadShared, WriteSnapshot
 from p2ptrain.protocol.types import OWN, PeerId
 
 WRITERS = 8

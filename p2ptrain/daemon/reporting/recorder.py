@@ -24,7 +24,7 @@ from p2ptrain.net.event_loop import loop_time, wait_for_event
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.node.lifecycle import NodeView
-from p2ptrain.protocol import effects, inputs
+from p2ptrain.protocol import effects, inputs, shared_effects
 from p2ptrain.protocol.effects import Effect, Note
 from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.inputs import Input
@@ -33,7 +33,13 @@ from p2ptrain.protocol.types import OWN, Seconds
 _TRAINING = frozenset({effects.Train, effects.Stage})
 _EXCHANGE = frozenset(
     {effects.Fetch, effects.Evaluate, effects.Combine, effects.Adopt, effects.Publish, effects.Reduce}
-    | {effects.Pull, effects.Encode, effects.Aggregate, effects.Screen, effects.Apply}
+    | {
+        effects.Pull,
+        shared_effects.Encode,
+        shared_effects.Aggregate,
+        shared_effects.Screen,
+        shared_effects.Apply,
+    }
 )
 
 _ROUTINE_INPUTS = frozenset({inputs.Received, inputs.TimerFired, inputs.PeerDown})
@@ -184,7 +190,7 @@ def _request_key(one: Effect | Input) -> str:
 
 def _mixes(effect: Effect) -> bool:
     """Return whether an effect brings peers' weights into the local ones. A rollback does not."""
-    if isinstance(effect, effects.Apply):
+    if isinstance(effect, shared_effects.Apply):
         return effect.fragment == 0  # a cycle of fragments counts once
     own = ("fresh", "back")
     return (isinstance(effect, effects.Combine) and effect.out == OWN) or (

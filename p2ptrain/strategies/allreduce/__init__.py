@@ -25,7 +25,7 @@ from p2ptrain.coordination.base_strategy import RESULT_CHOSEN, STEPS_DONE, BaseS
 from p2ptrain.coordination.bookkeeping import copy_to, deliver_own, offer_of
 from p2ptrain.coordination.catch_up import AHEAD_ROUNDS, CatchUp
 from p2ptrain.coordination.claims import claim_limit
-from p2ptrain.coordination.contract import Context, Event, Told
+from p2ptrain.coordination.contract import Context, Event, PeerMessage
 from p2ptrain.coordination.deadlines import AdaptiveDeadline
 from p2ptrain.coordination.outer_step import Outer, OuterStep
 from p2ptrain.coordination.terms.leadership import WAIT_FACTOR as WAIT_FACTOR
@@ -128,7 +128,7 @@ class Strategy(BaseStrategy[Phase]):
 
     def _handle_member(self, ctx: Context, event: Event) -> list[Effect]:
         match event:
-            case Told(sender=sender, message=Ring() as ring):
+            case PeerMessage(sender=sender, message=Ring() as ring):
                 return self._on_ring(ctx, sender, ring)
             case inputs.Trained():
                 self._own.update(event)

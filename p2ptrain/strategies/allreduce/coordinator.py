@@ -12,7 +12,7 @@ from hashlib import sha256
 from msgspec import Struct
 
 from p2ptrain.coordination.bookkeeping import offer_of, split_evenly
-from p2ptrain.coordination.contract import Context, Event, Told
+from p2ptrain.coordination.contract import Context, Event, PeerMessage
 from p2ptrain.coordination.deadlines import AdaptiveDeadline, Patience
 from p2ptrain.coordination.leader_election import AHEAD_MAX
 from p2ptrain.coordination.terms.barrier import TICK_S as TICK_S
@@ -223,9 +223,9 @@ class RingCoordinator:
         if seen is not None:
             return [*seen, *self._coordinate(ctx)]
         match event:
-            case Told(sender=sender, message=Ready() as ready):
+            case PeerMessage(sender=sender, message=Ready() as ready):
                 return self.on_ready(ctx, sender, ready)
-            case Told(sender=sender, message=Call() as call):
+            case PeerMessage(sender=sender, message=Call() as call):
                 self.election.on_order(ctx, sender, call.term)
                 return []
             case TimerFired(key=key) if key == TIMER:

@@ -30,7 +30,7 @@ from msgspec.structs import replace
 
 from p2ptrain.coordination import contract
 from p2ptrain.coordination.bookkeeping import deliver_own, offer_of
-from p2ptrain.coordination.contract import Context, Event, Told
+from p2ptrain.coordination.contract import Context, Event, PeerMessage
 from p2ptrain.coordination.deltas import untrained
 from p2ptrain.coordination.download_queue import DownloadQueue
 from p2ptrain.coordination.global_weights import NewestWeights
@@ -146,12 +146,12 @@ class Strategy:
             shared = "these are the global weights of the last round"
             personal = "the body was trained together, the head locally"
             effects.append(Finish(f"all steps done; {personal if self._config.is_personal else shared}"))
-        return deliver_own(ctx.me, effects, lambda message: self.handle(ctx, Told(ctx.me, message)))
+        return deliver_own(ctx.me, effects, lambda message: self.handle(ctx, PeerMessage(ctx.me, message)))
 
     def _dispatch(self, ctx: Context, event: Event) -> list[Effect]:
         client, coordinator = self._client, self._coordinator
         match event:
-            case Told(sender=sender, message=message):
+            case PeerMessage(sender=sender, message=message):
                 return self._on_message(ctx, sender, message)
             case _ if client.phase is Phase.DONE:
                 return []

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from p2ptrain.coordination import progress
 from p2ptrain.coordination.bookkeeping import offer_of
 from p2ptrain.coordination.catch_up import AHEAD_ROUNDS, CatchUp
-from p2ptrain.coordination.contract import Context, Event, Told
+from p2ptrain.coordination.contract import Context, Event, PeerMessage
 from p2ptrain.coordination.outcomes import Outcome
 from p2ptrain.coordination.outer_step import SlowWeights
 from p2ptrain.coordination.pair_exchange import (
@@ -134,7 +134,7 @@ class Strategy:
                 self._ending.has_result = self._has_averaged = True
             return [*caught, *self._jump(ctx, self._catch_up.age)] if caught else []
         match event:
-            case Told(sender=sender, message=message):
+            case PeerMessage(sender=sender, message=message):
                 return self._on_message(ctx, sender, message)
             case inputs.Trained():
                 self._own.update(event)

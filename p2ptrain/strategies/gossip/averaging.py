@@ -96,8 +96,8 @@ def fragment_of(seed: int, turn: int, count: int, numbers: int) -> Ranges:
     block, place = divmod(turn, count)
     order = list(range(count))
     Random(f"fragments {seed} {block}").shuffle(order)
-    piece = order[place]
-    return ((numbers * piece // count, numbers * (piece + 1) // count),)
+    fragment = order[place]
+    return ((numbers * fragment // count, numbers * (fragment + 1) // count),)
 
 
 @former_names(shows_alike="has_same_snapshot")
@@ -210,7 +210,9 @@ class Averaging:
 
     def usual_share(self, meeting: Meeting, event: Evaluated) -> float:
         """Return the factor that clips the move to a typical length."""
-        return self.mixing.share(math.sqrt(self._pieces(meeting.turn)) * event.distances[-1] / meeting.share)
+        return self.mixing.share(
+            math.sqrt(self._fragment_count(meeting.turn)) * event.distances[-1] / meeting.share
+        )
 
     def move(self, meeting: Meeting, share: float) -> list[Effect]:
         """Move by `share` towards the evaluated mixture."""
@@ -219,7 +221,9 @@ class Averaging:
         for part, ref in self._target(meeting):
             terms[ref] = terms.get(ref, 0.0) + share * part
         terms[mine] = terms.get(mine, 0.0) - share
-        self.age.mix(meeting.age, meeting.their_age, share * meeting.share / self._pieces(meeting.turn))
+        self.age.mix(
+            meeting.age, meeting.their_age, share * meeting.share / self._fragment_count(meeting.turn)
+        )
         move = Combine("mixed", OWN, tuple((part, ref) for ref, part in terms.items()), ranges=ranges)
         plainly = not self._is_outer(meeting.turn)
         return [move, *self._slow.move(share, mine, MIX, ranges, plainly=plainly)]
@@ -236,7 +240,7 @@ class Averaging:
     def _ranges(self, turn: int) -> Ranges:
         return () if self._is_last(turn) else fragment_of(self._seed, turn, self._fragments, self._numbers)
 
-    def _pieces(self, turn: int) -> int:
+    def _fragment_count(self, turn: int) -> int:
         return self._fragments if self._ranges(turn) else 1
 
     def _mine(self, meeting: Meeting) -> Ref:

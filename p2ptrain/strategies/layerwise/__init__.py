@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from p2ptrain.coordination import progress
 from p2ptrain.coordination.base_strategy import RESULT_CHOSEN, STEPS_DONE
 from p2ptrain.coordination.bookkeeping import deliver_own
-from p2ptrain.coordination.contract import Context, Event, Told
+from p2ptrain.coordination.contract import Context, Event, PeerMessage
 from p2ptrain.coordination.deadlines import Cooldown, FailureDetector
 from p2ptrain.coordination.finalisation import Finalisation
 from p2ptrain.coordination.global_weights import RoundWeights
@@ -105,7 +105,7 @@ class Strategy:
                 return []
             case inputs.TimerFired(key="tick"):
                 return self._tick(ctx)
-            case Told(sender=sender, message=message):
+            case PeerMessage(sender=sender, message=message):
                 return self._on_message(ctx, sender, message) if ctx.trusts(sender) else []
             case inputs.PeerDown(peer=peer) if peer == self._election.holder and worker.phase is Phase.WAIT:
                 return [SetTimer("tick", 0.0)]

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from p2ptrain.coordination import progress
 from p2ptrain.coordination.base_strategy import RESULT_CHOSEN, STEPS_DONE, BaseStrategy
 from p2ptrain.coordination.bookkeeping import copy_to, offer_of
-from p2ptrain.coordination.contract import Context, Event, Learned, Told, fetch_s
+from p2ptrain.coordination.contract import Context, Event, Learned, PeerMessage, fetch_s
 from p2ptrain.coordination.download_queue import DownloadQueue
 from p2ptrain.coordination.robust_mixing import RobustMixing
 from p2ptrain.coordination.stragglers import Stragglers
@@ -127,7 +127,7 @@ class Strategy(BaseStrategy[Phase]):
         match event:
             case Learned():
                 return []
-            case Told(sender=sender, message=message):
+            case PeerMessage(sender=sender, message=message):
                 return self._on_message(ctx, sender, message) if ctx.trusts(sender) else []
             case inputs.Trained():
                 self._own.update(event)

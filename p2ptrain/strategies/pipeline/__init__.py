@@ -24,7 +24,7 @@ from p2ptrain.coordination import progress
 from p2ptrain.coordination.base_strategy import RESULT_CHOSEN, STEPS_DONE, BaseStrategy
 from p2ptrain.coordination.bookkeeping import RequestTags, offer_of
 from p2ptrain.coordination.claims import is_within
-from p2ptrain.coordination.contract import Context, Event, Told, fetch_s
+from p2ptrain.coordination.contract import Context, Event, PeerMessage, fetch_s
 from p2ptrain.coordination.deadlines import RENDEZVOUS_FACTOR as RENDEZVOUS_FACTOR
 from p2ptrain.coordination.deadlines import RENDEZVOUS_SHARE as RENDEZVOUS_SHARE
 from p2ptrain.coordination.deadlines import FailureDetector, Rendezvous
@@ -135,11 +135,11 @@ class Strategy(BaseStrategy[Phase]):
 
     def _handle(self, ctx: Context, event: Event) -> list[Effect]:
         match event:
-            case Told(sender=sender, message=Round() as plan):
+            case PeerMessage(sender=sender, message=Round() as plan):
                 self._link.on_round(ctx, sender, plan)
-            case Told(sender=sender, message=Ready() as ready):
+            case PeerMessage(sender=sender, message=Ready() as ready):
                 return self._link.on_ready(ctx, sender, ready, self._ready)
-            case Told(sender=sender, message=Elsewhere() as elsewhere):
+            case PeerMessage(sender=sender, message=Elsewhere() as elsewhere):
                 found = self._link.on_elsewhere(ctx, sender, elsewhere)
                 return self._link.report(ctx, self._ready) if found and self._is_idle else []
             case inputs.TimerFired(key="ask"):

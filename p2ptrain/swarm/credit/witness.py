@@ -13,21 +13,9 @@ from typing import Any, NamedTuple, get_args
 from msgspec import Struct
 
 from p2ptrain.protocol import inputs, limits
-from p2ptrain.protocol.effects import (
-    Adopt,
-    Aggregate,
-    Apply,
-    Combine,
-    Effect,
-    Fetch,
-    LocalChange,
-    Note,
-    Publish,
-    Pull,
-    Reduce,
-    Stage,
-)
+from p2ptrain.protocol.effects import Adopt, Combine, Effect, Fetch, Note, Publish, Pull, Reduce, Stage
 from p2ptrain.protocol.messages import News
+from p2ptrain.protocol.shared_effects import Aggregate, Apply, LocalChange
 from p2ptrain.protocol.spot_check import Vouch
 from p2ptrain.protocol.types import OWN, PeerId, Ref, Seconds, remember
 from p2ptrain.swarm.credit.records import (

@@ -25,7 +25,6 @@ from p2ptrain.protocol.effects import (
     Halt,
     Match,
     Publish,
-    SharedEffect,
     Stage,
     Train,
 )
@@ -47,6 +46,7 @@ from p2ptrain.protocol.inputs import (
 )
 from p2ptrain.protocol.manifest import CLASSES, KEEP, Formation, Manifest, Settings
 from p2ptrain.protocol.messages import Natural
+from p2ptrain.protocol.shared_effects import SharedEffect
 from p2ptrain.protocol.spot_check import SpotCheck
 from p2ptrain.protocol.types import BlobId, Ranges, Ref, Slot
 from p2ptrain.trainer.process.statements import Statement, SwarmNews

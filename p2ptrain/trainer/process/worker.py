@@ -20,9 +20,10 @@ from typing import Any, BinaryIO
 
 import torch
 
-from p2ptrain.protocol.effects import Halt, SharedEffect
+from p2ptrain.protocol.effects import Halt
 from p2ptrain.protocol.errors import P2PTrainError, WeightsError
 from p2ptrain.protocol.inputs import Staged
+from p2ptrain.protocol.shared_effects import SharedEffect
 from p2ptrain.protocol.types import BlobId, Seconds
 from p2ptrain.trainer import activity, interruption, swarm_files
 from p2ptrain.trainer.data import folders

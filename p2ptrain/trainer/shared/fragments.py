@@ -3,7 +3,7 @@
 from math import prod
 from typing import Any, Protocol
 
-from p2ptrain.protocol.effects import WHOLE, Span
+from p2ptrain.protocol.shared_effects import WHOLE, Span
 from p2ptrain.trainer.shared.rule import BLOCK, Values
 
 RUNS_MIN = 64

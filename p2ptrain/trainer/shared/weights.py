@@ -13,11 +13,11 @@ import numpy as np
 import numpy.typing as npt
 from msgspec.structs import replace
 
-from p2ptrain.protocol import effects
-from p2ptrain.protocol.effects import LocalChange
+from p2ptrain.protocol import shared_effects
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.inputs import Checked, Combined, Encoded, LearnFailed, Shared
 from p2ptrain.protocol.messages import Piece
+from p2ptrain.protocol.shared_effects import LocalChange
 from p2ptrain.protocol.types import OWN, BlobId
 from p2ptrain.trainer.shared import means, rule
 from p2ptrain.trainer.shared.fragments import Fragments, LocalWeights
@@ -30,10 +30,10 @@ Job = Callable[[], Reply]
 PREFIX = "shared/"
 """Of these arrays' names in a checkpoint."""
 
-STATELESS = (effects.Aggregate, effects.Screen)
+STATELESS = (shared_effects.Aggregate, shared_effects.Screen)
 """These change no weights, so their jobs run in any order."""
 
-IMMEDIATE = (*STATELESS, effects.Apply, effects.WriteSnapshot, effects.Discard)
+IMMEDIATE = (*STATELESS, shared_effects.Apply, shared_effects.WriteSnapshot, shared_effects.Discard)
 """These do not read the local weights, so another thread may begin them in the middle of a step."""
 
 
@@ -84,7 +84,7 @@ class SharedWeights:
         """Build shared weights whose pieces are files in a daemon's folder of blobs."""
         return cls(local, FolderPieces(blobs), saved)
 
-    def begin(self, effect: effects.SharedEffect) -> Job:
+    def begin(self, effect: shared_effects.SharedEffect) -> Job:
         """Do what needs the local weights, and return the rest. Jobs take effect in this order."""
         tag = getattr(effect, "tag", "discard")
         work = _or_failed(tag, partial(self._begin, effect))
@@ -142,29 +142,29 @@ class SharedWeights:
             fragment, self._shared[fragment], self._velocity[fragment], self._digests[fragment], self._label
         )
 
-    def _begin(self, effect: effects.SharedEffect) -> Reply | Job:
-        if isinstance(effect, effects.Discard):
+    def _begin(self, effect: shared_effects.SharedEffect) -> Reply | Job:
+        if isinstance(effect, shared_effects.Discard):
             return partial(self._discard, effect)
-        if isinstance(effect, effects.OpenShared):
+        if isinstance(effect, shared_effects.OpenShared):
             with self.settled():
                 return self._open(effect)
         if not self._shared:
             raise WeightsError("there are no shared weights")
         match effect:
-            case effects.Encode():
+            case shared_effects.Encode():
                 self.settle(waits=effect.fragment in self._applying)
                 local = self._local.read(self._fragments, effect.fragment)
                 return partial(self._encode, effect, local, self._local.samples)
-            case effects.Aggregate():
+            case shared_effects.Aggregate():
                 return partial(self._aggregate, effect)
-            case effects.Screen():
+            case shared_effects.Screen():
                 return partial(self._screen, effect)
-            case effects.Apply():
+            case shared_effects.Apply():
                 self._applying.append(effect.fragment)
                 return partial(self._apply_in_turn, effect)
-            case effects.WriteSnapshot():
+            case shared_effects.WriteSnapshot():
                 return partial(self._write_snapshot, effect)
-            case effects.ReadShared():
+            case shared_effects.ReadShared():
                 with self.settled():
                     return self._read(effect)
             case _:
@@ -172,7 +172,7 @@ class SharedWeights:
 
     # -- a round -------------------------------------------------------------------------------------
 
-    def _encode(self, effect: effects.Encode, change: Values, samples: int) -> Reply:
+    def _encode(self, effect: shared_effects.Encode, change: Values, samples: int) -> Reply:
         self._sent.pop(effect.fragment, None)
         change -= self._shared[effect.fragment]
         if not rule.norm(change) <= rule.MAGNITUDE_MAX:
@@ -186,7 +186,7 @@ class SharedWeights:
         self._sent[effect.fragment] = change
         return Encoded(effect.tag, tuple(pieces), samples=samples)
 
-    def _aggregate(self, effect: effects.Aggregate) -> Reply:
+    def _aggregate(self, effect: shared_effects.Aggregate) -> Reply:
         parts = [(examples, self._pieces.read(blob)) for examples, blob in effect.parts]
         mean = means.mean_of(parts, self._count(effect.fragment, effect.span), effect.doubted)
         if effect.claimed is not None:
@@ -199,7 +199,7 @@ class SharedWeights:
             self._owed[effect.fragment] = piece.blob, rule.owed(mean.values, sent, len(mean.used))
         return Encoded(effect.tag, (piece,), mean.used, mean.invalid, agreements=mean.agreements)
 
-    def _screen(self, effect: effects.Screen) -> Reply:
+    def _screen(self, effect: shared_effects.Screen) -> Reply:
         mean = means.valid(self._pieces.read(effect.mean), self._count(effect.fragment, effect.span))
         sent = self._sent.get(effect.fragment) if effect.cosine is not None else None
         own = None if sent is None else sent[self._fragments.slice(effect.fragment, effect.span)]
@@ -207,13 +207,13 @@ class SharedWeights:
             return Checked(effect.tag, False)
         return Checked(effect.tag, means.points_along(mean, own, effect.cosine or 0.0), is_harmless=True)
 
-    def _apply_in_turn(self, effect: effects.Apply) -> Reply:
+    def _apply_in_turn(self, effect: shared_effects.Apply) -> Reply:
         try:
             return self._apply(effect)
         finally:
             self._applying.remove(effect.fragment)
 
-    def _apply(self, effect: effects.Apply) -> Reply:
+    def _apply(self, effect: shared_effects.Apply) -> Reply:
         at = effect.fragment
         slices = [
             (self._fragments.slice(at, span), rule.decode(self._pieces.read(blob), self._count(at, span)))
@@ -245,24 +245,24 @@ class SharedWeights:
             self._undo.clear()
         return self._described(effect.tag)
 
-    def _put_update(self, fragment: int, span: effects.Span, data: bytes) -> Piece:
+    def _put_update(self, fragment: int, span: shared_effects.Span, data: bytes) -> Piece:
         """A simulated liar overrides this and the next."""
         return self._pieces.put([data])
 
     def _put_mean(self, mean: Values) -> Piece:
         return self._pieces.put([rule.encode(mean)])
 
-    def _discard(self, effect: effects.Discard) -> None:
+    def _discard(self, effect: shared_effects.Discard) -> None:
         for blob in effect.blobs:
             self._pieces.drop(blob)
 
-    def _count(self, fragment: int, span: effects.Span) -> int:
+    def _count(self, fragment: int, span: shared_effects.Span) -> int:
         where = self._fragments.slice(fragment, span)
         return int(where.stop - where.start)
 
     # -- all fragments at once -----------------------------------------------------------------------
 
-    def _open(self, effect: effects.OpenShared) -> Reply:
+    def _open(self, effect: shared_effects.OpenShared) -> Reply:
         fragments = Fragments(self._local.values, effect.fragments)
         if effect.snapshot is not None:
             self._hold(*self._read_snapshot(effect.snapshot, fragments))
@@ -277,7 +277,7 @@ class SharedWeights:
             at, self._shared[at], self._velocity[at], self._digests[at], self._label = self._undo.pop()
         return replace(self._described(effect.tag), found=sweep(self._pieces) if effect.sweeps else ())
 
-    def _read(self, effect: effects.ReadShared) -> Reply:
+    def _read(self, effect: shared_effects.ReadShared) -> Reply:
         blob, fragments = effect.snapshot, self._fragments
         shared = self._shared if blob is None else self._read_snapshot(blob, fragments)[0]
         if effect.out == OWN:
@@ -288,7 +288,7 @@ class SharedWeights:
             self._local.fill(effect.out, fragments, shared)
         return Combined(effect.tag)
 
-    def _write_snapshot(self, effect: effects.WriteSnapshot) -> Reply:
+    def _write_snapshot(self, effect: shared_effects.WriteSnapshot) -> Reply:
         """The layout is each fragment's weights as float32, then its velocity as bfloat16 unless all is 0."""
         parts = [values.data.cast("B") for values in self._shared]
         if any(values.any() for values in self._velocity):

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 from p2ptrain.coordination.rounds.judge import JUDGES, SHARE, Delivery, Judge
 from p2ptrain.coordination.rounds.member import Member
 from p2ptrain.coordination.rounds.messages import Slice
-from p2ptrain.protocol.effects import WHOLE, Discard
 from p2ptrain.protocol.inputs import LearnFailed, SpotChecked, TrainerReady
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import Piece
+from p2ptrain.protocol.shared_effects import WHOLE, Discard
 from p2ptrain.protocol.spot_check import SpotCheck, Vouch
 from p2ptrain.sim.host import peer_number
 from p2ptrain.strategies.diloco import Config

@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from p2ptrain.coordination.contract import Context, Event, Learned, Told
+from p2ptrain.coordination.contract import Context, Event, Learned, PeerMessage
 from p2ptrain.node import node
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol import inputs, limits
@@ -22,8 +22,8 @@ from p2ptrain.protocol.effects import (
     Hangup,
     Publish,
     Send,
+    SendReport,
     Sign,
-    Tell,
     Train,
     digest,
 )
@@ -103,7 +103,7 @@ def test_strategy_messages_are_delivered_with_their_sender() -> None:
     strategy = Scripted()
     table = Table(strategy, messages=(Hello,))
     table.feed(READY, Author(ANNA, private=(Hello,)).sends(Hello("hi")))
-    assert strategy.seen == [Told(peer(ANNA), Hello("hi"))]
+    assert strategy.seen == [PeerMessage(peer(ANNA), Hello("hi"))]
 
 
 def test_an_improvement_reaches_the_strategy_and_anything_else_does_not() -> None:
@@ -218,7 +218,7 @@ def test_the_end_of_a_fetch_makes_room_and_reaches_the_strategy_once() -> None:
 
 
 def test_old_weights_are_dropped_unless_on_offer() -> None:
-    table = Table(Scripted(start=[Tell(Report(0, 0, 0.5, None, offer(0.5, 0)))]))
+    table = Table(Scripted(start=[SendReport(Report(0, 0, 0.5, None, offer(0.5, 0)))]))
     table.feed(READY, Published("x", blob(0), 64))
     effects = table.feed(*[Published("x", blob(n), 64) for n in range(1, 40)])
     dropped = [drop.blob for drop in only(Drop, effects)]
@@ -243,7 +243,7 @@ def test_a_false_claim_is_charged_and_the_report_forgotten() -> None:
 
 def test_a_report_is_signed_stored_and_gossiped() -> None:
     report = Report(50, 1600, 0.5, None, offer(0.25))
-    table = Table(Scripted(start=[Tell(report)]))
+    table = Table(Scripted(start=[SendReport(report)]))
     assert only(Sign, table.feed(READY)) == [Sign(report)]
     signed = table.signed(report)
     table.feed(Started(), signed)

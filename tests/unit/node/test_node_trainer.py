@@ -20,10 +20,10 @@ from p2ptrain.protocol.effects import (
     Note,
     Publish,
     Send,
+    SendReport,
     SetTimer,
     Sign,
     Split,
-    Tell,
     Train,
 )
 from p2ptrain.protocol.inputs import (
@@ -73,7 +73,7 @@ def test_a_pause_halts_and_saves() -> None:
 
 def test_pausing_and_resuming_are_announced() -> None:
     """Peers that wait for this node need to know."""
-    table = Table(Scripted(start=[Tell(Report(1, 32, 0.5))]))
+    table = Table(Scripted(start=[SendReport(Report(1, 32, 0.5))]))
     table.feed(READY)
     for event, paused in ((Paused("on battery"), True), (Resumed(), False)):
         (sign,) = only(Sign, table.feed(event))
@@ -243,7 +243,7 @@ def test_a_memory_that_is_too_large_is_not_kept() -> None:
 
 
 def finishing(told: Report | None = None) -> Table:
-    start: list[Effect] = [Tell(told)] if told else []
+    start: list[Effect] = [SendReport(told)] if told else []
     table = Table(
         Scripted(start=[*start, Train(50)], answer=lambda *_: [Finish("all done"), Train(50)], keeps=b"m")
     )
@@ -280,7 +280,7 @@ def test_a_finished_node_neither_trains_nor_finishes_again() -> None:
 
 
 def test_later_reports_are_still_marked_finished() -> None:
-    table = Table(Scripted(start=[Finish("done")], answer=lambda *_: [Tell(Report(50, 1600, 0.5))]))
+    table = Table(Scripted(start=[Finish("done")], answer=lambda *_: [SendReport(Report(50, 1600, 0.5))]))
     assert only(Sign, table.feed(READY, NOW)) == [Sign(Report(50, 1600, 0.5, finished=True))]
 
 

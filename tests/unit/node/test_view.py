@@ -1,7 +1,7 @@
 """A node's status view is complete and safe to display."""
 
 from p2ptrain.node.lifecycle import PeerView
-from p2ptrain.protocol.effects import Tell
+from p2ptrain.protocol.effects import SendReport
 from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.inputs import Offended, Paused, PeerDown, PeerUp, Started, Trained, TrainerLost
 from p2ptrain.protocol.messages import Contacts, Report
@@ -50,7 +50,7 @@ def test_pauses_and_trainer_losses_show_a_reason() -> None:
 
 def test_progress_and_the_local_report_are_shown() -> None:
     report = Report(50, 1600, 0.5, 0.9, offer(0.25))
-    table = Table(Scripted(start=[Tell(report)]))
+    table = Table(Scripted(start=[SendReport(report)]))
     table.feed(READY, Trained(50, 1600, 0.5, 1.0))
     view = table.node.view(0.0)
     assert (view.step, view.samples, view.loss, view.accuracy, view.best_loss) == (50, 1600, 0.5, 0.9, 0.25)

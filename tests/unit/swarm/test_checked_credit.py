@@ -10,7 +10,8 @@ from p2ptrain.cli.credit import _show_own
 from p2ptrain.control import formatting
 from p2ptrain.control.svg import badge
 from p2ptrain.protocol import inputs
-from p2ptrain.protocol.effects import WHOLE, Aggregate, Apply, LocalChange, Pull
+from p2ptrain.protocol.effects import Pull
+from p2ptrain.protocol.shared_effects import WHOLE, Aggregate, Apply, LocalChange
 from p2ptrain.protocol.spot_check import Vouch, Work
 from p2ptrain.protocol.types import peer_text
 from p2ptrain.swarm.credit import Figures, OwnCredit

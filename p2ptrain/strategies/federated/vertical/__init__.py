@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Struct
 
 from p2ptrain.coordination.bookkeeping import copy_to, offer_of
-from p2ptrain.coordination.contract import Context, Event, Told
+from p2ptrain.coordination.contract import Context, Event, PeerMessage
 from p2ptrain.coordination.download_queue import DownloadQueue
 from p2ptrain.coordination.progress import Progress
 from p2ptrain.coordination.robust_mixing import RobustMixing
@@ -128,7 +128,7 @@ class VerticalStrategy:
 
     def _dispatch(self, ctx: Context, event: Event) -> list[Effect]:
         match event:
-            case Told(sender=sender, message=Columns() as message):
+            case PeerMessage(sender=sender, message=Columns() as message):
                 return self._on_message(ctx, sender, message)
             case inputs.Fetched(blob=blob):
                 return [*self._on_fetched(blob), *self._downloads.go_on(ctx)]
