@@ -147,8 +147,9 @@ class Costs:
         """What a member sends if it takes all the steps, in at most the time that the founder needs alone."""
         by_steps = (self.steps(1) or inf) / max(1, self._plan.exchange_steps)
         by_time = (self.seconds(1) or inf) / self._plan.exchange_s
-        final_bytes = self.exchange_bytes if self._has_rounds else self._final_bytes(2)
-        return self.exchange_bytes * min(by_steps, by_time) + final_bytes
+        tests = rounds.testing_bytes(self.seconds(1) or 0.0)
+        besides = self.exchange_bytes + tests if self._has_rounds else self._final_bytes(2)
+        return self.exchange_bytes * min(by_steps, by_time) + besides
 
     def downloaded_data(self, computers: int) -> float:
         """The swarm's data that a member fetches over the whole run, if it has room to keep it."""

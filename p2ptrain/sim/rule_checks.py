@@ -5,6 +5,7 @@ Each check returns what is wrong, or an empty string.
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 
 import numpy as np
 
@@ -83,9 +84,24 @@ def _converges() -> str:
     return "" if worst <= LEFT_MAX else f"with {settings}, {worst:.0%} of the distance remains"
 
 
+def _is_repeatable() -> str:
+    """Members compare their shared weights by hash. Only `encode` may be random: its result is sent."""
+    piece = rule.encode(_normal(count := COUNTS[-1]))
+
+    def step() -> bytes:
+        velocity = _normal(count)
+        return rule.outer_step(velocity, _normal(count), 1.0, 0.5).tobytes() + velocity.tobytes()
+
+    with suppress(WeightsError):  # the first check reports that
+        if rule.decode(piece, count).tobytes() != rule.decode(piece, count).tobytes():
+            return "`decode` gives two results for one piece"
+    return "" if step() == step() else "`outer_step` gives two results for the same arguments"
+
+
 RULE_CHECKS: dict[str, Callable[[], str]] = {
     "its codec sends all of an update in time": _sends_everything,
     "its codec has the size that it states": _has_its_size,
     "its codec refuses damaged pieces": _refuses_damage,
     "its outer optimiser converges with momentum": _converges,
+    "its rule gives the same bits twice": _is_repeatable,
 }

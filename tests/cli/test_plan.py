@@ -270,3 +270,10 @@ def test_a_plan_keeps_the_usual_interval_of_a_pretrained_model(lora, steps):
     settings = LARGE.task_config | {"data": "own", "schema": "blob:", "model": "some/model", "lora": lora}
     manifest = replace(LARGE, strategy="gossip", task_config=settings)
     assert plan.with_exchanges(LARGE.plan, manifest, 2.5e6).exchange_steps == steps
+
+
+@pytest.mark.parametrize("strategy", ["gossip", "diloco"])
+def test_a_short_run_stays_within_the_traffic_stated_for_a_day(strategy):
+    small = replace(LARGE.plan, parameters=10**6, step_s=0.01, exchange_s=1.0)
+    costs = Costs(replace(LARGE, strategy=strategy, tokens=300_000, plan=small))
+    assert costs.sent(2) <= costs.sent_per_day

@@ -25,6 +25,11 @@ def heavy_ball(velocity, mean, rate, momentum):
     return rate * velocity
 
 
+def noisy(function):
+    rng = np.random.default_rng(0)
+    return lambda *arguments: function(*arguments) * np.float32(rng.uniform(0.99, 1))
+
+
 HALF = {"BITS": 16, "encode": lambda values: values.astype(np.float16).tobytes(), "decode": as_half}
 
 
@@ -41,6 +46,8 @@ HALF = {"BITS": 16, "encode": lambda values: values.astype(np.float16).tobytes()
         (HALF | {"decode": lambda data, _: np.frombuffer(data, np.float16).astype(np.float32)}, ["damaged"]),
         ({"outer_step": lambda velocity, mean, *rest: -heavy_ball(velocity, mean, *rest)}, ["converges"]),
         ({"outer_step": lambda velocity, mean, rate, _: heavy_ball(velocity, mean, rate, 1)}, ["converges"]),
+        ({"outer_step": noisy(heavy_ball)}, ["same bits"]),
+        ({"decode": noisy(decode)}, ["same bits"]),
     ],
 )
 def test_a_changed_rule_fails_the_check_that_names_its_mistake(monkeypatch, changes, failed):
