@@ -18,7 +18,7 @@ TROUBLES = {
     "noise-aggregator": "two return noise as the mean",
     "six": "the six honest ones alone",
     "64": "64 members: slower than eight in so short a run",
-    "budget": "eight with 5 GB a day, of which a short run may use a quarter at once",
+    "budget": "eight members capped at 5 GB a day, with a burst of 1.25 GB",
     "350M": "350 million parameters with steps of 1.9 s, as planned for an RTX 4090",
     "350M-50Mbit": "the same with steps of 1 s, at 50 Mbit/s",
     "350M-10Mbit": "the same at 10 Mbit/s: slower than one computer in so short a run",

@@ -3,6 +3,7 @@
 import pytest
 
 from benchmarks import pages
+from benchmarks.tables import daemons
 from benchmarks.tables.rows import latest
 
 
@@ -21,11 +22,18 @@ def test_every_table_is_shown():
 def test_the_readme_states_the_stored_speedups():
     readme = " ".join((pages.DOCS.parent / "README.md").read_text("utf-8").split())
     speedups = [pages.middle(f"{peers}x{steps}") for peers, steps in pages.SIZES.items()]
-    claim = "{:.1f} times as fast as one, four {:.1f} times, eight {:.1f} times and sixteen {:.1f} times"
+    claim = "{:.1f} with two computers, {:.1f} with four, {:.1f} with eight and {:.1f} with sixteen"
     assert claim.format(*speedups) in readme
     assert f"125 million parameters {speedups[2]:.1f} times" in readme
     single, both = sorted(latest("daemons.rounds", "once", by="daemons"), key=lambda one: one["daemons"])
     assert f"two real daemons were [{single['seconds'] / both['seconds']:.1f} times as fast]" in readme
+
+
+@pytest.mark.parametrize(("loss", "speedup"), [(4.5, 2.0), (3.9, float("nan"))])
+def test_a_speedup_in_steps_is_read_only_between_measured_runs(monkeypatch, loss, speedup):
+    monkeypatch.setattr(daemons, "latest", lambda *_: [{"loss": 5, "steps": 100}, {"loss": 4, "steps": 400}])
+    found = daemons.speedup_in_steps({"arguments": "", "loss": loss, "steps": 100})
+    assert found == pytest.approx(speedup, nan_ok=True)
 
 
 def test_the_picture_is_drawn(tmp_path):
