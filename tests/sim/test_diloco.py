@@ -434,10 +434,14 @@ def test_a_member_whose_history_is_ruined_goes_back_to_its_best_weights():
 
 
 @pytest.mark.byzantine
-@pytest.mark.parametrize("seed", first_of(range(20), 3))
+@pytest.mark.parametrize("seed", first_of([7, *range(7), *range(8, 20)], 4))
 def test_no_altered_message_breaks_a_member(seed):
-    """One member, in every other run the leader, replaces a field in some of its messages."""
+    """One member, in every other run the leader, replaces a field in some of its messages.
+
+    With seed 7, the leader claims the most work that a record can hold.
+    """
     them, rng = Swarm(4, 100, like=LIKE // 10, seed=seed).until(4), Random(seed)
+    assert them.world.run_until(lambda: them.records, 6), f"seed {seed}"
     liar, send = them.leader if seed % 2 else them.followers[0], them.world.handlers[effects.Send]
     with_liars([liar], "contributor", None, them)
 

@@ -248,6 +248,7 @@ class Following:
         self.begin_history(self._history.applied.work)
 
     def begin_history(self, work: int) -> None:
+        work = min(work, 2**53)  # a leader may have claimed the most that a `Position` holds
         self.replica.restart(Position(work=work), None, self._opening(self._send_bids))
 
     def _opening(self, then: Callable[[], None]) -> Callable[[bool], None]:
