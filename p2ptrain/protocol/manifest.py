@@ -158,9 +158,10 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         return self.reads_files and bool(settings.get("lora") or settings.get("freeze"))
 
     @property
-    def pretrains(self) -> bool:
-        """Whether a language model is trained from scratch, by the task `text`."""
-        return self.task == "text" and not self.task_config.get("model")
+    def pretrains_on_own_texts(self) -> bool:
+        """Whether a GPT is trained from scratch, and each member brings a text."""
+        settings = self.task_config
+        return self.task == "text" and not settings.get("model") and settings.get("data", "own") == "own"
 
     @property
     def has_alike_parts(self) -> bool:

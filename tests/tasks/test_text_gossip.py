@@ -22,14 +22,14 @@ SETTINGS = {"size": SCALE, "edition": 2, "reader": 2, "context": 32, "batch_size
 
 @pytest.fixture
 def train(tmp_path, monkeypatch):
-    """Return a function that gives the founder's test loss, its host, and the examples of its comparisons."""
+    """Return a function that gives the founder's loss and host, and its comparisons' examples and steps."""
     monkeypatch.setattr(text, "SCALE_TEST_EXAMPLES", 128)
 
     def use(texts, number):
         (file := tmp_path / f"{number}.txt").write_text(texts[number], encoding="utf-8")
         monkeypatch.setenv(folders.OWN_VARIABLE, str(file))
 
-    def run(texts, steps):
+    def run(texts, steps, late_s=0):
         use(texts, 0)
         settings, compared = text.task.completed(SETTINGS), []
         manifest = Manifest(
@@ -42,20 +42,26 @@ def train(tmp_path, monkeypatch):
 
         def observe(host, _):
             found = [one for one in host.effects if isinstance(one, Evaluate) and len(one.refs) == 2]
-            compared.extend(one.examples_max for one in found if host is founder)
+            compared.extend((host.learner.step, one.examples_max) for one in found if host is founder)
 
         world = build(Scenario(manifest=manifest, peers=len(texts), seed=1, step_s=0.3), learner)
-        founder = next(iter(world.hosts.values()))
+        founder, *others = world.hosts.values()
         world.observers.append(observe)
+        if late_s:
+            world.run(0)
+            others[-1].crash()
+            world.run(late_s)
+            others[-1].start()
         world.run_until(world.has_finished, steps)
         assert world.has_finished()
-        return founder.learner.score()[0], founder, compared
+        return founder.learner.score()[0], founder, [n for _, n in compared], [at for at, _ in compared]
 
     return run
 
 
 def test_joining_pays_with_similar_texts(train):
-    (loss, founder, compared), (alone_loss, alone, _) = train([FIRST, SECOND], 120), train([FIRST], 150)
+    loss, founder, compared, _ = train([FIRST, SECOND], 120)
+    alone_loss, alone, *_ = train([FIRST], 150)
     assert loss < alone_loss
     assert founder.world.now < alone.world.now
     assert "refused" not in founder.note_counts
@@ -63,8 +69,14 @@ def test_joining_pays_with_similar_texts(train):
     assert compared.count(8) > compared.count(32)
 
 
+def test_a_newcomer_is_not_avoided_for_its_untrained_weights(train):
+    _, founder, _, steps = train([FIRST, SECOND], 80, late_s=12)  # at step 40
+    assert founder.note_counts["refused"] == 1
+    assert len({step // 8 for step in steps if step < 80}) >= 3  # three exchanges before the end
+
+
 def test_frequent_exchanges_do_not_let_an_unrelated_text_in(train):
-    loss, founder, compared = train([FIRST, SECOND.upper()], 40)
+    loss, founder, compared, _ = train([FIRST, SECOND.upper()], 40)
     assert loss < 1.01 * train([FIRST], 40)[0]
     assert founder.note_counts["refused"] > founder.note_counts.get("averaged", 0)
     assert compared[:3] == [32, 8, 32]  # no refusal rests on a few examples

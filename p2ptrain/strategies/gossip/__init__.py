@@ -19,6 +19,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from p2ptrain.coordination import progress
+from p2ptrain.coordination.averaging_rule import TEXT_APART
 from p2ptrain.coordination.bookkeeping import offer_of
 from p2ptrain.coordination.catch_up import AHEAD_ROUNDS, CatchUp
 from p2ptrain.coordination.contract import Context, Event, PeerMessage
@@ -398,7 +399,9 @@ class Strategy:
             ctx.pacing.gauges.on_one_off(event.seconds)
         fields = {"peer": short(meeting.partner), "loss": event.losses[0], "mixed": event.losses[-1]}
         if not accepted:
-            if self._timing is not None and self._phase is Phase.RUN:
+            # A newcomer's first weights are untrained. It goes on from ours, and would drift off if avoided.
+            is_newcomer = is_first and ctx.manifest.pretrains_on_own_texts
+            if self._timing is not None and self._phase is Phase.RUN and not is_newcomer:
                 self._timing.on_refused(ctx, meeting)
             notes, check = [Note("refused", fields)], list[Effect]()
             if not math.isfinite(event.losses[0]):
@@ -413,7 +416,9 @@ class Strategy:
         if self._is_push_sum:
             part, took = self._push_sum.accept_mass(meeting, share * meeting.share)
             share, replies = part / meeting.share, [took]
-        if self._catch_up.may_join and self._timing is not None and meeting.their_age >= self._far_ahead:
+        # With own texts, half-trained weights would be refused, so a smaller lead is worth adopting.
+        ahead = self._own.step + TEXT_APART if ctx.manifest.pretrains_on_own_texts else self._far_ahead
+        if self._catch_up.may_join and self._timing is not None and meeting.their_age >= ahead:
             replies += self._catch_up.measure(meeting.theirs, self._config.examples(ctx), meeting.their_age)
         self._catch_up.may_join, self._has_averaged = False, True
         ctx.pacing.gauges.on_merged()

@@ -27,7 +27,7 @@ def usual_steps(manifest: Manifest) -> int:
     """Return the steps between exchanges, where their cost does not decide."""
     if manifest.fine_tunes:
         return rule.TUNING_APART
-    return rule.TEXT_APART if manifest.pretrains else USUAL_STEPS
+    return rule.TEXT_APART if manifest.pretrains_on_own_texts else USUAL_STEPS
 
 
 class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -103,7 +103,7 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
     def compared_examples(self, ctx: Context) -> int:
         """Return those of a first comparison. A full one costs nearly 3 steps in every `TEXT_APART`."""
-        if self.mix_examples or not (ctx.manifest.has_own_data and ctx.manifest.pretrains):
+        if self.mix_examples or not ctx.manifest.pretrains_on_own_texts:
             return self.examples(ctx)
         return max(COMPARED_MIN, self.examples(ctx) // 4)
 
