@@ -30,8 +30,7 @@ def middle(case: str, figure: str = "speedup") -> float:
 
 
 def mark(case: str) -> str:
-    marks = {"fragments": " †", "note": " ‡"}
-    return "".join(sign for key, sign in marks.items() if any(key in one for one in runs_of(case)))
+    return " †" if any("fragments" in one for one in runs_of(case)) else ""
 
 
 @table
