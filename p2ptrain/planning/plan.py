@@ -117,7 +117,8 @@ def with_exchanges(plan: Plan, manifest: Manifest, uplink: float) -> Plan:
     if manifest.strategy != "gossip" or manifest.strategy_config.get("exchange_steps"):
         return plan
     if manifest.task_config.get("data", "own") == "own":
-        steps = usual_steps(manifest)
+        # `advise` plans a GPT before the manifest has any files.
+        steps = usual_steps(manifest) if manifest.task_config.get("model") else TEXT_APART
     else:
         affordable = round(EXCHANGE_TOKENS / COST_SHARE / max(1, manifest.step_tokens))
         steps = min(max(affordable, SHARED_STEPS_MIN), TEXT_APART)

@@ -160,8 +160,7 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     @property
     def pretrains_on_own_texts(self) -> bool:
         """Whether a GPT is trained from scratch, and each member brings a text."""
-        settings = self.task_config
-        return self.task == "text" and not settings.get("model") and settings.get("data", "own") == "own"
+        return self.has_own_data and self.task == "text" and not self.task_config.get("model")
 
     @property
     def has_alike_parts(self) -> bool:
