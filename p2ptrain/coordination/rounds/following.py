@@ -20,7 +20,7 @@ from p2ptrain.coordination.rounds.messages import (
     Snapshot,
 )
 from p2ptrain.coordination.rounds.replica import Replica
-from p2ptrain.coordination.rounds.snapshots import Snapshots
+from p2ptrain.coordination.rounds.snapshots import ROUND_MAX, Snapshots
 from p2ptrain.protocol.effects import Note
 from p2ptrain.protocol.types import PeerId, Seconds, remember, short
 
@@ -94,6 +94,8 @@ class Following:
         self.watch_leader()
         record = self.record
         if election.other is None:
+            if self._history.tip.round > ROUND_MAX:
+                return self.on_lost("an earlier leader has invented its rounds")
             self.leader.go_on()
             self.leader.start_if_due()
             return self._send_bids()

@@ -24,6 +24,10 @@ FRESH_SHARE = 0.25
 TOLERANCE = 0.1
 """A history with more work wins, unless its validation loss is higher than the local one by this share."""
 
+ROUND_MAX = 2**40
+"""Only an invented history gets this far, and its numbers could outgrow a message. A leader that inherits one
+begins anew. Snapshots are taken up to twice this, so that an honest leader's is never refused."""
+
 
 class Snapshots:
     def __init__(self, member: Member) -> None:
@@ -62,7 +66,10 @@ class Snapshots:
 
     def test(self, leader: PeerId, offer: Snapshot, then: Callable[[bool], None]) -> None:
         """Download and evaluate a leader's snapshot. `then` learns whether to follow that leader."""
-        if offer.snapshot.size_bytes > 6.1 * self._member.parameters + 64:
+        if (
+            offer.snapshot.size_bytes > 6.1 * self._member.parameters + 64
+            or offer.position.round > 2 * ROUND_MAX
+        ):
             return then(False)
         # The local weights are evaluated now, because only they improve during the download.
         return self._out.ask(Evaluate("", (OWN,)), Evaluated, partial(self._download, leader, offer, then))
