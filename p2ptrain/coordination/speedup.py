@@ -35,6 +35,10 @@ class Speedup:
         """The speedup; None if alone or not measured yet."""
         return self._mean if self._steps >= STEPS_MIN else None
 
+    def forget(self) -> None:
+        """Show nothing until the speedup has been measured anew."""
+        self._at, self._seconds, self._steps = None, 0.0, 0
+
     def interrupt(self) -> None:
         """Exclude the time until the next steps, which the swarm did not cause."""
         self._at = None

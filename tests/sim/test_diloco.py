@@ -478,3 +478,13 @@ def test_status_names_the_step_of_the_last_evaluation_and_not_of_the_last_report
     monkeypatch.setattr("p2ptrain.strategies.diloco.REPORT_S", 1000.0)
     node = Swarm(2).until(100).hosts[0].node
     assert node.view(100).measured_step <= 2 < 60 < node.reports.of(node.setup.me).report.message.step
+
+
+@pytest.mark.parametrize(("steps", "is_shown"), [(3000, True), (700, False)])
+def test_status_claims_no_speedup_in_a_run_of_few_cycles(steps, is_shown):
+    them = Swarm(3, steps, like=3 * LIKE).until(1)
+    for host in them.hosts:
+        host.node._context.pacing.gauges.signal = 0.1  # this learner has no gradients to measure
+    them.until(400)
+    assert (steps / them.cycle_s(100, 400) > 16) == is_shown
+    assert [bool(host.node.view(400).together.speedup) for host in them.hosts] == [is_shown] * 3

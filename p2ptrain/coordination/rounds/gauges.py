@@ -20,6 +20,10 @@ still compiling would move it otherwise, and each new size can cost another comp
 DRIFT_STEPS = 150
 """With this many steps in a cycle, averaging removes half of the noise (fitted to the scale model)."""
 
+CYCLES_MIN = 16
+"""A run with fewer cycles gets no estimate. It has hardly any outer momentum, and can be slower than one
+computer. On the scale model, the estimate was right with 20 cycles and twice too high with 12."""
+
 REPORT_S: Seconds = 30.0
 """Progress is reported this often, also when an evaluation is not due."""
 
@@ -78,8 +82,15 @@ class RoundGauges:
         gauges, work = self._ctx.pacing.gauges, self._work
         if gauges.signal is None or now <= began or work_now <= work_then:
             return
-        batches = (work_now - work_then) / (now - began) * work.step_s / work.batch
+        manifest, cycle_s = (
+            self._ctx.manifest,
+            (now - began) * self._member.fragments / (len(self._marks) - 1),
+        )
         pace = work.batch / self._batch
+        if 0 < (manifest.steps or manifest.swarm_steps / members) * work.step_s / pace < CYCLES_MIN * cycle_s:
+            self._ctx.pacing.speedup.forget()
+            return
+        batches = (work_now - work_then) / (now - began) * work.step_s / work.batch
         apart = gauges.steps_apart or 0.0
         shared = gauges.signal + (1 - gauges.signal) * apart / (apart + DRIFT_STEPS)
         factor = pace / (shared + (1 - shared) * pace / batches)
