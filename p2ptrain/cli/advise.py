@@ -66,7 +66,7 @@ class GptEstimate(Struct, frozen=True):
     """The cost of one GPT size.
 
     card_gb: memory of the smallest GPU that fits it.
-    train_s: time for a round's steps on this device.
+    train_s: time for `USUAL_STEPS` steps on this device.
     send_s: time to send its weights as int8.
     """
 
@@ -328,13 +328,9 @@ def _format_gpt_sizes(estimates: list[GptEstimate]) -> str:
             f"{row.parameters:,}",
             human_bytes(row.memory_bytes),
             *("yes" if row.card_gb <= card else "no" for card in CARDS_GB[:3]),
-            lasting(row.send_s),
-            lasting(max(row.train_s, row.send_s)),
+            lasting(row.train_s / USUAL_STEPS),
         ]
         for row in estimates
     ]
-    head = ["SIZE", "PARAMETERS", "MEMORY", "4 GB", "8 GB", "12 GB", "SENDING", "ROUND"]
-    return (
-        f"{table([head, *rows], right=' rrrrrrr')}\n\n"
-        f"These are estimates for gossip. A round is {USUAL_STEPS} steps; sending overlaps with it."
-    )
+    head = ["SIZE", "PARAMETERS", "MEMORY", "4 GB", "8 GB", "12 GB", "STEP"]
+    return f"{table([head, *rows], right=' rrrrrr')}\n\nThese are estimates, with each size's usual context."

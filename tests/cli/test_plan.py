@@ -129,6 +129,12 @@ def test_the_readme_states_the_plan_of_its_first_command(home):
     assert re.findall(r"at most (\d+ GB a day)", advised.out) == re.findall(r"up to (\d+ GB a day)", readme)
 
 
+def test_the_manual_shows_the_plan_as_it_is_printed(home):
+    page = (Path(__file__).parents[2] / "docs" / "reference" / "DATA.md").read_text("utf-8")
+    printed = home.call("advise", "text", "--gpu", "RTX 3060").out
+    assert " ".join(printed[printed.index("the plan for") :].split()) in " ".join(page.split())
+
+
 def test_the_plan_chooses_diloco_where_the_line_is_too_slow_for_gossip(home):
     def advised(*words):
         return home.call("advise", "text", "--gpu", "RTX 3060", *words)
