@@ -123,8 +123,8 @@ async def test_a_bootstrap_admits_members_while_the_founder_is_offline(lab: Lab,
     await guest.until(lambda s: paths(s, appointed.peer).startswith("direct"), "it does not join")
     await founder.start("start", "--paused")
     founded = await founder.until(lambda s: len(s.node.peers) == 2, "it does not know both")
-    status = await guest.until(lambda s: is_direct(paths(s, founded.peer)), "the route stays relayed")
-    assert any(address.startswith("via:") for address in status.addresses)
+    await guest.until(lambda s: is_direct(paths(s, founded.peer)), "the route stays relayed")
+    await guest.until(vias, "it reserves no relay")
 
 
 async def test_exchanges_survive_the_loss_of_a_relay(lab: Lab, tmp_path: Path) -> None:
