@@ -22,6 +22,7 @@ settings.load_profile("house")
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ.setdefault("P2PTRAIN_OFFLINE", "1")
 
+os.environ.setdefault("REAL_SSL_CERT_FILE", os.environ.get("SSL_CERT_FILE", ""))  # for tests that download
 os.environ["SSL_CERT_FILE"] = os.devnull  # aiohttp parses the system's roots twice in every process
 gc.set_threshold(200_000)  # the default wastes a quarter of the time that imports take
 

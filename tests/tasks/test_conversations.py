@@ -1,8 +1,11 @@
 """Fine-tuning on conversations: TRL's tokens and masks, packing, asking and exporting."""
 
 import json
+import os
 from importlib.resources import files
 
+import certifi
+import huggingface_hub
 import pytest
 import torch
 
@@ -107,8 +110,10 @@ def test_tokens_and_masks_are_those_of_trl(tmp_path, family, name, has_tools):
 
 
 @pytest.mark.thorough
-def test_they_are_for_a_real_model_too(tmp_path):
-    folder = require("huggingface_hub").snapshot_download(
+def test_they_are_for_a_real_model_too(tmp_path, monkeypatch):
+    monkeypatch.setenv("SSL_CERT_FILE", os.environ["REAL_SSL_CERT_FILE"] or certifi.where())
+    huggingface_hub.close_session()  # a client of an earlier test keeps its certificates
+    folder = huggingface_hub.snapshot_download(
         "HuggingFaceTB/SmolLM2-135M-Instruct", allow_patterns=["*.json", "model.safetensors"]
     )
     compare_with_trl(tmp_path, folder, False)
