@@ -12,10 +12,14 @@ import sys
 from math import nan
 from pathlib import Path
 from statistics import median
+from typing import Any
 
 import click
 
 RESULTS = Path(__file__).parent / "results" / "scale.jsonl"
+
+TUNED_ON = "scale.txt"
+"""Runs are stored under the name of their text."""
 
 USUAL = "--like 125M --step-time 1s --upload 20Mbit --latency 25ms --peers 8 --steps 750"
 SIZES = {2: 3000, 4: 3000, 8: 1500, 16: 1500}
@@ -32,6 +36,7 @@ CASES = {
         for role in ("contributor", "aggregator")
     },
     "64": "--peers 64",
+    "batch": "--set batch_size=16",
     "budget": "--budget 5GB",
     "350M": "--like 350M --step-time 1.9s",
     "350M-10Mbit": "--like 350M --upload 10Mbit",
@@ -67,22 +72,24 @@ def run(data: str, cases: tuple[str, ...], seeds: str) -> None:
             (found,) = result["rows"][0]["runs"]
             figures = {name: round(found[name] or 0, 4) for name in FIGURES}
             figures["alone"] = {one["steps"]: round(one["loss"], 4) for one in result["curve"]}
+            figures["text"] = Path(data).name
             with RESULTS.open("a", encoding="utf-8") as file:
                 file.write(json.dumps({"case": case, "seed": int(seed), **figures}) + "\n")
 
 
-def runs_of(case: str) -> list[dict[str, float]]:
+def runs_of(case: str, text: str = TUNED_ON) -> list[dict[str, Any]]:
     stored = map(json.loads, RESULTS.read_text("utf-8").splitlines())
-    latest = {one["seed"]: one for one in stored if one["case"] == case}
+    latest = {one["seed"]: one for one in stored if (one["case"], one["text"]) == (case, text)}
     return [latest[seed] for seed in sorted(latest)]
 
 
 @main.command()
-def show() -> None:
+@click.option("--text", default=TUNED_ON, help="The name of the text file.")
+def show(text: str) -> None:
     """Print the medians, of the latest run of each seed."""
     click.echo(f"| case | by seed | {' | '.join(FIGURES)} |")
     for case in CASES:
-        if runs := runs_of(case):
+        if runs := runs_of(case, text):
             figures = [
                 (max if name == "accused" else median)([one[name] for one in runs if name in one] or [nan])
                 for name in FIGURES

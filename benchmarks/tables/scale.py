@@ -3,11 +3,11 @@
 from statistics import median
 
 from benchmarks.scale import SIZES, runs_of
-from benchmarks.store import stored
 from benchmarks.tables.rows import Rows, listed, table
 
 TROUBLES = {
     "eight": "eight equal members",
+    "batch": "their batches are four times as large, and the single computer's too",
     "speeds": "their speeds differ fourfold",
     "churn": "each crashes once a minute, and is away a fifth of the time",
     "flip-contributor": "two of them send reversed updates",
@@ -29,22 +29,26 @@ def middle(case: str, figure: str = "speedup") -> float:
     return median(one[figure] for one in runs_of(case) if figure in one)
 
 
-def mark(case: str) -> str:
-    return " †" if any("fragments" in one for one in runs_of(case)) else ""
-
-
 @table
 def sizes() -> Rows:
     yield "members × steps", "test loss", "speedup, by seed", "`status` shows"
     for peers, steps in SIZES.items():
         case = f"{peers}x{steps}"
-        speedups = listed([one["speedup"] for one in runs_of(case)]) + mark(case)
+        speedups = listed([one["speedup"] for one in runs_of(case)])
         yield f"{peers} × {steps:,}", f"{middle(case, 'loss'):.3f}", speedups, f"{middle(case, 'shown'):.2f}"
 
 
 @table
+def second_text() -> Rows:
+    yield "members × steps", "speedup, by seed", "`status` shows"
+    for peers, steps in SIZES.items():
+        runs = runs_of(f"{peers}x{steps}", "linux.txt")
+        yield f"{peers} × {steps:,}", *(listed([one[name] for one in runs]) for name in ("speedup", "shown"))
+
+
+@table
 def curve() -> Rows:
-    losses = max((one.get("alone", {}) for one in stored("scale")), key=len)
+    losses = max((one.get("alone", {}) for one in runs_of("8x1500") + runs_of("4x3000")), key=len)
     yield "one computer, steps", *(f"{int(steps):,}" for steps in losses)
     yield "test loss", *(f"{loss:.3f}" for loss in losses.values())
 
@@ -53,11 +57,11 @@ def curve() -> Rows:
 def diloco_or_gossip() -> Rows:
     yield "case", "speedup", "bits sent per parameter and step"
     for case in ("diloco-10M", "gossip-10M"):
-        yield f"`{case}`", f"{middle(case):.2f}{mark(case)}", f"{middle(case, 'bits'):.2f}"
+        yield f"`{case}`", f"{middle(case):.2f}", f"{middle(case, 'bits'):.2f}"
 
 
 @table
 def troubles() -> Rows:
     yield "swarm", "speedup", "seeds", "case"
     for case, title in TROUBLES.items():
-        yield title, f"{middle(case):.1f}{mark(case)}", len(runs_of(case)), f"`{case}`"
+        yield title, f"{middle(case):.1f}", len(runs_of(case)), f"`{case}`"
