@@ -14,6 +14,7 @@ import pytest
 from filelock import FileLock
 from hypothesis import settings
 
+from p2ptrain.trainer import swarm_files
 from tests.daemon.startup.stand_in import FAILURES
 
 settings.register_profile("house", deadline=None, print_blob=True, max_examples=50)
@@ -103,6 +104,13 @@ def stand_ins_in_force(stand_in_failures: Path) -> Iterator[None]:
         report = stand_in_failures.read_text()
         stand_in_failures.unlink()
         pytest.fail(report, pytrace=False)
+
+
+@pytest.fixture(autouse=True, scope="module")
+def no_swarm_files_left() -> Iterator[None]:
+    """In-process commands name their swarm's folder in the environment. Keep it from the next test file."""
+    yield
+    os.environ.pop(swarm_files.VARIABLE, None)
 
 
 @pytest.fixture(autouse=True)

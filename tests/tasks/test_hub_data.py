@@ -29,7 +29,6 @@ from tests.tasks.language_models import CHATML, save_model, talk, talks, tokeniz
 
 @pytest.fixture(autouse=True)
 def small_shards(monkeypatch):
-    monkeypatch.setenv(swarm_files.VARIABLE, "")  # an earlier test's folder would share its cached survey
     monkeypatch.setattr(hub_survey, "HUB_SHARD_BYTES", 6000)
     monkeypatch.setattr(hub_survey, "OPENING_BYTES", 12_000)
     monkeypatch.setattr(hub_text, "TAIL_BYTES", 64)
