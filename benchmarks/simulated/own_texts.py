@@ -1,0 +1,116 @@
+"""Members bring their own texts to a small GPT, and take many steps between exchanges, as GPUs do.
+
+    python -m benchmarks.simulated.own_texts TEXT... [--late 250]
+
+Each member gets a consecutive part of a TEXT, and the texts take turns. Only released names are used, so with
+`--edition 1` this also runs in a checkout of ce2e060, if `benchmarks` is copied there.
+"""
+
+import subprocess
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+import click
+
+from benchmarks.store import store
+from p2ptrain.protocol.effects import Evaluate, Publish, Split, Train
+from p2ptrain.protocol.manifest import AUTO, Manifest
+from p2ptrain.sim.faults import Faults
+from p2ptrain.sim.host import Host
+from p2ptrain.sim.scenario import Scenario, build, time_limit
+from p2ptrain.sim.torch_learner import TorchLearner
+from p2ptrain.tasks import text
+from p2ptrain.tasks.models.gpt import SIZES
+from p2ptrain.trainer.data.folders import set_user_data
+
+MEMBERS, STEPS, PART_CHARS_MAX, TEST_EXAMPLES = 4, 1000, 1_000_000, 256
+
+SETTINGS = {"size": "140k", "context": 64, "batch_size": 8}
+EDITIONS = {1: {}, 2: {"edition": 2, "reader": 2}}
+
+INTERVAL_S = 2.0
+"""The shortest that `gossip` allows with own files."""
+
+LINE = Faults(upload=140_000 / (INTERVAL_S / 2), latency_s=0.025)
+"""A transfer takes half of the interval, as in a plan."""
+
+
+def write_parts(texts: tuple[Path, ...], folder: Path) -> list[Path]:
+    files = [folder / f"{number}.txt" for number in range(MEMBERS)]
+    for number, file in enumerate(files):
+        whole = texts[number % len(texts)].read_text("utf-8")
+        length = len(whole) // MEMBERS
+        file.write_text(whole[number * length :][: min(length, PART_CHARS_MAX)], encoding="utf-8")
+    return files
+
+
+def loss_of(trained: TorchLearner, judge: TorchLearner) -> float:
+    """Return the loss of one learner's weights on another's test data."""
+    blob = trained.perform(Publish("test", codec="f32")).blob
+    judge.accept(blob, trained)
+    return judge.perform(Evaluate("test", (blob,), Split.TEST, examples_max=TEST_EXAMPLES)).losses[0]
+
+
+def together(manifest: Manifest, learner: Callable[[int], TorchLearner], apart: int, late: int) -> list[Host]:
+    step_s = INTERVAL_S / apart
+    scenario = Scenario(manifest=manifest, peers=MEMBERS, faults=LINE, seed=manifest.seed, step_s=step_s)
+    world = build(scenario, learner)
+    hosts = list(world.hosts.values())
+    if late:
+        world.run(0)
+        for host in hosts[1:]:
+            host.crash()
+        world.run(late * step_s)
+        for number, host in enumerate(hosts[1:], 1):
+            host.learner = learner(number)
+            host.start()
+    world.run_until(world.has_finished, time_limit(scenario))
+    return hosts
+
+
+@click.command(help=__doc__)
+@click.argument("texts", nargs=-1, required=True, type=click.Path(exists=True, path_type=Path))
+@click.option("--apart", default=125, help="Steps between exchanges; 0 trains each member alone.")
+@click.option("--late", default=0, help="The others join after this many of the founder's steps.")
+@click.option("--edition", type=click.IntRange(1, 2), default=2, help="Of the GPT.")
+@click.option("--unlike", type=float, help="The setting of `gossip`.")
+@click.option("--seed", default=1)
+def main(texts: tuple[Path, ...], apart: int, late: int, **options: Any) -> None:
+    SIZES["140k"] = type(SIZES["1m"])(64, 2, 512, 64, 8e-3)  # the scale model, which releases lack
+    with tempfile.TemporaryDirectory() as folder:
+        files = write_parts(texts, Path(folder))
+        set_user_data(folder)  # one tokeniser for all the texts
+        manifest = Manifest(
+            name="own",
+            task="text",
+            task_config=text.task.completed(SETTINGS | EDITIONS[options["edition"]]),
+            strategy="gossip",
+            strategy_config={} if options["unlike"] is None else {"unlike": options["unlike"]},
+            codec=AUTO,
+            steps=STEPS,
+            seed=options["seed"],
+        )
+
+        def learner(number: int) -> TorchLearner:
+            set_user_data(str(files[number]))
+            made = TorchLearner(manifest, number)
+            loss_of(made, made)  # reads the test data while this member's file is set
+            return made
+
+        hosts = together(manifest, learner, apart, late) if apart else []
+        learners = [host.learner for host in hosts] or [learner(number) for number in range(MEMBERS)]
+        for one in () if hosts else learners:
+            one.perform(Train(STEPS))
+        own = fmean(loss_of(one, one) for one in learners)
+        everybody = fmean(loss_of(one, judge) for one in learners for judge in learners)
+    notes = ("averaged", "refused", "caught_up")
+    counts = {note: sum(host.note_counts.get(note, 0) for host in hosts) for note in notes}
+    commit = subprocess.check_output(["git", "rev-parse", "--short=7", "HEAD"], text=True).strip()
+    store({"commit": commit, "own_loss": round(own, 4), "all_loss": round(everybody, 4), **counts})
+
+
+if __name__ == "__main__":
+    main()
