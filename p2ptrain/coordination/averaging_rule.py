@@ -77,6 +77,9 @@ TEXT_APART = 16
 """The interval for a language model, if the line allows. At 50 steps, members of a young model drift so far
 apart that their mean is worse than either, and they refuse each other (measured)."""
 
+YOUNG_EXCHANGES = 4
+"""For this many intervals, a member with its own text gives way to a senior's weights (guess)."""
+
 STALLED = 8
 """The interval grows by up to this factor while the loss does not improve (guess)."""
 

@@ -7,11 +7,12 @@ partner's weights too: after accepting bad weights early on, it could never mix 
 
 from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.coordination.offer_check import OfferCheck
+from p2ptrain.coordination.robust_mixing import is_harmless
 from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Note, OptimizerState
 from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.inputs import Evaluated
 from p2ptrain.protocol.messages import Offer
-from p2ptrain.protocol.types import OWN, BlobId, PeerId
+from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ref
 
 TAG = "join"
 
@@ -36,6 +37,7 @@ class CatchUp:
         self.age = 0
         self._check, self._examples, self._may_adopt = OfferCheck(), 0, False
         self._offer: Offer | None = None
+        self._like: Ref | None = None
         self._tried: dict[BlobId, PeerId] = {}
 
     @property
@@ -68,7 +70,7 @@ class CatchUp:
         if not ahead:
             return []
         _, self.age, author, self._offer = max(ahead, key=lambda found: found[:3])
-        self._tried[self._offer.blob], self.is_final = author, finished
+        self._tried[self._offer.blob], self.is_final, self._like = author, finished, None
         return self._check.begin(ctx, author, self._offer, self._compare, self._on_checked)
 
     def handle(self, event: Event, examples_max: int, *, may_adopt: bool) -> list[Effect] | None:
@@ -76,17 +78,20 @@ class CatchUp:
         self._examples, self._may_adopt = examples_max, may_adopt
         return self._check.handle(event)
 
-    def measure(self, offer: Offer, examples_max: int, age: int = 0) -> list[Effect]:
-        """Compare fetched weights with the local ones, one offer at a time: replies share a tag."""
+    def measure(self, offer: Offer, examples_max: int, age: int = 0, like: Ref | None = None) -> list[Effect]:
+        """Compare fetched weights with the local ones, one offer at a time: replies share a tag.
+
+        If `like` names a local snapshot, they need only be about as good as that.
+        """
         if self._offer not in (None, offer):
             return []
         self._offer, self.age, self.is_final = offer, age, self.is_final and self._offer is not None
-        self._examples = examples_max
+        self._examples, self._like = examples_max, like
         return self._check.begin_held(offer, self._compare, self._on_checked)
 
     def _compare(self) -> list[Effect]:
         assert self._offer is not None
-        return [Evaluate(TAG, (OWN, self._offer.blob), examples_max=self._examples)]
+        return [Evaluate(TAG, (self._like or OWN, self._offer.blob), examples_max=self._examples)]
 
     def _on_checked(self, event: Evaluated | None) -> list[Effect]:
         effects = self.decide(event) if event and self._may_adopt else []
@@ -94,11 +99,14 @@ class CatchUp:
         return effects
 
     def decide(self, event: Evaluated) -> list[Effect]:
-        """Adopt the candidate if it is better."""
+        """Adopt the candidate if it is good enough."""
         self._check.cancel()
         offer, self._offer = self._offer, None
-        if offer is None or not event.losses[1] < event.losses[0]:
+        if offer is None:
+            return []
+        own, theirs = event.losses[:2]
+        if not (is_harmless(own, theirs) if self._like else theirs < own):
             return []
         self.may_join = False
-        note = Note("caught_up", {"loss": event.losses[1], "before": event.losses[0]})
+        note = Note("caught_up", {"loss": theirs, "before": own})
         return [note, Adopt(TAG, offer.blob, OptimizerState.RESET)]

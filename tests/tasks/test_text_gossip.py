@@ -6,6 +6,7 @@ import pytest
 
 from p2ptrain.protocol.effects import Evaluate
 from p2ptrain.protocol.manifest import AUTO, Manifest
+from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.scenario import Scenario, build
 from p2ptrain.sim.torch_learner import TorchLearner
 from p2ptrain.tasks import text
@@ -29,7 +30,7 @@ def train(tmp_path, monkeypatch):
         (file := tmp_path / f"{number}.txt").write_text(texts[number], encoding="utf-8")
         monkeypatch.setenv(folders.OWN_VARIABLE, str(file))
 
-    def run(texts, steps, late_s=0):
+    def run(texts, steps, late_s=0, step_s=0.3, upload=0):
         use(texts, 0)
         settings, compared = text.task.completed(SETTINGS), []
         manifest = Manifest(
@@ -44,7 +45,10 @@ def train(tmp_path, monkeypatch):
             found = [one for one in host.effects if isinstance(one, Evaluate) and len(one.refs) == 2]
             compared.extend((host.learner.step, one.examples_max) for one in found if host is founder)
 
-        world = build(Scenario(manifest=manifest, peers=len(texts), seed=1, step_s=0.3), learner)
+        line = Faults(upload=upload)
+        world = build(
+            Scenario(manifest=manifest, peers=len(texts), faults=line, seed=1, step_s=step_s), learner
+        )
         founder, *others = world.hosts.values()
         world.observers.append(observe)
         if late_s:
@@ -80,3 +84,23 @@ def test_frequent_exchanges_do_not_let_an_unrelated_text_in(train):
     assert loss < 1.01 * train([FIRST], 40)[0]
     assert founder.note_counts["refused"] > founder.note_counts.get("averaged", 0)
     assert compared[:3] == [32, 8, 32]  # no refusal rests on a few examples
+
+
+RARELY = {"step_s": 0.025, "upload": 140_000}  # 80 steps apart, of which a transfer takes 40
+
+
+def notes(founder, name):
+    return sorted(host.note_counts.get(name, 0) for host in founder.world.hosts.values())
+
+
+def test_similar_texts_mix_although_the_first_exchanges_are_far_apart(train):
+    loss, founder, *_ = train([FIRST, SECOND], 500, **RARELY)
+    assert notes(founder, "caught_up") == [0, 1]
+    assert notes(founder, "refused") == [1, 1]
+    assert loss < train([FIRST], 500)[0]
+
+
+def test_a_young_member_does_not_give_way_to_an_unrelated_text(train):
+    _, founder, *_ = train([FIRST, SECOND.upper()], 120, step_s=0.07)
+    assert min(notes(founder, "refused")) > 0
+    assert notes(founder, "caught_up") == [0, 0]

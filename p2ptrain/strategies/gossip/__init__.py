@@ -48,6 +48,7 @@ from p2ptrain.protocol.types import PeerId, peer_text, short
 from p2ptrain.strategies.gossip.averaging import Averaging, Staleness
 from p2ptrain.strategies.gossip.config import Config
 from p2ptrain.strategies.gossip.ending import PHASES, Ending, Phase
+from p2ptrain.strategies.gossip.lineage import Youth, is_junior
 from p2ptrain.strategies.gossip.push_sum import Give, PushSum, Took, announce_push
 from p2ptrain.strategies.gossip.timer import ExchangeTimer
 
@@ -81,7 +82,7 @@ class Strategy:
             config.ask_again_s, config.timeout_s, announce_push if self._is_push_sum else announce_swap
         )
         self._push_sum = PushSum(config.ask_again_s, config.timeout_s)
-        self._catch_up = CatchUp()
+        self._catch_up, self._youth = CatchUp(), Youth()
         self._timing: ExchangeTimer | None = None
         self._has_averaged = False
         age = Staleness(AHEAD_ROUNDS * config.round_steps, config.alike_from)
@@ -391,13 +392,15 @@ class Strategy:
             return []
         if averaging.is_in_doubt(meeting, event):
             return self._measure(ctx, exchange, meeting)
+        step, examples = self._own.step, self._config.examples(ctx)
         is_first = not averaging.mixing.knows(peer_text(meeting.partner))
         accepted = averaging.accepts(meeting, event, *self._config.leeway(ctx))
         if self._phase is Phase.RUN:  # the final exchanges converge, so their effect says nothing
-            ctx.pacing.outcomes.on_judged(meeting.partner, self._own.step, event.losses, is_used=accepted)
+            ctx.pacing.outcomes.on_judged(meeting.partner, step, event.losses, is_used=accepted)
         if is_first or not accepted:
             ctx.pacing.gauges.on_one_off(event.seconds)
         fields = {"peer": short(meeting.partner), "loss": event.losses[0], "mixed": event.losses[-1]}
+        is_young = self._timing is not None and self._phase is Phase.RUN and self._youth.lasts(ctx, step)
         if not accepted:
             # A newcomer's first weights are untrained. It goes on from ours, and would drift off if avoided.
             is_newcomer = is_first and ctx.manifest.pretrains_on_own_texts
@@ -405,10 +408,11 @@ class Strategy:
                 self._timing.on_refused(ctx, meeting)
             notes, check = [Note("refused", fields)], list[Effect]()
             if not math.isfinite(event.losses[0]):
-                notes.append(Note("diverged", {"step": self._own.step}))
+                notes.append(Note("diverged", {"step": step}))
             is_stale = averaging.age.is_stale(meeting.their_age, meeting.age)
             if averaging.moves_all(meeting.turn) and not is_stale:
-                check = self._catch_up.measure(meeting.theirs, self._config.examples(ctx), meeting.their_age)
+                like = meeting.mine if is_young and is_junior(ctx, meeting) else None
+                check = self._catch_up.measure(meeting.theirs, examples, meeting.their_age, like)
             return [*notes, *check, *self._end(ctx, exchange)]
         share, replies = averaging.usual_share(meeting, event), list[Effect]()
         if self._phase is not Phase.RUN and ctx.pacing.weight_of(meeting.partner) < 1:
@@ -417,9 +421,11 @@ class Strategy:
             part, took = self._push_sum.accept_mass(meeting, share * meeting.share)
             share, replies = part / meeting.share, [took]
         # With own texts, half-trained weights would be refused, so a smaller lead is worth adopting.
-        ahead = self._own.step + TEXT_APART if ctx.manifest.pretrains_on_own_texts else self._far_ahead
-        if self._catch_up.may_join and self._timing is not None and meeting.their_age >= ahead:
-            replies += self._catch_up.measure(meeting.theirs, self._config.examples(ctx), meeting.their_age)
+        ahead = (
+            averaging.age.at(step) + TEXT_APART if ctx.manifest.pretrains_on_own_texts else self._far_ahead
+        )
+        if (self._catch_up.may_join or is_young) and self._timing is not None and meeting.their_age >= ahead:
+            replies += self._catch_up.measure(meeting.theirs, examples, meeting.their_age)
         self._catch_up.may_join, self._has_averaged = False, True
         ctx.pacing.gauges.on_merged()
         ctx.pacing.outcomes.on_merged()
