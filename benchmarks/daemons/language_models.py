@@ -39,13 +39,17 @@ def deal(text, folder, count):
 @click.option("--members", "count", default=2, help="1: one computer with all the data.")
 @click.option("--steps", default=100, help="Of each member.")
 @click.option("--seed", default=1)
+@click.option(
+    "--upload", default="20Mbit", help="A slow line gives a CPU as many steps per exchange as a GPU has."
+)
 @click.option("--kill", is_flag=True, help="The last member is killed half way, and started again.")
 @click.argument("words", nargs=-1)
-def train(text, count, steps, seed, kill, words):
-    """Each member has its own share of TEXT, and 20 Mbit/s; WORDS are for `swarm create`."""
+def train(text, count, steps, seed, upload, kill, words):
+    """Each member has its own share of TEXT; WORDS are for `swarm create`."""
     with tempfile.TemporaryDirectory() as name, contextlib.ExitStack() as stack:
         deal(text.read_text(encoding="utf-8"), folder := Path(name), count)
-        first, *others = members = [LocalDaemon(folder / str(at), HOUSE) for at in range(count)]
+        house = HOUSE.replace("20Mbit", upload)
+        first, *others = members = [LocalDaemon(folder / str(at), house) for at in range(count)]
         for member in members:
             stack.callback(member.stop)
         # The tokeniser is made of all the data, so that losses of different runs can be compared.

@@ -10,6 +10,7 @@ import subprocess
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
+from random import Random
 from statistics import fmean
 from typing import Any
 
@@ -26,7 +27,8 @@ from p2ptrain.tasks import text
 from p2ptrain.tasks.models.gpt import SIZES
 from p2ptrain.trainer.data.folders import set_user_data
 
-MEMBERS, STEPS, PART_CHARS_MAX, TEST_EXAMPLES = 4, 1000, 1_000_000, 256
+MEMBERS, STEPS, TEST_EXAMPLES = 4, 1000, 256
+PART_CHARS_MAX, PASSAGE_CHARS = 1_000_000, 10_000
 
 SETTINGS = {"size": "140k", "context": 64, "batch_size": 8}
 EDITIONS = {1: {}, 2: {"edition": 2, "reader": 2}}
@@ -38,10 +40,13 @@ LINE = Faults(upload=140_000 / (INTERVAL_S / 2), latency_s=0.025)
 """A transfer takes half of the interval, as in a plan."""
 
 
-def write_parts(texts: tuple[Path, ...], folder: Path) -> list[Path]:
+def write_parts(texts: tuple[Path, ...], folder: Path, *, shuffles: bool) -> list[Path]:
     files = [folder / f"{number}.txt" for number in range(MEMBERS)]
     for number, file in enumerate(files):
         whole = texts[number % len(texts)].read_text("utf-8")
+        if shuffles:
+            passages = [whole[at : at + PASSAGE_CHARS] for at in range(0, len(whole), PASSAGE_CHARS)]
+            whole = "".join(Random(0).sample(passages, len(passages)))
         length = len(whole) // MEMBERS
         file.write_text(whole[number * length :][: min(length, PART_CHARS_MAX)], encoding="utf-8")
     return files
@@ -75,13 +80,14 @@ def together(manifest: Manifest, learner: Callable[[int], TorchLearner], apart: 
 @click.argument("texts", nargs=-1, required=True, type=click.Path(exists=True, path_type=Path))
 @click.option("--apart", default=125, help="Steps between exchanges; 0 trains each member alone.")
 @click.option("--late", default=0, help="The others join after this many of the founder's steps.")
+@click.option("--shuffle", is_flag=True, help="Shuffle passages first, so that the parts are alike.")
 @click.option("--edition", type=click.IntRange(1, 2), default=2, help="Of the GPT.")
 @click.option("--unlike", type=float, help="The setting of `gossip`.")
 @click.option("--seed", default=1)
 def main(texts: tuple[Path, ...], apart: int, late: int, **options: Any) -> None:
     SIZES["140k"] = type(SIZES["1m"])(64, 2, 512, 64, 8e-3)  # the scale model, which releases lack
     with tempfile.TemporaryDirectory() as folder:
-        files = write_parts(texts, Path(folder))
+        files = write_parts(texts, Path(folder), shuffles=options["shuffle"])
         set_user_data(folder)  # one tokeniser for all the texts
         manifest = Manifest(
             name="own",
