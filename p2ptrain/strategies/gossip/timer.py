@@ -58,8 +58,20 @@ class ExchangeTimer:
         """Record an exchange. Turns from the planned step count up are reserved for the final averaging."""
         turns = ctx.manifest.steps or ctx.count.goal or TURNS_MAX
         self._began, self.turn = meeting.begun, (meeting.turn + 1) % turns
-        if meeting.share < 0.5:  # it lags, so it has little to give; it can still ask
-            self.on_busy(ctx.now, meeting.partner, USUAL_STEPS * ctx.pacing.gauges.step_s)
+        # A partner that lags has little to give. It can still ask.
+        lagging_s = USUAL_STEPS * ctx.pacing.gauges.step_s * (meeting.share < 0.5)
+        if rest_s := max(lagging_s, self._for_others_s(ctx, meeting.partner)):
+            self.on_busy(ctx.now, meeting.partner, rest_s)
+
+    def _for_others_s(self, ctx: Context, last: PeerId) -> Seconds:
+        """Return how long to wait for another partner, before asking the last one again.
+
+        Under a traffic limit nobody accepts early, so only the last partner is free at the same moment, and
+        the swarm would fall apart into pairs. Within one more interval, the others become free too.
+        """
+        wait_s = self._began + 2 * ctx.pacing.budget.interval_s() - ctx.now
+        others = (peer for peer in ctx.partners() if peer != last and ctx.is_working(peer))
+        return wait_s if wait_s > 0 and any(self.may_ask(ctx.now + wait_s, peer) for peer in others) else 0.0
 
     def on_uploaded(self, peer: PeerId, seconds: Seconds) -> None:
         """Record how long a partner needed the local snapshot."""
