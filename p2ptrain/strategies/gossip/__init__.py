@@ -400,7 +400,8 @@ class Strategy:
         if is_first or not accepted:
             ctx.pacing.gauges.on_one_off(event.seconds)
         fields = {"peer": short(meeting.partner), "loss": event.losses[0], "mixed": event.losses[-1]}
-        is_young = self._timing is not None and self._phase is Phase.RUN and self._youth.lasts(ctx, step)
+        is_paced = self._timing is not None and self._phase is Phase.RUN
+        is_young = is_paced and self._youth.lasts(ctx, step, meeting.age)
         if not accepted:
             # A newcomer's first weights are untrained. It goes on from ours, and would drift off if avoided.
             is_newcomer = is_first and ctx.manifest.pretrains_on_own_texts

@@ -16,15 +16,18 @@ class Youth:
     """A member's first intervals, while it has half of its run left to recover."""
 
     def __init__(self) -> None:
-        self._is_over = False  # a tight budget lengthens the interval later, which must not bring it back
+        self._interval = 0  # set once, or a tight budget would bring youth back
 
-    def lasts(self, ctx: Context, step: int) -> bool:
-        if self._is_over or not ctx.manifest.pretrains_on_own_texts:
+    def lasts(self, ctx: Context, step: int, snapshot_age: int) -> bool:
+        """Call this at the end of each exchange."""
+        if not ctx.manifest.pretrains_on_own_texts:
             return False
+        if not self._interval:
+            usual = ctx.pacing.interval(TEXT_APART, overlaps=True)
+            # A newcomer's first exchange shows whether the line is slower than planned.
+            self._interval = max(usual, step) if snapshot_age <= usual else usual
         planned = ctx.manifest.steps or ctx.count.goal / ctx.pacing.members or math.inf
-        interval = ctx.pacing.interval(TEXT_APART, overlaps=True)
-        self._is_over = step > min(YOUNG_EXCHANGES * interval, planned / 2)
-        return not self._is_over
+        return step <= min(YOUNG_EXCHANGES * self._interval, planned / 2)
 
 
 def is_junior(ctx: Context, meeting: Meeting) -> bool:
