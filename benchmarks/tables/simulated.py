@@ -22,6 +22,18 @@ def small_models() -> Rows:
 
 
 @table
+def rare_exchanges() -> Rows:
+    losses = {
+        (one["arguments"], one["commit"] == "ce2e060"): listed((one["own_loss"], one["all_loss"]), 3)
+        for one in stored("simulated.own_texts")
+    }
+    yield "ARGUMENTS", "together", "each alone, with `--apart 0`", "together in the release ce2e060"
+    for words in sorted({words for words, _ in losses if "--apart" not in words}):
+        keys = (words, False), (f"{words} --apart 0", False), (words, True)
+        yield f"`{words}`", *(losses.get(key, "") for key in keys)
+
+
+@table
 def broadcasts() -> Rows:
     yield "broadcast", "nodes reached", "copies per node"
     for name, one in {one["broadcast"]: one for one in stored("simulated.overlay")}.items():
