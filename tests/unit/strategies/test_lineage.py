@@ -31,8 +31,8 @@ def test_a_longer_interval_does_not_bring_youth_back():
 def test_a_slow_first_exchange_lengthens_only_a_newcomers_youth():
     youth = Youth()
     assert youth.lasts(context(), 500, 1)
-    assert youth.lasts(context(), 2000, 1500)
-    assert not youth.lasts(context(), 2001, 1500)
+    assert youth.lasts(context(), 4000, 3500)
+    assert not youth.lasts(context(), 4001, 3500)
     assert not Youth().lasts(context(), 500, 101)
 
 
