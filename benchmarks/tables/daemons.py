@@ -83,8 +83,9 @@ def own_texts() -> Rows:
     yield "OPTIONS", "loss", "speedup in steps", "sent by the busiest member"
     runs = latest("daemons.language_models", "train tinyshakespeare.txt --set=context=64")
     for one in sorted(runs, key=lambda one: ("model" in one["arguments"], one["members"], one["steps"])):
-        speedup = "off the curve" if np.isnan(factor := speedup_in_steps(one)) else f"{factor:.2f}"
-        swarm = (speedup, f"{one['sent_mb']:.0f} MB") if one["members"] > 1 else ("", "")
+        swarm = (
+            (f"{speedup_in_steps(one):.2f}", f"{one['sent_mb']:.0f} MB") if one["members"] > 1 else ("", "")
+        )
         yield f"`{one['arguments'].split(maxsplit=3)[3]}`", f"{one['loss']:.3f}", *swarm
 
 
