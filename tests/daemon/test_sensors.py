@@ -185,11 +185,11 @@ def test_a_real_x_server_that_ends(monkeypatch: pytest.MonkeyPatch) -> None:
         assert server.stdout is not None
         monkeypatch.setenv("DISPLAY", f":{server.stdout.readline().decode().strip()}")
         x11 = X11()
-        first = x11.idle_s()
-        assert first is not None
-        assert 0 <= first <= (x11.idle_s() or -1.0)
+        first, second = x11.idle_s(), x11.idle_s()
         server.kill()
         server.wait()
+        assert None not in (first, second)
+        assert 0 <= first <= second
         assert (x11.idle_s(), x11.idle_s()) == (None, None)
 
 
