@@ -71,7 +71,9 @@ class ExchangeTimer:
         """
         wait_s = self._began + 2 * ctx.pacing.budget.interval_s() - ctx.now
         others = (peer for peer in ctx.partners() if peer != last and ctx.is_working(peer))
-        return wait_s if wait_s > 0 and any(self.may_ask(ctx.now + wait_s, peer) for peer in others) else 0.0
+        return (
+            wait_s if wait_s > 0 and any(self._pause_s(ctx.now, peer) <= wait_s for peer in others) else 0.0
+        )
 
     def on_uploaded(self, peer: PeerId, seconds: Seconds) -> None:
         """Record how long a partner needed the local snapshot."""
@@ -92,4 +94,7 @@ class ExchangeTimer:
         self._refused.begin(meeting.partner, meeting.begun, USUAL_STEPS * ctx.pacing.gauges.step_s)
 
     def may_ask(self, now: Seconds, peer: PeerId) -> bool:
-        return not (self._resting.wait_s(now, peer) or self._refused.wait_s(now, peer))
+        return not self._pause_s(now, peer)
+
+    def _pause_s(self, now: Seconds, peer: PeerId) -> Seconds:
+        return max(self._resting.wait_s(now, peer), self._refused.wait_s(now, peer))
