@@ -26,6 +26,7 @@ from p2ptrain.cli.own_data import resolve_data_path
 from p2ptrain.cli.plan import budget_for, budget_note, founder_lines
 from p2ptrain.cli.progress import waiting
 from p2ptrain.control.formatting import human_bytes, lasting, percent
+from p2ptrain.coordination.averaging_rule import USUAL_STEPS
 from p2ptrain.daemon.storage.config import Config
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.daemon.training.trainer import local_settings
@@ -39,7 +40,6 @@ from p2ptrain.protocol.manifest import AUTO, SHARED, Manifest
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.protocol.validation import Count
 from p2ptrain.strategies import load
-from p2ptrain.strategies.gossip.config import USUAL_STEPS
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.shards.cache import CAP_BYTES
 from p2ptrain.trainer.task import is_file_task

@@ -73,6 +73,9 @@ COST_SHARE = 0.04
 COST_MIN = 0.1
 """An exchange is taken to cost at least this many steps."""
 
+USUAL_STEPS = 50
+"""The interval of `gossip` where the cost of an exchange does not decide."""
+
 TEXT_APART = 16
 """The interval for a language model, if the line allows. At 50 steps, members of a young model drift so far
 apart that their mean is worse than either, and they refuse each other (measured)."""

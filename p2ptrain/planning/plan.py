@@ -8,6 +8,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from p2ptrain.coordination.averaging_rule import COST_SHARE, TEXT_APART
+from p2ptrain.coordination.exchange_timer import usual_steps
 from p2ptrain.planning import rounds
 from p2ptrain.planning import text as text_plan
 from p2ptrain.planning.costs import EXCHANGE_TOKENS, UPLINK, bytes_per_value
@@ -15,7 +16,6 @@ from p2ptrain.planning.hardware import Hardware
 from p2ptrain.protocol.manifest import SHARED, Manifest, Plan, Settings, read_settings
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.strategies import diloco
-from p2ptrain.strategies.gossip.config import usual_steps
 from p2ptrain.tasks import text
 from p2ptrain.trainer import device
 from p2ptrain.trainer.learner import parts_of_task

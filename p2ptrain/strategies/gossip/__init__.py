@@ -23,6 +23,7 @@ from p2ptrain.coordination.averaging_rule import TEXT_APART
 from p2ptrain.coordination.bookkeeping import offer_of
 from p2ptrain.coordination.catch_up import AHEAD_ROUNDS, CatchUp
 from p2ptrain.coordination.contract import Context, Event, PeerMessage
+from p2ptrain.coordination.exchange_timer import ExchangeTimer
 from p2ptrain.coordination.outcomes import Outcome
 from p2ptrain.coordination.outer_step import SlowWeights
 from p2ptrain.coordination.pair_exchange import (
@@ -50,7 +51,6 @@ from p2ptrain.strategies.gossip.config import Config
 from p2ptrain.strategies.gossip.ending import PHASES, Ending, Phase
 from p2ptrain.strategies.gossip.lineage import Youth, is_junior
 from p2ptrain.strategies.gossip.push_sum import Give, PushSum, Took, announce_push
-from p2ptrain.strategies.gossip.timer import ExchangeTimer
 
 FAILURES_MAX = 3
 """Failures before trying another partner. After twice as many the node waits for the next round (guess)."""

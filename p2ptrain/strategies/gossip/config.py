@@ -5,13 +5,10 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
-from p2ptrain.coordination import averaging_rule as rule
+from p2ptrain.coordination.averaging_rule import USUAL_STEPS
 from p2ptrain.coordination.contract import Context
 from p2ptrain.coordination.robust_mixing import OWN_DATA_WORSE_MAX
 from p2ptrain.coordination.setting_types import PositiveInt
-from p2ptrain.protocol.manifest import Manifest
-
-USUAL_STEPS = 50
 
 COMPARED_MIN = 8
 """Fewer examples give no useful standard error."""
@@ -21,13 +18,6 @@ SCRIPTS_UNLIKE = 0.1
 
 MOMENTUM_MAX = 0.9
 """Pairwise averaging diverges from this momentum up (measured)."""
-
-
-def usual_steps(manifest: Manifest) -> int:
-    """Return the steps between exchanges, where their cost does not decide."""
-    if manifest.fine_tunes:
-        return rule.TUNING_APART
-    return rule.TEXT_APART if manifest.pretrains_on_own_texts else USUAL_STEPS
 
 
 class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):

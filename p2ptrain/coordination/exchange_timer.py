@@ -1,14 +1,15 @@
-"""Decides when the next exchange starts, if the settings fix no interval."""
+"""Decides when the next exchange of a pair starts, and whom to avoid, if the settings fix no interval."""
 
 import math
 
+from p2ptrain.coordination.averaging_rule import TEXT_APART, TUNING_APART, USUAL_STEPS
 from p2ptrain.coordination.bookkeeping import remember
 from p2ptrain.coordination.contract import Context
 from p2ptrain.coordination.deadlines import PeerCooldowns
 from p2ptrain.coordination.gauges import SLOW_TRANSFER_S
 from p2ptrain.coordination.pair_exchange import WAIT_MAX_S, Meeting
+from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import PeerId, Seconds
-from p2ptrain.strategies.gossip.config import USUAL_STEPS, usual_steps
 
 CHUNK_STEPS, CHUNK_S = 10, 0.25
 """The gain is updated after this many steps, or this many seconds if that is longer."""
@@ -20,6 +21,13 @@ UPLOADS = 3
 """The local uplink is slow if this many partners in a row took long, or all if there are fewer (guess)."""
 
 TURNS_MAX = 2**32
+
+
+def usual_steps(manifest: Manifest) -> int:
+    """Return the steps between exchanges, where their cost does not decide."""
+    if manifest.fine_tunes:
+        return TUNING_APART
+    return TEXT_APART if manifest.pretrains_on_own_texts else USUAL_STEPS
 
 
 class ExchangeTimer:
