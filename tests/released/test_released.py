@@ -119,6 +119,14 @@ def test_a_star_imports_names_that_have_moved(module, name, tmp_path):
     assert name in runpy.run_path(str(tmp_path / "program.py"))
 
 
+@pytest.mark.parametrize(("module", "name"), [("timer", "ExchangeTimer"), ("exchange", "Meeting")])
+def test_a_former_submodule_needs_no_import_of_its_own(module, name, monkeypatch):
+    from p2ptrain.strategies import gossip
+
+    monkeypatch.delitem(vars(gossip), module, raising=False)
+    assert getattr(getattr(gossip, module), name) is getattr(gossip, name)
+
+
 def test_every_old_import_path_leads_to_the_module_of_today():
     for old, new in compat.moved()["modules"].items():
         assert importlib.import_module(f"p2ptrain.{old}").__spec__.origin is None, f"{old} is a real module"

@@ -12,10 +12,10 @@ push-sum: own <- (w own + m theirs) / (w + m) and w <- w + m, where m is half of
 Sources: D-PSGD, Lian 2017; the pairing follows Ying 2021.
 """
 
+import importlib
 import math
 
 import msgspec
-from msgspec import Struct
 from msgspec.structs import replace
 
 from p2ptrain.coordination import progress
@@ -40,16 +40,16 @@ from p2ptrain.coordination.pair_exchange import (
 )
 from p2ptrain.coordination.pairing import OneWaySchedule, PairSchedule, RandomSchedule
 from p2ptrain.coordination.progress import Progress
-from p2ptrain.coordination.robust_mixing import RobustMixing
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Effect, Finish, Note, Send, SetTimer
 from p2ptrain.protocol.manifest import AUTO
-from p2ptrain.protocol.messages import Message, Offer
+from p2ptrain.protocol.messages import Message
 from p2ptrain.protocol.types import PeerId, peer_text, short
 from p2ptrain.strategies.gossip.averaging import Averaging, Staleness
 from p2ptrain.strategies.gossip.config import Config
 from p2ptrain.strategies.gossip.ending import PHASES, Ending, Phase
 from p2ptrain.strategies.gossip.lineage import Youth, is_junior
+from p2ptrain.strategies.gossip.memory import Memory
 from p2ptrain.strategies.gossip.push_sum import Give, PushSum, Took, announce_push
 
 FAILURES_MAX = 3
@@ -58,15 +58,11 @@ FAILURES_MAX = 3
 MESSAGES: tuple[type[Message], ...] = (Swap, Answer, Busy, Give, Took, Receipt)
 
 
-class Memory(Struct, frozen=True):
-    """State that survives a restart."""
-
-    keep: Offer | None
-    mixing: RobustMixing
-    mass: float = 1.0
-    older: float = 0.0  # `Staleness.offset`; checkpoints hold this name
-    lr_scale: float = 1.0
-    has_averaged: bool = False
+def __getattr__(name: str) -> object:
+    """Keep `gossip.exchange` and `gossip.timer`, which were released as submodules; see `compat.toml`."""
+    if name not in ("exchange", "timer"):
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return importlib.import_module(f"{__name__}.{name}")
 
 
 class Strategy:
