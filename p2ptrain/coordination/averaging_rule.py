@@ -14,10 +14,6 @@ import math
 DRIFT = 32.0
 """Members drift apart between exchanges: the gain stays below this / sqrt(steps between them) (measured)."""
 
-TEXT_DRIFT = 128.0
-"""When `gossip` trains a GPT on own texts, it also stays below this / the steps between them. With longer
-steps, the mean of two members is worse than either, so they refuse each other (measured)."""
-
 CRITICAL = 2.0
 """The gain stays below about this many times the critical batch size, counted in members (measured)."""
 
@@ -105,12 +101,10 @@ UNLIKE, WEIGHT_MAX = 3.0, 9.0
 """A partner that is 3 times slower has no share in the final averaging. Speeds are capped at 9 (guess)."""
 
 
-def gain_max(members: float, apart: float | None, critical: float, *, has_own_texts: bool = False) -> float:
+def gain_max(members: float, apart: float | None, critical: float) -> float:
     """Return the gain that members support who exchange every `apart` steps, or have not yet."""
-    by_drift = 1.0 if apart is None else DRIFT / math.sqrt(apart)
-    if has_own_texts and apart is not None:
-        by_drift = min(by_drift, TEXT_DRIFT / apart)
-    return min(members, max(1.0, by_drift), 1 + CRITICAL * critical)
+    by_drift = 1.0 if apart is None else max(1.0, DRIFT / math.sqrt(apart))
+    return min(members, by_drift, 1 + CRITICAL * critical)
 
 
 def rise_steps(first_step: int, *, is_muon: bool, fine_tunes: bool) -> int:

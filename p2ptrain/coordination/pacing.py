@@ -139,8 +139,7 @@ class Pacing:
         self._unlike = {
             peer: speed for peer, speed in speeds.items() if not 1 / rule.UNLIKE < speed < rule.UNLIKE
         }
-        has_own_texts = self._manifest.pretrains_on_own_texts and self._manifest.strategy == "gossip"
-        aim = rule.gain_max(self._contributing(working), apart, gauges.critical, has_own_texts=has_own_texts)
+        aim = rule.gain_max(self._contributing(working), apart, gauges.critical)
         if not self.outcomes.is_mixing:
             self.speedup.interrupt()
         # While the gain is below its aim, the others' batches lower the noise, which is worth as much.

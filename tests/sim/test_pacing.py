@@ -76,13 +76,6 @@ def test_a_setting_that_fixes_the_interval_is_named(settings, named):
     assert [note.fields["settings"] for note in notes] == named
 
 
-@pytest.mark.parametrize(("data", "apart", "gain"), [("own", 16, 4), ("own", 64, 2), ("shared", 64, 4)])
-def test_rare_exchanges_lower_the_gain_on_own_texts(data, apart, gain):
-    settings = {"exchange_steps": apart, "unlike": 1.0}  # no refusal may lower the gain
-    them = swarm(task="text", task_config={"data": data}, strategy_config=settings)
-    assert effects(them, Train, 120)[-1].gain == pytest.approx(gain, rel=0.1)
-
-
 def test_the_critical_batch_size_limits_the_gain_and_is_reported():
     them = swarm(signal=0.9)
     them.world.run(40)
