@@ -71,9 +71,9 @@ def small_daemons() -> Rows:
         yield f"`{one['arguments']}`", f"after the end, both together send {one['mb_a_day']:.0f} MB a day"
 
 
-def speedup_in_steps(run: dict[str, Any]) -> float:
+def speedup_in_steps(run: dict[str, Any], program: str = "daemons.language_models") -> float:
     """Read a swarm's loss off one computer's runs with the same settings, on a logarithmic scale."""
-    alone = latest("daemons.language_models", run["arguments"].partition("--members")[0] + "--members 1 ")
+    alone = latest(program, run["arguments"].partition("--members")[0] + "--members 1 ")
     losses, steps = zip(*sorted((one["loss"], one["steps"]) for one in alone), strict=True)
     return float(np.exp(np.interp(run["loss"], losses, np.log(steps), np.nan, np.nan)) / run["steps"])
 
@@ -87,6 +87,20 @@ def own_texts() -> Rows:
             (f"{speedup_in_steps(one):.2f}", f"{one['sent_mb']:.0f} MB") if one["members"] > 1 else ("", "")
         )
         yield f"`{one['arguments'].split(maxsplit=3)[3]}`", f"{one['loss']:.3f}", *swarm
+
+
+@table
+def against_release() -> Rows:
+    release = "daemons.language_models.ce2e060"
+    today = {one["arguments"]: one for one in stored("daemons.language_models")}
+    yield "OPTIONS", "loss", "speedup in steps", "loss in ce2e060", "speedup in ce2e060"
+    for old in (one for one in stored(release) if one["members"] > 1):
+        new = today[old["arguments"]]
+        yield (
+            f"`{old['arguments'].split(maxsplit=2)[2]}`",
+            *(f"{new['loss']:.3f}", f"{speedup_in_steps(new):.2f}"),
+            *(f"{old['loss']:.3f}", f"{speedup_in_steps(old, release):.2f}"),
+        )
 
 
 @table
