@@ -2,8 +2,8 @@
 
     python -m benchmarks.simulated.own_texts TEXT... [--late 250]
 
-Each member gets a consecutive part of a TEXT, and the texts take turns. Only released names are used, so with
-`--edition 1` this also runs in a checkout of ce2e060, if `benchmarks` is copied there.
+Each member gets a consecutive part of a TEXT, and the texts take turns. With `--edition 1` and without
+`--transfer`, this also runs in a checkout of ce2e060, if `benchmarks` is copied there.
 """
 
 import subprocess
@@ -15,8 +15,10 @@ from statistics import fmean
 from typing import Any
 
 import click
+from msgspec.structs import replace
 
 from benchmarks.store import store
+from p2ptrain.protocol import manifest as manifests
 from p2ptrain.protocol.effects import Evaluate, Publish, Split, Train
 from p2ptrain.protocol.manifest import AUTO, Manifest
 from p2ptrain.sim.faults import Faults
@@ -36,7 +38,10 @@ EDITIONS = {1: {}, 2: {"edition": 2, "reader": 2}}
 INTERVAL_S = 2.0
 """The shortest that `gossip` allows with own files."""
 
-LINE = Faults(upload=140_000 / (INTERVAL_S / 2), latency_s=0.025)
+PARAMETERS, TRANSFER_S = 140_000, 10.0
+"""With `--transfer`, the weights take this long, so that steps decide and not the shortest interval."""
+
+LINE = Faults(upload=PARAMETERS / (INTERVAL_S / 2), latency_s=0.025)
 """A transfer takes half of the interval, as in a plan."""
 
 
@@ -59,9 +64,15 @@ def loss_of(trained: TorchLearner, judge: TorchLearner) -> float:
     return judge.perform(Evaluate("test", (blob,), Split.TEST, examples_max=TEST_EXAMPLES)).losses[0]
 
 
-def together(manifest: Manifest, learner: Callable[[int], TorchLearner], apart: int, late: int) -> list[Host]:
-    step_s = INTERVAL_S / apart
-    scenario = Scenario(manifest=manifest, peers=MEMBERS, faults=LINE, seed=manifest.seed, step_s=step_s)
+def together(
+    manifest: Manifest, learner: Callable[[int], TorchLearner], apart: int, late: int, transfer: int = 0
+) -> list[Host]:
+    step_s, line = INTERVAL_S / apart, LINE
+    if transfer:
+        step_s, line = TRANSFER_S / transfer, replace(LINE, upload=PARAMETERS / TRANSFER_S)
+        pace = {"step_s": step_s, "exchange_s": apart * step_s, "exchange_steps": 16}
+        manifest = replace(manifest, plan=manifests.Plan(parameters=PARAMETERS, device="simulated", **pace))
+    scenario = Scenario(manifest=manifest, peers=MEMBERS, faults=line, seed=manifest.seed, step_s=step_s)
     world = build(scenario, learner)
     hosts = list(world.hosts.values())
     if late:
@@ -79,6 +90,9 @@ def together(manifest: Manifest, learner: Callable[[int], TorchLearner], apart: 
 @click.command(help=__doc__)
 @click.argument("texts", nargs=-1, required=True, type=click.Path(exists=True, path_type=Path))
 @click.option("--apart", default=125, help="Steps between exchanges; 0 trains each member alone.")
+@click.option(
+    "--transfer", default=0, help="A planned swarm on a slow line: the weights take this many steps."
+)
 @click.option("--late", default=0, help="The others join after this many of the founder's steps.")
 @click.option("--shuffle", is_flag=True, help="Shuffle passages first, so that the parts are alike.")
 @click.option("--edition", type=click.IntRange(1, 2), default=2, help="Of the GPT.")
@@ -106,7 +120,7 @@ def main(texts: tuple[Path, ...], apart: int, late: int, **options: Any) -> None
             loss_of(made, made)  # reads the test data while this member's file is set
             return made
 
-        hosts = together(manifest, learner, apart, late) if apart else []
+        hosts = together(manifest, learner, apart, late, options["transfer"]) if apart else []
         learners = [host.learner for host in hosts] or [learner(number) for number in range(MEMBERS)]
         for one in () if hosts else learners:
             one.perform(Train(STEPS))

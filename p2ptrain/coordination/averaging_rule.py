@@ -80,6 +80,10 @@ TEXT_APART = 16
 """The interval for a language model, if the line allows. At 50 steps, members of a young model drift so far
 apart that their mean is worse than either, and they refuse each other (measured)."""
 
+LATE_INTERVALS, LATE_FRAGMENTS = 2, 4
+"""Weights are late if their exchange takes twice the shortest interval. From there on, members with their own
+texts do better with a quarter at a time (measured)."""
+
 YOUNG_EXCHANGES = 4
 """For this many intervals, a member with its own text gives way to a senior's weights (guess)."""
 

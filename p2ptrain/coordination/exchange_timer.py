@@ -38,7 +38,7 @@ class ExchangeTimer:
     """
 
     def __init__(self) -> None:
-        self.turn, self._began = 1, -math.inf
+        self.turn, self._began, self._fragments = 1, -math.inf, 1
         self._resting, self._refused = PeerCooldowns(), PeerCooldowns()
         self._uploads: dict[PeerId, Seconds] = {}
 
@@ -56,8 +56,9 @@ class ExchangeTimer:
         pacing, gauges = ctx.pacing, ctx.pacing.gauges
         if not gauges.step_s and self._began > -math.inf:
             return CHUNK_S  # exchanges without a pause would keep the first steps from ever ending
-        steps = pacing.interval(usual_steps(ctx.manifest), overlaps=True) + (gauges.exchange_cost or 0.0)
-        wanted_s = max(steps * gauges.step_s, self._upload_s(ctx))
+        steps = pacing.interval(usual_steps(ctx.manifest), overlaps=True, fragments=self._fragments)
+        cost = (gauges.exchange_cost or 0.0) / self._fragments
+        wanted_s = max((steps + cost) * gauges.step_s, self._upload_s(ctx))
         interval_s = max(wanted_s * (EARLY if asker else 1.0), pacing.budget.interval_s())
         refused_s = self._refused.wait_s(ctx.now, asker) if asker else 0.0
         return min(round(max(refused_s, self._began + interval_s - ctx.now), 3), WAIT_MAX_S)
@@ -65,7 +66,7 @@ class ExchangeTimer:
     def on_met(self, ctx: Context, meeting: Meeting) -> None:
         """Record an exchange. Turns from the planned step count up are reserved for the final averaging."""
         turns = ctx.manifest.steps or ctx.count.goal or TURNS_MAX
-        self._began, self.turn = meeting.begun, (meeting.turn + 1) % turns
+        self._began, self.turn, self._fragments = meeting.begun, (meeting.turn + 1) % turns, meeting.fragments
         # A partner that lags has little to give. It can still ask.
         lagging_s = USUAL_STEPS * ctx.pacing.gauges.step_s * (meeting.share < 0.5)
         if rest_s := max(lagging_s, self._for_others_s(ctx, meeting.partner)):

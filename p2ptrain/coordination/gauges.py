@@ -92,8 +92,9 @@ class Gauges:
             self.signal = abs(self._correlation)  # gradients that flip sign each step are not noise either
         return steps
 
-    def on_merged(self) -> None:
-        self._merges, self._merged_step = DECAY * self._merges + 1, self.step
+    def on_merged(self, fragments: int = 1) -> None:
+        """Record a merge of one in so many fragments of the weights."""
+        self._merges, self._merged_step = DECAY * self._merges + 1 / fragments, self.step
         self._steps *= DECAY
         self._cost_s *= DECAY
 

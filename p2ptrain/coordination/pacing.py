@@ -222,12 +222,13 @@ class Pacing:
 
     # -- the time between exchanges ----------------------------------------------------------------
 
-    def interval(self, usual: int, *, overlaps: bool = False) -> int:
+    def interval(self, usual: int, *, overlaps: bool = False, fragments: int = 1) -> int:
         """Return the steps from one exchange to the next.
 
         Args:
             usual: the strategy's default, used when noise is not measured or rounds select the data.
             overlaps: whether training continues during the transfer.
+            fragments: the last exchange sent only one in so many.
         """
         gauges = self.gauges
         if not gauges.step_s or self._manifest.formation != "static":
@@ -241,7 +242,7 @@ class Pacing:
             else least_s
         )
         if (plan := self._manifest.plan) and plan.exchange_s:  # members have agreed to its traffic
-            steps, least_s = plan.exchange_steps, max(least_s, plan.exchange_s)
+            steps, least_s = plan.exchange_steps, max(least_s, plan.exchange_s / fragments)
         # Members with different validation data reject each other more after short rounds (measured).
         elif gauges.signal is not None and self._manifest.has_comparable_losses:
             cost, is_slow = gauges.exchange_cost or 0.0, bool(gauges.bandwidth)

@@ -9,7 +9,8 @@ from typing import Annotated
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from p2ptrain.coordination.bookkeeping import RequestTags
+from p2ptrain.coordination.averaging_rule import LATE_FRAGMENTS
+from p2ptrain.coordination.bookkeeping import RequestTags, offer_of
 from p2ptrain.coordination.contract import Context, Event, fetch_s
 from p2ptrain.coordination.gauges import SLOW_TRANSFER_S
 from p2ptrain.coordination.outcomes import Outcome
@@ -43,6 +44,7 @@ class Swap(Message, frozen=True):
     number: the initiator's count of exchanges.
     turn: the initiator's turn in the pairing schedule.
     age: the steps behind the weights.
+    is_fragment: whether both snapshots hold only this turn's fragment, although the settings name none.
     """
 
     number: Natural
@@ -50,6 +52,7 @@ class Swap(Message, frozen=True):
     size_bytes: BlobBytes
     turn: Natural = 0
     age: Natural = 0
+    is_fragment: bool = False
 
 
 class Answer(Message, frozen=True):
@@ -93,6 +96,7 @@ class Meeting(Struct):
     share: the partner's share in the mixture.
     quick_loss: the mixture's loss in a quick evaluation, if it had one.
     is_provisional: whether the comparison in progress has few examples, so that it can only accept.
+    is_fragment: see `Swap`.
     """
 
     partner: PeerId
@@ -113,6 +117,12 @@ class Meeting(Struct):
     share: float = 0.5
     quick_loss: float | None = None
     is_provisional: bool = False
+    is_fragment: bool = False
+
+    @property
+    def fragments(self) -> int:
+        """How many such exchanges stand for a usual one."""
+        return LATE_FRAGMENTS if self.is_fragment else 1
 
     @property
     def is_prepared(self) -> bool:
@@ -129,8 +139,14 @@ def announce_swap(meeting: Meeting) -> list[Effect]:
     if meeting.mine is None:
         return []
     number, shown = meeting.number, (meeting.mine, meeting.mine_bytes)
-    swap, answer = Swap(number, *shown, meeting.turn, meeting.age), Answer(number, *shown, meeting.age)
-    return [Send(meeting.partner, swap if meeting.is_initiator else answer)]
+    swap = Swap(number, *shown, meeting.turn, meeting.age, meeting.is_fragment)
+    return [Send(meeting.partner, swap if meeting.is_initiator else Answer(number, *shown, meeting.age))]
+
+
+def requested(now: Seconds, sender: PeerId, swap: Swap) -> Meeting:
+    """Return the exchange that a partner asks for."""
+    meeting = Meeting(sender, swap.number, swap.turn, False, now, is_fragment=swap.is_fragment)
+    return replace(meeting, their_age=swap.age, theirs=offer_of(swap))
 
 
 def receipt(meeting: Meeting, outcome: Outcome) -> list[Effect]:
@@ -199,7 +215,7 @@ class Exchange:
     def classify(self, me: PeerId, request: Meeting) -> RequestKind:
         """Classify a request. Both peers may have asked at once, and either request may be lost.
 
-        The request with the earlier turn wins, and then the one from the smaller id.
+        A request for whole weights wins, then the one with the earlier turn, then that of the smaller id.
         """
         meeting = self.meeting
         if meeting is None:
@@ -211,6 +227,8 @@ class Exchange:
                 return RequestKind.KNOWN
             # A partner that downloads faster than it uploads is always early. It must not undo the download.
             return RequestKind.BUSY if meeting.fetched else RequestKind.NEW
+        if request.is_fragment != meeting.is_fragment:
+            return RequestKind.KNOWN if request.is_fragment else RequestKind.NEW
         if (request.turn, request.partner) < (meeting.turn, me):
             meeting.is_initiator, meeting.theirs, meeting.their_age = False, request.theirs, request.their_age
             meeting.number, meeting.turn = request.number, request.turn
@@ -302,12 +320,12 @@ class Exchange:
         meeting, self.meeting = self.meeting, None
         is_long = meeting is not None and meeting.failures and ctx.now - meeting.begun > 4 * self.usual_s
         if meeting is not None and (succeeded or (is_long and self._durations)):
-            self._durations = [*self._durations[-7:], ctx.now - meeting.begun]
+            self._durations = [*self._durations[-7:], (ctx.now - meeting.begun) * meeting.fragments]
         return meeting
 
     @property
     def usual_s(self) -> Seconds:
-        """The median duration of recent exchanges."""
+        """The median duration of recent exchanges, counting a fragment's as if all had been sent."""
         return median(self._durations) if self._durations else USUAL_S
 
     def _fetch(self, ctx: Context) -> list[Effect]:

@@ -166,6 +166,7 @@ class Train(Effect, frozen=True, omit_defaults=True):
     apart: the usual steps between exchanges; 0 if unknown.
     batch: examples per step; 0 for the task's `batch_size`. Any sizes go through the same order of examples.
     members: under `diloco`, how many members share the weights, even if only one; otherwise 0.
+    is_late: whether peers' work arrives so late that the gain must not raise Muon's learning rate.
     """
 
     steps: int
@@ -176,6 +177,7 @@ class Train(Effect, frozen=True, omit_defaults=True):
     apart: int = 0
     batch: int = 0
     members: int = 0
+    is_late: bool = False
 
 
 class Halt(Effect, frozen=True):

@@ -37,6 +37,7 @@ from p2ptrain.coordination.pair_exchange import (
     Swap,
     announce_swap,
     receipt,
+    requested,
 )
 from p2ptrain.coordination.pairing import OneWaySchedule, PairSchedule, RandomSchedule
 from p2ptrain.coordination.progress import Progress
@@ -45,12 +46,14 @@ from p2ptrain.protocol.effects import Effect, Finish, Note, Send, SetTimer
 from p2ptrain.protocol.manifest import AUTO
 from p2ptrain.protocol.messages import Message
 from p2ptrain.protocol.types import PeerId, peer_text, short
+from p2ptrain.strategies.gossip import slow_line
 from p2ptrain.strategies.gossip.averaging import Averaging, Staleness
 from p2ptrain.strategies.gossip.config import Config
 from p2ptrain.strategies.gossip.ending import PHASES, Ending, Phase
 from p2ptrain.strategies.gossip.lineage import Youth, is_junior
 from p2ptrain.strategies.gossip.memory import Memory
 from p2ptrain.strategies.gossip.push_sum import Give, PushSum, Took, announce_push
+from p2ptrain.strategies.gossip.verdict import Verdict
 
 FAILURES_MAX = 3
 """Failures before trying another partner. After twice as many the node waits for the next round (guess)."""
@@ -84,7 +87,7 @@ class Strategy:
         age = Staleness(AHEAD_ROUNDS * config.round_steps, config.alike_from)
         slow = SlowWeights(config.outer, config.b, config.g)
         self._averaging = Averaging(slow, age, config.fragments, config.exchanges)
-        self._ending = Ending(config)
+        self._verdict, self._ending = Verdict(config, self._averaging), Ending(config)
 
     def start(self, ctx: Context, ready: inputs.TrainerReady) -> list[Effect]:
         manifest, averaging = ctx.manifest, self._averaging
@@ -209,8 +212,13 @@ class Strategy:
         train = self._own.train_together(ctx, steps, scales=config.scale_lr and not config.outer)
         if self._timing is not None:
             lag = ctx.pacing.align(ctx, self._averaging.age.at(self._own.step))
-            train = replace(train, round=0, ahead=train.ahead if ctx.count.goal else lag)
+            is_late = slow_line.is_late(ctx, self._exchange.usual_s)
+            train = replace(train, round=0, ahead=train.ahead if ctx.count.goal else lag, is_late=is_late)
         return [*effects, train]
+
+    @property
+    def _is_paced(self) -> bool:
+        return self._timing is not None and self._phase is Phase.RUN
 
     @property
     def _far_ahead(self) -> int:
@@ -273,8 +281,12 @@ class Strategy:
         if partner is None or (self._is_push_sum and not self._push_sum.mass.is_enough(at_end=waits)):
             return [SetTimer("turn", 0.5)] if waits else []
         mass = self._push_sum.mass.set_aside() if self._is_push_sum else 0.0
-        number = self._exchange.next_number
-        return self._meet(ctx, self._exchange, Meeting(partner, number, turns.now, True, ctx.now, mass=mass))
+        return self._request(ctx, partner, turns.now, mass)
+
+    def _request(self, ctx: Context, partner: PeerId, turn: int, mass: float = 0.0) -> list[Effect]:
+        meeting = Meeting(partner, self._exchange.next_number, turn, True, ctx.now, mass=mass)
+        meeting.is_fragment = self._is_paced and slow_line.asks_fragment(ctx, partner, self._exchange.usual_s)
+        return self._meet(ctx, self._exchange, meeting)
 
     def _is_fit(self, ctx: Context, peer: PeerId) -> bool:
         """Return whether to pick a peer. Mass sent to a peer that all others reject would be lost."""
@@ -283,11 +295,11 @@ class Strategy:
         return welcome and is_ready and ctx.is_trusted_partner(peer)
 
     def _on_swap(self, ctx: Context, sender: PeerId, swap: Swap) -> list[Effect]:
-        offer = offer_of(swap)
-        request = Meeting(sender, swap.number, swap.turn, False, ctx.now, their_age=swap.age, theirs=offer)
+        request = requested(ctx.now, sender, swap)
         if self._phase is Phase.DONE:
             return self._answer_when_done(sender, swap)
-        if not ctx.trusts(sender):
+        allows_fragments = self._timing is not None and slow_line.allows_fragments(ctx)
+        if not ctx.trusts(sender) or (swap.is_fragment and not allows_fragments):
             return [Send(sender, Busy(swap.number))]
         self._on_peer_turn(ctx, swap.turn)
         awaited = self._turns.reaches(swap.turn)
@@ -301,6 +313,8 @@ class Strategy:
         paces = self._exchange.meeting is None and self._phase is Phase.RUN
         if paces and self._timing and (wait_s := self._timing.wait_s(ctx, sender)):
             return [Send(sender, Busy(swap.number, wait_s))]
+        if kind is RequestKind.NEW and swap.is_fragment and self._is_paced and slow_line.needs_whole(ctx):
+            return self._request(ctx, sender, swap.turn)  # the requests cross, and this one wins
         if kind is RequestKind.NEW or not self._averaging.has_same_snapshot(before, self._exchange.turn):
             return self._meet(ctx, self._exchange, request)
         return self._exchange.show(ctx)
@@ -348,6 +362,7 @@ class Strategy:
         """Start an exchange by taking a snapshot."""
         timer, tag = exchange.begin(meeting), exchange.tag("swap")
         meeting.age = self._averaging.age.at(self._own.step)
+        self._averaging.is_fragment = meeting.is_fragment
         if meeting.publishes:
             codec = "int8" if ctx.manifest.codec == AUTO else None  # also for a lone member's first partner
             return [*self._averaging.write(tag, meeting.turn, codec), *timer]
@@ -363,23 +378,14 @@ class Strategy:
         self, ctx: Context, exchange: Exchange, meeting: Meeting, *, quick: bool = False
     ) -> list[Effect]:
         meeting.suspend_timeout()
-        self._averaging.age.stale_steps = self._stale_steps(ctx)
+        # A fixed interval is the plain algorithm, and the final averaging must end with equal weights.
+        is_plain = self._timing is None or self._phase is Phase.CONSENSUS
+        self._averaging.age.stale_steps = math.inf if is_plain else ctx.pacing.stale_steps
         ratio = self._averaging.age.ratio(meeting.age, meeting.their_age)
         meeting.share = (
             self._push_sum.mass.share(meeting.mass, ratio) if self._is_push_sum else ratio / (1 + ratio)
         )
-        config, averaging, tag = self._config, self._averaging, exchange.tag("mix")
-        examples, few = config.examples(ctx), config.compared_examples(ctx)
-        meeting.is_provisional = quick and few < examples and averaging.is_routine(meeting)
-        if meeting.is_provisional:
-            return averaging.measure(tag, meeting, few)
-        skips_own = quick and not ctx.pacing.outcomes.must_measure(self._own.step)
-        return averaging.measure(tag, meeting, examples, config.quick_examples(ctx) if skips_own else 0)
-
-    def _stale_steps(self, ctx: Context) -> float:
-        """A fixed interval is the plain algorithm, and the final averaging must end with equal weights."""
-        is_paced = self._timing is not None and self._phase is not Phase.CONSENSUS
-        return ctx.pacing.stale_steps if is_paced else math.inf
+        return self._verdict.measure(ctx, exchange.tag("mix"), meeting, self._own.step, quick=quick)
 
     def _on_mixture(self, ctx: Context, exchange: Exchange, event: inputs.Evaluated) -> list[Effect]:
         """Move towards an accepted mixture. If it is rejected, consider adopting the partner's weights."""
@@ -390,14 +396,13 @@ class Strategy:
             return self._measure(ctx, exchange, meeting)
         step, examples = self._own.step, self._config.examples(ctx)
         is_first = not averaging.mixing.knows(peer_text(meeting.partner))
-        accepted = averaging.accepts(meeting, event, *self._config.leeway(ctx))
+        is_young = self._is_paced and self._youth.lasts(ctx, step, meeting.age)
+        accepted = self._verdict.accepts(ctx, meeting, event, is_young=is_young)
         if self._phase is Phase.RUN:  # the final exchanges converge, so their effect says nothing
             ctx.pacing.outcomes.on_judged(meeting.partner, step, event.losses, is_used=accepted)
         if is_first or not accepted:
             ctx.pacing.gauges.on_one_off(event.seconds)
         fields = {"peer": short(meeting.partner), "loss": event.losses[0], "mixed": event.losses[-1]}
-        is_paced = self._timing is not None and self._phase is Phase.RUN
-        is_young = is_paced and self._youth.lasts(ctx, step, meeting.age)
         if not accepted:
             # A newcomer's first weights are untrained. It goes on from ours, and would drift off if avoided.
             is_newcomer = is_first and ctx.manifest.pretrains_on_own_texts
@@ -421,10 +426,11 @@ class Strategy:
         ahead = (
             averaging.age.at(step) + TEXT_APART if ctx.manifest.pretrains_on_own_texts else self._far_ahead
         )
-        if (self._catch_up.may_join or is_young) and self._timing is not None and meeting.their_age >= ahead:
+        may_adopt = (self._catch_up.may_join or is_young) and not meeting.is_fragment
+        if may_adopt and self._timing is not None and meeting.their_age >= ahead:
             replies += self._catch_up.measure(meeting.theirs, examples, meeting.their_age)
         self._catch_up.may_join, self._has_averaged = False, True
-        ctx.pacing.gauges.on_merged()
+        ctx.pacing.gauges.on_merged(meeting.fragments)
         ctx.pacing.outcomes.on_merged()
         note = Note("averaged", {"peer": short(meeting.partner), "loss": event.losses[-1]})
         return [*averaging.move(meeting, share), note, *replies, *self._end(ctx, exchange, succeeded=True)]
@@ -459,7 +465,7 @@ class Strategy:
         if self._is_push_sum:
             self._push_sum.mass.give_up(meeting.partner, meeting.number, meeting.mass)
         again = self._turns.fail() <= 2 * FAILURES_MAX or self._phase is Phase.CONSENSUS
-        wait_s = ctx.rng.uniform(0.25, 0.75) * exchange.usual_s
+        wait_s = ctx.rng.uniform(0.25, 0.75) * exchange.usual_s / meeting.fragments
         sent = receipt(meeting, Outcome.NOT_RECEIVED) if why == DOWNLOAD_FAILED else []
         return [note, *sent, *([SetTimer("turn", wait_s)] if again else [])]
 

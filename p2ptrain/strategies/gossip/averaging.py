@@ -96,7 +96,20 @@ def fragment_of(seed: int, turn: int, count: int, numbers: int) -> Ranges:
     block, place = divmod(turn, count)
     order = list(range(count))
     Random(f"fragments {seed} {block}").shuffle(order)
-    fragment = order[place]
+    return _fragment(order[place], count, numbers)
+
+
+def late_fragment_of(turn: int, numbers: int) -> Ranges:
+    """Return the fragment of a `Swap` that asks for one.
+
+    The order slips by one in each cycle, so that a fragment changes partners every time, which a shuffle does
+    not ensure. A second, rare slip reaches all partners in a large swarm.
+    """
+    count = rule.LATE_FRAGMENTS
+    return _fragment((turn - turn // count - turn // count**3) % count, count, numbers)
+
+
+def _fragment(fragment: int, count: int, numbers: int) -> Ranges:
     return ((numbers * fragment // count, numbers * (fragment + 1) // count),)
 
 
@@ -105,11 +118,13 @@ class Averaging:
     """Averages the local weights with one partner at a time.
 
     A round has `turns` exchanges, of which the first takes the outer step.
+
+    is_fragment: that of the exchange in progress; see `Swap`.
     """
 
     def __init__(self, slow: SlowWeights, age: Staleness, fragments: int, turns: int) -> None:
         self.mixing = RobustMixing()
-        self.age = age
+        self.age, self.is_fragment = age, False
         self._recent: deque[float] = deque(maxlen=RECENT)
         self._slow, self._fragments, self._turns = slow, fragments, turns
         self._seed = self._numbers = self._last_turn = 0
@@ -238,10 +253,15 @@ class Averaging:
         return self._slow.show_own or not self._is_outer(turn)
 
     def _ranges(self, turn: int) -> Ranges:
-        return () if self._is_last(turn) else fragment_of(self._seed, turn, self._fragments, self._numbers)
+        if self._is_last(turn):
+            return ()
+        if self.is_fragment:
+            return late_fragment_of(turn, self._numbers)
+        return fragment_of(self._seed, turn, self._fragments, self._numbers)
 
     def _fragment_count(self, turn: int) -> int:
-        return self._fragments if self._ranges(turn) else 1
+        count = rule.LATE_FRAGMENTS if self.is_fragment else self._fragments
+        return count if self._ranges(turn) else 1
 
     def _mine(self, meeting: Meeting) -> Ref:
         """Return the local snapshot as the partner decodes it, so that compression preserves the sum."""

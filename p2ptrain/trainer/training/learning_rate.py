@@ -25,8 +25,10 @@ STAGES = (0.5, 0.75)
 """Where the schedule `step` lowers the rate (He 2016, ResNets on CIFAR-10)."""
 
 
-def take_step(optimizer: optim.Optimizer, rates: list[float | None], rate: float, gain: float) -> None:
-    """Take a step as `optimizer.take_step` does, for `gain` times the batch."""
+def take_step(
+    optimizer: optim.Optimizer, rates: list[float | None], rate: float, gain: float, *, is_late: bool = False
+) -> None:
+    """Take a step as `optimizer.take_step` does, for `gain` times the batch. See `Train`."""
     groups = optimizer.param_groups
     is_heavy_ball = type(optimizer) is optim.SGD and all(group["momentum"] for group in groups)
     if gain == 1 or not (is_heavy_ball or type(optimizer) is Muon):
@@ -39,7 +41,7 @@ def take_step(optimizer: optim.Optimizer, rates: list[float | None], rate: float
                 1 - (1 - group["momentum"]) / gain**rule.MOMENTUM_POWER,
             )
         else:
-            power, group["lead"] = rule.MUON_POWER * group["orthogonal"], lead
+            power, group["lead"] = rule.MUON_POWER * (group["orthogonal"] and not is_late), lead
             group["momentum"] = 1 - (1 - group["momentum"]) * gain**rule.HORIZON_POWER
         group["lr"] = (base or 0.0) * rate * gain**power
     optimizer.step()

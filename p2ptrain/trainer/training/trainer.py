@@ -312,7 +312,7 @@ class Trainer:
         if self.vector.is_mostly_frozen:
             rate, gain = rate * min(gain, averaging_rule.TUNING_GAIN_MAX), 1.0
         with self._slow.added(gain if self.is_muon else 1.0, self.request.apart):
-            learning_rate.take_step(self._optimizer, self._rates, rate, gain)
+            learning_rate.take_step(self._optimizer, self._rates, rate, gain, is_late=self.request.is_late)
 
     def state(self, *, copies: bool = True) -> TrainingState:
         """Return the training state, on the device. Without `copies` it holds until the weights change."""
