@@ -216,6 +216,7 @@ class Chaos:
             "blob": lambda: self._blob(),
             "size_bytes": lambda: rng.choice((1, 64, 2**34)),
             "turn": lambda: rng.choice(NATURALS),
+            "is_fragment": lambda: rng.random() < 0.2,
             "origin": lambda: peer(rng.randrange(1, 20)),
             "hop": lambda: rng.choice(NATURALS),
             "count": lambda: rng.randint(1, 1000),

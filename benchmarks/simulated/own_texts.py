@@ -38,10 +38,11 @@ EDITIONS = {1: {}, 2: {"edition": 2, "reader": 2}}
 INTERVAL_S = 2.0
 """The shortest that `gossip` allows with own files."""
 
-PARAMETERS, TRANSFER_S = 140_000, 10.0
-"""With `--transfer`, the weights take this long, so that steps decide and not the shortest interval."""
+LIKE, TRANSFER_S = 1_000_000, 10.0
+"""With `--transfer`, the weights count as so many parameters and take this long. Then neither the shortest
+interval nor the timeout of a small download decides."""
 
-LINE = Faults(upload=PARAMETERS / (INTERVAL_S / 2), latency_s=0.025)
+LINE = Faults(upload=140_000 / (INTERVAL_S / 2), latency_s=0.025)
 """A transfer takes half of the interval, as in a plan."""
 
 
@@ -64,22 +65,24 @@ def loss_of(trained: TorchLearner, judge: TorchLearner) -> float:
     return judge.perform(Evaluate("test", (blob,), Split.TEST, examples_max=TEST_EXAMPLES)).losses[0]
 
 
-def together(
-    manifest: Manifest, learner: Callable[[int], TorchLearner], apart: int, late: int, transfer: int = 0
-) -> list[Host]:
-    step_s, line = INTERVAL_S / apart, LINE
-    if transfer:
-        step_s, line = TRANSFER_S / transfer, replace(LINE, upload=PARAMETERS / TRANSFER_S)
-        pace = {"step_s": step_s, "exchange_s": apart * step_s, "exchange_steps": 16}
-        manifest = replace(manifest, plan=manifests.Plan(parameters=PARAMETERS, device="simulated", **pace))
-    scenario = Scenario(manifest=manifest, peers=MEMBERS, faults=line, seed=manifest.seed, step_s=step_s)
+def scenario_of(manifest: Manifest, apart: int, transfer: int) -> Scenario:
+    step_s = TRANSFER_S / transfer if transfer else INTERVAL_S / apart
+    scenario = Scenario(manifest=manifest, peers=MEMBERS, faults=LINE, seed=manifest.seed, step_s=step_s)
+    if not transfer:
+        return scenario
+    pace = {"step_s": step_s, "exchange_s": apart * step_s, "exchange_steps": 16}
+    planned = replace(manifest, plan=manifests.Plan(parameters=LIKE, device="simulated", **pace))
+    return replace(scenario, manifest=planned, faults=replace(LINE, upload=LIKE / TRANSFER_S), like=LIKE)
+
+
+def together(scenario: Scenario, learner: Callable[[int], TorchLearner], late: int) -> list[Host]:
     world = build(scenario, learner)
     hosts = list(world.hosts.values())
     if late:
         world.run(0)
         for host in hosts[1:]:
             host.crash()
-        world.run(late * step_s)
+        world.run(late * scenario.step_s)
         for number, host in enumerate(hosts[1:], 1):
             host.learner = learner(number)
             host.start()
@@ -120,7 +123,7 @@ def main(texts: tuple[Path, ...], apart: int, late: int, **options: Any) -> None
             loss_of(made, made)  # reads the test data while this member's file is set
             return made
 
-        hosts = together(manifest, learner, apart, late, options["transfer"]) if apart else []
+        hosts = together(scenario_of(manifest, apart, options["transfer"]), learner, late) if apart else []
         learners = [host.learner for host in hosts] or [learner(number) for number in range(MEMBERS)]
         for one in () if hosts else learners:
             one.perform(Train(STEPS))

@@ -29,7 +29,7 @@ def rare_exchanges() -> Rows:
     }
     yield "ARGUMENTS", "together", "each alone, with `--apart 0`", "together in the release ce2e060"
     for words in sorted({words for words, _ in losses if "--apart" not in words}):
-        keys = (words, False), (f"{words} --apart 0", False), (words, True)
+        keys = (words, False), (f"{words.partition(' --transfer')[0]} --apart 0", False), (words, True)
         yield f"`{words}`", *(losses.get(key, "") for key in keys)
 
 

@@ -101,6 +101,7 @@ FIELDS = {
     "blob": "0" * 64,
     "size_bytes": 64,
     "turn": 0,
+    "is_fragment": False,
     "origin": bytes(32),
     "hop": 0,
     "count": 1,

@@ -9,6 +9,7 @@ from p2ptrain.protocol.manifest import AUTO, Manifest
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.scenario import Scenario, build
 from p2ptrain.sim.torch_learner import TorchLearner
+from p2ptrain.strategies.gossip import slow_line
 from p2ptrain.tasks import text
 from p2ptrain.tasks.models.gpt import SCALE
 from p2ptrain.trainer.data import folders
@@ -30,7 +31,7 @@ def train(tmp_path, monkeypatch):
         (file := tmp_path / f"{number}.txt").write_text(texts[number], encoding="utf-8")
         monkeypatch.setenv(folders.OWN_VARIABLE, str(file))
 
-    def run(texts, steps, late_s=0, step_s=0.3, upload=0):
+    def run(texts, steps, late_s=0, step_s=0.3, upload=0, like=0):
         use(texts, 0)
         settings, compared = text.task.completed(SETTINGS), []
         manifest = Manifest(
@@ -45,10 +46,8 @@ def train(tmp_path, monkeypatch):
             found = [one for one in host.effects if isinstance(one, Evaluate) and len(one.refs) == 2]
             compared.extend((host.learner.step, one.examples_max) for one in found if host is founder)
 
-        line = Faults(upload=upload)
-        world = build(
-            Scenario(manifest=manifest, peers=len(texts), faults=line, seed=1, step_s=step_s), learner
-        )
+        line = {"faults": Faults(upload=upload), "like": like}
+        world = build(Scenario(manifest=manifest, peers=len(texts), seed=1, step_s=step_s, **line), learner)
         founder, *others = world.hosts.values()
         world.observers.append(observe)
         if late_s:
@@ -104,3 +103,12 @@ def test_a_young_member_does_not_give_way_to_an_unrelated_text(train):
     _, founder, *_ = train([FIRST, SECOND.upper()], 120, step_s=0.07)
     assert min(notes(founder, "refused")) > 0
     assert notes(founder, "caught_up") == [0, 0]
+
+
+def test_fragments_beat_whole_weights_on_a_slow_line(train, monkeypatch):
+    slow = {"step_s": 0.1, "upload": 170_000, "like": 10**6}  # a transfer takes 60 steps
+    loss, founder, *_ = train([FIRST, SECOND], 400, **slow)
+    monkeypatch.setattr(slow_line, "allows_fragments", lambda _: False)
+    whole_loss, whole, *_ = train([FIRST, SECOND], 400, **slow)
+    assert founder.note_counts["averaged"] > whole.note_counts["averaged"]
+    assert loss < whole_loss

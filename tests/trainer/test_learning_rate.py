@@ -98,6 +98,15 @@ def test_muon_takes_the_steps_of_torchs_muon_and_adamw():
         assert (one - other).norm() < 0.03 * (other - before).norm(), "torch rounds to bf16"
 
 
+@pytest.mark.parametrize(("is_late", "factor"), [(False, 4**0.65), (True, 1)])
+def test_the_gain_raises_muons_rate_unless_the_peers_work_is_late(is_late, factor):
+    optimizer, seen = Muon(muon_groups(nn.Sequential(*(nn.Linear(8, 8) for _ in range(3)))), lr=0.01), {}
+    groups = optimizer.param_groups
+    optimizer.register_step_pre_hook(lambda *_: seen.update({one["orthogonal"]: one["lr"] for one in groups}))
+    learning_rate.take_step(optimizer, [0.01] * len(groups), 1.0, 4.0, is_late=is_late)
+    assert seen == pytest.approx({True: 0.01 * factor, False: 0.01})
+
+
 @pytest.mark.parametrize("optimizer", ["muon", "momentum", "adam"])
 def test_steps_with_a_gain_resume_exactly(engine, optimizer):
     setup = {"task_config": {"optimizer": optimizer, "model": "cnn2"}, "checkpoints": MemoryCheckpoints()}

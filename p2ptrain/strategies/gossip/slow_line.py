@@ -18,13 +18,13 @@ def is_late(ctx: Context, exchange_s: Seconds) -> bool:
 
 
 def needs_whole(ctx: Context) -> bool:
-    """Return whether this member may have to adopt a partner's weights: it is new, or keeps refusing."""
-    return not ctx.pacing.outcomes.is_mixing
+    """Return whether this member may have to adopt a partner's weights: it is new, or has just refused."""
+    return ctx.pacing.outcomes.has_just_refused or not ctx.pacing.outcomes.is_mixing
 
 
 def allows_fragments(ctx: Context) -> bool:
-    """Releases that would take a fragment for whole weights cannot join a swarm that has a plan."""
-    return ctx.manifest.pretrains_on_own_texts and ctx.manifest.plan is not None
+    """ce2e060 would take a fragment for whole weights, but it refuses a swarm that names a `reader`."""
+    return ctx.manifest.pretrains_on_own_texts and "reader" in ctx.manifest.task_config
 
 
 def asks_fragment(ctx: Context, partner: PeerId, exchange_s: Seconds) -> bool:
