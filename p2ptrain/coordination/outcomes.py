@@ -86,10 +86,6 @@ class Outcomes:
         return self._failures >= FAILURES_IN_A_ROW
 
     @property
-    def has_just_refused(self) -> bool:
-        return self._refusals > 0
-
-    @property
     def is_mixing(self) -> bool:
         """Whether peers' work currently goes into the local weights."""
         return self._has_merged and not self.is_failing and self._refusals < IN_A_ROW

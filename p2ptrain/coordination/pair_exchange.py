@@ -239,9 +239,10 @@ class Exchange:
     def defer(self, sender: PeerId, swap: Swap) -> bool:
         """Queue one request until this exchange ends, and return whether it was queued.
 
-        Its snapshot ages meanwhile, so exchanges must be short. A repeated request has waited too long.
+        Its snapshot ages meanwhile, so exchanges must be short, or fragments, which follow each other without
+        a pause. A repeated request has waited too long.
         """
-        if self._deferred is None and self.usual_s < self._ask_again_s:
+        if self._deferred is None and (swap.is_fragment or self.usual_s < self._ask_again_s):
             self._deferred = sender, swap
             return True
         self._forget_deferred(sender)

@@ -31,10 +31,6 @@ OWN_DATA_WORSE_MAX = 0.005
 """If members bring their own data, no single mixture may raise the loss by more than this share. Parts of one
 text mostly lower it by 1 to 4 %, and different texts raise it by 5 % or more (measured)."""
 
-YOUNG_WORSE_MAX = 0.02
-"""The same for a young member's fragments. Similar texts cost about 1 % at first, and members that refuse
-this drift apart for good (measured)."""
-
 WORST = 1.0
 """Caps a single effect, or a peer that diverged once would be refused for dozens of rounds (guess)."""
 

@@ -3,6 +3,7 @@
 from collections import defaultdict
 from functools import partial
 from itertools import product
+from types import SimpleNamespace as Fake
 
 import pytest
 
@@ -12,7 +13,8 @@ from p2ptrain.protocol.manifest import AUTO, Manifest, Plan
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.invariants import InvariantChecker
 from p2ptrain.sim.scenario import Scenario, build, toy_learner
-from p2ptrain.strategies.gossip.averaging import late_fragment_of
+from p2ptrain.strategies.gossip.averaging import Averaging, SlowWeights, Staleness, late_fragment_of
+from p2ptrain.strategies.gossip.config import Config
 from p2ptrain.strategies.gossip.verdict import Verdict
 from tests.helpers import peer
 
@@ -98,13 +100,24 @@ def test_a_newcomer_gets_whole_weights_first():
     assert before == {False}
 
 
-def test_whole_weights_follow_a_refused_fragment(monkeypatch):
-    """Only whole weights can be adopted, and only while a member is young."""
-    monkeypatch.setattr(Verdict, "accepts", lambda _, ctx, meeting, *__, **___: not meeting.is_fragment)
+def test_whole_weights_follow_one_refused_fragment_in_youth_and_three_later(monkeypatch):
+    monkeypatch.setattr(Averaging, "accepts", lambda _, meeting, *__: not meeting.is_fragment)
     for host in Swarm().finish().hosts:
         verdicts = "".join(note.event[0] for _, note in host.notes if note.event in ("averaged", "refused"))
-        assert "ara" in verdicts
-        assert "rr" not in verdicts
+        assert verdicts.startswith("ara")
+        assert "rrra" in verdicts
+        assert "rrrr" not in verdicts
+
+
+@pytest.mark.parametrize(("is_young", "is_fragment"), list(product((False, True), repeat=2)))
+def test_only_a_young_members_fragments_may_cost_five_percent(is_young, is_fragment):
+    def accepts(rise):
+        verdict = Verdict(Config(), Averaging(SlowWeights(0, 1, 1), Staleness(200, 0.5), 1, 1))
+        ctx = Fake(manifest=Manifest(name="own", task="text", task_config=OWN))
+        meeting = Meeting(peer(2), 1, 5, True, 0.0, is_fragment=is_fragment)
+        return verdict.accepts(ctx, meeting, Fake(losses=(4, 4 * rise), differences=()), is_young=is_young)
+
+    assert [accepts(rise) for rise in (1.004, 1.04, 1.06)] == [True, is_young and is_fragment, False]
 
 
 @pytest.mark.parametrize(("me", "turn"), list(product((1, 3), (4, 5, 6))))

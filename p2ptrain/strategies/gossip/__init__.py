@@ -285,7 +285,8 @@ class Strategy:
 
     def _request(self, ctx: Context, partner: PeerId, turn: int, mass: float = 0.0) -> list[Effect]:
         meeting = Meeting(partner, self._exchange.next_number, turn, True, ctx.now, mass=mass)
-        meeting.is_fragment = self._is_paced and slow_line.asks_fragment(ctx, partner, self._exchange.usual_s)
+        if self._is_paced and not self._verdict.needs_whole(ctx):
+            meeting.is_fragment = slow_line.asks_fragment(ctx, partner, self._exchange.usual_s)
         return self._meet(ctx, self._exchange, meeting)
 
     def _is_fit(self, ctx: Context, peer: PeerId) -> bool:
@@ -313,7 +314,7 @@ class Strategy:
         paces = self._exchange.meeting is None and self._phase is Phase.RUN
         if paces and self._timing and (wait_s := self._timing.wait_s(ctx, sender)):
             return [Send(sender, Busy(swap.number, wait_s))]
-        if kind is RequestKind.NEW and swap.is_fragment and self._is_paced and slow_line.needs_whole(ctx):
+        if kind is RequestKind.NEW and swap.is_fragment and self._is_paced and self._verdict.needs_whole(ctx):
             return self._request(ctx, sender, swap.turn)  # the requests cross, and this one wins
         if kind is RequestKind.NEW or not self._averaging.has_same_snapshot(before, self._exchange.turn):
             return self._meet(ctx, self._exchange, request)
@@ -404,9 +405,7 @@ class Strategy:
             ctx.pacing.gauges.on_one_off(event.seconds)
         fields = {"peer": short(meeting.partner), "loss": event.losses[0], "mixed": event.losses[-1]}
         if not accepted:
-            # A newcomer's first weights are untrained. It goes on from ours, and would drift off if avoided.
-            is_newcomer = is_first and ctx.manifest.pretrains_on_own_texts
-            if self._timing is not None and self._phase is Phase.RUN and not is_newcomer:
+            if self._timing and self._is_paced and self._verdict.avoids(ctx, meeting, is_first=is_first):
                 self._timing.on_refused(ctx, meeting)
             notes, check = [Note("refused", fields)], list[Effect]()
             if not math.isfinite(event.losses[0]):

@@ -17,11 +17,6 @@ def is_late(ctx: Context, exchange_s: Seconds) -> bool:
     return ctx.manifest.pretrains_on_own_texts and exchange_s >= LATE_INTERVALS * shortest_s
 
 
-def needs_whole(ctx: Context) -> bool:
-    """Return whether this member may have to adopt a partner's weights: it is new, or has just refused."""
-    return ctx.pacing.outcomes.has_just_refused or not ctx.pacing.outcomes.is_mixing
-
-
 def allows_fragments(ctx: Context) -> bool:
     """ce2e060 would take a fragment for whole weights, but it refuses a swarm that names a `reader`."""
     return ctx.manifest.pretrains_on_own_texts and "reader" in ctx.manifest.task_config
@@ -29,5 +24,4 @@ def allows_fragments(ctx: Context) -> bool:
 
 def asks_fragment(ctx: Context, partner: PeerId, exchange_s: Seconds) -> bool:
     """A partner that has finished always sends its whole result."""
-    is_useful = is_late(ctx, exchange_s) and ctx.is_working(partner) and not needs_whole(ctx)
-    return is_useful and allows_fragments(ctx)
+    return allows_fragments(ctx) and is_late(ctx, exchange_s) and ctx.is_working(partner)
