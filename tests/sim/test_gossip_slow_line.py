@@ -113,7 +113,7 @@ def test_whole_weights_follow_one_refused_fragment_in_youth_and_three_later(monk
 def test_only_a_young_members_fragments_may_cost_five_percent(is_young, is_fragment):
     def accepts(rise):
         verdict = Verdict(Config(), Averaging(SlowWeights(0, 1, 1), Staleness(200, 0.5), 1, 1))
-        ctx = Fake(manifest=Manifest(name="own", task="text", task_config=OWN))
+        ctx = Fake(manifest=Manifest(name="own", task="text", task_config=OWN), partners=lambda: [2, 3])
         meeting = Meeting(peer(2), 1, 5, True, 0.0, is_fragment=is_fragment)
         return verdict.accepts(ctx, meeting, Fake(losses=(4, 4 * rise), differences=()), is_young=is_young)
 

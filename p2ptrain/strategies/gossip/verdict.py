@@ -30,10 +30,10 @@ class Verdict:
         """A young member's fragments may do more harm.
 
         Similar texts cost up to 2.2 % for some 300 steps and help from then on, but members that refuse this
-        drift apart for good (measured).
+        drift apart for good (measured). A pair does better to refuse, since one adoption then unites it.
         """
         unlike, most = self._config.leeway(ctx)
-        if is_young and meeting.is_fragment:
+        if is_young and meeting.is_fragment and len(ctx.partners()) > 1:
             most = max(most, WORSE_MAX)
         accepted = self._averaging.accepts(meeting, event, unlike, most)
         self._may_give_way = is_young and not accepted
