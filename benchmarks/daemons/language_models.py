@@ -43,8 +43,9 @@ def deal(text, folder, count):
     "--upload", default="20Mbit", help="A slow line gives a CPU as many steps per exchange as a GPU has."
 )
 @click.option("--kill", is_flag=True, help="The last member is killed half way, and started again.")
+@click.option("--created-by", default=".", help="A checkout of another version, which creates the swarm.")
 @click.argument("words", nargs=-1)
-def train(text, count, steps, seed, upload, kill, words):
+def train(text, count, steps, seed, upload, kill, created_by, words):
     """Each member has its own share of TEXT; WORDS are for `swarm create`."""
     with tempfile.TemporaryDirectory() as name, contextlib.ExitStack() as stack:
         deal(text.read_text(encoding="utf-8"), folder := Path(name), count)
@@ -54,7 +55,8 @@ def train(text, count, steps, seed, upload, kill, words):
             stack.callback(member.stop)
         # The tokeniser is made of all the data, so that losses of different runs can be compared.
         made = ["--task=text", f"--data={folder}/all.txt", f"--steps={steps}", f"--seed={seed}", *words]
-        first.command("swarm", "create", *made)
+        with contextlib.chdir(created_by):  # `python -m` imports from the working directory first
+            first.command("swarm", "create", *made)
         first.start("start", "--paused", f"--data={first.home}.txt")
         for member in others:
             member.command("join", first.invite(), "--yes", f"--data={member.home}.txt")
