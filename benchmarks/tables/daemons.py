@@ -93,13 +93,21 @@ def own_texts() -> Rows:
 def against_release() -> Rows:
     release = "daemons.language_models.ce2e060"
     today = {one["arguments"]: one for one in stored("daemons.language_models")}
-    yield "OPTIONS", "loss", "speedup in steps", "loss in ce2e060", "speedup in ce2e060"
+    yield (
+        "OPTIONS",
+        "loss",
+        "speedup in steps",
+        "loss in ce2e060",
+        "speedup in ce2e060",
+        "loss after updating",
+    )
     for old in (one for one in stored(release) if one["members"] > 1):
-        new = today[old["arguments"]]
+        new, updated = today[old["arguments"]], today[f"{old['arguments']} --created-by ce2e060"]
         yield (
             f"`{old['arguments'].split(maxsplit=2)[2]}`",
             *(f"{new['loss']:.3f}", f"{speedup_in_steps(new):.2f}"),
             *(f"{old['loss']:.3f}", f"{speedup_in_steps(old, release):.2f}"),
+            f"{updated['loss']:.3f}",
         )
 
 
