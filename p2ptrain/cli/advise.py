@@ -166,6 +166,7 @@ def _plan_text(home: Home, config: Config, options: dict[str, Any]) -> tuple[dic
     ]
     pairs = [*options["task_set"], *(one for one in chosen if one.partition("=")[0] not in settings)]
     flags = ["--tokens", str(Count(manifest.tokens))] if manifest.tokens else []
+    flags += ["--plan", "--steps", str(manifest.steps)] if manifest.steps else []
     flags += ["--strategy", manifest.strategy] if named or manifest.strategy != "gossip" else []
     flags += ["--up", f"{8 * uplink / 1e6:g}Mbit"] if uplink != UP else []
     command = _command("text", options | {"data": options["data"] or AMPLE_DATA}, pairs, flags)
@@ -207,6 +208,7 @@ def _summary(manifest: Manifest, options: dict[str, Any]) -> dict[str, Any]:
         **asdict(manifest.plan),
         **{name: manifest.task_config.get(name) for name in ("size", "context", "batch_size")},
         "tokens": manifest.tokens,
+        "steps": manifest.steps,
         "strategy": manifest.strategy,
         "seconds": {str(count): costs.seconds(count) for count in sorted({1, 2, options["peers"]})},
         "sent_per_day": costs.sent_per_day,

@@ -100,7 +100,9 @@ def with_plan(manifest: Manifest, hardware: Hardware, local: Setup, wishes: Wish
     ):
         manifest = replace(manifest, strategy="diloco")
     plan = with_exchanges(plan, manifest, wishes.uplink)
-    if tokens and manifest.strategy not in COUNT_TOKENS and wishes.tokens is None:
+    # Steps on a partner's files do not replace those on one's own, and they may never be used here.
+    counts_together = manifest.strategy in COUNT_TOKENS and cfg.data != "own"
+    if tokens and not counts_together and wishes.tokens is None:
         manifest, tokens = replace(manifest, steps=-(-tokens // manifest.step_tokens)), 0
     manifest = replace(manifest, tokens=tokens, plan=plan)
     manifest.check()

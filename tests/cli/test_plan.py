@@ -204,8 +204,19 @@ def test_the_command_that_advise_ends_in_creates_the_swarm_of_its_plan(home, tmp
     assert created.code == 0, created.err
     assert advised.partition("next:")[0] in created.err
     manifest = home.folder.manifest()
-    assert (manifest.task_config["batch_size"], manifest.steps, manifest.shares_data) == (2, 0, False)
-    assert manifest.tokens >= text_plan.STEPS_MIN * manifest.step_tokens
+    assert (manifest.task_config["batch_size"], manifest.tokens, manifest.shares_data) == (2, 0, False)
+    assert manifest.steps >= text_plan.STEPS_MIN
+
+
+@pytest.mark.usefixtures("laptop")
+@pytest.mark.parametrize(
+    ("words", "is_joint"),
+    [((), False), (("--share-data",), True), (("--set", "data=same"), True), (("--tokens", "1M"), True)],
+)
+def test_a_friends_own_files_do_not_shorten_the_founders_run(home, tmp_path, words, is_joint):
+    home.found("--data", write_story(tmp_path / "a.txt"), "--plan", "--yes", *words, task="text")
+    manifest = home.folder.manifest()
+    assert (bool(manifest.tokens), bool(manifest.steps)) == (is_joint, not is_joint)
 
 
 def test_steps_and_tokens_replace_each_other(home, tmp_path, monkeypatch):
