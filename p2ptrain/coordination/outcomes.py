@@ -32,12 +32,12 @@ class Outcome(IntEnum):
 class Outcomes:
     """The recent exchanges of one node, in both directions.
 
-    refused: the peers whose last weights this node refused.
+    refused: the peers whose last weights this node refused, and how often in a row.
     """
 
     def __init__(self, *, has_own_data: bool) -> None:
         self._has_own_data = has_own_data
-        self.refused: dict[PeerId, None] = {}
+        self.refused: dict[PeerId, int] = {}
         self._has_merged = False
         self._failures, self._why = 0, ""
         self._refusals = 0
@@ -60,10 +60,10 @@ class Outcomes:
 
     def on_judged(self, peer: PeerId, step: int, losses: tuple[float, ...], *, is_used: bool) -> None:
         """Record a verdict. `losses` are without and with the peer's weights, or only the latter."""
-        self.refused.pop(peer, None)
+        in_a_row = self.refused.pop(peer, 0) + 1
         if not is_used:
             self._refusals += 1
-            remember(self.refused, peer, None, limits.REPORTS_MAX)
+            remember(self.refused, peer, in_a_row, limits.REPORTS_MAX)
         if len(losses) == 2 and abs(losses[1] - losses[0]) <= limits.ABSOLUTE_NUMBER_MAX:
             self._measured[is_used].append((losses[0], losses[1]))
             self._measured_step = step

@@ -106,6 +106,15 @@ def test_unrelated_files_are_reported_and_give_no_gain():
         assert host.learner.gains[-1] == 1
 
 
+def test_members_that_part_at_the_end_no_longer_claim_that_mixing_helps():
+    them = swarm([0.5, 0.5], OWN_FILES, steps=400)
+    them.world.run_until(lambda: them.hosts[0].learner.step >= 350, 100)
+    assert "helps" in said(them.hosts[0])
+    them.hosts[1].learner._goal = (-0.5,) * SIZE
+    assert them.finish()
+    assert "not mixing" in said(them.hosts[0])
+
+
 def test_unlike_mixes_anyway_and_the_harm_is_stated():
     them = swarm([0.5, -0.5], OWN_FILES, unlike=1.0)
     them.world.run(30)

@@ -399,13 +399,14 @@ class Strategy:
         is_first = not averaging.mixing.knows(peer_text(meeting.partner))
         is_young = self._is_paced and self._youth.lasts(ctx, step, meeting.age)
         accepted = self._verdict.accepts(ctx, meeting, event, is_young=is_young)
-        if self._phase is Phase.RUN:  # the final exchanges converge, so their effect says nothing
+        # The final exchanges converge, so their effect says nothing, unless it keeps the models apart.
+        if self._phase is Phase.RUN or (ctx.manifest.has_own_data and not accepted):
             ctx.pacing.outcomes.on_judged(meeting.partner, step, event.losses, is_used=accepted)
         if is_first or not accepted:
             ctx.pacing.gauges.on_one_off(event.seconds)
         fields = {"peer": short(meeting.partner), "loss": event.losses[0], "mixed": event.losses[-1]}
         if not accepted:
-            if self._timing and self._is_paced and self._verdict.avoids(ctx, meeting, is_first=is_first):
+            if self._timing and self._is_paced and self._verdict.avoids(ctx, meeting):
                 self._timing.on_refused(ctx, meeting)
             notes, check = [Note("refused", fields)], list[Effect]()
             if not math.isfinite(event.losses[0]):
@@ -416,8 +417,8 @@ class Strategy:
                 check = self._catch_up.measure(meeting.theirs, examples, meeting.their_age, like)
             return [*notes, *check, *self._end(ctx, exchange)]
         share, replies = averaging.usual_share(meeting, event), list[Effect]()
-        if self._phase is not Phase.RUN and ctx.pacing.weight_of(meeting.partner) < 1:
-            share = 0.0  # a slow partner is still at a high learning rate, and would spoil the result
+        if self._phase is not Phase.RUN and self._verdict.spoils_result(ctx, meeting, event):
+            share = 0.0
         if self._is_push_sum:
             part, took = self._push_sum.accept_mass(meeting, share * meeting.share)
             share, replies = part / meeting.share, [took]

@@ -1,6 +1,9 @@
 """Decides how thoroughly a mixture is evaluated, how much harm it may do, and what follows a refusal."""
 
+import math
+
 from p2ptrain.coordination.contract import Context
+from p2ptrain.coordination.outcomes import IN_A_ROW
 from p2ptrain.coordination.pair_exchange import Meeting
 from p2ptrain.coordination.robust_mixing import WORSE_MAX
 from p2ptrain.protocol.effects import Effect
@@ -43,10 +46,20 @@ class Verdict:
         """Return whether this member may have to adopt a partner's weights, which a fragment cannot give."""
         return self._may_give_way or not ctx.pacing.outcomes.is_mixing
 
+    def spoils_result(self, ctx: Context, meeting: Meeting, event: Evaluated) -> bool:
+        """Return whether a member that has taken all its steps should ignore an accepted mixture.
+
+        A slow or late partner is still at a high learning rate, and no steps are left to undo small harms.
+        """
+        guards_own_loss = math.isfinite(self._config.leeway(ctx)[1])
+        harms = guards_own_loss and event.losses[-1] > event.losses[0]
+        return ctx.pacing.weight_of(meeting.partner) < 1 or (harms and ctx.still_trains(meeting.partner))
+
     @staticmethod
-    def avoids(ctx: Context, meeting: Meeting, *, is_first: bool) -> bool:
+    def avoids(ctx: Context, meeting: Meeting) -> bool:
         """Return whether to avoid a refused partner, which lets it drift further off.
 
-        A newcomer's first weights are untrained, and one fragment says little about the others.
+        A newcomer's GPT needs a few exchanges to come close, and one fragment says little about the others.
         """
-        return not (meeting.is_fragment or (is_first and ctx.manifest.pretrains_on_own_texts))
+        patience = IN_A_ROW if ctx.manifest.pretrains_on_own_texts else 1
+        return not meeting.is_fragment and ctx.pacing.outcomes.refused.get(meeting.partner, 0) >= patience
