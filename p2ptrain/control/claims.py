@@ -1,6 +1,7 @@
 """What front ends say about the benefit of training together."""
 
 from p2ptrain.coordination.pacing import TogetherView
+from p2ptrain.coordination.robust_mixing import OWN_DATA_WORSE_MAX
 from p2ptrain.node.lifecycle import NodeView
 
 
@@ -18,7 +19,8 @@ def speed(node: NodeView) -> str:
         return ""
     if together.speedup is not None:
         return times_as_fast(together.computers, together.speedup)
-    return "" if together.loss_change is None else _mixing(together.loss_change, is_used=together.is_mixing)
+    change = together.loss_change
+    return "" if change is None else _mixing(change, node.loss or 0.0, is_used=together.is_mixing)
 
 
 def limit(together: TogetherView) -> str:
@@ -29,10 +31,12 @@ def limit(together: TogetherView) -> str:
     return f"more computers add little: {batch} is already larger than this task needs"
 
 
-def _mixing(change: float, *, is_used: bool) -> str:
+def _mixing(change: float, loss: float, *, is_used: bool) -> str:
     amount = f"this computer's held-out loss by {abs(change):.3f}"
     if not is_used:
         return f"not mixing: it would raise {amount}" if change > 0 else ""
     if not round(change, 3):
         return "mixing leaves this computer's held-out loss unchanged"
+    if 0 < change <= OWN_DATA_WORSE_MAX * abs(loss):  # usual in runs that end better than alone
+        return f"mixing: an exchange raises {amount}, which is too little to judge by"
     return f"mixing {'helps: an exchange lowers' if change < 0 else 'hurts: an exchange raises'} {amount}"

@@ -3,6 +3,7 @@
 from math import ceil, inf, log2
 
 from p2ptrain.coordination.budget import BURST, DAY_S
+from p2ptrain.coordination.exchange_timer import EARLY
 from p2ptrain.coordination.progress import EARLY_SHARE, MEASURING_SHARE, QUICK_S
 from p2ptrain.planning import rounds
 from p2ptrain.protocol.manifest import Manifest
@@ -149,7 +150,9 @@ class Costs:
         by_time = (self.seconds(1) or inf) / self._plan.exchange_s
         tests = rounds.testing_bytes(self.seconds(1) or 0.0)
         besides = self.exchange_bytes + tests if self._has_rounds else self._final_bytes(2)
-        return self.exchange_bytes * min(by_steps, by_time) + besides
+        # With steps for each member, partners do not shorten the run, and in `gossip` they may ask early.
+        early = EARLY if self._manifest.steps and not self._has_rounds else 1.0
+        return self.exchange_bytes * min(by_steps, by_time) / early + besides
 
     def downloaded_data(self, computers: int) -> float:
         """The swarm's data that a member fetches over the whole run, if it has room to keep it."""

@@ -294,3 +294,10 @@ def test_a_short_run_stays_within_the_traffic_stated_for_a_day(strategy):
     small = replace(LARGE.plan, parameters=10**6, step_s=0.01, exchange_s=1.0)
     costs = Costs(replace(LARGE, strategy=strategy, tokens=300_000, plan=small))
     assert costs.sent(2) <= costs.sent_per_day
+
+
+@pytest.mark.parametrize("step_s", [0.01, 0.3])
+def test_a_run_with_steps_for_each_member_stays_within_the_traffic_stated_for_a_day(step_s):
+    small = replace(LARGE.plan, parameters=10**6, step_s=step_s, exchange_s=1.0)
+    costs = Costs(replace(LARGE, strategy="gossip", tokens=0, steps=313, plan=small))
+    assert costs.sent(2) <= costs.sent_per_day

@@ -115,6 +115,13 @@ def test_members_that_part_at_the_end_no_longer_claim_that_mixing_helps():
     assert "not mixing" in said(them.hosts[0])
 
 
+@pytest.mark.parametrize(("change", "words"), [(-0.01, "helps"), (0.01, "too little"), (0.03, "hurts")])
+def test_a_rise_within_the_default_limit_is_not_called_harm(change, words):
+    view = swarm([0.5], OWN_FILES).hosts[0].node.view(0)
+    together = replace(view.together, is_mixing=True, loss_change=change)
+    assert words in claims.speed(replace(view, state="finished", loss=4.0, together=together))
+
+
 def test_unlike_mixes_anyway_and_the_harm_is_stated():
     them = swarm([0.5, -0.5], OWN_FILES, unlike=1.0)
     them.world.run(30)
