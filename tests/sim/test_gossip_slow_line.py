@@ -109,15 +109,26 @@ def test_whole_weights_follow_one_refused_fragment_in_youth_and_three_later(monk
         assert "rrrr" not in verdicts
 
 
-@pytest.mark.parametrize(("is_young", "is_fragment"), list(product((False, True), repeat=2)))
-def test_only_a_young_members_fragments_may_cost_five_percent(is_young, is_fragment):
+def accepted_rises(task, is_young, is_fragment, usual_s=20):
     def accepts(rise):
         verdict = Verdict(Config(), Averaging(SlowWeights(0, 1, 1), Staleness(200, 0.5), 1, 1))
-        ctx = Fake(manifest=Manifest(name="own", task="text", task_config=OWN), partners=lambda: [2, 3])
+        manifest = Manifest(name="own", task="text", task_config=task)
+        ctx = Fake(manifest=manifest, partners=lambda: [2, 3], pacing=Fake(gauges=Fake(step_s=0.1)))
         meeting = Meeting(peer(2), 1, 5, True, 0.0, is_fragment=is_fragment)
-        return verdict.accepts(ctx, meeting, Fake(losses=(4, 4 * rise), differences=()), is_young=is_young)
+        event = Fake(losses=(4, 4 * rise), differences=())
+        return verdict.accepts(ctx, meeting, event, is_young=is_young, usual_s=usual_s)
 
-    assert [accepts(rise) for rise in (1.004, 1.04, 1.06)] == [True, is_young and is_fragment, False]
+    return [accepts(rise) for rise in (1.004, 1.04, 1.06)]
+
+
+@pytest.mark.parametrize(("is_young", "is_fragment"), list(product((False, True), repeat=2)))
+def test_only_a_young_members_fragments_may_cost_five_percent(is_young, is_fragment):
+    assert accepted_rises(OWN, is_young, is_fragment) == [True, is_young and is_fragment, False]
+
+
+@pytest.mark.parametrize(("is_young", "usual_s"), list(product((False, True), (1, 20))))
+def test_late_whole_weights_may_too_if_the_swarm_has_no_fragments(is_young, usual_s):
+    assert accepted_rises(RELEASED, is_young, False, usual_s) == [True, is_young and usual_s == 20, False]
 
 
 @pytest.mark.parametrize(("me", "turn"), list(product((1, 3), (4, 5, 6))))

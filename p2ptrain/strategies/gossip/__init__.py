@@ -398,7 +398,7 @@ class Strategy:
         step, examples = self._own.step, self._config.examples(ctx)
         is_first = not averaging.mixing.knows(peer_text(meeting.partner))
         is_young = self._is_paced and self._youth.lasts(ctx, step, meeting.age)
-        accepted = self._verdict.accepts(ctx, meeting, event, is_young=is_young)
+        accepted = self._verdict.accepts(ctx, meeting, event, is_young=is_young, usual_s=exchange.usual_s)
         # The final exchanges converge, so their effect says nothing, unless it keeps the models apart.
         if self._phase is Phase.RUN or (ctx.manifest.has_own_data and not accepted):
             ctx.pacing.outcomes.on_judged(meeting.partner, step, event.losses, is_used=accepted)
