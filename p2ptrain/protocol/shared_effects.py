@@ -22,6 +22,8 @@ class OpenShared(Effect, frozen=True):
 
     rewinds: undo those few now.
     sweeps: list the pieces that an earlier run has left, and delete those that are not whole.
+    parts: the snapshot has these parts, one for each fragment. `snapshot` is then the first.
+    is_keyframe: round the weights that `is_fresh` takes; see `Apply`.
     """
 
     tag: str
@@ -31,6 +33,8 @@ class OpenShared(Effect, frozen=True):
     label: bytes = b""
     rewinds: bool = False
     sweeps: bool = False
+    parts: tuple[BlobId, ...] = ()
+    is_keyframe: bool = False
 
 
 class Encode(Effect, frozen=True):
@@ -46,6 +50,7 @@ class Aggregate(Effect, frozen=True):
 
     claimed: write nothing, but test whether this piece is that mean. The reply is then `Checked`.
     doubted: the indices of parts that are compared with the others, but left out.
+    planned: the examples that the plan expects behind a part; 0 without a plan.
     """
 
     tag: str
@@ -54,6 +59,7 @@ class Aggregate(Effect, frozen=True):
     parts: tuple[tuple[int, BlobId], ...]
     claimed: BlobId | None = None
     doubted: tuple[int, ...] = ()
+    planned: int = 0
 
 
 class Screen(Effect, frozen=True):
@@ -83,6 +89,7 @@ class Apply(Effect, frozen=True):
     """Take the outer step on some slices of a fragment, and move the local weights along. Reply: `Shared`.
 
     is_last: nothing up to here will be undone; see `OpenShared`.
+    is_keyframe: then round all shared weights, so that their snapshot is small. That cannot be undone either.
     """
 
     tag: str
@@ -93,20 +100,29 @@ class Apply(Effect, frozen=True):
     change: LocalChange
     label: bytes
     is_last: bool = False
+    is_keyframe: bool = False
 
 
 class WriteSnapshot(Effect, frozen=True):
-    """Write the shared weights and their momentum as one piece, alike on every member. Reply: `Encoded`."""
+    """Write the shared weights and their momentum as one piece, alike on every member. Reply: `Encoded`.
+
+    fragment: write only this fragment's part of a snapshot.
+    """
 
     tag: str
+    fragment: int | None = None
 
 
 class ReadShared(Effect, frozen=True):
-    """Copy the shared weights, or those in a snapshot, to a slot or `OWN`. Reply: `Combined`."""
+    """Copy the shared weights, or those in a snapshot, to a slot or `OWN`. Reply: `Combined`.
+
+    parts: see `OpenShared`.
+    """
 
     tag: str
     out: Slot
     snapshot: BlobId | None = None
+    parts: tuple[BlobId, ...] = ()
 
 
 class Discard(Effect, frozen=True):

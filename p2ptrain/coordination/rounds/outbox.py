@@ -1,18 +1,19 @@
 """Collects the effects of all parts of a round, and hands each reply to the part that asked for it."""
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
 from p2ptrain.coordination.contract import Event, PeerMessage
+from p2ptrain.protocol._pieces import pieces_read_by
 from p2ptrain.protocol.effects import Effect, Evaluate, Send, SetTimer
 from p2ptrain.protocol.inputs import Input, TimerFired
 from p2ptrain.protocol.messages import Message
-from p2ptrain.protocol.shared_effects import SharedRequest
+from p2ptrain.protocol.shared_effects import Discard, SharedRequest
 from p2ptrain.protocol.spot_check import SpotCheck
-from p2ptrain.protocol.types import PeerId, Seconds
+from p2ptrain.protocol.types import BlobId, PeerId, Seconds
 
 T = TypeVar("T", bound=Input)
 
@@ -29,6 +30,8 @@ class Outbox:
         self._replies: dict[str, tuple[type, Callable[[Any], None]]] = {}
         self._timers: dict[str, Callable[[], None]] = {}
         self._count = 0
+        self._reading: dict[str, list[BlobId]] = {}
+        self._unwanted: dict[BlobId, None] = {}
 
     def add(self, *effects: Effect) -> None:
         self._effects += effects
@@ -46,6 +49,7 @@ class Outbox:
         self._count += 1
         tag = f"{TAG}{self._count}"
         self._replies[tag] = kind, then
+        self._reading[tag] = pieces_read_by(effect)
         self._effects.append(replace(effect, tag=tag))
 
     def after(self, key: str, delay_s: Seconds, then: Callable[[], None]) -> None:
@@ -58,10 +62,24 @@ class Outbox:
         if isinstance(event, TimerFired):
             if due := self._timers.pop(event.key, None):
                 due()
-        elif waiting := self._replies.pop(getattr(event, "tag", ""), None):
+        elif waiting := self._replies.pop(tag := getattr(event, "tag", ""), None):
+            del self._reading[tag]
             kind, then = waiting
             then(event if isinstance(event, kind) else None)
 
+    def _discard(self, blobs: Iterable[BlobId]) -> None:
+        """Delete pieces once no request needs them. The trainer deletes at once, but reads between steps."""
+        self._unwanted |= dict.fromkeys(blobs)
+
+    def _spare(self, blob: BlobId) -> None:
+        """Do not delete a piece after all."""
+        self._unwanted.pop(blob, None)
+
     def drain(self) -> list[Effect]:
+        if self._unwanted:
+            needed = {blob: None for blobs in self._reading.values() for blob in blobs}
+            if free := tuple(blob for blob in self._unwanted if blob not in needed):
+                self._effects.append(Discard(free))
+                self._unwanted = {blob: None for blob in self._unwanted if blob in needed}
         effects, self._effects = self._effects, []
         return effects

@@ -8,7 +8,6 @@ from p2ptrain.coordination.rounds.outbox import Outbox
 from p2ptrain.protocol.effects import Pull
 from p2ptrain.protocol.inputs import Pulled, PullFailed
 from p2ptrain.protocol.messages import Piece
-from p2ptrain.protocol.shared_effects import Discard
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds
 
 TRIES = 3
@@ -40,13 +39,13 @@ class Pieces:
 
     def drop_found(self) -> None:
         """Delete those of them that were not needed."""
-        if self._found:
-            self._out.add(Discard(tuple(self._found)))
+        self._out._discard(self._found)
         self._found = {}
 
     def keep(self, blob: BlobId, rounds: int) -> None:
         """Keep a piece that is here for at least this many more rounds."""
         self._found.pop(blob, None)
+        self._out._spare(blob)
         self._expiry[blob] = max(self._expiry.get(blob, 0), self._now + rounds)
 
     def pull(
@@ -68,6 +67,7 @@ class Pieces:
         usable = [peer for peer in sources if peer != ctx.me and ctx.membership.reachable(peer, ctx.now)]
         if not usable:
             return then(False)
+        self._out._spare(blob)  # the download may find it still there
         effect = Pull(blob, piece.size_bytes, tuple(dict.fromkeys(usable)), timeout_s)
         self._downloads[blob] = Download(effect, ctx.now + timeout_s, rounds, [then])
         return self._out.add(effect)
@@ -90,7 +90,7 @@ class Pieces:
 
     def drop(self, blob: BlobId) -> None:
         if self._expiry.pop(blob, None) is not None:
-            self._out.add(Discard((blob,)))
+            self._out._discard([blob])
 
     def advance(self) -> None:
         """Count a round."""
@@ -98,5 +98,4 @@ class Pieces:
         expired = tuple(blob for blob, expiry in self._expiry.items() if expiry < self._now)
         for blob in expired:
             del self._expiry[blob]
-        if expired:
-            self._out.add(Discard(expired))
+        self._out._discard(expired)
