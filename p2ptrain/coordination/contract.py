@@ -12,6 +12,7 @@ from typing import Any, Protocol
 
 from msgspec import Struct
 
+from p2ptrain.coordination._history.board import Board, ModelCount
 from p2ptrain.coordination.bookkeeping import describe_claim
 from p2ptrain.coordination.pacing import Pacing
 from p2ptrain.protocol import limits
@@ -123,6 +124,9 @@ class Context:
         self.membership = membership
         self.pacing = Pacing(manifest)
         self.count = StepCount(me, manifest.swarm_steps, ledger, membership, manifest.strategy == "diloco")
+        self._board = Board()
+        if manifest._has_history:
+            self.count = ModelCount(me, manifest.swarm_steps, ledger, membership, self._board)
         self._reputation = conduct
         self._blobs = blobs
 

@@ -53,6 +53,13 @@ class StoppingState(Struct):
     reason: str = ""
 
 
+def _is_on_its_way(ctx: Context) -> bool:
+    """Return whether shared weights have yet to reach their tokens. One member adds too little to judge them."""
+    if not ctx.count.goal or ctx.manifest.strategy != "diloco":
+        return False
+    return ctx.manifest._has_history or ctx.count.claimed < ctx.count.goal
+
+
 class EarlyStopping:
     """Watches local and peer reports. Once `has_stopped` is set, the strategy gets no more events."""
 
@@ -108,6 +115,7 @@ class EarlyStopping:
             return self._stop(ctx, report, best, f"target reached here: loss {loss:.4g}")
         if (
             self._stops_on_plateau
+            and not _is_on_its_way(ctx)
             and (before is None or before.step != report.step)
             and self._has_plateaued(ctx, report)
         ):

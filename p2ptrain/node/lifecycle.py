@@ -7,6 +7,7 @@ from enum import StrEnum
 
 from msgspec import Struct
 
+from p2ptrain.coordination._history.board import Transfer
 from p2ptrain.coordination.pacing import TogetherView
 from p2ptrain.protocol.types import Seconds, plural
 
@@ -139,6 +140,10 @@ class NodeView(Struct, frozen=True):
     trained_alone: whether it finished without any peer's weights in its result.
     partners: the reachable members that train, if `reason` only describes them; otherwise None.
     swarm_step: the steps of all members so far, by their own word; 0 unless the swarm has a goal in tokens.
+        Under `diloco`, those that are in the model.
+    lost_steps: under `diloco`, steps that were in this member's weights and are not in the model.
+    download: of the shared weights, while it lasts.
+    is_handing_over: whether a stop or a pause waits for this member's work to reach another.
     """
 
     state: str
@@ -162,3 +167,6 @@ class NodeView(Struct, frozen=True):
     trained_alone: bool = False
     partners: int | None = None
     swarm_step: int = 0
+    lost_steps: int = 0
+    download: Transfer | None = None
+    is_handing_over: bool = False

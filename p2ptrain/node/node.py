@@ -6,6 +6,8 @@ from typing import Any, cast
 
 from msgspec.structs import replace
 
+from p2ptrain.coordination._history.hand_over import PAUSE_MAX_S, STOP_MAX_S
+from p2ptrain.coordination._history.keeper import Keeper
 from p2ptrain.coordination.contract import Learned, PeerMessage
 from p2ptrain.node.lifecycle import TEST_TAG, NodeView, PeerView, State, Trigger, default_reason
 from p2ptrain.node.roles import OfferEvaluator
@@ -24,6 +26,11 @@ from p2ptrain.swarm.report_gossip import ReportGossip
 from p2ptrain.swarm.report_store import WORST, ReportStore, SignedReport
 
 __all__ = ["Node", "NodeSetup"]
+
+_DEPARTURE_TIMER = "departure"
+
+_NUDGE = inputs.TimerFired("")
+"""Lets the strategy notice a change in its context."""
 
 CHECKPOINT_TIMER = "checkpoint"
 CHECKPOINT_MIN_S: Seconds = 5.0
@@ -52,6 +59,7 @@ class Node(StrategyRunner):
     def __init__(self, setup: NodeSetup, members: Members | None = None) -> None:
         super().__init__(setup, members)
         self._ready_at: Seconds = 0.0
+        self._hands_over = False
         self._gossip = ReportGossip(setup.spread, setup.me, self._rng, self._reports, self._membership)
 
     def handle(self, now: Seconds, event: Input) -> list[Effect]:
@@ -59,7 +67,10 @@ class Node(StrategyRunner):
         self._context.now = now
         if self.state is State.LEFT:
             return []
-        return ROUTES[type(event)](self, event)
+        effects = ROUTES[type(event)](self, event)
+        if self._departure is not None and not self._owes:
+            return [*effects, *self._depart()]
+        return effects
 
     @property
     def reports(self) -> ReportStore:
@@ -101,7 +112,7 @@ class Node(StrategyRunner):
         """Return a status snapshot. `with_peers=False` skips listing and counting peers, which is slow."""
         last, tested, me = self._last_report, self._tested, self._setup.me
         others = (peer for peer in self.members if peer != me) if with_peers else ()
-        is_idle = self.state is State.PAUSED or self._stopping.has_stopped
+        is_idle = self._context.paused or self._stopping.has_stopped
         is_plain = with_peers and not self._reason and self.state is State.TRAINING
         return NodeView(
             state=str(self.state),
@@ -125,14 +136,21 @@ class Node(StrategyRunner):
             trained_alone=self._trained_alone,
             partners=len(self._membership.partners(now)) if is_plain else None,
             swarm_step=self._context.count.claimed,
+            lost_steps=self._context._board.lost_steps,
+            download=self._context._board.transfer if self._strategy else None,
+            is_handing_over=self._departure is not None,
         )
 
     def warnings(self) -> tuple[str, ...]:
         """Describe the problems with exchanges while this node trains with others."""
         context = self._context
+        if self.state is State.SERVING:
+            return context._board.warnings
         if self.state is not State.TRAINING or not self._trains:
             return ()
         problems = () if context.is_alone() else context.pacing.outcomes.problems()
+        if context.manifest._has_history:
+            return context._board.warnings or problems
         is_doubted = context.count.goal and context.count.claimed >= context.count.goal > context.count.total
         return (*problems, step_count.DOUBTED) if is_doubted else problems
 
@@ -172,7 +190,16 @@ class Node(StrategyRunner):
             effects.append(Sign(contact))
             if not contact.trains:
                 self._transition(Trigger.SERVE)
+                effects += self._start_keeper()
         return [*effects, *self._gossip.start(now), *self._context.count.on_timer(now)]
+
+    def _start_keeper(self) -> list[Effect]:
+        """What stands in for a keeper's trainer builds no model, so it is ready at once."""
+        if not self._setup.manifest._has_history:
+            return []
+        self._has_trainer = True
+        self._strategy = Keeper(self._setup.settings)
+        return self._grant(self._strategy.start(self._context, inputs.TrainerReady(0, 0, 0, 0)))
 
     def _on_received(self, event: inputs.Received) -> list[Effect]:
         now, via, message = self._context.now, event.via, event.message
@@ -189,7 +216,7 @@ class Node(StrategyRunner):
         if kind in membership.MESSAGES:
             return self._membership.on_message(via, message, now)
         self._membership.on_used(via, now)
-        if self.state is State.PAUSED:
+        if self._context.paused:
             return []  # the user needs the computer; peers know about the pause and ask elsewhere
         raw = message.raw if kind.is_forwarded else b""
         return self._to_strategy(PeerMessage(via, message.message, raw, message.carried))
@@ -255,6 +282,8 @@ class Node(StrategyRunner):
     # -- training ------------------------------------------------------------------------------------
 
     def _on_trainer_ready(self, event: inputs.TrainerReady) -> list[Effect]:
+        if isinstance(self._strategy, Keeper):
+            return []
         self._parameters = event.parameters
         self._blobs.expect(event, has_names=self._setup.manifest.by_columns)
         self._position = (event.step, event.samples)
@@ -328,6 +357,8 @@ class Node(StrategyRunner):
             return self._membership.on_timer(event.key, now)
         if event.key == step_count.TIMER:
             return self._context.count.on_timer(now)
+        if event.key == _DEPARTURE_TIMER:
+            return self._depart()
         if event.key == CHECKPOINT_TIMER:
             return self._on_checkpoint_timer()
         return self._to_strategy(inputs.TimerFired(event.key.removeprefix(STRATEGY_TIMER)))
@@ -337,9 +368,15 @@ class Node(StrategyRunner):
         self._transition(Trigger.PAUSE, event.reason, event.until)
         if was_paused or self.state is not State.PAUSED:
             return []
-        return [Note("paused", {"reason": event.reason}), Halt(), *self._checkpoint(), *self._repeat_report()]
+        note = Note("paused", {"reason": event.reason})
+        if self._departure is not None:  # it is stopping already
+            return [note]
+        return [note, Halt(), *self._checkpoint(), *self._begin_departure(event, PAUSE_MAX_S)]
 
     def _on_resumed(self, _: inputs.Resumed) -> list[Effect]:
+        if isinstance(self._departure, inputs.Paused):
+            self._departure = None
+            self._context._board.is_leaving = False
         self._transition(Trigger.RESUME)
         if not self._has_trainer or self.state is not State.STARTING:
             return []
@@ -363,12 +400,51 @@ class Node(StrategyRunner):
         budget.per_day, budget.upload, budget.line = event.per_day, event.upload, event.line
         return []
 
-    def _on_leaving(self, _: inputs.Leaving) -> list[Effect]:
-        audience = self._membership.audience(self._context.now)[: limits.MESH_PEERS_MAX]
-        goodbyes = [Send(peer, Leave("stopped by its owner")) for peer in audience]
-        effects = [Halt(), *self._checkpoint(), *goodbyes]
-        self._transition(Trigger.LEAVE, "stopped")
+    def _on_briefed(self, event: inputs._Briefed) -> list[Effect]:
+        self._context._board.brief = event
+        return []
+
+    def _on_leaving(self, event: inputs.Leaving) -> list[Effect]:
+        return [Halt(), *self._checkpoint(), *self._begin_departure(event, STOP_MAX_S)]
+
+    @property
+    def _owes(self) -> bool:
+        """Whether work that only this member has is on its way to another."""
+        return self._context._board.owes and self._strategy is not None and not self._stopping.has_stopped
+
+    def _begin_departure(self, event: inputs.Paused | inputs.Leaving, most_s: Seconds) -> list[Effect]:
+        """Training stops at once. To its peers, the member stays until `handle` finds that it owes nothing."""
+        context = self._context
+        self._departure = event
+        if not context.manifest._has_history:
+            return []
+        if isinstance(event, inputs.Paused):
+            context.paused = False
+        context._board.is_leaving = True
+        effects = self._to_strategy(_NUDGE)
+        self._hands_over = self._owes
+        if self._hands_over:
+            effects += [Note("handing_over"), SetTimer(_DEPARTURE_TIMER, most_s)]
         return effects
+
+    def _depart(self) -> list[Effect]:
+        context, event = self._context, self._departure
+        if event is None:
+            return []
+        effects: list[Effect] = []
+        if self._hands_over:
+            effects += [
+                Note("handed_over", {"is_complete": context._board.has_delivered}),
+                *self._checkpoint(),
+            ]
+        self._departure = None
+        self._hands_over = context._board.is_leaving = context._board.owes = False
+        if isinstance(event, inputs.Paused):
+            context.paused = self.state is State.PAUSED
+            return [*effects, *self._repeat_report()]
+        audience = self._membership.audience(context.now)[: limits.MESH_PEERS_MAX]
+        self._transition(Trigger.LEAVE, "stopped")
+        return [*effects, *(Send(peer, Leave("stopped by its owner")) for peer in audience)]
 
     def _on_checkpoint_timer(self) -> list[Effect]:
         """Save a checkpoint if anything may have changed."""
@@ -407,6 +483,7 @@ ROUTES: dict[type[Input], Callable[[Node, Any], list[Effect]]] = {
     inputs.Crowded: lambda node, _: node._blobs.make_room(now=node._strategy is not None),
     inputs.Assigned: Node._on_assigned,
     inputs.Budgeted: Node._on_budgeted,
+    inputs._Briefed: Node._on_briefed,
     inputs.Leaving: Node._on_leaving,
 }
 """Inputs without a handler of their own go straight to the strategy."""

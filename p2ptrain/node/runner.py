@@ -98,6 +98,7 @@ class StrategyRunner:
         self._has_evaluated = False
         self._trains, self.roles = True, RoleChooser(self._context)
         self._trained_alone = False
+        self._departure: inputs.Paused | inputs.Leaving | None = None
 
     def _on_offended(self, event: inputs.Offended) -> list[Effect]:
         if event.offence in DISTRUSTS:
@@ -114,7 +115,7 @@ class StrategyRunner:
         after = next_state(self.state, trigger)
         if after is not self.state or (trigger is Trigger.PAUSE and after is State.PAUSED):
             self.state, self._reason, self._until = after, reason, until
-            self._context.paused = after is State.PAUSED
+            self._context.paused = after is State.PAUSED and self._departure is None
             self._context.pacing.speedup.interrupt()
 
     # -- the strategy ------------------------------------------------------------------------------
@@ -188,7 +189,7 @@ class StrategyRunner:
 
     def _sign_report(self, report: Report) -> list[Effect]:
         state = self.state
-        is_idle = state is State.PAUSED or self._stopping.has_stopped  # peers should ask elsewhere
+        is_idle = self._context.paused or self._stopping.has_stopped  # peers should ask elsewhere
         report = replace(
             report,
             finished=state is State.FINISHED,

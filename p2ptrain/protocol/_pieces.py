@@ -17,7 +17,7 @@ def pieces_read_by(effect: Effect) -> list[BlobId]:
         case Aggregate():
             named = [effect.claimed, *(blob for _, blob in effect.parts)]
         case OpenShared() | ReadShared():
-            named = [effect.snapshot, *effect.parts]
+            named = [effect.snapshot, *effect.snapshot_parts]
         case SpotCheck():
             named = [blob for claim in effect.claims for blob in claim.pieces]
     return [blob for blob in named if blob is not None]

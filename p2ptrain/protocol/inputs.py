@@ -351,6 +351,19 @@ class Budgeted(Input, frozen=True):
     line: float = 0.0
 
 
+class _Briefed(Input, frozen=True):
+    """What the rounds of `diloco` must know of the world outside. It is repeated when it changes.
+
+    trusted: the founder, and those whom it trusts.
+    clock_s: Unix time less the node's time, so that times can be compared across restarts.
+    keep_bytes: the largest snapshot that a server may keep.
+    """
+
+    trusted: tuple[PeerId, ...] = ()
+    clock_s: Seconds = 0.0
+    keep_bytes: int = limits.GIB
+
+
 class Assigned(Input, frozen=True):
     """This node has a new role. If `trains` changes, the trainer must be restarted or unloaded next.
 

@@ -70,6 +70,7 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     codec: the wire encoding of weights. `auto` uses few bits during training and f32 for results.
     plan: see `Plan`.
     format: the version of the defaults that `task_config` overrides; 1 if the field is absent.
+    rounds: the version of the protocol of `diloco`; 1 if a manifest with that strategy lacks the field.
     """
 
     name: Annotated[str, Meta(min_length=1, max_length=limits.NAME_CHARS_MAX)]
@@ -95,6 +96,12 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     format: Literal[1, 2] = 2
     tokens: Natural = 0
     plan: Plan | None = None
+    rounds: Literal[1, 2] = 2
+
+    @property
+    def _has_history(self) -> bool:
+        """Whether the swarm keeps one history of its weights; see `coordination/_history`."""
+        return self.strategy == "diloco" and self.rounds == 2
 
     @property
     def step_tokens(self) -> int:
@@ -190,6 +197,8 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         for name, unused in (("format", 1), ("tokens", 0), ("plan", None)):
             if fields[name] == unused:
                 del fields[name]
+        if not self._has_history:
+            del fields["rounds"]
         return msgspec.msgpack.encode(fields)
 
     def check(self) -> None:
@@ -241,9 +250,12 @@ def decode_manifest(data: bytes) -> Manifest:
             f"the swarm's manifest cannot be read: {error}", "another version of p2ptrain made it; update"
         ) from None
     manifest.check()
-    return (
-        manifest if "format" in msgspec.msgpack.decode(data) else msgspec.structs.replace(manifest, format=1)
-    )
+    given = msgspec.msgpack.decode(data)
+    if "format" not in given:
+        manifest = msgspec.structs.replace(manifest, format=1)
+    if "rounds" not in given and manifest.strategy == "diloco":
+        manifest = msgspec.structs.replace(manifest, rounds=1)
+    return manifest
 
 
 def read_settings(type_: Any, settings: Settings, where: str) -> Any:

@@ -22,7 +22,7 @@ class OpenShared(Effect, frozen=True):
 
     rewinds: undo those few now.
     sweeps: list the pieces that an earlier run has left, and delete those that are not whole.
-    parts: the snapshot has these parts, one for each fragment. `snapshot` is then the first.
+    snapshot_parts: one for each fragment. `snapshot` is then the first.
     is_keyframe: round the weights that `is_fresh` takes; see `Apply`.
     """
 
@@ -33,7 +33,7 @@ class OpenShared(Effect, frozen=True):
     label: bytes = b""
     rewinds: bool = False
     sweeps: bool = False
-    parts: tuple[BlobId, ...] = ()
+    snapshot_parts: tuple[BlobId, ...] = ()
     is_keyframe: bool = False
 
 
@@ -116,13 +116,13 @@ class WriteSnapshot(Effect, frozen=True):
 class ReadShared(Effect, frozen=True):
     """Copy the shared weights, or those in a snapshot, to a slot or `OWN`. Reply: `Combined`.
 
-    parts: see `OpenShared`.
+    snapshot_parts: see `OpenShared`.
     """
 
     tag: str
     out: Slot
     snapshot: BlobId | None = None
-    parts: tuple[BlobId, ...] = ()
+    snapshot_parts: tuple[BlobId, ...] = ()
 
 
 class Discard(Effect, frozen=True):

@@ -23,6 +23,7 @@ from p2ptrain.protocol.effects import (
 )
 from p2ptrain.protocol.messages import Report
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ref, Seconds, is_blob, short
+from p2ptrain.sim._history_checks import HistoryChecks
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.world import World
 
@@ -72,6 +73,8 @@ class InvariantChecker:
             Fetch: self._check_fetch,
         }
         world.observers.append(self.observe)
+        if any(host.setup.manifest._has_history for host in world.hosts.values()):
+            world.observers.append(HistoryChecks(self._fail).observe)
 
     def observe(self, host: Host, now: Seconds) -> None:
         """Check the effects of the host's last input."""

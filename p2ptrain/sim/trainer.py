@@ -40,6 +40,9 @@ FORWARD_STEPS, EVALUATION_STEPS = 1 / 3, 1.0
 VALUE_S = {Encode: 16e-9, Apply: 20e-9, Aggregate: 20e-9, Screen: 8e-9}
 """The time for each value that these effects read, beside training (measured on one core of 2 GHz)."""
 
+_KEYFRAME_S = 30e-9
+"""The same for rounding a value and writing it to a snapshot."""
+
 DEFERRED = 0
 """The job number that wakes the trainer for an effect that waits for the end of a step."""
 
@@ -211,7 +214,8 @@ class SimTrainer:
         values = self._ready.parameters / self._fragments
         if isinstance(effect, Aggregate | Screen):
             values *= (effect.span[1] - effect.span[0]) / WHOLE * len(getattr(effect, "parts", "1"))
-        return VALUE_S[type(effect)] * values
+        rounded = self._ready.parameters if isinstance(effect, Apply) and effect.is_keyframe else 0
+        return VALUE_S[type(effect)] * values + _KEYFRAME_S * rounded
 
     def _answer(self, delay: Seconds, effect: Effect) -> None:
         if (reply := self._learner.perform(effect)) is not None:

@@ -3,7 +3,7 @@
 This is Streaming DiLoCo (Douillard 2025, arXiv 2501.18512) with a sharded mean and no server. The model is
 cut into fragments that travel in turn. Each member averages one slice of a fragment for all the others, so
 it uploads at most half a byte per parameter and cycle, however many they are. Everybody then takes the same
-step with Nesterov momentum. Members take the same steps with batches that suit their speed.
+step with Nesterov momentum. Slower members take the same steps with smaller batches.
 
 Use it when the model is too large for `gossip` to exchange often.
 """
@@ -17,19 +17,26 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from p2ptrain.coordination import progress
+from p2ptrain.coordination._history import messages as history_messages
+from p2ptrain.coordination._history.engine import Engine, HistoryMemory
 from p2ptrain.coordination.claims import claim_limit
 from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.coordination.finalisation import Finalisation
 from p2ptrain.coordination.progress import Progress
+from p2ptrain.coordination.rounds import messages
 from p2ptrain.coordination.rounds.engine import Rounds, RoundsMemory
 from p2ptrain.coordination.rounds.gauges import LossWatch, RoundGauges
-from p2ptrain.coordination.rounds.messages import MESSAGES as MESSAGES
 from p2ptrain.coordination.rounds.messages import Record
 from p2ptrain.coordination.setting_types import PositiveInt
 from p2ptrain.protocol.effects import Adopt, Drop, Effect, Evaluate, Finish, OptimizerState
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published, Trained, TrainerReady
 from p2ptrain.protocol.shared_effects import ReadShared
 from p2ptrain.protocol.types import OWN, Seconds
+
+MESSAGES = (*messages.MESSAGES, *history_messages.MESSAGES)
+
+_AnyRounds = Engine | Rounds
+"""The second serves swarms whose manifest has `rounds` 1."""
 
 RATE_GAIN, MOMENTUM_MAX, MOMENTUM_SLOPE, HORIZONS = 0.55, 0.75, 1.1, 10
 """See `Config.outer` (measured on the scale model)."""
@@ -81,6 +88,7 @@ class Memory(Struct, frozen=True):
     progress: bytes = b""
     rounds: RoundsMemory | None = None
     first_loss: float | None = None
+    history: HistoryMemory | None = None
 
 
 class Phase(Enum):
@@ -95,19 +103,21 @@ class Phase(Enum):
 
 
 class Strategy:
-    """Trains all the time, and leaves the exchange to `Rounds`."""
+    """Trains all the time, and leaves the exchange to `coordination/_history`."""
 
     def __init__(self, config: Config) -> None:
         self._config, self._own, self._watch = config, Progress(), LossWatch()
-        self._rounds: Rounds | None = None
+        self._rounds: _AnyRounds | None = None
         self._finalisation = Finalisation(0.0, TOLERANCE)
         self._phase, self._is_training, self._has_diverged = Phase.TRAINING, False, False
         self._has_reported, self._tag, self._has_failed = False, "own", False
         self._accepts_end = False
+        self._settled_loss: float | None = None
 
     def memory(self) -> bytes:
-        rounds = self._rounds.memory() if self._rounds else None
-        return msgspec.msgpack.encode(Memory(self._own.memory(), rounds, self._watch.first))
+        rounds = self._rounds.memory() if isinstance(self._rounds, Rounds) else None
+        history = self._rounds.memory() if isinstance(self._rounds, Engine) else None
+        return msgspec.msgpack.encode(Memory(self._own.memory(), rounds, self._watch.first, history))
 
     def activity(self) -> str:
         if self._phase is Phase.CHOOSING:
@@ -117,10 +127,14 @@ class Strategy:
     def start(self, ctx: Context, ready: TrainerReady) -> list[Effect]:
         memory = msgspec.msgpack.decode(ready.memory, type=Memory) if ready.memory else Memory()
         self._own.resume(ctx, replace(ready, memory=memory.progress))
-        rounds = self._rounds = Rounds(ctx, self._config, ready, self._on_applied)
+        build = Engine if ctx.manifest._has_history else Rounds
+        rounds = self._rounds = build(ctx, self._config, ready, self._on_applied)
         self._gauges = RoundGauges(rounds.member, ready, scales_batch=self._config.scale_batch)
         self._watch.first = memory.first_loss
-        rounds.start(memory.rounds)
+        if isinstance(rounds, Engine):
+            rounds.start(memory.history)
+        else:
+            rounds.start(memory.rounds)
         return [*rounds.handle(None), *self._own.evaluate_if_due(ctx, REPORT_S), *self._go_on(ctx, rounds)]
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
@@ -141,7 +155,7 @@ class Strategy:
             case Evaluated() if event.tag == self._tag:
                 self._has_failed = not own.measure(event)
                 if not self._has_failed:
-                    effects += ([] if rounds.member.has_borrowed_slot else own.propose()) or own.report()
+                    effects += self._keep_if_best(rounds) or own.report()
             case Published(tag=progress.TAG) | LearnFailed(tag=progress.TAG):
                 before = own.keep.offer
                 effects += own.on_kept(event)
@@ -151,7 +165,13 @@ class Strategy:
             self._go_on(ctx, rounds) if self._phase is Phase.TRAINING else self._end(rounds, event)
         )
 
-    def _is_poor_result(self, ctx: Context, rounds: Rounds, event: Event) -> bool:
+    def _keep_if_best(self, rounds: _AnyRounds) -> list[Effect]:
+        effects = [] if rounds.member.has_borrowed_slot else self._own.propose()
+        if effects and isinstance(rounds, Engine):
+            rounds.on_best()
+        return effects
+
+    def _is_poor_result(self, ctx: Context, rounds: _AnyRounds, event: Event) -> bool:
         """A run can end among too few members to outvote a liar, with no steps left to notice it."""
         best, last = self._own.keep.offer, rounds.member.history.latest
         if best is None or last is None or not isinstance(event, Evaluated) or event.tag != "last":
@@ -159,9 +179,9 @@ class Strategy:
         known = ctx.reports.ranked(ctx.now, math.inf, ctx.me)
         if all(signed.sender in last.members for signed, _ in known):  # they should end with the same weights
             return False
-        return not event.losses[0] <= claim_limit(best.loss, TOLERANCE, 0.0)
+        return not event.losses[0] <= claim_limit(self._settled_loss or best.loss, TOLERANCE, 0.0)
 
-    def _end(self, rounds: Rounds, event: Event) -> list[Effect]:
+    def _end(self, rounds: _AnyRounds, event: Event) -> list[Effect]:
         match self._phase, event:
             case Phase.COMPARING, Evaluated(tag="compare", losses=(shared, own, *_)):
                 return self._take_result(rounds, is_shared=not own + CLEARLY * abs(own) < shared)
@@ -174,15 +194,17 @@ class Strategy:
         self._phase = Phase.FINISHED
         return [Finish("all steps done; the result is the shared weights")]
 
-    def _take_result(self, rounds: Rounds, *, is_shared: bool) -> list[Effect]:
+    def _take_result(self, rounds: _AnyRounds, *, is_shared: bool) -> list[Effect]:
         self._phase = Phase.MEASURING if is_shared else Phase.CHOOSING
         return [*([ReadShared("result", OWN)] if is_shared else []), *self._evaluate(rounds, "last")]
 
-    def _on_trained(self, ctx: Context, rounds: Rounds, event: Trained) -> list[Effect]:
+    def _on_trained(self, ctx: Context, rounds: _AnyRounds, event: Trained) -> list[Effect]:
         own, steps = self._own, event.step - self._own.step
         self._is_training = False
         own.update(event)
         self._gauges.on_trained(event, rounds.record)
+        if isinstance(rounds, Engine):
+            rounds.count()
         if steps <= 0 or self._phase is not Phase.TRAINING:
             return []
         is_finite = math.isfinite(event.loss)
@@ -196,41 +218,60 @@ class Strategy:
             self._watch.is_spoilt(steps, event.loss) or self._has_diverged
         ) and rounds.record is not None
         if is_spoilt or self._has_diverged:
-            effects = own.recover(ctx, ctx.manifest.seed)
-            self._watch.forget()
-            if is_spoilt:
-                rounds.start_over("the loss has risen far above its best")
-            return effects + rounds.handle(None)
+            return self._go_back(ctx, rounds, is_spoilt=is_spoilt)
         return (
             self._evaluate(rounds, "own") if own.is_due_in(ctx, REPORT_S) else self._gauges.report_if_due(own)
         )
 
-    def _evaluate(self, rounds: Rounds, tag: str) -> list[Effect]:
+    def _go_back(self, ctx: Context, rounds: _AnyRounds, *, is_spoilt: bool) -> list[Effect]:
+        """Return to the best weights. Their count of work comes back with them."""
+        own, record = self._own, rounds.record
+        is_strangers = record is not None and record._leader not in (ctx.me, *ctx._board.brief.trusted)
+        if is_strangers and own.keep.offer and isinstance(rounds, Engine):
+            # The leader may be the cause, and must not be able to lower the rate for good.
+            effects: list[Effect] = [Adopt("back", own.keep.offer.blob, OptimizerState.RESET)]
+        else:
+            effects = own.recover(ctx, ctx.manifest.seed)
+        self._watch.forget()
+        if is_spoilt or isinstance(rounds, Engine):
+            rounds.start_over("the loss has risen far above its best")
+        return effects + rounds.handle(None)
+
+    def _evaluate(self, rounds: _AnyRounds, tag: str) -> list[Effect]:
         rounds.member.has_borrowed_slot, self._tag = False, tag
         return self._own.evaluate(tag)
 
     def _on_applied(self, record: Record) -> None:
         self._gauges.on_applied(record)
+        # The result lacks the steps of the last cycle, so it is compared with weights from before that.
+        if isinstance(self._rounds, Engine) and not record.final and self._own.keep.offer:
+            self._settled_loss = self._own.keep.offer.loss
 
-    def _go_on(self, ctx: Context, rounds: Rounds) -> list[Effect]:
+    def _go_on(self, ctx: Context, rounds: _AnyRounds) -> list[Effect]:
         """Take more steps, or end the run."""
         own, work = self._own, rounds.member.work
         work.expect_end(ctx.now, self._left_s(ctx, rounds) - rounds.last_cycle_s)
         work.is_done |= own.is_done(ctx)
         self._accepts_end |= rounds.has_ended and rounds.member.is_near_end and not rounds.has_gone_on
-        if not own.is_done(ctx):
+        if self._accepts_end and isinstance(rounds, Engine):
+            rounds.stop_if_over()  # its remaining steps must not become a branch
+        # A script cannot be told to take no steps.
+        is_visitor = rounds.has_ended and not own.step and not ctx.manifest.is_attached
+        if not (own.is_done(ctx) or is_visitor):
             return [] if self._is_training or rounds.is_catching_up else [self._train(ctx, rounds.record)]
         if self._is_training:
             return []
         effects, self._has_reported = [] if self._has_reported else own.report(), True
-        if not rounds.stop_if_over():
+        is_over = rounds.stop_if_over()
+        effects += rounds.handle(None)
+        if not is_over:
             return effects
         if rounds.has_ended and rounds.has_gone_on and not self._accepts_end:
             self._phase, self._tag, shared = Phase.COMPARING, "", progress.SNAPSHOT
             return [*effects, ReadShared("shared", shared), Evaluate("compare", (shared, OWN))]
         return effects + self._take_result(rounds, is_shared=rounds.has_ended)
 
-    def _left_s(self, ctx: Context, rounds: Rounds) -> Seconds:
+    def _left_s(self, ctx: Context, rounds: _AnyRounds) -> Seconds:
         """Return how long this member will go on training with others; inf if that is not known."""
         record = rounds.member.history.latest  # also between two leaders
         if record is None or not record.step_s or not rounds.member.goal:
@@ -243,10 +284,13 @@ class Strategy:
         train = self._own.train(ctx, max(1, min(round(TRAIN_S / step_s), 1000)) if step_s else 2)
         # A member that was away would undo, at its high rate, what the others gain from their low one.
         lag = record.step - self._own.step if record and not ctx.count.goal else 0
+        ahead = max(train.ahead, lag if lag > ROUND_STEPS else 0)
+        if ctx.count.goal and ctx.manifest._has_history:
+            ahead = ctx.count.total - self._own.step  # below 0 if its steps were small, or were lost
         return replace(
             train,
             round=self._own.step // ROUND_STEPS,
-            ahead=max(train.ahead, lag if lag > ROUND_STEPS else 0),
+            ahead=ahead,
             gain=1.0 if record else None,
             batch=batch,
             members=len(record.members) if record and self._config.scale_lr else 1,

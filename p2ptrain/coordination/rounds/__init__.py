@@ -1,5 +1,7 @@
-"""An engine for rounds in which all members apply the same means to the same shared weights.
+"""The parts of a round, in which all members apply the same means to the same shared weights.
 
-It knows nothing of learning: a strategy supplies a `Rule`, trains, and passes its events to `Rounds`.
-DILOCO.md describes the protocol.
+They know nothing of learning. `coordination/_history` puts them together, and DILOCO.md describes the protocol.
+
+`engine`, `following`, `election`, `leader`, `answers` and `snapshots` serve only swarms whose manifest has
+`rounds` 1. Members of those may still run the version that founded them.
 """

@@ -137,7 +137,7 @@ class Aggregator:
         parts = tuple((duty.parts[peer].examples, duty.parts[peer].update.blob) for peer in senders)
         doubted = tuple(map(senders.index, self._agreement.doubted(senders)))
         fragment, span = record.round % self._member.fragments, record.slices[duty.index].span
-        effect = Aggregate("", fragment, span, parts, doubted=doubted)
+        effect = Aggregate("", fragment, span, parts, doubted=doubted, planned=record._planned)
         self._out.ask(effect, Encoded, partial(self._on_aggregated, duty, senders, doubted))
 
     def _on_aggregated(
@@ -150,6 +150,7 @@ class Aggregator:
                 self._out.add(Accuse(senders[at], Offence.BAD_WEIGHTS, "an update that is not valid"))
         if mean is not None:
             member.pieces.keep(mean.blob, member.proof_rounds)
+            remember(member._own_means, mean.blob, None, member.proof_rounds)
         self._agreement.add({senders[at]: score for at, score in (reply.agreements if reply else ())})
         counted = {peer: duty.parts[peer] for at, peer in enumerate(senders) if at not in doubted}
         own, carried = counted.get(me), tuple(part.raw for peer, part in counted.items() if peer != me)
@@ -161,4 +162,4 @@ class Aggregator:
         examples = min(sum(duty.parts[senders[at]].examples for at in used), 2**53)
         incoming = Aggregated(record.round, mean, holds, examples, sum(duty.awaited.values()))
         remember(self._told, duty.digest, incoming, member.proof_rounds)
-        self._out.send(record.members[0], incoming)
+        self._out.send(record._leader, incoming)

@@ -64,7 +64,8 @@ class Auditor:
         `offered` is the examples behind this member's own update, or 0. If `suspect` is given, a mean that is
         harmless passes, and that is called in place of the audit.
         """
-        if mean.slice.aggregator == self._ctx.me:
+        # The name alone is not enough: a leader could put it on any mean.
+        if mean.slice.aggregator == self._ctx.me and mean.piece.blob in self._member._own_means:
             return then(Verdict.RIGHT)
 
         def on_screened(reply: Checked | None) -> None:
@@ -151,7 +152,9 @@ class Auditor:
         if audit.missing == 0:
             parts = tuple((examples, piece.blob) for examples, piece in audit.parts)
             fragment, mean = audit.opening.round % self._member.fragments, audit.mean
-            effect = Aggregate("", fragment, mean.slice.span, parts, mean.piece.blob)
+            effect = Aggregate(
+                "", fragment, mean.slice.span, parts, mean.piece.blob, planned=audit.opening._planned
+            )
             self._out.ask(effect, Checked, partial(self._on_recomputed, audit))
 
     def _on_recomputed(self, audit: Audit, reply: Checked | None) -> None:

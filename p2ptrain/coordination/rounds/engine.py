@@ -1,4 +1,4 @@
-"""Routes a member's events to the parts of a round."""
+"""Routes a member's events to the parts of a round, in a swarm whose manifest has `rounds` 1."""
 
 import math
 from collections.abc import Callable

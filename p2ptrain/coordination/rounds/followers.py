@@ -57,9 +57,12 @@ class Followers:
         """Return the followers that get new records."""
         for peer, follower in list(self._known.items()):
             is_silent = self._ctx.now - follower.heard > SILENT_S and not self._keeps_up(follower)
-            if is_silent or not self._ctx.can_take_part(peer):
+            if is_silent or not self._is_present(peer):
                 del self._known[peer]
         return list(self._known)
+
+    def _is_present(self, peer: PeerId) -> bool:
+        return self._ctx.can_take_part(peer)
 
     def roster(self) -> list[PeerId]:
         """Return the members of the next round: the leader, those of the last round, and then newcomers."""

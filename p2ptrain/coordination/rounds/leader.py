@@ -2,15 +2,18 @@
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass, field
-from functools import partial
 from statistics import median_low
 
 from p2ptrain.coordination.rounds import schedule
-from p2ptrain.coordination.rounds.auditor import Auditor, Verdict
+from p2ptrain.coordination.rounds._collector import AHEAD_MAX as AHEAD_MAX
+from p2ptrain.coordination.rounds._collector import HOLD_MAX_S as HOLD_MAX_S
+from p2ptrain.coordination.rounds._collector import INHERIT_S as INHERIT_S
+from p2ptrain.coordination.rounds._collector import PATIENCE_MAX as PATIENCE_MAX
+from p2ptrain.coordination.rounds._collector import Collector, OpenRound
+from p2ptrain.coordination.rounds.auditor import Auditor
 from p2ptrain.coordination.rounds.followers import Followers
 from p2ptrain.coordination.rounds.member import Member
-from p2ptrain.coordination.rounds.messages import WAIT_MAX_S, Aggregated, Mean, Ready, Recall, Record, Slice
+from p2ptrain.coordination.rounds.messages import WAIT_MAX_S, Ready, Record
 from p2ptrain.coordination.rounds.replica import Replica
 from p2ptrain.protocol.types import PeerId, Seconds
 
@@ -21,9 +24,6 @@ STRAGGLE_S: Seconds = 10.0
 """It waits up to this much longer for the last round's members. They leave a lying leader one by one, and the
 last to leave has the longest history."""
 
-INHERIT_S: Seconds = 3.0
-"""And this long for the means of open rounds. They exist already, and all await its first record."""
-
 LONG_CYCLES, SOLO_CYCLES_MAX = 2, 7
 """Work of more than two cycles is too much for one update of 2 bits, so the leader first sends it alone.
 Each such cycle halves what is left, and seven take less than half of the bytes of a snapshot."""
@@ -31,61 +31,27 @@ Each such cycle halves what is left, and seven take less than half of the bytes 
 BEHIND_MAX = 4
 """Rounds slow down for at most this many members that catch up, or as many as take part."""
 
-AHEAD_MAX, HOLD_MAX_S = 4, 10.0
-"""The leader waits, up to that long for each record, while it is this many ahead of every follower. Its line
-would be the only source of the means, and if it were lost it could not undo what the others have dropped."""
-
-PATIENCE_MAX = 64.0
-"""Deadlines grow by up to this factor while contributions arrive too late."""
-
 SETTLE_S: Seconds = 120.0
 """The end of a run waits this long at most, for members that catch up or have steps left."""
 
 
-@dataclass
-class OpenRound:
-    """A round that no record has closed.
-
-    awaited: the slices that have no verdict yet, and whether their aggregator has answered.
-    is_inherited: whether the last leader opened it.
-    """
-
-    record: Record
-    began: Seconds
-    awaited: dict[Slice, bool]
-    is_final: bool
-    means: dict[Slice, Mean] = field(default_factory=dict)
-    excused: list[Slice] = field(default_factory=list)
-    late: int = 0
-    has_quorum: bool = False
-    is_complete: bool = False
-    is_inherited: bool = False
-
-
-class Leader:
+class Leader(Collector):
     """Args: `ready` describes this member as its followers describe themselves."""
 
     def __init__(
         self, member: Member, replica: Replica, auditor: Auditor, ready: Callable[[], Ready]
     ) -> None:
-        self._member, self._ctx, self._out = member, member.ctx, member.out
-        self._replica, self._auditor, self._ready = replica, auditor, ready
+        super().__init__(member, auditor, replica.offered)
+        self._replica, self._ready = replica, ready
         self._done_at = math.inf
-        self._patience = 1.0
         self.resign()
 
     def resign(self) -> None:
+        super().resign()
         self.followers = Followers(self._member)
         self.wants_snapshot = False
-        self._open: dict[int, OpenRound] = {}
-        self._published = 0
-        self._held_at: Seconds = math.inf
         self._gathers_until: Seconds = math.inf
         self._solo_rounds = 0
-
-    @property
-    def is_active(self) -> bool:
-        return bool(self._open)
 
     @property
     def long_work(self) -> int:
@@ -111,102 +77,10 @@ class Leader:
             if history.tip.round + 1 - self._member.overlap not in self._open:
                 self._publish()
 
-    def _inherit(self, claims: dict[PeerId, Ready]) -> None:
-        """Collect the means of the last leader's open rounds, or their fragments would miss a whole cycle."""
-        member, history = self._member, self._member.history
-        self._published = history.tip.round
-        for record in history.records[-member.overlap :]:
-            awaited = {one: False for one in record.slices if one.aggregator in claims}
-            if not awaited or not self._replica.offered(record.round):  # it could not test them
-                continue
-            open_ = OpenRound(record, self._ctx.now, awaited, record.final > 0, is_inherited=True)
-            self._open[record.round] = open_
-            self._complete_in(open_, INHERIT_S)
-            for one in awaited:
-                self._out.send(one.aggregator, Recall(record.round, history.digest(record.round) or b""))
-
     def _misses_members(self) -> bool:
         latest, here = self._member.history.latest, [self._ctx.me, *self.followers.audience()]
         others = latest.members[1:] if latest else ()  # its leader is the one that was left
         return any(peer not in here and self._ctx.can_take_part(peer) for peer in others)
-
-    def go_on(self) -> None:
-        """Publish the next record if the round that it closes is complete."""
-        tip = self._member.history.tip.round
-        due = self._open.get(tip + 1 - self._member.overlap)
-        if not self._open or self._published != tip or not (due is None or due.is_complete):
-            return
-        self._held_at = min(self._held_at, self._ctx.now)
-        if tip - self.followers.furthest < AHEAD_MAX or self._ctx.now - self._held_at > HOLD_MAX_S:
-            self._publish()
-
-    # -- completing a round --------------------------------------------------------------------------
-
-    def on_aggregated(self, sender: PeerId, message: Aggregated) -> None:
-        member, open_ = self._member, self._open.get(message.round)
-        if open_ is None or open_.is_complete:
-            return None
-        slice_ = next((one for one in open_.awaited if one.aggregator == sender), None)
-        if slice_ is None or open_.awaited[slice_]:
-            return None
-        open_.awaited[slice_] = True
-        open_.late += 2 * message.late >= len(open_.record.members)
-        if message.result is None or not member.fits(message.result, slice_):
-            return self._on_verdict(open_, slice_, None, Verdict.UNPROVEN)
-        mean = Mean(slice_, message.result, message.holds, message.examples)
-        judged = partial(self._on_verdict, open_, slice_, mean)
-
-        def on_pulled(has_arrived: bool) -> None:
-            if has_arrived and self._is_waiting(open_):
-                self._auditor.screen(message.round, mean, self._replica.offered(message.round), judged)
-            else:
-                judged(Verdict.UNPROVEN)
-
-        # A record names only means that the leader holds, so no aggregator can withhold one later.
-        timeout_s = open_.record.deadline_s + 1
-        return member.pieces.pull(mean.piece, [sender], timeout_s, member.proof_rounds, on_pulled)
-
-    def on_peer_down(self, peer: PeerId) -> None:
-        if not self._ctx.is_available(peer):
-            self.on_left(peer)
-
-    def on_left(self, peer: PeerId) -> None:
-        """Wait no longer for a member that is gone, or that follows nobody now."""
-        self.followers.forget(peer)
-        for open_ in list(self._open.values()):
-            for slice_ in [one for one in open_.awaited if one.aggregator == peer]:
-                open_.excused.append(slice_)
-                self._on_verdict(open_, slice_, None, Verdict.UNPROVEN)
-
-    def _is_waiting(self, open_: OpenRound) -> bool:
-        return self._open.get(open_.record.round) is open_ and not open_.is_complete
-
-    def _on_verdict(self, open_: OpenRound, slice_: Slice, mean: Mean | None, verdict: Verdict) -> None:
-        if not self._is_waiting(open_) or open_.awaited.pop(slice_, None) is None:
-            return
-        if mean is not None and verdict is Verdict.RIGHT:
-            open_.means[slice_] = mean
-        if not open_.awaited:
-            self._complete(open_)
-        elif not (open_.has_quorum or open_.is_inherited) and 2 * len(open_.means) >= len(
-            open_.record.slices
-        ):
-            open_.has_quorum, spent_s = True, self._ctx.now - open_.began
-            self._complete_in(open_, schedule.cut_off_s(spent_s, open_.record.deadline_s, 0.75) - spent_s)
-
-    def _complete_in(self, open_: OpenRound, delay_s: Seconds) -> None:
-        key = f"close:{open_.record.round % self._member.overlap}"
-        self._out.after(key, delay_s, partial(self._complete, open_))
-
-    def _complete(self, open_: OpenRound) -> None:
-        if not self._is_waiting(open_):
-            return
-        open_.is_complete, slices = True, open_.record.slices
-        if not open_.is_inherited:
-            is_hasty = 2 * (open_.late + sum(open_.awaited.values())) >= len(slices) or not open_.means
-            self._patience = min(max(self._patience * (1.3 if is_hasty else 0.8), 1.0), PATIENCE_MAX)
-            self.followers.judge([one for one in slices if one not in open_.excused], open_.means)
-        self.go_on()
 
     # -- the next record -----------------------------------------------------------------------------
 
@@ -263,14 +137,6 @@ class Leader:
             self._begin(OpenRound(record, now + wait_s, dict.fromkeys(slices, False), is_final), before)
         for peer in (self._ctx.me, *self.followers.audience()):
             self._out.send(peer, record)
-
-    def _begin(self, open_: OpenRound, before: OpenRound | None) -> None:
-        record = open_.record
-        self._open[record.round] = open_
-        self._complete_in(open_, record.wait_s + 1.5 * record.deadline_s)
-        if before is not None and len(record.members) > 1:
-            apart_s = min(open_.began - before.began, 4 * self._member.round_s)
-            self._member.round_s += 0.1 * (apart_s - self._member.round_s)
 
     def _times(
         self, claims: dict[PeerId, Ready], roster: list[PeerId], slices: int, step_s: Seconds, is_final: bool

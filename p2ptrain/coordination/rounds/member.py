@@ -13,7 +13,7 @@ from p2ptrain.coordination.rounds.schedule import USUAL_RATE
 from p2ptrain.protocol.inputs import TrainerReady
 from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.shared_effects import WHOLE
-from p2ptrain.protocol.types import Seconds
+from p2ptrain.protocol.types import BlobId, Seconds
 
 REPLAY_CYCLES = 32
 """Means are kept this long: 8 bytes per parameter, a little more than a snapshot."""
@@ -92,6 +92,7 @@ class Member:
     has_borrowed_slot: bool = False
     can_check: bool = False
     bits: float = 2.0
+    _own_means: dict[BlobId, None] = field(default_factory=dict)
 
     @classmethod
     def of(cls, ctx: Context, rule: Rule, ready: TrainerReady) -> "Member":

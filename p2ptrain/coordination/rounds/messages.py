@@ -8,6 +8,7 @@ from msgspec import Meta, Struct
 
 from p2ptrain.protocol.messages import Message, Natural, PeerName, Piece, Share, SignedBytes
 from p2ptrain.protocol.shared_effects import WHOLE, Span
+from p2ptrain.protocol.types import PeerId
 
 MEMBERS_MAX = 128
 """Members of one round. The proof of a mean then fills two thirds of a frame."""
@@ -96,6 +97,15 @@ class Record(Message, frozen=True):
     check: Digest
     wants_snapshot: bool
     final: Natural = 0
+
+    @property
+    def _leader(self) -> PeerId:
+        return self.members[0]
+
+    @property
+    def _planned(self) -> int:
+        """See `Aggregate.planned`."""
+        return 0
 
     def position(self) -> Position:
         hashed = msgspec.msgpack.encode(msgspec.structs.astuple(self)[:-1])

@@ -15,7 +15,7 @@ from p2ptrain.protocol.effects import Note
 from p2ptrain.protocol.inputs import Shared
 from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.shared_effects import Apply, LocalChange, OpenShared
-from p2ptrain.protocol.types import Seconds, remember
+from p2ptrain.protocol.types import PeerId, Seconds, remember
 
 AHEAD = 6
 """Records whose means are downloaded at once. With fewer, a member that returns hardly gains on the rest."""
@@ -94,10 +94,8 @@ class Replica:
 
         def on_opened(reply: Shared | None) -> None:
             if reply is not None:
-                found = msgspec.msgpack.decode(reply.label, type=Position)
-                member.history.rewind(
-                    found if found.digest else Position(0, reply.digest, found.work), records
-                )
+                found = self._read_label(reply)
+                member.history.rewind(found, records)
                 self.is_open, self.check = True, (found.round, reply.digest)
                 member.bits = reply.bits
                 self._hashes = {found.round: reply.digest}
@@ -108,6 +106,10 @@ class Replica:
             then(reply is not None)
 
         self._out.ask(effect, Shared, on_opened)
+
+    def _read_label(self, reply: Shared) -> Position:
+        found = msgspec.msgpack.decode(reply.label, type=Position)
+        return found if found.digest else Position(0, reply.digest, found.work)
 
     def drop_unapplied(self) -> None:
         self._member.history.drop_unapplied()
@@ -137,15 +139,19 @@ class Replica:
         member, record = self._member, download.record
         if not self._is_wanted(download):
             return
-        # Most members have an old mean by now, and its aggregator's line is needed for new ones.
-        is_new = member.history.tip.round - record.round <= member.overlap
-        known = [peer for peer in self._ctx.trusted_partners() if peer != self.leader]
-        others = self._ctx.rng.sample(known, min(SOURCES * count, len(known)))
-        sources = [*([mean.slice.aggregator, record.members[0]] if is_new else []), *others, self.leader]
+        sources = self._sources(record, mean, count)
         then = partial(self._on_pulled, download, mean, count)
         member.pieces.pull(
             mean.piece, sources, count * 4 * record.deadline_s + 5, member.history.length, then
         )
+
+    def _sources(self, record: Record, mean: Mean, count: int) -> list[PeerId]:
+        member = self._member
+        # Most members have an old mean by now, and its aggregator's line is needed for new ones.
+        is_new = member.history.tip.round - record.round <= member.overlap
+        known = [peer for peer in self._ctx.trusted_partners() if peer != self.leader]
+        others = self._ctx.rng.sample(known, min(SOURCES * count, len(known)))
+        return [*([mean.slice.aggregator, record._leader] if is_new else []), *others, self.leader]
 
     def _on_pulled(self, download: Download, mean: Mean, count: int, has_arrived: bool) -> None:
         record, round_ = download.record, self._member.closed_by(download.record)
@@ -156,7 +162,7 @@ class Replica:
             self._out.after(f"pull:{record.round}:{mean.slice.begin}", count * PULL_AGAIN_S, again)
         elif not has_arrived:
             self._listener.on_lost("nobody sends the mean of a round")
-        elif record.members[0] != self._ctx.me and self.offered(round_):
+        elif record._leader != self._ctx.me and self.offered(round_):
             suspect = partial(self._listener.on_suspicious, record, mean)
             self._auditor.screen(
                 round_, mean, self.offered(round_), partial(self._on_verdict, download), suspect
@@ -198,6 +204,9 @@ class Replica:
             return LocalChange.SENT
         return LocalChange.DROP
 
+    def _differs(self, record: Record) -> bool:
+        return self._hashes.get(record.checked, record.check) != record.check
+
     def _on_applied(self, record: Record, reply: Shared | None) -> None:
         member = self._member
         if record is not self._applying:
@@ -205,7 +214,7 @@ class Replica:
         self._applying, self.moved_at = None, self._ctx.now
         if reply is None:
             return self._listener.on_lost("the mean of a round cannot be applied")
-        if self._hashes.get(record.checked, record.check) != record.check:
+        if self._differs(record):
             return self._listener.on_lost("the shared weights differ from the leader's")
         self.check = record.round, reply.digest
         remember(self._hashes, record.round, reply.digest, member.history.length)

@@ -5,8 +5,8 @@ GET /v1/kept    -> the offers that this member keeps; their bytes are served lik
 A trainer keeps one copy, which only weights that it has itself evaluated as better can replace. A bootstrap
 cannot evaluate, so it keeps the copies of several trainers; see `with_copy`.
 
-Under `diloco`, a trainer copies and adopts nothing while a connected member trains: the rounds bring it the
-weights, and a copy in float32 would fill the line for minutes.
+Under `diloco` no weights pass through here: `coordination/_history` carries them. If its manifest has `rounds`
+1 they do, but not while a connected member trains, because a copy in float32 would fill the line for minutes.
 
 Weights are useless without the files that the manifest names, such as a tokeniser, so those are fetched too.
 """
@@ -147,7 +147,12 @@ class WeightKeeper:
 
     @property
     def _bytes_max(self) -> int:
-        """The largest weights to keep; 0 if there are no rules, or each member has a model of its own."""
+        """The largest weights to keep; 0 where the history carries them."""
+        return 0 if self._manifest._has_history else self._file_bytes_max
+
+    @property
+    def _file_bytes_max(self) -> int:
+        """The largest file to keep; 0 if there are no rules, or each member has a model of its own."""
         rules = self._rules()
         if rules is None or not has_one_model(self._manifest):
             return 0
@@ -276,7 +281,9 @@ class WeightKeeper:
         wanted = _references(msgspec.json.encode(self._manifest.task_config))
         while wanted:
             await asyncio.sleep(ROUND_S)
-            for blob, size_bytes in [one for one in wanted if one[1] <= self._bytes_max and not self.trains]:
+            for blob, size_bytes in [
+                one for one in wanted if one[1] <= self._file_bytes_max and not self.trains
+            ]:
                 with suppress(OSError, P2PTrainError):
                     sources = list(self.driver.transport.connected)
                     await self._fetch(sources, blob, size_bytes, self._folder.files)

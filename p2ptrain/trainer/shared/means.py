@@ -1,6 +1,7 @@
 """Makes and tests the mean of a slice. Nothing here has state, so anyone with the pieces can repeat it."""
 
 from collections.abc import Sequence
+from inspect import signature
 from typing import NamedTuple
 
 from p2ptrain.protocol.errors import WeightsError
@@ -24,7 +25,9 @@ class Mean(NamedTuple):
     agreements: tuple[tuple[int, float], ...] = ()
 
 
-def mean_of(parts: Sequence[tuple[int, bytes]], count: int, doubted: Sequence[int] = ()) -> Mean:
+def mean_of(
+    parts: Sequence[tuple[int, bytes]], count: int, doubted: Sequence[int] = (), planned: int = 0
+) -> Mean:
     """Combine (examples, piece) pairs for a slice of `count` values, except those at `doubted`."""
     updates = {}
     for at, (_, piece) in enumerate(parts):
@@ -34,7 +37,10 @@ def mean_of(parts: Sequence[tuple[int, bytes]], count: int, doubted: Sequence[in
     counted = [at for at in updates if at not in doubted]
     if not counted:
         return Mean(None, (), invalid)
-    values, used = rule.robust_mean([updates[at] for at in counted], [parts[at][0] for at in counted])
+    given = [updates[at] for at in counted], [parts[at][0] for at in counted]
+    # A program may have replaced `robust_mean` with a function of two arguments.
+    takes_plan = planned and "planned" in signature(rule.robust_mean).parameters
+    values, used = rule.robust_mean(*given, planned=planned) if takes_plan else rule.robust_mean(*given)
     scores = rule.agreements(list(updates.values()), [at in counted for at in updates]) if parts[2:] else []
     kept = tuple(at for at, is_used in zip(counted, used, strict=True) if is_used)
     return Mean(values, kept, invalid, tuple(zip(updates, scores, strict=False)))

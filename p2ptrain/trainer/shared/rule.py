@@ -22,6 +22,7 @@ from statistics import median_high
 import numpy as np
 import numpy.typing as npt
 
+from p2ptrain.protocol._full_members import full_members
 from p2ptrain.protocol.errors import WeightsError
 
 Values = npt.NDArray[np.float32]
@@ -44,6 +45,9 @@ MAGNITUDE_MAX = 1e9
 
 NORM_MAX, EXAMPLES_MAX = 1.5, 4
 """A contribution's norm and its examples count for at most these multiples of the median."""
+
+_OUTLIER_MAX = 4
+"""Among slow members, one that only claims to be a card can raise the bound on norms by at most this."""
 
 AGREEMENT_MIN, SIGNIFICANT = 0.25, 3.0
 """A contribution must agree with the others by this share of the median agreement, if that is this many
@@ -88,14 +92,21 @@ def decode(data: bytes | memoryview, count: int) -> Values:
     return from_bfloat16(bits.reshape(-1)[:count])
 
 
-def robust_mean(updates: Sequence[Values], examples: Sequence[int]) -> tuple[Values, list[bool]]:
+def robust_mean(
+    updates: Sequence[Values], examples: Sequence[int], planned: int = 0
+) -> tuple[Values, list[bool]]:
     """Return the mean weighted by examples, and which updates are in it. A minority cannot steer it.
 
     Each update is first bounded by the median norm. Honest ones then point along the sum of the others, and
     one that does not, such as noise or a reversed one, is left out.
+
+    If most members have far fewer examples than `planned`, the medians are those of the few that have them.
+    Otherwise two laptops would cut a card's update down to their own size.
     """
     norms = [norm(update) for update in updates]
-    bound, most = NORM_MAX * median_high(norms), EXAMPLES_MAX * median_high(examples)
+    voters = full_members(examples, planned)
+    bound = NORM_MAX * min(median_high(norms[at] for at in voters), _OUTLIER_MAX * median_high(norms))
+    most = EXAMPLES_MAX * median_high(examples[at] for at in voters)
     scales = [bound / length if length > bound else 1.0 for length in norms]
     used = [True] * len(updates)
     if len(updates) > 2:

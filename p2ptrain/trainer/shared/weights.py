@@ -19,7 +19,7 @@ from p2ptrain.protocol.inputs import Checked, Combined, Encoded, LearnFailed, Sh
 from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.shared_effects import LocalChange
 from p2ptrain.protocol.types import OWN, BlobId
-from p2ptrain.trainer.shared import means, rule
+from p2ptrain.trainer.shared import _snapshot, means, rule
 from p2ptrain.trainer.shared.fragments import Fragments, LocalWeights
 from p2ptrain.trainer.shared.pieces import FolderPieces, PieceStore, sweep
 from p2ptrain.trainer.shared.rule import Values
@@ -188,7 +188,7 @@ class SharedWeights:
 
     def _aggregate(self, effect: shared_effects.Aggregate) -> Reply:
         parts = [(examples, self._pieces.read(blob)) for examples, blob in effect.parts]
-        mean = means.mean_of(parts, self._count(effect.fragment, effect.span), effect.doubted)
+        mean = means.mean_of(parts, self._count(effect.fragment, effect.span), effect.doubted, effect.planned)
         if effect.claimed is not None:
             return Checked(effect.tag, means.encodes(self._pieces.read(effect.claimed), mean.values))
         if mean.values is None:
@@ -222,13 +222,12 @@ class SharedWeights:
         update, (own_mean, owed) = self._sent.pop(at, None), self._owed.pop(at, (None, None))
         self._undo.append(self._now(at))
         if slices:
-            means, velocity = np.zeros_like(self._shared[at]), rule.from_bfloat16(self._velocity[at])
+            means = np.zeros_like(self._shared[at])
             for where, mean in slices:
                 means[where] = mean
             # A slice without a mean moves by its momentum, or it would fall behind the rest (measured).
-            steps = rule.outer_step(velocity, means, effect.rate, effect.momentum)
-            self._shared[at], self._velocity[at] = self._shared[at] + steps, rule.to_bfloat16(velocity)
-            self._digests[at] = hashlib.sha256(self._shared[at].data).digest()
+            after, steps = self._fragment(at).stepped(means, effect.rate, effect.momentum)
+            self._replace(at, after)
             rms = max(rule.norm(mean) / max(1, len(mean)) ** 0.5 for _, mean in slices)
             self._usual_rms = max(rms, 0.95 * self._usual_rms)
             if update is not None and effect.change is LocalChange.SENT:
@@ -243,7 +242,23 @@ class SharedWeights:
         self._label = effect.label
         if effect.is_last:
             self._undo.clear()
+        if effect.is_keyframe:
+            self._round()
         return self._described(effect.tag)
+
+    def _fragment(self, at: int) -> _snapshot.Fragment:
+        return _snapshot.Fragment(self._shared[at], self._velocity[at])
+
+    def _replace(self, at: int, fragment: _snapshot.Fragment) -> None:
+        self._shared[at] = fragment.weights
+        self._velocity[at] = fragment.velocity
+        self._digests[at] = hashlib.sha256(fragment.weights.data).digest()
+
+    def _round(self) -> None:
+        """What rounding drops stays in `local - shared`, and goes out with the next update."""
+        self._undo.clear()
+        for at in range(len(self._shared)):
+            self._replace(at, _snapshot.rounded(self._fragment(at)))
 
     def _put_update(self, fragment: int, span: shared_effects.Span, data: bytes) -> Piece:
         """A simulated liar overrides this and the next."""
@@ -265,7 +280,7 @@ class SharedWeights:
     def _open(self, effect: shared_effects.OpenShared) -> Reply:
         fragments = Fragments(self._local.values, effect.fragments)
         if effect.snapshot is not None:
-            self._hold(*self._read_snapshot(effect.snapshot, fragments))
+            self._hold(*self._read_snapshot(effect.snapshot, effect.snapshot_parts, fragments))
             self._label = effect.label
             self._moves.extend((at, values, False) for at, values in enumerate(self._shared))
             self.settle()
@@ -273,13 +288,15 @@ class SharedWeights:
             shared = [self._local.read(fragments, at) for at in range(fragments.count)]
             self._hold(_finite(shared), [np.zeros(len(values), "<u2") for values in shared])
             self._label = effect.label
+            if effect.is_keyframe:
+                self._round()
         while effect.rewinds and self._undo:
             at, self._shared[at], self._velocity[at], self._digests[at], self._label = self._undo.pop()
         return replace(self._described(effect.tag), found=sweep(self._pieces) if effect.sweeps else ())
 
     def _read(self, effect: shared_effects.ReadShared) -> Reply:
         blob, fragments = effect.snapshot, self._fragments
-        shared = self._shared if blob is None else self._read_snapshot(blob, fragments)[0]
+        shared = self._shared if blob is None else self._read_snapshot(blob, effect.snapshot_parts, fragments)[0]
         if effect.out == OWN:
             self._sent.clear()
             self._moves.extend((at, values, False) for at, values in enumerate(shared))
@@ -289,13 +306,20 @@ class SharedWeights:
         return Combined(effect.tag)
 
     def _write_snapshot(self, effect: shared_effects.WriteSnapshot) -> Reply:
-        """The layout is each fragment's weights as float32, then its velocity as bfloat16 unless all is 0."""
+        """A snapshot in one piece has all weights as float32, then their velocity unless all of it is 0."""
+        if effect.fragment is not None:
+            part = _snapshot.write(self._fragment(effect.fragment))
+            return Encoded(effect.tag, (self._pieces.put(part),))
         parts = [values.data.cast("B") for values in self._shared]
         if any(values.any() for values in self._velocity):
             parts += [bits.data.cast("B") for bits in self._velocity]
         return Encoded(effect.tag, (self._pieces.put(parts),))
 
-    def _read_snapshot(self, blob: BlobId, fragments: Fragments) -> tuple[list[Values], list[Bits]]:
+    def _read_snapshot(
+        self, blob: BlobId, parts: tuple[BlobId, ...], fragments: Fragments
+    ) -> tuple[list[Values], list[Bits]]:
+        if parts:
+            return self._read_parts(parts, fragments)
         data, count = self._pieces.read(blob), fragments.values
         if len(data) not in (4 * count, 6 * count):
             raise WeightsError(f"{len(data)} bytes are not a snapshot of this model")
@@ -308,6 +332,14 @@ class SharedWeights:
         return [part.copy() for part in np.split(shared, ends)], [
             part.copy() for part in np.split(bits, ends)
         ]
+
+    def _read_parts(self, parts: tuple[BlobId, ...], fragments: Fragments) -> tuple[list[Values], list[Bits]]:
+        found = []
+        for at, blob in enumerate(parts):
+            found.append(_snapshot.read(self._pieces.read(blob)))
+            if len(parts) != fragments.count or len(found[at].weights) != fragments.size(at):
+                raise WeightsError("that is not a snapshot of this model")
+        return [one.weights for one in found], [one.velocity for one in found]
 
     def _hold(self, shared: list[Values], velocity: list[Bits]) -> None:
         self._shared, self._velocity = shared, velocity

@@ -1,0 +1,142 @@
+"""Simulated computers that are switched on and off, paused and put to sleep, and the connections between them."""
+
+from collections.abc import Callable
+from functools import partial
+
+from msgspec.structs import replace
+
+from benchmarks.days.schedules import Visit
+from p2ptrain.node.lifecycle import State
+from p2ptrain.protocol import inputs
+from p2ptrain.protocol.types import PeerId
+from p2ptrain.sim.host import Host
+from p2ptrain.sim.transfers import HEARTBEAT_S
+from p2ptrain.sim.world import World
+
+LOAD_S = 10.0
+"""A trainer's start."""
+
+
+class Computer(Host):
+    """Does what the daemon does around a node.
+
+    settings: the inputs that each start begins with.
+    shown: the steps that `status` showed when the member last left.
+    """
+
+    def __init__(self, *arguments: object) -> None:
+        super().__init__(*arguments)
+        self.settings: list[inputs.Input] = []
+        self.connected: dict[PeerId, None] = {}
+        self.shown = 0
+        self._frozen: list[Callable[[], None]] | None = None
+
+    def start(self) -> None:
+        for other in self.world.hosts.values():  # as if a link worked at any hour
+            if other.boot and other is not self:
+                self._contacts[other.peer] = other.opener.open_statement(other.node.own_contact)
+        self.setup = replace(self.setup, seed=self.setup.seed + 1)
+        super().start()
+        for event in self.settings:
+            self.feed(event)
+
+    def answer(self, delay: float, event: inputs.Input) -> None:
+        super().answer(delay + LOAD_S * isinstance(event, inputs.TrainerReady), event)
+
+    def arrive(self, visit: Visit) -> None:
+        self.learner.visit = visit
+        if not self.alive:
+            self.start()
+        elif self.node.state is State.FINISHED:
+            visit.left = visit.begin
+        if self._frozen is not None:
+            self._wake_up()
+        elif self.node.state is State.PAUSED:
+            self.lose_trainer("unloaded to free its memory", 0.0)
+            self.feed(inputs.Resumed())
+
+    def leave(self, visit: Visit) -> None:
+        if visit.ending == "stop":
+            self.feed(inputs.Leaving())
+        elif visit.ending == "pause":
+            self.feed(inputs.Paused("outside its hours"))
+        self._go_once_handed_over(visit)
+
+    def _go_once_handed_over(self, visit: Visit) -> None:
+        """The wait counts as donated."""
+        view = self.node.view(self.world.now, with_peers=False)
+        if view.is_handing_over:
+            return self.world.after(1.0, self._go_once_handed_over, visit)
+        self.shown = view.swarm_step
+        visit.left = self.world.now if visit.left is None else visit.left
+        if visit.ending in ("stop", "cut"):
+            self.crash()
+        elif visit.ending == "sleep":
+            self._frozen = []
+            self.world.on_sleep(self)
+        return None
+
+    @property
+    def is_asleep(self) -> bool:
+        return self._frozen is not None
+
+    def _wake_up(self) -> None:
+        due = self._frozen
+        self._frozen = None
+        self.world.on_sleep(self)
+        for act in due:
+            act()
+
+    def feed(self, event: inputs.Input) -> None:
+        if self._frozen is None:
+            super().feed(event)
+        else:
+            self._frozen.append(partial(self.feed, event))
+
+    def _on_wake(self, boot: int, job: int) -> None:
+        if self._frozen is None:
+            super()._on_wake(boot, job)
+        else:
+            self._frozen.append(partial(self._on_wake, boot, job))
+
+
+class Internet(World):
+    """Has connections, so that peers notice a computer that is gone. Nothing starts by itself."""
+
+    def __init__(self, *arguments: object) -> None:
+        super().__init__(*arguments, introduce=True)
+        self._events.clear()
+        self.introducer = self.budgeted = None
+        for peer, one in self.hosts.items():
+            self.hosts[peer] = Computer(self, one.number, one.setup, one._members, one.learner, one.step_s)
+
+    def connect(self, host: Computer, peer: PeerId) -> None:
+        if peer in host.connected:
+            return
+        if self.reaches(host.peer, peer):
+            host.connected[peer] = self.hosts[peer].connected[host.peer] = None
+        super().connect(host, peer)
+
+    def send(self, source: Computer, target: PeerId, frame: object) -> None:
+        if self.reaches(source.peer, target):
+            self.connect(source, target)
+        super().send(source, target, frame)
+
+    def hang_up(self, host: Computer, peer: PeerId, after_s: float = 0.0) -> None:
+        if peer in host.connected:
+            for one, other in ((host, peer), (self.hosts[peer], host.peer)):
+                del one.connected[other]
+                one.feed_later(after_s, inputs.PeerDown(other, "closed"))
+
+    def on_crash(self, host: Computer) -> None:
+        for peer in list(host.connected):
+            self.hang_up(host, peer, HEARTBEAT_S)
+
+    def cut_off(self, peers: list[PeerId]) -> None:
+        super().cut_off(peers)
+        for peer in peers:
+            for other in [one for one in self.hosts[peer].connected if one not in peers]:
+                self.hang_up(self.hosts[peer], other, HEARTBEAT_S)
+
+    def on_sleep(self, host: Computer) -> None:
+        self.cut_off([peer for peer, one in self.hosts.items() if one.is_asleep])

@@ -1,0 +1,177 @@
+"""Stands in for the trainer of a large model: a few values that drift, under the real codec and shared weights."""
+
+import math
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+import numpy as np
+from msgspec.structs import replace
+
+from benchmarks.days.books import Books, Marks, Pieces, count
+from benchmarks.days.schedules import Visit
+from p2ptrain.protocol import effects, inputs, shared_effects
+from p2ptrain.protocol.shared_effects import WHOLE
+from p2ptrain.protocol.types import OWN, hash_blob
+from p2ptrain.sim.liars import SimSharedWeights
+from p2ptrain.trainer.shared import rule
+
+BATCH, CONTEXT = 32, 1024
+STEP_TOKENS = BATCH * CONTEXT
+
+FRAGMENT_VALUES = 512
+SAVE_S = 5.0
+
+LOSS_NOISE = 0.002
+"""Of an evaluation (guess)."""
+
+
+class Weights(NamedTuple):
+    values: np.ndarray
+    marks: Marks
+
+
+@dataclass
+class Model:
+    """What all learners share. `issued` counts the batches of all of them."""
+
+    parameters: int
+    fragments: int
+    seed: int
+    issued: int = 0
+    blobs: dict[str, Weights] = field(default_factory=dict)
+
+    def loss(self, batches: float) -> float:
+        """The power law of Hoffmann 2022 (arXiv 2203.15556), shifted so that random weights have 10.4."""
+        return 1.69 + 406.4 / self.parameters**0.34 + 410.7 / (STEP_TOKENS * batches + 1.3e6) ** 0.28
+
+
+class Learner:
+    """See `p2ptrain.sim.trainer.Learner`."""
+
+    poison = None
+    lies_as = "both"
+    layers = ()
+    pipeline_bytes = 0
+    visit: Visit
+
+    def __init__(self, model: Model, number: int) -> None:
+        self.values = FRAGMENT_VALUES * model.fragments
+        self.pieces = Pieces()
+        self.books = Books(model.fragments, self.pieces)
+        self._model = model
+        self._rng = np.random.default_rng([model.seed, number])
+        self._drift = np.random.default_rng(model.seed).normal(0, 3e-4, self.values).astype(np.float32)
+        self._saved = Weights(self._drift, self.books.local), 0, 0, b"", {}, {}
+
+    def ready(self) -> inputs.TrainerReady:
+        own, self.step, self.samples, memory, arrays, past = self._saved
+        self._adopt(own)
+        self.books.past = dict(past)
+        self._shared = SimSharedWeights(self, self, arrays)
+        self._slots: dict[str, Weights] = {}
+        size = self._model.parameters
+        return inputs.TrainerReady(self.step, self.samples, size, 4 * size, memory, self.values, batch=BATCH)
+
+    def accept(self, blob: str, source: "Learner") -> str:
+        return ""
+
+    def perform(self, effect: effects.Effect) -> inputs.Input | None:
+        match effect:
+            case effects.Train():
+                return self._train(effect.steps, effect.batch or BATCH)
+            case _ if isinstance(effect, shared_effects.SharedEffect):
+                return self._share(effect)
+            case effects.Evaluate():
+                losses = tuple(self._loss(self._find(ref)) for ref in effect.refs)
+                zeros = (0.0,) * len(losses)
+                return inputs.Evaluated(effect.tag, losses, zeros, zeros, zeros, 2 * BATCH)
+            case effects.Combine(terms=[(_, ref)]):
+                self._slots[effect.out] = self._find(ref)
+            case effects.Adopt():
+                self._adopt(self._find(effect.ref))
+                return inputs.Adopted(effect.tag)
+            case effects.Publish():
+                blob = hash_blob(self._find(effect.ref).values.tobytes())
+                self._model.blobs[blob] = self._find(effect.ref)
+                return inputs.Published(effect.tag, blob, 4 * self._model.parameters)
+            case effects.Checkpoint():
+                shared = self._shared.state(), dict(self.books.past)
+                self._saved = self._find(OWN), self.step, self.samples, effect.memory, *shared
+                return inputs.Saved(self.step, SAVE_S)
+            case _:
+                raise NotImplementedError(f"the books do not know {effect}")
+        return None
+
+    def _train(self, steps: int, batch: int) -> inputs.Trained:
+        model = self._model
+        whole = (self.samples + steps * batch) // BATCH - self.samples // BATCH
+        batches = ((1 << whole) - 1) << model.issued
+        model.issued += whole
+        self.visit.batches |= batches
+        self.books.on_trained(batches)
+        self.step += steps
+        self.samples += steps * batch
+        self._steps_due += steps
+        return inputs.Trained(self.step, self.samples, model.loss(self.books.shared[0].bit_count()), 0.0)
+
+    def _share(self, effect: shared_effects.SharedEffect) -> inputs.Input | None:
+        reply = self._shared.perform(effect)
+        if isinstance(reply, inputs.Shared):
+            self.books.on_shared(effect, reply)
+        elif isinstance(reply, inputs.Encoded):
+            self.books.on_encoded(effect, reply)
+            return self._enlarged(effect, reply)
+        elif isinstance(reply, inputs.Combined):
+            marks = self.books.in_pieces(effect.snapshot_parts) or self.books.shared
+            if effect.out == OWN:
+                self.books.local = marks
+            else:
+                self._slots[effect.out] = self._slots[effect.out]._replace(marks=marks)
+        return reply
+
+    def _enlarged(self, effect: shared_effects.SharedEffect, reply: inputs.Encoded) -> inputs.Encoded:
+        """Give pieces the large model's size. A slice of a few values would be mostly its magnitudes."""
+        model = self._model
+        if isinstance(effect, shared_effects.WriteSnapshot):
+            sizes = [reply.pieces[0].size_bytes * model.parameters / self.values]
+        else:
+            spans = effect.spans if isinstance(effect, shared_effects.Encode) else [effect.span]
+            fragment_bytes = model.parameters / model.fragments * (rule.BITS / 8 + 4 / rule.BLOCK)
+            sizes = [fragment_bytes * (end - begin) / WHOLE for begin, end in spans]
+        sized = zip(reply.pieces, sizes, strict=False)
+        return replace(reply, pieces=tuple(replace(one, size_bytes=math.ceil(size)) for one, size in sized))
+
+    def _loss(self, weights: Weights) -> float:
+        """Values that point against the drift are as bad as random ones, so a test can ruin the model."""
+        batches = count(weights.marks) if rule.dot(weights.values, self._drift) > 0 else 0
+        return self._model.loss(batches) + float(self._rng.normal(0, LOSS_NOISE))
+
+    def _find(self, ref: str) -> Weights:
+        if ref == OWN:
+            return Weights(self.own.copy(), self.books.local)
+        return self._slots[ref] if ref in self._slots else self._model.blobs[ref]
+
+    def _adopt(self, weights: Weights) -> None:
+        self._own = weights.values.copy()
+        self._steps_due = 0
+        self.books.local = weights.marks
+
+    @property
+    def own(self) -> np.ndarray:
+        """The local values. They move only when they are needed, which saves most of the time."""
+        if steps := self._steps_due:
+            noise = self._rng.standard_normal(self.values, np.float32)
+            self._own += steps * self._drift + 1e-3 * math.sqrt(steps) * noise
+            self._steps_due = 0
+        return self._own
+
+    def read(self, fragments, fragment):
+        return np.concatenate([view.ravel() for view in fragments.views(self.own, fragment)])
+
+    def write(self, fragments, fragment, values, *, adds):
+        fragments.write(self.own, fragment, values, adds=adds)
+
+    def fill(self, slot, fragments, parts):
+        self._slots[slot] = Weights(np.zeros_like(self._drift), {})
+        for at, values in enumerate(parts):
+            fragments.write(self._slots[slot].values, at, values, adds=False)

@@ -1,0 +1,85 @@
+"""Keeps a member that stops or pauses for as long as work that only it has is on its way to another.
+
+A member of a group leaves at once. It loses half a cycle, and sending that would take a whole one.
+"""
+
+import math
+from enum import Enum, auto
+
+from p2ptrain.coordination._history.following import Following
+from p2ptrain.coordination._history.sender import Sender
+from p2ptrain.coordination._history.states import State
+from p2ptrain.protocol.types import Seconds
+
+CYCLES = 2
+"""The first sends the last steps, and the second most of what 2 bits have left of them."""
+
+STOP_MAX_S: Seconds = 540.0
+"""Enough to send a finished model of 250 million parameters at 20 Mbit/s. A stop usually takes far less."""
+
+PAUSE_MAX_S: Seconds = 120.0
+"""The trainer keeps its memory until then, and a game may want it."""
+
+GRACE_S: Seconds = 5.0
+"""A member is out of touch for a moment when its leader changes."""
+
+
+class Stage(Enum):
+    STAYING = auto()
+    SENDING = auto()
+    SERVING = auto()
+    """Its work is in the records, but a follower has yet to fetch it."""
+    DONE = auto()
+
+
+class HandOver:
+    def __init__(self, own: Following, sender: Sender) -> None:
+        self._own = own
+        self._member = own.member
+        self._sender = sender
+        self._stage = Stage.STAYING
+        self._in_touch_at = -math.inf
+
+    def owes(self) -> bool:
+        """Move on, and return whether the member should stay."""
+        own, member, ctx = self._own, self._member, self._member.ctx
+        if member.keeps or not ctx._board.is_leaving:
+            self._stage = Stage.STAYING
+            own.wants_place = not member.keeps
+            return False
+        if own.tie is not None or own.leader.followers.audience() or own.state is State.OPENING:
+            self._in_touch_at = ctx.now
+        if self._stage is Stage.STAYING:
+            self._begin()
+        if self._stage is Stage.SENDING:
+            self._sender.hurry()
+            is_ending = member.is_done and member.goal > 0  # the last cycle takes in everything
+            if member.has_ended or (self._sender.settled >= CYCLES * member.fragments and not is_ending):
+                self._stage = Stage.SERVING
+            elif ctx.now - self._in_touch_at > GRACE_S or own.state is State.LOADING:
+                self._stage = Stage.DONE
+        if self._stage is Stage.SERVING and self._is_fetched():
+            self._stage = Stage.DONE
+            ctx._board.has_delivered = own.tie is not None or bool(own.leader.followers.audience())
+        own.wants_place = self._stage is Stage.SENDING
+        return self._stage is not Stage.DONE
+
+    def _begin(self) -> None:
+        own, ctx = self._own, self._member.ctx
+        members = own.record.members if own.record else ()
+        has_company = any(peer != ctx.me and ctx.can_take_part(peer) for peer in members)
+        ctx._board.has_delivered = False
+        if own.state is State.FINISHED:
+            self._stage = Stage.SERVING
+        elif has_company or own.is_outdated:
+            self._stage = Stage.DONE
+        else:
+            self._stage = Stage.SENDING
+            self._sender.settled = 0
+            own.ask()  # the leader hurries once it knows
+
+    def _is_fetched(self) -> bool:
+        """One other member is enough, but a keeper stays through the night."""
+        leader = self._own.leader
+        takers = leader.followers.keepers() or leader.followers.audience()
+        return not takers or (not leader.is_active and any(map(leader.followers.has_everything, takers)))

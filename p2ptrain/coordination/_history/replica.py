@@ -1,0 +1,141 @@
+"""Keeps the shared weights and their label in step with the history."""
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import cast
+
+from msgspec.structs import replace
+
+from p2ptrain.coordination._history.ancestry import Label
+from p2ptrain.coordination._history.messages import Entry, SnapshotOffer, Term
+from p2ptrain.coordination._history.participant import Participant
+from p2ptrain.coordination._history.sender import Sender
+from p2ptrain.coordination.rounds.auditor import Auditor, Verdict
+from p2ptrain.coordination.rounds.messages import Mean, Position, Record
+from p2ptrain.coordination.rounds.replica import Download, Listener, Replica
+from p2ptrain.protocol.inputs import Shared
+from p2ptrain.protocol.shared_effects import Apply, LocalChange, OpenShared
+from p2ptrain.protocol.types import PeerId
+
+Then = Callable[[bool], None]
+
+
+class LabelledReplica(Replica):
+    """Each way to set up the weights calls `then` with whether it has worked.
+
+    newest: the latest round that the leader is known to have reached.
+    """
+
+    _member: Participant
+    _contributor: Sender
+
+    def __init__(self, member: Participant, sender: Sender, auditor: Auditor, listener: Listener) -> None:
+        super().__init__(member, sender, auditor, listener)
+        self.newest = 0
+        self._undone: Sequence[Record] = ()
+
+    def resume(self, records: Sequence[Record], then: Then) -> None:
+        """Go on from the checkpoint. Without one, a trainer begins a history and a keeper has no weights."""
+        member = self._member
+        first = Label(Position(work=member.work.samples), (), member.parameters)
+        fragments = member.rule.fragments if member.keeps else member.fragments
+        self._undone = records
+        self._open(OpenShared("", fragments, label=first.encode(), sweeps=True), records, then)
+
+    def rewind(self, then: Then) -> None:
+        self._undone = self._member.history.records
+        super().rewind(then)
+
+    def redo(self) -> None:
+        """Take back the records that a checkpoint or `rewind` has undone. Nobody else may have them."""
+        member = self._member
+        for record in self._undone:
+            has_means = all(member.pieces.holds(mean.piece) for mean in record.means)
+            if member.history.is_extended_by(record) and has_means:
+                member.history.add(record)
+        self._undone = ()
+        self.advance()
+
+    def branch(self, parent: Label, work: int, ended: int, then: Then) -> None:
+        """Make the local weights the shared ones. No record leads there, so others need a snapshot."""
+        member = self._member
+        digest = member.unique_digest()
+        position = Position(parent.position.round + 1, digest, work, ended)
+        label = Label(position, parent.terms_with(digest[:8]), member.parameters, member.unix_time)
+        effect = OpenShared("", member.fragments, True, label=label.encode(), is_keyframe=not ended)
+        self._replace(effect, then)
+
+    def take(self, offer: SnapshotOffer, then: Then) -> None:
+        """Replace the shared and the local weights by a snapshot that is stored here."""
+        label = Label(offer.position, offer.terms, offer.parameters, self._member.accounted)
+        parts = tuple(one.blob for one in offer.parts)
+        self._replace(OpenShared("", len(parts), True, parts[0], label.encode(), snapshot_parts=parts), then)
+
+    def _replace(self, effect: OpenShared, then: Then) -> None:
+        member = self._member
+        samples = member.work.samples
+
+        def on_opened(has_worked: bool) -> None:
+            if has_worked:
+                member.since = [samples] * member.fragments
+                member.moved = {}
+                self._undone = ()
+            self.is_open = True  # a failure leaves the weights as they were
+            then(has_worked)
+
+        self._open(effect, (), on_opened)
+
+    def _read_label(self, reply: Shared) -> Position:
+        member = self._member
+        label = Label.decode(reply.label)
+        if member.keeps:
+            member.resize(label.parameters)
+        elif not label.terms:  # members whose first weights are the same begin the same history
+            position = replace(label.position, digest=reply.digest)
+            label = replace(label, position=position, terms=(Term(reply.digest[:8], 0, 0),))
+        member.label = label
+        member.accounted = label.accounted
+        return label.position
+
+    def _sources(self, record: Record, mean: Mean, count: int) -> list[PeerId]:
+        """Old means come from a keeper if possible. The members need their lines for the new ones."""
+        member = self._member
+        if max(self.newest, member.history.tip.round) - record.round <= member.overlap:
+            return super()._sources(record, mean, count)
+        keepers = member.keepers()[:1] if count == 1 else []  # a crowd may have filled its line
+        return [*keepers, *super()._sources(record, mean, count)]
+
+    def _on_verdict(self, download: Download, verdict: Verdict) -> None:
+        """A trusted leader has bounded the mean itself. Leaving it would only split the history."""
+        super()._on_verdict(download, Verdict.RIGHT if self._member.rank(self.leader) else verdict)
+
+    def _differs(self, record: Record) -> bool:
+        """A keeper of a large model knows its hash only after a keyframe."""
+        return bool(record.check and self._hashes.get(record.checked)) and super()._differs(record)
+
+    def _apply(self, record: Record) -> None:
+        member = self._member
+        entry = self._applying = cast("Entry", record)
+        fragment = member.closed_by(entry) % member.fragments
+        change = self._change(entry, member.closed_by(entry))
+        if entry.means and change is LocalChange.SENT:
+            self._contributor.on_closed(entry)
+        elif entry.means and change is LocalChange.DROP:
+            self._contributor.on_dropped(fragment)
+        terms = member.label.terms_with(entry.term)
+        member.label = Label(member.history.advance(), terms, member.parameters, member.accounted)
+        member.moved[fragment] = member.label.position.digest
+        effect = Apply(
+            tag="",
+            fragment=fragment,
+            means=tuple((mean.slice.span, mean.piece.blob) for mean in entry.means),
+            rate=entry.rate,
+            momentum=entry.momentum,
+            change=change,
+            label=member.label.encode(),
+            is_last=bool(entry.ended),
+            is_keyframe=entry.is_keyframe,
+        )
+        self._out.ask(effect, Shared, partial(self._on_applied, entry))
+        self._listener.on_applying()
+        self._contributor.contribute()

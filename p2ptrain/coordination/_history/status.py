@@ -1,0 +1,68 @@
+"""Tells the user what a member's history is doing, and what may cost work."""
+
+from statistics import fmean
+
+from p2ptrain.coordination._history.following import Following
+from p2ptrain.coordination._history.sender import Sender
+from p2ptrain.coordination._history.states import State
+
+DELIVERED_LOW = 0.75
+
+RESTS = (
+    "this computer's updates do not reach the others in time, so it neither trains nor sends; it tries again "
+    "later, and trains whenever it is alone; check `limits.upload` and `limits.budget`, or run `p2ptrain doctor`"
+)
+OUT_OF_REACH = "a member that is away or paused has newer weights, so the work done here may be lost"
+CANNOT_KNOW = (
+    "no server is in reach, so this computer cannot know whether a member that is away has newer weights; "
+    "if one has, the work done here may be lost"
+)
+TOO_LARGE = "the model is too large to keep here; the founder can raise `p2ptrain swarm succession --keep`"
+
+
+def activity(own: Following) -> str:
+    """Return an empty string for a member that trains alone."""
+    member = own.member
+    round_, digest = own.replica.check
+    if member.ctx._board.owes:
+        return "handing over its work"
+    if own.arrival is not None:
+        return (
+            "downloading the shared weights" if own.arrival.is_downloading else "testing the shared weights"
+        )
+    if own.state is State.RESTING:
+        return "resting"
+    if own.state is State.SEEKING and own.election.awaited_s():
+        return "waiting for a member that has newer weights"
+    if own.state in (State.OPENING, State.SEEKING):
+        return "looking for the newest weights"
+    if own.is_outdated:
+        return f"catching up with the swarm, at round {round_:,}"
+    if own.record is not None or member.has_ended or (member.keeps and member.has_weights):
+        return f"round {round_:,}, shared weights {digest.hex()[:8]}".rstrip()
+    return ""
+
+
+def warnings(own: Following, sender: Sender) -> tuple[str, ...]:
+    if own.state is State.RESTING:
+        return (RESTS,)
+    found = []
+    if own.record is not None and sender.delivered[3:] and fmean(sender.delivered) < DELIVERED_LOW:
+        found.append(
+            f"only about {round(100 * fmean(sender.delivered), -1):.0f} % of this computer's work reaches the "
+            "model, probably because its upload or `limits.budget` is below the others'"
+        )
+    if own.is_outdated or (own.record is not None and own.record.keepers):
+        return tuple(found)
+    if own.record is None and own.election.awaited_s():
+        found.append(OUT_OF_REACH)
+    elif _cannot_know(own):
+        found.append(CANNOT_KNOW)
+    return tuple(found)
+
+
+def _cannot_know(own: Following) -> bool:
+    keepers = own.election.keepers
+    if keepers:
+        return not any(map(own.member.is_present, keepers))
+    return bool(own.election.unmet)

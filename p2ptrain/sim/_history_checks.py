@@ -1,0 +1,119 @@
+"""Tests the invariants of `coordination/_history` after every event, by what a node asks of its trainer."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from p2ptrain.coordination._history.ancestry import Label
+from p2ptrain.coordination._history.engine import Engine
+from p2ptrain.coordination._history.messages import Entry
+from p2ptrain.coordination._history.offers import UNDO_MAX
+from p2ptrain.coordination._history.states import State
+from p2ptrain.protocol import inputs
+from p2ptrain.protocol._pieces import pieces_read_by
+from p2ptrain.protocol.effects import Effect, Note, Train
+from p2ptrain.protocol.shared_effects import Apply, Discard, OpenShared
+from p2ptrain.protocol.types import BlobId, Seconds, remember
+from p2ptrain.sim.host import Host
+
+POSITIONS_MAX = 4096
+
+
+@dataclass
+class Seen:
+    """What one engine has done.
+
+    asked: the unanswered requests that name pieces or replace the weights, by tag.
+    free_work: its work when it last tried nobody.
+    may_go_back: its history has been found bad.
+    """
+
+    engine: Engine
+    label: Label | None = None
+    asked: dict[str, tuple[Effect, list[BlobId]]] = field(default_factory=dict)
+    free_work: int = 0
+    may_go_back: bool = False
+
+
+def engine_of(host: Host) -> Engine | None:
+    engine = getattr(host.node._strategy, "_rounds", None)
+    return engine if isinstance(engine, Engine) else None
+
+
+class HistoryChecks:
+    """`fail` is called with the host and what it has done."""
+
+    def __init__(self, fail: Callable[[Host, str], None]) -> None:
+        self._fail = fail
+        self._seen: dict[Host, Seen] = {}
+        self._hashes: dict[bytes, bytes] = {}
+
+    def observe(self, host: Host, now: Seconds) -> None:
+        engine = engine_of(host)
+        if engine is None or host.lies:
+            return
+        seen = self._seen.get(host)
+        if seen is None or seen.engine is not engine:
+            seen = self._seen[host] = Seen(engine)
+        event = host.event
+        asked = seen.asked.pop(getattr(event, "tag", ""), None)
+        if asked is not None and isinstance(event, inputs.Shared):
+            self._on_shared(host, seen, asked[0], event)
+        if engine.own.state not in (State.TRYING, State.LOADING, State.OPENING) and seen.label:
+            seen.free_work = seen.label.position.work
+        for effect in host.effects:
+            self._on_effect(host, seen, effect)
+
+    def _on_effect(self, host: Host, seen: Seen, effect: Effect) -> None:
+        if tag := getattr(effect, "tag", ""):
+            blobs = pieces_read_by(effect)
+            if blobs or isinstance(effect, Apply | OpenShared):
+                seen.asked[tag] = effect, blobs
+            if isinstance(effect, Apply):
+                self._check_signed(host, seen.engine, Label.decode(effect.label))
+        elif isinstance(effect, Discard):
+            if any(blob in effect.blobs for _, blobs in seen.asked.values() for blob in blobs):
+                self._fail(host, "deletes a piece that the trainer has yet to read")
+        elif isinstance(effect, Train):
+            self._check_may_train(host, seen.engine)
+        elif isinstance(effect, Note) and effect.event in ("overruled", "left_history"):
+            seen.may_go_back = True
+
+    def _check_may_train(self, host: Host, engine: Engine) -> None:
+        own = engine.own
+        if own.state in (State.OPENING, State.SEEKING, State.RESTING):
+            self._fail(host, f"trains while it is {own.state.name.lower()}")
+        if own.state is State.LOADING and own.tie is not None and own.tie.ground is not None:
+            self._fail(host, "trains while it downloads a trusted member's weights")
+
+    def _check_signed(self, host: Host, engine: Engine, label: Label) -> None:
+        member = engine.member
+        entry: Entry | None = member.entry(label.position.round)
+        before = member.entry(label.position.round - 1)
+        if entry is None or before is None:
+            return
+        signed = entry.own + sum(one.message.examples for one in host.opener.open_carried(entry))
+        if entry.work - before.work > signed // member.fragments + 1:
+            self._fail(host, "counts work that nobody has signed for")
+
+    def _on_shared(self, host: Host, seen: Seen, effect: Effect, reply: inputs.Shared) -> None:
+        before = seen.label
+        after = seen.label = Label.decode(reply.label)
+        if after.position.digest and reply.digest:
+            if self._hashes.get(after.position.digest, reply.digest) != reply.digest:
+                self._fail(host, f"has other weights than the others at round {after.position.round}")
+            remember(self._hashes, after.position.digest, reply.digest, POSITIONS_MAX)
+        if before is None:
+            return
+        gained = after.position.work - before.position.work
+        if isinstance(effect, OpenShared):
+            if effect.rewinds and before.position.round - after.position.round <= UNDO_MAX:
+                return
+            if seen.may_go_back:
+                seen.may_go_back = False
+                return
+            if effect.snapshot is None and gained > seen.engine.member.work.samples:
+                self._fail(host, "branches with more work than it has done")
+            if effect.snapshot is not None:  # both histories may have grown during the download
+                gained = after.position.work - seen.free_work
+        if gained < 0 or (before.descends_from(after) and before.position != after.position):
+            self._fail(host, f"goes back from round {before.position.round} to {after.position.round}")
