@@ -71,7 +71,9 @@ def _print_events(run: Run) -> None:
         click.echo(f"{at / HOUR:8.4f} h  {who}: {note.event} {note.fields}")
     for host in run.members:
         sent = f"{host.bytes_sent / 1e9:.1f} GB"
-        click.echo(f"{host.number}: {run.share(host.number):.1%} in the model, {host.learner.step} steps, {sent}")
+        click.echo(
+            f"{host.number}: {run.share(host.number):.1%} in the model, {host.learner.step} steps, {sent}"
+        )
 
 
 if __name__ == "__main__":

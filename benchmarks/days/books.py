@@ -72,13 +72,17 @@ class Books:
         match effect:
             case shared_effects.Encode():
                 for span, piece in zip(effect.spans, reply.pieces, strict=True):
-                    new = {at: self.local[at] & ~self.shared[at] for at in self._probes(effect.fragment, span)}
+                    new = {
+                        at: self.local[at] & ~self.shared[at] for at in self._probes(effect.fragment, span)
+                    }
                     self._sent |= new
                     self._mark(piece.blob, new)
             case shared_effects.Aggregate() if reply.pieces:
                 self._mark(reply.pieces[0].blob, self.in_pieces(effect.parts[at][1] for at in reply.used))
             case shared_effects.WriteSnapshot():
-                self._mark(reply.pieces[0].blob, {at: self.shared[at] for at in self._probes(effect.fragment)})
+                self._mark(
+                    reply.pieces[0].blob, {at: self.shared[at] for at in self._probes(effect.fragment)}
+                )
 
     def on_shared(self, effect: shared_effects.SharedEffect, reply: inputs.Shared) -> None:
         if isinstance(effect, shared_effects.Apply):

@@ -154,7 +154,9 @@ def _world(settings: Settings, members: int) -> Internet:
         strategy_config={"fragments": settings.fragments},
         spread_config={"period_s": 10.0},  # rarer gossip saves time
         tokens=int(settings.tokens),
-        plan=Plan(parameters=model.parameters, device="card", step_s=settings.step_s[0], exchange_s=exchange_s),
+        plan=Plan(
+            parameters=model.parameters, device="card", step_s=settings.step_s[0], exchange_s=exchange_s
+        ),
     )
     setups = []
     for number in range(members + bool(settings.server)):

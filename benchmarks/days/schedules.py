@@ -50,7 +50,9 @@ def parse(rng: Random, text: str) -> list[Visit]:
 
 def limit(visits: list[Visit], *, has_server: bool) -> float:
     """Return the share of the time that ends up in one model if transfers are free and branches never merge."""
-    spans = [(one.member, one.begin, min(one.end, one.end if one.left is None else one.left)) for one in visits]
+    spans = [
+        (one.member, one.begin, min(one.end, one.end if one.left is None else one.left)) for one in visits
+    ]
     held: dict[int | None, float] = {}
     for begin, end in pairwise(sorted({at for _, *times in spans for at in times})):
         here = [member for member, first, last in spans if first <= begin < last]

@@ -22,6 +22,7 @@ from p2ptrain.cli.output import say, warn
 from p2ptrain.cli.progress import poll, waiting
 from p2ptrain.cli.status import require_terminal, show_top
 from p2ptrain.control.api import Status
+from p2ptrain.control.client import Client
 from p2ptrain.control.formatting import seconds_until
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.protocol.errors import NoAnswerError, P2PTrainError
@@ -184,12 +185,15 @@ def stop(home: Home, now: bool, timeout_s: float) -> None:
     client = connect(home)
     pid = client.endpoint.pid
     home.unsaved.unlink(missing_ok=True)
+    home._unsent.unlink(missing_ok=True)
     try:
         client.stop(now=now)
     except NoAnswerError:
         if not now:
             raise P2PTrainError("the daemon is not responding", "`p2ptrain stop --now` kills it") from None
         timeout_s = 0.0
+    if not now and timeout_s == STOP_TIMEOUT_S:
+        _wait_for_hand_over(client, pid)
     with waiting("saving and notifying peers"):
         ended = _wait_for_exit(pid, timeout_s)
     if not ended and not now:
@@ -204,7 +208,26 @@ def stop(home: Home, now: bool, timeout_s: float) -> None:
             "stopped, but the last checkpoint was not saved: the steps since the one before are lost",
             f"{cause}; `p2ptrain logs` has more",
         )
+    if home._unsent.exists():
+        home._unsent.unlink()
+        say("the latest work has not reached another computer; it is lost if others train before you return")
     say("stopped")
+
+
+def _wait_for_hand_over(client: Client, pid: int) -> None:
+    """Wait while the daemon sends work that only it has. The daemon limits that time itself."""
+
+    def is_sending() -> bool:
+        try:
+            return not _wait_for_exit(pid, 1.0) and client.status().node.is_handing_over
+        except P2PTrainError:
+            return False
+
+    if is_sending():
+        say("handing over the latest work, which no other computer has yet; `p2ptrain stop --now` skips that")
+        with waiting("handing over"):
+            while is_sending():
+                pass
 
 
 def _wait_for_exit(pid: int, timeout_s: float) -> bool:

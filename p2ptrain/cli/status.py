@@ -14,7 +14,7 @@ import click
 from p2ptrain.cli.context import connect, pass_home
 from p2ptrain.cli.output import LINE_CHARS_MAX, Exit, json_option, paint, say, write_json
 from p2ptrain.cli.progress import status_line_hidden, waiting
-from p2ptrain.control import claims, formatting, progress
+from p2ptrain.control import _history, claims, formatting, progress
 from p2ptrain.control.api import Contribution, DeviceView, Status
 from p2ptrain.control.client import Client
 from p2ptrain.control.formatting import clock, human_bytes, human_seconds
@@ -114,7 +114,6 @@ def format_status(status: Status, now: float | None = None) -> str:
     ]
     if node.state != "serving":
         lines[1:1] = [
-            ("now", node.activity),
             ("speed" if node.together.speedup else "together", claims.speed(node)),
             ("", claims.limit(node.together)),
         ]
@@ -123,6 +122,8 @@ def format_status(status: Status, now: float | None = None) -> str:
             ("contributed", _contribution(status)),
             ("saved", f"step {node.saved_step}"),
         ]
+    lines[1:1] = [("now", node.activity), ("download", _history.download(status))]
+    lines.append(("lost", _history.lost(status)))
     if node.test_accuracy is not None or node.test_loss is not None:
         like = " like this node's" if node.is_personal else ""
         measured = progress.quality(node.test_loss, node.test_accuracy, is_text=run.is_text)

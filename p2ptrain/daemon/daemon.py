@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import math
 import os
 import secrets
 import signal
@@ -17,6 +18,7 @@ from p2ptrain.coordination.contract import weighs_layers
 from p2ptrain.daemon.control_server import ControlServer, DaemonCommands
 from p2ptrain.daemon.driver import Driver
 from p2ptrain.daemon.page import SwarmPage
+from p2ptrain.daemon.peers._briefing import Briefing
 from p2ptrain.daemon.peers.network import SwarmNetwork
 from p2ptrain.daemon.peers.peer_book import PeerBook
 from p2ptrain.daemon.peers.reachability import given_addresses
@@ -60,6 +62,9 @@ ANNOUNCE_S: Seconds = 1.0
 
 SAVE_S: Seconds = 10.0
 """Timeout for the final checkpoint of a built-in data set's model, which is small."""
+
+_SCRIPT_HAND_OVER_S: Seconds = 10.0
+"""A script gives its daemon only twice this to stop."""
 
 
 class StartMode(Enum):
@@ -125,6 +130,10 @@ class Daemon:
             await self._control.start()
             logger.info("started as %s in the swarm %s", self.name, self._manifest.name)
             self._driver.feed(inputs.Started(self._network.known(), self._folder.held_blobs()))
+            if self._manifest._has_history:
+                briefing = Briefing(self._network, self._driver.feed)
+                briefing.update()
+                self._background.start(briefing.run())
             if self._mode is StartMode.PAUSED:
                 self._enforcer.pause(PauseCommand())
             self._enforcer.start()
@@ -141,6 +150,8 @@ class Daemon:
             if self._manifest.strategy == "diloco" and self._mode is not StartMode.SERVE:
                 uplink = UplinkMeter(self._network.transport, self._partners, self._enforcer.set_uplink)
                 self._background.start(uplink.run())
+            if self._mode is StartMode.SERVE and self._manifest._has_history:  # a leader must know the goal
+                self._background.start(self._restart_on_new_goal())
             # Only the user can restart an attached loop.
             if self._make_trainer is TrainerProcess and self._mode is not StartMode.SERVE:
                 self._background.start(self._restart_on_new_goal())
@@ -151,13 +162,13 @@ class Daemon:
             await self._shut_down(has_started)
 
     def _partners(self) -> list[PeerId]:
-        """Return the connected members that train, if this node does too."""
+        """Return the connected members that this node may send updates to, if it trains."""
         if self._roles.is_keeper or self._driver.node.state not in (State.STARTING, State.TRAINING):
             return []
         contacts = self._network.contacts
-        return [
-            peer for peer in self._network.transport.connected if (one := contacts.of(peer)) and one.trains
-        ]
+        connected = list(self._network.transport.connected)
+        trainers = [peer for peer in connected if (one := contacts.of(peer)) and one.trains]
+        return trainers or (connected if self._manifest._has_history else [])
 
     async def _restart_on_new_goal(self) -> None:
         changed = self._network.manager.changed
@@ -201,9 +212,7 @@ class Daemon:
         self._driver.observers += self._journal.record, meter.record
         options = trainer_setup(self._manifest, self._config, folder)
         options = replace(options, costs=weighs_layers(setup.settings))
-        self._trainer = (self._make_trainer if trains else NoTrainer)(
-            options, self._network.keeper.feed, logger.info
-        )
+        self._trainer = self._build_trainer(options)
         self._driver.trainer = self._trainer
         self._network.attach(self._driver)
         self._credit = CreditService(
@@ -227,6 +236,19 @@ class Daemon:
             History(folder.path, logger.warning) if trains else None,
         )
         clear_parts(folder.blobs)
+
+    def _build_trainer(self, options: Setup) -> TrainerProcess:
+        feed = self._network.keeper.feed
+        if self._mode is not StartMode.SERVE:
+            return self._make_trainer(options, feed, logger.info)
+        if not self._manifest._has_history:
+            return NoTrainer(options, feed, logger.info)
+        from p2ptrain.daemon.training._keeper import KeeperTrainer  # numpy would slow every daemon's start
+
+        return KeeperTrainer(self._folder.kept, options, feed, logger.info)
+
+    def _is_handing_over(self) -> bool:
+        return self._driver.node.view(loop_time(), with_peers=False).is_handing_over
 
     def _build_resources(self) -> None:
         folder = self._folder
@@ -256,6 +278,7 @@ class Daemon:
             lambda: self._roles.is_keeper or self._driver.node.trainer_lifetime.can_stop(loop_time()),
             self._make_room,
         )
+        self._enforcer._is_handing_over = self._is_handing_over
 
     def _build_roles(self) -> None:
         manifest, driver, trainer, enforcer = self._manifest, self._driver, self._trainer, self._enforcer
@@ -334,6 +357,7 @@ class Daemon:
         if has_started and not self._skip_checkpoint:
             self._driver.feed(inputs.Leaving())
             self._trainer.interrupt()
+            await self._hand_over()
             await self._wait_until_saved()
             await self._trainer.quit()
         self._trainer.kill()
@@ -346,6 +370,17 @@ class Daemon:
         self._watch_feed.close()
         await self._control.close()
         logger.info("stopped")
+
+    async def _hand_over(self) -> None:
+        """Wait while the node sends work that only it has. If that fails, leave a mark for `p2ptrain stop`."""
+        deadline = loop_time() + (_SCRIPT_HAND_OVER_S if self._manifest.is_attached else math.inf)
+        while self._is_handing_over():
+            if self._skip_checkpoint or self.has_new_goal or loop_time() > deadline:
+                self._driver.feed(inputs.Leaving())
+            await asyncio.sleep(0.1)
+        if self._driver.node._context._board.is_stranded:
+            with contextlib.suppress(OSError):
+                self._home._unsent.touch()
 
     async def _wait_until_saved(self) -> None:
         """Wait for the final checkpoint. If there is none, leave the cause for `p2ptrain stop`."""

@@ -341,6 +341,8 @@ class Node(StrategyRunner):
         return [note, *self._to_strategy(event)]
 
     def _on_saved(self, event: inputs.Saved) -> list[Effect]:
+        if isinstance(self._strategy, Keeper):  # it has no steps, and saves by itself
+            return []
         self._saved_step, self.trainer_lifetime.must_save = event.step, False
         return [
             Note("saved", {"step": event.step}),
@@ -405,6 +407,8 @@ class Node(StrategyRunner):
         return []
 
     def _on_leaving(self, event: inputs.Leaving) -> list[Effect]:
+        if isinstance(self._departure, inputs.Leaving):  # asked twice, it waits no longer
+            return self._depart()
         return [Halt(), *self._checkpoint(), *self._begin_departure(event, STOP_MAX_S)]
 
     @property
@@ -434,7 +438,7 @@ class Node(StrategyRunner):
         effects: list[Effect] = []
         if self._hands_over:
             effects += [
-                Note("handed_over", {"is_complete": context._board.has_delivered}),
+                Note("not_handed_over" if context._board.is_stranded else "handed_over"),
                 *self._checkpoint(),
             ]
         self._departure = None

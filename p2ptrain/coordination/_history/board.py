@@ -31,9 +31,10 @@ class Board:
 
     is_leaving: the user has asked for a stop or a pause.
     owes: the member should stay for now, because work that only it has is on its way to another.
-    has_delivered: that work has arrived.
+    is_stranded: that work has not arrived, though a server or another member should have it.
     steps: the work in the weights here, in steps with the task's batch; None if there are none.
     is_current: no weights with more work are being sought or fetched.
+    changes: counts the times that the weights were replaced, when `steps` jumps.
     lost_steps: work that was in the weights here and no longer is.
     heard: the steps that each neighbour says are in its weights.
     """
@@ -41,10 +42,11 @@ class Board:
     brief: _Briefed = field(default_factory=_Briefed)
     is_leaving: bool = False
     owes: bool = False
-    has_delivered: bool = False
+    is_stranded: bool = False
     steps: int | None = None
     is_current: bool = False
     has_ended: bool = False
+    changes: int = 0
     lost_steps: int = 0
     transfer: Transfer | None = None
     warnings: tuple[str, ...] = ()

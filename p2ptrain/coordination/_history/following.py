@@ -100,6 +100,7 @@ class Following:
         """Have the replica set up other shared weights. `then` must enter the next state."""
         self.leader.resign()
         self._enter(State.OPENING)
+        self._ctx._board.changes += 1
         request(then)
 
     def seek(self) -> None:

@@ -47,7 +47,7 @@ class HandOver:
             self._stage = Stage.STAYING
             own.wants_place = not member.keeps
             return False
-        if own.tie is not None or own.leader.followers.audience() or own.state is State.OPENING:
+        if self._is_in_touch():
             self._in_touch_at = ctx.now
         if self._stage is Stage.STAYING:
             self._begin()
@@ -60,7 +60,7 @@ class HandOver:
                 self._stage = Stage.DONE
         if self._stage is Stage.SERVING and self._is_fetched():
             self._stage = Stage.DONE
-            ctx._board.has_delivered = own.tie is not None or bool(own.leader.followers.audience())
+            ctx._board.is_stranded &= not self._is_in_touch()
         own.wants_place = self._stage is Stage.SENDING
         return self._stage is not Stage.DONE
 
@@ -68,15 +68,21 @@ class HandOver:
         own, ctx = self._own, self._member.ctx
         members = own.record.members if own.record else ()
         has_company = any(peer != ctx.me and ctx.can_take_part(peer) for peer in members)
-        ctx._board.has_delivered = False
+        ctx._board.is_stranded = False
         if own.state is State.FINISHED:
             self._stage = Stage.SERVING
+            ctx._board.is_stranded = not self._is_fetched()
         elif has_company or own.is_outdated:
             self._stage = Stage.DONE
         else:
             self._stage = Stage.SENDING
+            ctx._board.is_stranded = self._is_in_touch() or bool(own.election.keepers)
             self._sender.settled = 0
             own.ask()  # the leader hurries once it knows
+
+    def _is_in_touch(self) -> bool:
+        own = self._own
+        return own.tie is not None or own.state is State.OPENING or bool(own.leader.followers.audience())
 
     def _is_fetched(self) -> bool:
         """One other member is enough, but a keeper stays through the night."""

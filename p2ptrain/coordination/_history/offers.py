@@ -144,12 +144,9 @@ class Offers:
             own.election.shun(tie.peer)
             return own.seek()
         member.lost += lost
-        fields = {
-            "from": short(tie.peer),
-            "round": offer.position.round,
-            "lost_steps": lost // member.work.batch,
-        }
-        self._out.add(Note("caught_up", fields))
+        self._out.add(Note("caught_up", {"from": short(tie.peer), "round": offer.position.round}))
+        if steps := lost // member.work.batch:
+            self._out.add(Note("lost_work", {"steps": steps}))
         tie.work = 0  # the snapshot has been tested in place of the bid
         own.follow(tie)
         return own.ask()

@@ -241,7 +241,8 @@ class SwarmPage:
         profile, credit = state.profile or Profile(), self._parts.credit.table()
         training, run = self._parts.progress.computers(), self._parts.progress.view()
         progress = self._progress(profile, training)
-        run = replace(run, is_finished=True, ends=None) if progress.is_finished else run
+        if progress.is_finished and not (manifest._has_history and manifest.tokens and run.steps < run.goal):
+            run = replace(run, is_finished=True, ends=None)
         senders = (one.author.peer for one in self._store.held if one.summary.sample is progress.sample)
         facts = content.PageFacts(
             id=membership.swarm.hex()[:ID_CHARS],

@@ -129,6 +129,8 @@ class ProgressTracker:
         goal, is_joint = manifest.swarm_steps or manifest.steps, bool(manifest.swarm_steps)
         reports = [] if self._trains else self._reports()
         is_finished = node.state == State.FINISHED or (bool(reports) and all(one.finished for one in reports))
+        if manifest._has_history and is_joint and not self._trains:
+            is_finished = self._node._context._board.has_ended or (is_finished and record.steps >= goal)
         is_halted = is_finished or (node.state == State.PAUSED and not is_joint)
         return Progress(
             steps=record.steps,
@@ -194,7 +196,10 @@ class ProgressTracker:
         return [one.report.message for one in self._online()]
 
     def _count(self, node: NodeView) -> tuple[int, int]:
-        """Return the steps that count towards the goal, and the number of members behind that figure."""
+        """Return the steps that count towards the goal, and a number that changes when they may jump."""
+        if self._manifest.swarm_steps and self._manifest._has_history:
+            board = self._node._context._board
+            return node.swarm_step, board.changes if board.is_current else -len(board.heard)
         if self._manifest.swarm_steps:
             return node.swarm_step, sum(1 for _ in self._node.reports.entries())
         if self._trains:

@@ -131,6 +131,7 @@ class ResourceEnforcer:
         self._config, self._file, self._sensors = config, file, sensors
         self._feed, self._trainer, self._transport = feed, trainer, transport
         self._is_done, self._make_room = is_done, make_room
+        self._is_handing_over: Callable[[], bool] = lambda: False
         self._state = self._written = load(file)
         self._saving = Lock()
         self._trends = Trends()
@@ -210,6 +211,8 @@ class ResourceEnforcer:
         may_stay = self.decision.may_train or (pause is not None and pause.stays_loaded)
         stays = may_stay and not self._is_done()
         self._used_at = at if stays or self._used_at is None else self._used_at
+        if self._is_handing_over() and self.decision.may_transfer:
+            return  # the trainer holds the work
         if not stays and (self._trainer.is_loading or at - self._used_at >= UNLOAD_AFTER_S):
             self._trainer.unload()
 

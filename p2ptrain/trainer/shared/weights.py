@@ -296,7 +296,9 @@ class SharedWeights:
 
     def _read(self, effect: shared_effects.ReadShared) -> Reply:
         blob, fragments = effect.snapshot, self._fragments
-        shared = self._shared if blob is None else self._read_snapshot(blob, effect.snapshot_parts, fragments)[0]
+        shared = (
+            self._shared if blob is None else self._read_snapshot(blob, effect.snapshot_parts, fragments)[0]
+        )
         if effect.out == OWN:
             self._sent.clear()
             self._moves.extend((at, values, False) for at, values in enumerate(shared))

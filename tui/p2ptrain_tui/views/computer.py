@@ -4,7 +4,7 @@ import textwrap
 
 from rich.text import Text
 
-from p2ptrain.control import claims, formatting, progress
+from p2ptrain.control import _history, claims, formatting, progress
 from p2ptrain.control.api import DeviceView, LineView, RuleView, Status
 from p2ptrain.control.formatting import human_bytes, human_seconds, number, percent
 from p2ptrain_tui.connection import ViewModel
@@ -162,6 +162,8 @@ def _explanation(status: Status, now: float) -> tuple[str, str]:
         return node.reason, "5 logs"
     if status.asking:
         return "a computer on the local network wants to join", "a admit"
+    if node.download:
+        return f"shared weights {_history.download(status)}", ""
     others = [peer for peer in node.peers if peer.trains or node.state == "serving"]
     if node.state in ("training", "serving") and not others:
         return "no peers yet; others can train with you", "i invite"
