@@ -192,7 +192,8 @@ async def _run(
     with _live_status(home):
         await daemon.run()
         while daemon.has_new_goal:  # a pause persists on disk, and the settings may have changed
-            daemon = make(_override(load_config(home.config), options), StartMode.TRAIN)
+            again = StartMode.SERVE if mode is StartMode.SERVE else StartMode.TRAIN
+            daemon = make(_override(load_config(home.config), options), again)
             await daemon.run()
 
 

@@ -329,6 +329,7 @@ class Following:
             step_s=min(work.step_s, WAIT_MAX_S),
             step=work.step,
             is_done=member.is_done,
+            line=min(self._sender.line, 1e12),
             trains=self.wants_place,
             is_leaving=self._ctx._board.is_leaving,
             left_s=min(max(work.done_at - self._ctx.now, 0.0), WAIT_MAX_S),

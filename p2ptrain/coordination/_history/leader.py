@@ -14,7 +14,7 @@ from p2ptrain.coordination._history.roster import Roster
 from p2ptrain.coordination._history.tally import Count, Tally
 from p2ptrain.coordination.rounds._collector import Collector, OpenRound
 from p2ptrain.coordination.rounds.auditor import Auditor
-from p2ptrain.coordination.rounds.messages import Mean, Record
+from p2ptrain.coordination.rounds.messages import WAIT_MAX_S, Mean, Record
 from p2ptrain.protocol.types import Seconds
 
 GATHER_S: Seconds = 2.5
@@ -149,6 +149,7 @@ class Leader(Collector):
             is_keyframe=is_keyframe,
             interval=interval,
             planned=min(round(limits.planned_speed(member) * pace.round_s * member.fragments), EXAMPLES_MAX),
+            round_s=min(pace.round_s, WAIT_MAX_S),
             keepers=keepers,
             **count._asdict(),
         )

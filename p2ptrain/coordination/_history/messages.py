@@ -62,6 +62,7 @@ class Entry(Record, frozen=True):
     own: the same count for the author's update.
     voices, interval: the members and the steps in a cycle from which its rate and momentum follow.
     planned: the examples that the plan expects behind an update for the round that it opens.
+    round_s: the usual time between rounds.
     keepers: how many download that round's means beside its members.
     """
 
@@ -76,6 +77,7 @@ class Entry(Record, frozen=True):
     voices: Annotated[int, Meta(ge=1, le=MEMBERS_MAX)] = 1
     interval: Annotated[float, Meta(ge=0, le=1e12)] = 0.0
     planned: Examples = 0
+    round_s: Duration = 0.0
     keepers: Annotated[int, Meta(ge=0, le=MEMBERS_MAX)] = 0
 
     @property
@@ -127,6 +129,7 @@ class Candidacy(Message, frozen=True):
 class Attendance(Ready, frozen=True):
     """A `Ready`, with what a member needs to arrive and to leave.
 
+    line: its `rate` without a daily budget, which delays rounds but does not slow their transfers.
     trains: it wants a place in the rounds.
     is_leaving: it has stopped training, and waits until its work is sent.
     left_s: the time until it is done, or the longest that fits.
@@ -134,6 +137,7 @@ class Attendance(Ready, frozen=True):
     snapshot, parts: the position's digest of a snapshot, and a bit for each part of it that it holds.
     """
 
+    line: Annotated[float, Meta(ge=0, le=1e12)]
     trains: bool
     is_leaving: bool
     left_s: Duration

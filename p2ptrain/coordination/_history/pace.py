@@ -7,6 +7,7 @@ from p2ptrain.coordination._history import limits
 from p2ptrain.coordination._history.messages import Attendance
 from p2ptrain.coordination._history.participant import Participant
 from p2ptrain.coordination.rounds import schedule
+from p2ptrain.coordination.rounds.gauges import DRIFT_STEPS
 from p2ptrain.protocol._full_members import full_members
 from p2ptrain.protocol.types import Seconds
 
@@ -36,10 +37,11 @@ class Pace(NamedTuple):
 def pace_of(member: Participant, members: Collection[Attendance], listeners: int, slices: int) -> Pace:
     """`listeners` download the means beside the round's `members`."""
     step_s = min((one.step_s for one in members if one.step_s > 1e-9), default=0.0)
-    rate = _usual_rate(member, members)
     size_bytes = schedule.sent_bytes(member.fragment_bytes, len(members) + listeners, slices)
-    # A rate may be that of a budget, which delays rounds but does not slow their transfers.
-    sending_s = size_bytes / max(rate, schedule.USUAL_RATE)
+    setters = _pace_setters(member, members, size_bytes, step_s)
+    rate = schedule.usual([one.rate for one in setters])
+    line = schedule.usual([one.line for one in setters]) or schedule.USUAL_RATE
+    sending_s = size_bytes / line
     line_s = size_bytes / rate if rate else 0.0
     talking_s = max(schedule.ROUND_MIN_S, schedule.CYCLE_S_PER_MEMBER * len(members) / member.fragments)
     training_s = member.rule.interval * step_s / member.fragments
@@ -50,11 +52,10 @@ def pace_of(member: Participant, members: Collection[Attendance], listeners: int
         round_s = max(line_s, talking_s, training_s, planned_s)
         least_s = max(min(line_s, sending_s), talking_s)
     else:
-        once_s = member.fragment_bytes / max(rate, schedule.USUAL_RATE)
+        once_s = member.fragment_bytes / max(line, schedule.USUAL_RATE)
         round_s = max(line_s, LONE_CYCLES * max(once_s, talking_s, training_s))
         least_s = HURRIED_ROUND_S
-        sending_s = max(sending_s, line_s)  # nobody waits, so even a slow line may take its time
-    telling_s = RECORD_BYTES * len(members) / rate if rate else 0.0
+    telling_s = RECORD_BYTES * len(members) / line
     deadline_s = 2 * (telling_s + member.overlap * sending_s + _usual_step_s(members, step_s) + 1)
     return Pace(step_s, min(round_s, limits.longest_round_s(member)), least_s, deadline_s)
 
@@ -64,11 +65,16 @@ def _usual_step_s(members: Collection[Attendance], common_s: Seconds) -> Seconds
     return max(common_s, schedule.usual([one.step_s for one in members]))
 
 
-def _usual_rate(member: Participant, members: Collection[Attendance]) -> float:
-    """Return the median line, of the cards if there are also many laptops."""
+def _pace_setters(
+    member: Participant, members: Collection[Attendance], size_bytes: float, step_s: Seconds
+) -> list[Attendance]:
+    """Return those whose median line sets the pace: not laptops beside cards, nor half that is far too slow."""
     plan = member.ctx.manifest.plan
-    rates = [one.rate for one in members]
-    if plan is None:
-        return schedule.usual(rates)
-    percents = [round(100 * plan.step_s / one.step_s) if one.step_s > 1e-9 else 100 for one in members]
-    return schedule.usual([rates[at] for at in full_members(percents, 100)])
+    setters = list(members)
+    if plan is None or not member.goal_work:
+        return setters
+    percents = [round(100 * plan.step_s / one.step_s) if one.step_s > 1e-9 else 100 for one in setters]
+    setters = [setters[at] for at in full_members(percents, 100)]
+    cycle_bytes = size_bytes * member.fragments
+    quick = [one for one in setters if not one.rate or cycle_bytes <= one.rate * DRIFT_STEPS * step_s]
+    return quick if 2 * len(quick) >= len(setters) else setters

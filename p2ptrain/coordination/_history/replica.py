@@ -12,7 +12,7 @@ from p2ptrain.coordination._history.participant import Participant
 from p2ptrain.coordination._history.sender import Sender
 from p2ptrain.coordination.rounds.auditor import Auditor, Verdict
 from p2ptrain.coordination.rounds.messages import Mean, Position, Record
-from p2ptrain.coordination.rounds.replica import Download, Listener, Replica
+from p2ptrain.coordination.rounds.replica import SOURCES, Download, Listener, Replica
 from p2ptrain.protocol.inputs import Shared
 from p2ptrain.protocol.shared_effects import Apply, LocalChange, OpenShared
 from p2ptrain.protocol.types import PeerId
@@ -98,12 +98,18 @@ class LabelledReplica(Replica):
         return label.position
 
     def _sources(self, record: Record, mean: Mean, count: int) -> list[PeerId]:
-        """Old means come from a keeper if possible. The members need their lines for the new ones."""
-        member = self._member
-        if max(self.newest, member.history.tip.round) - record.round <= member.overlap:
+        """A round's aggregators serve its members. Latecomers ask a keeper, or those with a line to spare."""
+        member, ctx = self._member, self._ctx
+        if count > 1:  # ask widely: a crowd may have filled those lines
             return super()._sources(record, mean, count)
-        keepers = member.keepers()[:1] if count == 1 else []  # a crowd may have filled its line
-        return [*keepers, *super()._sources(record, mean, count)]
+        opening, latest = member.entry(member.closed_by(record)), member.latest
+        is_new = max(self.newest, member.history.tip.round) - record.round <= member.overlap
+        was_counted_on = member.keeps or (opening is not None and ctx.me in opening.members)
+        if is_new and was_counted_on:
+            return [mean.slice.aggregator, self.leader]
+        able = [one.aggregator for one in latest.slices] if latest else []
+        others = ctx.rng.sample(able, min(SOURCES, len(able)))
+        return [*member.keepers()[:1], *others, mean.slice.aggregator, self.leader]
 
     def _on_verdict(self, download: Download, verdict: Verdict) -> None:
         """A trusted leader has bounded the mean itself. Leaving it would only split the history."""

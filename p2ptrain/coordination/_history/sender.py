@@ -15,9 +15,6 @@ from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.shared_effects import WHOLE
 from p2ptrain.protocol.types import PeerId, Seconds
 
-IN_TIME = 0.3
-"""A slow line must have sent its pieces within this share of a deadline. Aggregators wait for half of it."""
-
 REVIEW_ROUNDS = 16
 """A member looks at what has arrived after this many rounds with others."""
 
@@ -58,6 +55,12 @@ class Sender(Contributor):
         self._waiting: list[Record] = []
         self._line_free_at: Seconds = 0.0
         self.forget_delivery()
+
+    @property
+    def line(self) -> float:
+        """The bytes a second at which it sends; 0 if that is not known."""
+        budget = self._ctx.pacing.budget
+        return min(filter(None, (LINE_SHARE * budget.line, budget.upload)), default=0.0)
 
     def forget_delivery(self) -> None:
         self.delivered: list[float] = []
@@ -135,20 +138,23 @@ class Sender(Contributor):
             elif spent + pieces[one].size_bytes <= most and ctx.rng.random() < self._effort:
                 chosen.append(one)
                 spent += pieces[one].size_bytes
-        if self._throttle and not own:
-            self._line_free_at = max(self._line_free_at, ctx.now) + spent / self._throttle
+        if self.line and not own:
+            self._line_free_at = max(self._line_free_at, ctx.now) + spent / self.line
         self._allowance = max(allowance - spent, -self._allowance_max)
         ctx.pacing.budget.spend(ctx.now, spent)
         return chosen
 
     def _in_time(self, entry: Entry, *, has_slice: bool) -> float:
-        """Return the bytes that the line can send for a round. A line that is too slow gets no slice."""
-        if not self._throttle:
+        """Return the bytes that the line can send for a round.
+
+        A line that cannot keep up sends only what arrives as soon as the others' pieces, so nobody waits for it.
+        """
+        if not self.line:
             return math.inf
-        if has_slice:
-            return self._throttle * entry.deadline_s / (1 + self._member.overlap)
+        if has_slice or self._member.fragment_bytes <= self.line * entry.round_s:
+            return self.line * entry.deadline_s / (1 + self._member.overlap)
         queued_s = max(0.0, self._line_free_at - self._ctx.now)
-        return self._throttle * (IN_TIME * entry.deadline_s - queued_s)
+        return self.line * (min(entry.round_s, entry.deadline_s / 3) - queued_s)
 
     # -- the books -------------------------------------------------------------------------------------
 

@@ -8,10 +8,14 @@ from p2ptrain.coordination._history.participant import SNAPSHOT_CYCLES
 from p2ptrain.coordination._history.states import State
 from p2ptrain.coordination.rounds.followers import FOLLOWERS_MAX
 from p2ptrain.coordination.rounds.messages import Redirect, bits_of
+from p2ptrain.coordination.rounds.schedule import USUAL_RATE
 from p2ptrain.protocol.types import PeerId, remember
 
 FRESH_CYCLES = 2
 """A newcomer gets a snapshot up to this age. Each cycle since then adds a sixth to its download."""
+
+SOURCE_RATE_MIN = USUAL_RATE / 3
+"""A newcomer would wait long for its last part from a slower line, and a tight budget is not spent on it."""
 
 
 class Serving:
@@ -107,8 +111,9 @@ class Serving:
         everything = bits_of(list(range(len(offer.parts))))
         held = {member.ctx.me: everything}
         for other in followers.audience():
-            if other != peer and followers.said(other).snapshot == digest:
-                held[other] = followers.said(other).parts
+            said = followers.said(other)
+            if other != peer and said.snapshot == digest and not 0 < said.rate < SOURCE_RATE_MIN:
+                held[other] = said.parts
         keepers = [one for one, parts in held.items() if member.is_keeper(one) and parts == everything]
         # Members of the rounds need their lines, so they serve only if no keeper can.
         spared = member.latest.members if keepers and member.latest else ()
