@@ -29,6 +29,7 @@ class Computer(Host):
         self.settings: list[inputs.Input] = []
         self.connected: dict[PeerId, None] = {}
         self.shown = 0
+        self._is_leaving = False
         self._frozen: list[Callable[[], None]] | None = None
 
     def start(self) -> None:
@@ -44,7 +45,10 @@ class Computer(Host):
         super().answer(delay + LOAD_S * isinstance(event, inputs.TrainerReady), event)
 
     def arrive(self, visit: Visit) -> None:
+        if self._is_leaving:
+            return self.world.after(1.0, self.arrive, visit)
         self.learner.visit = visit
+        self.world.after(max(0.0, visit.end - self.world.now), self.leave, visit)
         if not self.alive:
             self.start()
         elif self.node.state is State.FINISHED:
@@ -65,7 +69,8 @@ class Computer(Host):
     def _go_once_handed_over(self, visit: Visit) -> None:
         """The wait counts as donated."""
         view = self.node.view(self.world.now, with_peers=False)
-        if view.is_handing_over:
+        self._is_leaving = view.is_handing_over
+        if self._is_leaving:
             return self.world.after(1.0, self._go_once_handed_over, visit)
         self.shown = view.swarm_step
         visit.left = self.world.now if visit.left is None else visit.left
@@ -73,7 +78,7 @@ class Computer(Host):
             self.crash()
         elif visit.ending == "sleep":
             self._frozen = []
-            self.world.on_sleep(self)
+            self.world.on_sleep()
         return None
 
     @property
@@ -83,7 +88,7 @@ class Computer(Host):
     def _wake_up(self) -> None:
         due = self._frozen
         self._frozen = None
-        self.world.on_sleep(self)
+        self.world.on_sleep()
         for act in due:
             act()
 
@@ -106,6 +111,7 @@ class Internet(World):
     def __init__(self, *arguments: object) -> None:
         super().__init__(*arguments, introduce=True)
         self._events.clear()
+        self._offline: list[PeerId] = []
         self.introducer = self.budgeted = None
         for peer, one in self.hosts.items():
             self.hosts[peer] = Computer(self, one.number, one.setup, one._members, one.learner, one.step_s)
@@ -133,10 +139,16 @@ class Internet(World):
             self.hang_up(host, peer, HEARTBEAT_S)
 
     def cut_off(self, peers: list[PeerId]) -> None:
+        """Those that sleep are cut off too."""
+        self._offline = peers
+        peers = [*peers, *(peer for peer, one in self.hosts.items() if one.is_asleep)]
         super().cut_off(peers)
         for peer in peers:
-            for other in [one for one in self.hosts[peer].connected if one not in peers]:
+            for other in list(self.hosts[peer].connected):
                 self.hang_up(self.hosts[peer], other, HEARTBEAT_S)
 
-    def on_sleep(self, host: Computer) -> None:
-        self.cut_off([peer for peer, one in self.hosts.items() if one.is_asleep])
+    def _is_cut(self, one: PeerId, other: PeerId) -> bool:
+        return one in self._cut or other in self._cut
+
+    def on_sleep(self) -> None:
+        self.cut_off(self._offline)

@@ -69,7 +69,6 @@ class Run:
             self.server.start()
         for visit in self.visits:
             self.world.after(visit.begin, hosts[visit.member].arrive, visit)
-            self.world.after(visit.end, hosts[visit.member].leave, visit)
 
     def _on_note(self, host: Computer, note: effects.Note) -> None:
         if note.event not in ("shared", "saved", "peer_up", "peer_down"):

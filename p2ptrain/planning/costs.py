@@ -64,6 +64,8 @@ class Costs:
     @property
     def joining_bytes(self) -> int:
         """The most that a newcomer downloads to get the weights."""
+        if self._manifest._has_history:  # a finished model, or a snapshot and the means of eight cycles
+            return 4 * self._plan.parameters
         return self._plan.parameters * (rounds.CATCH_UP_BYTES if self._has_rounds else 4)
 
     def steps(self, computers: int) -> float | None:

@@ -278,6 +278,10 @@ class Strategy:
             return math.inf
         return self._own.steps_left(ctx, 0) * record.step_s / (len(record.members) if ctx.count.goal else 1)
 
+    def _members(self, record: Record) -> int:
+        """A laptop's few examples remove little noise, so they must not hold the rate up."""
+        return self._rounds.member.voices if isinstance(self._rounds, Engine) else len(record.members)
+
     def _train(self, ctx: Context, record: Record | None) -> Effect:
         self._is_training = True
         batch, step_s = self._gauges.begin(record)
@@ -293,5 +297,5 @@ class Strategy:
             ahead=ahead,
             gain=1.0 if record else None,
             batch=batch,
-            members=len(record.members) if record and self._config.scale_lr else 1,
+            members=self._members(record) if record and self._config.scale_lr else 1,
         )

@@ -5,6 +5,7 @@
 
 from pathlib import Path
 
+from p2ptrain.coordination._history import messages as history
 from p2ptrain.coordination.rounds import messages as rounds
 from p2ptrain.protocol.messages import (
     Compare,
@@ -113,6 +114,44 @@ STRATEGIES: dict[str, dict[str, Message]] = {
         "diloco-challenge": rounds.Challenge(9),
         "diloco-proof": rounds.Proof(9, PIECE, None, 0, ()),
         "diloco-complaint": rounds.Complaint(9, AUTHOR),
+        "diloco-entry": history.Entry(
+            round=9,
+            parent=bytes(32),
+            means=(rounds.Mean(rounds.Slice(AUTHOR, 0, 4096), PIECE, b"\x01", 112),),
+            rate=1.0,
+            momentum=0.0,
+            work=1280,
+            ended=0,
+            members=(AUTHOR,),
+            slices=(rounds.Slice(AUTHOR, 0, 4096),),
+            wait_s=0.5,
+            deadline_s=10.0,
+            step_s=1.0,
+            step=40,
+            checked=7,
+            check=bytes(32),
+            wants_snapshot=False,
+            author=AUTHOR,
+            term=bytes(8),
+            is_keyframe=True,
+            own=112,
+            interval=16.0,
+            planned=128,
+            round_s=3.5,
+            keepers=1,
+        ),
+        "diloco-work-claim": history.WorkClaim(9, bytes(32), 1280, 112),
+        "diloco-candidacy": history.Candidacy(True, 1280, 9, False, False, 1, True),
+        "diloco-attendance": history.Attendance(
+            *(9, bytes(32), 8, True, False, 2e6, 1.0, 40, False),
+            *(2.1e6, True, False, 60.0, True, 1280, bytes(32), b"\x05"),
+        ),
+        "diloco-snapshot-offer": history.SnapshotOffer(
+            rounds.Position(9, bytes(32), 1280, 0), (history.Term(bytes(8), 1, 0),), 160_000, (PIECE,), ()
+        ),
+        "diloco-holders": history.Holders(bytes(32), (history.Holder(AUTHOR, b"\x05"),)),
+        "diloco-referral": history.Referral(AUTHOR),
+        "diloco-ruling": history.Ruling(AUTHOR, True, 1280),
     },
     "allreduce": {
         "allreduce-ready": words.Ready(

@@ -1,4 +1,7 @@
-"""The rounds of `diloco`, charged like a model of 125 million parameters on lines of 20 Mbit/s."""
+"""The rounds of `diloco`, charged like a model of 125 million parameters on lines of 20 Mbit/s.
+
+Each test runs with both versions of the protocol. `test_days.py` has what only the second can do.
+"""
 
 import re
 from collections import Counter
@@ -10,6 +13,8 @@ from statistics import fmean
 import pytest
 from msgspec.structs import replace
 
+from p2ptrain.coordination._history.ending import Ending
+from p2ptrain.coordination._history.following import Following as HistoryFollowing
 from p2ptrain.coordination.rounds import member
 from p2ptrain.coordination.rounds.following import Following
 from p2ptrain.coordination.rounds.leader import Leader
@@ -24,7 +29,7 @@ from p2ptrain.strategies.diloco import Config
 from p2ptrain.trainer.shared.weights import SharedWeights
 from tests.anything import edge_message
 from tests.helpers import first_of
-from tests.sim.wide import BATCH, WideLearner
+from tests.sim.wide import WideLearner
 
 LIKE, LINE, FRAGMENTS = 125_000_000, 2.5e6, 4
 USUAL = {"fragments": Config().fragments}
@@ -33,12 +38,15 @@ USUAL = {"fragments": Config().fragments}
 class Swarm(SimSwarm):
     """records: (time, record) in the order that leaders published them."""
 
+    rounds = 2
+
     def __init__(self, peers=4, steps=200, *, like=LIKE, budget=0, faults=None, settings=None, **options):
         variant, blobs = StrategyVariant("diloco", {"fragments": FRAGMENTS} | (settings or {})), {}
         faults = Faults(upload=LINE, latency_s=0.025, **faults or {})
         described = scenario(
             variant, peers=peers, steps=steps, faults=faults, step_s=1.0, like=like, budget=budget, **options
         )
+        described = replace(described, manifest=replace(described.manifest, rounds=self.rounds))
         super().__init__(described, lambda number: WideLearner(number, blobs))
         self.records = []
         self.world.observers.append(self._observe)
@@ -46,7 +54,7 @@ class Swarm(SimSwarm):
     def _observe(self, host, now):
         for effect in host.effects:
             sent = effect.message if isinstance(effect, effects.Send) else None
-            is_new = isinstance(sent, Record) and sent.members[0] == host.peer
+            is_new = isinstance(sent, Record) and sent._leader == host.peer
             if is_new and all(sent is not known for _, known in self.records[-200:]):
                 self.records.append((now, sent))
 
@@ -56,7 +64,7 @@ class Swarm(SimSwarm):
 
     @property
     def leader(self):
-        return self.world.hosts[self.records[-1][1].members[0]]
+        return self.world.hosts[self.records[-1][1]._leader]
 
     @property
     def followers(self):
@@ -80,6 +88,12 @@ class Swarm(SimSwarm):
 
     def charged(self):
         return {fields["peer"] for host in self.honest for fields in notes(host, "peer_charged")}
+
+
+@pytest.fixture(autouse=True, params=[2, 1], ids=["history", "first"])
+def rounds(request, monkeypatch):
+    monkeypatch.setattr(Swarm, "rounds", request.param)
+    return request.param
 
 
 def notes(host, event):
@@ -139,15 +153,19 @@ def test_a_budget_does_not_put_off_the_end():
     assert them.records[-1][0] < 430
 
 
-def test_batches_follow_speeds_so_that_all_take_the_same_steps():
-    them = Swarm(speeds=(2.0, 1.0, 0.5, 0.5)).until(60)
+def test_batches_follow_speeds_so_that_all_take_the_same_steps(rounds):
+    """The fastest member has the task's batch. In the first version, the mean member has."""
+    speeds, batches = {1: ((2.0, 1.0, 0.5, 0.5), (8, 4, 2, 2)), 2: ((1.0, 0.75, 0.5, 0.5), (4, 3, 2, 2))}[
+        rounds
+    ]
+    them = Swarm(speeds=speeds).until(60)
     before = [(host.learner.step, host.learner.samples) for host in them.hosts]
     work = them.records[-1][1].work
     them.until(160)
-    for host, (step, samples), batch in zip(them.hosts, before, (8, 4, 2, 2), strict=True):
+    for host, (step, samples), batch in zip(them.hosts, before, batches, strict=True):
         steps = host.learner.step - step
         assert (steps, host.learner.samples - samples) == (pytest.approx(100, abs=6), batch * steps)
-    assert them.records[-1][1].work - work == pytest.approx(4 * BATCH * 100, rel=0.15)
+    assert them.records[-1][1].work - work == pytest.approx(sum(batches) * 100, rel=0.15)
 
 
 def test_slices_follow_the_lines_and_a_slow_line_holds_nobody_up():
@@ -216,28 +234,32 @@ def test_a_member_that_was_away_for_a_while_ends_with_the_shared_weights():
     assert late.learner.step == 400
 
 
-def test_a_new_leader_does_not_believe_in_a_last_cycle_long_before_the_end(monkeypatch):
+def test_a_new_leader_does_not_believe_in_a_last_cycle_long_before_the_end(monkeypatch, rounds):
     them = Swarm(4, 400).until(60)
-    lost, friend, ready = them.leader, them.records[-1][1].members[-1], Following._ready
-    rounds = Leader._final_rounds
+    lost, friend = them.leader, them.records[-1][1].members[-1]
+    counting = (Leader, "_final_rounds") if rounds == 1 else (Ending, "rounds_so_far")
+    saying = (Following, "_ready") if rounds == 1 else (HistoryFollowing, "attendance")
+    count, say = getattr(*counting), getattr(*saying)
     monkeypatch.setattr(
-        Leader, "_final_rounds", lambda it, claims: int(it._ctx.me == lost.peer) or rounds(it, claims)
+        *counting, lambda it, claims: int(it._member.ctx.me == lost.peer) or count(it, claims)
     )
-    monkeypatch.setattr(
-        Following, "_ready", lambda it, **how: replace(ready(it, **how), is_done=it._ctx.me == friend)
-    )
+    monkeypatch.setattr(*saying, lambda it, **how: replace(say(it, **how), is_done=it._ctx.me == friend))
     assert them.until(90).records[-1][1].final
     lost.crash()
     assert not any(record.ended for _, record in them.until(200).records)
 
 
-def test_a_new_leader_finishes_the_last_cycle():
+def test_a_new_leader_finishes_the_last_cycle(rounds):
     them = Swarm(4, 80, settings=USUAL).until(20)
     assert them.world.run_until(lambda: them.records[-1][1].final >= USUAL["fragments"] - 4, 120, every=0.1)
     count = len(them.records)
     them.leader.crash()
     assert them.agrees()
-    assert sum(bool(record.slices) for _, record in them.records[count:]) <= 6
+    opened = [record for _, record in them.records[count:] if record.slices]
+    inherited = next(record for _, record in them.records if record.position().digest == opened[0].parent)
+    assert inherited.final >= USUAL["fragments"] - 4 - member.OVERLAP  # the others had not applied the rest
+    assert [record.final for record in opened] == [*range(inherited.final + 1, USUAL["fragments"] + 1)]
+    assert rounds == 2 or len(opened) <= 6
 
 
 def test_a_leader_that_dies_with_a_record_that_nobody_could_apply_comes_back_without_a_snapshot():
@@ -292,7 +314,7 @@ def test_after_a_crash_a_member_downloads_no_mean_again_and_deletes_what_it_does
     }
 
 
-def test_a_member_that_missed_too_much_takes_a_snapshot_from_several(monkeypatch):
+def test_a_member_that_missed_too_much_takes_a_snapshot_from_several(monkeypatch, rounds):
     monkeypatch.setattr(member, "REPLAY_CYCLES", 8)
     them, sources = Swarm(4, 500, like=LIKE // 10).until(20), []
     late = them.followers[0]
@@ -301,11 +323,11 @@ def test_a_member_that_missed_too_much_takes_a_snapshot_from_several(monkeypatch
     late.start()
     pulls = lambda: (one for one in late.effects if isinstance(one, effects.Pull))  # noqa: E731
     them.world.observers.append(
-        lambda *_: sources.extend(one.sources for one in pulls() if one.size_bytes > 7e7)
+        lambda *_: sources.extend(one.sources for one in pulls() if one.size_bytes > 4e6)
     )
     them.until(320)
     assert late.note_counts["caught_up"] == 1
-    assert len(sources[0]) == 3
+    assert len(sources[0] if rounds == 1 else {one[0] for one in sources}) == 3
     assert late.peer in them.records[-1][1].members
     assert them.cycle_s(200, 320) < 1.2 * them.cycle_s(100, 200), "the others go on"
 
@@ -351,6 +373,8 @@ def test_one_link_is_enough_to_heal_a_partition():
 def test_a_member_whose_shared_weights_differ_notices_and_mends_them():
     them = Swarm(3, 300, like=LIKE // 10).until(200)
     odd = them.followers[0]
+    with_liars([odd], "contributor", None, them)  # or the simulator would notice first
+    them.world.after(40, setattr, odd, "lies", False)
     odd.learner._shared._shared[1] = odd.learner._shared._shared[1] * 1.000001
     assert them.agrees()
     assert notes(odd, "left_history") == [{"reason": "the shared weights differ from the leader's"}]
@@ -367,7 +391,7 @@ def with_liars(liars, role, poison, them):
 
 
 @cache
-def honest_loss(peers):
+def honest_loss(peers, rounds):
     return ended(Swarm(peers, 150)).loss()
 
 
@@ -379,7 +403,7 @@ def test_liars_do_little_harm_and_no_honest_member_is_excluded(role, poison):
     liar = them.followers[-1]
     with_liars([liar], role, poison, them)
     assert them.agrees()
-    assert them.loss() < 1.3 * honest_loss(4)
+    assert them.loss() < 1.3 * honest_loss(4, Swarm.rounds)
     assert them.charged() <= {short(liar.peer)}
     assert role == "contributor" or them.count("wrong_mean")
     assert all(host.peer in record.members for host in them.honest for record in them.between(0, 150))

@@ -1,4 +1,4 @@
-"""A leader of `diloco` that invents a history."""
+"""A leader of `diloco` that invents a history, in the first version of the protocol."""
 
 import pytest
 
@@ -25,6 +25,7 @@ def test_a_huge_round_does_not_split_the_members(monkeypatch, round_, is_followe
         self.leader.start_if_due()
         return self._send_bids()
 
+    monkeypatch.setattr(Swarm, "rounds", 1)
     monkeypatch.setattr(Following, "on_tick", lie)
     monkeypatch.setattr("p2ptrain.coordination.rounds.snapshots.TOLERANCE", 100.0)  # toy losses are noisy
     them = Swarm(4, 400, like=LIKE // 100).until(20)

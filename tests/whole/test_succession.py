@@ -249,7 +249,7 @@ def test_a_newcomer_resumes_from_a_bootstrap_despite_a_liar(strategy: str) -> No
 
 def test_under_diloco_only_a_member_that_finds_nobody_training_downloads_kept_weights() -> None:
     async def story(swarm: PublicSwarm) -> None:
-        invite, founder = await swarm.found({"absence_s": 60}, strategy="diloco"), swarm.founder
+        invite, founder = await swarm.found({"absence_s": 60}, strategy="diloco", rounds=1), swarm.founder
         plant(founder, 0.0, 0.0)
         await swarm.enter(invite, trains=False)
         await asyncio.sleep(45)

@@ -25,9 +25,10 @@ A member's states. `following.py` has one method for entering each.
     FINISHED   it only serves the result
 
     who leads                          election.py
-    what a leader does                 leader.py, pace.py, roster.py, tally.py
+    what a leader does                 leader.py, pace.py, roster.py, tally.py, ending.py
     what members check in a record     checks.py, limits.py
     when another history is believed   evidence.py, ancestry.py
-    a member arrives                   following.py, arrival.py; answered by serving.py, snapshots.py
-    a member sends, and leaves         sender.py, hand_over.py
+    a member arrives                   records.py, or offers.py and arrival.py;
+                                       answered by serving.py and snapshots.py
+    a member sends, and leaves         sender.py, hand_over.py, resting.py
 """

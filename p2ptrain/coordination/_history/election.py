@@ -57,7 +57,7 @@ class Election:
 
     def is_stronger(self, peer: PeerId, bid: Candidacy) -> bool:
         own = self._own_bid(True)
-        if not bid.has_weights or bid.work > limits.WORK_MAX or bid.round > 2 * limits.ROUND_MAX:
+        if not bid.has_weights or limits.is_invented(bid.round, bid.work, 2):
             return False
         if bid.is_over and own.has_weights:  # it has only records or a snapshot to give
             return (bid.work, bid.round) > (own.work, own.round)

@@ -3,7 +3,6 @@
 import math
 from collections.abc import Callable
 from functools import partial
-from statistics import fmean
 from typing import cast
 
 import msgspec
@@ -18,6 +17,7 @@ from p2ptrain.coordination._history.messages import Entry
 from p2ptrain.coordination._history.offers import Offers
 from p2ptrain.coordination._history.participant import Participant
 from p2ptrain.coordination._history.records import Records
+from p2ptrain.coordination._history.resting import Resting
 from p2ptrain.coordination._history.sender import Sender
 from p2ptrain.coordination._history.serving import Serving
 from p2ptrain.coordination._history.states import State
@@ -32,7 +32,6 @@ from p2ptrain.coordination.rounds.messages import MEMBERS_MAX, Record
 from p2ptrain.protocol.effects import Effect, Note
 from p2ptrain.protocol.inputs import PeerDown, Pulled, PullFailed, TrainerReady
 from p2ptrain.protocol.limits import MEMORY_BYTES_MAX
-from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.types import Seconds
 
 TICK_S: Seconds = 1.5
@@ -42,12 +41,6 @@ ASLEEP_S: Seconds = 60.0
 
 LONELY_S: Seconds = 20.0
 """A member without steps left looks this long for others to end the run with."""
-
-USELESS, REVIEWS = 0.1, 6
-"""A member rests if less than this share of its work arrives over so many reviews. Sending it the means costs
-the others more than that (guess)."""
-
-REST_FIRST_S, REST_MAX_S = 900.0, 4 * 3600.0
 
 
 class Best(Struct, frozen=True):
@@ -96,8 +89,7 @@ class Engine:
         self._best = Best()
         self._ticked_at = member.unix_time
         self._alone_at = math.inf
-        self._rests = 0
-        self._rests_until = -math.inf
+        self._resting = Resting(self.own, self._sender)
 
     def start(self, memory: HistoryMemory | None) -> None:
         member = self.member
@@ -148,7 +140,7 @@ class Engine:
                 self.own.watch_leader()
             case _ if event is not None:
                 self._out.deliver(event)
-        self._rest_if_due()
+        self._resting.enforce()
         while True:
             self._ctx._board.owes = self._hand_over.owes()
             if not self._out.own:
@@ -264,32 +256,13 @@ class Engine:
             own.on_tick()
         if (own.tie is not None or own.leader.followers.audience()) and not member.long_work:
             member.followed = member.work.samples  # the steps during an election fit into the next update
+        self._resting.review()
         if member.is_done:
             self._sender.hurry()
         if member.keeps:
             self._ctx._board.warnings = (status.TOO_LARGE,) * self._offers.is_too_large
         else:
             self._ctx._board.warnings = status.warnings(own, self._sender)
-
-    def _rest_if_due(self) -> None:
-        own, ctx = self.own, self._ctx
-        if own.state in (State.OPENING, State.FINISHED):
-            return
-        delivered = self._sender.delivered[-REVIEWS:]
-        # With a goal in steps, the member has to take them anyway.
-        if len(delivered) == REVIEWS and fmean(delivered) < USELESS and self.member.goal_work:
-            self._rests_until = ctx.now + backoff(self._rests, REST_FIRST_S, REST_MAX_S)
-            self._rests += 1
-            self._sender.forget_delivery()
-            self._out.add(Note("resting", {"reason": "its updates do not arrive in time"}))
-        if ctx.now < self._rests_until and not ctx.active_partners():
-            self._rests_until = -math.inf
-        must_rest = ctx.paused or ctx.now < self._rests_until
-        if must_rest and own.state is not State.RESTING:
-            own.rest()
-        elif own.state is State.RESTING and not must_rest:
-            ctx._board.warnings = ()
-            own.seek()
 
     def _on_peer_message(self, incoming: PeerMessage) -> None:
         own, peer, message = self.own, incoming.sender, incoming.message

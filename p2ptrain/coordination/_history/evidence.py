@@ -60,7 +60,7 @@ def is_possible(member: Participant, offer: SnapshotOffer) -> bool:
     sizes = [one.size_bytes / BYTES_PER_VALUE_MAX for one in offer.parts]
     if sum(sizes) > offer.parameters + 64 or max(sizes) > 2 * offer.parameters / len(sizes) + 64:
         return False
-    is_in_range = position.round <= limits.ROUND_MAX and position.work <= limits.WORK_MAX
+    is_in_range = not limits.is_invented(position.round, position.work, 1 if member.keeps else 2)
     return is_in_range and not checks.ends_early(member, position.ended, position.work)
 
 

@@ -6,6 +6,7 @@
 from collections.abc import Callable
 from functools import partial
 
+from p2ptrain.coordination._history import limits
 from p2ptrain.coordination._history.ancestry import Label
 from p2ptrain.coordination._history.arrival import Arrival
 from p2ptrain.coordination._history.election import Election
@@ -32,7 +33,7 @@ TRYING_MAX_S: Seconds = 600.0
 """A candidate has this long to write a snapshot."""
 
 LEFT_OUT_S: Seconds = 900.0
-"""A leader that keeps a member out of its rounds this long is given up too."""
+"""A leader that keeps a member out of its rounds this long, or closes only empty ones, is given up too."""
 
 YIELD_S: Seconds = 60.0
 """A leader has this long to hand over to a trusted member, beside the time to close its rounds."""
@@ -74,15 +75,13 @@ class Following:
         member, tie = self.member, self.tie
         if tie is None:
             return self.state not in (State.LEADING, State.FINISHED)
-        behind = max(self.replica.newest, member.history.tip.round) - member.history.applied.round
         if self.state is State.FOLLOWING:
+            behind = max(self.replica.newest, member.history.tip.round) - member.history.applied.round
             return behind > member.overlap + 2 * member.fragments * tie.takes_part
-        if tie.ground is not None:
-            return tie.wants_snapshot or behind > member.overlap
         # A stranger's word stops no rounds, and stops a lone member only until it has proved false.
-        if self.leader.is_active or self.election.has_failed(tie.peer):
+        if tie.ground is None and (self.leader.is_active or self.election.has_failed(tie.peer)):
             return False
-        return tie.wants_snapshot or behind > member.overlap
+        return tie.wants_snapshot or tie.work > tie.own_work
 
     # -- entering a state ------------------------------------------------------------------------------
 
@@ -138,7 +137,7 @@ class Following:
     def rest(self) -> None:
         if self.other is not None:
             self.election.bid_to(self.other, 0.0)  # so that it does not wait
-        self.leader.resign()
+        self.pass_followers(next(iter(self.leader.followers.audience()), self._ctx.me))
         self._enter(State.RESTING)
 
     def finish(self) -> None:
@@ -208,8 +207,11 @@ class Following:
         leader.go_on()
         if self.state is not State.LEADING or leader.is_active:
             return
-        heir = leader.followers.heir()
-        if heir is not None and leader.followers.has_everything(heir) and not self.member.has_ended:
+        heir, tip = leader.followers.heir(), self.member.history.tip
+        if limits.is_invented(tip.round, tip.work) and not self.member.keeps:
+            self._out.add(Note("left_history", {"reason": "an earlier leader has invented its rounds"}))
+            self.branch_from(Label(), min(tip.work, limits.WORK_MAX // 2))
+        elif heir is not None and leader.followers.has_everything(heir) and not self.member.has_ended:
             self.pass_followers(heir)
             self.try_(self.tie_to(heir))
         else:

@@ -28,7 +28,12 @@ DEADLINE_MAX_S: Seconds = 120.0
 UNPLANNED_STEP_S: Seconds = 10.0
 
 ROUND_MAX, WORK_MAX = 2**40, 2**50
-"""Only an invented history gets this far, and its numbers could outgrow a message."""
+"""Only an invented history gets this far, and its numbers could outgrow a message. A trainer that inherits
+one begins anew, so histories are taken up to twice this: an honest leader's is then never refused."""
+
+
+def is_invented(round_: int, work: int, factor: int = 1) -> bool:
+    return round_ > factor * ROUND_MAX or work > factor * WORK_MAX
 
 
 def planned_speed(member: Participant) -> float:

@@ -45,15 +45,16 @@ def pace_of(member: Participant, members: Collection[Attendance], listeners: int
     line_s = size_bytes / rate if rate else 0.0
     talking_s = max(schedule.ROUND_MIN_S, schedule.CYCLE_S_PER_MEMBER * len(members) / member.fragments)
     training_s = member.rule.interval * step_s / member.fragments
+    # The plan's cycle is that of a large swarm. Fewer members send less in each.
+    plan = member.ctx.manifest.plan
+    share = (len(members) - 1 + listeners / 2) / max(1, len(members))
+    planned_s = plan.exchange_s * share / member.fragments if plan else 0.0
     if len(members) > 1:
-        # The plan's cycle is that of a large swarm. Fewer members send less in each.
-        plan = member.ctx.manifest.plan
-        planned_s = plan.exchange_s * (1 - 1 / len(members)) / member.fragments if plan else 0.0
         round_s = max(line_s, talking_s, training_s, planned_s)
         least_s = max(min(line_s, sending_s), talking_s)
     else:
         once_s = member.fragment_bytes / max(line, schedule.USUAL_RATE)
-        round_s = max(line_s, LONE_CYCLES * max(once_s, talking_s, training_s))
+        round_s = max(line_s, planned_s, LONE_CYCLES * max(once_s, talking_s, training_s))
         least_s = HURRIED_ROUND_S
     telling_s = RECORD_BYTES * len(members) / line
     deadline_s = 2 * (telling_s + member.overlap * sending_s + _usual_step_s(members, step_s) + 1)

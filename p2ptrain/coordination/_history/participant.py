@@ -18,6 +18,8 @@ LONG_CYCLES, LONG_MIN_S = 2, 5.0
 SNAPSHOT_CYCLES = 8
 """The means of this many cycles take about as long as a snapshot and the replay after it."""
 
+STALLED_CYCLES = 3
+
 
 class Rank(IntEnum):
     """Of members with the same weights, the highest leads. A server is the least likely to leave."""
@@ -35,6 +37,8 @@ class Participant(Member):
     label: of the shared weights, at `history.applied`.
     accounted: like that of `Label`, at `history.tip`.
     lost: examples that were in its weights and no longer are.
+    voices: of the last mean before the last cycle; see `Entry`.
+    empty_rounds: the latest records in a row that had no mean.
     added_at: when its history last grew.
     followed: `Work.samples` when it was last in touch with others.
     """
@@ -43,6 +47,8 @@ class Participant(Member):
     label: Label = field(default_factory=Label)
     accounted: Seconds = LONG_AGO
     lost: float = 0.0
+    voices: int = 1
+    empty_rounds: int = 0
     added_at: Seconds = -math.inf
 
     @property
@@ -84,6 +90,11 @@ class Participant(Member):
     @property
     def has_ended(self) -> bool:
         return 0 < self.goal == self.history.applied.ended
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether rounds go on, and nothing gets into them."""
+        return self.empty_rounds > STALLED_CYCLES * max(self.fragments, 8)
 
     @property
     def is_done(self) -> bool:

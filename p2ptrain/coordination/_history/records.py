@@ -75,6 +75,9 @@ class Records:
         member = self._member
         entry = cast("Entry", incoming.message)
         limits.use_time(member, checks.used_s(member, entry, incoming.carried), is_current=is_current)
+        member.empty_rounds = 0 if entry.means or member.is_done else member.empty_rounds + 1
+        if entry.means and not entry.final:
+            member.voices = entry.voices
         member.history.add(entry)
         member.followed = member.work.samples
         member.added_at = self._ctx.now
@@ -89,7 +92,7 @@ class Records:
         keeps_up = is_current and behind <= 2 * member.overlap
         tie.heard = now
         tie.takes_part = keeps_up if member.keeps else is_current and self._ctx.me in entry.members
-        if tie.takes_part or behind > member.fragments:
+        if (tie.takes_part and not member.is_stalled) or behind > member.fragments:
             tie.began = now
         outranks = member.rank(self._ctx.me) > member.rank(tie.peer) and not self._ctx._board.is_leaving
         # An honest leader finishes the last cycle first.

@@ -46,6 +46,10 @@ class LabelledReplica(Replica):
         self._undone = self._member.history.records
         super().rewind(then)
 
+    def reopen(self, then: Then) -> None:
+        """Ask the trainer where the weights are, since a record could not be applied."""
+        self._open(OpenShared("", self._member.fragments), self._member.history.records, then)
+
     def redo(self) -> None:
         """Take back the records that a checkpoint or `rewind` has undone. Nobody else may have them."""
         member = self._member

@@ -17,6 +17,7 @@ CANNOT_KNOW = (
     "no server is in reach, so this computer cannot know whether a member that is away has newer weights; "
     "if one has, the work done here may be lost"
 )
+STALLED = "no work is reaching the shared weights; run `p2ptrain doctor` here and on the server"
 TOO_LARGE = "the model is too large to keep here; the founder can raise `p2ptrain swarm succession --keep`"
 
 
@@ -45,13 +46,15 @@ def activity(own: Following) -> str:
 
 def warnings(own: Following, sender: Sender) -> tuple[str, ...]:
     if own.state is State.RESTING:
-        return (RESTS,)
+        return () if own.member.ctx.paused else (RESTS,)
     found = []
     if own.record is not None and sender.delivered[3:] and fmean(sender.delivered) < DELIVERED_LOW:
         found.append(
             f"only about {round(100 * fmean(sender.delivered), -1):.0f} % of this computer's work reaches the "
             "model, probably because its upload or `limits.budget` is below the others'"
         )
+    if own.record is not None and own.member.is_stalled:
+        found.append(STALLED)
     if own.is_outdated or (own.record is not None and own.record.keepers):
         return tuple(found)
     if own.record is None and own.election.awaited_s():

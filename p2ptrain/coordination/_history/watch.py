@@ -65,13 +65,17 @@ class Watch:
     def on_lost(self, why: str) -> None:
         """The history stays, with its work. The member only needs the weights again."""
         own, leader = self.own, self._leader
-        self._member.out.add(Note("left_history", {"reason": why}))
-        own.replica.drop_unapplied()
-        own.leader.resign()
-        if leader is not None:
+
+        def on_reopened(_: bool) -> None:
+            if leader is None:
+                return own.seek()
             tie = own.tie_to(leader)
             tie.wants_snapshot = True
-            own.try_(tie)
+            return own.try_(tie)
+
+        if own.state not in (State.OPENING, State.FINISHED):
+            self._member.out.add(Note("left_history", {"reason": why}))
+            own.open(own.replica.reopen, on_reopened)
 
     # -- audits ----------------------------------------------------------------------------------------
 

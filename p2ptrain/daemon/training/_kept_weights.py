@@ -104,16 +104,22 @@ class KeptWeights:
         return self._described(effect.tag, sweep(self._pieces) if effect.sweeps else ())
 
     def apply(self, effect: shared_effects.Apply) -> Shared:
+        """A failure, such as a full disk, leaves the weights as they were."""
         at = effect.fragment
-        before = self._stored[at]
-        if effect.means:
-            self._step(at, Step(effect.means, effect.rate, effect.momentum))
-        self._undo.append((at, before, self._label))
+        before = list(self._stored)
+        try:
+            if effect.means:
+                self._step(at, Step(effect.means, effect.rate, effect.momentum))
+            for one in range(len(before)) if effect.is_keyframe else ():
+                self._write(one, _snapshot.rounded(self._current(one)))
+        except BaseException:
+            self._stored = before
+            self._loaded = {}
+            raise
+        self._undo.append((at, before[at], self._label))
         self._label = effect.label
         if effect.is_last or effect.is_keyframe:
             self._undo.clear()
-        for one in range(len(self._stored)) if effect.is_keyframe else ():
-            self._write(one, _snapshot.rounded(self._current(one)))
         return self._described(effect.tag)
 
     def write_part(self, tag: str, at: int) -> Encoded:

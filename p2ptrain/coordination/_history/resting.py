@@ -1,0 +1,57 @@
+"""Takes a member out of the rounds while it is paused, or while it would cost more than it gives."""
+
+import math
+from statistics import fmean
+
+from p2ptrain.coordination._history.following import Following
+from p2ptrain.coordination._history.sender import Sender
+from p2ptrain.coordination._history.states import State
+from p2ptrain.protocol.effects import Note
+from p2ptrain.protocol.rate_limit import backoff
+from p2ptrain.protocol.types import Seconds
+
+USELESS, REVIEWS = 0.1, 6
+"""A member rests if less than this share of its work arrives over so many reviews. Sending it the means costs
+the others more than that (guess)."""
+
+REST_FIRST_S, REST_MAX_S = 900.0, 4 * 3600.0
+
+KEEPER_REST_S: Seconds = 120.0
+"""Long enough for the members to go on by themselves. The keeper leads again only once it has caught up."""
+
+
+class Resting:
+    def __init__(self, own: Following, sender: Sender) -> None:
+        self._own = own
+        self._member = own.member
+        self._sender = sender
+        self._rests = 0
+        self._until = -math.inf
+
+    def review(self) -> None:
+        """Begin a rest if the member's part in the rounds is in vain, and end it once nobody else trains."""
+        own, member, ctx = self._own, self._member, self._member.ctx
+        delivered = self._sender.delivered[-REVIEWS:]
+        # With a goal in steps, the member has to take them anyway.
+        if len(delivered) == REVIEWS and fmean(delivered) < USELESS and member.goal_work:
+            self._rest(backoff(self._rests, REST_FIRST_S, REST_MAX_S), "its updates do not arrive in time")
+            self._rests += 1
+            self._sender.forget_delivery()
+        elif member.keeps and member.is_stalled and own.leader.is_active:  # its disk may be full
+            self._rest(KEEPER_REST_S, "it gets none of the members' work")
+            member.empty_rounds = 0
+        if ctx.now < self._until and not ctx.active_partners():
+            self._until = -math.inf
+
+    def enforce(self) -> None:
+        own, ctx = self._own, self._member.ctx
+        must_rest = ctx.paused or ctx.now < self._until
+        if must_rest and own.state not in (State.RESTING, State.OPENING, State.FINISHED):
+            own.rest()
+        elif own.state is State.RESTING and not must_rest:
+            ctx._board.warnings = ()
+            own.seek()
+
+    def _rest(self, seconds: Seconds, reason: str) -> None:
+        self._until = self._member.ctx.now + seconds
+        self._member.out.add(Note("resting", {"reason": reason}))

@@ -1,0 +1,188 @@
+"""A stranger that claims work, or leads badly. SECURITY.md says what must hold."""
+
+import pytest
+from msgspec.structs import replace
+
+from benchmarks.days import books
+from p2ptrain.coordination._history import limits
+from p2ptrain.coordination._history.ancestry import Label
+from p2ptrain.coordination._history.messages import Candidacy, Entry, WorkClaim
+from p2ptrain.coordination.rounds.messages import Position
+from p2ptrain.protocol import effects, inputs
+from p2ptrain.protocol.shared_effects import WHOLE, Discard, Screen
+from p2ptrain.sim._history_checks import engine_of
+from p2ptrain.sim.invariants import BrokenInvariantError
+from tests.sim.test_days import days, leader, view
+
+pytestmark = pytest.mark.byzantine
+
+GOAL = 305_176
+"""In steps."""
+
+STRANGERS = "0:0-0.05,1..3:0.01-0.5"
+"""The founder soon leaves."""
+
+
+def make_liar(host):
+    host.lies = True
+    host.world.faults = replace(host.world.faults, role="contributor")  # quietly
+    return host
+
+
+def alter(host, kind, change):
+    send = host.world.handlers[effects.Send]
+
+    def altered(one, effect):
+        if one is host and isinstance(effect.message, kind):
+            effect = replace(effect, message=replace(effect.message, **change(effect.message)))
+        send(one, effect)
+
+    make_liar(host).world.handlers[effects.Send] = altered
+
+
+def honest(run):
+    return [host for host in run.world.honest if host is not run.server]
+
+
+def shows_the_truth(host):
+    return view(host).swarm_step == pytest.approx(books.count(host.learner.books.local), rel=0.05)
+
+
+def claim(host, work, parent=None, ended=0):
+    """Have a member pass its copy of the weights off as having this work, and stand by that."""
+    engine = engine_of(make_liar(host))
+    engine._offers.on_ruling = lambda *_: None
+    engine.own.branch_from(parent or engine.member.label, work, ended)
+
+
+@pytest.mark.parametrize(
+    ("visits", "server", "ended"), [(STRANGERS, 100, 0), (STRANGERS, 0, 0), ("0..1:0-0.5", 0, GOAL)]
+)
+def test_a_copy_of_the_weights_with_invented_work_takes_nobody_over(visits, server, ended):
+    run = days(visits, server=server).until(0.15)
+    liar = next(host for host in run.members[1:] if host is not leader(run))
+    taken = [host.note_counts.get("caught_up") for host in run.world.hosts.values()]
+    claim(liar, 32 * (ended or GOAL // 2), ended=ended)
+    run.until(0.4)
+    assert sum(host.note_counts.get("refused_snapshot", 0) for host in honest(run))
+    assert taken == [host.note_counts.get("caught_up") for host in run.world.hosts.values()]
+    assert all(map(shows_the_truth, run.world.honest))
+    assert min(host.learner.step for host in honest(run)) > 0.75 * 0.4 * 2000
+
+
+def test_a_bid_that_no_records_bear_out_does_not_win_an_election():
+    run = days("0:0-0.1,1..3:0.01-0.3", server=0).until(0.09)
+    alter(run.members[3], Candidacy, lambda bid: {"work": bid.work + 10**6})
+    run.until(0.25)
+    authors = {engine_of(host).record.author for host in honest(run)}
+    assert len(authors) == 1
+    assert run.members[3].peer not in authors
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        (lambda it: {"work": it.work + 1000}, "work that no member has signed for"),
+        (lambda it: {"counted": (it.counted[0] + 4000, *it.counted[1:]), "work": it.work + 1000}, "signed"),
+        (lambda it: {"own": it.own + 4 * 10**6, "work": it.work + 10**6}, "more work than time allows"),
+        (lambda it: {"rate": 2.0}, "rates"),
+        (lambda it: {"momentum": 0.99}, "rates"),
+        (lambda it: {"wait_s": 3600.0}, "too long"),
+        (lambda it: {"deadline_s": 3600.0}, "too long"),
+        (lambda it: {"ended": GOAL}, "an end before the goal"),
+    ],
+)
+def test_members_leave_a_leader_that_breaks_the_manifest(change, reason):
+    run = days(STRANGERS, server=0).until(0.09)
+    alter(liar := leader(run), Entry, lambda it: change(it) if it.counted else {})
+    run.until(0.12)
+    for host in honest(run):
+        assert reason in next(
+            note.fields["reason"] for _, note in host.notes if note.event == "refused_round"
+        )
+        assert engine_of(host).record.author != liar.peer
+        assert view(host).swarm_step < 3 * 0.12 * 2000 + 100
+
+
+def test_a_lone_stranger_counts_for_no_more_than_the_speed_limit():
+    run = days("0:0-0.1,1:8-8.3").until(7)
+    before = view(run.server).swarm_step
+    alter(run.members[1], WorkClaim, lambda _: {"examples": 2**32})
+    run.finish()
+    allowed_s = 0.3 * 3600 + 2 * limits.SAVED_MAX_S
+    assert 0.3 * 2000 < view(run.server).swarm_step - before < limits.FASTER_MAX * allowed_s / 1.8
+
+
+def test_a_lone_stranger_cannot_hand_the_server_a_finished_model():
+    run = days("0:0-0.1,1:0.2-0.6").until(0.25)
+    claim(run.members[1], 32 * GOAL, ended=GOAL)
+    assert shows_the_truth(run.until(0.55).server)
+
+
+def test_the_founder_brings_the_server_back_from_weights_that_a_stranger_has_ruined():
+    run = days("0:0-0.2,1:0.3-0.7,0:0.8-1").until(0.65)
+    make_liar(run.members[1]).learner.own[:] *= -1
+    run.finish()
+    assert run.members[0].note_counts["refused_snapshot"] == run.server.note_counts["overruled"] == 1
+    assert (run.share(0) > 0.85, run.share(1)) == (True, 0)
+    assert shows_the_truth(run.server)
+
+
+@pytest.mark.parametrize("yields", [True, False])
+def test_the_founder_leads_when_it_returns(yields):
+    run = days(STRANGERS + ",0:0.1-0.5", server=0).until(0.09)
+    if not yields:
+        make_liar(leader(run)).feed(inputs._Briefed())
+    run.until(0.3)
+    assert {engine_of(host).record.author for host in honest(run)} == {run.members[0].peer}
+    assert max(view(host).lost_steps for host in honest(run)) < 50
+
+
+def test_a_huge_round_does_not_split_the_members():
+    """The liar leaves before the numbers run out, and a newcomer must still get in."""
+    run = days("1:0-0.2,2:0.1-0.5,3:0.3-0.5", server=0).until(0.05)
+    claim(run.members[1], 3000, Label(Position(limits.ROUND_MAX - 10)))
+    run.until(0.45)
+    assert run.members[2].note_counts["left_history"] == 1
+    assert len(engine_of(run.members[3]).record.members) == 2
+
+
+# -- the simulator notices a broken invariant ----------------------------------------------------------
+
+
+def break_bits(engine, host):
+    host.learner._shared._shared[1] = host.learner._shared._shared[1] * 1.001
+
+
+def go_back(engine, host):
+    engine.own.branch_from(engine.member.label, 0)
+
+
+def invent(engine, host):
+    engine.own.branch_from(engine.member.label, 10**6)
+
+
+def delete_early(engine, host):
+    engine.member.out.add(Screen("x", 0, (0, WHOLE), "0" * 64, None), Discard(("0" * 64,)))
+
+
+def train_early(engine, host):
+    engine.own.seek()
+    engine.member.out.add(effects.Train(1))
+
+
+@pytest.mark.parametrize(
+    ("fault", "said"),
+    [
+        (break_bits, "other weights"),
+        (go_back, "goes back"),
+        (invent, "more work than it has done"),
+        (delete_early, "deletes a piece"),
+        (train_early, "trains while"),
+    ],
+)
+def test_a_broken_invariant_is_noticed(fault, said):
+    run = days("0..1:0-0.1", server=0).until(0.06)
+    fault(engine_of(run.members[1]), run.members[1])
+    with pytest.raises(BrokenInvariantError, match=said):
+        run.until(0.09)

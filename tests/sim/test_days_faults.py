@@ -1,0 +1,84 @@
+"""Short visits, outages and restarts at random. Afterwards all come back, and must end with one model."""
+
+from random import Random
+
+import pytest
+from msgspec.structs import replace
+
+from benchmarks.days import books
+from benchmarks.days.learner import STEP_TOKENS
+from p2ptrain.protocol import effects
+from tests.anything import edge_message
+from tests.helpers import first_of
+from tests.sim.test_days import days, view
+from tests.sim.test_days_claims import make_liar
+
+CALM_H = 0.7
+
+
+def troubled(seed):
+    rng, visits, steps = Random(seed), [], 0
+    for member in range(3):
+        at = rng.uniform(0, 0.1) * bool(member)
+        while (end := at + rng.choice([0.004, 0.02, 0.06, 0.2]) * rng.uniform(0.5, 1.5)) < CALM_H - 0.16:
+            visits.append(f"{member}:{at:.4f}-{end:.4f}")
+            steps += 2000 * (end - at)
+            at = end + rng.choice([0.002, 0.03, 0.1])
+    run = days(
+        ",".join([*visits, f"0..2:{CALM_H}-3"]),
+        ending="any",
+        server=rng.choice([0, 20, 100]),
+        parameters=rng.choice([5e6, 125e6]),
+        tokens=(steps + 1200) * STEP_TOKENS,
+        seed=seed,
+    )
+    world, hosts = run.world, list(run.world.hosts.values())
+    for start in (300, 900, 1500):
+        at, lasts, victim = start + rng.uniform(-250, 0), rng.choice([3, 40, 300]), rng.choice(hosts)
+        if run.server and rng.random() < 0.5:
+            world.after(at, run.server.crash)
+            world.after(at + lasts, run.server.start)
+        else:
+            world.after(at, world.cut_off, [victim.peer])
+            world.after(at + lasts, world.cut_off, [])
+    return run
+
+
+def has_finished(run):
+    return all(host.alive and view(host).state == "finished" for host in run.members if not host.lies)
+
+
+@pytest.mark.parametrize("seed", first_of(range(1, 41), 2))
+def test_all_end_with_one_model_that_has_the_tokens_shown(seed):
+    run = troubled(seed).until(CALM_H)
+    assert run.world.run_until(lambda: has_finished(run), 1.8 * 3600, every=10), f"seed {seed}"
+    assert len({host.learner.own.tobytes() for host in run.members}) == 1, f"seed {seed}"
+    run.world.run(run.world.now + 300)
+    for host in run.world.hosts.values():
+        assert view(host).swarm_step == pytest.approx(books.count(run.model), rel=0.02), f"seed {seed}"
+        assert "peer_charged" not in host.note_counts, f"seed {seed}"
+
+
+@pytest.mark.byzantine
+@pytest.mark.parametrize("seed", first_of(range(1, 21), 2))
+def test_no_altered_message_breaks_a_member_or_the_server(seed):
+    rng = Random(seed)
+    run = days(
+        "0:0-0.04,1:0.02-0.3,2..3:0.12-2", parameters=5e6, server=seed % 2 * 100, tokens=60e6, seed=seed
+    )
+    liar, send = make_liar(run.members[1]), run.world.handlers[effects.Send]
+
+    def alter(host, effect):
+        kind = type(effect.message)
+        if host is liar and kind in host.setup.rules.messages and rng.random() < 0.2:
+            name, other = rng.choice(kind.__struct_fields__), edge_message(kind, rng, list(run.world.hosts))
+            effect = replace(effect, message=replace(effect.message, **{name: getattr(other, name)}))
+            any_kind = rng.choice(host.setup.rules.messages)
+            send(host, replace(effect, message=edge_message(any_kind, rng, list(run.world.hosts))))
+        send(host, effect)
+
+    run.world.handlers[effects.Send] = alter
+    honest = run.members[2:]
+    assert run.world.run_until(lambda: all("finished" in one.note_counts for one in honest), 3600), (
+        f"seed {seed}"
+    )

@@ -1,0 +1,39 @@
+"""Whole daemons under `diloco`: the server carries the model from one member to the next."""
+
+import asyncio
+import shutil
+
+from p2ptrain.daemon.storage.journal import replay
+from tests.whole.test_succession import check
+
+
+def member(computer):
+    return computer.node._strategy._rounds.member
+
+
+def test_a_stranger_goes_on_from_the_founders_weights_after_the_server_has_restarted(tmp_path):
+    async def story(swarm):
+        invite, founder = await swarm.found({"absence_s": 60}, strategy="diloco"), swarm.founder
+        server = await swarm.enter(invite, trains=False)
+        await asyncio.sleep(60)
+        invite, first = await swarm.invite(founder), member(founder)
+        await founder.stop()
+        assert member(server).label.position == first.label.position
+        assert abs(first.label.position.work - first.work.samples) <= first.fragments
+        assert not founder.home._unsent.exists()
+        await server.stop()
+        shutil.copy(server.folder.journal, tmp_path / "journal")
+        server.start()
+        await swarm.skip(60)
+        stranger = await swarm.enter(invite, nat=True)
+        await asyncio.sleep(60)
+        assert member(stranger).label.descends_from(first.label)
+        assert member(server).label.position.work > first.label.position.work
+        founder.start()
+        await asyncio.sleep(60)
+        assert member(stranger).latest.members == (founder.peer, stranger.peer)
+        assert member(stranger).latest.author == founder.peer
+
+    check(story)
+    count, divergences = replay(tmp_path / "journal")
+    assert (count > 100, divergences) == (True, [])
