@@ -94,7 +94,7 @@ def _tensors_hash(file: Path) -> str:
 
 @contextmanager
 def large_swarm(millions: int, step_s: float, has_server: bool, logs: Path | None) -> Iterator[list[Member]]:
-    """Yield the founder, two who have not joined yet, and the server. Homes have 20 Mbit/s up and 100 down."""
+    """Yield the founder, two yet to join, and the server. Homes have 20 Mbit/s up and 100 down."""
     fast = [word.replace("20mbit", "100mbit").replace("16kb", "64kb") for word in LINE]
     with laboratory() as (lab, folder), ExitStack() as stack:
         members = [Member(lab.home(name, "open"), folder / name) for name in ("ann", "bob", "cem", "server")]
@@ -110,7 +110,7 @@ def large_swarm(millions: int, step_s: float, has_server: bool, logs: Path | Non
         founder.command("swarm", "create", "--task", TASK, "--strategy=diloco", "--steps=100000", *settings)
         founder.start()
         if has_server:
-            server.start("bootstrap", founder.command("invite", "--role", "issuer").strip())
+            server.start("bootstrap", founder.command("invite", "--role", "issuer").strip(), "--trust", TASK)
         yield members
 
 

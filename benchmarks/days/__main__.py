@@ -3,8 +3,8 @@
     python -m benchmarks.days eight turns crowd --seeds 1,2 --store
     python -m benchmarks.days --set visits=0:0-4,1..3:5-7 --set ending=sleep --events
 
-The node, its rounds, the hand-over, the codec and the snapshots are the product's. `learner.py` stands in for the
-trainer, and `computers.py` for the daemon.
+The node, its rounds, the hand-over, the codec and the snapshots are the product's. `learner.py` stands in
+for the trainer, and `computers.py` for the daemon.
 """
 
 import json

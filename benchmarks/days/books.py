@@ -1,7 +1,7 @@
 """Whose batches are in which weights. No counter of the product is read for this.
 
-Each batch is one bit of a number. Such a number is kept for a few places of each fragment, the *probes*, and goes
-wherever the values at that place go. A batch counts once it is in a mean, whatever its weight there.
+Each batch is one bit of a number. Such a number is kept for a few places of each fragment, the *probes*, and
+goes wherever those values go. A batch counts once it is in a mean, whatever its weight there.
 """
 
 from collections.abc import Iterable
@@ -28,7 +28,7 @@ class MarkedPiece(bytes):
 
 
 class Pieces(dict[str, bytes]):
-    """A lone member's mean can be the same bytes as its update. Writing those again must not lose the marks."""
+    """A lone member's mean can be the same bytes as its update. Writing them again keeps the marks."""
 
     def __setitem__(self, blob: str, piece: bytes) -> None:
         if isinstance(piece, MarkedPiece) or blob not in self:

@@ -1,4 +1,4 @@
-"""Simulated computers that are switched on and off, paused and put to sleep, and the connections between them."""
+"""Simulated computers that are switched on and off, paused and put to sleep, and their connections."""
 
 from collections.abc import Callable
 from functools import partial

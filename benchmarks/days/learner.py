@@ -1,4 +1,4 @@
-"""Stands in for the trainer of a large model: a few values that drift, under the real codec and shared weights."""
+"""Stands in for a large model's trainer: a few values that drift, under the real codec and shared weights."""
 
 import math
 from dataclasses import dataclass, field

@@ -26,7 +26,7 @@ class Visit:
 
 
 def evenings(rng: Random, members: int, days: int, hours: float, zones: float) -> list[Visit]:
-    """Give each member a usual hour within `zones` hours. It comes within an hour of that, for about `hours`."""
+    """Give each member a usual hour within `zones` hours. It comes around then, for about `hours`."""
     visits = []
     for member in range(members):
         usual = rng.uniform(0, zones) if member else 0.0
@@ -49,7 +49,7 @@ def parse(rng: Random, text: str) -> list[Visit]:
 
 
 def limit(visits: list[Visit], *, has_server: bool) -> float:
-    """Return the share of the time that ends up in one model if transfers are free and branches never merge."""
+    """Return the share of the time in one model, if transfers are free and branches never merge."""
     spans = [
         (one.member, one.begin, min(one.end, one.end if one.left is None else one.left)) for one in visits
     ]

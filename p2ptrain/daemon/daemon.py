@@ -243,9 +243,9 @@ class Daemon:
             return self._make_trainer(options, feed, logger.info)
         if not self._manifest._has_history:
             return NoTrainer(options, feed, logger.info)
-        from p2ptrain.daemon.training._keeper import KeeperTrainer  # numpy would slow every daemon's start
+        from p2ptrain.daemon.training._server import ServerTrainer  # numpy would slow every daemon's start
 
-        return KeeperTrainer(self._folder.kept, options, feed, logger.info)
+        return ServerTrainer(self._folder.kept, options, feed, logger.info)
 
     def _is_handing_over(self) -> bool:
         return self._driver.node.view(loop_time(), with_peers=False).is_handing_over
@@ -372,7 +372,7 @@ class Daemon:
         logger.info("stopped")
 
     async def _hand_over(self) -> None:
-        """Wait while the node sends work that only it has. If that fails, leave a mark for `p2ptrain stop`."""
+        """Wait while the node sends work that only it has. If that fails, leave a mark for `stop`."""
         deadline = loop_time() + (_SCRIPT_HAND_OVER_S if self._manifest.is_attached else math.inf)
         while self._is_handing_over():
             if self._skip_checkpoint or self.has_new_goal or loop_time() > deadline:

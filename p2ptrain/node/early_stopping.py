@@ -54,7 +54,7 @@ class StoppingState(Struct):
 
 
 def _is_on_its_way(ctx: Context) -> bool:
-    """Return whether shared weights have yet to reach their tokens. One member adds too little to judge them."""
+    """Return whether shared weights have yet to reach their tokens. One member cannot judge them."""
     if not ctx.count.goal or ctx.manifest.strategy != "diloco":
         return False
     return ctx.manifest._has_history or ctx.count.claimed < ctx.count.goal

@@ -7,7 +7,7 @@ from typing import Any, cast
 from msgspec.structs import replace
 
 from p2ptrain.coordination._history.hand_over import PAUSE_MAX_S, STOP_MAX_S
-from p2ptrain.coordination._history.keeper import Keeper
+from p2ptrain.coordination._history.server import Server
 from p2ptrain.coordination.contract import Learned, PeerMessage
 from p2ptrain.node.lifecycle import TEST_TAG, NodeView, PeerView, State, Trigger, default_reason
 from p2ptrain.node.roles import OfferEvaluator
@@ -190,15 +190,15 @@ class Node(StrategyRunner):
             effects.append(Sign(contact))
             if not contact.trains:
                 self._transition(Trigger.SERVE)
-                effects += self._start_keeper()
+                effects += self._start_server()
         return [*effects, *self._gossip.start(now), *self._context.count.on_timer(now)]
 
-    def _start_keeper(self) -> list[Effect]:
-        """What stands in for a keeper's trainer builds no model, so it is ready at once."""
+    def _start_server(self) -> list[Effect]:
+        """What stands in for a server's trainer builds no model, so it is ready at once."""
         if not self._setup.manifest._has_history:
             return []
         self._has_trainer = True
-        self._strategy = Keeper(self._setup.settings)
+        self._strategy = Server(self._setup.settings)
         return self._grant(self._strategy.start(self._context, inputs.TrainerReady(0, 0, 0, 0)))
 
     def _on_received(self, event: inputs.Received) -> list[Effect]:
@@ -282,7 +282,7 @@ class Node(StrategyRunner):
     # -- training ------------------------------------------------------------------------------------
 
     def _on_trainer_ready(self, event: inputs.TrainerReady) -> list[Effect]:
-        if isinstance(self._strategy, Keeper):
+        if isinstance(self._strategy, Server):
             return []
         self._parameters = event.parameters
         self._blobs.expect(event, has_names=self._setup.manifest.by_columns)
@@ -341,7 +341,7 @@ class Node(StrategyRunner):
         return [note, *self._to_strategy(event)]
 
     def _on_saved(self, event: inputs.Saved) -> list[Effect]:
-        if isinstance(self._strategy, Keeper):  # it has no steps, and saves by itself
+        if isinstance(self._strategy, Server):  # it has no steps, and saves by itself
             return []
         self._saved_step, self.trainer_lifetime.must_save = event.step, False
         return [
@@ -417,7 +417,7 @@ class Node(StrategyRunner):
         return self._context._board.owes and self._strategy is not None and not self._stopping.has_stopped
 
     def _begin_departure(self, event: inputs.Paused | inputs.Leaving, most_s: Seconds) -> list[Effect]:
-        """Training stops at once. To its peers, the member stays until `handle` finds that it owes nothing."""
+        """Training stops at once. To its peers, the member stays until it owes nothing."""
         context = self._context
         self._departure = event
         if not context.manifest._has_history:

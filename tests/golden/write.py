@@ -138,7 +138,7 @@ STRATEGIES: dict[str, dict[str, Message]] = {
             interval=16.0,
             planned=128,
             round_s=3.5,
-            keepers=1,
+            servers=1,
         ),
         "diloco-work-claim": history.WorkClaim(9, bytes(32), 1280, 112),
         "diloco-candidacy": history.Candidacy(True, 1280, 9, False, False, 1, True),

@@ -34,7 +34,7 @@ CATCHES_ALL: dict[str, int] = {
     "p2ptrain/trainer/shards/stream.py": 1,  # passed to the thread that trains
     "p2ptrain/net/event_loop.py": 1,
     "p2ptrain/daemon/training/trainer.py": 1,
-    "p2ptrain/daemon/training/_keeper.py": 1,  # it has no process to restart, and the node awaits a reply
+    "p2ptrain/daemon/training/_server.py": 1,  # it has no process to restart, and the node awaits a reply
 }
 """The number of catch-all handlers allowed in each file. Tasks, strategies and drivers can raise anything,
 and users should see a message while the traceback goes to a file."""

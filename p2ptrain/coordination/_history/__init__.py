@@ -1,7 +1,7 @@
 """One history of the shared weights of `diloco`, whoever is online. DILOCO.md describes the protocol.
 
-A *history* is a chain of records, each of which a leader has signed. A *keeper* is a member without a trainer,
-usually the founder's server: it follows or leads like any other, but is in no round.
+A *history* is a chain of records, each signed by a leader. A *server* is a member without a trainer,
+a bootstrap: it follows or leads like any other, but is in no round.
 
 Invariants. `sim/_history_checks.py` tests them after every event.
 
@@ -29,6 +29,6 @@ A member's states. `following.py` has one method for entering each.
     what members check in a record     checks.py, limits.py
     when another history is believed   evidence.py, ancestry.py
     a member arrives                   records.py, or offers.py and arrival.py;
-                                       answered by serving.py and snapshots.py
+                                       answered by answers.py and snapshots.py
     a member sends, and leaves         sender.py, hand_over.py, resting.py
 """

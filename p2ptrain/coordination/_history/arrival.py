@@ -23,7 +23,7 @@ from p2ptrain.protocol.shared_effects import ReadShared
 from p2ptrain.protocol.types import OWN, SNAPSHOT, BlobId, PeerId
 
 PULLS_MAX = 4
-"""Each source sends one part at a time, so a faster one sends more. A keeper sends two."""
+"""Each source sends one part at a time, so a faster one sends more. A server sends two."""
 
 FAILURES_MAX = 8
 """In a row."""
@@ -65,7 +65,7 @@ class Arrival:
         for piece in filter(member.pieces.holds, self.offer.parts):
             member.pieces.keep(piece.blob, member.history.length)
         # With other data than the swarm's, the local weights may always look better here.
-        if member.keeps or not member.ctx.manifest.has_comparable_losses:
+        if member.serves or not member.ctx.manifest.has_comparable_losses:
             self._on_own(None)
         elif member.long_work:  # the shared weights are far behind
             member.out.ask(Evaluate("", (OWN,)), Evaluated, self._on_own)
@@ -129,7 +129,7 @@ class Arrival:
         choices = []
         for at in wanted:
             holders = [peer for peer in usable if has_bit(self._holders[peer], at)] or [self._leader]
-            if idle := [peer for peer in holders if busy[peer] < 1 + member.is_keeper(peer)]:
+            if idle := [peer for peer in holders if busy[peer] < 1 + member.is_server(peer)]:
                 choices.append((len(holders), rng.random(), at, rng.choice(idle)))
         return min(choices)[2:] if choices else None
 
@@ -173,7 +173,7 @@ class Arrival:
             else:
                 self._end(Outcome.BAD)
 
-        if member.keeps:
+        if member.serves:
             return self._end(Outcome.GOOD)
         self._read(tuple(one.blob for one in self.offer.parts), on_read)
         return member.out.ask(Evaluate("", (SNAPSHOT,)), Evaluated, on_evaluated)

@@ -1,7 +1,7 @@
 """Finds the member to follow.
 
 Members that follow nobody exchange bids, and the weaker tries the stronger. That one rule starts a swarm,
-admits a newcomer, replaces a lost leader and heals a partition. More work is stronger, and then a later round,
+admits a newcomer, replaces a lost leader and heals a partition. More work is stronger, then a later round,
 so a descendant wins over its ancestor. With the same weights, those whom the founder trusts are stronger; a
 leader also hands over to such a follower once that has caught up.
 """
@@ -19,14 +19,14 @@ from p2ptrain.protocol.types import PeerId, Seconds, remember
 
 BIDS, BID_AGAIN_S = 6, 1.0
 
-CALL_KEEPER_S: Seconds = 15.0
-"""A keeper that seems to be away gets a bid this often. The next dial could be many minutes off."""
+CALL_SERVER_S: Seconds = 15.0
+"""A server that seems to be away gets a bid this often. The next dial could be many minutes off."""
 
 SHUN_FIRST_S, SHUN_MAX_S = 10.0, 3600.0
 """How long a leader that failed a member is not tried again."""
 
-SEEK_S, SEEK_KEEPER_S = 3.0, 20.0
-"""A member that arrives waits this long for the answers of members, and of a keeper."""
+SEEK_S, SEEK_SERVER_S = 3.0, 20.0
+"""A member that arrives waits this long for the answers of members, and of a trusted server."""
 
 MISSED_MIN_S, AWAIT_STRANGER_S, AWAIT_TRUSTED_S = 120.0, 300.0, 3600.0
 """It waits for newer weights that it has heard of, as long as it would take to train them again, within these
@@ -36,7 +36,7 @@ bounds. Their holder may never return."""
 class Election:
     """Args: `own_bid` returns this member's bid, given whether it is a reply.
 
-    keepers: those that it knows, also after the swarm's directory has forgotten them.
+    servers: those that it knows, also after the swarm's directory has forgotten them.
     unmet: the members that have not been in touch since this one came, and so may have newer weights.
     """
 
@@ -48,7 +48,7 @@ class Election:
         self._bid_at: dict[PeerId, Seconds] = {}
         self._shunned: dict[PeerId, tuple[int, Seconds]] = {}
         self._claimed: dict[PeerId, int] = {}
-        self.keepers: list[PeerId] = []
+        self.servers: list[PeerId] = []
         self.begin_seeking()
 
     @property
@@ -80,10 +80,10 @@ class Election:
     def send_bids(self, followers: Collection[PeerId], *, is_settled: bool) -> None:
         """Bid to a random outsider. Before a first round, bid to many, so that no two histories begin."""
         member, ctx = self._member, self._ctx
-        for peer in self.keepers:
+        for peer in self.servers:
             if peer not in followers and not self.is_shunned(peer):
                 is_urgent = member.is_present(peer) and not is_settled
-                self.bid_to(peer, BID_AGAIN_S if is_urgent else CALL_KEEPER_S)
+                self.bid_to(peer, BID_AGAIN_S if is_urgent else CALL_SERVER_S)
         outsiders = [one for one in ctx.trusted_partners() if not (one in followers or self.is_shunned(one))]
         if not outsiders:
             return
@@ -134,8 +134,8 @@ class Election:
         self.update_members()
 
     def awaits_server(self) -> bool:
-        """Return whether a trusted keeper has yet to answer. A liar could be quicker."""
-        return any(self._member.rank(peer) is Rank.TRUSTED_KEEPER for peer in self._silent())
+        """Return whether a trusted server has yet to answer. A liar could be quicker."""
+        return any(self._member.rank(peer) is Rank.TRUSTED_SERVER for peer in self._silent())
 
     def has_sought(self) -> bool:
         """Return whether nobody is left to wait for."""
@@ -159,16 +159,17 @@ class Election:
     def _silent(self) -> list[PeerId]:
         member = self._member
         spent_s = self._ctx.now - self._sought_at
+        silent = [peer for peer in member.present() if peer not in self._answered]
+        if spent_s < SEEK_S:
+            return silent
         return [
-            peer
-            for peer in member.present()
-            if peer not in self._answered and spent_s < (SEEK_KEEPER_S if member.is_keeper(peer) else SEEK_S)
+            peer for peer in silent if member.rank(peer) is Rank.TRUSTED_SERVER and spent_s < SEEK_SERVER_S
         ]
 
     def update_members(self) -> None:
         member = self._member
-        gone = [peer for peer in self.keepers if peer not in self._ctx.membership.members]
-        known = [*member.keepers(), *gone]
-        self.keepers = sorted(known, key=lambda peer: not member.rank(peer))[:BIDS]
+        gone = [peer for peer in self.servers if peer not in self._ctx.membership.members]
+        known = [*member.servers(), *gone]
+        self.servers = sorted(known, key=lambda peer: not member.rank(peer))[:BIDS]
         in_rounds = member.latest.members if member.latest and member.added_at >= self._sought_at else ()
         self.unmet = [peer for peer in self.unmet if peer not in self._answered and peer not in in_rounds]

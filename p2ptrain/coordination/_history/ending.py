@@ -21,7 +21,7 @@ class Ending:
         self._done_at = math.inf
 
     def rounds_so_far(self, members: Members) -> int:
-        """Count the rounds of the last cycle. It goes on whoever comes or goes, unless the goal was raised."""
+        """Count the last cycle's rounds. It goes on whoever comes or goes, unless the goal was raised."""
         member = self._member
         latest = member.latest
         if latest is None or latest.ended:

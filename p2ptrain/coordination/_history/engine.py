@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from p2ptrain.coordination._history import messages, status
 from p2ptrain.coordination._history.ancestry import Label
+from p2ptrain.coordination._history.answers import Answers
 from p2ptrain.coordination._history.board import ModelCount
 from p2ptrain.coordination._history.following import Following
 from p2ptrain.coordination._history.hand_over import HandOver
@@ -19,7 +20,6 @@ from p2ptrain.coordination._history.participant import Participant
 from p2ptrain.coordination._history.records import Records
 from p2ptrain.coordination._history.resting import Resting
 from p2ptrain.coordination._history.sender import Sender
-from p2ptrain.coordination._history.serving import Serving
 from p2ptrain.coordination._history.states import State
 from p2ptrain.coordination._history.watch import Watch
 from p2ptrain.coordination.contract import Context, Event, PeerMessage
@@ -71,10 +71,10 @@ class Engine:
         ready: TrainerReady,
         on_applied: Callable[[Record], None],
         *,
-        keeps: bool = False,
+        serves: bool = False,
     ) -> None:
         member = self.member = cast("Participant", Participant.of(ctx, rule, ready))
-        member.keeps = keeps
+        member.serves = serves
         self._ctx = ctx
         self._out = member.out
         self._sender = Sender(member)
@@ -84,7 +84,7 @@ class Engine:
         self.own = self._watch.own = Following(member, self._sender, self._auditor, self._watch)
         self._records = Records(self.own, self._take_part)
         self._offers = Offers(self.own)
-        self._serving = Serving(self.own)
+        self._answers = Answers(self.own)
         self._hand_over = HandOver(self.own, self._sender)
         self._best = Best()
         self._ticked_at = member.unix_time
@@ -178,7 +178,7 @@ class Engine:
 
     @property
     def last_cycle_s(self) -> Seconds:
-        """How long a group's last cycle takes, at least. It begins that early, or all would idle through it."""
+        """The least time of a group's last cycle. It begins that early, or all would idle through it."""
         member = self.member
         members = len(member.latest.members) if member.latest else 1
         if members <= 1:
@@ -259,7 +259,7 @@ class Engine:
         self._resting.review()
         if member.is_done:
             self._sender.hurry()
-        if member.keeps:
+        if member.serves:
             self._ctx._board.warnings = (status.TOO_LARGE,) * self._offers.is_too_large
         else:
             self._ctx._board.warnings = status.warnings(own, self._sender)
@@ -272,7 +272,7 @@ class Engine:
             return
         match message:
             case messages.Attendance():
-                self._serving.answer(peer, message)
+                self._answers.answer(peer, message)
             case messages.Candidacy():
                 own.on_bid(peer, message)
             case _ if own.state is State.FINISHED:
@@ -305,6 +305,6 @@ class Engine:
                 self._watch.on_complaint(peer, message)
 
     def _take_part(self, entry: Entry) -> None:
-        if not self.member.keeps:
+        if not self.member.serves:
             self._aggregator.on_record(entry)
             self._sender.on_record(entry)

@@ -1,6 +1,6 @@
 """Decides how far a member believes the work of a history that it cannot replay. SECURITY.md states this.
 
-Anybody can copy the swarm's weights and claim more work for them. So the claim must be borne out by somebody's
+Anybody can copy the swarm's weights and claim more work for them. So the claim must be borne out by
 trust, by witnesses or by the time that has passed. Otherwise the weights must show it by a lower loss.
 """
 
@@ -39,7 +39,7 @@ class Ground(Enum):
     WITNESSED = auto()
     """As many members have signed for it as train with this one, and at least two."""
     PLAUSIBLE = auto()
-    """There was time for the work, or it is one stranger's word against another's, for at most twice as much."""
+    """There was time for the work, or one lone stranger claims at most twice as much as another."""
     NONE = auto()
 
 
@@ -51,16 +51,16 @@ def is_possible(member: Participant, offer: SnapshotOffer) -> bool:
     """Return whether an offer could be of this swarm's model at all."""
     position = offer.position
     plan = member.ctx.manifest.plan
-    if not member.keeps and offer.parameters != member.parameters:
+    if not member.serves and offer.parameters != member.parameters:
         return False
-    if member.keeps and plan and offer.parameters > 2 * plan.parameters:
+    if member.serves and plan and offer.parameters > 2 * plan.parameters:
         return False
     if len(offer.parts) != member.fragments_for(offer.parameters) or not (offer.terms and position.digest):
         return False
     sizes = [one.size_bytes / BYTES_PER_VALUE_MAX for one in offer.parts]
     if sum(sizes) > offer.parameters + 64 or max(sizes) > 2 * offer.parameters / len(sizes) + 64:
         return False
-    is_in_range = not limits.is_invented(position.round, position.work, 1 if member.keeps else 2)
+    is_in_range = not limits.is_invented(position.round, position.work, 1 if member.serves else 2)
     return is_in_range and not checks.ends_early(member, position.ended, position.work)
 
 
@@ -85,9 +85,9 @@ def needed_s(member: Participant, offer: SnapshotOffer, signers: int) -> Seconds
 def ground_of(member: Participant, offer: SnapshotOffer, signers: int, company: int) -> Ground:
     """Judge a stranger's offer. `company` counts those that have lately been in rounds here."""
     had_time = needed_s(member, offer, signers) <= limits.unused_s(member) + limits.SLACK_S
-    if not member.has_weights or (not member.standing and not member.keeps):
+    if not member.has_weights or (not member.standing and not member.serves):
         return Ground.PLAUSIBLE  # there is nothing to lose
-    if member.keeps:
+    if member.serves:
         return Ground.PLAUSIBLE if had_time and not company else Ground.NONE
     is_stranger = not member.rank(member.ctx.me)
     if is_stranger and signers >= max(2, company):

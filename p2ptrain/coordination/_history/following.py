@@ -43,7 +43,7 @@ class Following:
     """tie: set while TRYING, LOADING or FOLLOWING. In the first two, a leader may keep its own rounds going.
 
     arrival: set while LOADING.
-    wants_place: false for a keeper, and for a member that has handed over all its work.
+    wants_place: false for a server, and for a member that has handed over all its work.
     """
 
     def __init__(self, member: Participant, sender: Sender, auditor: Auditor, listener: Listener) -> None:
@@ -58,7 +58,7 @@ class Following:
         self.state = State.OPENING
         self.tie: Tie | None = None
         self.arrival: Arrival | None = None
-        self.wants_place = not member.keeps
+        self.wants_place = not member.serves
 
     @property
     def other(self) -> PeerId | None:
@@ -202,13 +202,13 @@ class Following:
     def lead_on(self) -> None:
         """Do what is due for a member that follows nobody."""
         leader = self.leader
-        if self.state is State.SEEKING and (self.member.keeps or self.election.has_sought()):
+        if self.state is State.SEEKING and (self.member.serves or self.election.has_sought()):
             self.lead()
         leader.go_on()
         if self.state is not State.LEADING or leader.is_active:
             return
         heir, tip = leader.followers.heir(), self.member.history.tip
-        if limits.is_invented(tip.round, tip.work) and not self.member.keeps:
+        if limits.is_invented(tip.round, tip.work) and not self.member.serves:
             self._out.add(Note("left_history", {"reason": "an earlier leader has invented its rounds"}))
             self.branch_from(Label(), min(tip.work, limits.WORK_MAX // 2))
         elif heir is not None and leader.followers.has_everything(heir) and not self.member.has_ended:
@@ -278,7 +278,7 @@ class Following:
         member = self.member
         if self.state is State.SEEKING and not member.rank(peer) and self.election.awaits_server():
             return False
-        if member.keeps and member.has_ended and not member.rank(peer):
+        if member.serves and member.has_ended and not member.rank(peer):
             return False  # no stranger replaces the result
         return member.is_present(peer) and not self.election.is_shunned(peer)
 
@@ -307,7 +307,7 @@ class Following:
             work=member.history.tip.work if is_finished else member.standing,
             round=member.history.tip.round,
             is_active=self.leader.is_active,
-            is_over=is_finished or (member.keeps and member.has_ended),
+            is_over=is_finished or (member.serves and member.has_ended),
             seniority=self.election.seniority,
             is_reply=is_reply,
         )

@@ -43,9 +43,9 @@ class HandOver:
     def owes(self) -> bool:
         """Move on, and return whether the member should stay."""
         own, member, ctx = self._own, self._member, self._member.ctx
-        if member.keeps or not ctx._board.is_leaving:
+        if member.serves or not ctx._board.is_leaving:
             self._stage = Stage.STAYING
-            own.wants_place = not member.keeps
+            own.wants_place = not member.serves
             return False
         if self._is_in_touch():
             self._in_touch_at = ctx.now
@@ -76,7 +76,7 @@ class HandOver:
             self._stage = Stage.DONE
         else:
             self._stage = Stage.SENDING
-            ctx._board.is_stranded = self._is_in_touch() or bool(own.election.keepers)
+            ctx._board.is_stranded = self._is_in_touch() or bool(own.election.servers)
             self._sender.settled = 0
             own.ask()  # the leader hurries once it knows
 
@@ -85,7 +85,7 @@ class HandOver:
         return own.tie is not None or own.state is State.OPENING or bool(own.leader.followers.audience())
 
     def _is_fetched(self) -> bool:
-        """One other member is enough, but a keeper stays through the night."""
+        """One other member is enough, but a server stays through the night."""
         leader = self._own.leader
-        takers = leader.followers.keepers() or leader.followers.audience()
+        takers = leader.followers.servers() or leader.followers.audience()
         return not takers or (not leader.is_active and any(map(leader.followers.has_everything, takers)))

@@ -24,7 +24,7 @@ STRAGGLE_S: Seconds = 10.0
 """It waits up to this much longer for the last round's members, one of whom may have a later record."""
 
 BEHIND_MAX = 4
-"""Without a keeper, rounds slow down for at most this many members that catch up, or as many as take part."""
+"""Without a server, rounds slow down for at most this many members that catch up, or as many as take part."""
 
 
 class Leader(Collector):
@@ -79,7 +79,7 @@ class Leader(Collector):
             return False
         members = self._members()
         if member.has_ended:  # only members with many steps of their own left go on
-            return len(members) > 1 and not (member.keeps or any(one.is_done for one in members.values()))
+            return len(members) > 1 and not (member.serves or any(one.is_done for one in members.values()))
         return bool(members) or self.wants_keyframe
 
     def _misses_members(self) -> bool:
@@ -90,8 +90,8 @@ class Leader(Collector):
         return any(peer not in here and self._ctx.can_take_part(peer) for peer in latest.members)
 
     def _can_test(self, record: Record) -> bool:
-        """A keeper never has an update to compare with. It goes by length, and by its members' complaints."""
-        return self._member.keeps or super()._can_test(record)
+        """A server never has an update to compare with. It goes by length, and by its members' complaints."""
+        return self._member.serves or super()._can_test(record)
 
     def _members(self) -> Members:
         return self.followers.members(self._attendance())
@@ -116,9 +116,9 @@ class Leader(Collector):
         opens = members and followers.audience() and not (is_complete or hands_over)
         slices = followers.slices({peer: one.rate for peer, one in members.items()}) if opens else ()
 
-        keepers = len(followers.keepers()) + member.keeps
+        servers = len(followers.servers()) + member.serves
         served = 0 if followers.is_kept else min(behind, max(BEHIND_MAX, len(members)))
-        pace = pace_of(member, members.values(), keepers + 2 * served, len(slices))
+        pace = pace_of(member, members.values(), servers + 2 * served, len(slices))
         if len(members) > 1:  # a new leader's first rounds are uneven, and the momentum follows this
             member.round_s = member.round_s or pace.round_s
         interval = self._interval(pace)
@@ -150,7 +150,7 @@ class Leader(Collector):
             interval=interval,
             planned=min(round(limits.planned_speed(member) * pace.round_s * member.fragments), EXAMPLES_MAX),
             round_s=min(pace.round_s, WAIT_MAX_S),
-            keepers=keepers,
+            servers=servers,
             **count._asdict(),
         )
         self._send(entry, before, is_final=is_final)

@@ -63,7 +63,7 @@ class Entry(Record, frozen=True):
     voices, interval: the members and the steps in a cycle from which its rate and momentum follow.
     planned: the examples that the plan expects behind an update for the round that it opens.
     round_s: the usual time between rounds.
-    keepers: how many download that round's means beside its members.
+    servers: how many download that round's means beside its members.
     """
 
     carries: ClassVar[type | None] = WorkClaim
@@ -78,7 +78,7 @@ class Entry(Record, frozen=True):
     interval: Annotated[float, Meta(ge=0, le=1e12)] = 0.0
     planned: Examples = 0
     round_s: Duration = 0.0
-    keepers: Annotated[int, Meta(ge=0, le=MEMBERS_MAX)] = 0
+    servers: Annotated[int, Meta(ge=0, le=MEMBERS_MAX)] = 0
 
     @property
     def _leader(self) -> PeerId:
@@ -110,7 +110,7 @@ class Entry(Record, frozen=True):
 class Candidacy(Message, frozen=True):
     """The sender follows nobody. It is only a hint: records or a snapshot must bear its work out.
 
-    has_weights: false for a keeper that has none yet.
+    has_weights: false for a server that has none yet.
     is_active: it runs rounds.
     is_over: its run has ended, so it serves the result but leads no more.
     seniority: its place in its last round.
@@ -176,13 +176,13 @@ class Holders(Message, frozen=True):
 
 
 class Referral(Message, frozen=True):
-    """A keeper cannot evaluate, so it asks one of its followers to test this member's history."""
+    """A server cannot evaluate, so it asks one of its followers to test this member's history."""
 
     peer: PeerName
 
 
 class Ruling(Message, frozen=True):
-    """The sender has tested this member's history, with this work. It counts if it is trusted or was asked."""
+    """The sender has tested this member's history, with this work. It must be trusted, or asked."""
 
     peer: PeerName
     is_good: bool

@@ -1,4 +1,4 @@
-"""Changes to a history that a member cannot replay: weighs the offer, takes its snapshot, and books the loss."""
+"""Moves a member to a history that it cannot replay: weighs the offer, and takes its snapshot."""
 
 from functools import partial
 from typing import NamedTuple
@@ -20,14 +20,14 @@ COMPANY_S: Seconds = 300.0
 """A member's last round still counts for this long, or a liar need only wait for a change of leader."""
 
 REFERRAL_S: Seconds = 900.0
-"""A keeper waits this long for a ruling, and asks for no other meanwhile."""
+"""A server waits this long for a ruling, and asks for no other meanwhile."""
 
 SNAPSHOT_BYTES = 1.55
 """For each parameter."""
 
 
 class Case(NamedTuple):
-    """A keeper has asked the `referee` about a peer that claims this work."""
+    """A server has asked the `referee` about a peer that claims this work."""
 
     peer: PeerId
     referee: PeerId
@@ -37,7 +37,7 @@ class Case(NamedTuple):
 
 
 class Offers:
-    """is_too_large: a keeper has turned the model down, because of the founder's limit."""
+    """is_too_large: a server has turned the model down, because of the founder's limit."""
 
     def __init__(self, own: Following) -> None:
         self._own = own
@@ -55,7 +55,7 @@ class Offers:
             return
         tie.heard = self._ctx.now
         self.is_too_large = (
-            member.keeps and SNAPSHOT_BYTES * offer.parameters > self._ctx._board.brief.keep_bytes
+            member.serves and SNAPSHOT_BYTES * offer.parameters > self._ctx._board.brief.keep_bytes
         )
         if self.is_too_large:
             own.give_up(shuns=True)
@@ -94,7 +94,7 @@ class Offers:
             return own.give_up(shuns=True)
         signers = evidence.witnesses(member, tie.peer, offer, incoming.carried, tie.own_work)
         ground = self._ground(tie, offer, signers)
-        if ground is Ground.NONE and member.keeps:
+        if ground is Ground.NONE and member.serves:
             return self._refer(tie, offer)
         if tie.ground is not None or (ground is Ground.WITNESSED and not own.election.has_failed(tie.peer)):
             own.pass_followers(tie.peer)  # their further rounds would be lost
@@ -166,12 +166,12 @@ class Offers:
             self._out.send(referee, Referral(tie.peer))
         self._own.give_up(shuns=True)
 
-    def on_referral(self, keeper: PeerId, message: Referral) -> None:
+    def on_referral(self, server: PeerId, message: Referral) -> None:
         own, member = self._own, self._member
-        is_asked = own.state is State.FOLLOWING and keeper == own.other and member.is_keeper(keeper)
-        if is_asked and not member.keeps and message.peer not in (keeper, self._ctx.me):
+        is_asked = own.state is State.FOLLOWING and server == own.other and member.is_server(server)
+        if is_asked and not member.serves and message.peer not in (server, self._ctx.me):
             tie = own.tie_to(message.peer)
-            tie.asker = keeper
+            tie.asker = server
             tie.wants_snapshot = True
             own.try_(tie)
 

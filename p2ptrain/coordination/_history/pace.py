@@ -12,8 +12,8 @@ from p2ptrain.protocol._full_members import full_members
 from p2ptrain.protocol.types import Seconds
 
 LONE_CYCLES = 4
-"""A lone member's cycle is this many times as long, since it mixes with nobody. A power cut costs half of one,
-which is a minute at 125 million parameters."""
+"""A lone member's cycle is this many times as long, since it mixes with nobody. A power cut costs half of
+one, which is a minute at 125 million parameters."""
 
 RECORD_BYTES = 360
 """For each member: its name, slice, mean and claim."""
@@ -69,7 +69,7 @@ def _usual_step_s(members: Collection[Attendance], common_s: Seconds) -> Seconds
 def _pace_setters(
     member: Participant, members: Collection[Attendance], size_bytes: float, step_s: Seconds
 ) -> list[Attendance]:
-    """Return those whose median line sets the pace: not laptops beside cards, nor half that is far too slow."""
+    """Return those whose median line sets the pace: no laptops beside cards, and no far slower half."""
     plan = member.ctx.manifest.plan
     setters = list(members)
     if plan is None or not member.goal_work:

@@ -26,14 +26,14 @@ class Rank(IntEnum):
 
     STRANGER = 0
     TRUSTED = 1
-    TRUSTED_KEEPER = 2
+    TRUSTED_SERVER = 2
 
 
 @dataclass
 class Participant(Member):
     """A `Member` of a history.
 
-    keeps: it is a keeper.
+    serves: it is a server.
     label: of the shared weights, at `history.applied`.
     accounted: like that of `Label`, at `history.tip`.
     lost: examples that were in its weights and no longer are.
@@ -43,7 +43,7 @@ class Participant(Member):
     followed: `Work.samples` when it was last in touch with others.
     """
 
-    keeps: bool = False
+    serves: bool = False
     label: Label = field(default_factory=Label)
     accounted: Seconds = LONG_AGO
     lost: float = 0.0
@@ -70,7 +70,7 @@ class Participant(Member):
         return max(1, min(self.rule.fragments, parameters // member.FRAGMENT_VALUES_MIN))
 
     def resize(self, parameters: int) -> None:
-        """A keeper builds no model, so it learns the size from the weights."""
+        """A server builds no model, so it learns the size from the weights."""
         self.parameters = parameters
         self.fragments = self.fragments_for(parameters)
         self.since = [0] * self.fragments
@@ -131,25 +131,25 @@ class Participant(Member):
 
     # -- other members ---------------------------------------------------------------------------------
 
-    def is_keeper(self, peer: PeerId) -> bool:
+    def is_server(self, peer: PeerId) -> bool:
         return not self.ctx.membership.trains(peer)
 
     def rank(self, peer: PeerId) -> Rank:
         if peer not in self.ctx._board.brief.trusted:
             return Rank.STRANGER
-        return Rank.TRUSTED_KEEPER if self.is_keeper(peer) else Rank.TRUSTED
+        return Rank.TRUSTED_SERVER if self.is_server(peer) else Rank.TRUSTED
 
     def is_present(self, peer: PeerId) -> bool:
         """Return whether another member would answer now."""
         ctx = self.ctx
-        if self.is_keeper(peer):
+        if self.is_server(peer):
             return peer != ctx.me and ctx.membership.reachable(peer, ctx.now) and ctx.trusts(peer)
         return ctx.is_trusted_partner(peer)
 
     def present(self) -> list[PeerId]:
         return list(filter(self.is_present, self.ctx.membership.members))
 
-    def keepers(self) -> list[PeerId]:
+    def servers(self) -> list[PeerId]:
         """Return the other members without a trainer, online or not, the trusted ones first."""
         others = (peer for peer in self.ctx.membership.members if peer != self.ctx.me)
-        return sorted(filter(self.is_keeper, others), key=self.rank, reverse=True)
+        return sorted(filter(self.is_server, others), key=self.rank, reverse=True)

@@ -91,7 +91,7 @@ class Records:
         behind = member.history.tip.round - member.history.applied.round
         keeps_up = is_current and behind <= 2 * member.overlap
         tie.heard = now
-        tie.takes_part = keeps_up if member.keeps else is_current and self._ctx.me in entry.members
+        tie.takes_part = keeps_up if member.serves else is_current and self._ctx.me in entry.members
         if (tie.takes_part and not member.is_stalled) or behind > member.fragments:
             tie.began = now
         outranks = member.rank(self._ctx.me) > member.rank(tie.peer) and not self._ctx._board.is_leaving

@@ -35,10 +35,10 @@ class LabelledReplica(Replica):
         self._undone: Sequence[Record] = ()
 
     def resume(self, records: Sequence[Record], then: Then) -> None:
-        """Go on from the checkpoint. Without one, a trainer begins a history and a keeper has no weights."""
+        """Go on from the checkpoint. Without one, a trainer begins a history and a server has no weights."""
         member = self._member
         first = Label(Position(work=member.work.samples), (), member.parameters)
-        fragments = member.rule.fragments if member.keeps else member.fragments
+        fragments = member.rule.fragments if member.serves else member.fragments
         self._undone = records
         self._open(OpenShared("", fragments, label=first.encode(), sweeps=True), records, then)
 
@@ -92,7 +92,7 @@ class LabelledReplica(Replica):
     def _read_label(self, reply: Shared) -> Position:
         member = self._member
         label = Label.decode(reply.label)
-        if member.keeps:
+        if member.serves:
             member.resize(label.parameters)
         elif not label.terms:  # members whose first weights are the same begin the same history
             position = replace(label.position, digest=reply.digest)
@@ -102,25 +102,25 @@ class LabelledReplica(Replica):
         return label.position
 
     def _sources(self, record: Record, mean: Mean, count: int) -> list[PeerId]:
-        """A round's aggregators serve its members. Latecomers ask a keeper, or those with a line to spare."""
+        """A round's aggregators serve its members. Latecomers ask a server, or those with a line to spare."""
         member, ctx = self._member, self._ctx
         if count > 1:  # ask widely: a crowd may have filled those lines
             return super()._sources(record, mean, count)
         opening, latest = member.entry(member.closed_by(record)), member.latest
         is_new = max(self.newest, member.history.tip.round) - record.round <= member.overlap
-        was_counted_on = member.keeps or (opening is not None and ctx.me in opening.members)
+        was_counted_on = member.serves or (opening is not None and ctx.me in opening.members)
         if is_new and was_counted_on:
             return [mean.slice.aggregator, self.leader]
         able = [one.aggregator for one in latest.slices] if latest else []
         others = ctx.rng.sample(able, min(SOURCES, len(able)))
-        return [*member.keepers()[:1], *others, mean.slice.aggregator, self.leader]
+        return [*member.servers()[:1], *others, mean.slice.aggregator, self.leader]
 
     def _on_verdict(self, download: Download, verdict: Verdict) -> None:
         """A trusted leader has bounded the mean itself. Leaving it would only split the history."""
         super()._on_verdict(download, Verdict.RIGHT if self._member.rank(self.leader) else verdict)
 
     def _differs(self, record: Record) -> bool:
-        """A keeper of a large model knows its hash only after a keyframe."""
+        """A server of a large model knows its hash only after a keyframe."""
         return bool(record.check and self._hashes.get(record.checked)) and super()._differs(record)
 
     def _apply(self, record: Record) -> None:

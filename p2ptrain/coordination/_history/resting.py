@@ -16,8 +16,8 @@ the others more than that (guess)."""
 
 REST_FIRST_S, REST_MAX_S = 900.0, 4 * 3600.0
 
-KEEPER_REST_S: Seconds = 120.0
-"""Long enough for the members to go on by themselves. The keeper leads again only once it has caught up."""
+SERVER_REST_S: Seconds = 120.0
+"""Long enough for the members to go on by themselves. The server leads again only once it has caught up."""
 
 
 class Resting:
@@ -37,8 +37,8 @@ class Resting:
             self._rest(backoff(self._rests, REST_FIRST_S, REST_MAX_S), "its updates do not arrive in time")
             self._rests += 1
             self._sender.forget_delivery()
-        elif member.keeps and member.is_stalled and own.leader.is_active:  # its disk may be full
-            self._rest(KEEPER_REST_S, "it gets none of the members' work")
+        elif member.serves and member.is_stalled and own.leader.is_active:  # its disk may be full
+            self._rest(SERVER_REST_S, "it gets none of the members' work")
             member.empty_rounds = 0
         if ctx.now < self._until and not ctx.active_partners():
             self._until = -math.inf

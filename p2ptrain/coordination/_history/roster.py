@@ -9,11 +9,11 @@ from p2ptrain.coordination.rounds.messages import MEMBERS_MAX, Slice
 from p2ptrain.protocol.shared_effects import WHOLE
 from p2ptrain.protocol.types import PeerId, Seconds
 
-KEEPERS_MAX = 2
+SERVERS_MAX = 2
 """Each costs the members' lines as much as one more member. Trusted ones are always taken."""
 
 AWAITED_S: Seconds = 600.0
-"""Rounds slow down this long for a member that catches up. One that never does must not slow them for ever."""
+"""Rounds slow down this long for a member that catches up. One that never does must not do so for ever."""
 
 
 class Roster(Followers):
@@ -29,8 +29,8 @@ class Roster(Followers):
     def admit(self, peer: PeerId, said: Attendance, *, is_linked: bool) -> bool:
         """Record a follower's state. Return False if there is no room for it."""
         member = self._member
-        is_spare = peer not in self._known and member.is_keeper(peer) and not member.rank(peer)
-        if is_spare and len(self.keepers()) + member.keeps >= KEEPERS_MAX:
+        is_spare = peer not in self._known and member.is_server(peer) and not member.rank(peer)
+        if is_spare and len(self.servers()) + member.serves >= SERVERS_MAX:
             return False
         return self.on_ready(peer, said, is_linked=is_linked)
 
@@ -45,17 +45,17 @@ class Roster(Followers):
         """Return the followers that keep up."""
         return [peer for peer in self.audience() if self._keeps_up(self._known[peer])]
 
-    def keepers(self) -> list[PeerId]:
-        return list(filter(self._member.is_keeper, self.audience()))
+    def servers(self) -> list[PeerId]:
+        return list(filter(self._member.is_server, self.audience()))
 
     @property
     def is_kept(self) -> bool:
-        """Whether a keeper has the current weights, and so can serve newcomers."""
-        return self._member.keeps or any(map(self._member.is_keeper, self.current()))
+        """Whether a server has the current weights, and so can serve newcomers."""
+        return self._member.serves or any(map(self._member.is_server, self.current()))
 
     def members(self, own: Attendance) -> dict[PeerId, Attendance]:
         """Return the members of the next round: the leader, those of the last round, and then newcomers."""
-        able = {peer: self.said(peer) for peer in self.current() if not self._member.is_keeper(peer)}
+        able = {peer: self.said(peer) for peer in self.current() if not self._member.is_server(peer)}
         able[self._ctx.me] = own
         latest = self._member.latest
         order = dict.fromkeys([self._ctx.me, *(latest.members if latest else ()), *able])

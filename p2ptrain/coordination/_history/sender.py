@@ -70,7 +70,7 @@ class Sender(Contributor):
     def spare_the_line(self) -> None:
         """A newcomer serves parts of a snapshot before its first round."""
         throttle = LINE_SHARE * self._ctx.pacing.budget.line
-        if throttle != self._throttle and not self._member.keeps:
+        if throttle != self._throttle and not self._member.serves:
             self._throttle = throttle
             self._out.add(Throttle(throttle))
 
@@ -126,7 +126,7 @@ class Sender(Contributor):
         """Choose the slices that the line and the budget allow, and charge them to both."""
         member, ctx = self._member, self._ctx
         own = sum(one.end - one.begin for one in entry.slices if one.aggregator == ctx.me) / WHOLE
-        spent = own * member.fragment_bytes * (len(entry.members) - 1 + entry.keepers)
+        spent = own * member.fragment_bytes * (len(entry.members) - 1 + entry.servers)
         allowance = self._refilled()
         most = self._in_time(entry, has_slice=own > 0)
         if not member.work.is_done:
@@ -147,7 +147,7 @@ class Sender(Contributor):
     def _in_time(self, entry: Entry, *, has_slice: bool) -> float:
         """Return the bytes that the line can send for a round.
 
-        A line that cannot keep up sends only what arrives as soon as the others' pieces, so nobody waits for it.
+        A line that cannot keep up sends only what arrives as soon as the others' pieces, so nobody waits.
         """
         if not self.line:
             return math.inf

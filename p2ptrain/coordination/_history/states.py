@@ -1,4 +1,4 @@
-"""A member's states, which `__init__.py` describes, and what it knows of the member that it tries or follows."""
+"""A member's states, which `__init__.py` describes, and what it knows of its candidate or leader."""
 
 import math
 from dataclasses import dataclass, field
@@ -46,7 +46,7 @@ class Tie:
     began: when the trial began, or when the member last had a place in a round.
     heard: when the other last showed progress.
     ground: why its snapshot would be believed, if that is known already.
-    asker: a keeper that wants to know what this member thinks of that snapshot.
+    asker: a server that wants to know what this member thinks of that snapshot.
     takes_part: whether the member has had a place in an open round of that leader.
     outranks_since: since when the member could lead in its place, and should.
     early: records that have overtaken an earlier one.

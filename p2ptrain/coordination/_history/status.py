@@ -10,7 +10,7 @@ DELIVERED_LOW = 0.75
 
 RESTS = (
     "this computer's updates do not reach the others in time, so it neither trains nor sends; it tries again "
-    "later, and trains whenever it is alone; check `limits.upload` and `limits.budget`, or run `p2ptrain doctor`"
+    "later, and trains whenever it is alone; check `limits.upload` and `limits.budget`"
 )
 OUT_OF_REACH = "a member that is away or paused has newer weights, so the work done here may be lost"
 CANNOT_KNOW = (
@@ -39,7 +39,7 @@ def activity(own: Following) -> str:
         return "looking for the newest weights"
     if own.is_outdated:
         return f"catching up with the swarm, at round {round_:,}"
-    if own.record is not None or member.has_ended or (member.keeps and member.has_weights):
+    if own.record is not None or member.has_ended or (member.serves and member.has_weights):
         return f"round {round_:,}, shared weights {digest.hex()[:8]}".rstrip()
     return ""
 
@@ -50,12 +50,12 @@ def warnings(own: Following, sender: Sender) -> tuple[str, ...]:
     found = []
     if own.record is not None and sender.delivered[3:] and fmean(sender.delivered) < DELIVERED_LOW:
         found.append(
-            f"only about {round(100 * fmean(sender.delivered), -1):.0f} % of this computer's work reaches the "
+            f"about {round(100 * fmean(sender.delivered), -1):.0f} % of this computer's work reaches the "
             "model, probably because its upload or `limits.budget` is below the others'"
         )
     if own.record is not None and own.member.is_stalled:
         found.append(STALLED)
-    if own.is_outdated or (own.record is not None and own.record.keepers):
+    if own.is_outdated or (own.record is not None and own.record.servers):
         return tuple(found)
     if own.record is None and own.election.awaited_s():
         found.append(OUT_OF_REACH)
@@ -65,7 +65,7 @@ def warnings(own: Following, sender: Sender) -> tuple[str, ...]:
 
 
 def _cannot_know(own: Following) -> bool:
-    keepers = own.election.keepers
-    if keepers:
-        return not any(map(own.member.is_present, keepers))
+    servers = own.election.servers
+    if servers:
+        return not any(map(own.member.is_present, servers))
     return bool(own.election.unmet)

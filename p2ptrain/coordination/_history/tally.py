@@ -64,7 +64,7 @@ class Tally:
 
 
 def _voices(examples: list[int], planned: int) -> int:
-    """Return how many usual members a mean is worth. A laptop removes little noise, so it earns no momentum."""
+    """Return how many usual members a mean is worth. A laptop removes too little noise for momentum."""
     if not examples:
         return 1
     usual = median_high(examples[at] for at in full_members(examples, planned))

@@ -14,7 +14,7 @@ from p2ptrain.protocol.effects import Note
 from p2ptrain.protocol.types import PeerId, remember
 
 WRITERS = 8
-"""Without a keeper, the most senior members write a snapshot too. It is the same on all."""
+"""Without a server, the most senior members write a snapshot too. It is the same on all."""
 
 AUDIT_CYCLES = 4
 """A member recomputes one mean in this many cycles, at a random time and of each aggregator in turn."""
@@ -48,11 +48,11 @@ class Watch:
         member, entry = self._member, cast("Entry", record)
         is_current = member.history.tip.round - entry.round <= 2 * member.overlap
         is_asked = entry.wants_snapshot and is_current and self._ctx.me in entry.members[:WRITERS]
-        if entry.is_keyframe and (member.keeps or entry.author == self._ctx.me or is_asked):
+        if entry.is_keyframe and (member.serves or entry.author == self._ctx.me or is_asked):
             self.own.snapshots.write()
         if is_current and len(entry.members) > 1:
             self._audit_at_random(entry)
-        if member.keeps and is_current:
+        if member.serves and is_current:
             member.pieces.drop_found()
         self._notify(entry)
 

@@ -1,6 +1,6 @@
-"""A keeper's shared weights: the same effects and bits as a trainer's, without torch and in bounded memory.
+"""A server's shared weights: the same effects and bits as a trainer's, without torch and in bounded memory.
 
-Each fragment is a file and the steps since then, whose means are files too. So a checkpoint writes no weights.
+Each fragment is a file and the steps since then, whose means are files too. A checkpoint writes no weights.
 Fragments that fit in memory are kept up to date there, and the others are worked out when they are needed.
 """
 
@@ -58,7 +58,7 @@ class Stored(Struct, frozen=True, array_like=True):
 
 
 class Index(Struct, frozen=True):
-    """The file `INDEX`. `undo` has a fragment's number, its state and the label before each recent `Apply`."""
+    """The file `INDEX`. `undo` has a fragment's number, its state and the label before each `Apply`."""
 
     label: bytes
     fragments: list[Stored]
@@ -70,7 +70,7 @@ class Index(Struct, frozen=True):
 
 
 class KeptWeights:
-    """One thread may run `screen` and `recompute` while another runs the rest. All raise WeightsError or OSError.
+    """A second thread may run `screen` and `recompute`. All methods raise WeightsError or OSError.
 
     Args:
         blobs: the daemon's folder of blobs, whose pieces the node deletes as it likes.

@@ -40,6 +40,11 @@ UNNEEDED = (
     "or keep weights if the founder runs `p2ptrain swarm succession --on`"
 )
 
+_UNNEEDED_IN_HISTORY = (
+    "thank you for staying; this computer could relay with an open port, "
+    "or keep the model if you start it with `p2ptrain bootstrap`"
+)
+
 
 class RoleManager:
     """Until `start`, there is no role: a bootstrap and an attached loop never get one."""
@@ -161,7 +166,7 @@ class RoleManager:
             return f"thank you for training; no peer has used this work for {lasted}: {self._remedy()}"
         tips, limits = [], self._config.limits
         if self._name == "keeper" and not self._network.keeper.is_enabled and self._chooser.partners:
-            tips.append(UNNEEDED)
+            tips.append(_UNNEEDED_IN_HISTORY if self._manifest._has_history else UNNEEDED)
         if self.is_keeper and self._config.role == "auto":
             limit = "memory" if limits.memory else "gpu_memory" if limits.gpu_memory else ""
             how = f"raise `limits.{limit}`" if limit else "close other programs or change `training.device`"

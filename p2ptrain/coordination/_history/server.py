@@ -1,4 +1,4 @@
-"""What a node without a trainer runs in place of the strategy: it carries the model while members are away."""
+"""What a server runs in place of the strategy: it carries the model while members are away."""
 
 import math
 
@@ -14,7 +14,7 @@ SAVE_S: Seconds = 30.0
 """During rounds, the members have all that a power cut could cost. Once they end, it saves at once."""
 
 
-class Keeper:
+class Server:
     """It needs no memory of its own: the label of the weights says everything."""
 
     def __init__(self, rule: Rule) -> None:
@@ -24,7 +24,7 @@ class Keeper:
 
     def start(self, ctx: Context, ready: TrainerReady) -> list[Effect]:
         manifest = ctx.manifest
-        self._rounds = Engine(ctx, self._rule, ready, lambda _: None, keeps=True)
+        self._rounds = Engine(ctx, self._rule, ready, lambda _: None, serves=True)
         if manifest.example_tokens:
             self._rounds.member.work.batch = manifest.step_tokens // manifest.example_tokens
         self._rounds.start(None)

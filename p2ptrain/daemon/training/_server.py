@@ -1,4 +1,4 @@
-"""Stands in for the trainer on a server of `diloco`: it runs the node's effects on `KeptWeights`, in threads."""
+"""Stands in for the trainer on a server of `diloco`: it runs effects on `KeptWeights`, in threads."""
 
 import asyncio
 from collections.abc import Callable
@@ -19,7 +19,7 @@ MEMORY_BYTES, MEMORY_SHARE = 800_000_000, 0.4
 """Fragments take at most this much of the memory. It holds all of 125 million parameters."""
 
 
-class KeeperTrainer(NoTrainer):
+class ServerTrainer(NoTrainer):
     def __init__(
         self, folder: Path, setup: Setup, feed: Callable[[Input], None], log: Callable[[str], None]
     ) -> None:

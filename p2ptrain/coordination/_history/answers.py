@@ -18,7 +18,7 @@ SOURCE_RATE_MIN = USUAL_RATE / 3
 """A newcomer would wait long for its last part from a slower line, and a tight budget is not spent on it."""
 
 
-class Serving:
+class Answers:
     def __init__(self, own: Following) -> None:
         self._own = own
         self._member = own.member
@@ -114,9 +114,9 @@ class Serving:
             said = followers.said(other)
             if other != peer and said.snapshot == digest and not 0 < said.rate < SOURCE_RATE_MIN:
                 held[other] = said.parts
-        keepers = [one for one, parts in held.items() if member.is_keeper(one) and parts == everything]
-        # Members of the rounds need their lines, so they serve only if no keeper can.
-        spared = member.latest.members if keepers and member.latest else ()
-        others = [one for one, parts in held.items() if parts and one not in (*keepers, *spared)]
+        servers = [one for one, parts in held.items() if member.is_server(one) and parts == everything]
+        # Members of the rounds need their lines, so they serve only if no server can.
+        spared = member.latest.members if servers and member.latest else ()
+        others = [one for one, parts in held.items() if parts and one not in (*servers, *spared)]
         member.ctx.rng.shuffle(others)
-        return Holders(digest, tuple(Holder(one, held[one]) for one in [*keepers, *others][:HOLDERS_MAX]))
+        return Holders(digest, tuple(Holder(one, held[one]) for one in [*servers, *others][:HOLDERS_MAX]))
