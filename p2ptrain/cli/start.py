@@ -84,7 +84,10 @@ def start(
         require_terminal()
     home.prepare()
     running = daemon_status(home)
-    if running is not None and running.node.state == "left":
+    is_leaving = running is not None and running.node.is_handing_over and running.node.state != "paused"
+    if running is not None and (running.node.state == "left" or is_leaving):
+        if is_leaving:
+            _wait_for_hand_over(connect(home), running.pid)
         with waiting("waiting for the previous daemon to save and stop"):
             _wait_for_exit(running.pid, STOP_TIMEOUT_S)
         running = None

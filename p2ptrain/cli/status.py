@@ -123,7 +123,8 @@ def format_status(status: Status, now: float | None = None) -> str:
             ("saved", f"step {node.saved_step}"),
         ]
     lines[1:1] = [("now", node.activity), ("download", _history.download(status))]
-    lines.append(("lost", _history.lost(status)))
+    if lost := _history.lost(status):
+        lines.append(("lost", f"{lost} that were in this computer's weights are not in the model"))
     if node.test_accuracy is not None or node.test_loss is not None:
         like = " like this node's" if node.is_personal else ""
         measured = progress.quality(node.test_loss, node.test_accuracy, is_text=run.is_text)

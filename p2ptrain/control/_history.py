@@ -17,9 +17,9 @@ def download(status: Status) -> str:
 
 
 def lost(status: Status) -> str:
+    """Return the work that has not reached the model, or an empty string."""
     steps = status.node.lost_steps
     if not steps:
         return ""
     step_tokens = status.progress.step_tokens if status.progress else 0
-    amount = f"{rounded(steps * step_tokens)} tokens" if step_tokens else f"{rounded(steps)} steps"
-    return f"{amount} that were in this computer's weights are not in the model"
+    return f"{rounded(steps * step_tokens)} tokens" if step_tokens else f"{rounded(steps)} steps"

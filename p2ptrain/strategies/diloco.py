@@ -130,6 +130,8 @@ class Strategy:
         build = Engine if ctx.manifest._has_history else Rounds
         rounds = self._rounds = build(ctx, self._config, ready, self._on_applied)
         self._gauges = RoundGauges(rounds.member, ready, scales_batch=self._config.scale_batch)
+        # A script cannot be told to take no steps, and the statistics of batch norm come only from steps.
+        self._may_skip_steps = not ctx.manifest.is_attached and ready.numbers <= ready.parameters
         self._watch.first = memory.first_loss
         if isinstance(rounds, Engine):
             rounds.start(memory.history)
@@ -255,8 +257,7 @@ class Strategy:
         self._accepts_end |= rounds.has_ended and rounds.member.is_near_end and not rounds.has_gone_on
         if self._accepts_end and isinstance(rounds, Engine):
             rounds.stop_if_over()  # its remaining steps must not become a branch
-        # A script cannot be told to take no steps.
-        is_visitor = rounds.has_ended and not own.step and not ctx.manifest.is_attached
+        is_visitor = rounds.has_ended and not own.step and self._may_skip_steps
         if not (own.is_done(ctx) or is_visitor):
             return [] if self._is_training or rounds.is_catching_up else [self._train(ctx, rounds.record)]
         if self._is_training:

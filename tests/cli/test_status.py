@@ -8,8 +8,9 @@ from msgspec.structs import replace
 
 from p2ptrain.cli import status as command
 from p2ptrain.cli.status import format_status
-from p2ptrain.control.api import Manners, RoleView, Status
+from p2ptrain.control.api import Manners, Progress, RoleView, Status
 from p2ptrain.control.formatting import human_bytes, human_seconds, lasting
+from p2ptrain.coordination._history.board import Transfer
 from tests.tui.made import FakeNode, frames
 
 
@@ -35,6 +36,14 @@ def test_a_training_daemon(status: Status) -> None:
     assert "/s" in outcome["network"]
     assert "%" in outcome["contributed"]
     assert "pauses at 23:00" in outcome["rules"]
+
+
+def test_a_download_and_lost_work(status: Status) -> None:
+    assert not {"download", "lost"} & set(lines(status))
+    node = replace(status.node, download=Transfer(50_000_000, 200_000_000, 69.5), lost_steps=2000)
+    outcome = lines(replace(status, node=node, progress=Progress(step_tokens=1000)))
+    assert outcome["download"] == "[#####---------------] 50.0 MB of 200 MB, about 1 m 10 s left"
+    assert outcome["lost"].startswith("2 million tokens")
 
 
 def test_an_older_loss_shows_its_step(status: Status) -> None:

@@ -1,10 +1,16 @@
 """Real daemons under `diloco`."""
 
 import re
+import shutil
+from pathlib import Path
 
 import pytest
 
+from p2ptrain.protocol.manifest import decode_manifest
+
 pytestmark = pytest.mark.usefixtures("forked_trainers", "short_timers", "slow_steps")
+
+RELEASED = Path(__file__).parents[1] / "released" / "880efb69-diloco.zip"
 
 SCORED = r"spot_checked scores=.?\w{8} -?\d"
 
@@ -35,3 +41,44 @@ def test_members_spot_check_each_other(homes):
     """The run is long, because a short one can end before a judge has a whole cycle of pieces."""
     for member in pair(homes, "--steps", "100000"):
         member.until(lambda _, home=member: re.search(SCORED, home.log), "it checks nobody")
+
+
+def test_a_lone_founder_hands_its_work_to_the_server_on_a_pause_and_on_a_stop(homes):
+    founder, server = homes("founder"), homes("server")
+    founder.found("--strategy", "diloco", "--strategy-set", "fragments=4", "--steps", "100000")
+    founder.start()
+    server.join(founder.invite("--role", "issuer"))
+    server.start("bootstrap")
+    server.until(lambda status: status.notes.get("shared"), "it does not follow")
+    founder.call("pause")
+    founder.until(lambda status: status.notes.get("handed_over"), "it hands nothing over")
+    step = founder.now().node.step
+    founder.call("resume")
+    founder.until(lambda status: status.node.step > step and "round" in status.node.activity, "it stays away")
+    assert founder.call("stop").code == 0
+    assert re.findall(r"\w*handed_over", founder.log) == ["handed_over"] * 2
+    assert re.findall(r"shared round=\d+ hash=\w+", founder.log)[-2] in server.log
+
+
+def test_a_pair_that_880efb69_has_saved_goes_on_from_its_shared_weights(homes, tmp_path):
+    """See `tests/released/record_diloco.py`. Certificates expire, so the swarm's keys are new."""
+    shutil.unpack_archive(RELEASED, tmp_path / "released")
+    signed = (tmp_path / "released" / "manifest").read_bytes()
+    manifest = decode_manifest(signed)
+    assert (manifest.rounds, manifest.encode()) == (1, signed)
+    founder, friend = homes("founder"), homes("friend")
+    founder.found(task="digits")
+    founder.folder.change(manifest)
+    shutil.copytree(tmp_path / "released" / "founder", founder.folder.path, dirs_exist_ok=True)
+    founder.start_paused()
+    friend.join(founder.invite())
+    shutil.copytree(tmp_path / "released" / "friend", friend.folder.path, dirs_exist_ok=True)
+    friend.start()
+    founder.call("resume")
+    saved = int((tmp_path / "released" / "round").read_text())
+    for member in (founder, friend):
+        member.until(lambda status: status.notes.get("shared", 0) >= 3, "it is in no rounds")
+        assert "trainer_ready step=0" not in member.log
+    first, second = (dict(re.findall(r"shared round=(\d+) hash=(\w+)", one.log)) for one in (founder, friend))
+    assert first.items() & second.items()
+    assert min(map(int, first)) >= saved - 8

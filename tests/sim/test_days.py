@@ -3,6 +3,7 @@
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from benchmarks.days import books, schedules
 from benchmarks.days.learner import STEP_TOKENS
@@ -151,6 +152,24 @@ def test_a_download_resumes_after_a_power_cut():
     run.world.after(30, late.start)
     assert run.world.run_until(lambda: late.note_counts.get("caught_up"), 0.39 * 3600)
     assert sum(one.size_bytes > PARAMETERS / 8 for one in pulls) == 4
+
+
+def test_a_server_that_has_restarted_writes_the_same_snapshot_again_and_keeps_it():
+    run = days("0:0-0.1,1:0.15-0.156,2:0.3-0.4", ending="cut").until(0.25)
+    run.server.crash()
+    run.server.start()
+    assert run.until(0.32).members[2].note_counts.get("caught_up") == 1
+
+
+def test_a_raised_goal_goes_on_from_the_result():
+    run = days("0..1:0-0.3,0..1:0.4-0.8", tokens=500 * STEP_TOKENS).until(0.35)
+    run.server.crash()
+    for host in run.world.hosts.values():
+        host.setup = replace(host.setup, manifest=replace(host.setup.manifest, tokens=1000 * STEP_TOKENS))
+    run.server.start()
+    run.finish()
+    assert [host.note_counts["finished"] for host in run.members] == [2, 2]
+    assert 1000 <= books.count(run.model) < sum(host.learner.step for host in run.members) < 1100
 
 
 def test_a_crowd_passes_the_parts_among_itself():

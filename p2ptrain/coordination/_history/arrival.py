@@ -64,8 +64,10 @@ class Arrival:
         member = self._member
         for piece in filter(member.pieces.holds, self.offer.parts):
             member.pieces.keep(piece.blob, member.history.length)
-        # With other data than the swarm's, the local weights may always look better here.
-        if member.serves or not member.ctx.manifest.has_comparable_losses:
+        # With other data or buffers than the swarm's, the local weights may always look better here.
+        is_unfair = not member.ctx.manifest.has_comparable_losses
+        is_unfair |= member.has_buffers and (self.ground is Ground.TRUSTED or not member.standing)
+        if member.serves or is_unfair:
             self._on_own(None)
         elif member.long_work:  # the shared weights are far behind
             member.out.ask(Evaluate("", (OWN,)), Evaluated, self._on_own)

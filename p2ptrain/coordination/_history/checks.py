@@ -21,10 +21,11 @@ def added_work(member: Participant, round_: int, examples: int) -> int:
 
 
 def outer_step(member: Participant, voices: int, interval: float) -> tuple[float, float]:
-    """Return the outer rate and momentum that the manifest gives."""
-    manifest = member.ctx.manifest
-    steps = manifest.steps or manifest.swarm_steps / voices or math.inf
-    return member.rule.outer(voices, interval, steps)
+    """Return the outer rate and momentum that the manifest gives.
+
+    `interval` is a share of the run, so a record stays right when the founder changes the goal.
+    """
+    return member.rule.outer(voices, interval, 1.0)
 
 
 def used_s(member: Participant, entry: Entry, claims: Sequence[SignedClaim]) -> Seconds:

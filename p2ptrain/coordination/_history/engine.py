@@ -75,6 +75,7 @@ class Engine:
     ) -> None:
         member = self.member = cast("Participant", Participant.of(ctx, rule, ready))
         member.serves = serves
+        member.has_buffers = ready.numbers > ready.parameters and not ctx.count.goal
         self._ctx = ctx
         self._out = member.out
         self._sender = Sender(member)

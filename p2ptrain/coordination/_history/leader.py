@@ -121,7 +121,7 @@ class Leader(Collector):
         pace = pace_of(member, members.values(), servers + 2 * served, len(slices))
         if len(members) > 1:  # a new leader's first rounds are uneven, and the momentum follows this
             member.round_s = member.round_s or pace.round_s
-        interval = self._interval(pace)
+        interval = self._interval(pace, count.voices)
         rate, momentum = checks.outer_step(member, count.voices, interval)
         has_ended = is_complete and not self._open
         is_keyframe = self.wants_keyframe and not is_final  # the result is not rounded
@@ -177,12 +177,13 @@ class Leader(Collector):
             count = count._replace(voices=1)
         return means, count
 
-    def _interval(self, pace: Pace) -> float:
-        """Return the steps in a cycle."""
-        member = self._member
+    def _interval(self, pace: Pace, voices: int) -> float:
+        """Return a cycle's share of the run."""
+        member, manifest = self._member, self._ctx.manifest
+        run_steps = manifest.steps or manifest.swarm_steps / voices or math.inf
         if not pace.step_s:
-            return float(member.rule.interval)
-        return min(max(0.0, member.round_s) * member.fragments / pace.step_s, 1e12)
+            return member.rule.interval / run_steps
+        return min(max(0.0, member.round_s) * member.fragments / pace.step_s / run_steps, 1.0)
 
     def _wait_s(self, before: OpenRound | None, members: Members, pace: Pace, *, is_final: bool) -> Seconds:
         """Return the time until the next round begins."""

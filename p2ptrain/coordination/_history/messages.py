@@ -60,7 +60,7 @@ class Entry(Record, frozen=True):
     is_keyframe: all round their shared weights after it.
     carried, counted: the claims for the round that it closes, and how much of each is in its means.
     own: the same count for the author's update.
-    voices, interval: the members and the steps in a cycle from which its rate and momentum follow.
+    voices, interval: the members, and a cycle's share of the run, from which its rate and momentum follow.
     planned: the examples that the plan expects behind an update for the round that it opens.
     round_s: the usual time between rounds.
     servers: how many download that round's means beside its members.

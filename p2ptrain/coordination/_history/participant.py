@@ -34,6 +34,7 @@ class Participant(Member):
     """A `Member` of a history.
 
     serves: it is a server.
+    has_buffers: its model has statistics that are not shared, and that fit only weights like its own.
     label: of the shared weights, at `history.applied`.
     accounted: like that of `Label`, at `history.tip`.
     lost: examples that were in its weights and no longer are.
@@ -44,6 +45,7 @@ class Participant(Member):
     """
 
     serves: bool = False
+    has_buffers: bool = False
     label: Label = field(default_factory=Label)
     accounted: Seconds = LONG_AGO
     lost: float = 0.0

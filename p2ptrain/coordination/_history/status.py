@@ -40,7 +40,7 @@ def activity(own: Following) -> str:
     if own.is_outdated:
         return f"catching up with the swarm, at round {round_:,}"
     if own.record is not None or member.has_ended or (member.serves and member.has_weights):
-        return f"round {round_:,}, shared weights {digest.hex()[:8]}".rstrip()
+        return f"round {round_:,}, shared weights {digest.hex()[:8]}" if digest else f"round {round_:,}"
     return ""
 
 

@@ -11,7 +11,7 @@ from p2ptrain.protocol._pieces import pieces_read_by
 from p2ptrain.protocol.effects import Effect, Evaluate, Send, SetTimer
 from p2ptrain.protocol.inputs import Input, TimerFired
 from p2ptrain.protocol.messages import Message
-from p2ptrain.protocol.shared_effects import Discard, SharedRequest
+from p2ptrain.protocol.shared_effects import Discard, SharedRequest, WriteSnapshot
 from p2ptrain.protocol.spot_check import SpotCheck
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds
 
@@ -31,6 +31,7 @@ class Outbox:
         self._timers: dict[str, Callable[[], None]] = {}
         self._count = 0
         self._reading: dict[str, list[BlobId]] = {}
+        self._writing: dict[str, None] = {}
         self._unwanted: dict[BlobId, None] = {}
 
     def add(self, *effects: Effect) -> None:
@@ -50,6 +51,8 @@ class Outbox:
         tag = f"{TAG}{self._count}"
         self._replies[tag] = kind, then
         self._reading[tag] = pieces_read_by(effect)
+        if isinstance(effect, WriteSnapshot):
+            self._writing[tag] = None
         self._effects.append(replace(effect, tag=tag))
 
     def after(self, key: str, delay_s: Seconds, then: Callable[[], None]) -> None:
@@ -64,6 +67,7 @@ class Outbox:
                 due()
         elif waiting := self._replies.pop(tag := getattr(event, "tag", ""), None):
             del self._reading[tag]
+            self._writing.pop(tag, None)
             kind, then = waiting
             then(event if isinstance(event, kind) else None)
 
@@ -76,7 +80,7 @@ class Outbox:
         self._unwanted.pop(blob, None)
 
     def drain(self) -> list[Effect]:
-        if self._unwanted:
+        if self._unwanted and not self._writing:  # a new snapshot can have the same bytes as an old one
             needed = {blob: None for blobs in self._reading.values() for blob in blobs}
             if free := tuple(blob for blob in self._unwanted if blob not in needed):
                 self._effects.append(Discard(free))

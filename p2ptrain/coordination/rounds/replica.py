@@ -221,7 +221,7 @@ class Replica:
         member.pieces.advance()
         if self.offered(member.closed_by(record)):
             member.pieces.drop_found()  # the member has caught up
-        if record.round % member.fragments == 0 or record.ended:
+        if reply.digest and (record.round % member.fragments == 0 or record.ended):
             self._out.add(Note("shared", {"round": record.round, "hash": reply.digest.hex()}))
         self._listener.on_applied(record)
         return self.advance()

@@ -197,8 +197,9 @@ class KeptWeights:
         self._usual_rms = max(rms, 0.95 * self._usual_rms)
         digest = b""
         if self._fits(at):
-            self._loaded[at], _ = self._current(at).stepped(mean, step.rate, step.momentum)
-            digest = _digest(self._loaded[at])
+            after, _ = self._current(at).stepped(mean, step.rate, step.momentum)
+            self._hold(at, after)
+            digest = _digest(after)
         self._stored[at] = Stored(before.count, before.base, (*before.steps, step), digest)
         if len(before.steps) + 1 >= STEPS_MAX - at % (STEPS_MAX // 3):  # not all in the same cycle
             self._write(at, self._current(at))
@@ -223,7 +224,12 @@ class KeptWeights:
         base = self._shelf.put(_snapshot.write(fragment))
         self._stored[at] = Stored(len(fragment.weights), base, (), _digest(fragment))
         if self._fits(at):
-            self._loaded[at] = fragment
+            self._hold(at, fragment)
+
+    def _hold(self, at: int, fragment: Fragment) -> None:
+        """Reuse the arrays. Replacing them leaves holes in the heap that double the memory (measured)."""
+        for held, new in zip(self._loaded.setdefault(at, fragment), fragment, strict=True):
+            np.copyto(held, new)
 
     def _fits(self, at: int) -> bool:
         return 6 * sum(one.count for one in self._stored[: at + 1]) <= self._memory_bytes

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import psutil
@@ -37,18 +38,20 @@ class ServerTrainer(NoTrainer):
             self._changes.put_nowait(command)
 
     async def run(self) -> None:
-        await asyncio.gather(self._work(self._changes), self._work(self._tests))
+        # Each queue stays on one thread, because each thread keeps the memory that it has freed.
+        with ThreadPoolExecutor(1, "weights") as first, ThreadPoolExecutor(1, "means") as second:
+            await asyncio.gather(self._work(self._changes, first), self._work(self._tests, second))
 
     async def quit(self) -> None:
         await self._changes.join()
 
-    async def _work(self, queue: asyncio.Queue[Command]) -> None:
+    async def _work(self, queue: asyncio.Queue[Command], thread: ThreadPoolExecutor) -> None:
         loop = asyncio.get_running_loop()
         while True:
             command = await queue.get()
             tag = getattr(command, "tag", "checkpoint")
             try:
-                reply = await asyncio.to_thread(self._perform, command)
+                reply = await loop.run_in_executor(thread, self._perform, command)
             except (WeightsError, OSError, MemoryError) as error:
                 reply = LearnFailed(tag, str(error) or "out of memory")
             except Exception as error:  # noqa: BLE001 - the node must get its reply

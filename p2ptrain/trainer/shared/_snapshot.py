@@ -33,7 +33,7 @@ SCALE_MIN = np.float32(1e-30)
 
 
 class Fragment(NamedTuple):
-    """Shared weights as float32 and their velocity as bfloat16, both of shape (values,). Never changed."""
+    """Shared weights as float32 and their velocity as bfloat16, both of shape (values,)."""
 
     weights: Values
     velocity: Bits

@@ -44,6 +44,8 @@ def computer(model: ViewModel, width: int, height: int) -> Text:
     if status.disk is not None:
         rows.append(labelled("disk", human_bytes(status.disk.used)))
     rows.append(labelled("trained", f"{count(status.node.samples)} samples"))
+    if lost := _history.lost(status):
+        rows.append(labelled("lost", lost))
     earned = [labelled("credit", credit)] if (credit := formatting.credit(status.credit, facts_max=1)) else []
     return lines(*rows[: max(1, height - len(earned))], *earned, width=width)
 

@@ -1,0 +1,52 @@
+"""Tables of runs in which people come and go."""
+
+from benchmarks.store import stored
+from benchmarks.tables.rows import Rows, latest, span, table
+
+SCHEDULES = {
+    "eight": "eight people, about four hours a day for two days",
+    "eight-cuts": "each visit ends in a power cut",
+    "eight-any": "each ends by stop, pause, sleep or a power cut",
+    "eight-no-server": "no server",
+    "turns": "two who take turns of four hours, and never meet",
+    "turns-cuts": "with power cuts",
+    "turns-350m": "with 350 million parameters",
+    "turns-no-server": "no server",
+    "crowd": "thirty arrive within a minute, and stay two hours",
+    "crowd-cuts": "with power cuts",
+    "fortnight": "twelve give their evenings for two weeks, and leave in any way",
+}
+
+
+@table
+def days() -> Rows:
+    yield "schedule", "in the model, %", "limit, %", "error of the tokens shown, %", "seeds", "case"
+    for case, title in SCHEDULES.items():
+        runs = {one["seed"]: one for one in stored("days") if one["case"] == case}.values()
+        error = max(
+            abs(one[name] / one["tokens"] - 1) for one in runs for name in ("shown", "shown_by_members")
+        )
+        shares = (span([100 * one[name] for one in runs], 1) for name in ("share", "limit"))
+        yield title, *shares, f"{100 * error:.2f}", len(runs), f"`{case}`"
+
+
+@table
+def relay() -> Rows:
+    yield "arguments", "minutes", "tokens trained by each", "tokens shown", "test loss", "the same export"
+    for one in latest("daemons.long_run", "relay"):
+        yield (
+            f"`{one['arguments']}`",
+            one["minutes"],
+            "; ".join(f"{count:,}" for count in one["tokens_trained"]),
+            "; ".join(f"{count:,}" for count in sorted(set(one["tokens_shown"]))),
+            span(one["test_loss"], 4),
+            "yes" if len(set(one["exports"])) == 1 else "no",
+        )
+
+
+@table
+def arrivals() -> Rows:
+    yield "arguments", "from its start into the rounds", "downloaded", "the server's peak memory"
+    for one in (*latest("daemons.long_run", "latecomer"), *latest("daemons.long_run", "night")):
+        memory = f"{one['server_peak_mb']:,} MB" if "server_peak_mb" in one else ""
+        yield f"`{one['arguments']}`", f"{one['in_rounds_s']} s", f"{one['received_mb']} MB", memory
