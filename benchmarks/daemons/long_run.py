@@ -1,6 +1,6 @@
 """The main job with real daemons in network namespaces. Needs root on Linux, and idle cores.
 
-python -m benchmarks.daemons.long_run relay --data my.txt --size 5m --tokens 3M
+python -m benchmarks.daemons.long_run relay --data my.txt --size 15m --tokens 1.5M
 python -m benchmarks.daemons.long_run latecomer --server
 python -m benchmarks.daemons.long_run night --millions 350
 """
@@ -33,8 +33,8 @@ def has_finished(status: Status) -> bool:
 
 @main.command()
 @click.option("--data", type=click.Path(exists=True, path_type=Path, resolve_path=True), required=True)
-@click.option("--size", default="5m")
-@click.option("--tokens", default="3M")
+@click.option("--size", default="15m", help="From 15m on, the plan chooses diloco.")
+@click.option("--tokens", default="1.5M")
 def relay(data: Path, size: str, tokens: str) -> None:
     """The founder leaves, a stranger goes on, the founder returns, and a visitor comes after the end."""
 
@@ -46,7 +46,7 @@ def relay(data: Path, size: str, tokens: str) -> None:
     with laboratory() as (lab, folder):
         kinds = {"server": "open", "ann": "port-preserving", "bob": "port-preserving", "cem": "symmetric"}
         server, founder, stranger, visitor = (User(lab, folder, *one) for one in kinds.items())
-        words = "--task", "text", "--data", data, "--share-data", "--strategy", "diloco", "--tokens", tokens
+        words = "--task", "text", "--data", data, "--share-data", "--tokens", tokens
         began = time.monotonic()
         _, link = found_in_public(founder, server, *words, "--set", f"size={size}")
         reach(founder, 0.2)

@@ -34,6 +34,7 @@ CASES = {
     "turns-no-server": {"visits": TURNS, "server": 0},
     "turns-350m": {"visits": TURNS, "parameters": 350e6, "step_s": [5.0]},
     "crowd": {"visits": CROWD},
+    "crowd-late": {"visits": "0..1:0-3,2..31:1-3"},
     "crowd-cuts": {"visits": CROWD, "ending": "cut"},
     "fortnight": {"members": 12, "days": 14, "zones": 4, "ending": "any", "tokens": 40e9},
 }

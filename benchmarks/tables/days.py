@@ -14,6 +14,7 @@ SCHEDULES = {
     "turns-no-server": "no server",
     "crowd": "thirty arrive within a minute, and stay two hours",
     "crowd-cuts": "with power cuts",
+    "crowd-late": "two others are training when they come",
     "fortnight": "twelve give their evenings for two weeks, and leave in any way",
 }
 

@@ -127,6 +127,8 @@ class Strategy:
     def start(self, ctx: Context, ready: TrainerReady) -> list[Effect]:
         memory = msgspec.msgpack.decode(ready.memory, type=Memory) if ready.memory else Memory()
         self._own.resume(ctx, replace(ready, memory=memory.progress))
+        if not memory.progress:  # a trainer that had no checkpoint yet may have offered weights
+            self._own.restore(ctx, None, 1.0)
         build = Engine if ctx.manifest._has_history else Rounds
         rounds = self._rounds = build(ctx, self._config, ready, self._on_applied)
         self._gauges = RoundGauges(rounds.member, ready, scales_batch=self._config.scale_batch)

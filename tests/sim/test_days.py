@@ -172,6 +172,11 @@ def test_a_raised_goal_goes_on_from_the_result():
     assert 1000 <= books.count(run.model) < sum(host.learner.step for host in run.members) < 1100
 
 
+def test_a_crowd_catches_up_with_a_running_group_beside_a_slow_server():
+    run = days("0..1:0-0.5,2..6:0.15-0.5", server=20).until(0.32)
+    assert len(engine_of(run.server).record.members) == 7
+
+
 def test_a_crowd_passes_the_parts_among_itself():
     run = days("0:0-0.05,1..8:0.07-0.2", server=20, fragments=16)
     assert run.world.run_until(lambda: all("caught_up" in one.note_counts for one in run.members[1:]), 600)

@@ -23,8 +23,9 @@ GATHER_S: Seconds = 2.5
 STRAGGLE_S: Seconds = 10.0
 """It waits up to this much longer for the last round's members, one of whom may have a later record."""
 
-BEHIND_MAX = 4
-"""Without a server, rounds slow down for at most this many members that catch up, or as many as take part."""
+BEHIND_MAX = 16
+"""Rounds slow down for at most this many members that catch up, or as many as take part. Otherwise new means
+could come faster than a crowd gets the old ones. A server's line is enough for one."""
 
 
 class Leader(Collector):
@@ -117,7 +118,7 @@ class Leader(Collector):
         slices = followers.slices({peer: one.rate for peer, one in members.items()}) if opens else ()
 
         servers = len(followers.servers()) + member.serves
-        served = 0 if followers.is_kept else min(behind, max(BEHIND_MAX, len(members)))
+        served = min(max(0, behind - followers.is_kept), max(BEHIND_MAX, len(members)))
         pace = pace_of(member, members.values(), servers + 2 * served, len(slices))
         if len(members) > 1:  # a new leader's first rounds are uneven, and the momentum follows this
             member.round_s = member.round_s or pace.round_s

@@ -19,6 +19,9 @@ from p2ptrain.protocol.types import PeerId
 
 Then = Callable[[bool], None]
 
+SERVER_LINES = 4
+"""A server gets this many times as many requests as a member of the rounds (guess)."""
+
 
 class LabelledReplica(Replica):
     """Each way to set up the weights calls `then` with whether it has worked.
@@ -112,8 +115,11 @@ class LabelledReplica(Replica):
         if is_new and was_counted_on:
             return [mean.slice.aggregator, self.leader]
         able = [one.aggregator for one in latest.slices] if latest else []
-        others = ctx.rng.sample(able, min(SOURCES, len(able)))
-        return [*member.servers()[:1], *others, mean.slice.aggregator, self.leader]
+        others = [*member.servers()[:1], *ctx.rng.sample(able, min(SOURCES, len(able)))]
+        # Requests pile up at a source whose line is full, so the next ones go elsewhere.
+        asked = member.pieces._asked_first()
+        others.sort(key=lambda peer: (asked[peer] + 1) / (SERVER_LINES if member.is_server(peer) else 1))
+        return [*others, mean.slice.aggregator, self.leader]
 
     def _on_verdict(self, download: Download, verdict: Verdict) -> None:
         """A trusted leader has bounded the mean itself. Leaving it would only split the history."""

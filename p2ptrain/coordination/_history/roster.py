@@ -13,7 +13,7 @@ SERVERS_MAX = 2
 """Each costs the members' lines as much as one more member. Trusted ones are always taken."""
 
 AWAITED_S: Seconds = 600.0
-"""Rounds slow down this long for a member that catches up. One that never does must not do so for ever."""
+"""Rounds slow down this long for a download, and again for a replay. Some members never catch up."""
 
 
 class Roster(Followers):
@@ -21,7 +21,7 @@ class Roster(Followers):
 
     def __init__(self, member: Participant) -> None:
         super().__init__(member)
-        self._behind_since: dict[PeerId, Seconds] = {}
+        self._behind_since: dict[tuple[PeerId, bool], Seconds] = {}
 
     def _is_present(self, peer: PeerId) -> bool:
         return self._member.is_present(peer) and not self._ctx.has_finished(peer)
@@ -66,7 +66,8 @@ class Roster(Followers):
         """Count the followers that catch up, and that are still waited for."""
         now = self._ctx.now
         late = [peer for peer in self.audience() if not self._keeps_up(self._known[peer])]
-        self._behind_since = {peer: self._behind_since.get(peer, now) for peer in late}
+        stages = [(peer, self._known[peer].is_linked) for peer in late]
+        self._behind_since = {stage: self._behind_since.get(stage, now) for stage in stages}
         return sum(now - since < AWAITED_S for since in self._behind_since.values())
 
     def has_everything(self, peer: PeerId) -> bool:

@@ -1,5 +1,6 @@
 """Downloads pieces, and deletes each a number of rounds after it was last needed."""
 
+from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
@@ -71,6 +72,10 @@ class Pieces:
         effect = Pull(blob, piece.size_bytes, tuple(dict.fromkeys(usable)), timeout_s)
         self._downloads[blob] = Download(effect, ctx.now + timeout_s, rounds, [then])
         return self._out.add(effect)
+
+    def _asked_first(self) -> Counter[PeerId]:
+        """Count the running downloads by their first source."""
+        return Counter(one.effect.sources[0] for one in self._downloads.values())
 
     def on_pulled(self, event: Pulled | PullFailed) -> None:
         download = self._downloads.get(event.blob)
