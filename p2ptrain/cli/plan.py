@@ -45,8 +45,9 @@ def founder_lines(
         rows += [("time", f"{_hours(costs.seconds(1))} alone; {_hours(costs.seconds(2))} together")]
     if costs.sent_per_day:
         whole = f"{human_bytes(sent)} in a pair's whole run, " if (sent := costs.sent(2)) else ""
+        alone = "none alone without a server" if manifest._has_history else "none alone"
         rows += [
-            ("traffic", f"none alone; each way {whole}at most {human_bytes(costs.sent_per_day)} a day"),
+            ("traffic", f"{alone}; each way {whole}at most {human_bytes(costs.sent_per_day)} a day"),
             ("exchanges", _exchanges(costs, computers)),
         ]
     else:

@@ -10,7 +10,9 @@ from p2ptrain.coordination._history.messages import Candidacy, Entry, WorkClaim
 from p2ptrain.coordination.rounds.messages import Position
 from p2ptrain.protocol import effects, inputs
 from p2ptrain.protocol.shared_effects import WHOLE, Discard, Screen
+from p2ptrain.protocol.types import short
 from p2ptrain.sim._history_checks import engine_of
+from p2ptrain.sim.faults import Poison
 from p2ptrain.sim.invariants import BrokenInvariantError
 from tests.sim.test_days import days, leader, view
 
@@ -68,6 +70,29 @@ def test_a_copy_of_the_weights_with_invented_work_takes_nobody_over(visits, serv
     assert taken == [host.note_counts.get("caught_up") for host in run.world.hosts.values()]
     assert all(map(shows_the_truth, run.world.honest))
     assert min(host.learner.step for host in honest(run)) > 0.75 * 0.4 * 2000
+
+
+def test_a_forged_ancestry_does_not_move_a_group_that_is_in_its_rounds():
+    run = days("0..2:0-0.5", server=0).until(0.15)
+    label = engine_of(run.members[2]).member.label
+    later = replace(label, position=replace(label.position, round=label.position.round + 1000))
+    claim(run.members[2], label.position.work + 32 * 500, later)
+    run.until(0.25)
+    assert run.members[0].note_counts.get("refused_snapshot")
+    assert all(map(shows_the_truth, honest(run)))
+
+
+@pytest.mark.parametrize("poison", [Poison.SCALE, Poison.FLIP])
+def test_a_server_that_leads_finds_a_false_mean(poison):
+    run = days(STRANGERS).until(0.12)
+    liar = make_liar(run.members[3])
+    liar.learner.poison, liar.learner.lies_as = poison, "aggregator"
+    assert run.world.run_until(lambda: "wrong_mean" in run.server.note_counts, 0.14 * 3600)
+    run.world.run(run.world.now + 30)
+    assert {note.fields["peer"] for _, note in run.server.notes if note.event == "wrong_mean"} == {
+        short(liar.peer)
+    }
+    assert set(engine_of(run.server).record.members) == {host.peer for host in honest(run)}
 
 
 def test_a_bid_that_no_records_bear_out_does_not_win_an_election():

@@ -82,8 +82,13 @@ def needed_s(member: Participant, offer: SnapshotOffer, signers: int) -> Seconds
     return max(0, offer.position.work - member.history.tip.work) / signers / limits.speed_limit(member)
 
 
-def ground_of(member: Participant, offer: SnapshotOffer, signers: int, company: int) -> Ground:
-    """Judge a stranger's offer. `company` counts those that have lately been in rounds here."""
+def ground_of(
+    member: Participant, offer: SnapshotOffer, signers: int, company: int, *, is_at_tip: bool
+) -> Ground:
+    """Judge a stranger's offer. `company` counts those that have lately been in rounds here.
+
+    `is_at_tip` says that the member's history still grows here, so that nobody else can have a descendant.
+    """
     had_time = needed_s(member, offer, signers) <= limits.unused_s(member) + limits.SLACK_S
     if not member.has_weights or (not member.standing and not member.serves):
         return Ground.PLAUSIBLE  # there is nothing to lose
@@ -92,7 +97,8 @@ def ground_of(member: Participant, offer: SnapshotOffer, signers: int, company: 
     is_stranger = not member.rank(member.ctx.me)
     if is_stranger and signers >= max(2, company):
         return Ground.WITNESSED
-    if had_time and label_of(offer).descends_from(member.label) and (signers > 1 or not member.has_stake):
+    is_descendant = label_of(offer).descends_from(member.label) and not is_at_tip
+    if had_time and is_descendant and (signers > 1 or not member.has_stake):
         return Ground.PLAUSIBLE
     if is_stranger and company <= 1 and offer.position.work <= 2 * member.standing:
         return Ground.PLAUSIBLE

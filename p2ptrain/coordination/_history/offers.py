@@ -113,7 +113,11 @@ class Offers:
             return Ground.PLAUSIBLE if is_as_tested else Ground.NONE
         is_recent = self._ctx.now - member.added_at < COMPANY_S
         members = member.latest.members if member.latest and is_recent else ()
-        return evidence.ground_of(member, offer, signers, sum(map(self._ctx.is_available, members)))
+        company = list(filter(self._ctx.is_available, members))
+        # Had the others of its last round gone on with that peer, they would have signed.
+        has_partner = signers == 1 and any(peer not in (self._ctx.me, tie.peer) for peer in company)
+        is_at_tip = self._own.leader.is_active or has_partner
+        return evidence.ground_of(member, offer, signers, len(company), is_at_tip=is_at_tip)
 
     def _on_tested(self, tie: Tie, offer: SnapshotOffer, signers: int, outcome: Outcome) -> None:
         own, member = self._own, self._member
