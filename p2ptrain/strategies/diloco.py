@@ -139,6 +139,7 @@ class Strategy:
             rounds.start(memory.history)
         else:
             rounds.start(memory.rounds)
+        self._changes = ctx._board.changes
         return [*rounds.handle(None), *self._own.evaluate_if_due(ctx, REPORT_S), *self._go_on(ctx, rounds)]
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
@@ -223,9 +224,11 @@ class Strategy:
         ) and rounds.record is not None
         if is_spoilt or self._has_diverged:
             return self._go_back(ctx, rounds, is_spoilt=is_spoilt)
-        return (
-            self._evaluate(rounds, "own") if own.is_due_in(ctx, REPORT_S) else self._gauges.report_if_due(own)
-        )
+        is_replaced = self._changes != ctx._board.changes  # the last loss is that of other weights
+        self._changes = ctx._board.changes
+        if own.is_due_in(ctx, REPORT_S) or is_replaced:
+            return self._evaluate(rounds, "own")
+        return self._gauges.report_if_due(own)
 
     def _go_back(self, ctx: Context, rounds: _AnyRounds, *, is_spoilt: bool) -> list[Effect]:
         """Return to the best weights. Their count of work comes back with them."""

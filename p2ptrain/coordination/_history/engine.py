@@ -237,7 +237,8 @@ class Engine:
         board.steps = work // member.work.batch if member.has_weights else board.steps
         board.is_current = member.has_weights and not own.is_outdated
         board.has_ended = member.has_ended
-        board.lost_steps = int(member.lost / member.work.batch)
+        too_late = member.local_work if member.has_ended else 0
+        board.lost_steps = int((member.lost + too_late) / member.work.batch)
         board.transfer = own.arrival.transfer() if own.arrival else None
         cast("ModelCount", self._ctx.count).refresh()
 

@@ -43,7 +43,14 @@ class LabelledReplica(Replica):
         first = Label(Position(work=member.work.samples), (), member.parameters)
         fragments = member.rule.fragments if member.serves else member.fragments
         self._undone = records
-        self._open(OpenShared("", fragments, label=first.encode(), sweeps=True), records, then)
+
+        def on_opened(has_worked: bool) -> None:
+            if member.goal_work and member.history.applied.ended and not member.long_work:
+                for fragment in range(member.fragments):  # the result has replaced the local weights
+                    self._contributor.on_dropped(fragment)
+            then(has_worked)
+
+        self._open(OpenShared("", fragments, label=first.encode(), sweeps=True), records, on_opened)
 
     def rewind(self, then: Then) -> None:
         self._undone = self._member.history.records
