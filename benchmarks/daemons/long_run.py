@@ -168,10 +168,11 @@ def night(millions: int, logs: Path | None) -> None:
     """The founder trains alone and stops, and a newcomer gets its weights from the server."""
     with large_swarm(millions, 1.8 * millions / 125, True, logs) as (founder, second, _, server):
         wait([founder], lambda one: one.shared[0] >= FRAGMENTS, 2.0)
+        invite = founder.invite()
         began = time.monotonic()
         founder._process.terminate()
         founder._process.wait()
-        result = {"stop_s": round(time.monotonic() - began), **arrive(second, server.invite())}
+        result = {"stop_s": round(time.monotonic() - began), **arrive(second, invite)}
         wanted = founder.shared[0] + FRAGMENTS
         wait([second], lambda one: one.shared[0] >= wanted, 2.0)
         store(result | {"left_history": second.seen.notes.get("left_history", 0)} | server_figures(server))

@@ -374,7 +374,7 @@ def test_a_member_whose_shared_weights_differ_notices_and_mends_them():
     them = Swarm(3, 300, like=LIKE // 10).until(200)
     odd = them.followers[0]
     with_liars([odd], "contributor", None, them)  # or the simulator would notice first
-    them.world.after(40, setattr, odd, "lies", False)
+    them.world.after(60, setattr, odd, "lies", False)
     odd.learner._shared._shared[1] = odd.learner._shared._shared[1] * 1.000001
     assert them.agrees()
     assert notes(odd, "left_history") == [{"reason": "the shared weights differ from the leader's"}]

@@ -43,6 +43,7 @@ class Following:
     """tie: set while TRYING, LOADING or FOLLOWING. In the first two, a leader may keep its own rounds going.
 
     arrival: set while LOADING.
+    lost_track_of: a leader whose records did not give its weights here, so that only a snapshot helps.
     wants_place: false for a server, and for a member that has handed over all its work.
     """
 
@@ -58,6 +59,7 @@ class Following:
         self.state = State.OPENING
         self.tie: Tie | None = None
         self.arrival: Arrival | None = None
+        self.lost_track_of: PeerId | None = None
         self.wants_place = not member.serves
 
     @property
@@ -131,6 +133,7 @@ class Following:
         self.pass_followers(tie.peer)
         self._enter(State.FOLLOWING, tie)
         self.replica.leader = tie.peer
+        self.lost_track_of = None
         tie.began = tie.heard = self._ctx.now
         tie.wants_snapshot = False
 
@@ -153,6 +156,7 @@ class Following:
         tie = Tie(peer, round_, work, member.standing, now, now)
         # Records are not evaluated, so they must not replace weights with much work of their own.
         tie.wants_snapshot = self.leader.is_active or member.has_stake or not member.has_weights
+        tie.wants_snapshot |= peer == self.lost_track_of
         if member.rank(peer) and not self.election.has_failed(peer):
             tie.ground = Ground.TRUSTED
         return tie

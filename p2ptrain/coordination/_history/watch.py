@@ -69,9 +69,8 @@ class Watch:
         def on_reopened(_: bool) -> None:
             if leader is None:
                 return own.seek()
-            tie = own.tie_to(leader)
-            tie.wants_snapshot = True
-            return own.try_(tie)
+            own.lost_track_of = leader
+            return own.try_(own.tie_to(leader))
 
         if own.state not in (State.OPENING, State.FINISHED):
             self._member.out.add(Note("left_history", {"reason": why}))
