@@ -74,7 +74,7 @@ LINGER_S: Seconds = 5.0
 """Idle timeouts for a spare connection: normally, and after a refused link."""
 
 SPARE_MAX = 16
-"""More spare connections than any strategy needs. Swarms up to this size close none (guess)."""
+"""More spare connections than most strategies need. Swarms up to this size close none (guess)."""
 
 NETWORK_LINKS_MAX = 2
 """Links to members in one public network, /24 or /48."""
@@ -139,6 +139,7 @@ class NeighbourSelection:
         self._dialled: dict[PeerId, None] = {}
         self._accepted: dict[PeerId, None] = {}
         self._requested: dict[PeerId, Seconds] = {}
+        self._busy_max = 0  # further spare connections, for a strategy in which all talk to all
         self._spare: dict[PeerId, Seconds] = {}
         self._closing: dict[PeerId, Seconds] = {}
         self._attempts: dict[PeerId, DialAttempt] = {}
@@ -373,7 +374,7 @@ class NeighbourSelection:
         if len(self._directory) <= SPARE_MAX:
             return []  # a peer that knows fewer members wants a full mesh and would redial
         order = sorted(self._spare, key=lambda peer: self._spare[peer])
-        many = order[: max(0, len(order) - SPARE_MAX)]
+        many = order[: max(0, len(order) - SPARE_MAX - self._busy_max)]
         closing = [peer for peer in order if peer in many or now - self._spare[peer] >= IDLE_S]
         for peer in closing:
             self._closing[peer] = self._spare.pop(peer)

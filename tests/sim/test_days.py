@@ -177,6 +177,13 @@ def test_a_crowd_catches_up_with_a_running_group_beside_a_slow_server():
     assert len(engine_of(run.server).record.members) == 7
 
 
+def test_a_large_round_keeps_its_connections():
+    run = days("0..27:0-0.1", server=0, parameters=5e6).until(0.025)
+    closed = requests(run.members[0], effects.Hangup)
+    run.until(0.032)
+    assert (len(engine_of(run.members[0]).record.members), closed) == (28, [])
+
+
 def test_a_crowd_passes_the_parts_among_itself():
     run = days("0:0-0.05,1..8:0.07-0.2", server=20, fragments=16)
     assert run.world.run_until(lambda: all("caught_up" in one.note_counts for one in run.members[1:]), 600)

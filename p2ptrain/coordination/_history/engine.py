@@ -36,6 +36,9 @@ from p2ptrain.protocol.types import Seconds
 
 TICK_S: Seconds = 1.5
 
+CONNECTIONS = 40
+"""With the overlay's own, enough for 64 members. Beyond that, some are closed and dialled again."""
+
 ASLEEP_S: Seconds = 60.0
 """A tick that is this late means that the computer has slept."""
 
@@ -76,6 +79,7 @@ class Engine:
         member = self.member = cast("Participant", Participant.of(ctx, rule, ready))
         member.serves = serves
         member.has_buffers = ready.numbers > ready.parameters and not ctx.count.goal
+        ctx.membership._allow_busy(CONNECTIONS)
         self._ctx = ctx
         self._out = member.out
         self._sender = Sender(member)
