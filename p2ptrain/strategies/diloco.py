@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from p2ptrain.coordination import progress
 from p2ptrain.coordination._history import messages as history_messages
 from p2ptrain.coordination._history.engine import Engine, HistoryMemory
+from p2ptrain.coordination._history.gauges import Gauges
 from p2ptrain.coordination.claims import claim_limit
 from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.coordination.finalisation import Finalisation
@@ -131,7 +132,8 @@ class Strategy:
             self._own.restore(ctx, None, 1.0)
         build = Engine if ctx.manifest._has_history else Rounds
         rounds = self._rounds = build(ctx, self._config, ready, self._on_applied)
-        self._gauges = RoundGauges(rounds.member, ready, scales_batch=self._config.scale_batch)
+        gauges = Gauges if ctx.manifest._has_history else RoundGauges
+        self._gauges = gauges(rounds.member, ready, scales_batch=self._config.scale_batch)
         # A script cannot be told to take no steps, and the statistics of batch norm come only from steps.
         self._may_skip_steps = not ctx.manifest.is_attached and ready.numbers <= ready.parameters
         self._watch.first = memory.first_loss
@@ -182,7 +184,9 @@ class Strategy:
         if best is None or last is None or not isinstance(event, Evaluated) or event.tag != "last":
             return False
         known = ctx.reports.ranked(ctx.now, math.inf, ctx.me)
-        if all(signed.sender in last.members for signed, _ in known):  # they should end with the same weights
+        are_all_here = all(signed.sender in last.members for signed, _ in known)
+        have_most_voted = 2 * self._members(last) > len(last.members)  # one without steps left sends nothing
+        if are_all_here and have_most_voted:  # they should end with the same weights
             return False
         return not event.losses[0] <= claim_limit(self._settled_loss or best.loss, TOLERANCE, 0.0)
 

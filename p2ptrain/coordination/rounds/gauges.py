@@ -33,6 +33,8 @@ also by this share of what was gained since the start."""
 
 
 class RoundGauges:
+    _batch_factor_max = UNLIKE_MAX
+
     def __init__(self, member: Member, ready: TrainerReady, *, scales_batch: bool) -> None:
         self._member, self._ctx, self._work = member, member.ctx, member.work
         self._work.step, self._work.samples, self._work.batch = ready.step, ready.samples, ready.batch or 1
@@ -49,8 +51,7 @@ class RoundGauges:
         if record is None or not self._scales or len(record.members) == 1:
             self._batch = work.batch
         elif record.step_s and work.step_s and len(self._times) > 1:
-            most = 1.0 if self._ctx.manifest._has_history else UNLIKE_MAX  # nobody can slow its steps
-            wanted = work.batch * min(max(record.step_s / work.step_s, 1 / UNLIKE_MAX), most)
+            wanted = work.batch * min(max(record.step_s / work.step_s, 1 / UNLIKE_MAX), self._batch_factor_max)
             self._wanted.append(wanted)
             is_off = min(self._wanted) > self._batch * RESIZE or max(self._wanted) < self._batch / RESIZE
             if is_off and len(self._wanted) == RESIZE_AFTER:
