@@ -4,6 +4,7 @@ import json
 import os
 import platform
 import re
+import subprocess
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -20,6 +21,10 @@ def processor() -> str:
     with suppress(OSError, IndexError):
         name = re.findall(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text("utf-8"))[0]
     return f"{os.cpu_count()} cores of {name}"
+
+
+def commit() -> str:
+    return subprocess.getoutput("git rev-parse --short HEAD")
 
 
 def store(figures: object) -> None:

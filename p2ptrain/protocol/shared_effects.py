@@ -50,7 +50,7 @@ class Aggregate(Effect, frozen=True):
 
     claimed: write nothing, but test whether this piece is that mean. The reply is then `Checked`.
     doubted: the indices of parts that are compared with the others, but left out.
-    planned: the examples that the plan expects behind a part; 0 without a plan.
+    planned: the examples that the plan expects behind a part; 1 without a plan, and 0 in the first protocol.
     """
 
     tag: str

@@ -86,7 +86,7 @@ class Entry(Record, frozen=True):
 
     @property
     def _planned(self) -> int:
-        return self.planned
+        return max(1, self.planned)
 
     def position(self) -> Position:
         digest = hashlib.sha256(msgspec.msgpack.encode(self)).digest()

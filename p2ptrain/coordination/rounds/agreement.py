@@ -5,7 +5,7 @@ cycles can. An aggregator leaves out whom it doubts, and goes on measuring, so a
 """
 
 from collections.abc import Mapping, Sequence
-from statistics import median_high
+from statistics import median_high, median_low
 
 from p2ptrain.coordination.rounds.messages import MEMBERS_MAX
 from p2ptrain.protocol.types import PeerId, remember
@@ -17,13 +17,17 @@ SHARE_MIN, SIGNIFICANT = 0.25, 4.0
 """A member is doubted below this share of the median agreement, if it is also this many standard errors below
 the median."""
 
+_GAPS = 4.0
+"""And this many times as far below it as members usually are from it. Honest members differ for good, by their
+batches and their data, and with enough rounds any such gap is significant."""
+
 
 class Agreement:
     def __init__(self) -> None:
         self._means: dict[PeerId, tuple[float, int]] = {}
 
     def add(self, scores: Mapping[PeerId, float]) -> None:
-        """Record a round. Scores are in standard deviations of what unrelated updates would reach."""
+        """Record a round. Scores are in standard deviations of what chance does to them."""
         for peer, score in scores.items():
             mean, count = self._means.get(peer, (0.0, 0))
             count = min(count + 1, ROUNDS)
@@ -35,9 +39,10 @@ class Agreement:
         if len(known) < 3:
             return []
         usual = median_high(mean for mean, _ in known.values())
+        gap = median_low(abs(mean - usual) for mean, _ in known.values())
         found = [
             peer
             for peer, (mean, count) in known.items()
-            if mean < SHARE_MIN * usual and (usual - mean) * count**0.5 > SIGNIFICANT
+            if mean < SHARE_MIN * usual and usual - mean > max(SIGNIFICANT / count**0.5, _GAPS * gap)
         ]
         return found if usual > 0 and 2 * len(found) < len(peers) else []

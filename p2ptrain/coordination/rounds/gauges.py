@@ -51,7 +51,9 @@ class RoundGauges:
         if record is None or not self._scales or len(record.members) == 1:
             self._batch = work.batch
         elif record.step_s and work.step_s and len(self._times) > 1:
-            wanted = work.batch * min(max(record.step_s / work.step_s, 1 / UNLIKE_MAX), self._batch_factor_max)
+            wanted = work.batch * min(
+                max(record.step_s / work.step_s, 1 / UNLIKE_MAX), self._batch_factor_max
+            )
             self._wanted.append(wanted)
             is_off = min(self._wanted) > self._batch * RESIZE or max(self._wanted) < self._batch / RESIZE
             if is_off and len(self._wanted) == RESIZE_AFTER:

@@ -53,6 +53,9 @@ AGREEMENT_MIN, SIGNIFICANT = 0.25, 3.0
 """A contribution must agree with the others by this share of the median agreement, if that is this many
 standard deviations above chance."""
 
+_STRETCHES = 16
+"""That deviation is observed over so many stretches of a slice."""
+
 
 def encode(values: Values) -> bytes:
     """Encode each value as a sign and one of two magnitudes: the means of its block's small and large ones.
@@ -101,7 +104,8 @@ def robust_mean(
     one that does not, such as noise or a reversed one, is left out.
 
     If most members have far fewer examples than `planned`, the medians are those of the few that have them.
-    Otherwise two laptops would cut a card's update down to their own size.
+    Otherwise two laptops would cut a card's update down to their own size. Without `planned`, this is the
+    mean of the first protocol, which its members must be able to repeat.
     """
     norms = [norm(update) for update in updates]
     voters = full_members(examples, planned)
@@ -115,7 +119,8 @@ def robust_mean(
             cosine(one, total - np.float32(by) * one) for one, by in zip(updates, scales, strict=True)
         ]
         usual = median_high(agreements)
-        if usual * len(total) ** 0.5 > SIGNIFICANT:
+        independent = _independent_values(updates, scales, total) if planned else len(total)
+        if usual * independent**0.5 > SIGNIFICANT:
             used = [agreement >= AGREEMENT_MIN * usual for agreement in agreements]
     weights = [min(count, most) * is_used for count, is_used in zip(examples, used, strict=True)]
     shares = [scale * weight / sum(weights) for scale, weight in zip(scales, weights, strict=True)]
@@ -123,13 +128,34 @@ def robust_mean(
 
 
 def agreements(updates: Sequence[Values], trusted: Sequence[bool]) -> list[float]:
-    """Return each update's cosine with the trusted others, in standard deviations of an unrelated one's."""
+    """Return each update's cosine with the trusted others, in standard deviations of what chance does to it."""
     scales = [is_trusted / (norm(one) or 1.0) for one, is_trusted in zip(updates, trusted, strict=True)]
     total = _weighted_sum(updates, scales)
+    independent = _independent_values(updates, scales, total)
     return [
-        cosine(one, total - np.float32(by) * one) * len(one) ** 0.5
+        cosine(one, total - np.float32(by) * one) * independent**0.5
         for one, by in zip(updates, scales, strict=True)
     ]
+
+
+def _independent_values(updates: Sequence[Values], scales: Sequence[float], total: Values) -> float:
+    """Return how many independent values would give the members' cosines the spread that they have here.
+
+    The values of a matrix move together, so they are worth far fewer than they are. The spread is that of a
+    member's gap to the others from stretch to stretch (the method of batch means). Medians over the members
+    keep a minority from widening it.
+    """
+    width = len(total) // _STRETCHES
+    if not width:
+        return len(total)
+    terms = []
+    for one, by in zip(updates, scales, strict=True):
+        others = total - np.float32(by) * one
+        rows = (values[: _STRETCHES * width].reshape(_STRETCHES, width) for values in (one, others))
+        terms.append(np.einsum("ij,ij->i", *rows, dtype=np.float64) / (norm(one) * norm(others) or 1.0))
+    gaps = np.array(terms) - np.median(terms, 0)
+    variance = _STRETCHES * float(np.median(gaps.var(1, ddof=1)))
+    return 1 / max(variance, 1 / len(total))
 
 
 def owed(mean: Values, sent: Values, members: int) -> Values:
