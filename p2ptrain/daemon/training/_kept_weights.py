@@ -228,8 +228,9 @@ class KeptWeights:
 
     def _hold(self, at: int, fragment: Fragment) -> None:
         """Reuse the arrays. Replacing them leaves holes in the heap that double the memory (measured)."""
-        for held, new in zip(self._loaded.setdefault(at, fragment), fragment, strict=True):
-            np.copyto(held, new)
+        held = self._loaded.setdefault(at, fragment)
+        np.copyto(held.weights, fragment.weights)
+        np.copyto(held.velocity, fragment.velocity)
 
     def _fits(self, at: int) -> bool:
         return 6 * sum(one.count for one in self._stored[: at + 1]) <= self._memory_bytes
