@@ -178,7 +178,8 @@ class Progress(Struct, frozen=True, kw_only=True):
         median member's if this node does not train.
     step_tokens, goal_tokens: the tokens in a step, and the goal if it is set in tokens; otherwise 0.
     is_text: whether the model is a language model, whose perplexity is `exp(loss)`.
-    ends: estimated from the last half hour; None while `steps` stands still.
+    steps_per_s, steps_per_day: over the last half hour; and over the last days, or else as planned.
+    ends: estimated from the daily pace, or from the current one if the end is near or that is all there is.
     advanced, measured: when `steps` last rose, and when this node's loss was measured.
     """
 
@@ -192,6 +193,8 @@ class Progress(Struct, frozen=True, kw_only=True):
     ends: float | None = None
     advanced: float | None = None
     measured: float | None = None
+    steps_per_s: float | None = None
+    steps_per_day: float | None = None
 
 
 class RecentSample(Struct, frozen=True):

@@ -7,6 +7,7 @@ from msgspec import Struct
 
 from p2ptrain.coordination.bookkeeping import copy_to
 from p2ptrain.coordination.contract import Context
+from p2ptrain.protocol._schedule import cooling
 from p2ptrain.protocol.effects import (
     Adopt,
     Effect,
@@ -197,8 +198,17 @@ class Progress:
 
     def train(self, ctx: Context, steps: int) -> Train:
         """Train for a round of `steps`, or for the steps that remain."""
-        ahead = max(0, ctx.count.total - self.step)
-        return Train(min(steps, self.steps_left(ctx, steps)), self.step // steps, ahead=ahead)
+        return Train(min(steps, self.steps_left(ctx, steps)), self.step // steps, ahead=self._ahead(ctx))
+
+    def _ahead(self, ctx: Context) -> int:
+        """Return how far the schedule is from this member's own steps."""
+        manifest, count = ctx.manifest, ctx.count
+        if count.goal and manifest.corners:
+            cooled = cooling(manifest.corners, manifest.tokens, count.total * manifest.step_tokens)
+            return round(cooled * count.goal) - self.step
+        if count.goal and manifest._has_history:
+            return count.total - self.step  # below 0 if its steps were small, or were lost
+        return max(0, count.total - self.step)
 
     def train_together(self, ctx: Context, steps: int, *, scales: bool = True) -> Train:
         """Like `train`, with the gain that averaging with peers allows."""

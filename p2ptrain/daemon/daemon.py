@@ -279,6 +279,7 @@ class Daemon:
             self._make_room,
         )
         self._enforcer._is_handing_over = self._is_handing_over
+        self._enforcer._meters = self._manifest._has_history and self._mode is not StartMode.SERVE
 
     def _build_roles(self) -> None:
         manifest, driver, trainer, enforcer = self._manifest, self._driver, self._trainer, self._enforcer

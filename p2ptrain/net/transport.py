@@ -247,6 +247,12 @@ class Transport:
         for cap in (self.bandwidth.up, self.bandwidth.down, *([relay.cap] if relay else [])):
             cap.is_blocked = is_blocked
 
+    def _block_uploads(self) -> None:
+        """Serve and relay nothing until the next `bound`."""
+        self.bandwidth.up.is_blocked = True
+        if relay := self.rendezvous.relay:
+            relay.cap.is_blocked = True
+
     @property
     def connected(self) -> Collection[PeerId]:
         """The peers with an open message connection."""

@@ -406,6 +406,10 @@ class Node(StrategyRunner):
         self._context._board.brief = event
         return []
 
+    def _on_metered(self, event: inputs._Metered) -> list[Effect]:
+        self._context._board.meter = event
+        return []
+
     def _on_leaving(self, event: inputs.Leaving) -> list[Effect]:
         if isinstance(self._departure, inputs.Leaving):  # asked twice, it waits no longer
             return self._depart()
@@ -488,6 +492,7 @@ ROUTES: dict[type[Input], Callable[[Node, Any], list[Effect]]] = {
     inputs.Assigned: Node._on_assigned,
     inputs.Budgeted: Node._on_budgeted,
     inputs._Briefed: Node._on_briefed,
+    inputs._Metered: Node._on_metered,
     inputs.Leaving: Node._on_leaving,
 }
 """Inputs without a handler of their own go straight to the strategy."""

@@ -357,11 +357,34 @@ class _Briefed(Input, frozen=True):
     trusted: the founder, and those whom it trusts.
     clock_s: Unix time less the node's time, so that times can be compared across restarts.
     keep_bytes: the largest snapshot that a server may keep.
+    relayed: the peers that this node reaches only through a relay.
     """
 
     trusted: tuple[PeerId, ...] = ()
     clock_s: Seconds = 0.0
     keep_bytes: int = limits.GIB
+    relayed: tuple[PeerId, ...] = ()
+
+
+class _Metered(Input, frozen=True):
+    """What the user's limits let this node send today, and what is left of that.
+
+    ends_at: the end of the day, in Unix time; 0 if there is no limit.
+    """
+
+    day_bytes: int = 0
+    left_bytes: int = 0
+    ends_at: Seconds = 0.0
+
+    @property
+    def is_spent(self) -> bool:
+        return bool(self.ends_at) and not self.left_bytes
+
+    def differs_from(self, told: "_Metered") -> bool:
+        """Return whether this is worth an input, each of which goes into the journal."""
+        if (self.day_bytes, self.ends_at, self.is_spent) != (told.day_bytes, told.ends_at, told.is_spent):
+            return True
+        return abs(self.left_bytes - told.left_bytes) > self.day_bytes / 200
 
 
 class Assigned(Input, frozen=True):

@@ -6,6 +6,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from p2ptrain.protocol import limits
+from p2ptrain.protocol._schedule import Corners
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.messages import Natural, Number
@@ -27,6 +28,8 @@ KEEP = 0.5
 CLASSES = 2
 """Defaults of `Manifest.keep` and `Manifest.classes` (guess)."""
 
+_NEWER_IN_PLAN = ("people", "hours", "cycle_steps", "token_bytes", "critical_tokens")
+
 
 class Plan(Struct, frozen=True, kw_only=True):
     """What the founder expects of a run. Those who join are shown what follows from it.
@@ -36,6 +39,10 @@ class Plan(Struct, frozen=True, kw_only=True):
     exchange_s, exchange_steps: a member's exchanges are this far apart in time, which spares its line, and in
         steps, which spares its trainer. With 0, each member chooses.
     step_bytes: the swarm's data that one step uses up.
+    people, hours: the members that it counts on, and each one's hours a day; 0 if the founder did not say.
+    cycle_steps: under `diloco`, the steps of all members together in a cycle; with 0, the line decides.
+    token_bytes: the text in a token; 0 if it was not measured.
+    critical_tokens: the batch beyond which more examples help little; 0 if it is not known.
     """
 
     parameters: Annotated[int, Meta(ge=0, le=limits.BLOB_BYTES_MAX)]
@@ -44,6 +51,11 @@ class Plan(Struct, frozen=True, kw_only=True):
     exchange_s: Annotated[float, Meta(ge=0, le=1e6)] = 0.0
     exchange_steps: Annotated[int, Meta(ge=0, le=10**6)] = 0
     step_bytes: Annotated[float, Meta(ge=0, le=1e12)] = 0.0
+    people: Annotated[int, Meta(ge=0, le=limits.PEERS_MAX)] = 0
+    hours: Annotated[float, Meta(ge=0, le=24)] = 0.0
+    cycle_steps: Annotated[float, Meta(ge=0, le=1e18)] = 0.0
+    token_bytes: Annotated[float, Meta(ge=0, le=1e3)] = 0.0
+    critical_tokens: Natural = 0
 
 
 @former_names(has_common_measure="has_comparable_losses")
@@ -71,6 +83,8 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     plan: see `Plan`.
     format: the version of the defaults that `task_config` overrides; 1 if the field is absent.
     rounds: the version of the protocol of `diloco`; 1 if a manifest with that strategy lacks the field.
+    corners: where the learning rate's schedule turns, because `tokens` was changed during the run.
+    ends_at: the Unix time at which a run under `diloco` ends, even without all its `tokens`; 0 for none.
     """
 
     name: Annotated[str, Meta(min_length=1, max_length=limits.NAME_CHARS_MAX)]
@@ -97,6 +111,8 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     tokens: Natural = 0
     plan: Plan | None = None
     rounds: Literal[1, 2] = 2
+    corners: Corners = ()
+    ends_at: Natural = 0
 
     @property
     def _has_history(self) -> bool:
@@ -194,11 +210,14 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         """Return the bytes that the root signs."""
         fields = msgspec.structs.asdict(self)
         # Released versions reject unknown fields, so those that a swarm does not use are left out.
-        for name, unused in (("format", 1), ("tokens", 0), ("plan", None)):
+        for name, unused in (("format", 1), ("tokens", 0), ("plan", None), ("corners", ()), ("ends_at", 0)):
             if fields[name] == unused:
                 del fields[name]
         if not self._has_history:
             del fields["rounds"]
+        if self.plan is not None:
+            plan = msgspec.structs.asdict(self.plan)
+            fields["plan"] = {name: one for name, one in plan.items() if one or name not in _NEWER_IN_PLAN}
         return msgspec.msgpack.encode(fields)
 
     def check(self) -> None:

@@ -115,7 +115,7 @@ class SimTransfers:
         """Keep the sources busy, ask further ones, or end the download."""
         sources, world = download.sources, self._world
         for source in [one for one, flow in sources.items() if flow is None]:
-            if not download.is_held_by(source):
+            if not download.is_held_by(source) or source.node._context._board.meter.is_spent:
                 del sources[source]
             elif size_bytes := min(download.unassigned, download.portion):
                 download.unassigned -= size_bytes

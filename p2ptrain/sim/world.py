@@ -23,6 +23,7 @@ from p2ptrain.protocol.messages import Message
 from p2ptrain.protocol.signed_envelope import ENVELOPE_BYTES, MessageCodec, StatementCache, Verified
 from p2ptrain.protocol.spot_check import SpotCheck
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds
+from p2ptrain.sim._meters import Meters
 from p2ptrain.sim.collectives import SimPipelines, SimRings
 from p2ptrain.sim.faults import RUBBISH_SHARE, Faults, poison_of
 from p2ptrain.sim.host import LOCAL_HANDLERS, Handlers, Host, Observer
@@ -104,6 +105,9 @@ class World(Timeline):
         self.codec = _codec_for(setups[0].rules.messages)
         self.opened: StatementCache = OrderedDict()
         self.observers: list[Observer] = [self._let_clock_jump] if faults.clock_jumps else []
+        self._meters = Meters()
+        if setups[0].manifest._has_history:
+            self.observers.append(self._meters.observe)
         self._trace = hashlib.blake2b(digest_size=16)
         self._cut: dict[PeerId, None] = {}
         self.stages = SimPipelines(self)

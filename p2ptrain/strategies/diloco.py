@@ -267,7 +267,8 @@ class Strategy:
         if self._accepts_end and isinstance(rounds, Engine):
             rounds.stop_if_over()  # its remaining steps must not become a branch
         is_visitor = rounds.has_ended and not own.step and self._may_skip_steps
-        if not (own.is_done(ctx) or is_visitor):
+        is_overdue = isinstance(rounds, Engine) and rounds.is_overdue
+        if not (own.is_done(ctx) or is_visitor or is_overdue):
             return [] if self._is_training or rounds.is_catching_up else [self._train(ctx, rounds.record)]
         if self._is_training:
             return []
@@ -298,13 +299,10 @@ class Strategy:
         train = self._own.train(ctx, max(1, min(round(TRAIN_S / step_s), 1000)) if step_s else 2)
         # A member that was away would undo, at its high rate, what the others gain from their low one.
         lag = record.step - self._own.step if record and not ctx.count.goal else 0
-        ahead = max(train.ahead, lag if lag > ROUND_STEPS else 0)
-        if ctx.count.goal and ctx.manifest._has_history:
-            ahead = ctx.count.total - self._own.step  # below 0 if its steps were small, or were lost
         return replace(
             train,
             round=self._own.step // ROUND_STEPS,
-            ahead=ahead,
+            ahead=max(train.ahead, lag) if lag > ROUND_STEPS else train.ahead,
             gain=1.0 if record else None,
             batch=batch,
             members=self._members(record) if record and self._config.scale_lr else 1,

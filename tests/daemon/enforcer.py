@@ -63,6 +63,9 @@ class Harness:
     def bound(self, up: float, down: float, *, is_blocked: bool) -> None:
         self.caps = up, down, is_blocked
 
+    def _block_uploads(self) -> None:
+        self.caps = *self.caps[:2], True
+
     def wait(self, seconds: float, readings: Readings = FREE) -> None:
         for _ in range(max(1, round(seconds))):
             self.time += timedelta(seconds=1)

@@ -441,3 +441,30 @@ def test_the_gpu_is_not_polled_while_paused_on_battery(harness: Build) -> None:
         assert node.query.gpus == ()
 
     run(scenario())
+
+
+def test_a_months_traffic_pauses_until_the_next_month(harness: Build) -> None:
+    node = harness('[limits]\nper_month = "20GB"', hour=22)
+    for day, trains in ((1, True), (2, False)):
+        node.moved = (6 * GB * day, 5 * GB * day)
+        node.wait(1)
+        assert (node.trains, node.caps[2]) == (trains, not trains)
+        node.time += timedelta(days=1)
+    assert "-01" in node.enforcer.manners.next
+    node.time += timedelta(days=31)
+    node.wait(1)
+    assert node.trains
+
+
+@pytest.mark.parametrize("limit", ['budget = "4GB"', 'per_day = "8GB"', 'per_month = "8GB"'])
+def test_the_rounds_learn_what_is_left_to_send_also_after_a_restart(harness: Build, limit: str) -> None:
+    node, left = harness(f"[limits]\n{limit}", hour=12), []
+    for moved in (3 * GB, GB):
+        node.enforcer._meters = True
+        node.moved = (moved, moved)
+        node.wait(1)
+        meter = [one for one in node.inputs if isinstance(one, inputs._Metered)][-1]
+        left.append((meter.day_bytes, meter.left_bytes, node.caps[2]))
+        run(node.enforcer.close())
+        node.start()
+    assert left == [(4 * GB, GB, False), (4 * GB, 0, True)]

@@ -131,10 +131,16 @@ def test_a_lone_member_sends_and_encodes_nothing():
     assert (them.hosts[0].learner.pieces, them.records) == ({}, [])
 
 
-def test_a_budget_lengthens_rounds_once_its_burst_is_used():
-    them = Swarm(3, 900, like=LIKE // 20, budget=10**9).until(1)
+def spend(them, size_bytes):
+    """The first protocol counts by itself, and the second goes by what its computer has sent."""
     for host in them.hosts:
-        host.node._context.pacing.budget.spend(1, 0.25e9)
+        host.node._context.pacing.budget.spend(1, size_bytes)
+        host.bytes_sent += round(size_bytes)
+
+
+def test_a_budget_lengthens_rounds_once_its_burst_is_used():
+    them = Swarm(3, 10**5, like=LIKE // 20, budget=10**9).until(1)
+    spend(them, 0.25e9)
     them.until(400)
     before = [host.bytes_sent for host in them.hosts]
     them.until(900)
@@ -146,8 +152,7 @@ def test_a_budget_lengthens_rounds_once_its_burst_is_used():
 
 def test_a_budget_does_not_put_off_the_end():
     them = Swarm(3, 400, like=LIKE // 10, budget=10**9).until(1)
-    for host in them.hosts:
-        host.node._context.pacing.budget.spend(1, 0.25e9)
+    spend(them, 0.25e9 if them.rounds == 1 else 0.95e9)
     assert them.agrees()
     assert max(record.wait_s for _, record in them.records) > 100
     assert them.records[-1][0] < 430

@@ -35,3 +35,30 @@ def test_two_liars_of_eight_are_left_out_and_are_trusted_again_once_they_stop(li
 )
 def test_honest_members_are_not_doubted(factors):
     assert not any(rounds(factors, 100, Agreement()))
+
+
+def moving_together(rng, signal):
+    """Eight updates whose values are equal in runs of 200, as those of a matrix are alike."""
+    common = signal * rng.standard_normal(100)
+    return [np.float32(common + rng.standard_normal(100)).repeat(200) for _ in PEERS]
+
+
+def test_honest_updates_whose_values_move_together_are_not_dropped():
+    rng = np.random.default_rng(0)
+    found = [moving_together(rng, 0.2) for _ in range(50)]
+    first, now = ([rule.robust_mean(one, [1] * 8, planned)[1] for one in found] for planned in (0, 1))
+    assert np.mean(first) < 0.9 < 0.98 < np.mean(now)
+
+
+def test_reversed_updates_whose_values_move_together_are_dropped():
+    updates = moving_together(np.random.default_rng(0), 1.0)
+    assert (
+        rule.robust_mean([*updates[:6], -updates[6], -updates[7]], [1] * 8, 1)[1] == [True] * 6 + [False] * 2
+    )
+
+
+def test_a_lasting_gap_like_those_between_the_others_is_no_reason_for_doubt():
+    memory = Agreement()
+    for _ in range(100):
+        memory.add(dict(zip(PEERS, [-2, -1, 0, 1, 1.5, 2, 3, 4], strict=True)))
+    assert not memory.doubted(PEERS)

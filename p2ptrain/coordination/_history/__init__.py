@@ -21,7 +21,7 @@ A member's states. `following.py` has one method for entering each.
     TRYING     it asks a member with more work for the records that continue its own
     LOADING    there are none, so it downloads and tests that member's snapshot
     FOLLOWING  it checks and applies its leader's records
-    RESTING    it is paused, or its line cannot deliver
+    RESTING    it is paused, its line cannot deliver, or its traffic for the day is used up
     FINISHED   it only serves the result
 
     who leads                          election.py
@@ -30,5 +30,5 @@ A member's states. `following.py` has one method for entering each.
     when another history is believed   evidence.py, ancestry.py
     a member arrives                   records.py, or offers.py and arrival.py;
                                        answered by answers.py and snapshots.py
-    a member sends, and leaves         sender.py, hand_over.py, resting.py
+    a member sends, and leaves         sender.py, allowance.py, hand_over.py, resting.py
 """

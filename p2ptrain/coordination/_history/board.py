@@ -7,7 +7,7 @@ from statistics import median_low
 from msgspec import Struct
 
 from p2ptrain.protocol.effects import Effect, Send, SetTimer
-from p2ptrain.protocol.inputs import _Briefed
+from p2ptrain.protocol.inputs import _Briefed, _Metered
 from p2ptrain.protocol.messages import TAG_BYTES, Steps
 from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.swarm.membership import Membership
@@ -27,7 +27,7 @@ class Transfer(Struct, frozen=True):
 
 @dataclass
 class Board:
-    """The node writes the first two fields, and the history the others.
+    """The node writes the first three fields, and the history the others.
 
     is_leaving: the user has asked for a stop or a pause.
     owes: the member should stay for now, because work that only it has is on its way to another.
@@ -40,6 +40,7 @@ class Board:
     """
 
     brief: _Briefed = field(default_factory=_Briefed)
+    meter: _Metered = field(default_factory=_Metered)
     is_leaving: bool = False
     owes: bool = False
     is_stranded: bool = False

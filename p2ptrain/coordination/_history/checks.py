@@ -14,6 +14,9 @@ SignedClaim = Verified[WorkClaim]
 LENIENCE = 1.5
 """A leader that holds a liar to the speed limit must not seem to break it."""
 
+CLOCKS_S: Seconds = 600.0
+"""A leader's clock may reach the founder's date this much sooner."""
+
 
 def added_work(member: Participant, round_: int, examples: int) -> int:
     """Return what examples add that have reached one fragment. The rounding evens out over a cycle."""
@@ -58,7 +61,7 @@ def fault(member: Participant, entry: Entry, claims: Sequence[SignedClaim], *, i
 
 def ends_early(member: Participant, ended: int, work: int) -> bool:
     """Another goal than today's may have ended the history once, and means nothing now."""
-    return 0 < member.ctx.count.goal == ended and work < member.goal_work
+    return 0 < member.ctx.count.goal == ended and work < member.goal_work and not member.is_overdue(CLOCKS_S)
 
 
 def _is_signed_for(member: Participant, entry: Entry, claims: Sequence[SignedClaim]) -> bool:

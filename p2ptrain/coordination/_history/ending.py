@@ -36,7 +36,8 @@ class Ending:
     def is_complete(self, members: Members, rounds: int) -> bool:
         member = self._member
         cycles = LONE_CYCLES if len(members) == 1 else 1
-        return rounds >= cycles * member.fragments and member.history.tip.work >= member.goal_work
+        has_work = member.history.tip.work >= member.goal_work or member.is_overdue()
+        return rounds >= cycles * member.fragments and has_work
 
     def is_due(self, members: Members, *, is_anyone_behind: bool) -> bool:
         """End once most members are done: the few that are left would pull the result towards their own."""
@@ -53,6 +54,8 @@ class Ending:
     def _has_tokens(self, members: Members, cycles: float) -> bool:
         """Return whether so many more cycles will reach the goal. A lone member knows that best itself."""
         member = self._member
+        if member.is_overdue():
+            return True
         if len(members) == 1:
             return all(one.is_done for one in members.values())
         recent = (member.entry(member.history.tip.round - age) for age in range(member.overlap + 1))

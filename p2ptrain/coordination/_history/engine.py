@@ -12,6 +12,7 @@ from p2ptrain.coordination._history import messages, status
 from p2ptrain.coordination._history.ancestry import Label
 from p2ptrain.coordination._history.answers import Answers
 from p2ptrain.coordination._history.board import ModelCount
+from p2ptrain.coordination._history.checks import CLOCKS_S
 from p2ptrain.coordination._history.following import Following
 from p2ptrain.coordination._history.hand_over import HandOver
 from p2ptrain.coordination._history.messages import Entry
@@ -175,6 +176,11 @@ class Engine:
         replica = self.own.replica
         is_applied = replica.is_open and replica.check[0] == self.member.history.applied.round
         return is_applied and self.member.has_ended
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the founder's date has come, here or for a leader that has ended the run."""
+        return self.member.is_overdue(CLOCKS_S) if self.has_ended else self.member.is_overdue()
 
     @property
     def has_gone_on(self) -> bool:

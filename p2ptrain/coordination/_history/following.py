@@ -325,6 +325,7 @@ class Following:
     def attendance(self, *, wants: bool = False) -> Attendance:
         member, work, tie = self.member, self.member.work, self.tie
         snapshot, parts = self._held_parts()
+        members = member.latest.members if member.latest else ()
         return Attendance(
             round=member.history.tip.round,
             digest=member.history.tip.digest,
@@ -343,6 +344,7 @@ class Following:
             work=tie.own_work if tie else 0,
             snapshot=snapshot,
             parts=parts,
+            relayed=sum(peer in members for peer in self._ctx._board.brief.relayed),
         )
 
     def _held_parts(self) -> tuple[bytes, bytes]:

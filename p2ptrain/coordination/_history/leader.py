@@ -7,7 +7,7 @@ from statistics import median_low
 from p2ptrain.coordination._history import checks, limits
 from p2ptrain.coordination._history.ending import Ending, Members
 from p2ptrain.coordination._history.messages import EXAMPLES_MAX, Attendance, Entry
-from p2ptrain.coordination._history.pace import Pace, pace_of
+from p2ptrain.coordination._history.pace import Pace, pace_of, slice_rates
 from p2ptrain.coordination._history.participant import Participant
 from p2ptrain.coordination._history.replica import LabelledReplica
 from p2ptrain.coordination._history.roster import Roster
@@ -115,11 +115,11 @@ class Leader(Collector):
         # A leader that hands over first closes its rounds, so that nothing is lost.
         hands_over = not is_final and followers.heir() is not None
         opens = members and followers.audience() and not (is_complete or hands_over)
-        slices = followers.slices({peer: one.rate for peer, one in members.items()}) if opens else ()
-
         servers = len(followers.servers()) + member.serves
+        slices = followers.slices(slice_rates(member, members, servers)) if opens else ()
+
         served = min(max(0, behind - followers.is_kept), max(BEHIND_MAX, len(members)))
-        pace = pace_of(member, members.values(), servers + 2 * served, len(slices))
+        pace = pace_of(member, members.values(), servers, served, len(slices))
         if len(members) > 1:  # a new leader's first rounds are uneven, and the momentum follows this
             member.round_s = member.round_s or pace.round_s
         interval = self._interval(pace, count.voices)

@@ -66,7 +66,9 @@ def use_time(member: Participant, seconds: Seconds, *, is_current: bool) -> None
 
 def longest_round_s(member: Participant) -> Seconds:
     plan = member.ctx.manifest.plan
-    cycle_s = max(CYCLE_MAX_S, 4 * member.rule.interval * _step_s(member), plan.exchange_s if plan else 0.0)
+    cycle_s = max(CYCLE_MAX_S, 4 * member.rule.interval * _step_s(member))
+    if plan is not None:
+        cycle_s = max(cycle_s, plan.exchange_s, plan.cycle_steps * plan.step_s / max(1, plan.people))
     return max(cycle_s / member.fragments, _slowest_s(member))
 
 

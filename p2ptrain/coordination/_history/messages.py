@@ -135,6 +135,7 @@ class Attendance(Ready, frozen=True):
     left_s: the time until it is done, or the longest that fits.
     wants_snapshot, work: it asks for a snapshot with at least this work.
     snapshot, parts: the position's digest of a snapshot, and a bit for each part of it that it holds.
+    relayed: how many members of its last round it reaches only through a relay.
     """
 
     line: Annotated[float, Meta(ge=0, le=1e12)]
@@ -145,6 +146,7 @@ class Attendance(Ready, frozen=True):
     work: Natural
     snapshot: Digest
     parts: PartBits
+    relayed: Natural = 0
 
 
 class SnapshotOffer(Message, frozen=True):

@@ -93,6 +93,10 @@ class Participant(Member):
     def has_ended(self) -> bool:
         return 0 < self.goal == self.history.applied.ended
 
+    def is_overdue(self, slack_s: Seconds = 0.0) -> bool:
+        """Return whether the founder's date has come, at which the run ends with whatever work it has."""
+        return 0 < self.ctx.manifest.ends_at <= self.unix_time + slack_s
+
     @property
     def is_stalled(self) -> bool:
         """Whether rounds go on, and nothing gets into them."""

@@ -1,8 +1,9 @@
-"""Takes a member out of the rounds while it is paused, or while it would cost more than it gives."""
+"""Takes a member out of the rounds while it is paused, has no traffic left, or costs more than it gives."""
 
 import math
 from statistics import fmean
 
+from p2ptrain.coordination._history import allowance
 from p2ptrain.coordination._history.following import Following
 from p2ptrain.coordination._history.sender import Sender
 from p2ptrain.coordination._history.states import State
@@ -45,8 +46,12 @@ class Resting:
 
     def enforce(self) -> None:
         own, ctx = self._own, self._member.ctx
-        must_rest = ctx.paused or ctx.now < self._until
+        # With nobody to send to, training costs no traffic.
+        is_spent = allowance.is_spent(self._member) and bool(self._member.present())
+        must_rest = ctx.paused or ctx.now < self._until or is_spent
         if must_rest and own.state not in (State.RESTING, State.OPENING, State.FINISHED):
+            if is_spent:
+                self._member.out.add(Note("resting", {"reason": "its traffic for today is used up"}))
             own.rest()
         elif own.state is State.RESTING and not must_rest:
             ctx._board.warnings = ()

@@ -4,9 +4,11 @@ import math
 from dataclasses import dataclass
 from typing import cast
 
+from p2ptrain.coordination._history import allowance
 from p2ptrain.coordination._history.messages import EXAMPLES_MAX, Entry, WorkClaim
 from p2ptrain.coordination._history.participant import Participant
 from p2ptrain.coordination._history.tally import held_share
+from p2ptrain.coordination.budget import UPLOAD_SHARE
 from p2ptrain.coordination.rounds.contributor import LINE_SHARE, Contributor
 from p2ptrain.coordination.rounds.messages import Contribution, Record, Slice
 from p2ptrain.protocol.effects import Throttle
@@ -61,6 +63,12 @@ class Sender(Contributor):
         """The bytes a second at which it sends; 0 if that is not known."""
         budget = self._ctx.pacing.budget
         return min(filter(None, (LINE_SHARE * budget.line, budget.upload)), default=0.0)
+
+    @property
+    def rate(self) -> float:
+        budget = self._ctx.pacing.budget
+        limits = self.line, UPLOAD_SHARE * budget.upload, allowance.rate(self._member)
+        return min(filter(None, limits), default=0.0)
 
     def forget_delivery(self) -> None:
         self.delivered: list[float] = []
@@ -123,14 +131,11 @@ class Sender(Contributor):
             )
 
     def _affordable(self, entry: Entry, pieces: dict[Slice, Piece]) -> list[Slice]:
-        """Choose the slices that the line and the budget allow, and charge them to both."""
+        """Choose the slices that the line delivers in time."""
         member, ctx = self._member, self._ctx
         own = sum(one.end - one.begin for one in entry.slices if one.aggregator == ctx.me) / WHOLE
         spent = own * member.fragment_bytes * (len(entry.members) - 1 + entry.servers)
-        allowance = self._refilled()
         most = self._in_time(entry, has_slice=own > 0)
-        if not member.work.is_done:
-            most = min(most, allowance)
         chosen = []
         for one in ctx.rng.sample(list(pieces), len(pieces)):  # or the same values would always be left out
             if one.aggregator == ctx.me:
@@ -140,8 +145,6 @@ class Sender(Contributor):
                 spent += pieces[one].size_bytes
         if self.line and not own:
             self._line_free_at = max(self._line_free_at, ctx.now) + spent / self.line
-        self._allowance = max(allowance - spent, -self._allowance_max)
-        ctx.pacing.budget.spend(ctx.now, spent)
         return chosen
 
     def _in_time(self, entry: Entry, *, has_slice: bool) -> float:

@@ -2,6 +2,7 @@
 
 from statistics import fmean
 
+from p2ptrain.coordination._history import allowance
 from p2ptrain.coordination._history.following import Following
 from p2ptrain.coordination._history.sender import Sender
 from p2ptrain.coordination._history.states import State
@@ -10,8 +11,10 @@ DELIVERED_LOW = 0.75
 
 RESTS = (
     "this computer's updates do not reach the others in time, so it neither trains nor sends; it tries again "
-    "later, and trains whenever it is alone; check `limits.upload` and `limits.budget`"
+    "later, and trains whenever it is alone; check `limits.upload`"
 )
+LIMITS = "`limits.budget`, `limits.per_day` and `limits.per_month`"
+SPENT = f"this computer has used up its traffic for today, so it neither trains nor sends; see {LIMITS}"
 OUT_OF_REACH = "a member that is away or paused has newer weights, so the work done here may be lost"
 CANNOT_KNOW = (
     "no server is in reach, so this computer cannot know whether a member that is away has newer weights; "
@@ -46,12 +49,14 @@ def activity(own: Following) -> str:
 
 def warnings(own: Following, sender: Sender) -> tuple[str, ...]:
     if own.state is State.RESTING:
-        return () if own.member.ctx.paused else (RESTS,)
-    found = []
+        if own.member.ctx.paused:
+            return ()
+        return (SPENT if allowance.is_spent(own.member) else RESTS,)
+    found = _shortage(own)
     if own.record is not None and sender.delivered[3:] and fmean(sender.delivered) < DELIVERED_LOW:
         found.append(
             f"about {round(100 * fmean(sender.delivered), -1):.0f} % of this computer's work reaches the "
-            "model, probably because its upload or `limits.budget` is below the others'"
+            "model, probably because its upload is below the others'"
         )
     if own.record is not None and own.member.is_stalled:
         found.append(STALLED)
@@ -62,6 +67,15 @@ def warnings(own: Following, sender: Sender) -> tuple[str, ...]:
     elif _cannot_know(own):
         found.append(CANNOT_KNOW)
     return tuple(found)
+
+
+def _shortage(own: Following) -> list[str]:
+    """Say how far a member takes part whose traffic will not last, even without a slice."""
+    member, record = own.member, own.record
+    if record is None or not 0 < allowance.rate(member) * record.round_s < member.fragment_bytes / 1.2:
+        return []
+    hours = allowance.left_bytes(member) / member.fragment_bytes * record.round_s / 3600
+    return [f"today's traffic lasts about {hours:.1f} h more, and then this computer rests; see {LIMITS}"]
 
 
 def _cannot_know(own: Following) -> bool:

@@ -18,8 +18,8 @@ SHARE_MIN, SIGNIFICANT = 0.25, 4.0
 the median."""
 
 _GAPS = 4.0
-"""And this many times as far below it as members usually are from it. Honest members differ for good, by their
-batches and their data, and with enough rounds any such gap is significant."""
+"""And this many times as far below it as members usually are from it. Honest members differ for good, by
+their batches and their data, and with enough rounds any such gap is significant."""
 
 
 class Agreement:

@@ -91,14 +91,21 @@ class RoundGauges:
             (now - began) * self._member.fragments / (len(self._marks) - 1),
         )
         pace = work.batch / self._batch
-        if 0 < (manifest.steps or manifest.swarm_steps / members) * work.step_s / pace < CYCLES_MIN * cycle_s:
+        cycles = (manifest.steps or manifest.swarm_steps / members) * work.step_s / pace / cycle_s
+        if 0 < cycles < CYCLES_MIN:
             self._ctx.pacing.speedup.forget()
             return
         batches = (work_now - work_then) / (now - began) * work.step_s / work.batch
+        factor = min(self._factor(batches, pace, cycles), batches)
+        self._ctx.pacing.speedup.add_factor(self._ctx.now, steps, factor, members)
+
+    def _factor(self, batches: float, pace: float, cycles: float) -> float:
+        """The group takes `pace` steps on `batches` batches while this member alone would take one on one."""
+        gauges = self._ctx.pacing.gauges
+        signal = gauges.signal or 0.0
         apart = gauges.steps_apart or 0.0
-        shared = gauges.signal + (1 - gauges.signal) * apart / (apart + DRIFT_STEPS)
-        factor = pace / (shared + (1 - shared) * pace / batches)
-        self._ctx.pacing.speedup.add_factor(self._ctx.now, steps, min(factor, batches), members)
+        shared = signal + (1 - signal) * apart / (apart + DRIFT_STEPS)
+        return pace / (shared + (1 - shared) * pace / batches)
 
     def on_applied(self, record: Record) -> None:
         """Tell `status` whose work goes into the weights."""

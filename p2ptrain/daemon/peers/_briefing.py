@@ -1,4 +1,4 @@
-"""Tells a node of `diloco` whom the founder trusts, and what the time is."""
+"""Tells a node of `diloco` whom the founder trusts, what the time is, and which paths are relayed."""
 
 import asyncio
 from collections.abc import Callable
@@ -32,7 +32,9 @@ class Briefing:
         clock_s = wall_clock().timestamp() - loop_time()
         if abs(clock_s - self._last.clock_s) < DRIFT_S:
             clock_s = self._last.clock_s
-        brief = _Briefed(self._trusted(), clock_s, rules.weights_bytes if rules else _Briefed().keep_bytes)
+        keep_bytes = rules.weights_bytes if rules else _Briefed().keep_bytes
+        relayed = tuple(sorted(self._network.transport._relayed()))
+        brief = _Briefed(self._trusted(), clock_s, keep_bytes, relayed)
         if brief != self._last:
             self._last = brief
             self._feed(brief)

@@ -20,7 +20,7 @@ from p2ptrain.net.event_loop import wait_for_event
 from p2ptrain.net.members.admission import JoinRefusedError, Refusal
 from p2ptrain.net.members.invite import EntryPoint, decode_invite
 from p2ptrain.net.members.join import JoinServer, resolve_entry
-from p2ptrain.net.members.server_pairing import Handover, PairingCode, call_server
+from p2ptrain.net.members.server_pairing import Handover, PairingCode, _Capacity, call_server
 from p2ptrain.net.reach.client import explain
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.certificates import Membership, Role, wall_clock
@@ -54,6 +54,7 @@ class Server(Struct, frozen=True):
         page: the URL that stands for it in the profile, if any.
         peer: its id, once it has proved that it holds the code.
         problem: why the last attempt to pair failed.
+        capacity: what it had when it was paired.
     """
 
     host: str
@@ -65,6 +66,7 @@ class Server(Struct, frozen=True):
     page: str = ""
     peer: bytes = b""
     problem: str = ""
+    capacity: _Capacity | None = None
 
     @property
     def address(self) -> str:
@@ -175,7 +177,9 @@ class ServerConnector:
             if self._list.find(server.key) is None:  # the user has withdrawn the code meanwhile
                 return
             membership = self._appoint(PeerId(details.peer))
-            server = replace(server, peer=details.peer, page_port=details.page_port, problem="")
+            server = replace(
+                server, peer=details.peer, page_port=details.page_port, capacity=details.capacity, problem=""
+            )
             self._list.update(server)
             welcome = msgspec.msgpack.encode(self._join_server.welcome(membership))
             await call_server(code, [address], Handover(membership.swarm, welcome, address))

@@ -1,6 +1,7 @@
 """A server before it has a swarm: it waits for the founder that holds its code, and saves the handover."""
 
 import asyncio
+import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any, NoReturn, cast
@@ -14,7 +15,8 @@ from p2ptrain.control import api
 from p2ptrain.daemon.control_server import ControlServer, DaemonCommands
 from p2ptrain.daemon.peers.reachability import is_only_here, is_public_address, own_addresses
 from p2ptrain.daemon.reporting.logs import logger
-from p2ptrain.daemon.storage.config import Config, checked, load_config
+from p2ptrain.daemon.storage import settings
+from p2ptrain.daemon.storage.config import Config, checked, get, load_config
 from p2ptrain.daemon.storage.home import Home, modules_of, untrusted_module_error
 from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms, new_seed, own_identity
 from p2ptrain.net.addresses import Address
@@ -26,6 +28,7 @@ from p2ptrain.net.members.server_pairing import (
     PairingCode,
     PairingServer,
     ServerDetails,
+    _Capacity,
 )
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import read_private, write_private
@@ -98,6 +101,15 @@ def paired_swarm(home: Home, key: bytes | None) -> SwarmFolder | None:
     return max(found, key=lambda folder: folder.record().joined_at, default=None)
 
 
+def _capacity_of(home: Home) -> _Capacity:
+    config = load_config(home.config)
+    written = [one.name for one in settings.show(home.config).settings if one.origin != "default"]
+    fitted = ("limits.relay", "limits.relay_per_day", "limits.data")
+    chosen = {name: int(get(config, name)) for name in fitted if name in written}
+    free = shutil.disk_usage(home.path).free
+    return _Capacity(int(config.limits.per_month), int(min(free, config.limits.disk or free)), chosen)
+
+
 def _read(path: Path) -> ServerOptions | None:
     try:
         return msgspec.msgpack.decode(read_private(path), type=ServerOptions)
@@ -159,7 +171,7 @@ async def _listen(
     config = options.config(home)
     page_host = config.page.listen  # on loopback it is behind a web server, whose address is not known here
     is_hidden = is_only_here((str(Address(page_host, 0)),)) and page_host != config.network.listen
-    details = ServerDetails(own_identity(home).peer, 0 if is_hidden else config.page.port)
+    details = ServerDetails(own_identity(home).peer, 0 if is_hidden else config.page.port, _capacity_of(home))
     server = PairingServer(options.code, details, lambda handover: _accept(home, options, config, handover))
     waits = [asyncio.create_task(one) for one in (server.paired.wait(), interrupted.wait(), control.lost())]
     try:

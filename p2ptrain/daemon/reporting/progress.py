@@ -17,6 +17,7 @@ from msgspec import Meta, Struct
 from p2ptrain.control.api import Contribution, Progress, RecentSample
 from p2ptrain.control.formatting import percentages
 from p2ptrain.control.progress import DATED_S, OLD_S, TEXT_TASKS
+from p2ptrain.daemon.reporting import _daily_pace
 from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.daemon.training.trainer import TrainerProcess
 from p2ptrain.net.event_loop import loop_time
@@ -79,13 +80,16 @@ class Pace:
 
     def reaches(self, goal: int, now: float) -> float | None:
         """Return when the count will reach a goal; None if it has, stands still or is not measured yet."""
-        if self._count is None or self._since is None or len(self._rises) < RISES_MIN:
+        rate = self._rate(now)
+        if rate is None or self._count is None or self._since is None or self._count >= goal:
             return None
-        if self._count >= goal or now - self._since > self._patience_s:
+        return max(now, self._since + (goal - self._count) / rate)
+
+    def _rate(self, now: float) -> float | None:
+        if self._since is None or len(self._rises) < RISES_MIN or now - self._since > self._patience_s:
             return None
         seconds, steps = map(sum, zip(*self._rises, strict=True))
-        ends = max(now, self._since + (goal - self._count) * seconds / steps)
-        return float(ends) if seconds >= SPAN_MIN_S else None
+        return float(steps / seconds) if seconds >= SPAN_MIN_S else None
 
     @property
     def _patience_s(self) -> Seconds:
@@ -104,6 +108,7 @@ class ProgressRecord(Struct):
     advanced: UnixTime | None = None
     loss: float | None = None
     measured: UnixTime | None = None
+    marks: _daily_pace.Marks = []
 
 
 class ProgressTracker:
@@ -132,6 +137,10 @@ class ProgressTracker:
         if manifest._has_history and is_joint and not self._trains:
             is_finished = self._node._context._board.has_ended or (is_finished and record.steps >= goal)
         is_halted = is_finished or (node.state == State.PAUSED and not is_joint)
+        daily = _daily_pace.steps_per_day(record.marks, now, record.steps, manifest) if is_joint else None
+        ends = _daily_pace.ends(self._pace.reaches(goal, now), daily, goal - record.steps, now)
+        if manifest._has_history and manifest.ends_at > now:
+            ends = min(ends or math.inf, manifest.ends_at)
         return Progress(
             steps=record.steps,
             goal=goal,
@@ -140,7 +149,9 @@ class ProgressTracker:
             is_joint=is_joint,
             is_text=manifest.task in TEXT_TASKS,
             is_finished=is_finished,
-            ends=None if is_halted else self._pace.reaches(goal, now),
+            ends=None if is_halted else ends,
+            steps_per_s=self._pace._rate(now),
+            steps_per_day=daily,
             advanced=record.advanced,
             measured=record.measured,
         )
@@ -171,6 +182,8 @@ class ProgressTracker:
                 node, now = self._node.view(loop_time(), with_peers=False), wall_clock().timestamp()
                 if counted := self._note(node, now):
                     self._pace.observe(now, *counted)
+                    if self._pace._rate(now):  # a count that stands still may be last night's
+                        self._record.marks = _daily_pace.marked(self._record.marks, now, counted[0])
                 if node.samples:
                     self._samples.append((loop_time(), node.samples))
                 if loop_time() >= save_at:

@@ -55,18 +55,39 @@ RATE_S: Seconds = 5.0
 
 
 class TrafficTotals(Struct, frozen=True):
-    """Bytes sent and received on a day and in its month. `day` is the local date, as YYYY-MM-DD."""
+    """Bytes sent and received on a day and in its month. `day` is the local date, as YYYY-MM-DD.
+
+    sent: the part of `today` that was sent.
+    """
 
     day: str = ""
     today: int = 0
     month: int = 0
+    sent: int = 0
 
-    def plus(self, count: int, time: datetime) -> "TrafficTotals":
-        """Return the totals with `count` bytes added at `time`."""
+    def plus(self, count: int, time: datetime, sent: int = 0) -> "TrafficTotals":
+        """Return the totals with `count` bytes added at `time`, of which `sent` were sent."""
         day = f"{time:%Y-%m-%d}"
         today = self.today if day == self.day else 0
         month = self.month if day[:7] == self.day[:7] else 0
-        return TrafficTotals(day, today + count, month + count)
+        sent += self.sent if day == self.day else 0
+        return TrafficTotals(day, today + count, month + count, sent)
+
+
+def _metered(traffic: TrafficTotals, limits: LimitSettings, time: datetime) -> inputs._Metered:
+    """Return what the tightest limit leaves to send today. A member receives about as much as it sends."""
+    traffic = traffic.plus(0, time)
+    found = []
+    if limits.budget:
+        found.append((limits.budget - traffic.sent, int(limits.budget)))
+    for limit, used in ((limits.per_day, traffic.today), (limits.per_month, traffic.month)):
+        if limit:
+            found.append(((limit - used) // 2, (limit - used + traffic.today) // 2))
+    if not found:
+        return inputs._Metered()
+    left, whole = min(found)
+    midnight = datetime(time.year, time.month, time.day) + timedelta(days=1)
+    return inputs._Metered(max(0, whole), max(0, left), midnight.timestamp())
 
 
 class EnforcerState(Struct, frozen=True):
@@ -136,7 +157,9 @@ class ResourceEnforcer:
         self._saving = Lock()
         self._trends = Trends()
         self._readings = Readings()
-        self._moved = 0
+        self._moved = self._sent = 0
+        self._meters = False  # only the rounds of `diloco` can keep to a count of all traffic
+        self._meter = inputs._Metered()
         self._counts: deque[tuple[Seconds, int, int]] = deque()
         self._sent_limits: tuple[int | None, messages.SetLimits] | None = None
         self._budget = inputs.Budgeted(PER_DAY, 0.0)
@@ -233,6 +256,7 @@ class ResourceEnforcer:
                 taken_by=self._trends.taken_by,
                 heat=self._trends.heat,
                 disk_stays_full=self._trends.disk_stays_full,
+                month_traffic=self._state.traffic.month,
             )
         )
         self._apply()
@@ -321,6 +345,8 @@ class ResourceEnforcer:
         self._transport.bound(
             float(decision.upload), float(decision.download), is_blocked=not decision.may_transfer
         )
+        if self._meters:
+            self._apply_meter()
         budget = inputs.Budgeted(int(self._config.limits.budget), float(decision.upload), self._uplink)
         if budget != self._budget:
             self._budget = budget
@@ -334,6 +360,14 @@ class ResourceEnforcer:
         until = view.until or view.next
         self._feed(inputs.Paused(view.sentence, until) if pause_key else inputs.Resumed())
 
+    def _apply_meter(self) -> None:
+        meter = _metered(self._state.traffic, self._config.limits, _local(wall_clock()))
+        if meter.is_spent:
+            self._transport._block_uploads()
+        if meter.differs_from(self._meter):
+            self._meter = meter
+            self._feed(meter)
+
     def _count(self, at: Seconds) -> None:
         """Update the traffic totals and the window for transfer rates."""
         self._counts.append((at, *self._add_traffic()))
@@ -343,7 +377,9 @@ class ResourceEnforcer:
     def _add_traffic(self) -> tuple[int, int]:
         up, down = self._transport.moved
         fresh, self._moved = up + down - self._moved, up + down
-        self._state = replace(self._state, traffic=self._state.traffic.plus(fresh, _local(wall_clock())))
+        traffic = self._state.traffic.plus(fresh, _local(wall_clock()), up - self._sent)
+        self._sent = up
+        self._state = replace(self._state, traffic=traffic)
         return up, down
 
     def _set_pause(self, pause: Pause | None) -> None:

@@ -35,7 +35,7 @@ class PolicyInput(Struct, frozen=True):
 
     Attributes:
         time: naive local time.
-        traffic: bytes transferred today.
+        traffic, month_traffic: bytes transferred today, and in this month.
         taken_by, heat, disk_stays_full: see `Trends`.
     """
 
@@ -48,6 +48,7 @@ class PolicyInput(Struct, frozen=True):
     taken_by: str = ""
     heat: float = 1.0
     disk_stays_full: bool = False
+    month_traffic: int = 0
 
 
 class RuleResult(Struct, frozen=True):
@@ -225,6 +226,19 @@ def daily_traffic_rule(now: PolicyInput) -> Iterator[RuleResult]:
     )
 
 
+def _monthly_traffic_rule(now: PolicyInput) -> Iterator[RuleResult]:
+    limit = now.limits.per_month
+    if not limit:
+        return
+    seen = f"{human_bytes(now.month_traffic)} of {human_bytes(limit)} this month"
+    if now.month_traffic < limit:
+        yield RuleResult("quota", "allows", seen)
+        return
+    first = datetime(now.time.year + now.time.month // 12, now.time.month % 12 + 1, 1)
+    sentence = "this month's traffic limit is reached"
+    yield RuleResult("quota", "pauses", seen, sentence, first, blocks_transfers=True)
+
+
 def temperature_rule(now: PolicyInput) -> Iterator[RuleResult]:
     limits, readings = now.limits, now.readings
     known = [gpu.temperature_c for gpu in readings.gpus] if readings.gpus else [readings.cpu.temperature_c]
@@ -273,6 +287,7 @@ RULES = (
     schedule_rule,
     battery_rule,
     metered_network_rule,
+    _monthly_traffic_rule,
     daily_traffic_rule,
     user_activity_rule,
     running_programs_rule,

@@ -135,7 +135,7 @@ class LimitSettings(Struct, frozen=True, forbid_unknown_fields=True):
     per_day: Annotated[Size, Meta(description="daily traffic, upload plus download; 0: no limit")] = Size(0)
     budget: Annotated[
         Size,
-        Meta(description="weights sent per day; training continues with fewer exchanges to fit; 0: no limit"),
+        Meta(description="upload per day; exchanges slow down to fit it, or `diloco` rests; 0: no limit"),
     ] = Size(PER_DAY)
     relay: Annotated[
         Rate, Meta(description="rate of relayed traffic, which is both received and sent; 0: no limit")
@@ -145,6 +145,9 @@ class LimitSettings(Struct, frozen=True, forbid_unknown_fields=True):
     data: Annotated[
         Size, Meta(description="disk space for the swarm's training data, if it brings any; 0: no limit")
     ] = Size(CAP_BYTES)
+    per_month: Annotated[
+        Size, Meta(description="traffic in a calendar month, upload plus download; 0: no limit")
+    ] = Size(0)
 
 
 class Conditions(Struct, frozen=True, forbid_unknown_fields=True):

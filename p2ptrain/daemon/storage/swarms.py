@@ -121,8 +121,15 @@ class SwarmFolder:
         """Read the manifest, with the latest training goal and a sanitised name."""
         manifest = decode_manifest(self.record().manifest)
         if aim := self.aim():
-            tokens = self.swarm_state().tokens
-            manifest = msgspec.structs.replace(manifest, steps=aim[0], target_loss=aim[1], tokens=tokens)
+            state = self.swarm_state()
+            manifest = msgspec.structs.replace(
+                manifest,
+                steps=aim[0],
+                target_loss=aim[1],
+                tokens=state.tokens,
+                corners=state.corners,
+                ends_at=state.ends_at,
+            )
         return msgspec.structs.replace(manifest, name=clean(manifest.name))
 
     def aim(self) -> tuple[int, float | None] | None:

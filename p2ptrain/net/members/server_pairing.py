@@ -39,7 +39,7 @@ from p2ptrain.net.trust.certificates import Role, wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError, RefusedError, UnreachableError
-from p2ptrain.protocol.messages import Key, decode
+from p2ptrain.protocol.messages import Key, Natural, decode
 from p2ptrain.protocol.types import clean
 
 PAIR_PATH = "/v1/pair"
@@ -107,11 +107,20 @@ class PairingRequest(Struct, frozen=True, array_like=True):
     handover: Handover | None = None
 
 
+class _Capacity(Struct, frozen=True, array_like=True):
+    """A server's `limits.per_month` and free disk space in bytes, and the limits that its owner has set."""
+
+    per_month: Natural
+    disk_free: Natural
+    chosen: dict[str, Natural]
+
+
 class ServerDetails(Struct, frozen=True, array_like=True):
     """The server's own id, and its page's port or 0 if that is not public. Fields may only be appended."""
 
     peer: Key
     page_port: Annotated[int, Meta(ge=0, le=65535)]
+    capacity: _Capacity | None = None
 
 
 class PairingServer:

@@ -18,6 +18,7 @@ from p2ptrain.net.trust.authority import Root
 from p2ptrain.net.trust.certificates import read_delegate
 from p2ptrain.net.trust.identity import verify
 from p2ptrain.protocol import limits
+from p2ptrain.protocol._schedule import Corners
 from p2ptrain.protocol.errors import ConfigError, InviteError, Offence, RemoteProtocolError
 from p2ptrain.protocol.former_names import former_names
 from p2ptrain.protocol.messages import Key, Natural, Number, decode
@@ -107,7 +108,7 @@ class SwarmState(Struct, frozen=True, array_like=True):
         profile: the swarm's public description, if it has one.
         listing: its signed entry for lists of swarms, or the withdrawal of that entry.
         succession: the rules for the founder's absence, if there are any.
-        tokens: with `aim`, overrides the manifest's tokens.
+        tokens, corners, ends_at: with `aim`, they override the manifest's.
     """
 
     version: Annotated[int, Meta(ge=0, le=1 << 53)] = 0
@@ -121,6 +122,8 @@ class SwarmState(Struct, frozen=True, array_like=True):
     listing: Annotated[bytes, Meta(max_length=4096)] = b""
     succession: SuccessionRules | None = None
     tokens: Natural = 0
+    corners: Corners = ()
+    ends_at: Natural = 0
 
     @property
     def revoked(self) -> frozenset[PeerId]:

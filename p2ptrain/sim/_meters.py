@@ -1,0 +1,25 @@
+"""Holds simulated members to their daily budgets, as `daemon/resources` does. Days begin at time 0."""
+
+from p2ptrain.coordination.budget import DAY_S
+from p2ptrain.protocol.inputs import _Metered
+from p2ptrain.protocol.types import Seconds
+from p2ptrain.sim.host import Host
+
+
+class Meters:
+    """sent_by_day: each host's bytes."""
+
+    def __init__(self) -> None:
+        self.sent_by_day: dict[Host, dict[int, int]] = {}
+        self._counted: dict[Host, int] = {}
+
+    def observe(self, host: Host, now: Seconds) -> None:
+        day = int(now // DAY_S)
+        sent = self.sent_by_day.setdefault(host, {})
+        sent[day] = sent.get(day, 0) + host.bytes_sent - self._counted.get(host, 0)
+        self._counted[host] = host.bytes_sent
+        context = host.node._context
+        budget = context.pacing.budget.per_day if context.membership.trains(host.peer) else 0
+        meter = _Metered(budget, max(0, budget - sent[day]), (day + 1) * DAY_S) if budget else _Metered()
+        if meter.differs_from(context._board.meter) and not host._inbox:
+            host.feed(meter)
