@@ -8,7 +8,6 @@ for the trainer, and `computers.py` for the daemon.
 """
 
 import json
-import subprocess
 from pathlib import Path
 
 import click
@@ -16,11 +15,14 @@ import msgspec
 
 from benchmarks.days.run import Run, Settings
 from benchmarks.days.schedules import HOUR
+from benchmarks.store import commit
 
 RESULTS = Path(__file__).parents[1] / "results" / "days.jsonl"
 
 TURNS = "0:0-4,1:5-9,0:24-28,1:29-33"
 CROWD = "0:0-1,1..30:2-4"
+
+USUAL = {"plan": "alone", "fragments": 8}
 
 CASES = {
     "eight": {},
@@ -36,7 +38,11 @@ CASES = {
     "crowd": {"visits": CROWD},
     "crowd-late": {"visits": "0..1:0-3,2..31:1-3"},
     "crowd-cuts": {"visits": CROWD, "ending": "cut"},
-    "fortnight": {"members": 12, "days": 14, "zones": 4, "ending": "any", "tokens": 40e9},
+    "fortnight": {"plan": "group", "members": 12, "days": 14, "zones": 1, "ending": "any"},
+    "pair": {"plan": "group", "members": 2, "days": 5, "zones": 1},
+    "scattered": {"plan": "group", "members": 6, "days": 5},
+    "budgets": {"plan": "group", "members": 5, "days": 2, "zones": 1, "budget": [0, 0, 0, 10, 2]},
+    "budgets-all": {"members": 4, "zones": 2, "server": 0, "budget": [1]},
 }
 
 
@@ -51,14 +57,16 @@ def main(cases: tuple[str, ...], changes: tuple[str, ...], seeds: str, events: b
     for name, _, value in (one.partition("=") for one in changes):
         if name not in Settings.__dataclass_fields__ or store:
             raise click.UsageError(f"`{name}` cannot be set here")
-        given[name] = value.split(",") if name in ("step_s", "uplink") else value
-    commit = subprocess.getoutput("git rev-parse --short HEAD")
+        given[name] = value.split(",") if name in ("step_s", "uplink", "budget") else value
+    began_at = commit()
     for case in cases or ["eight"]:
         for seed in seeds.split(","):
-            run = Run(msgspec.convert(CASES[case] | given | {"seed": seed}, Settings, strict=False)).finish()
+            run = Run(
+                msgspec.convert(USUAL | CASES[case] | given | {"seed": seed}, Settings, strict=False)
+            ).finish()
             if events:
                 _print_events(run)
-            line = json.dumps({"case": case, "seed": int(seed), **run.figures(), "commit": commit})
+            line = json.dumps({"case": case, "seed": int(seed), **run.figures(), "commit": began_at})
             click.echo(line)
             if store:
                 with RESULTS.open("a", encoding="utf-8") as file:

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from benchmarks.days.schedules import Visit
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol import inputs
+from p2ptrain.protocol.effects import Pull
 from p2ptrain.protocol.types import PeerId
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.transfers import HEARTBEAT_S
@@ -28,7 +29,7 @@ class Computer(Host):
         super().__init__(*arguments)
         self.settings: list[inputs.Input] = []
         self.connected: dict[PeerId, None] = {}
-        self.shown = 0
+        self.shown = self.bytes_received = 0
         self._is_leaving = False
         self._frozen: list[Callable[[], None]] | None = None
 
@@ -111,6 +112,7 @@ class Internet(World):
     def __init__(self, *arguments: object) -> None:
         super().__init__(*arguments, introduce=True)
         self._events.clear()
+        self.handlers[Pull] = self._on_pull
         self._offline: list[PeerId] = []
         self.introducer = self.budgeted = None
         for peer, one in self.hosts.items():
@@ -126,7 +128,14 @@ class Internet(World):
     def send(self, source: Computer, target: PeerId, frame: object) -> None:
         if self.reaches(source.peer, target):
             self.connect(source, target)
+        before = source.bytes_sent
         super().send(source, target, frame)
+        self.hosts[target].bytes_received += source.bytes_sent - before
+
+    def _on_pull(self, host: Computer, effect: Pull) -> None:
+        """A download counts in full, even if it fails."""
+        host.bytes_received += effect.size_bytes * (effect.blob not in host.learner.pieces)
+        self.transfers.start(host, effect)
 
     def hang_up(self, host: Computer, peer: PeerId, after_s: float = 0.0) -> None:
         if peer in host.connected:

@@ -1,12 +1,18 @@
 """Plays a schedule against the real node, and compares what it shows with the books."""
 
 from dataclasses import dataclass
+from math import ceil, inf
 from random import Random
+from statistics import fmean
+
+from msgspec.structs import replace
 
 from benchmarks.days import books, schedules
 from benchmarks.days.computers import Computer, Internet
 from benchmarks.days.learner import BATCH, CONTEXT, STEP_TOKENS, Learner, Model
 from benchmarks.days.schedules import ENDINGS, HOUR
+from p2ptrain.planning._group import Group, GroupCosts, with_cycles
+from p2ptrain.planning.costs import Costs
 from p2ptrain.planning.rounds import sending_s
 from p2ptrain.protocol import effects, inputs
 from p2ptrain.protocol.manifest import Manifest, Plan
@@ -28,6 +34,9 @@ class Settings:
     server: its uplink in Mbit/s; 0 for no server.
     step_s, uplink: by member, and the last for all further ones. The plan has the first step time.
     fragments: the product's 32 take eight times as long to simulate.
+    plan: `line` has cycles as short as the lines allow, and `alone` those of `start` without options. `group`
+        is that of `--people`, `--hours` and `--days`: it sets the tokens, and people come until the end.
+    budget: each member's `limits.budget` in GB, like `step_s`; 0 for what the plan sets, if any.
     """
 
     visits: str = ""
@@ -43,6 +52,8 @@ class Settings:
     uplink: tuple[float, ...] = (USUAL_MBIT,)
     fragments: int = 4
     seed: int = 1
+    plan: str = "line"
+    budget: tuple[float, ...] = (0.0,)
 
 
 class Run:
@@ -52,7 +63,9 @@ class Run:
         self.settings = settings
         self.visits = _visits(settings)
         count = 1 + max(one.member for one in self.visits)
-        self.world = _world(settings, count)
+        self.manifest = _manifest(settings)
+        self.world = _world(settings, self.manifest, count)
+        self.ended_at: float | None = None
         hosts: list[Computer] = list(self.world.hosts.values())
         self.members = hosts[:count]
         self.server = hosts[count] if settings.server else None
@@ -62,7 +75,7 @@ class Run:
             line.line = MBIT * (settings.server if host is self.server else _of(settings.uplink, host.number))
             line.throttle(0.0)
             host.step_s = _of(settings.step_s, host.number)
-            host.settings = [inputs._Briefed(trusted), inputs.Budgeted(0, 0.0, line.line)]
+            host.settings = [inputs._Briefed(trusted), inputs.Budgeted(self.budget(host), 0.0, line.line)]
         InvariantChecker(self.world)
         self.world.handlers[effects.Note] = self._on_note
         if self.server:
@@ -70,10 +83,15 @@ class Run:
         for visit in self.visits:
             self.world.after(visit.begin, hosts[visit.member].arrive, visit)
 
+    def budget(self, host: Computer) -> int:
+        planned = 0 if self.settings.plan == "line" else Costs(self.manifest).budget
+        return round(1e9 * _of(self.settings.budget, host.number)) or planned
+
     def _on_note(self, host: Computer, note: effects.Note) -> None:
         if note.event not in ("shared", "saved", "peer_up", "peer_down"):
             host._note(note)
-        if note.event == "finished" and self.tokens >= 0.98 * self.settings.tokens:
+        if note.event == "finished" and self.tokens >= 0.98 * self.manifest.tokens:
+            self.ended_at = self.ended_at or self.world.now
             host.learner.visit.left = self.world.now
 
     def until(self, hours: float) -> "Run":
@@ -113,7 +131,7 @@ class Run:
         kept_s = sum(books.count(model, one.batches) * self.members[one.member].step_s for one in visits)
         return kept_s / sum(one.left - one.begin for one in visits)
 
-    def figures(self) -> dict[str, float]:
+    def figures(self) -> dict[str, object]:
         hours = sum(one.left - one.begin for one in self.visits) / HOUR
         return {
             "donated_h": round(hours, 1),
@@ -124,7 +142,30 @@ class Run:
             "shown_by_members": STEP_TOKENS * max(host.shown for host in self.members),
             "gb_an_hour": round(sum(host.bytes_sent for host in self.members) / 1e9 / hours, 2),
             "server_gb": round(self.server.bytes_sent / 1e9, 2) if self.server else 0.0,
+            "budget_used": round(self.budget_used(), 3),
+        } | (self.against_plan() if self.settings.plan == "group" else {})
+
+    def budget_used(self) -> float:
+        """Return the largest share of its budget that any member has sent on any day."""
+        sent = self.world._meters.sent_by_day
+        return max(max(sent[host].values()) / (self.budget(host) or inf) for host in self.members)
+
+    def against_plan(self) -> dict[str, list[float]]:
+        """Return what was planned, and then what happened: for members, the least, the mean and the most."""
+        plan = GroupCosts(self.manifest)
+        sent = [host.bytes_sent for host in self.members]
+        received = [host.bytes_received for host in self.members]
+        found = {
+            "sent_gb": [plan.sent, min(sent), fmean(sent), max(sent)],
+            "received_gb": [plan.received, min(received), fmean(received), max(received)],
         }
+        if self.server:
+            found["server_sent_gb"] = [plan.server_sent, self.server.bytes_sent]
+            found["server_received_gb"] = [plan.server_received, self.server.bytes_received]
+            found["server_received_max_gb"] = [plan.server_received_max]
+        last_day = ceil(self.ended_at / HOUR / 24) if self.ended_at else 0
+        in_gb = {name: [round(one / 1e9, 1) for one in values] for name, values in found.items()}
+        return {"last_day": [plan.whole_days, last_day], **in_gb}
 
 
 def _of(values: tuple[float, ...], member: int) -> float:
@@ -136,15 +177,22 @@ def _visits(settings: Settings) -> list[schedules.Visit]:
     if settings.visits:
         visits = schedules.parse(rng, settings.visits)
     else:
-        visits = schedules.evenings(rng, settings.members, settings.days, settings.hours, settings.zones)
+        days = ceil(1.25 * settings.days) if settings.plan == "group" else settings.days
+        visits = schedules.evenings(rng, settings.members, days, settings.hours, settings.zones)
     for visit in visits:
         visit.ending = rng.choice(ENDINGS) if settings.ending == "any" else settings.ending
     return sorted(visits, key=lambda one: one.begin)
 
 
-def _world(settings: Settings, members: int) -> Internet:
-    model = Model(int(settings.parameters), settings.fragments, settings.seed)
-    exchange_s = sending_s(model.parameters, USUAL_MBIT * MBIT)
+def _manifest(settings: Settings) -> Manifest:
+    exchange_s = sending_s(settings.parameters, USUAL_MBIT * MBIT)
+    plan = Plan(
+        parameters=int(settings.parameters), device="card", step_s=settings.step_s[0], exchange_s=exchange_s
+    )
+    tokens = settings.tokens
+    if settings.plan == "group":
+        plan = replace(plan, people=settings.members, hours=settings.hours)
+        tokens = STEP_TOKENS * Group(settings.members, settings.hours, settings.days).steps(plan.step_s)
     manifest = Manifest(
         name="days",
         task="text",
@@ -152,11 +200,14 @@ def _world(settings: Settings, members: int) -> Internet:
         strategy="diloco",
         strategy_config={"fragments": settings.fragments},
         spread_config={"period_s": 10.0},  # rarer gossip saves time
-        tokens=int(settings.tokens),
-        plan=Plan(
-            parameters=model.parameters, device="card", step_s=settings.step_s[0], exchange_s=exchange_s
-        ),
+        tokens=int(tokens),
+        plan=plan,
     )
+    return manifest if settings.plan == "line" else with_cycles(manifest)
+
+
+def _world(settings: Settings, manifest: Manifest, members: int) -> Internet:
+    model = Model(int(settings.parameters), settings.fragments, settings.seed)
     setups = []
     for number in range(members + bool(settings.server)):
         name = 1000 * settings.seed + number

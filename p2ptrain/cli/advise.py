@@ -7,6 +7,7 @@ import click
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
+from p2ptrain.cli import _group
 from p2ptrain.cli.context import allow_local_import, load_torch, pass_home, settings_or_defaults, use_data
 from p2ptrain.cli.options import (
     DURATION,
@@ -23,7 +24,7 @@ from p2ptrain.cli.options import (
 )
 from p2ptrain.cli.output import json_option, print_result, say, table
 from p2ptrain.cli.own_data import resolve_data_path
-from p2ptrain.cli.plan import budget_for, budget_note, founder_lines
+from p2ptrain.cli.plan import _shortfall, budget_for, budget_note, founder_lines
 from p2ptrain.cli.progress import waiting
 from p2ptrain.control.formatting import human_bytes, lasting, percent
 from p2ptrain.coordination.averaging_rule import USUAL_STEPS
@@ -32,6 +33,7 @@ from p2ptrain.daemon.storage.home import Home
 from p2ptrain.daemon.training.trainer import local_settings
 from p2ptrain.installation import shell_line
 from p2ptrain.planning import cost_model
+from p2ptrain.planning._group import GroupCosts
 from p2ptrain.planning.cost_model import Advice, AdviceInputs, SwarmSpec
 from p2ptrain.planning.costs import Costs, bytes_per_value
 from p2ptrain.protocol.errors import ConfigError
@@ -80,6 +82,7 @@ class GptEstimate(Struct, frozen=True):
 
 @click.command(
     epilog='\b\nExamples:\n  p2ptrain advise text --data tinystories --gpu "RTX 3060"\n'
+    "  p2ptrain advise text --people 12 --hours 4 --days 14\n"
     "  p2ptrain advise fashion --peers 6\n"
     "  p2ptrain advise digits --set width=200 --peers 4 --up 1Gbit --down 1Gbit --latency 1ms"
 )
@@ -94,7 +97,7 @@ class GptEstimate(Struct, frozen=True):
 @click.option("--unsure", is_flag=True, help="No good learning rate is known, or bad minima are likely.")
 @codec_option
 @click.option("--step-time", type=DURATION, help="Time per optimiser step.  [default: measured]")
-@click.option("--gpu", metavar="NAME", help="For `text`: plan for this card.  [default: this computer]")
+@_group.group_options
 @tokens_option
 @planned_strategy_option
 @click.option("--strategies", is_flag=True, help="For `text`: rank the strategies too.")
@@ -111,6 +114,8 @@ def advise(home: Home, /, task: str, json_file: str | None, **options: Any) -> N
     config, is_text = settings_or_defaults(home), task == "text" and is_file_task(task)
     if not is_text and (options["gpu"] or options["tokens"]):
         raise click.UsageError("--gpu and --tokens need the task `text`; use --step-time.")
+    if not is_text and (told := _group.given(options)):
+        raise click.UsageError(f"--{next(iter(told))} needs the task `text`; use --peers.")
     if not is_text and options["strategy"]:
         raise click.UsageError("--strategy needs the task `text`; for other tasks, all are ranked.")
     result, text = _plan_text(home, config, options) if is_text else _rank(task, config, options)
@@ -145,8 +150,9 @@ def _plan_text(home: Home, config: Config, options: dict[str, Any]) -> tuple[dic
     if "model" in settings and not options["data"]:
         raise ConfigError("a plan for a pretrained model needs its text", "add `--data FILE_OR_FOLDER`")
     local = Setup(task="text", **local_settings(config) | {"device": options["device"]})
-    hardware = hardwares.named_card(options["gpu"]) if options["gpu"] else hardwares.this_computer(local)
-    if options["step_time"] and not options["gpu"]:
+    card = _group.card(options)
+    hardware = hardwares.named_card(card) if card else hardwares.this_computer(local)
+    if options["step_time"] and not card:
         hardware = replace(hardware, name="your computer", is_gpu=True, memory_bytes=CARDS_GB[-1] * GIB)
     hardware = replace(hardware, given_step_s=options["step_time"])
     shared = {"data": SHARED} if options["share_data"] or not options["data"] else {}
@@ -157,10 +163,17 @@ def _plan_text(home: Home, config: Config, options: dict[str, Any]) -> tuple[dic
     load(manifest.strategy)
     tokens = options["tokens"] and int(options["tokens"])
     wishes = Wishes(
-        tokens=tokens, uplink=uplink, has_text=bool(options["data"]), is_final=False, has_strategy=bool(named)
+        tokens=tokens,
+        uplink=uplink,
+        has_text=bool(options["data"]),
+        is_final=False,
+        has_strategy=bool(named),
+        **_group.wishes(options),
     )
     with waiting("planning the run"):
         manifest = with_plan(manifest, hardware, local, wishes)
+    if not options["data"]:
+        manifest = replace(manifest, task_config=manifest.task_config | {"source": AMPLE_DATA})
     chosen = [
         f"{name}={manifest.task_config[name]}" for name in ("size", "context") if name in manifest.task_config
     ]
@@ -169,6 +182,7 @@ def _plan_text(home: Home, config: Config, options: dict[str, Any]) -> tuple[dic
     flags += ["--plan", "--steps", str(manifest.steps)] if manifest.steps else []
     flags += ["--strategy", manifest.strategy] if named or manifest.strategy != "gossip" else []
     flags += ["--up", f"{8 * uplink / 1e6:g}Mbit"] if uplink != UP else []
+    flags += _group.flags(options if wishes.group else {"cycles": options["cycles"]})
     command = _command("text", options | {"data": options["data"] or AMPLE_DATA}, pairs, flags)
     profile = _cost_of(manifest, hardware)
     found = _assess(profile, options, shares_text=manifest.task_config.get("data", "own") != "own")
@@ -186,6 +200,7 @@ def _plan_text(home: Home, config: Config, options: dict[str, Any]) -> tuple[dic
     budget = budget_for(home, manifest)
     lines = [
         *founder_lines(manifest, config, options["peers"], uplink),
+        *_shortfall(manifest, options),
         *budget_note(manifest, config, is_set=bool(budget)),
     ]
     return result, "\n\n".join([*blocks, "\n".join([title, *lines, f"next: {command}"])])
@@ -204,13 +219,17 @@ def _summary(manifest: Manifest, options: dict[str, Any]) -> dict[str, Any]:
     """Return the plan for `--json`, in seconds and bytes."""
     assert manifest.plan is not None
     costs = Costs(manifest)
+    counts = sorted({1, 2, options["peers"], manifest.plan.people or 1})
     return {
         **asdict(manifest.plan),
         **{name: manifest.task_config.get(name) for name in ("size", "context", "batch_size")},
         "tokens": manifest.tokens,
         "steps": manifest.steps,
         "strategy": manifest.strategy,
-        "seconds": {str(count): costs.seconds(count) for count in sorted({1, 2, options["peers"]})},
+        "seconds": {str(count): costs._same_loss_s(count) for count in counts},
+        "goal_seconds": {str(count): costs.seconds(count) for count in counts},
+        "sent": {str(count): costs.sent(count) for count in counts},
+        "group": vars(GroupCosts(manifest)) if manifest.plan.people else None,
         "sent_per_day": costs.sent_per_day,
         "sent_in_pair": costs.sent(2),
         "budget": costs.budget,

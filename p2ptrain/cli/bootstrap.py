@@ -4,10 +4,11 @@ import click
 
 from p2ptrain.cli.background import start_detached
 from p2ptrain.cli.context import daemon_status, find_swarm, pass_home
-from p2ptrain.cli.options import trust_option
+from p2ptrain.cli.options import SIZE, trust_option
 from p2ptrain.cli.output import say
 from p2ptrain.cli.pair_server import is_waiting, pair_server
 from p2ptrain.daemon.public.unpaired import WAITING, paired_swarm, unpaired_options
+from p2ptrain.daemon.storage import settings
 from p2ptrain.daemon.storage.config import load_config
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms, own_identity
@@ -15,6 +16,7 @@ from p2ptrain.net.members.server_pairing import PairingCode
 from p2ptrain.net.trust.certificates import Role
 from p2ptrain.protocol.errors import ConfigError, UnreachableError
 from p2ptrain.protocol.types import short
+from p2ptrain.protocol.validation import Size
 
 PAIR_HINT = (
     "run `p2ptrain bootstrap --pair -d` here, and the `p2ptrain publish --server` line that it prints at home"
@@ -45,6 +47,7 @@ PAIR_HINT = (
 @click.option("--page", is_flag=True, help="Serve the swarm's web page to anyone, over plain HTTP.")
 @click.option("--page-port", type=click.IntRange(1, 65535), help="TCP port of the page.  [default: 8080]")
 @click.option("--page-listen", metavar="ADDRESS", help="Local IP address of the page.  [default: --listen]")
+@click.option("--per-month", type=SIZE, help="Traffic that it may use, both ways; sets limits.per_month.")
 @click.option("-d", "--detach", is_flag=True, help="Run in the background.")
 @trust_option
 @pass_home
@@ -61,6 +64,7 @@ def bootstrap(
     page_listen: str | None,
     detach: bool,
     trusted: tuple[str, ...],
+    per_month: int | None = None,
 ) -> None:
     """Admit, introduce and relay for a swarm, without training.
 
@@ -77,10 +81,13 @@ def bootstrap(
     folder = None if pair is None else _already_paired(home, code)
     if running := daemon_status(home):
         is_wanted = not page if pair is None else folder and folder.swarm.hex() == running.swarm.id
+        is_wanted = is_wanted and per_month in (None, load_config(home.config).limits.per_month)
         hint = "" if running.node.state == "serving" and is_wanted else "; run `p2ptrain stop` first"
         say(f"already running (pid {running.pid}, {running.node.state}){hint}")
         return
     own_identity(home)
+    if per_month is not None:
+        settings.write(home.config, "limits.per_month", str(Size(per_month)))
     network = _given(listen=listen, port=port, address=address)
     place = _given(listen=page_listen, port=page_port)
     if pair is not None and folder is None:

@@ -12,6 +12,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from p2ptrain.cli import _server_limits
 from p2ptrain.cli.context import (
     allow_local_import,
     daemon_status,
@@ -125,10 +126,8 @@ def _override(config: Config, options: StartOptions) -> Config:
 
 def run_bootstrap_node(home: Home, options: BootstrapOptions, started_by: str = "") -> None:
     """Admit, introduce and relay until stopped."""
-    config, folder = load_config(home.config), Swarms(home.swarms).find(options.swarm)
-    if paired := paired_options(folder):  # the founder's links name this server's port and page
-        config = with_overrides(config, paired.network, paired.page)
-    config = with_overrides(config, options.network, options.page)
+    folder = Swarms(home.swarms).find(options.swarm)
+    config = _bootstrap_config(home, folder, options)
 
     def choose() -> SwarmFolder:
         with suppress(ConfigError):  # a full disk must not stop a relay
@@ -137,6 +136,17 @@ def run_bootstrap_node(home: Home, options: BootstrapOptions, started_by: str = 
         return folder
 
     _run_locked(home, config, choose, StartMode.SERVE, StartOptions(started_by=started_by))
+
+
+def _bootstrap_config(home: Home, folder: SwarmFolder, options: BootstrapOptions | None) -> Config:
+    config = load_config(home.config)
+    for given in (
+        paired_options(folder),
+        options,
+    ):  # the founder's links name a paired server's port and page
+        if given is not None:
+            config = with_overrides(config, given.network, given.page)
+    return config
 
 
 def run_unpaired_server(home: Home, started_by: str = "") -> None:
@@ -148,6 +158,7 @@ def run_unpaired_server(home: Home, started_by: str = "") -> None:
         warn("already running; nothing to do")
         return
     if folder is not None:
+        _server_limits.set_limits(home, folder)
         run_bootstrap_node(home, BootstrapOptions(folder.path.name, {}, {}), started_by)
 
 
@@ -192,8 +203,10 @@ async def _run(
     with _live_status(home):
         await daemon.run()
         while daemon.has_new_goal:  # a pause persists on disk, and the settings may have changed
-            again = StartMode.SERVE if mode is StartMode.SERVE else StartMode.TRAIN
-            daemon = make(_override(load_config(home.config), options), again)
+            if mode is StartMode.SERVE:
+                daemon = make(_bootstrap_config(home, folder, _last_bootstrap(home)), mode)
+            else:
+                daemon = make(_override(load_config(home.config), options), StartMode.TRAIN)
             await daemon.run()
 
 

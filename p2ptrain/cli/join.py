@@ -363,6 +363,8 @@ def _terms(config: Config, identity: Identity, profile: Profile | None, traffic:
         )
     if limits.per_day:
         traffic = f"at most {limits.per_day} a day"
+    if limits.per_month:
+        traffic += f"; at most {limits.per_month} a month"
     name = config.name or nickname(identity.peer)
     licence = f" ({clean(profile.licence, LINE_CHARS_MAX)})" if profile and profile.licence else ""
     lines = [

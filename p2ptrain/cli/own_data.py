@@ -9,10 +9,12 @@ from contextlib import AbstractContextManager, nullcontext
 from itertools import count
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import Any
 
 import click
 from msgspec.structs import replace
 
+from p2ptrain.cli import _group
 from p2ptrain.cli.context import load_torch, short_name
 from p2ptrain.cli.options import with_steps
 from p2ptrain.cli.output import confirm, warn
@@ -210,17 +212,24 @@ def _with_derived_settings(
 
 
 def planned(
-    manifest: Manifest, config: Config, tokens: int | None, uplink: float, *, has_strategy: bool
+    manifest: Manifest,
+    config: Config,
+    tokens: int | None,
+    uplink: float,
+    *,
+    has_strategy: bool,
+    group: dict[str, Any] | None = None,
 ) -> Manifest:
-    """Plan a run on this computer. For the arguments after `config`, see `Wishes`."""
+    """Plan a run. `group` holds `--people` and its like; for the others after `config`, see `Wishes`."""
     load_torch()
-    from p2ptrain.planning.hardware import this_computer
+    from p2ptrain.planning.hardware import named_card, this_computer
     from p2ptrain.planning.plan import Wishes, with_plan
 
     local = Setup(task=manifest.task, **local_settings(config))
     with waiting("planning the run"):
-        wishes = Wishes(tokens=tokens, uplink=uplink, has_strategy=has_strategy)
-        return with_plan(manifest, this_computer(local), local, wishes)
+        wishes = Wishes(tokens=tokens, uplink=uplink, has_strategy=has_strategy, **_group.wishes(group or {}))
+        card = _group.card(group or {})
+        return with_plan(manifest, named_card(card) if card else this_computer(local), local, wishes)
 
 
 def confirm_sharing(task: str, path: str, yes: bool) -> None:

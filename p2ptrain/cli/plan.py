@@ -1,20 +1,27 @@
 """Shows a run's plan to its founder and to those who join, and sets the traffic budget that it needs."""
 
+from datetime import date, timedelta
+from typing import Any
+
+from p2ptrain.cli import _group
 from p2ptrain.cli.output import warn
 from p2ptrain.control.formatting import human_bytes, human_seconds, lasting
 from p2ptrain.control.progress import rounded
 from p2ptrain.daemon.storage import settings
 from p2ptrain.daemon.storage.config import Config
 from p2ptrain.daemon.storage.home import Home
-from p2ptrain.planning import rounds
+from p2ptrain.planning import _server, rounds
+from p2ptrain.planning._group import GroupCosts, with_cycles
 from p2ptrain.planning.costs import UPLINK, Costs
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.protocol.types import clean
+from p2ptrain.protocol.types import clean, plural
 from p2ptrain.protocol.validation import Size
 from p2ptrain.trainer.data.folders import HUB_PREFIX
 
 BUDGET = "limits.budget"
+
+_Rows = list[tuple[str, str]]
 
 
 def founder_lines(
@@ -33,34 +40,113 @@ def founder_lines(
     ]
     if manifest.task == "text":
         rows += [("strategy", manifest.strategy + _reason(manifest, uplink))]
-    if manifest.tokens:
-        times = (
-            f"{_hours(costs.seconds(count))} with {count} such computers" for count in sorted({2, computers})
-        )
-        rows += [
-            ("time", f"{_hours(costs.seconds(1))} alone; {'; '.join(times)}"),
-            ("", "together, each token teaches less than alone; `p2ptrain status` shows the real gain"),
-        ]
-    elif manifest.steps:
-        rows += [("time", f"{_hours(costs.seconds(1))} alone; {_hours(costs.seconds(2))} together")]
+    if plan.people and manifest.tokens:
+        rows += _group_rows(manifest)
+    else:
+        rows += _time_rows(manifest, computers) + _traffic_rows(manifest, config, computers)
+    rows += [("disk", human_bytes(costs.disk(config.limits.data)))]
+    return _indented(rows)
+
+
+def _time_rows(manifest: Manifest, computers: int) -> _Rows:
+    costs = Costs(manifest)
+    alone = f"{_hours(costs.seconds(1))} alone"
+    if not manifest.tokens:
+        return [("time", f"{alone}; {_hours(costs.seconds(2))} together")] if manifest.steps else []
+    times = (f"{_hours(costs._same_loss_s(count))} with {count}" for count in sorted({2, computers}))
+    return [
+        ("time", f"{alone}; the same loss takes {' and '.join(times)} such computers"),
+        ("", "together they need more tokens for it: --people and --days plan for a group"),
+    ]
+
+
+def _traffic_rows(manifest: Manifest, config: Config, computers: int) -> _Rows:
+    assert manifest.plan is not None
+    costs = Costs(manifest)
     if costs.sent_per_day:
         whole = f"{human_bytes(sent)} in a pair's whole run, " if (sent := costs.sent(2)) else ""
         alone = "none alone without a server" if manifest._has_history else "none alone"
-        rows += [
+        rows = [
             ("traffic", f"{alone}; each way {whole}at most {human_bytes(costs.sent_per_day)} a day"),
             ("exchanges", _exchanges(costs, computers)),
+            *_trade_rows(manifest, computers),
         ]
     else:
-        rows += [("traffic", f"none alone; with partners, up to {_limit(config.limits.budget)}")]
-    if plan.step_bytes:
+        rows = [("traffic", f"none alone; with partners, up to {_limit(config.limits.budget)}")]
+    if manifest.plan.step_bytes:
         rows += [("data", f"each of a pair downloads {human_bytes(costs.downloaded_data(2))}")]
-    rows += [("disk", human_bytes(costs.disk(config.limits.data)))]
-    return _indented(rows)
+    return rows
+
+
+def _group_rows(manifest: Manifest) -> _Rows:
+    plan = manifest.plan
+    assert plan is not None
+    group = GroupCosts(manifest)
+    last = date.today() + timedelta(days=group.whole_days - 1)
+    who = f"{plan.people} people" if plan.people > 1 else "one person"
+    took = plural(group.whole_days, "day") if group.days > 1 else _hours(3600 * group.days * plan.hours)
+    speedup = Costs(manifest)._speedup(plan.people)
+    gain = f"{speedup:.1f} times as fast as one of them, to the same loss, if all train at once"
+    sends = f"sends {human_bytes(group.sent)}, {human_bytes(group.sent_a_day)} a day"
+    serves = f"sends {human_bytes(group.server_sent)}; receives {human_bytes(group.server_received)}"
+    if plan.people > 1:
+        serves += f", or up to {human_bytes(group.server_received_max)} if members never meet"
+    return [
+        ("text", _text_needed(manifest)),
+        ("end", f"{last:%A} {last.day} {last:%B %Y}: {took} for {who} with {plan.hours:g} h a day"),
+        *[("gain", gain)] * (plan.people > 1),
+        ("each member", f"{sends}; receives up to {human_bytes(group.received)}, with its data"),
+        ("the server", serves),
+        ("", f"{human_bytes(_server.disk_bytes(manifest))} of disk for the model"),
+        *_trade_rows(manifest, plan.people),
+    ]
+
+
+def _shortfall(manifest: Manifest, options: dict[str, Any]) -> list[str]:
+    """Say so if the text ends a group's run well before the days that `options` give it."""
+    group = _group.wishes(options)["group"]
+    if group is None or options["tokens"] or GroupCosts(manifest).days > 0.85 * group.days:
+        return []
+    return _indented(
+        [("note", f"the text is used up before {group.days:g} days; more text gives a better model")]
+    )
+
+
+def _text_needed(manifest: Manifest) -> str:
+    from p2ptrain.planning.text import BYTES_PER_TOKEN, EPOCHS_MAX, TUNING_EPOCHS
+
+    assert manifest.plan is not None
+    token_bytes = manifest.plan.token_bytes or BYTES_PER_TOKEN
+    passes = TUNING_EPOCHS if manifest.task_config.get("model") else EPOCHS_MAX
+    once = manifest.tokens * token_bytes
+    known = "measured" if manifest.plan.token_bytes else "assumed"
+    return (
+        f"{human_bytes(once)}, or {human_bytes(once / passes)} read {passes} times; "
+        f"{token_bytes:.1f} bytes a token ({known})"
+    )
+
+
+def _trade_rows(manifest: Manifest, computers: int) -> _Rows:
+    """Show what other numbers of cycles would send and gain, if they would change anything."""
+    if manifest.plan is None or not manifest.plan.cycle_steps or not manifest.tokens or computers < 2:
+        return []
+    chosen = round(manifest.swarm_steps / manifest.plan.cycle_steps)
+    lines: dict[str, str] = {}
+    for cycles in sorted({max(25, chosen // 4), max(25, chosen // 2), chosen, 2 * chosen}):
+        other = with_cycles(manifest, cycles)
+        sent = GroupCosts(other).sent if manifest.plan.people else Costs(other).sent(computers) or 0.0
+        speedup = Costs(other)._speedup(computers)
+        trade = f"{human_bytes(sent):>7} each, and {computers} are {speedup:.1f} times as fast"
+        if cycles == chosen or trade not in lines:
+            lines[trade] = f"{cycles:<5} {trade}{' (chosen)' * (cycles == chosen)}"
+    return [("" if at else "--cycles", line) for at, line in enumerate(lines.values()) if len(lines) > 1]
 
 
 def _reason(manifest: Manifest, uplink: float) -> str:
     """Explain the strategy if it is the one that a plan would choose."""
     assert manifest.plan is not None
+    if manifest.plan.people:
+        return ", which keeps the work of people who come and go"
     facts = manifest.plan.parameters, manifest.plan.step_s, uplink
     bits = rounds.bits_per_step(*facts)
     is_large = rounds.is_large(*facts, is_pretrained=bool(manifest.task_config.get("model")))
@@ -107,14 +193,18 @@ def member_lines(manifest: Manifest, config: Config) -> list[str]:
     has_rounds = manifest.strategy == "diloco"
     downloads.append(f"{'up to ' * has_rounds}{human_bytes(costs.joining_bytes)} of weights")
     if manifest.shares_data:
-        downloads.append(
-            f"up to {human_bytes(costs.downloaded_data(1))} of data, piece by piece as you train"
-        )
+        data = human_bytes(costs.downloaded_data(plan.people or 1))
+        downloads.append(f"up to {data} of data, piece by piece as you train")
     rows += [("" if at else "downloads", one) for at, one in enumerate(downloads)]
     rows.append(("disk", f"about {human_bytes(costs.disk(config.limits.data))}"))
     if has_rounds:
         memory = human_bytes(rounds.MEMORY_BYTES * plan.parameters)
         rows.append(("memory", f"{memory} for the shared weights, besides what training needs"))
+    if plan.people and manifest.tokens:
+        days = plural(GroupCosts(manifest).whole_days, "day")
+        planned = f"planned as {days} of {plan.hours:g} h for {plural(plan.people, 'member')}"
+        rows.append(("time", f"{_length(manifest)}, {planned}; leave at any time"))
+        return _indented(rows + _limited_rows(manifest, config))
     took = f"; the founder's {plan.device} needs {_hours(costs.seconds(1))}" if costs.seconds(1) else ""
     shorter = " alone, and every member shortens that" if manifest.tokens else ""
     return _indented([*rows, ("time", f"{_length(manifest)}{took}{shorter}; leave at any time")])
@@ -125,11 +215,15 @@ def traffic(manifest: Manifest, config: Config, budget: int) -> str:
     per_day, own = manifest.plan and Costs(manifest).sent_per_day, config.limits.budget
     if not per_day:
         return f"about {own} of weights a day at most" if own else "weights without a limit"
+    raised = f", for which {BUDGET} rises from {own} to {Size(budget)}" if budget > own else ""
+    if manifest.plan and manifest.plan.people and manifest.tokens:
+        group = GroupCosts(manifest)
+        daily = f"about {human_bytes(group.sent_a_day)} each way in {group.hours:g} h"
+        return f"{daily}, {human_bytes(group.sent)} in all{raised}"
     if budget <= own and 0 < own < Costs(manifest).budget:
         return (
             f"about {own} of weights a day, by your {BUDGET}; the plan needs {Size(Costs(manifest).budget)}"
         )
-    raised = f", for which {BUDGET} rises from {own} to {Size(budget)}" if budget > own else ""
     return f"up to {human_bytes(per_day)} of weights a day each way{raised}"
 
 
@@ -153,10 +247,29 @@ def set_budget(home: Home, budget: int) -> None:
 
 def budget_note(manifest: Manifest, config: Config, *, is_set: bool = False) -> list[str]:
     """Return a line if the plan needs more than the current budget. `is_set`: starting it raises that."""
+    if manifest.plan and manifest.plan.people and manifest.tokens:
+        return _indented(_limited_rows(manifest, config))
     needed, own = Costs(manifest).budget, config.limits.budget
     outcome = "starting or joining sets it" if is_set else "members exchange less, and gain little"
     lacks = f"the plan needs {BUDGET} = {Size(needed)} a day, but it is {own}: {outcome}"
     return _indented([("budget", lacks)] if 0 < own < needed else [])
+
+
+def _limited_rows(manifest: Manifest, config: Config) -> _Rows:
+    """Say how far the user's own limits let it take part in a group's run, if not fully."""
+    group, limits = GroupCosts(manifest), config.limits
+    days = max(1.0, group.days)
+    # Without a slice, a member sends and receives only half as much in the rounds.
+    needs = {
+        "per_day": group.received / days,
+        "per_month": group.received * min(1.0, _server.MONTH_DAYS / days),
+    }
+    if limits.budget != Config().limits.budget:  # or else the plan sets it
+        needs["budget"] = group.sent_a_day / 2
+    shares = [(getattr(limits, name) / need, name) for name, need in needs.items() if getattr(limits, name)]
+    share, name = min(shares, default=(1.0, ""))
+    text = f"your limits.{name} lasts for about {100 * share:.0f} % of those hours; then this computer rests"
+    return [("budget", text)] if share < 1 else []
 
 
 def _length(manifest: Manifest) -> str:
@@ -182,5 +295,5 @@ def _limit(budget: int) -> str:
     return f"{Size(budget)} a day each way ({BUDGET})" if budget else "what the line allows"
 
 
-def _indented(rows: list[tuple[str, str]]) -> list[str]:
+def _indented(rows: _Rows) -> list[str]:
     return [f"  {name:<12} {text}" for name, text in rows]

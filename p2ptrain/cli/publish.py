@@ -6,6 +6,7 @@ import click
 import msgspec
 from msgspec.structs import asdict, replace
 
+from p2ptrain.cli import _server_limits
 from p2ptrain.cli.background import start_detached
 from p2ptrain.cli.context import daemon_status, find_swarm, notify_daemon, pass_home
 from p2ptrain.cli.invite import invite_message, reachability
@@ -114,6 +115,7 @@ def publish_swarm(
     invite = _public_invite(home, folder, profile) if is_open else None
     set_profile(folder, replace(profile, invite=invite.encode() if invite else ""))
     if named and server:
+        _server_limits.allow_weights(folder)
         save_server(folder, named)
     say(f"published `{folder.title}`; `p2ptrain unpublish` undoes it")
     if starts:
@@ -136,9 +138,12 @@ def _pair(home: Home, folder: SwarmFolder, server: Server, *, is_waiting: bool, 
         server = await_server(folder, server, PAIRING_S if is_waiting else WATCH_S)
     if server.code is None:
         say(f"paired with {server.host}: it admits new members, relays and serves the page without you")
+        _server_limits.report(folder, server.capacity)
         check_page(folder, server)
     elif not is_running:
         say(f"p2ptrain calls {server.host} as soon as this swarm runs here")
+        if folder.manifest().plan is not None:
+            say(f"`p2ptrain publish --server {server.address}` then says whether the plan fits that server")
     elif is_waiting:
         raise UnreachableError(
             f"{server.address} is not paired yet: {server.problem or 'no answer'}",

@@ -133,12 +133,17 @@ def swarm_of(scenario: Scenario, peers: int) -> Scenario:
     """Return a swarm of this size. With `like`, `text` gets the plan and the kind of goal of a real one."""
     manifest = scenario.manifest
     if scenario.like and manifest.task == "text":
+        from p2ptrain.coordination._gain import critical_tokens
+        from p2ptrain.planning._group import with_cycles
         from p2ptrain.planning.plan import with_exchanges
+        from p2ptrain.tasks.models.gpt import size_named
 
         plan = Plan(parameters=scenario.like, device="simulated", step_s=scenario.step_s)
+        if size := manifest.task_config.get("size"):
+            plan = replace(plan, critical_tokens=critical_tokens(size_named(str(size)).parameters))
         manifest = replace(manifest, plan=with_exchanges(plan, manifest, scenario.faults.upload or math.inf))
         by_tokens = replace(manifest, steps=0, tokens=peers * manifest.steps * manifest.step_tokens)
         with suppress(ManifestError):  # some strategies count only steps
             by_tokens.check()
-            manifest = by_tokens
+            manifest = with_cycles(by_tokens)
     return replace(scenario, manifest=manifest, peers=peers)

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from p2ptrain.cli import _group
 from p2ptrain.cli.background import DETACHED, START_TIMEOUT_S, STARTUP_DISK_BYTES, start_detached  # noqa: F401
 from p2ptrain.cli.context import connect, daemon_status, find_swarm, pass_home, starter
 from p2ptrain.cli.options import (
@@ -41,6 +42,7 @@ PAUSE_HINT = "try 15m, 3h, until 22:00 or until resumed"
     epilog="\b\nExamples:\n  p2ptrain start\n  p2ptrain start -d --task digits\n"
     "  p2ptrain start --task text --data my.txt\n"
     "  p2ptrain start --task text --data tinystories --tokens 300M\n"
+    "  p2ptrain start --task text --data fineweb-edu --people 12 --days 14\n"
     "  p2ptrain start --for 8h --upload 2MB/s"
 )
 @click.argument("swarm", required=False)
@@ -54,6 +56,7 @@ PAUSE_HINT = "try 15m, 3h, until 22:00 or until resumed"
 @set_option
 @click.option("--steps", type=NATURAL, help="Steps for each member; 0: until the loss stops falling.")
 @tokens_option
+@_group.group_options
 @click.option("--server", metavar="[CODE@]HOST", help="Open the swarm to the public; see `p2ptrain publish`.")
 @yes_option
 @click.option("--for", "for_s", type=DURATION, help="Save and stop after this time.")
@@ -124,7 +127,8 @@ def _prepare_swarm(
     goal = {name: int(options[name]) for name in ("steps", "tokens") if options[name] is not None}
     if len(goal) > 1:
         raise click.UsageError("give --steps or --tokens, not both.")
-    if not (data or goal or any(options[name] for name in ("task_set", "share_data", "server", "strategy"))):
+    describing = ("task_set", "share_data", "server", "strategy", *_group.NAMES)
+    if not (data or goal or any(options[name] for name in describing)):
         return swarm
     from p2ptrain.cli import own_data
     from p2ptrain.cli.foreground import DEFAULT_TASK
@@ -135,19 +139,32 @@ def _prepare_swarm(
     before = running and find_swarm(home, running.swarm.id).own_data()
     path = own_data.resolve_data_path(data)
     typed = own_data.typed_settings(options["task_set"], path, shares=options["share_data"])
-    creating = ["--plan", *(f"--{name}={count}" for name, count in goal.items())]
+    creating = ["--plan", *(f"--{name}={count}" for name, count in goal.items()), *_group.flags(options)]
+    known = list(home.swarms.iterdir())
     creating += [*["--yes"] * options["yes"], *([f"--device={device}"] if device else [])]
     folder = find_swarm(
         home, own_data.swarm_for(home, swarm, task, typed, data, creating, options["strategy"])
     )
-    if goal and (folder.manifest().steps, folder.manifest().tokens) != (
-        goal.get("steps", 0),
-        goal.get("tokens", 0),
-    ):
+    if _group.given(options) and folder.path in known:
+        say(f"`{folder.title}` keeps its plan; `swarm finish` and `swarm set tokens=…` change its length")
+    if goal and _is_new_goal(folder, goal.get("steps", 0), goal.get("tokens", 0)):
         change_settings(home, folder, goal)
     if running and before != find_swarm(home, running.swarm.id).own_data():
         warn("restart to use the new data: `p2ptrain stop`, then `p2ptrain start`")
     return folder.swarm.hex()
+
+
+def _is_new_goal(folder: "SwarmFolder", steps: int, tokens: int) -> bool:
+    """People repeat their first command every day, and that must not undo `swarm finish`."""
+    from p2ptrain.protocol.manifest import decode_manifest
+
+    manifest = folder.manifest()
+    if (manifest.steps, manifest.tokens) == (steps, tokens):
+        return False
+    if manifest.corners and 0 < tokens == decode_manifest(folder.record().manifest).tokens:
+        say("the goal has been changed since, and stays; `p2ptrain swarm set tokens=…` changes it again")
+        return False
+    return True
 
 
 def _publish(home: Home, swarm: str | None, server: str | None, yes: bool) -> None:

@@ -9,6 +9,8 @@ import click
 from click.core import ParameterSource
 from msgspec.structs import asdict, replace
 
+from p2ptrain.cli import _group
+from p2ptrain.cli._finish import finish
 from p2ptrain.cli.context import (
     allow_local_import,
     connect,
@@ -54,6 +56,7 @@ from p2ptrain.cli.succession import owner, succession, vote
 from p2ptrain.control.formatting import human_seconds
 from p2ptrain.daemon.storage.home import Home, lock_home
 from p2ptrain.planning.costs import UPLINK
+from p2ptrain.protocol._schedule import redirected
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import AUTO, SHARED, Manifest
 from p2ptrain.protocol.types import clean, peer_text, short
@@ -68,7 +71,7 @@ CHANGEABLE = ("name", "steps", "tokens", "target_loss", "codec")
 """Fields that can change without invalidating the weights."""
 
 
-@click.group(commands=[succession, owner, vote])
+@click.group(commands=[succession, owner, vote, finish])
 def swarm() -> None:
     """Manage swarms and their members."""
 
@@ -84,6 +87,7 @@ def swarm() -> None:
 @spread_set_option
 @click.option("--steps", type=NATURAL, default=0, help="Steps per peer; 0: until the loss stops falling.")
 @tokens_option
+@_group.group_options
 @click.option("--target-loss", type=float, help="Stop when a peer reaches this loss.")
 @click.option("--parts", type=POSITIVE, default=1, help="Parts to split the data into, one per peer.")
 @partition_options
@@ -113,6 +117,8 @@ def create(home: Home, /, task: str, name: str | None, **options: Any) -> None:
         raise ConfigError(f"the task {task} has data of its own", "use --task text, pictures or table")
     if options["tokens"] and (task != "text" or options["epochs"]):
         raise ConfigError("--tokens needs the task `text`, and no --epochs", "use --steps")
+    if (told := _group.given(options)) and (task != "text" or options["epochs"] or options["steps"]):
+        raise ConfigError(f"--{next(iter(told))} needs the task `text`, and no --steps or --epochs")
     config, strategy_config = split_settings(task, typed, strategy, options["strategy_set"])
     manifest = make_manifest(
         name=clean(name or short_name(task)),
@@ -139,7 +145,7 @@ def create(home: Home, /, task: str, name: str | None, **options: Any) -> None:
         lines = plan.founder_lines(
             folder.manifest(), settings_or_defaults(home), uplink=options["up"] or UPLINK
         )
-        warn("\n".join(["the plan:", *lines]))
+        warn("\n".join(["the plan:", *lines, *plan._shortfall(folder.manifest(), options)]))
         strategy = folder.manifest().strategy
         plan.set_budget(home, plan.budget_for(home, folder.manifest()))
         if note := plan.budget_note(folder.manifest(), settings_or_defaults(home)):
@@ -156,7 +162,7 @@ def _planner(
     from p2ptrain.trainer.task import is_file_task
 
     is_shared = path.startswith(HUB_PREFIX) or manifest.task_config.get("data") == SHARED
-    is_asked = manifest.task == "text" and (options["plan"] or options["tokens"])
+    is_asked = manifest.task == "text" and (options["plan"] or options["tokens"] or _group.given(options))
     if not (is_file_task(manifest.task) and (is_shared or is_asked)):
         return None
     has_steps = click.get_current_context().get_parameter_source("steps") is not ParameterSource.DEFAULT
@@ -167,7 +173,12 @@ def _planner(
     )
     uplink, has_strategy = options["up"] or UPLINK, options["strategy"] is not None
     return partial(
-        planned, config=config, tokens=tokens and int(tokens), uplink=uplink, has_strategy=has_strategy
+        planned,
+        config=config,
+        tokens=tokens and int(tokens),
+        uplink=uplink,
+        has_strategy=has_strategy,
+        group=_group.given(options),
     )
 
 
@@ -232,19 +243,45 @@ def change_settings(home: Home, folder: "SwarmFolder", changes: dict[str, Any]) 
             f"a swarm's `{fixed}` cannot be changed, only {', '.join(CHANGEABLE)}",
             "create a new swarm with `p2ptrain swarm create`",
         )
-    lengths = {"steps": 0, "tokens": 0} if changes.keys() & {"steps", "tokens"} else {}
-    manifest = make_manifest(**asdict(folder.manifest()) | lengths | changes)
+    return _change(home, folder, changes)
+
+
+def _change(home: Home, folder: "SwarmFolder", changes: dict[str, Any]) -> bool:
+    before = folder.manifest()
+    lengths: dict[str, Any] = {}
+    if changes.keys() & {"steps", "tokens"}:
+        lengths = {"steps": 0, "tokens": 0, "corners": (), "ends_at": 0}
+    manifest = make_manifest(**asdict(before) | lengths | changes)
+    if lengths and before.tokens and manifest.tokens:
+        done = _steps_done(home, folder) * before.step_tokens
+        manifest = replace(manifest, corners=redirected(before.corners, before.tokens, done, manifest.tokens))
     if manifest.tokens and manifest.plan is None:  # released versions may be members, and count only steps
         raise ConfigError(f"`{folder.title}` was created without a plan in tokens", "set `steps`")
-    if changes.keys() <= GOAL_FIELDS and (folder.has_others() or daemon_status(home, folder)):
-        aim = manifest.steps, manifest.target_loss
-        folder.decide(lambda state: replace(state, aim=aim, tokens=manifest.tokens))
+    is_goal = changes.keys() <= {*GOAL_FIELDS, "ends_at"}
+    must_tell = is_goal and bool(folder.has_others() or daemon_status(home, folder))
+    if not must_tell:
+        with lock_home(home):  # released versions cannot read a manifest with those two
+            folder.change(replace(manifest, corners=(), ends_at=0))
+    if must_tell or manifest.corners or manifest.ends_at:
+        goal = {name: getattr(manifest, name) for name in ("tokens", "corners", "ends_at")}
+        folder.decide(lambda state: replace(state, aim=(manifest.steps, manifest.target_loss), **goal))
+    if must_tell:
         say(f"`{folder.title}` has a new goal")
         notify_daemon(home, folder)
-        return True
-    with lock_home(home):
-        folder.change(manifest)
-    return False
+    return must_tell
+
+
+def _steps_done(home: Home, folder: "SwarmFolder") -> int:
+    """Return the steps of all members, as far as this computer knows."""
+    from p2ptrain.daemon.reporting import progress
+
+    status = daemon_status(home, folder)
+    if status is not None and status.progress is not None:
+        return status.progress.steps
+    steps = progress._load(folder.path / progress.FILE, "all").steps
+    if folder.has_others() and steps < folder.manifest().swarm_steps:
+        warn("p2ptrain is not running here: if others have trained since it stopped, their rate will jump")
+    return steps
 
 
 @swarm.command(epilog="\b\nExample:\n  p2ptrain swarm leave friends --yes")

@@ -2,9 +2,11 @@
 
 from math import ceil, inf, log2
 
+from p2ptrain.coordination import _gain
 from p2ptrain.coordination.budget import BURST, DAY_S
 from p2ptrain.coordination.exchange_timer import EARLY
 from p2ptrain.coordination.progress import EARLY_SHARE, MEASURING_SHARE, QUICK_S
+from p2ptrain.coordination.speedup import MUON_DRIFT_STEPS
 from p2ptrain.planning import rounds
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import Seconds
@@ -41,6 +43,12 @@ FIRST_DATA_BYTES = 5 * 10**6
 """The held-out data and the first shards."""
 
 LOGS_BYTES = 60 * 10**6
+
+_USUAL_SIGNAL = 0.1
+"""The scale model's, for a model whose critical batch is not known."""
+
+_BUDGET_ROOM, _SERVED_ARRIVALS = 1.5, 2
+"""A member may have to take over the slices of others, and to serve newcomers."""
 
 
 class Costs:
@@ -79,6 +87,23 @@ class Costs:
             return None
         return START_S + training_s + self._pauses_s(computers, training_s) + self._final_s(computers)
 
+    def _same_loss_s(self, computers: int) -> Seconds | None:
+        """The time to the loss that one computer has at a goal in tokens. Several need more tokens for it."""
+        alone_s = self.seconds(1)
+        if alone_s is None or not self._manifest.tokens:
+            return self.seconds(computers)
+        return max(alone_s / self._speedup(computers), self.seconds(computers) or 0.0)
+
+    def _speedup(self, computers: int) -> float:
+        plan, signal = self._plan, _USUAL_SIGNAL
+        if plan.critical_tokens:
+            signal = _gain.signal_share(self._manifest.step_tokens, plan.critical_tokens)
+        apart = self.interval_s(computers) / plan.step_s
+        if self._has_rounds:
+            return _gain.speedup(computers, signal, (self.steps(computers) or inf) / apart)
+        drift = apart / (apart + MUON_DRIFT_STEPS)  # as in `status`
+        return _gain.speedup(computers, signal + drift * (1 - signal), inf)
+
     def _pauses_s(self, computers: int, training_s: Seconds) -> Seconds:
         """The work of a text's run that does not grow with the batch: exchanges and the first evaluations."""
         manifest, step_s, batch = self._manifest, self._plan.step_s, _number(self._manifest, "batch_size")
@@ -110,7 +135,13 @@ class Costs:
     def interval_s(self, computers: int) -> Seconds:
         """The time between exchanges; 0 if members set their own pace."""
         by_steps = self._plan.exchange_steps * self._plan.step_s
-        return max(by_steps, self._cycle_s(computers) if self._has_rounds else self._plan.exchange_s)
+        if not self._has_rounds:
+            return max(by_steps, self._plan.exchange_s)
+        return max(by_steps, self._cycle_s(computers), self._chosen_s(computers) * (1 - 1 / computers))
+
+    def _chosen_s(self, computers: int) -> Seconds:
+        """The time in which the plan's cycles let a member send `exchange_bytes`; 0 if it has none."""
+        return self._plan.cycle_steps * self._plan.step_s / max(computers, self._plan.people)
 
     def _cycle_s(self, computers: int) -> Seconds:
         """Fewer members send less in a cycle, so the same traffic allows shorter ones."""
@@ -132,13 +163,16 @@ class Costs:
         """The most that a member sends in a day, however fast it is; None if it sets its own pace."""
         if not self._plan.exchange_s:
             return None
-        return min(self.exchange_bytes * DAY_S / self._plan.exchange_s, self._sent_max)
+        apart_s = max(self._plan.exchange_s, self._chosen_s(1) if self._plan.people else 0.0)
+        return min(self.exchange_bytes * DAY_S / apart_s, self._sent_max)
 
     @property
     def budget(self) -> int:
         """The `limits.budget` that delays no exchange, in whole gigabytes; 0 if any will do."""
         if not self._plan.exchange_s:
             return 0
+        if self._plan.cycle_steps:
+            return ceil((_BUDGET_ROOM * (self.sent_per_day or 0.0) + self._served_per_day) / 10**9) * 10**9
         # Either the budget refills as fast as it is spent, or its burst covers the whole run.
         needed = min(
             self.exchange_bytes * DAY_S / self._plan.exchange_s / (1 - BURST), self._sent_max / BURST
@@ -146,9 +180,27 @@ class Costs:
         return ceil(needed / 10**9) * 10**9
 
     @property
+    def _served_per_day(self) -> float:
+        data = min(self.downloaded_data(1), self._plan.step_bytes * DAY_S / self._plan.step_s)
+        return (
+            _SERVED_ARRIVALS * self.joining_bytes + max(2, self._plan.people) * data * self._has_founders_data
+        )
+
+    @property
+    def _data_bytes(self) -> int:
+        return _number(self._manifest, "data_bytes")
+
+    @property
+    def _has_founders_data(self) -> bool:
+        """Whether members get their data from each other, and not from the hub."""
+        return not self._manifest.task_config.get("source")
+
+    @property
     def _sent_max(self) -> float:
         """What a member sends if it takes all the steps, in at most the time that the founder needs alone."""
-        by_steps = (self.steps(1) or inf) / max(1, self._plan.exchange_steps)
+        by_steps = (self.steps(1) or inf) / max(
+            1, self._plan.exchange_steps, self._plan.cycle_steps / TOGETHER_OVERHEAD
+        )
         by_time = (self.seconds(1) or inf) / self._plan.exchange_s
         tests = rounds.testing_bytes(self.seconds(1) or 0.0)
         besides = self.exchange_bytes + tests if self._has_rounds else self._final_bytes(2)
@@ -158,7 +210,7 @@ class Costs:
 
     def downloaded_data(self, computers: int) -> float:
         """The swarm's data that a member fetches over the whole run, if it has room to keep it."""
-        total, steps = _number(self._manifest, "data_bytes"), self.steps(computers)
+        total, steps = self._data_bytes, self.steps(computers)
         return total if steps is None else min(total, max(FIRST_DATA_BYTES, steps * self._plan.step_bytes))
 
     def disk(self, data_cap_bytes: int) -> float:

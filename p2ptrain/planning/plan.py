@@ -7,16 +7,21 @@ from statistics import median
 from msgspec import Struct
 from msgspec.structs import replace
 
+from p2ptrain.coordination import _gain
 from p2ptrain.coordination.averaging_rule import COST_SHARE, TEXT_APART
 from p2ptrain.coordination.exchange_timer import usual_steps
 from p2ptrain.planning import rounds
 from p2ptrain.planning import text as text_plan
+from p2ptrain.planning._group import Group, with_cycles
 from p2ptrain.planning.costs import EXCHANGE_TOKENS, UPLINK, bytes_per_value
 from p2ptrain.planning.hardware import Hardware
+from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import SHARED, Manifest, Plan, Settings, read_settings
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.strategies import diloco
 from p2ptrain.tasks import text
+from p2ptrain.tasks.shared_data.text import Survey
+from p2ptrain.tasks.texts import vocabulary
 from p2ptrain.trainer import device
 from p2ptrain.trainer.learner import parts_of_task
 from p2ptrain.trainer.process.messages import Setup
@@ -63,6 +68,8 @@ class Wishes(Struct, frozen=True, kw_only=True):
     has_text: whether `--data` was given. Without it, the plan assumes plenty of text.
     is_final: whether the swarm will be created, so that its settings must be complete.
     has_strategy: whether the user named one. If not, the plan chooses one for the task `text`.
+    group: who trains, and for how long. Without one, the run is sized for the founder alone.
+    cycles: of `diloco` in the whole run; 0 lets the plan choose.
     """
 
     tokens: int | None = None
@@ -70,6 +77,8 @@ class Wishes(Struct, frozen=True, kw_only=True):
     has_text: bool = True
     is_final: bool = True
     has_strategy: bool = True
+    group: Group | None = None
+    cycles: int = 0
 
 
 def with_plan(manifest: Manifest, hardware: Hardware, local: Setup, wishes: Wishes) -> Manifest:
@@ -83,30 +92,41 @@ def with_plan(manifest: Manifest, hardware: Hardware, local: Setup, wishes: Wish
         manifest = _completed(manifest)
         return replace(manifest, plan=_trial(manifest, hardware, local))
     cfg: text.Config = read_settings(text.Config, manifest.task_config, "the task text")
+    _check_group(manifest, cfg, wishes)
     planner = _pretrained if cfg.model else _from_scratch
     manifest, plan, text_bytes = planner(manifest, cfg, hardware, local, wishes)
     cfg, tokens = read_settings(text.Config, manifest.task_config, "the task text"), wishes.tokens
+    token_bytes = plan.token_bytes or text_plan.BYTES_PER_TOKEN
+    if (group := wishes.group) is not None:
+        plan = replace(plan, people=group.people, hours=group.hours)
+        tokens = tokens or text_plan._tokens_for_group(cfg, text_bytes / token_bytes, plan.step_s, group)
     if tokens is None:
-        tokens = text_plan.choose_tokens(cfg, hardware, text_bytes, plan.parameters, plan.step_s)
+        tokens = text_plan.choose_tokens(cfg, hardware, text_bytes, plan.parameters, plan.step_s, token_bytes)
     if cfg.data == SHARED:
         stored = cfg.data_bytes or round(STORED_SHARE * text_bytes)
         manifest = replace(manifest, task_config=manifest.task_config | {"data_bytes": stored})
-        plan = replace(
-            plan, step_bytes=stored / text_bytes * text_plan.BYTES_PER_TOKEN * manifest.step_tokens
-        )
+        plan = replace(plan, step_bytes=stored / text_bytes * token_bytes * manifest.step_tokens)
     is_free = not (wishes.has_strategy or manifest.strategy_config or cfg.data == "own")
-    if is_free and rounds.is_large(
-        plan.parameters, plan.step_s, wishes.uplink, is_pretrained=bool(cfg.model)
-    ):
+    is_large = rounds.is_large(plan.parameters, plan.step_s, wishes.uplink, is_pretrained=bool(cfg.model))
+    if group or wishes.cycles or (is_free and is_large):
         manifest = replace(manifest, strategy="diloco")
     plan = with_exchanges(plan, manifest, wishes.uplink)
     # Steps on a partner's files do not replace those on one's own, and they may never be used here.
     counts_together = manifest.strategy in COUNT_TOKENS and cfg.data != "own"
-    if tokens and not counts_together and wishes.tokens is None:
+    if tokens and not (counts_together or group or wishes.cycles) and wishes.tokens is None:
         manifest, tokens = replace(manifest, steps=-(-tokens // manifest.step_tokens)), 0
-    manifest = replace(manifest, tokens=tokens, plan=plan)
+    manifest = with_cycles(replace(manifest, tokens=tokens, plan=plan), wishes.cycles)
     manifest.check()
     return manifest
+
+
+def _check_group(manifest: Manifest, cfg: text.Config, wishes: Wishes) -> None:
+    if wishes.group is None and not wishes.cycles:
+        return
+    if manifest.strategy != "diloco" and (wishes.has_strategy or manifest.strategy_config):
+        raise ConfigError("a plan with people, hours, days or cycles needs `diloco`", "use --strategy diloco")
+    if wishes.group is not None and wishes.group.people > 1 and cfg.data == "own":
+        raise ConfigError("a plan for several people needs a text that all of them get", "add --share-data")
 
 
 def with_exchanges(plan: Plan, manifest: Manifest, uplink: float) -> Plan:
@@ -133,7 +153,7 @@ def _from_scratch(
 ) -> tuple[Manifest, Plan, float]:
     survey = text.survey(cfg) if wishes.has_text else None
     text_bytes, sample = (survey.text_bytes, survey.sample) if survey else (AMPLE_BYTES, None)
-    name = text_plan.choose_size(cfg, hardware, text_bytes, sample, wishes.tokens or 0)
+    name, token_bytes = _size_and_token_bytes(cfg, hardware, survey, wishes)
     size = text_plan.shape(name, cfg, hardware, sample)
     settings: Settings = manifest.task_config | {"size": name, "context": size.context}
     cfg = read_settings(text.Config, settings, "the task text")  # the usual batch follows from those
@@ -146,7 +166,32 @@ def _from_scratch(
         is_timed = False
     if wishes.is_final or is_timed:
         manifest = _completed(manifest)
-    return manifest, _trial(manifest, hardware, local) if is_timed else plan, text_bytes
+    if is_timed:
+        plan = _trial(manifest, hardware, local)
+    plan = replace(plan, token_bytes=token_bytes, critical_tokens=_gain.critical_tokens(plan.parameters))
+    return manifest, plan, text_bytes
+
+
+def _size_and_token_bytes(
+    cfg: text.Config, hardware: Hardware, survey: Survey | None, wishes: Wishes
+) -> tuple[str, float]:
+    """Each depends on the other, since a larger size has longer tokens. One correction is enough."""
+    text_bytes, sample = (survey.text_bytes, survey.sample) if survey else (AMPLE_BYTES, None)
+
+    def size_for(token_bytes: float) -> str:
+        if wishes.group is None:
+            return text_plan.choose_size(cfg, hardware, text_bytes, sample, wishes.tokens or 0, token_bytes)
+        available = wishes.tokens or text_plan.EPOCHS_MAX * text_bytes / token_bytes
+        return text_plan._size_for_group(cfg, hardware, available, sample, wishes.group)
+
+    def measured(name: str) -> float:
+        if sample is None:
+            return 0.0
+        return text_plan._token_bytes(sample, text._tokenizer_for(sample, cfg.size_named(name).vocabulary))
+
+    name = size_for(text_plan.BYTES_PER_TOKEN)
+    name = size_for(measured(name) or text_plan.BYTES_PER_TOKEN)
+    return name, measured(name)
 
 
 def _pretrained(
@@ -157,8 +202,13 @@ def _pretrained(
     manifest = _completed(replace(manifest, task_config=manifest.task_config | {"context": context}))
     pinned = read_settings(text.Config, manifest.task_config, "the task text")
     survey = text.survey(replace_settings(pinned, source=cfg.source))
-    counted = survey.records * pinned.example_tokens * text_plan.BYTES_PER_TOKEN  # with the template
-    return manifest, _trial(manifest, hardware, local), counted or survey.text_bytes
+    token_bytes = text_plan._token_bytes(survey.sample, vocabulary.text_encoder(pinned).tokenizer)
+    counted = survey.records * pinned.example_tokens * token_bytes  # with the template
+    return (
+        manifest,
+        replace(_trial(manifest, hardware, local), token_bytes=token_bytes),
+        counted or survey.text_bytes,
+    )
 
 
 def _completed(manifest: Manifest) -> Manifest:

@@ -2,6 +2,10 @@
 
 from math import ceil, log2
 
+from tokenizers import Tokenizer
+
+from p2ptrain.coordination import _gain
+from p2ptrain.planning._group import CYCLES, Group
 from p2ptrain.planning.hardware import Hardware
 from p2ptrain.protocol.limits import MIB
 from p2ptrain.protocol.types import Seconds
@@ -11,6 +15,10 @@ from p2ptrain.tasks.text import Config
 
 TOKENS_PER_PARAMETER = 20
 """The best use of a given amount of computation (Hoffmann 2022, arXiv 2203.15556)."""
+
+_TOKENS_PER_PARAMETER_MIN = 8
+"""Sizes are about three times apart. Where the text or the days are fixed, a size with this many is no
+further from the best ratio than the next smaller one."""
 
 EPOCHS_MAX = 4
 """Up to here, repeated text is nearly as good as new (Muennighoff 2023, arXiv 2305.16264). On 1 MB of text,
@@ -25,27 +33,71 @@ GPU_HOURS, CPU_HOURS = 72, 12
 STEPS_MIN = 50
 
 BYTES_PER_TOKEN = 3.5
-"""Between that of a small vocabulary and a large one, for English."""
+"""Between that of a small vocabulary and a large one, for English. It stands in until the text is known."""
+
+_MEASURED_BLOCKS = 64
 
 CONTEXT_MIN, TUNING_GPU_CONTEXT = 128, 512
 
 
 def choose_size(
-    cfg: Config, hardware: Hardware, text_bytes: float, sample: Corpus | None, tokens: int
+    cfg: Config,
+    hardware: Hardware,
+    text_bytes: float,
+    sample: Corpus | None,
+    tokens: int,
+    token_bytes: float = BYTES_PER_TOKEN,
 ) -> str:
     """Return the largest size that the text, or `tokens` if given, can fill in time and that fits memory."""
-    available = tokens or EPOCHS_MAX * text_bytes / BYTES_PER_TOKEN
+    available = tokens or EPOCHS_MAX * text_bytes / token_bytes
+    least = TOKENS_PER_PARAMETER if tokens else _TOKENS_PER_PARAMETER_MIN
 
     def suits(name: str) -> bool:
         size = shape(name, cfg, hardware, sample)
-        needed = TOKENS_PER_PARAMETER * size.parameters
+        needed = min(TOKENS_PER_PARAMETER * size.parameters, available)
         batch = max(cfg.batch_size, size.step_tokens // size.context)
         seconds = needed / (batch * size.context) * hardware.step_s(size, batch, cfg.optimizer)
         return (
-            needed <= available and fits(size, hardware) and bool(tokens or seconds <= _seconds_max(hardware))
+            least * size.parameters <= available
+            and fits(size, hardware)
+            and bool(tokens or seconds <= _seconds_max(hardware))
         )
 
     return cfg.size or next((name for name in reversed(SIZES) if suits(name)), next(iter(SIZES)))
+
+
+def _size_for_group(
+    cfg: Config, hardware: Hardware, available: float, sample: Corpus | None, group: Group
+) -> str:
+    """Return the largest size that a group can fill, with at most `available` tokens."""
+
+    def suits(name: str) -> bool:
+        size = shape(name, cfg, hardware, sample)
+        batch = max(cfg.batch_size, size.step_tokens // size.context)
+        step_tokens = batch * size.context
+        signal = _gain.signal_share(step_tokens, _gain.critical_tokens(size.parameters))
+        steps = group.steps(hardware.step_s(size, batch, cfg.optimizer)) / group.people
+        worth = steps * step_tokens * _gain.speedup(group.people, signal, CYCLES)
+        return fits(size, hardware) and _TOKENS_PER_PARAMETER_MIN * size.parameters <= min(worth, available)
+
+    return cfg.size or next((name for name in reversed(SIZES) if suits(name)), next(iter(SIZES)))
+
+
+def _tokens_for_group(cfg: Config, text_tokens: float, step_s: Seconds, group: Group) -> int:
+    """Return the length that fills a group's days, if the text allows. It is rounded down to two digits."""
+    step_tokens = cfg.batch_size * (cfg.example_tokens or cfg.context)
+    wanted = min(
+        group.steps(step_s) * step_tokens, (TUNING_EPOCHS if cfg.model else EPOCHS_MAX) * text_tokens
+    )
+    tokens = int(max(wanted, STEPS_MIN * step_tokens))
+    return tokens - tokens % int(10 ** (len(str(tokens)) - 2))
+
+
+def _token_bytes(sample: Corpus, tokenizer: Tokenizer) -> float:
+    """Measure the bytes of a token, on blocks from all over a text."""
+    blocks = [sample.block(at) for at in range(0, len(sample), 1 + len(sample) // _MEASURED_BLOCKS)]
+    tokens = sum(len(tokenizer.encode(one, add_special_tokens=False).ids) for one in blocks)
+    return min(sum(len(one.encode()) for one in blocks) / tokens, 1e3) if tokens else BYTES_PER_TOKEN
 
 
 def shape(name: str, cfg: Config, hardware: Hardware, sample: Corpus | None) -> LlamaSize:
@@ -62,11 +114,16 @@ def tuning_context(cfg: Config, hardware: Hardware) -> int:
 
 
 def choose_tokens(
-    cfg: Config, hardware: Hardware, text_bytes: float, parameters: int, step_s: Seconds
+    cfg: Config,
+    hardware: Hardware,
+    text_bytes: float,
+    parameters: int,
+    step_s: Seconds,
+    token_bytes: float = BYTES_PER_TOKEN,
 ) -> int:
     """Return the length of a run, rounded to two digits. `cfg` has its context."""
     text_tokens, step_tokens = (
-        text_bytes / BYTES_PER_TOKEN,
+        text_bytes / token_bytes,
         cfg.batch_size * (cfg.example_tokens or cfg.context),
     )
     wanted = min(TOKENS_PER_PARAMETER * parameters, EPOCHS_MAX * text_tokens)

@@ -3,6 +3,7 @@
 import os
 import shutil
 from dataclasses import replace
+from functools import lru_cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -44,6 +45,8 @@ from p2ptrain.trainer.task import Task
 SHORT_BYTES = 5 * 10**6
 TUNING_CONTEXT = 128
 
+_tokenizer_for = lru_cache(maxsize=2)(train_tokenizer)  # the plan has measured the text with it
+
 
 def _reader(cfg: Config) -> Any:
     return first_reader if cfg.has_first_reader else reader
@@ -78,7 +81,7 @@ def inspect(cfg: Config) -> Settings:
 def _from_scratch(cfg: Config) -> dict[str, Any]:
     surveyed = survey(cfg)
     name = cfg.size or ("1m" if surveyed.text_bytes < SHORT_BYTES else "5m")
-    tokenizer = train_tokenizer(surveyed.sample, size_named(name).vocabulary)
+    tokenizer = _tokenizer_for(surveyed.sample, size_named(name).vocabulary)
     size = cfg.size_named(name)._replace(vocabulary=tokenizer.get_vocab_size())
     return {
         "schema": swarm_files.current().put([tokenizer.to_str().encode()]),

@@ -115,7 +115,7 @@ def test_advise_plans_a_large_model_without_building_it(home, monkeypatch):
     words = "advise", "text", "--gpu", "RTX 3060", "--strategy", "gossip"
     planned = home.call(*words, "--json").json["plan"]
     assert (planned["size"], planned["tokens"]) == ("125m", 2_500_000_000)
-    assert planned["seconds"]["2"] < 0.6 * planned["seconds"]["1"]
+    assert planned["goal_seconds"]["2"] < 0.6 * planned["seconds"]["1"] < planned["seconds"]["2"]
     assert planned["sent_per_day"] == pytest.approx(0.5 * 2.5e6 * 86_400)
     assert "limits.budget = 144GB" in home.call(*words).out
 
@@ -126,7 +126,7 @@ def test_the_readme_states_the_plan_of_its_first_command(home):
     assert "p2ptrain start --task text --data fineweb-edu" in readme
     assert all(words in advised.out for words in ("such as fineweb-edu", "size 125m", "--strategy diloco"))
     assert "125 million parameters on an RTX 3060, with [`diloco`]" in readme
-    assert re.findall(r"at most (\d+ GB a day)", advised.out) == re.findall(r"up to (\d+ GB a day)", readme)
+    assert f"{re.search(r'each way (.+? GB)', advised.out)[1]} each way" in readme
 
 
 def test_the_manual_shows_the_plan_as_it_is_printed(home):
@@ -141,7 +141,7 @@ def test_the_plan_chooses_diloco_where_the_line_is_too_slow_for_gossip(home):
 
     reply = advised("--json").json
     assert reply["plan"]["strategy"] == reply["advice"][0]["strategy"] == "diloco"
-    assert reply["plan"]["sent_per_day"] == pytest.approx(0.84 * 2.5e6 * 86_400)
+    assert reply["plan"]["sent_per_day"] == pytest.approx(17.4e9, rel=0.01)
     assert reply["next"].endswith("--tokens 2.5B --strategy diloco")
     assert "diloco, as the uplink carries 0.29 bits per parameter and step" in advised().out
     assert "strategy     gossip, as" in advised("--up", "10Gbit", "--down", "10Gbit", "--set", "size=5m").out

@@ -128,7 +128,7 @@ def robust_mean(
 
 
 def agreements(updates: Sequence[Values], trusted: Sequence[bool]) -> list[float]:
-    """Return each update's cosine with the trusted others, in standard deviations of what chance does to it."""
+    """Return each update's cosine with the trusted others, in standard deviations of chance."""
     scales = [is_trusted / (norm(one) or 1.0) for one, is_trusted in zip(updates, trusted, strict=True)]
     total = _weighted_sum(updates, scales)
     independent = _independent_values(updates, scales, total)

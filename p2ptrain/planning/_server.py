@@ -1,0 +1,92 @@
+"""Fits a server's limits to a plan, within its monthly allowance and its disk. Needs no torch."""
+
+from math import ceil
+from typing import NamedTuple
+
+from p2ptrain.control.formatting import human_bytes
+from p2ptrain.coordination._history.offers import SNAPSHOT_BYTES
+from p2ptrain.daemon.storage.config import LimitSettings
+from p2ptrain.net.members.server_pairing import _Capacity
+from p2ptrain.planning._group import GroupCosts
+from p2ptrain.planning.costs import UPLINK, Costs
+from p2ptrain.protocol.manifest import Manifest
+
+ALLOWANCE = 10**12
+"""What a cheap rented server includes in a month. It is assumed, but not enforced."""
+
+MONTH_DAYS = 31
+
+DISK_BYTES = 24
+"""For each parameter: two saves of the weights, two snapshots, and the means to replay."""
+
+MB = 10**6
+
+
+class Fit(NamedTuple):
+    """limits: the settings to change. problems: what does not fit, each with its remedy."""
+
+    limits: dict[str, int]
+    problems: list[str]
+
+
+def kept_bytes(manifest: Manifest) -> int:
+    """Return the size of the weights that a server must be allowed to keep."""
+    parameters = manifest.plan.parameters if manifest.plan else 0
+    return ceil(parameters * (SNAPSHOT_BYTES if manifest._has_history else 4)) + MB
+
+
+def disk_bytes(manifest: Manifest) -> int:
+    """Return a server's disk space, without the swarm's data."""
+    return DISK_BYTES * manifest.plan.parameters if manifest.plan else 0
+
+
+def fit(manifest: Manifest, capacity: _Capacity) -> Fit:
+    """Limits that the server's owner has chosen stay as they are."""
+    found = Fit({}, [])
+    if manifest.plan is not None:
+        _fit_relay(manifest, capacity, found)
+        _fit_disk(manifest, capacity, found)
+    return Fit(
+        {name: one for name, one in found.limits.items() if name not in capacity.chosen}, found.problems
+    )
+
+
+def _fit_relay(manifest: Manifest, capacity: _Capacity, found: Fit) -> None:
+    group, usual = GroupCosts(manifest), LimitSettings()
+    allowance = capacity.per_month or ALLOWANCE
+    days = min(group.whole_days, MONTH_DAYS) if group.days else MONTH_DAYS
+    own = (group.server_sent + group.server_received_max) * min(1.0, days / group.whole_days)
+    if own > allowance:
+        found.problems.append(
+            f"keeping the model takes up to {human_bytes(own)} in a month, but the server has "
+            f"{human_bytes(allowance)}; raise its `limits.per_month`, or plan fewer --cycles"
+        )
+
+    most = max(2, group.people) * (Costs(manifest).sent_per_day or 0.0)
+    affordable = (allowance - own) / days / 2  # a relay receives and sends each byte
+    quota = MB * max(1, ceil(min(max(most, usual.relay_per_day), affordable) / MB))  # 0 would be no limit
+    found.limits["limits.relay_per_day"] = quota
+    found.limits["limits.relay"] = round(max(2, group.people) * UPLINK)
+    quota = capacity.chosen.get("limits.relay_per_day", quota)
+    needed = group.people * group.sent_a_day or most
+    if 0 < quota < needed:
+        found.problems.append(
+            f"the relay can carry {human_bytes(quota)} a day, {100 * quota // needed:.0f} % of what members "
+            "send; if more of them cannot reach each other, raise the server's `limits.relay_per_day`"
+        )
+
+
+def _fit_disk(manifest: Manifest, capacity: _Capacity, found: Fit) -> None:
+    costs = Costs(manifest)
+    # Members get data on the hub from there, but the founder's must be at hand while it is away.
+    data = costs._data_bytes * costs._has_founders_data
+    room = capacity.disk_free - disk_bytes(manifest)
+    if min(data, room) > LimitSettings().data:
+        found.limits["limits.data"] = MB * ceil(min(data, room) / MB)
+    if data > room:
+        found.problems.append(
+            f"the model and its data need {human_bytes(disk_bytes(manifest) + data)} on the server's disk, "
+            f"which has {human_bytes(capacity.disk_free)}; make room there"
+        )
+    elif 0 < capacity.chosen.get("limits.data", 0) < data:
+        found.problems.append(f"the data takes {human_bytes(data)}; raise the server's `limits.data`")

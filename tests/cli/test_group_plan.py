@@ -1,0 +1,217 @@
+"""Plans for people, hours and days: their figures, the server's limits, and `swarm finish`."""
+
+import random
+import shlex
+from datetime import date, datetime, timedelta
+from statistics import median
+
+import click
+import pytest
+from msgspec.structs import replace
+
+from benchmarks import scale
+from p2ptrain.cli import _finish, _server_limits
+from p2ptrain.cli import plan as shown
+from p2ptrain.control.api import Progress
+from p2ptrain.daemon.reporting import _daily_pace
+from p2ptrain.daemon.storage.config import Config, LimitSettings, load_config
+from p2ptrain.daemon.storage.home import Home
+from p2ptrain.net.members.server_pairing import _Capacity
+from p2ptrain.planning import _server
+from p2ptrain.planning import text as text_plan
+from p2ptrain.planning._group import GroupCosts, with_cycles
+from p2ptrain.planning.hardware import named_card
+from p2ptrain.protocol._schedule import cooling, redirected
+from p2ptrain.tasks import text
+from tests.cli.test_plan import LARGE
+from tests.own_files import own_cache, write_story  # noqa: F401
+
+GB, DAY = 10**9, 86_400
+DOZEN = with_cycles(
+    replace(LARGE, strategy="diloco", tokens=36 * 10**9, plan=replace(LARGE.plan, people=12, hours=4))
+)
+THURSDAY = datetime(2026, 12, 31, 20, 0)
+
+
+def planned(home, *words):
+    return home.call("advise", "text", *words, "--json").json["plan"]
+
+
+def test_a_dozen_people_get_a_larger_model_that_ends_in_two_weeks(home):
+    plan, printed = planned(home, "--people", "12"), home.call("advise", "text", "--people", "12").out
+    assert (plan["size"], plan["device"], plan["strategy"]) == ("350m", "RTX 4060", "diloco")
+    assert 13 < plan["group"]["days"] <= 14
+    last = date.today() + timedelta(days=13)
+    assert f"{last.day} {last:%B %Y}: 14 days for 12 people with 4 h a day" in printed
+    assert all(row in printed for row in ("  text ", "each member", "the server", "(chosen)"))
+    assert planned(home, "--people", "3", "--hours", "90m", "--days", "3")["size"] == "40m"
+
+
+@pytest.mark.parametrize("people", ["2", "5", "16"])
+def test_125m_costs_at_most_40_gb_each_way(home, people):
+    group = planned(home, "--people", people, "--set", "size=125m")["group"]
+    assert max(group["sent"], group["received"]) < 40 * GB
+    assert planned(home, "--gpu", "RTX 3060", "--peers", people)["sent"][people] < 40 * GB
+
+
+def test_fewer_cycles_save_traffic_and_cost_time(home):
+    few, many = (planned(home, "--people", "8", "--cycles", count) for count in ("50", "500"))
+    assert many["group"]["sent"] == pytest.approx(10 * few["group"]["sent"])
+    assert many["seconds"]["8"] < 0.9 * few["seconds"]["8"]
+
+
+@pytest.mark.parametrize(
+    ("case", "peers", "batch"), [("2x3000", 2, 32), ("8x1500", 8, 32), ("16x1500", 16, 32), ("batch", 8, 128)]
+)
+def test_the_plan_promises_the_measured_speedup(home, case, peers, batch):
+    words = "--gpu", "RTX 3060", "--peers", str(peers), "--set", f"batch_size={batch}"
+    seconds = planned(home, *words)["seconds"]
+    measured = median(one["speedup"] for one in scale.runs_of(case))
+    assert seconds["1"] / seconds[str(peers)] == pytest.approx(measured, rel=0.25)
+
+
+@pytest.mark.parametrize(
+    ("words", "cause"),
+    [
+        (("text", "--people", "3", "--strategy", "gossip"), "needs `diloco`"),
+        (("text", "--people", "3", "--set", "data=own"), "--share-data"),
+        (("text", "--hours", "25"), "from 0.1 to 24"),
+        (("text", "--days", "nan"), "from 1 to 365"),
+        (("digits", "--days", "3"), "needs the task `text`"),
+    ],
+)
+def test_a_plan_that_cannot_be_made_names_the_cause(home, words, cause):
+    assert cause in home.call("advise", *words).err
+
+
+def test_long_tokens_do_not_add_passes_over_the_text(home, tmp_path):
+    rng = random.Random(1)
+    words = ["".join(rng.choices("бвгдаеиоу", k=6)) for _ in range(200)]
+    (file := tmp_path / "a.txt").write_text(" ".join(rng.choices(words, k=50_000)), "utf-8")
+    plan = planned(home, "--data", file, "--share-data", "--gpu", "RTX 3060")
+    assert plan["token_bytes"] == pytest.approx(13, rel=0.05)
+    assert plan["tokens"] == pytest.approx(4 * 50_000, rel=0.1)
+
+
+def test_66_mb_of_text_get_more_than_the_smallest_model():
+    assert text_plan.choose_size(text.Config(), named_card("RTX 3060"), 66e6, None, 0, 5.0) == "5m"
+
+
+def test_the_command_that_advise_ends_in_founds_the_groups_swarm(home, tmp_path):
+    words = "--data", write_story(tmp_path / "a.txt"), "--share-data", "--people", "5", "--hours", "2,5"
+    advised = home.call("advise", "text", *words).out
+    created = home.call(*shlex.split(advised.rpartition("next: p2ptrain")[2]), "--yes")
+    manifest = home.folder.manifest()
+    assert (manifest.plan.people, manifest.plan.hours, manifest.strategy) == (5, 2.5, "diloco"), created.err
+    assert "more text" in advised
+
+
+@pytest.mark.parametrize(("limit", "size"), [("budget", 0.3 * GB), ("per_month", 9 * GB)])
+def test_whoever_joins_is_told_how_far_its_limits_go(limit, size):
+    assert "lasts" not in "".join(shown.member_lines(DOZEN, Config()))
+    lines = shown.member_lines(DOZEN, Config(limits=LimitSettings(**{limit: size})))
+    assert f"your limits.{limit} lasts for about 4" in lines[-1]
+
+
+# -- the server --------------------------------------------------------------------------------------
+
+
+def test_a_servers_limits_carry_the_plan_within_its_allowance():
+    fit, group = _server.fit(DOZEN, _Capacity(1000 * GB, 500 * GB, {})), GroupCosts(DOZEN)
+    quota = fit.limits["limits.relay_per_day"]
+    assert not fit.problems
+    assert quota > 12 * group.sent_a_day
+    assert 2 * 14 * quota + group.server_sent + group.server_received_max < 1001 * GB
+    assert fit.limits["limits.data"] == 100 * GB
+
+
+@pytest.mark.parametrize(
+    ("capacity", "remedy"),
+    [
+        (_Capacity(100 * GB, 500 * GB, {}), "limits.per_month"),
+        (_Capacity(400 * GB, 500 * GB, {}), "limits.relay_per_day"),
+        (_Capacity(0, 500 * GB, {"limits.relay_per_day": GB}), "limits.relay_per_day"),
+        (_Capacity(0, 500 * GB, {"limits.data": GB}), "limits.data"),
+        (_Capacity(0, 20 * GB, {}), "server's disk"),
+    ],
+)
+def test_what_does_not_fit_a_server_is_named(capacity, remedy):
+    fit = _server.fit(DOZEN, capacity)
+    assert remedy in fit.problems[0]
+    assert all(fit.limits.values()), "0 would lift a limit"
+    assert not fit.limits.keys() & capacity.chosen
+
+
+def test_pairing_writes_the_limits_that_the_owner_has_not_set(home):
+    home.found()
+    home.folder.change(DOZEN)
+    server = Home(home.home)
+    server.config.write_text('[limits]\nrelay = "2MB/s"\nper_month = "2TB"\n')
+    _server_limits.set_limits(server, home.folder)
+    limits = load_config(server.config).limits
+    assert limits.relay == 2e6
+    assert 50 * GB < limits.relay_per_day < 2000 * GB / 28
+
+
+# -- finishing, and going on -------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_no_change_of_the_goal_makes_the_rate_jump(seed):
+    rng, corners, goal, tokens = random.Random(seed), (), 10**9, 1
+    for _ in range(30):
+        tokens = rng.choice([goal, rng.randint(tokens, goal)])
+        before, new_goal = cooling(corners, goal, tokens), tokens + rng.randint(10**6, 10**9)
+        corners, goal = redirected(corners, goal, tokens, new_goal), new_goal
+        assert cooling(corners, goal, tokens + 1) == pytest.approx(before, abs=1e-4)
+        assert cooling(corners, goal, goal - 1) == pytest.approx(1, abs=1e-4)
+
+
+def test_a_lone_founder_lengthens_its_finished_run_from_the_last_rate(home):
+    home.found()
+    home.folder.change(LARGE)
+    (home.folder.path / "progress.json").write_text(f'{{"counts": "all", "steps": {LARGE.swarm_steps}}}')
+    assert home.call("swarm", "set", "tokens=5B").code == 0
+    assert [cooled for _, cooled in home.folder.manifest().corners] == pytest.approx([1, 0.55], abs=0.01)
+    assert b"corners" not in home.folder.record().manifest
+    assert "p2ptrain start" in home.call("swarm", "finish").err
+
+
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [
+        ("Sunday", "2027-01-03 23:59"),
+        (" thu", "2026-12-31 23:59"),
+        ("tomorrow", "2027-01-01 23:59"),
+        ("2027-01-31", "2027-01-31 23:59"),
+        ("2027-01-31 18:00", "2027-01-31 18:00"),
+        ("7:30", "2027-01-01 07:30"),
+        ("3h", "2026-12-31 23:00"),
+    ],
+)
+def test_a_date_is_read_as_people_type_it(typed, meant):
+    assert _finish.read_date(typed, THURSDAY) == datetime.fromisoformat(meant)
+
+
+@pytest.mark.parametrize("typed", ["1/2/2027", "2026-12-30", "soon", "9999-12-31 23:59", "0s"])
+def test_an_unclear_or_past_date_is_refused(typed):
+    with pytest.raises(click.BadParameter):
+        _finish.read_date(typed, THURSDAY)
+
+
+@pytest.mark.parametrize(("daily_h", "left_h", "worked_h"), [(4, 2, 2), (4, 12, 4), (4, 60, 8), (24, 60, 60)])
+def test_the_cooling_counts_only_on_the_hours_that_people_give(daily_h, left_h, worked_h):
+    progress = Progress(steps_per_s=1.0, steps_per_day=3600.0 * daily_h)
+    assert _finish.steps_within(progress, 3600 * left_h) == 3600 * worked_h
+
+
+def test_the_end_follows_the_plan_on_the_first_day_and_then_the_days_before():
+    marks, steps, found = [], 0, []
+    for now in (day * DAY + 60 * minute for day in range(10) for minute in range(240)):
+        steps += 60
+        marks = _daily_pace.marked(marks, now, steps)
+        found.append(_daily_pace.steps_per_day(marks, now, steps, DOZEN))
+    assert set(found[:240]) == {12 * 4 * 3600}
+    assert found[240:] == pytest.approx([4 * 3600] * 9 * 240, rel=0.15)
+    assert _daily_pace.ends(8 * 3600, 4 * 3600, 8 * 3600, 0) == 2 * DAY
+    assert _daily_pace.ends(600, 4 * 3600, 600, 0) == 600
