@@ -6,15 +6,15 @@ MEASUREMENTS.md compares the formula with what was measured.
 """
 
 SCALE_PARAMETERS = 140_000
-SCALE_CRITICAL_TOKENS = 2600
+SCALE_CRITICAL_TOKENS = 3000
 """Fitted to the scale model."""
 
-CRITICAL_POWER = 0.7
+CRITICAL_POWER = 0.68
 """This gives 125 million parameters about the best batch of Bergsma 2025 (arXiv 2505.13738), and so the scale
 model's gains. Nobody has measured them at that size."""
 
-HALF_CYCLES = 7.0
-"""A run with this many cycles has half of the gain (fitted to the scale model)."""
+HALF_CYCLES = 12.0
+"""A large group with this many cycles has half of its gain (fitted to the prototype)."""
 
 
 def critical_tokens(parameters: int) -> int:

@@ -4,6 +4,7 @@ import random
 import shlex
 from datetime import date, datetime, timedelta
 from statistics import median
+from types import SimpleNamespace
 
 import click
 import pytest
@@ -12,6 +13,7 @@ from msgspec.structs import replace
 from benchmarks import scale
 from p2ptrain.cli import _finish, _server_limits
 from p2ptrain.cli import plan as shown
+from p2ptrain.cli.start import _is_new_goal
 from p2ptrain.control.api import Progress
 from p2ptrain.daemon.reporting import _daily_pace
 from p2ptrain.daemon.storage.config import Config, LimitSettings, load_config
@@ -215,3 +217,21 @@ def test_the_end_follows_the_plan_on_the_first_day_and_then_the_days_before():
     assert found[240:] == pytest.approx([4 * 3600] * 9 * 240, rel=0.15)
     assert _daily_pace.ends(8 * 3600, 4 * 3600, 8 * 3600, 0) == 2 * DAY
     assert _daily_pace.ends(600, 4 * 3600, 600, 0) == 600
+
+
+@pytest.mark.parametrize(("words", "steps"), [((), 50_000), (("--by", "1h"), 43_240)])
+def test_finish_cools_from_where_the_run_is_and_the_daily_start_does_not_undo_it(
+    home, monkeypatch, words, steps
+):
+    home.found()
+    home.folder.change(DOZEN)
+    status = SimpleNamespace(progress=Progress(steps=40_000, steps_per_s=1.0))
+    for module in ("_finish", "swarm"):
+        monkeypatch.setattr(f"p2ptrain.cli.{module}.daemon_status", lambda *_: status)
+    assert "swarm set tokens=36B" in home.call("swarm", "finish", "--yes", *words).err
+    manifest, done = home.folder.manifest(), 40_000 * DOZEN.step_tokens
+    assert (manifest.swarm_steps, bool(manifest.ends_at)) == (steps, bool(words))
+    assert manifest.corners == ((done, done / DOZEN.tokens),)
+    assert not _is_new_goal(home.folder, 0, DOZEN.tokens)
+    home.call("swarm", "set", "tokens=36B")
+    assert home.folder.manifest().ends_at == 0

@@ -215,3 +215,16 @@ def test_the_source_is_this_copys_until_another_is_given(home: Home, monkeypatch
     assert publish(home)["source"] == "https://git.example/p2ptrain"
     publish(home, "--source", "https://mirror.example")
     assert publish(home)["source"] == "https://mirror.example"
+
+
+def test_a_server_keeps_its_allowance_and_its_page_when_the_goal_changes(
+    founder: Home, server: Server
+) -> None:
+    founder.folder.change(replace(founder.folder.manifest(), strategy="diloco", steps=1000))
+    server.wait_with("bootstrap", "--pair", CODE, "--per-month", "500GB", *server.ports)
+    founder.start_paused()
+    publish(founder, "--server", f"{CODE}@{server.place}")
+    assert ServerList(founder.folder).all()[0].capacity.per_month == 500 * 10**9
+    founder.call("swarm", "set", "steps=2000")
+    until(lambda: server.log.count("started as") == 2, "the server does not restart")
+    socket.create_connection(("127.0.0.1", server.page_port)).close()

@@ -1,17 +1,22 @@
 """A run keeps to its plan and to each member's budget, and its founder can end it early or let it go on."""
 
 from itertools import pairwise
+from statistics import median
 
 import pytest
 from msgspec.structs import replace
 
+from benchmarks import scale
+from benchmarks.days.learner import STEP_TOKENS
 from benchmarks.days.run import Run, Settings
 from benchmarks.days.schedules import HOUR
+from p2ptrain.coordination._gain import critical_tokens
 from p2ptrain.coordination._history import status
 from p2ptrain.coordination._history.messages import Entry
 from p2ptrain.planning._group import GroupCosts
 from p2ptrain.protocol import effects
 from p2ptrain.protocol._schedule import redirected
+from p2ptrain.tasks.models.gpt import SCALE_SIZE
 from tests.sim.test_days import days, requests, view
 
 
@@ -116,3 +121,17 @@ def test_a_finished_run_goes_on_without_a_jump_in_the_rate():
     assert run.tokens == pytest.approx(10**8, rel=0.02)
     assert (cooled[0], min(cooled), cooled[-1]) == pytest.approx((1, 0.28, 1), abs=0.02)
     assert max(abs(one - other) for one, other in pairwise(cooled)) < 0.1
+
+
+@pytest.mark.parametrize(
+    ("case", "members", "steps", "step_tokens"),
+    [("2x3000", 2, 3000, 256), ("8x1500", 8, 1500, 256), ("16x1500", 16, 1500, 256), ("batch", 8, 750, 1024)],
+)
+def test_status_shows_the_measured_speedup(case, members, steps, step_tokens):
+    """The benchmark's cases, with a stand-in for their trainer whose batch is as near the critical one."""
+    run = days(f"0..{members - 1}:0-1", tokens=members * steps * STEP_TOKENS, step_s=(1.0,), server=0)
+    critical = critical_tokens(SCALE_SIZE.parameters) * STEP_TOKENS // step_tokens
+    change_goal(run, plan=replace(run.manifest.plan, critical_tokens=critical))
+    shown = view(run.until(0.08).members[0]).together.speedup
+    print(f"{case}: status shows {shown:.2f}")
+    assert shown == pytest.approx(median(one["speedup"] for one in scale.runs_of(case)), rel=0.25)

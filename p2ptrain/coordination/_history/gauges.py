@@ -9,7 +9,7 @@ from p2ptrain.coordination.rounds.gauges import RoundGauges
 class Gauges(RoundGauges):
     _batch_factor_max = 1.0  # nobody can slow its steps
 
-    def _factor(self, batches: float, pace: float, cycles: float) -> float:
+    def _factor(self, batches: float, pace: float, cycles: float) -> float | None:
         manifest = self._ctx.manifest
         if manifest.plan is None or not manifest.plan.critical_tokens:
             return super()._factor(batches, pace, cycles)

@@ -83,8 +83,8 @@ class RoundGauges:
     def _estimate(self, steps: int, members: int) -> None:
         """Only the noise in a gradient shrinks with more examples; see `coordination/speedup.py`."""
         (began, work_then), (now, work_now) = self._marks[0], self._marks[-1]
-        gauges, work = self._ctx.pacing.gauges, self._work
-        if gauges.signal is None or now <= began or work_now <= work_then:
+        work = self._work
+        if now <= began or work_now <= work_then:
             return
         manifest, cycle_s = (
             self._ctx.manifest,
@@ -96,13 +96,14 @@ class RoundGauges:
             self._ctx.pacing.speedup.forget()
             return
         batches = (work_now - work_then) / (now - began) * work.step_s / work.batch
-        factor = min(self._factor(batches, pace, cycles), batches)
-        self._ctx.pacing.speedup.add_factor(self._ctx.now, steps, factor, members)
+        if factor := self._factor(batches, pace, cycles):
+            self._ctx.pacing.speedup.add_factor(self._ctx.now, steps, min(factor, batches), members)
 
-    def _factor(self, batches: float, pace: float, cycles: float) -> float:
+    def _factor(self, batches: float, pace: float, cycles: float) -> float | None:
         """The group takes `pace` steps on `batches` batches while this member alone would take one on one."""
         gauges = self._ctx.pacing.gauges
-        signal = gauges.signal or 0.0
+        if (signal := gauges.signal) is None:
+            return None
         apart = gauges.steps_apart or 0.0
         shared = signal + (1 - signal) * apart / (apart + DRIFT_STEPS)
         return pace / (shared + (1 - shared) * pace / batches)
