@@ -129,9 +129,9 @@ def test_a_finished_run_goes_on_without_a_jump_in_the_rate():
 )
 def test_status_shows_the_measured_speedup(case, members, steps, step_tokens):
     """The benchmark's cases, with a stand-in for their trainer whose batch is as near the critical one."""
-    run = days(f"0..{members - 1}:0-1", tokens=members * steps * STEP_TOKENS, step_s=(1.0,), server=0)
+    visits = ",".join(f"{one}:0-1" for one in range(members))
+    run = days(visits, tokens=members * steps * STEP_TOKENS, step_s=(1.0,), server=0)
     critical = critical_tokens(SCALE_SIZE.parameters) * STEP_TOKENS // step_tokens
     change_goal(run, plan=replace(run.manifest.plan, critical_tokens=critical))
-    shown = view(run.until(0.08).members[0]).together.speedup
-    print(f"{case}: status shows {shown:.2f}")
+    shown = view(run.until(0.1).members[0]).together.speedup
     assert shown == pytest.approx(median(one["speedup"] for one in scale.runs_of(case)), rel=0.25)
