@@ -61,7 +61,7 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True):
     interval: the fewest steps before a fragment travels again. A slow line or a budget makes it longer.
     outer_rate, outer_momentum: by default they follow from the members and the interval.
     scale_lr: whether the learning rate decays less with more members.
-    scale_batch: whether a member's batch follows its speed.
+    scale_batch: whether a member's batch follows its speed, and halves in a large group.
     """
 
     fragments: Annotated[int, Meta(ge=1, le=64)] = 32

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from benchmarks import scale
-from benchmarks.days.learner import STEP_TOKENS
+from benchmarks.days.learner import BATCH, STEP_TOKENS
 from benchmarks.days.run import Run, Settings
 from benchmarks.days.schedules import HOUR
 from p2ptrain.coordination._gain import critical_tokens
@@ -127,11 +127,13 @@ def test_a_finished_run_goes_on_without_a_jump_in_the_rate():
     ("case", "members", "steps", "step_tokens"),
     [("2x3000", 2, 3000, 256), ("8x1500", 8, 1500, 256), ("16x1500", 16, 1500, 256), ("batch", 8, 750, 1024)],
 )
-def test_status_shows_the_measured_speedup(case, members, steps, step_tokens):
+def test_status_shows_the_measured_speedup_and_large_batches_are_halved(case, members, steps, step_tokens):
     """The benchmark's cases, with a stand-in for their trainer whose batch is as near the critical one."""
     visits = ",".join(f"{one}:0-1" for one in range(members))
     run = days(visits, tokens=members * steps * STEP_TOKENS, step_s=(1.0,), server=0)
     critical = critical_tokens(SCALE_SIZE.parameters) * STEP_TOKENS // step_tokens
     change_goal(run, plan=replace(run.manifest.plan, critical_tokens=critical))
+    asked = requests(run.members[0], effects.Train)
     shown = view(run.until(0.1).members[0]).together.speedup
+    assert asked[-1].batch == (BATCH // 2 if case == "batch" else 0)
     assert shown == pytest.approx(median(one["speedup"] for one in scale.runs_of(case)), rel=0.25)

@@ -1,13 +1,31 @@
-"""Estimates a member's gain from the others, by the formula of the plan."""
+"""What the plan's critical batch means for a member: a smaller batch in a large group, and its gain."""
 
 import math
 
 from p2ptrain.coordination import _gain
+from p2ptrain.coordination._history.participant import Participant
 from p2ptrain.coordination.rounds.gauges import RoundGauges
+from p2ptrain.coordination.rounds.messages import Record
+from p2ptrain.protocol.types import Seconds
+
+HALVES_FROM, WHOLE_BELOW = 2.0, 1.5
+"""Members halve their batches while the whole ones add up to so many critical batches. With fewer, that gains
+less than the optimiser's extra steps cost on a card (measured). The gap keeps them from switching often."""
 
 
 class Gauges(RoundGauges):
+    _member: Participant
     _batch_factor_max = 1.0  # nobody can slow its steps
+
+    def begin(self, record: Record | None) -> tuple[int, Seconds]:
+        manifest = self._ctx.manifest
+        if manifest.plan is not None and manifest.plan.critical_tokens and self._scales:
+            total = self._member.voices * manifest.step_tokens / manifest.plan.critical_tokens
+            if total >= HALVES_FROM:
+                self._batch_share = 0.5
+            elif total < WHOLE_BELOW:
+                self._batch_share = 1.0
+        return super().begin(record)
 
     def _factor(self, batches: float, pace: float, cycles: float) -> float | None:
         manifest = self._ctx.manifest

@@ -34,6 +34,7 @@ also by this share of what was gained since the start."""
 
 class RoundGauges:
     _batch_factor_max = UNLIKE_MAX
+    _batch_share = 1.0
 
     def __init__(self, member: Member, ready: TrainerReady, *, scales_batch: bool) -> None:
         self._member, self._ctx, self._work = member, member.ctx, member.work
@@ -54,6 +55,7 @@ class RoundGauges:
             wanted = work.batch * min(
                 max(record.step_s / work.step_s, 1 / UNLIKE_MAX), self._batch_factor_max
             )
+            wanted *= self._batch_share
             self._wanted.append(wanted)
             is_off = min(self._wanted) > self._batch * RESIZE or max(self._wanted) < self._batch / RESIZE
             if is_off and len(self._wanted) == RESIZE_AFTER:
@@ -90,7 +92,7 @@ class RoundGauges:
             self._ctx.manifest,
             (now - began) * self._member.fragments / (len(self._marks) - 1),
         )
-        pace = work.batch / self._batch
+        pace = self._batch_share * work.batch / self._batch
         cycles = (manifest.steps or manifest.swarm_steps / members) * work.step_s / pace / cycle_s
         if 0 < cycles < CYCLES_MIN:
             self._ctx.pacing.speedup.forget()
