@@ -84,6 +84,8 @@ def swarm_for(
         same_task = [other for other in swarms.all() if other.manifest().task == task]
         matches = [other for other in same_task if _matches(other, path, settings)]
         matches = [other for other in matches if strategy in (None, other.manifest().strategy)]
+        if "--people" in creating:  # a first try alone is not the group's run
+            matches = [other for other in matches if (plan := other.manifest().plan) and plan.people]
         latest = max(matches, key=lambda other: other.record().joined_at, default=None)
         named = [f"--strategy={strategy}"] if strategy else []
         folder = latest or _create(home, task, settings, path, [*creating, *named])

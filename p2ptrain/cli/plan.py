@@ -85,7 +85,9 @@ def _group_rows(manifest: Manifest) -> _Rows:
     last = date.today() + timedelta(days=group.whole_days - 1)
     who = f"{plan.people} people" if plan.people > 1 else "one person"
     took = plural(group.whole_days, "day") if group.days > 1 else _hours(3600 * group.days * plan.hours)
-    speedup = Costs(manifest)._speedup(plan.people)
+    costs = Costs(manifest)
+    sends_data = costs._has_founders_data and costs._data_bytes > 0
+    speedup = costs._speedup(plan.people)
     gain = f"{speedup:.1f} times as fast as one of them, to the same loss, if all train at once"
     sends = f"sends {human_bytes(group.sent)}, {human_bytes(group.sent_a_day)} a day"
     serves = f"sends {human_bytes(group.server_sent)}; receives {human_bytes(group.server_received)}"
@@ -96,6 +98,7 @@ def _group_rows(manifest: Manifest) -> _Rows:
         ("end", f"{last:%A} {last.day} {last:%B %Y}: {took} for {who} with {plan.hours:g} h a day"),
         *[("gain", gain)] * (plan.people > 1),
         ("each member", f"{sends}; receives up to {human_bytes(group.received)}, with its data"),
+        *[("", f"you also send the data once: {human_bytes(costs._data_bytes)}")] * sends_data,
         ("the server", serves),
         ("", f"{human_bytes(_server.disk_bytes(manifest))} of disk for the model"),
         *_trade_rows(manifest, plan.people),

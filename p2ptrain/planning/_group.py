@@ -89,8 +89,9 @@ class GroupCosts:
         fragments = int(manifest.strategy_config.get("fragments") or rounds._FRAGMENTS)
         records = self.cycles * fragments * RECORD_BYTES * self.people
         self.server_sent = self.people * (arriving + records + data * costs._has_founders_data)
-        self.server_received = self.people * for_server
-        self.server_received_max = self.people * self.sent
+        kept = costs._data_bytes * costs._has_founders_data
+        self.server_received = self.people * for_server + kept
+        self.server_received_max = self.people * self.sent + kept
 
     @property
     def whole_days(self) -> int:

@@ -181,10 +181,9 @@ class Costs:
 
     @property
     def _served_per_day(self) -> float:
-        data = min(self.downloaded_data(1), self._plan.step_bytes * DAY_S / self._plan.step_s)
-        return (
-            _SERVED_ARRIVALS * self.joining_bytes + max(2, self._plan.people) * data * self._has_founders_data
-        )
+        each = min(self.downloaded_data(1), self._plan.step_bytes * DAY_S / self._plan.step_s)
+        data = max(2, self._plan.people) * each + self._data_bytes  # a server fetches it all
+        return _SERVED_ARRIVALS * self.joining_bytes + data * self._has_founders_data
 
     @property
     def _data_bytes(self) -> int:

@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from benchmarks import scale
-from p2ptrain.cli import _finish, _server_limits
+from p2ptrain.cli import _finish, _server_limits, own_data
 from p2ptrain.cli import plan as shown
 from p2ptrain.cli.start import _is_new_goal
 from p2ptrain.control.api import Progress
@@ -106,6 +106,8 @@ def test_the_command_that_advise_ends_in_founds_the_groups_swarm(home, tmp_path)
     manifest = home.folder.manifest()
     assert (manifest.plan.people, manifest.plan.hours, manifest.strategy) == (5, 2.5, "diloco"), created.err
     assert "more text" in advised
+    again = Home(home.home), None, "text", home.folder.own_data().typed, str(words[1]), ["--people", "5"]
+    assert own_data.swarm_for(*again) == home.folder.swarm.hex()
 
 
 @pytest.mark.parametrize(("limit", "size"), [("budget", 0.3 * GB), ("per_month", 9 * GB)])
@@ -131,7 +133,7 @@ def test_a_servers_limits_carry_the_plan_within_its_allowance():
     ("capacity", "remedy"),
     [
         (_Capacity(100 * GB, 500 * GB, {}), "limits.per_month"),
-        (_Capacity(400 * GB, 500 * GB, {}), "limits.relay_per_day"),
+        (_Capacity(500 * GB, 500 * GB, {}), "limits.relay_per_day"),
         (_Capacity(0, 500 * GB, {"limits.relay_per_day": GB}), "limits.relay_per_day"),
         (_Capacity(0, 500 * GB, {"limits.data": GB}), "limits.data"),
         (_Capacity(0, 20 * GB, {}), "server's disk"),

@@ -130,7 +130,7 @@ def test_the_readme_states_the_plan_of_its_first_command(home):
 
 
 def test_the_manual_shows_the_plan_as_it_is_printed(home):
-    page = (Path(__file__).parents[2] / "docs" / "reference" / "DATA.md").read_text("utf-8")
+    page = (Path(__file__).parents[2] / "docs" / "reference" / "PLAN.md").read_text("utf-8")
     printed = home.call("advise", "text", "--gpu", "RTX 3060").out
     assert " ".join(printed[printed.index("the plan for") :].split()) in " ".join(page.split())
 

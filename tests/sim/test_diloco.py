@@ -158,6 +158,14 @@ def test_a_budget_does_not_put_off_the_end():
     assert them.records[-1][0] < 430
 
 
+def test_members_with_a_goal_in_steps_train_on_without_a_budget():
+    them = Swarm(3, 600, like=LIKE // 10, budget=10**9).until(60)
+    spend(them, 0.975e9 - them.hosts[0].bytes_sent)
+    them.until(500)
+    assert all(host.learner.step > 450 and host.bytes_sent < 1.05e9 for host in them.hosts)
+    assert them.finish()
+
+
 def test_batches_follow_speeds_so_that_all_take_the_same_steps(rounds):
     """The fastest member has the task's batch. In the first version, the mean member has."""
     speeds, batches = {1: ((2.0, 1.0, 0.5, 0.5), (8, 4, 2, 2)), 2: ((1.0, 0.75, 0.5, 0.5), (4, 3, 2, 2))}[

@@ -46,8 +46,9 @@ class Resting:
 
     def enforce(self) -> None:
         own, ctx = self._own, self._member.ctx
-        # With nobody to send to, training costs no traffic.
-        is_spent = allowance.is_spent(self._member) and bool(self._member.present())
+        member = self._member
+        # With nobody to send to, training costs no traffic. A goal in steps, or a script, cannot wait a day.
+        is_spent = bool(allowance.is_spent(member) and member.goal_work and member.present())
         must_rest = ctx.paused or ctx.now < self._until or is_spent
         if must_rest and own.state not in (State.RESTING, State.OPENING, State.FINISHED):
             if is_spent:

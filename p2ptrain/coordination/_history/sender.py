@@ -115,7 +115,8 @@ class Sender(Contributor):
             member.pieces.keep(piece.blob, member.proof_rounds)
         # Without new examples, an update is only what 2 bits have left over. It would dilute the others'.
         has_news = examples > 0 or len(record.members) == 1
-        sent = self._affordable(cast("Entry", record), pieces if has_news else {})
+        sends = has_news and not allowance.is_spent(member)
+        sent = self._affordable(cast("Entry", record), pieces if sends else {})
 
         claim = WorkClaim(record.round, digest, record.work, examples)
         if reply is not None:

@@ -14,7 +14,7 @@ RESTS = (
     "later, and trains whenever it is alone; check `limits.upload`"
 )
 LIMITS = "`limits.budget`, `limits.per_day` and `limits.per_month`"
-SPENT = f"this computer has used up its traffic for today, so it neither trains nor sends; see {LIMITS}"
+SPENT = f"this computer has used up its traffic for today, so it adds nothing to the model; see {LIMITS}"
 OUT_OF_REACH = "a member that is away or paused has newer weights, so the work done here may be lost"
 CANNOT_KNOW = (
     "no server is in reach, so this computer cannot know whether a member that is away has newer weights; "
@@ -72,10 +72,12 @@ def warnings(own: Following, sender: Sender) -> tuple[str, ...]:
 def _shortage(own: Following) -> list[str]:
     """Say how far a member takes part whose traffic will not last, even without a slice."""
     member, record = own.member, own.record
+    if record is not None and allowance.is_spent(member):
+        return [SPENT]
     if record is None or not 0 < allowance.rate(member) * record.round_s < member.fragment_bytes / 1.2:
         return []
     hours = allowance.left_bytes(member) / member.fragment_bytes * record.round_s / 3600
-    return [f"today's traffic lasts about {hours:.1f} h more, and then this computer rests; see {LIMITS}"]
+    return [f"today's traffic lasts about {hours:.1f} h more; see {LIMITS}"]
 
 
 def _cannot_know(own: Following) -> bool:
