@@ -5,6 +5,7 @@ from datetime import date, datetime, time, timedelta
 
 import click
 
+from p2ptrain.cli import _goal
 from p2ptrain.cli.context import daemon_status, find_swarm, pass_home
 from p2ptrain.cli.options import swarm_option, yes_option
 from p2ptrain.cli.output import confirm, say, warn
@@ -37,8 +38,6 @@ WEEKDAYS = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", 
 @pass_home
 def finish(home: Home, by: str | None, name: str | None, yes: bool) -> None:
     """Cool the learning rate down and end the run early. `swarm set tokens=…` lets it go on later."""
-    from p2ptrain.cli.swarm import _change
-
     now = datetime.now()
     ends = read_date(by, now) if by else None
     folder = find_swarm(home, name)
@@ -69,7 +68,7 @@ def finish(home: Home, by: str | None, name: str | None, yes: bool) -> None:
     if ends is not None and not manifest._has_history:
         warn("the date holds only if members keep their pace")
     confirm("Finish the run?", yes)
-    _change(home, folder, {"tokens": tokens, "ends_at": round(ends.timestamp()) if ends else 0})
+    _goal.change(home, folder, {"tokens": tokens, "ends_at": round(ends.timestamp()) if ends else 0})
     return say(f"to go on after all: p2ptrain swarm set tokens={Count(manifest.tokens)}")
 
 

@@ -9,12 +9,11 @@ import click
 from click.core import ParameterSource
 from msgspec.structs import asdict, replace
 
-from p2ptrain.cli import _group
+from p2ptrain.cli import _goal, _group
 from p2ptrain.cli._finish import finish
 from p2ptrain.cli.context import (
     allow_local_import,
     connect,
-    daemon_status,
     find_swarm,
     notify_daemon,
     pass_home,
@@ -56,7 +55,6 @@ from p2ptrain.cli.succession import owner, succession, vote
 from p2ptrain.control.formatting import human_seconds
 from p2ptrain.daemon.storage.home import Home, lock_home
 from p2ptrain.planning.costs import UPLINK
-from p2ptrain.protocol._schedule import redirected
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import AUTO, SHARED, Manifest
 from p2ptrain.protocol.types import clean, peer_text, short
@@ -66,7 +64,7 @@ if TYPE_CHECKING:
     from p2ptrain.daemon.storage.swarms import SwarmFolder
 
 
-GOAL_FIELDS = {"steps", "tokens", "target_loss"}
+GOAL_FIELDS = _goal.GOAL_FIELDS
 CHANGEABLE = ("name", "steps", "tokens", "target_loss", "codec")
 """Fields that can change without invalidating the weights."""
 
@@ -243,45 +241,7 @@ def change_settings(home: Home, folder: "SwarmFolder", changes: dict[str, Any]) 
             f"a swarm's `{fixed}` cannot be changed, only {', '.join(CHANGEABLE)}",
             "create a new swarm with `p2ptrain swarm create`",
         )
-    return _change(home, folder, changes)
-
-
-def _change(home: Home, folder: "SwarmFolder", changes: dict[str, Any]) -> bool:
-    before = folder.manifest()
-    lengths: dict[str, Any] = {}
-    if changes.keys() & {"steps", "tokens"}:
-        lengths = {"steps": 0, "tokens": 0, "corners": (), "ends_at": 0}
-    manifest = make_manifest(**asdict(before) | lengths | changes)
-    if lengths and before.tokens and manifest.tokens:
-        done = _steps_done(home, folder) * before.step_tokens
-        manifest = replace(manifest, corners=redirected(before.corners, before.tokens, done, manifest.tokens))
-    if manifest.tokens and manifest.plan is None:  # released versions may be members, and count only steps
-        raise ConfigError(f"`{folder.title}` was created without a plan in tokens", "set `steps`")
-    is_goal = changes.keys() <= {*GOAL_FIELDS, "ends_at"}
-    must_tell = is_goal and bool(folder.has_others() or daemon_status(home, folder))
-    if not must_tell:
-        with lock_home(home):  # released versions cannot read a manifest with those two
-            folder.change(replace(manifest, corners=(), ends_at=0))
-    if must_tell or manifest.corners or manifest.ends_at:
-        goal = {name: getattr(manifest, name) for name in ("tokens", "corners", "ends_at")}
-        folder.decide(lambda state: replace(state, aim=(manifest.steps, manifest.target_loss), **goal))
-    if must_tell:
-        say(f"`{folder.title}` has a new goal")
-        notify_daemon(home, folder)
-    return must_tell
-
-
-def _steps_done(home: Home, folder: "SwarmFolder") -> int:
-    """Return the steps of all members, as far as this computer knows."""
-    from p2ptrain.daemon.reporting import progress
-
-    status = daemon_status(home, folder)
-    if status is not None and status.progress is not None:
-        return status.progress.steps
-    steps = progress._load(folder.path / progress.FILE, "all").steps
-    if folder.has_others() and steps < folder.manifest().swarm_steps:
-        warn("p2ptrain is not running here: if others have trained since it stopped, their rate will jump")
-    return steps
+    return _goal.change(home, folder, changes)
 
 
 @swarm.command(epilog="\b\nExample:\n  p2ptrain swarm leave friends --yes")

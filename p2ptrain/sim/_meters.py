@@ -4,12 +4,14 @@ from p2ptrain.coordination.budget import DAY_S
 from p2ptrain.protocol.inputs import _Metered
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.sim.host import Host
+from p2ptrain.sim.transfers import SimTransfers
 
 
 class Meters:
     """sent_by_day: each host's bytes."""
 
-    def __init__(self) -> None:
+    def __init__(self, transfers: SimTransfers) -> None:
+        self._transfers = transfers
         self.sent_by_day: dict[Host, dict[int, int]] = {}
         self._counted: dict[Host, int] = {}
 
@@ -21,5 +23,6 @@ class Meters:
         context = host.node._context
         budget = context.pacing.budget.per_day if context.membership.trains(host.peer) else 0
         meter = _Metered(budget, max(0, budget - sent[day]), (day + 1) * DAY_S) if budget else _Metered()
+        self._transfers._is_blocked[host] = meter.is_spent
         if meter.differs_from(context._board.meter) and not host._inbox:
             host.feed(meter)

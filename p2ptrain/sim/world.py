@@ -105,14 +105,14 @@ class World(Timeline):
         self.codec = _codec_for(setups[0].rules.messages)
         self.opened: StatementCache = OrderedDict()
         self.observers: list[Observer] = [self._let_clock_jump] if faults.clock_jumps else []
-        self._meters = Meters()
-        if setups[0].manifest._has_history:
-            self.observers.append(self._meters.observe)
         self._trace = hashlib.blake2b(digest_size=16)
         self._cut: dict[PeerId, None] = {}
         self.stages = SimPipelines(self)
         self.rings = SimRings(self)
         self.transfers = SimTransfers(self)
+        self._meters = Meters(self.transfers)
+        if setups[0].manifest._has_history:
+            self.observers.append(self._meters.observe)
         self.handlers: Handlers = {
             **LOCAL_HANDLERS,
             Send: self._on_send,

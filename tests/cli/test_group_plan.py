@@ -228,7 +228,7 @@ def test_finish_cools_from_where_the_run_is_and_the_daily_start_does_not_undo_it
     home.found()
     home.folder.change(DOZEN)
     status = SimpleNamespace(progress=Progress(steps=40_000, steps_per_s=1.0))
-    for module in ("_finish", "swarm"):
+    for module in ("_finish", "_goal"):
         monkeypatch.setattr(f"p2ptrain.cli.{module}.daemon_status", lambda *_: status)
     assert "swarm set tokens=36B" in home.call("swarm", "finish", "--yes", *words).err
     manifest, done = home.folder.manifest(), 40_000 * DOZEN.step_tokens

@@ -1,0 +1,56 @@
+"""Gives a swarm a new goal, with a learning rate that goes on from where it is."""
+
+from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import asdict, replace
+
+from p2ptrain.cli.context import daemon_status, notify_daemon
+from p2ptrain.cli.options import make_manifest
+from p2ptrain.cli.output import say, warn
+from p2ptrain.daemon.storage.home import Home, lock_home
+from p2ptrain.protocol._schedule import redirected
+from p2ptrain.protocol.errors import ConfigError
+
+if TYPE_CHECKING:
+    from p2ptrain.daemon.storage.swarms import SwarmFolder
+
+GOAL_FIELDS = {"steps", "tokens", "target_loss"}
+
+
+def change(home: Home, folder: "SwarmFolder", changes: dict[str, Any]) -> bool:
+    """Change fields of the manifest, and return whether members had to be told."""
+    before = folder.manifest()
+    lengths: dict[str, Any] = {}
+    if changes.keys() & {"steps", "tokens"}:
+        lengths = {"steps": 0, "tokens": 0, "corners": (), "ends_at": 0}
+    manifest = make_manifest(**asdict(before) | lengths | changes)
+    if lengths and before.tokens and manifest.tokens:
+        done = _steps_done(home, folder) * before.step_tokens
+        manifest = replace(manifest, corners=redirected(before.corners, before.tokens, done, manifest.tokens))
+    if manifest.tokens and manifest.plan is None:  # released versions may be members, and count only steps
+        raise ConfigError(f"`{folder.title}` was created without a plan in tokens", "set `steps`")
+    is_goal = changes.keys() <= {*GOAL_FIELDS, "ends_at"}
+    must_tell = is_goal and bool(folder.has_others() or daemon_status(home, folder))
+    if not must_tell:
+        with lock_home(home):  # released versions cannot read a manifest with those two
+            folder.change(replace(manifest, corners=(), ends_at=0))
+    if must_tell or manifest.corners or manifest.ends_at:
+        goal = {name: getattr(manifest, name) for name in ("tokens", "corners", "ends_at")}
+        folder.decide(lambda state: replace(state, aim=(manifest.steps, manifest.target_loss), **goal))
+    if must_tell:
+        say(f"`{folder.title}` has a new goal")
+        notify_daemon(home, folder)
+    return must_tell
+
+
+def _steps_done(home: Home, folder: "SwarmFolder") -> int:
+    """Return the steps of all members, as far as this computer knows."""
+    from p2ptrain.daemon.reporting import progress
+
+    status = daemon_status(home, folder)
+    if status is not None and status.progress is not None:
+        return status.progress.steps
+    steps = progress._load(folder.path / progress.FILE, "all").steps
+    if folder.has_others() and steps < folder.manifest().swarm_steps:
+        warn("p2ptrain is not running here: if others have trained since it stopped, their rate will jump")
+    return steps
