@@ -16,6 +16,10 @@ model's gains. Nobody has measured them at that size."""
 HALF_CYCLES = 12.0
 """A large group with this many cycles has half of its gain (fitted to the prototype)."""
 
+HALVES_FROM, HALVED_GAIN = 2.0, 1.1
+"""Members halve their batches once the whole ones add up to so many critical batches, and gain this by it.
+With fewer, the optimiser's extra steps would cost a card as much as they gain (measured)."""
+
 
 def critical_tokens(parameters: int) -> int:
     """Return the critical batch of a GPT from scratch."""
@@ -27,9 +31,15 @@ def signal_share(step_tokens: int, critical: int) -> float:
     return step_tokens / (step_tokens + critical)
 
 
+def synchronous(members: float, signal: float) -> float:
+    """Return the speedup of so many batches, each with this share of `signal`, if exchanges cost nothing."""
+    return members / (1 + signal * (members - 1))
+
+
 def speedup(members: float, signal: float, cycles: float) -> float:
-    """`members` counts batches with this share of `signal`. `cycles` is of the whole run, and may be inf."""
+    """Return the same under `diloco`. `cycles` is of the whole run, and may be inf."""
     if members <= 1:
         return members
-    synchronous = members / (1 + signal * (members - 1))
-    return synchronous / (1 + (1 - 1 / members) * HALF_CYCLES / max(cycles, 1.0))
+    found = synchronous(members, signal) / (1 + (1 - 1 / members) * HALF_CYCLES / max(cycles, 1.0))
+    is_halved = members * signal >= HALVES_FROM * (1 - signal)
+    return found * HALVED_GAIN if is_halved else found

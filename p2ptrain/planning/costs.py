@@ -102,7 +102,7 @@ class Costs:
         if self._has_rounds:
             return _gain.speedup(computers, signal, (self.steps(computers) or inf) / apart)
         drift = apart / (apart + MUON_DRIFT_STEPS)  # as in `status`
-        return _gain.speedup(computers, signal + drift * (1 - signal), inf)
+        return _gain.synchronous(computers, signal + drift * (1 - signal))
 
     def _pauses_s(self, computers: int, training_s: Seconds) -> Seconds:
         """The work of a text's run that does not grow with the batch: exchanges and the first evaluations."""

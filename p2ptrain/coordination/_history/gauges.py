@@ -8,9 +8,8 @@ from p2ptrain.coordination.rounds.gauges import RoundGauges
 from p2ptrain.coordination.rounds.messages import Record
 from p2ptrain.protocol.types import Seconds
 
-HALVES_FROM, WHOLE_BELOW = 2.0, 1.5
-"""Members halve their batches while the whole ones add up to so many critical batches. With fewer, that gains
-less than the optimiser's extra steps cost on a card (measured). The gap keeps them from switching often."""
+WHOLE_BELOW = 1.5
+"""Less than `HALVES_FROM`, so that one member who comes and goes does not switch all batches."""
 
 
 class Gauges(RoundGauges):
@@ -21,7 +20,7 @@ class Gauges(RoundGauges):
         manifest = self._ctx.manifest
         if manifest.plan is not None and manifest.plan.critical_tokens and self._scales:
             total = self._member.voices * manifest.step_tokens / manifest.plan.critical_tokens
-            if total >= HALVES_FROM:
+            if total >= _gain.HALVES_FROM:
                 self._batch_share = 0.5
             elif total < WHOLE_BELOW:
                 self._batch_share = 1.0
