@@ -13,7 +13,7 @@ from pathlib import Path
 import click
 import msgspec
 
-from benchmarks.days.run import Run, Settings
+from benchmarks.days.run import Run, Settings, planned_totals
 from benchmarks.days.schedules import HOUR
 from benchmarks.store import commit
 
@@ -68,6 +68,8 @@ def main(cases: tuple[str, ...], changes: tuple[str, ...], seeds: str, events: b
                 _print_events(run)
             line = json.dumps({"case": case, "seed": int(seed), **run.figures(), "commit": began_at})
             click.echo(line)
+            if run.settings.plan == "group":
+                click.echo(f"planned: {json.dumps(planned_totals(run.settings))}", err=True)
             if store:
                 with RESULTS.open("a", encoding="utf-8") as file:
                     file.write(line + "\n")

@@ -143,29 +143,32 @@ class Run:
             "gb_an_hour": round(sum(host.bytes_sent for host in self.members) / 1e9 / hours, 2),
             "server_gb": round(self.server.bytes_sent / 1e9, 2) if self.server else 0.0,
             "budget_used": round(self.budget_used(), 3),
-        } | (self.against_plan() if self.settings.plan == "group" else {})
+        } | (self.totals() if self.settings.plan == "group" else {})
 
     def budget_used(self) -> float:
         """Return the largest share of its budget that any member has sent on any day."""
         sent = self.world._meters.sent_by_day
         return max(max(sent[host].values()) / (self.budget(host) or inf) for host in self.members)
 
-    def against_plan(self) -> dict[str, list[float]]:
-        """Return what was planned, and then what happened: for members, the least, the mean and the most."""
-        plan = GroupCosts(self.manifest)
+    def totals(self) -> dict[str, list[float]]:
+        """Return what a plan foretells. For members, these are the least, the mean and the most."""
         sent = [host.bytes_sent for host in self.members]
         received = [host.bytes_received for host in self.members]
         found = {
-            "sent_gb": [plan.sent, min(sent), fmean(sent), max(sent)],
-            "received_gb": [plan.received, min(received), fmean(received), max(received)],
+            "sent_gb": [min(sent), fmean(sent), max(sent)],
+            "received_gb": [min(received), fmean(received), max(received)],
         }
         if self.server:
-            found["server_sent_gb"] = [plan.server_sent, self.server.bytes_sent]
-            found["server_received_gb"] = [plan.server_received, self.server.bytes_received]
-            found["server_received_max_gb"] = [plan.server_received_max]
-        last_day = ceil(self.ended_at / HOUR / 24) if self.ended_at else 0
+            found["server_sent_gb"] = [self.server.bytes_sent]
+            found["server_received_gb"] = [self.server.bytes_received]
         in_gb = {name: [round(one / 1e9, 1) for one in values] for name, values in found.items()}
-        return {"last_day": [plan.whole_days, last_day], **in_gb}
+        return {"last_day": [ceil(self.ended_at / HOUR / 24) if self.ended_at else 0], **in_gb}
+
+
+def planned_totals(settings: Settings) -> dict[str, float]:
+    plan = GroupCosts(_manifest(settings))
+    names = "sent", "received", "server_sent", "server_received"
+    return {"last_day": plan.whole_days} | {f"{one}_gb": round(getattr(plan, one) / 1e9, 1) for one in names}
 
 
 def _of(values: tuple[float, ...], member: int) -> float:

@@ -97,7 +97,7 @@ def _group_rows(manifest: Manifest) -> _Rows:
         ("text", _text_needed(manifest)),
         ("end", f"{last:%A} {last.day} {last:%B %Y}: {took} for {who} with {plan.hours:g} h a day"),
         *[("gain", gain)] * (plan.people > 1),
-        ("each member", f"{sends}; receives up to {human_bytes(group.received)}, with its data"),
+        ("each member", f"{sends}; receives {human_bytes(group.received)}, with its data"),
         *[("", f"you also send the data once: {human_bytes(costs._data_bytes)}")] * sends_data,
         ("the server", serves),
         ("", f"{human_bytes(_server.disk_bytes(manifest))} of disk for the model"),

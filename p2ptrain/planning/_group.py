@@ -64,7 +64,7 @@ class GroupCosts:
     days: of training; the last may be a part.
     sent: by each member. It does not depend on who else is online.
     received: by each member, with its data. It is less for one that often trains alone.
-    server_received, server_received_max: if all members train at the same hours, and if no two ever do.
+    server_received, server_received_max: if all members train at about the same hours, and if no two ever do.
     """
 
     def __init__(self, manifest: Manifest) -> None:
@@ -83,12 +83,15 @@ class GroupCosts:
         visits = self.whole_days if self.hours < 24 else 1
         arriving = visits * ARRIVAL_BYTES * plan.parameters
         data = costs.downloaded_data(self.people)
-        for_server = self.sent / (2 * self.people - 1)  # its means go there too, and nothing comes back
+        # Nothing comes back for what goes to the server: each mean, and so all that a lone member sends. The
+        # first to come and the last to leave are each taken to be alone for a quarter of their visit.
+        for_server = self.sent / self.people
         self.received = self.sent - for_server + arriving + data
 
         fragments = int(manifest.strategy_config.get("fragments") or rounds._FRAGMENTS)
         records = self.cycles * fragments * RECORD_BYTES * self.people
-        self.server_sent = self.people * (arriving + records + data * costs._has_founders_data)
+        self.server_sent = self.people * (records + data * costs._has_founders_data)
+        self.server_sent += (self.people - 1) * arriving  # the last to leave still has the weights
         kept = costs._data_bytes * costs._has_founders_data
         self.server_received = self.people * for_server + kept
         self.server_received_max = self.people * self.sent + kept

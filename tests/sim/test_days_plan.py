@@ -43,7 +43,7 @@ def change_goal(run, **changes):
 
 def test_a_run_ends_on_the_planned_day_with_the_planned_traffic():
     run = Run(Settings(plan="group", members=3, days=1, hours=0.7, visits="0..2:0-0.8")).finish()
-    planned, least, _, most = run.against_plan()["sent_gb"]
+    planned, (least, _, most) = GroupCosts(run.manifest).sent / 1e9, run.totals()["sent_gb"]
     assert run.ended_at == pytest.approx(0.7 * HOUR, rel=0.1)
     assert 0.8 * planned < least < most < 1.2 * planned
 
