@@ -1,5 +1,7 @@
 """Tables of runs in which people come and go."""
 
+from benchmarks.days.__main__ import CASES, USUAL
+from benchmarks.days.run import Settings, planned_totals
 from benchmarks.store import stored
 from benchmarks.tables.rows import Rows, latest, span, table
 
@@ -13,8 +15,6 @@ SCHEDULES = {
     "turns-350m": "with 350 million parameters",
     "turns-no-server": "no server",
     "crowd": "thirty arrive within a minute, and stay two hours",
-    "crowd-cuts": "with power cuts",
-    "crowd-late": "two others are training when they come",
     "fortnight": "twelve give their evenings for two weeks, and leave in any way",
 }
 
@@ -51,3 +51,13 @@ def arrivals() -> Rows:
     for one in (*latest("daemons.long_run", "latecomer"), *latest("daemons.long_run", "night")):
         memory = f"{one['server_peak_mb']:,} MB" if "server_peak_mb" in one else ""
         yield f"`{one['arguments']}`", f"{one['in_rounds_s']} s", f"{one['received_mb']} MB", memory
+
+
+@table
+def against_plan() -> Rows:
+    yield "case", "last day", "a member sends", "and receives", "the server sends", "and receives"
+    runs = {one["case"]: one for one in stored("days") if "last_day" in one}
+    for case in ("pair", "scattered", "fortnight"):
+        planned = planned_totals(Settings(**USUAL | CASES[case]))
+        cells = (f"{one}; {span(runs[case][name], int(name != 'last_day'))}" for name, one in planned.items())
+        yield f"`{case}`", *cells
