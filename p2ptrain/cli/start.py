@@ -161,7 +161,9 @@ def _is_new_goal(folder: "SwarmFolder", steps: int, tokens: int) -> bool:
     manifest = folder.manifest()
     if (manifest.steps, manifest.tokens) == (steps, tokens):
         return False
-    if manifest.corners and 0 < tokens == decode_manifest(folder.record().manifest).tokens:
+    # In a swarm that a released version can have, `--tokens` always sets the goal, unless it has a date.
+    is_kept = manifest.corners and (manifest._has_history or manifest.ends_at)
+    if is_kept and 0 < tokens == decode_manifest(folder.record().manifest).tokens:
         say("the goal has been changed since, and stays; `p2ptrain swarm set tokens=…` changes it again")
         return False
     return True
