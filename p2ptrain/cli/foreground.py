@@ -140,10 +140,8 @@ def run_bootstrap_node(home: Home, options: BootstrapOptions, started_by: str = 
 
 def _bootstrap_config(home: Home, folder: SwarmFolder, options: BootstrapOptions | None) -> Config:
     config = load_config(home.config)
-    for given in (
-        paired_options(folder),
-        options,
-    ):  # the founder's links name a paired server's port and page
+    # The founder's links name a paired server's port and page.
+    for given in (paired_options(folder), options):
         if given is not None:
             config = with_overrides(config, given.network, given.page)
     return config

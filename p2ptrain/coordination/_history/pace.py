@@ -15,7 +15,7 @@ from p2ptrain.protocol.types import PeerId, Seconds
 
 LONE_CYCLES = 4
 """A lone member's cycle is this many times as long, since it mixes with nobody. A power cut costs half of
-one, which is a minute at 125 million parameters."""
+one. A plan can make it longer."""
 
 RECORD_BYTES = 360
 """For each member: its name, slice, mean and claim."""

@@ -4,6 +4,7 @@ import math
 from collections import deque
 from statistics import median
 
+from p2ptrain.coordination import _gain
 from p2ptrain.coordination.outcomes import Outcome
 from p2ptrain.coordination.progress import Progress
 from p2ptrain.coordination.rounds.member import Member
@@ -108,7 +109,7 @@ class RoundGauges:
             return None
         apart = gauges.steps_apart or 0.0
         shared = signal + (1 - signal) * apart / (apart + DRIFT_STEPS)
-        return pace / (shared + (1 - shared) * pace / batches)
+        return pace * _gain.synchronous(batches / pace, shared)
 
     def on_applied(self, record: Record) -> None:
         """Tell `status` whose work goes into the weights."""
