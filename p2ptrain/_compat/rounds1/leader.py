@@ -134,7 +134,7 @@ class Leader(Collector):
         )
         self.wants_snapshot, self._published, self._held_at = False, record.round, math.inf
         if slices:
-            self._begin(OpenRound(record, now + wait_s, dict.fromkeys(slices, False), is_final), before)
+            self._begin(record, before, is_final=is_final)
         for peer in (self._ctx.me, *self.followers.audience()):
             self._out.send(peer, record)
 

@@ -163,10 +163,8 @@ class Leader(Collector):
         self._published = entry.round
         self._held_at = math.inf
         if entry.slices:
-            awaited = dict.fromkeys(entry.slices, False)
             is_steady = before is not None and len(before.record.members) > 1
-            opened = OpenRound(entry, self._ctx.now + entry.wait_s, awaited, is_final)
-            self._begin(opened, before if is_steady else None)
+            self._begin(entry, before if is_steady else None, is_final=is_final)
         for peer in (self._ctx.me, *self.followers.audience()):
             self._out.send(peer, entry)
 

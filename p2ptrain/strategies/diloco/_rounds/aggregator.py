@@ -1,6 +1,7 @@
 """Collects the contributions to a member's slice, writes their mean, and proves it on request."""
 
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from functools import partial
 
 from p2ptrain.coordination.contract import PeerMessage
@@ -41,21 +42,37 @@ class Part:
         return Delivery(self.update, self.examples, self.samples)
 
 
+class UpdateState(Enum):
+    ABSENT = auto()
+    """Its member seems to be away. It is not waited for, but counts if it comes."""
+    AWAITED = auto()
+    DOWNLOADING = auto()
+    SETTLED = auto()
+    """It has arrived or failed. Another is not taken, because each member has one voice in a mean."""
+
+
+_PENDING = (UpdateState.AWAITED, UpdateState.DOWNLOADING)
+
+
 @dataclass
 class Duty:
     """One round's slice.
 
-    awaited: the members that have not delivered, and whether their update is downloading.
+    updates: one for each member of the round.
+    has_quorum: whether so many have arrived that the deadline was brought forward.
     """
 
     record: Record
     digest: bytes
     index: int
     began: Seconds
-    awaited: dict[PeerId, bool]
+    updates: dict[PeerId, UpdateState]
     parts: dict[PeerId, Part] = field(default_factory=dict)
-    heard: dict[PeerId, None] = field(default_factory=dict)
     has_quorum: bool = False
+
+    @property
+    def pending(self) -> list[PeerId]:
+        return [peer for peer, state in self.updates.items() if state in _PENDING]
 
 
 class Aggregator:
@@ -76,16 +93,18 @@ class Aggregator:
         self._early = {}
         self._duties = {at: one for at, one in self._duties.items() if self._member.is_open(one.record)}
         for duty in list(self._duties.values()):  # the leader has learnt that these are gone
-            for peer in [peer for peer in duty.awaited if peer not in record.members]:
-                self._on_delivered(duty, peer, None, False)
+            for peer in duty.pending:
+                if peer not in record.members:
+                    self._give_up(duty, peer)
         index = next((at for at, one in enumerate(record.slices) if one.aggregator == ctx.me), None)
         if index is None:
             self._early = {key: one for key, one in early.items() if key[1] > record.round}
             return
-        awaited = dict.fromkeys(filter(ctx.is_available, record.members), False)
-        duty = self._duties[record.round] = Duty(
-            record, self._member.history.tip.digest, index, ctx.now + record.wait_s, awaited
-        )
+        updates = dict.fromkeys(record.members, UpdateState.ABSENT)
+        for peer in filter(ctx.is_available, record.members):
+            updates[peer] = UpdateState.AWAITED
+        duty = Duty(record, self._member.history.tip.digest, index, ctx.now + record.wait_s, updates)
+        self._duties[record.round] = duty
         self._close_in(duty, record.wait_s + record.deadline_s)
         # Those for a still later round are put aside again.
         for incoming, contribution in early.values():
@@ -100,25 +119,23 @@ class Aggregator:
         # An update for another history was trained from other weights.
         if duty is None or (message.digest, message.index) != (duty.digest, duty.index):
             return None
-        # Each member has one voice in a mean.
-        if sender not in duty.record.members or sender in duty.heard:
+        if duty.updates.get(sender) not in (UpdateState.ABSENT, UpdateState.AWAITED):
             return None
-        # it may have seemed to be away
-        duty.heard[sender] = None
-        duty.awaited[sender] = False
+        duty.updates[sender] = UpdateState.DOWNLOADING
         update = message.update
         slice_ = duty.record.slices[duty.index]
         # The envelope goes into the proof, which must fit one message.
         if update is None or not member.fits(update, slice_) or len(incoming.raw) > CONTRIBUTION_BYTES_MAX:
-            return self._on_delivered(duty, sender, None, False)
-        duty.awaited[sender] = True
+            return self._give_up(duty, sender)
         part = Part(max(1, message.examples), update, incoming.raw, message.samples)
-        then = partial(self._on_delivered, duty, sender, part)
+        then = partial(self._on_pulled, duty, sender, part)
         return member.pieces.pull(update, [sender], duty.record.deadline_s + 1, member.proof_rounds, then)
 
     def on_peer_down(self, peer: PeerId) -> None:
-        for duty in [] if self._ctx.is_available(peer) else list(self._duties.values()):
-            self._on_delivered(duty, peer, None, False)
+        if self._ctx.is_available(peer):  # a connection can be replaced while its member stays
+            return
+        for duty in list(self._duties.values()):
+            self._give_up(duty, peer)
 
     def on_challenge(self, sender: PeerId, message: Challenge) -> None:
         if proof := self._proofs.get(message.round):
@@ -127,15 +144,32 @@ class Aggregator:
     def on_recall(self, sender: PeerId, message: Recall) -> None:
         self._out.send(sender, self._told.get(message.digest) or Aggregated(message.round, None, b"", 0, 0))
 
-    def _on_delivered(self, duty: Duty, sender: PeerId, part: Part | None, has_arrived: bool) -> None:
-        if duty is not self._duties.get(duty.record.round) or duty.awaited.pop(sender, None) is None:
+    def _awaits(self, duty: Duty, sender: PeerId) -> bool:
+        return duty is self._duties.get(duty.record.round) and duty.updates.get(sender) in _PENDING
+
+    def _give_up(self, duty: Duty, sender: PeerId) -> None:
+        if not self._awaits(duty, sender):
             return
-        if part is not None and has_arrived:
+        if duty.updates[sender] is UpdateState.AWAITED:
+            duty.updates[sender] = UpdateState.ABSENT
+        else:
+            duty.updates[sender] = UpdateState.SETTLED
+        self._close_if_due(duty)
+
+    def _on_pulled(self, duty: Duty, sender: PeerId, part: Part, has_arrived: bool) -> None:
+        if not self._awaits(duty, sender):
+            return
+        duty.updates[sender] = UpdateState.SETTLED
+        if has_arrived:
             duty.parts[sender] = part
+        self._close_if_due(duty)
+
+    def _close_if_due(self, duty: Duty) -> None:
         others = len(duty.record.members) - 1
-        if not duty.awaited:
+        arrived = len(duty.parts) - (self._ctx.me in duty.parts)
+        if not duty.pending:
             self._close(duty)
-        elif not duty.has_quorum and 3 * (len(duty.parts) - (self._ctx.me in duty.parts)) >= others:
+        elif not duty.has_quorum and 3 * arrived >= others:
             # A third of the others show how long sending takes. Its own update took no time.
             duty.has_quorum = True
             spent_s = self._ctx.now - duty.began
@@ -182,7 +216,8 @@ class Aggregator:
         self._judge.on_mean(record, record.slices[duty.index].span, delivered)
         holds = bits_of([record.members.index(senders[at]) for at in used])
         examples = min(sum(duty.parts[senders[at]].examples for at in used), 2**53)
-        incoming = Aggregated(record.round, mean, holds, examples, sum(duty.awaited.values()))
+        late = sum(one is UpdateState.DOWNLOADING for one in duty.updates.values())
+        answer = Aggregated(record.round, mean, holds, examples, late)
         # A new leader asks for it again if this one is lost.
-        remember(self._told, duty.digest, incoming, member.proof_rounds)
-        self._out.send(record._leader, incoming)
+        remember(self._told, duty.digest, answer, member.proof_rounds)
+        self._out.send(record._leader, answer)

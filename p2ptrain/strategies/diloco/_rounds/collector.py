@@ -4,6 +4,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from functools import partial
 
 from p2ptrain.protocol.types import PeerId, Seconds
@@ -24,24 +25,40 @@ PATIENCE_MAX = 64.0
 """Deadlines grow by up to this factor while contributions arrive too late."""
 
 
+class RoundState(Enum):
+    COLLECTING = auto()
+    """Means are taken until the record's deadline."""
+    CLOSING = auto()
+    """Only a short wait is left: half of the means are here, or the round is inherited."""
+    COMPLETE = auto()
+    """The round waits for its turn to go into a record."""
+
+
+class MeanState(Enum):
+    AWAITED = auto()
+    TESTING = auto()
+    """Its aggregator has answered. The leader downloads and tests it."""
+
+
 @dataclass
 class OpenRound:
     """A round that no record has closed.
 
-    awaited: the slices that have no verdict yet, and whether their aggregator has answered.
+    pending: the slices that have no verdict yet.
+    excused: the slices whose aggregators have left.
+    late: how many aggregators said that half of the updates came too late.
     is_inherited: whether the last leader opened it.
     """
 
     record: Record
     began: Seconds
-    awaited: dict[Slice, bool]
+    pending: dict[Slice, MeanState]
     is_final: bool
+    is_inherited: bool = False
+    state: RoundState = RoundState.COLLECTING
     means: dict[Slice, Mean] = field(default_factory=dict)
     excused: list[Slice] = field(default_factory=list)
     late: int = 0
-    has_quorum: bool = False
-    is_complete: bool = False
-    is_inherited: bool = False
 
 
 class Collector(ABC):
@@ -79,7 +96,9 @@ class Collector(ABC):
         tip = self._member.history.tip.round
         due = self._open.get(tip + 1 - self._member.overlap)
         # Rounds close in order, and each record names the one before as its parent.
-        if not self._open or self._published != tip or not (due is None or due.is_complete):
+        if not self._open or self._published != tip:
+            return
+        if due is not None and due.state is not RoundState.COMPLETE:
             return
         self._held_at = min(self._held_at, self._ctx.now)
         if tip - self.followers.furthest < AHEAD_MAX or self._ctx.now - self._held_at > HOLD_MAX_S:
@@ -91,17 +110,19 @@ class Collector(ABC):
         history = self._member.history
         self._published = history.tip.round
         for record in history.records[-member.overlap :]:
-            awaited = {one: False for one in record.slices if one.aggregator in present}
+            awaited = {one: MeanState.AWAITED for one in record.slices if one.aggregator in present}
             if not awaited or not self._can_test(record):
                 continue
             open_ = OpenRound(record, self._ctx.now, awaited, record.final > 0, is_inherited=True)
+            open_.state = RoundState.CLOSING
             self._open[record.round] = open_
             self._complete_in(open_, INHERIT_S)
             for one in awaited:
                 self._out.send(one.aggregator, Recall(record.round, history.digest(record.round) or b""))
 
-    def _begin(self, open_: OpenRound, before: OpenRound | None) -> None:
-        record = open_.record
+    def _begin(self, record: Record, before: OpenRound | None, *, is_final: bool) -> None:
+        pending = dict.fromkeys(record.slices, MeanState.AWAITED)
+        open_ = OpenRound(record, self._ctx.now + record.wait_s, pending, is_final)
         self._open[record.round] = open_
         # Aggregators may use up the deadline, and their means still have to travel.
         self._complete_in(open_, record.wait_s + 1.5 * record.deadline_s)
@@ -113,13 +134,13 @@ class Collector(ABC):
     def on_aggregated(self, sender: PeerId, message: Aggregated) -> None:
         member = self._member
         open_ = self._open.get(message.round)
-        if open_ is None or open_.is_complete:
+        if open_ is None or open_.state is RoundState.COMPLETE:
             return None
-        slice_ = next((one for one in open_.awaited if one.aggregator == sender), None)
+        slice_ = next((one for one in open_.pending if one.aggregator == sender), None)
         # Only the first answer counts, or an aggregator could try means until one passes the test.
-        if slice_ is None or open_.awaited[slice_]:
+        if slice_ is None or open_.pending[slice_] is MeanState.TESTING:
             return None
-        open_.awaited[slice_] = True
+        open_.pending[slice_] = MeanState.TESTING
         if 2 * message.late >= len(open_.record.members):
             open_.late += 1
         if message.result is None or not member.fits(message.result, slice_):
@@ -146,24 +167,24 @@ class Collector(ABC):
         """Wait no longer for a member that is gone, or that follows nobody now."""
         self.followers.forget(peer)
         for open_ in list(self._open.values()):
-            for slice_ in [one for one in open_.awaited if one.aggregator == peer]:
+            for slice_ in [one for one in open_.pending if one.aggregator == peer]:
                 open_.excused.append(slice_)
                 self._on_verdict(open_, slice_, None, Verdict.UNPROVEN)
 
     def _is_waiting(self, open_: OpenRound) -> bool:
-        return self._open.get(open_.record.round) is open_ and not open_.is_complete
+        return self._open.get(open_.record.round) is open_ and open_.state is not RoundState.COMPLETE
 
     def _on_verdict(self, open_: OpenRound, slice_: Slice, mean: Mean | None, verdict: Verdict) -> None:
-        if not self._is_waiting(open_) or open_.awaited.pop(slice_, None) is None:
+        if not self._is_waiting(open_) or open_.pending.pop(slice_, None) is None:
             return
         if mean is not None and verdict is Verdict.RIGHT:
             open_.means[slice_] = mean
         has_half = 2 * len(open_.means) >= len(open_.record.slices)
-        if not open_.awaited:
+        if not open_.pending:
             self._complete(open_)
-        elif has_half and not (open_.has_quorum or open_.is_inherited):
+        elif has_half and open_.state is RoundState.COLLECTING:
             # Half of them show how long a round takes today, so the slowest cannot hold up the rest.
-            open_.has_quorum = True
+            open_.state = RoundState.CLOSING
             spent_s = self._ctx.now - open_.began
             self._complete_in(open_, schedule.cut_off_s(spent_s, open_.record.deadline_s, 0.75) - spent_s)
 
@@ -174,11 +195,14 @@ class Collector(ABC):
     def _complete(self, open_: OpenRound) -> None:
         if not self._is_waiting(open_):
             return
-        open_.is_complete = True
+        open_.state = RoundState.COMPLETE
         slices = open_.record.slices
         if not open_.is_inherited:
             # If half are late, the deadline is at fault and not the members.
-            is_hasty = 2 * (open_.late + sum(open_.awaited.values())) >= len(slices) or not open_.means
-            self._patience = min(max(self._patience * (1.3 if is_hasty else 0.8), 1.0), PATIENCE_MAX)
+            late = open_.late + sum(one is MeanState.TESTING for one in open_.pending.values())
+            if 2 * late >= len(slices) or not open_.means:
+                self._patience = min(1.3 * self._patience, PATIENCE_MAX)
+            else:
+                self._patience = max(0.8 * self._patience, 1.0)
             self.followers.judge([one for one in slices if one not in open_.excused], open_.means)
         self.go_on()
