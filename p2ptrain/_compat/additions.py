@@ -20,7 +20,12 @@ SPLIT: dict[str, list[str]] = {
     "node.node": ["node._checkpoints"],
     "scripts.attached": ["scripts.link"],
     "sim.conformance": ["sim.faulty_learners"],
-    "strategies.diloco": ["strategies.diloco._strategy"],
+    "strategies.diloco": [
+        "strategies.diloco._config",
+        "strategies.diloco._evaluation",
+        "strategies.diloco._result",
+        "strategies.diloco._strategy",
+    ],
     "strategies.gossip": [],
     "tasks._data.records.hub_text": ["_compat.reader1.shards"],
     "tasks._data.shards.hub_survey": ["_compat.reader1.shards"],

@@ -116,7 +116,7 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
     @property
     def _has_history(self) -> bool:
-        """Whether the swarm keeps one history of its weights; see `coordination/_history`."""
+        """Whether the swarm keeps one history of its weights; see `strategies/diloco`."""
         return self.strategy == "diloco" and self.rounds == 2
 
     @property

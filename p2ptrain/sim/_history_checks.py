@@ -1,4 +1,4 @@
-"""Tests the invariants of `coordination/_history` after every event, by what a node asks of its trainer."""
+"""Tests the invariants of `strategies/diloco` after every event, by what a node asks of its trainer."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -9,10 +9,12 @@ from p2ptrain.protocol.effects import Effect, Note, Train
 from p2ptrain.protocol.shared_effects import Apply, Discard, OpenShared
 from p2ptrain.protocol.types import BlobId, Seconds, remember
 from p2ptrain.sim.host import Host
+from p2ptrain.strategies.diloco import Strategy
 from p2ptrain.strategies.diloco._history.ancestry import Label
 from p2ptrain.strategies.diloco._history.engine import Engine
 from p2ptrain.strategies.diloco._history.messages import Entry
 from p2ptrain.strategies.diloco._history.offers import UNDO_MAX
+from p2ptrain.strategies.diloco._history.server import Server
 from p2ptrain.strategies.diloco._history.states import State
 
 POSITIONS_MAX = 4096
@@ -35,8 +37,12 @@ class Seen:
 
 
 def engine_of(host: Host) -> Engine | None:
-    engine = getattr(host.node._strategy, "_rounds", None)
-    return engine if isinstance(engine, Engine) else None
+    strategy = host.node._strategy
+    if isinstance(strategy, Server):
+        return strategy._rounds
+    if isinstance(strategy, Strategy) and strategy._run and isinstance(strategy._run._rounds, Engine):
+        return strategy._run._rounds
+    return None
 
 
 class HistoryChecks:

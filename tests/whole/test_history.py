@@ -8,7 +8,7 @@ from tests.whole.test_succession import check
 
 
 def member(computer):
-    return computer.node._strategy._rounds.member
+    return computer.node._strategy._run._rounds.member
 
 
 def test_a_stranger_goes_on_from_the_founders_weights_after_the_server_has_restarted(tmp_path):

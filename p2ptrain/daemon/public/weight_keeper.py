@@ -5,7 +5,7 @@ GET /v1/kept    -> the offers that this member keeps; their bytes are served lik
 A trainer keeps one copy, which only weights that it has itself evaluated as better can replace. A bootstrap
 cannot evaluate, so it keeps the copies of several trainers; see `with_copy`.
 
-Under `diloco` no weights pass through here: `coordination/_history` carries them. With `rounds` 1 they do,
+Under `diloco` no weights pass through here: `strategies/diloco` carries them. With `rounds` 1 they do,
 but not while a connected member trains, because a copy in float32 would fill the line for minutes.
 
 Weights are useless without the files that the manifest names, such as a tokeniser, so those are fetched too.

@@ -37,7 +37,10 @@ Use it when the model is too large for `gossip` to exchange often.
 # A member that returns is SEEKING. If the records since its checkpoint still exist, it replays them (TRYING).
 # If not, it takes a snapshot (LOADING). Then it is FOLLOWING; or LEADING, if nobody has more work.
 #
-#     _strategy.py                 steps, rates and the result
+#     _strategy.py                 steps and rates, and going back after divergence
+#     _config.py                   the settings, and the outer rate and momentum
+#     _evaluation.py               evaluations, and the best weights
+#     _result.py                   which weights a member ends with
 #     _history/                    the protocol, which knows nothing of learning
 #       who leads                          election.py
 #       a member's states                  following.py
@@ -54,6 +57,6 @@ Use it when the model is too large for `gossip` to exchange often.
 #     daemon/training/_kept_weights.py     the same on a server, on disk
 #     coordination/_board.py               what it tells the node
 
+from p2ptrain.strategies.diloco._config import Config as Config
 from p2ptrain.strategies.diloco._strategy import MESSAGES as MESSAGES
-from p2ptrain.strategies.diloco._strategy import Config as Config
 from p2ptrain.strategies.diloco._strategy import Strategy as Strategy

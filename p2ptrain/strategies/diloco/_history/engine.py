@@ -19,6 +19,7 @@ from p2ptrain.strategies.diloco._history.ancestry import Label
 from p2ptrain.strategies.diloco._history.answers import Answers
 from p2ptrain.strategies.diloco._history.checks import CLOCKS_S
 from p2ptrain.strategies.diloco._history.following import Following
+from p2ptrain.strategies.diloco._history.gauges import Gauges
 from p2ptrain.strategies.diloco._history.hand_over import HandOver
 from p2ptrain.strategies.diloco._history.messages import Entry
 from p2ptrain.strategies.diloco._history.offers import Offers
@@ -67,6 +68,10 @@ class HistoryMemory(Struct, frozen=True):
 
 class Engine:
     """One member's history. `on_applied` is called with each record once it is in the weights."""
+
+    GAUGES = Gauges
+    MEMORY_FIELD = "history"
+    """Where the strategy's `Memory` keeps what `memory` returns."""
 
     def __init__(
         self,
@@ -197,6 +202,28 @@ class Engine:
         size_bytes = member.fragments * schedule.sent_bytes(member.fragment_bytes, members, members)
         rate = max(self._sender.rate, schedule.USUAL_RATE)
         return max(size_bytes / rate, schedule.CYCLE_S_PER_MEMBER * members)
+
+    @property
+    def is_backed_up(self) -> bool:
+        """Whether other members could give this one its weights back."""
+        latest = self.member.history.latest
+        return latest is not None and len(latest.members) > 1
+
+    @property
+    def follows_stranger(self) -> bool:
+        record = self.record
+        return record is not None and record._leader not in (self._ctx.me, *self._ctx._board.brief.trusted)
+
+    def voices(self, record: Record) -> int:
+        """Count the members by their examples. A laptop removes little noise, so it holds no rate up."""
+        return self.member.voices
+
+    def precedes_last_cycle(self, record: Record) -> bool:
+        return not record.final
+
+    def accept_end(self) -> None:
+        """Stop now, or the member's remaining steps would become a branch."""
+        self.stop_if_over()
 
     def stop_if_over(self) -> bool:
         """Stop a member without steps left, once the run has ended or nobody has come to end it with."""

@@ -1,0 +1,85 @@
+"""Evaluates a member's local weights now and then, and keeps the best to go back to."""
+
+import math
+
+from p2ptrain._compat.rounds1.adapter import AnyRounds
+from p2ptrain.coordination import _wear
+from p2ptrain.coordination.contract import Context
+from p2ptrain.coordination.progress import Progress
+from p2ptrain.protocol.effects import Drop, Effect, Evaluate
+from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published
+from p2ptrain.protocol.types import OWN, Seconds
+
+REPORT_S: Seconds = 5.0
+
+
+class Evaluation:
+    """Only weights that were copied for their evaluation can be kept, because training goes on meanwhile.
+
+    A large model's copy is written to disk, so most evaluations make none.
+
+    tag: of the evaluation whose result counts; "" if none does.
+    has_failed: whether its loss was not finite.
+    """
+
+    def __init__(self, ctx: Context, own: Progress, rounds: AnyRounds) -> None:
+        self._ctx = ctx
+        self._own = own
+        self._rounds = rounds
+        self._member = rounds.member
+        self._changes = ctx._board.changes
+        self._has_copy = True
+        self._may_keep_at: Seconds = -math.inf
+        self.tag = "own"
+        self.has_failed = False
+
+    def start_if_due(self) -> list[Effect]:
+        ctx = self._ctx
+        is_due = self._own.is_due_in(ctx, REPORT_S)
+        if self._changes != ctx._board.changes:
+            # The weights have been replaced, so the last loss and the best weights are out of date.
+            self._changes = ctx._board.changes
+            self._may_keep_at = -math.inf
+            is_due = True
+        return self.start("own") if is_due else []
+
+    def start(self, tag: str) -> list[Effect]:
+        self._member.has_borrowed_slot = False
+        self.tag = tag
+        self._has_copy = tag == "last" or self._wants_copy()
+        if self._has_copy:
+            return self._own.evaluate(tag)
+        return [Evaluate(tag, (OWN,))]
+
+    def _wants_copy(self) -> bool:
+        best = self._own.keep.offer
+        if best is not None and self._own.loss < best.loss / 2:
+            return True  # going back would undo most of the run
+        return self._ctx.now + REPORT_S >= self._may_keep_at
+
+    def on_evaluated(self, event: Evaluated) -> list[Effect]:
+        self.has_failed = not self._own.measure(event)
+        if self.has_failed:
+            return []
+        return self._keep_if_best() or self._own.report()
+
+    def _keep_if_best(self) -> list[Effect]:
+        member = self._member
+        if not self._has_copy or member.has_borrowed_slot:
+            return []
+        effects = self._own.propose()
+        if not effects:
+            return []
+        # With a target loss or without a goal, the best weights are the result, so none may be skipped.
+        if member.goal and not self._ctx.manifest.target_loss:
+            apart_s = _wear.apart_s(member.parameters, is_shared=self._rounds.is_backed_up)
+            self._may_keep_at = self._ctx.now + apart_s
+        self._rounds.on_best()
+        return effects
+
+    def on_kept(self, event: Published | LearnFailed) -> list[Effect]:
+        before = self._own.keep.offer
+        effects = self._own.on_kept(event)
+        if before is not None and before != self._own.keep.offer:
+            effects.append(Drop(before.blob))  # rounds never need earlier weights
+        return effects

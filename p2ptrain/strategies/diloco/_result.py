@@ -1,0 +1,153 @@
+"""Chooses the weights with which a member ends. They are the shared ones, unless those are clearly worse.
+
+The usual way is the top line:
+
+    TRAINING ----------------> MEASURING --> SAVING --> FINISHED
+       |                        ^     |                    ^
+       +-----> COMPARING -------+     v                    |
+       |           +-------------> CHOOSING ---------------+
+       +------------------------------^
+"""
+
+import math
+from enum import Enum, auto
+
+from p2ptrain._compat.rounds1.adapter import AnyRounds
+from p2ptrain.coordination import progress
+from p2ptrain.coordination.claims import claim_limit
+from p2ptrain.coordination.contract import Context, Event
+from p2ptrain.coordination.finalisation import Finalisation
+from p2ptrain.coordination.progress import Progress
+from p2ptrain.protocol.effects import Effect, Evaluate, Finish
+from p2ptrain.protocol.inputs import Evaluated, LearnFailed
+from p2ptrain.protocol.shared_effects import ReadShared
+from p2ptrain.protocol.types import OWN
+from p2ptrain.strategies.diloco._evaluation import Evaluation
+from p2ptrain.strategies.diloco._rounds.messages import Record
+
+TOLERANCE = 0.1
+"""A result is poor if its loss is above the member's best by more than this share."""
+
+CLEARLY = 0.02
+"""A member takes the shared result unless its own weights have a loss that is lower by this share."""
+
+
+class Phase(Enum):
+    TRAINING = auto()
+    COMPARING = auto()
+    """The run has ended, but this member went on for long: its own weights may be better."""
+    MEASURING = auto()
+    """It has taken the shared weights, and evaluates them."""
+    SAVING = auto()
+    """It waits until its best weights are written."""
+    CHOOSING = auto()
+    """The shared weights are not the result, so the best of all members' results is."""
+    FINISHED = auto()
+
+
+class Result:
+    def __init__(self, ctx: Context, own: Progress, rounds: AnyRounds, evaluation: Evaluation) -> None:
+        self._ctx = ctx
+        self._own = own
+        self._rounds = rounds
+        self._evaluation = evaluation
+        self._finalisation = Finalisation(0.0, TOLERANCE)
+        self._settled_loss: float | None = None
+        self._accepts_end = False
+        self._has_reported = False
+        self.phase = Phase.TRAINING
+
+    # -- while training --------------------------------------------------------------------------------
+
+    def on_applied(self, record: Record) -> None:
+        """The result lacks the steps of the last cycle, so it is compared with weights from before that."""
+        best = self._own.keep.offer
+        if best is not None and self._rounds.precedes_last_cycle(record):
+            self._settled_loss = best.loss
+
+    def watch_for_end(self) -> None:
+        """Accept the end of a run that takes little from this member, even if it has a few steps left."""
+        rounds = self._rounds
+        if rounds.has_ended and rounds.member.is_near_end and not rounds.has_gone_on:
+            self._accepts_end = True
+        if self._accepts_end:
+            rounds.accept_end()
+
+    def on_steps_done(self) -> list[Effect]:
+        """Leave TRAINING if the rounds are over too. Until then, the member still averages for the others."""
+        rounds = self._rounds
+        effects = [] if self._has_reported else self._own.report()
+        self._has_reported = True
+        is_over = rounds.stop_if_over()
+        effects += rounds.handle(None)
+        if not is_over:
+            return effects
+        if not rounds.has_ended:
+            return effects + self._choose()
+        if rounds.has_gone_on and not self._accepts_end:
+            return effects + self._compare()
+        return effects + self._measure()
+
+    # -- entering a phase ------------------------------------------------------------------------------
+
+    def _compare(self) -> list[Effect]:
+        self.phase = Phase.COMPARING
+        self._evaluation.tag = ""  # the copy of one that is under way is overwritten
+        shared = progress.SNAPSHOT
+        return [ReadShared("shared", shared), Evaluate("compare", (shared, OWN))]
+
+    def _measure(self) -> list[Effect]:
+        self.phase = Phase.MEASURING
+        return [ReadShared("result", OWN), *self._evaluation.start("last")]
+
+    def _choose(self) -> list[Effect]:
+        self.phase = Phase.CHOOSING
+        return self._evaluation.start("last")
+
+    # -- events ----------------------------------------------------------------------------------------
+
+    def refuse_if_poor(self, event: Evaluated) -> None:
+        """A run can end among too few members to outvote a liar, with no steps left to notice it."""
+        best = self._own.keep.offer
+        last = self._rounds.member.history.latest
+        if self.phase is not Phase.MEASURING or event.tag != "last" or best is None or last is None:
+            return
+        if self._is_agreed(last):
+            return
+        limit = claim_limit(self._settled_loss or best.loss, TOLERANCE, 0.0)
+        if not event.losses[0] <= limit:  # true of NaN too
+            self.phase = Phase.CHOOSING
+
+    def _is_agreed(self, last: Record) -> bool:
+        """Return whether the whole swarm has made the result, so that all should end with it."""
+        known = self._ctx.reports.ranked(self._ctx.now, math.inf, self._ctx.me)
+        are_all_here = all(signed.sender in last.members for signed, _ in known)
+        # A member without steps left is in the round, but sends nothing.
+        have_most_voted = 2 * self._rounds.voices(last) > len(last.members)
+        return are_all_here and have_most_voted
+
+    def handle(self, event: Event) -> list[Effect]:
+        """Handle an event after TRAINING."""
+        match self.phase, event:
+            case Phase.COMPARING, Evaluated(tag="compare", losses=(shared, own, *_)):
+                is_own_better = own + CLEARLY * abs(own) < shared
+                return self._choose() if is_own_better else self._measure()
+            case Phase.COMPARING, LearnFailed(tag="compare"):
+                return self._choose()
+            case Phase.MEASURING, Evaluated(tag="last") | LearnFailed(tag="last"):
+                self.phase = Phase.SAVING
+                return self._finish_if_saved()
+            case Phase.SAVING, _:
+                return self._finish_if_saved()
+            case Phase.CHOOSING, _:
+                effects = self._finalisation.settle(self._ctx, event, self._own)
+                if self._finalisation.is_over:
+                    self.phase = Phase.FINISHED
+                return effects
+        return []
+
+    def _finish_if_saved(self) -> list[Effect]:
+        if self._own.keep.is_writing:
+            return []
+        self.phase = Phase.FINISHED
+        return [Finish(f"all steps done; the result is the shared weights{self._own._setbacks}")]
