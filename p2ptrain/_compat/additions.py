@@ -27,9 +27,11 @@ SPLIT: dict[str, list[str]] = {
         "strategies.diloco._strategy",
     ],
     "strategies.gossip": [],
+    "tasks._data.batches.stream": ["tasks._data.batches.datasets"],
     "tasks._data.records.hub_text": ["_compat.reader1.shards"],
     "tasks._data.shards.hub_survey": ["_compat.reader1.shards"],
     "tasks._data.shards.text": ["_compat.reader1.shards"],
+    "tasks._data.storage.supply": ["trainer.process._shard_link"],
     "tasks._data.tokens.corpus": [
         "tasks._data.records.cache",
         "tasks._data.records.plain",
@@ -48,6 +50,8 @@ SPLIT: dict[str, list[str]] = {
     "tasks.pictures": ["tasks.own_files.picture_folders"],
     "tasks.table": ["tasks.own_files.table_data", "tasks.own_files.predict_script", "_compat.reader1.table"],
     "tasks.text": ["tasks.models.pretrained", "tasks._data.config"],
+    "trainer.data.assigned": ["tasks._data.batches.assigned"],
+    "trainer.data.loader": ["tasks._data.batches.selection"],
     "trainer.result": ["trainer.sentences", "trainer.sampling", "trainer.export_files"],
     "trainer.training.learning_rate": [
         "trainer.training.gradients",

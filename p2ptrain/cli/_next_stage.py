@@ -182,8 +182,8 @@ def _same_group(before: Manifest) -> dict[str, Any]:
 
 
 def _add_files(new: Path, files: Path) -> None:
+    from p2ptrain.tasks._data.storage.cache import ShardCache
     from p2ptrain.trainer import swarm_files
-    from p2ptrain.trainer.shards.cache import ShardCache
 
     ShardCache(new)._forget_places()  # a running daemon would take them for parts of the old data
     for file in new.glob("?" * 64):

@@ -42,8 +42,8 @@ from p2ptrain.protocol.manifest import AUTO, SHARED, Manifest
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.protocol.validation import Count
 from p2ptrain.strategies import load
+from p2ptrain.tasks._data.storage.cache import CAP_BYTES
 from p2ptrain.trainer.process.messages import Setup
-from p2ptrain.trainer.shards.cache import CAP_BYTES
 from p2ptrain.trainer.task import is_file_task
 
 if TYPE_CHECKING:

@@ -128,7 +128,7 @@ def use_data(folder: str | None) -> None:
     """Make tasks look for data in `folder`, then in P2PTRAIN_DATA, then in the configured folders."""
     from p2ptrain.cli._sample_text import resolved
     from p2ptrain.daemon.storage.config import load_config
-    from p2ptrain.trainer.shards.hub import address_of
+    from p2ptrain.tasks._data.storage.hub import address_of
 
     folder = resolved(folder)
     if folder and (address := address_of(folder)):

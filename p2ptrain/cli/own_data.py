@@ -29,11 +29,11 @@ from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import SHARED, Manifest
 from p2ptrain.strategies import node_setup
+from p2ptrain.tasks._data.storage import hub
+from p2ptrain.tasks._data.storage.index import REPOSITORY
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.process.messages import Setup
-from p2ptrain.trainer.shards import hub
-from p2ptrain.trainer.shards.index import REPOSITORY
 from p2ptrain.trainer.task import find, is_file_task
 
 SHARING = f"data={SHARED}"

@@ -10,7 +10,7 @@ from p2ptrain import _proxies
 from p2ptrain.cli.progress import status_line_hidden
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.protocol.types import clean
-from p2ptrain.trainer.shards.index import REPOSITORY
+from p2ptrain.tasks._data.storage.index import REPOSITORY
 
 LOG_IN = "log in with `hf auth login` or HF_TOKEN, with a token that may write there"
 

@@ -25,6 +25,7 @@ from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.manifest import SHARED, Settings
 from p2ptrain.tasks import own_files
 from p2ptrain.tasks._data import shards as shared_data
+from p2ptrain.tasks._data.batches import datasets
 from p2ptrain.tasks._data.shards import tensors
 from p2ptrain.tasks._data.sources import hub_files
 from p2ptrain.tasks._data.sources.account import Account
@@ -252,7 +253,7 @@ def data(cfg: Config, split: str) -> Dataset[Any]:
     if split == "train":
         compare(cfg)
     if cfg.data == SHARED:
-        return shared_data.dataset(cfg, split, partial(tensors.open_pictures, _side(cfg), len(cfg.names)))
+        return datasets.dataset(cfg, split, partial(tensors.open_pictures, _side(cfg), len(cfg.names)))
     return ImageFolder(_examples(cfg, _find(cfg), split), _side(cfg))
 
 

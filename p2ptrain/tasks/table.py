@@ -20,7 +20,8 @@ from p2ptrain.protocol.manifest import SHARED, Settings
 from p2ptrain.protocol.types import clean
 from p2ptrain.tasks import own_files
 from p2ptrain.tasks._data import shards as shared_data
-from p2ptrain.tasks._data.shards import tensors
+from p2ptrain.tasks._data.batches import datasets
+from p2ptrain.tasks._data.shards import Rows, tensors
 from p2ptrain.tasks._data.sources import hub_files, splits
 from p2ptrain.tasks._data.sources.account import Account
 from p2ptrain.tasks._data.sources.cells import Spelling, tidy
@@ -40,7 +41,6 @@ from p2ptrain.tasks.own_files.table_data import OwnTable
 from p2ptrain.trainer import export_files, losses, swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.device import keep_freed_memory
-from p2ptrain.trainer.shards.stream import Rows
 from p2ptrain.trainer.task import Task, added_setting
 
 VALIDATION_MAX = 4096
@@ -254,7 +254,7 @@ def _schema(cfg: Config) -> TableSchema:
 
 def data(cfg: Config, split: str) -> Dataset[Any]:
     if cfg.data == SHARED:
-        return shared_data.dataset(cfg, split, partial(_open_shard, cfg, _schema(cfg)))
+        return datasets.dataset(cfg, split, partial(_open_shard, cfg, _schema(cfg)))
     rows = _own_rows(cfg)
     chosen = rows.T.numpy()[:-1].take(_numbers(rows, split), 1)
     return _examples(cfg, _schema(cfg), torch.from_numpy(chosen).T)

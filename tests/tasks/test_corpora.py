@@ -20,8 +20,8 @@ from p2ptrain.tasks import text
 from p2ptrain.tasks._data import reader
 from p2ptrain.tasks._data.records.collection import Reader, collect
 from p2ptrain.tasks._data.sources import hub_files, layout, packed
+from p2ptrain.tasks._data.storage.index import load_index
 from p2ptrain.trainer.libraries import require
-from p2ptrain.trainer.shards.index import load_index
 from tests.own_files import own_cache, records, story, write_parquet  # noqa: F401
 from tests.stand_in_hub import running_hub  # noqa: F401
 from tests.tasks.test_hub_data import found, small_shards  # noqa: F401

@@ -16,13 +16,13 @@ from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.tasks import pictures, table, text
 from p2ptrain.tasks._data.records import hub_text
 from p2ptrain.tasks._data.shards import hub_survey
+from p2ptrain.tasks._data.storage import supply
+from p2ptrain.tasks._data.storage.hub import address_of
+from p2ptrain.tasks._data.storage.index import Blob, load_index
 from p2ptrain.tasks._data.tokens.corpus import END
 from p2ptrain.tasks.own_files.hub import _snapshot, explain
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
-from p2ptrain.trainer.shards import supply
-from p2ptrain.trainer.shards.hub import address_of
-from p2ptrain.trainer.shards.index import Blob, load_index
 from tests.own_files import own_cache, records, write_parquet, write_pictures, write_table  # noqa: F401
 from tests.stand_in_hub import etag, running_hub  # noqa: F401
 from tests.tasks.language_models import CHATML, save_model, talk, talks, tokenizer, write_records

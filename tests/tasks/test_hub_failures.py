@@ -13,12 +13,12 @@ import pytest
 
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks import text
+from p2ptrain.tasks._data.batches.ahead import ReadAhead
+from p2ptrain.tasks._data.batches.order import ShardOrder
+from p2ptrain.tasks._data.batches.repeats import Repeats
+from p2ptrain.tasks._data.batches.stream import ShardStream
 from p2ptrain.tasks._data.sources import hub_files
 from p2ptrain.trainer import activity
-from p2ptrain.trainer.shards._ahead import ReadAhead
-from p2ptrain.trainer.shards._repeats import Repeats
-from p2ptrain.trainer.shards.order import ShardOrder
-from p2ptrain.trainer.shards.stream import ShardStream
 from tests.own_files import own_cache, records, write_parquet  # noqa: F401
 from tests.stand_in_hub import Handler, running_hub  # noqa: F401
 from tests.tasks.test_hub_data import found, small_shards  # noqa: F401

@@ -14,16 +14,16 @@ from p2ptrain.protocol.effects import Checkpoint, Train
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.tasks import pictures, table, text
 from p2ptrain.tasks._data import shards as shared_data
+from p2ptrain.tasks._data.batches.order import ShardOrder
+from p2ptrain.tasks._data.batches.stream import AHEAD, ShardStream
+from p2ptrain.tasks._data.storage import supply
+from p2ptrain.tasks._data.storage.cache import KEPT_MIN, ShardCache
+from p2ptrain.tasks._data.storage.index import load_index
 from p2ptrain.tasks._data.tokens.corpus import END, read_tokenizer
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.process.messages import Setup
-from p2ptrain.trainer.shards import supply
-from p2ptrain.trainer.shards.cache import KEPT_MIN, ShardCache
-from p2ptrain.trainer.shards.index import load_index
-from p2ptrain.trainer.shards.order import ShardOrder
-from p2ptrain.trainer.shards.stream import AHEAD, ShardStream
 from p2ptrain.trainer.task import settings_of
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
 from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints

@@ -12,12 +12,13 @@ from p2ptrain.protocol.inputs import LearnFailed
 from p2ptrain.protocol.shared_effects import WHOLE, Encode, OpenShared
 from p2ptrain.protocol.spot_check import Claim, SpotCheck
 from p2ptrain.tasks import text
+from p2ptrain.tasks._data.batches.datasets import ShardedData
+from p2ptrain.tasks._data.storage import supply
 from p2ptrain.trainer._diloco.pieces import MemoryPieces
 from p2ptrain.trainer._diloco.weights import SharedWeights
 from p2ptrain.trainer.data.assigned import Wanted
+from p2ptrain.trainer.process import _shard_link
 from p2ptrain.trainer.process.messages import Setup
-from p2ptrain.trainer.shards import supply
-from p2ptrain.trainer.shards.stream import ShardedData
 from tests.own_files import own_cache  # noqa: F401
 from tests.tasks.test_shared_data import share, small_shards  # noqa: F401
 from tests.trainer.fake_gpu import Gpu, plugged_in
@@ -104,7 +105,7 @@ def test_a_download_blocks_nothing_and_a_missing_shard_gives_no_score(words, mon
         raise supply.UnavailableError("nobody has it")
 
     judge.perform(Train(1))
-    monkeypatch.setattr(supply, "daemon", object())
+    monkeypatch.setattr(_shard_link, "daemon", object())
     monkeypatch.setattr(ShardedData, "open", unavailable)
     assert judge.perform(effect).is_waiting
     ended.set()

@@ -9,14 +9,15 @@ from p2ptrain._compat.reader1.shards import HubText, Windows, survey_hub
 from p2ptrain.protocol.manifest import SHARED
 from p2ptrain.tasks._data import shards as shared_data
 from p2ptrain.tasks._data import vocabulary
+from p2ptrain.tasks._data.batches import datasets
 from p2ptrain.tasks._data.config import Config
 from p2ptrain.tasks._data.shards.text import Survey, build_index
+from p2ptrain.tasks._data.storage import supply
+from p2ptrain.tasks._data.storage.index import load_index
 from p2ptrain.tasks._data.tokens.corpus import Corpus, TokenCache, read_tokenizer
 from p2ptrain.tasks.models.pretrained import tokenizer_of, tokenizer_settings
 from p2ptrain.tasks.own_files import hub
 from p2ptrain.trainer.data import folders
-from p2ptrain.trainer.shards import supply
-from p2ptrain.trainer.shards.index import load_index
 
 
 def survey(cfg: Config) -> Survey:
@@ -43,7 +44,7 @@ def data(cfg: Config, split: str) -> Any:
         reader = source and HubText(
             source, partial(supply.read, source=source), str(cfg.field), _chat(cfg)[0]
         )
-        return shared_data.dataset(cfg, split, _windows(cfg), reader.text if reader else None)
+        return datasets.dataset(cfg, split, _windows(cfg), reader.text if reader else None)
     tokens = _tokens(_corpus(cfg), vocabulary.tokenizer_file(cfg), vocabulary.settings(cfg)["eos_token"])
     if split == "train":
         return TokenWindows(tokens, split, cfg.context)

@@ -19,11 +19,11 @@ from p2ptrain.tasks._data.records.hub_text import LINES, PARQUET, PLAIN, HubReco
 from p2ptrain.tasks._data.shards.hub_survey import Division, Sampler, _sample
 from p2ptrain.tasks._data.shards.text import END, EXCERPT_BYTES, HELD_BLOCKS, Blocks, ShardWindows, Survey
 from p2ptrain.tasks._data.sources import hub_files
+from p2ptrain.tasks._data.storage.index import HubSet
 from p2ptrain.tasks._data.tokens import corpus as corpora
 from p2ptrain.tasks._data.tokens.corpus import BLOCK_BYTES_MAX
 from p2ptrain.tasks.own_files import notify
 from p2ptrain.trainer import swarm_files
-from p2ptrain.trainer.shards.index import HubSet
 
 
 @dataclass(frozen=True)

@@ -7,9 +7,9 @@ from p2ptrain.daemon.storage.config import Config
 from p2ptrain.daemon.storage.swarms import SwarmFolder
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.trainer.shards import hub
-from p2ptrain.trainer.shards.cache import ShardCache
-from p2ptrain.trainer.shards.index import HubRange, load_index
+from p2ptrain.tasks._data.storage import hub
+from p2ptrain.tasks._data.storage.cache import ShardCache
+from p2ptrain.tasks._data.storage.index import HubRange, load_index
 
 
 def shared_data(manifest: Manifest, folder: SwarmFolder, config: Config) -> Finding:

@@ -14,7 +14,7 @@ from p2ptrain.daemon.storage.swarms import SwarmFolder
 from p2ptrain.net.trust.identity import write_private
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest, decode_manifest
-from p2ptrain.trainer.shards.cache import ShardCache
+from p2ptrain.tasks._data.storage.cache import ShardCache
 
 RUN_FILES = ("checkpoint", "blobs", "history.*", "journal*", "progress.json", "highlights.json", "summaries")
 

@@ -35,8 +35,8 @@ from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ConfigError, reading
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.validation import Duration, Rate, Share, Size, explain
+from p2ptrain.tasks._data.storage.cache import CAP_BYTES
 from p2ptrain.trainer.process.hardware import CHOICES, torch_names
-from p2ptrain.trainer.shards.cache import CAP_BYTES
 
 RATE_MIN = Rate(limits.UPLOAD_MIN)
 """Slower transfers are abandoned as stalled, and their weights are stale on arrival (guess)."""

@@ -17,7 +17,7 @@ votes, own-votes  the founder's heartbeat and the owners' votes, see `net/member
 kept/             the swarm's best weights, see `weight_keeper.py`
 visible           exists if non-members on the local network may ask to join
 blobs/            weights that peers may fetch
-files/            files shared by all members, see `trainer/swarm_files.py` and `trainer/shards/`
+files/            files shared by all members, see `trainer/swarm_files.py` and `tasks/_data/storage/`
 data              the location of the user's data
 data-stamp        what that data was like when it was read
 stages/, agreed   earlier stages, and the last one that the user agreed to; see `_stages.py`

@@ -1,4 +1,4 @@
-"""Fetches the swarm's data for the trainer, and keeps it for other members. See `trainer/shards/`.
+"""Fetches the swarm's data for the trainer, and keeps it for other members. See `tasks/_data/storage/`.
 
 GET /v1/shard/{reference}  -> 200 and the blob that holds this range of a hub file, 202 while it is being
                               fetched from the hub, or 404 if it cannot be
@@ -32,12 +32,12 @@ from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ManifestError, P2PTrainError, UnreachableError
 from p2ptrain.protocol.rate_limit import Buckets, backoff
 from p2ptrain.protocol.types import PeerId, Seconds
+from p2ptrain.tasks._data.storage import supply
+from p2ptrain.tasks._data.storage.cache import CAP_BYTES, ShardCache
+from p2ptrain.tasks._data.storage.hub import HubError
+from p2ptrain.tasks._data.storage.index import HubSet, ShardIndex, load_index
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.process.messages import ShardReply
-from p2ptrain.trainer.shards import supply
-from p2ptrain.trainer.shards.cache import CAP_BYTES, ShardCache
-from p2ptrain.trainer.shards.hub import HubError
-from p2ptrain.trainer.shards.index import HubSet, ShardIndex, load_index
 
 PATH = "/v1/shard/"
 

@@ -14,14 +14,17 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import SHARED
 from p2ptrain.tasks._data import shards as shared_data
 from p2ptrain.tasks._data import vocabulary
+from p2ptrain.tasks._data.batches import datasets
 from p2ptrain.tasks._data.config import Config
 from p2ptrain.tasks._data.records.collection import Collection, collect
 from p2ptrain.tasks._data.records.hub_text import HubRecords
 from p2ptrain.tasks._data.records.kinds import END, BadRecordError
-from p2ptrain.tasks._data.shards import conversations, holding, hub_survey
+from p2ptrain.tasks._data.shards import Decode, conversations, holding, hub_survey
 from p2ptrain.tasks._data.shards import text as shards
 from p2ptrain.tasks._data.shards.text import Survey
 from p2ptrain.tasks._data.sources.account import Account, notify
+from p2ptrain.tasks._data.storage import supply
+from p2ptrain.tasks._data.storage.index import load_index
 from p2ptrain.tasks._data.tokens import documents, examples
 from p2ptrain.tasks._data.tokens.corpus import EXAMPLES_MAX, Corpus
 from p2ptrain.tasks._data.tokens.encoder import TextEncoder
@@ -29,9 +32,6 @@ from p2ptrain.tasks._data.tokens.examples import Examples, ExampleSet
 from p2ptrain.tasks.loaders.images import cache_key
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
-from p2ptrain.trainer.shards import supply
-from p2ptrain.trainer.shards.index import load_index
-from p2ptrain.trainer.shards.stream import Decode
 
 SAMPLE_RECORDS = 2000
 """The mean lengths come from this many."""
@@ -204,7 +204,7 @@ def _shared(cfg: Config, split: str) -> Any:
     source = load_index(cfg.shards).hub
     decode = _decoder(cfg)
     if source is None or split != "train":
-        return shared_data.dataset(cfg, split, decode)
+        return datasets.dataset(cfg, split, decode)
     reader = replace(cfg.record_reader, fine_tunes=bool(cfg.answer_tokens))
     withheld = {one for text in held_out(cfg) for one in text.split(END)}
 
@@ -215,7 +215,7 @@ def _shared(cfg: Config, split: str) -> Any:
             notify(f"shard {shard}: {entry}")
         return holding.without(text, withheld) if cfg._has_third_reader else text
 
-    return shared_data.dataset(cfg, split, decode, read)
+    return datasets.dataset(cfg, split, decode, read)
 
 
 def _decoder(cfg: Config) -> Decode:

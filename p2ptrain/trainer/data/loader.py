@@ -6,17 +6,18 @@ taken so far, so a run can resume exactly without saving any other loader state.
 
 import hashlib
 import math
+from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import lru_cache
 from threading import Lock
-from typing import Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import IterableDataset, TensorDataset, default_collate
+from torch.utils.data import Dataset, IterableDataset, TensorDataset, default_collate
 
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ManifestError
@@ -26,10 +27,12 @@ from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.data.partition import GroupedPartition, Partition, match_frequencies
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.seeds import derive_seed, permutation, start_of
-from p2ptrain.trainer.shards.stream import ShardedData, ShardStream
 from p2ptrain.trainer.task import Task, user_code
 from p2ptrain.trainer.training.memory import free_bytes
 from p2ptrain.trainer.training.precision import map_tensors
+
+if TYPE_CHECKING:
+    from p2ptrain.trainer.data.assigned import AssignedData
 
 GPU_DATA_SHARE = 0.25
 """Data is kept on the GPU if it needs at most this share of the free memory (guess)."""
@@ -254,6 +257,10 @@ class Selection:
         """Return whether taking these examples needs no download, and otherwise start it."""
         return True
 
+    def _assigned(self, seed: int) -> "AssignedData | None":
+        """Return the way to other members' examples, if streamed data has one."""
+        return None
+
 
 class TrainingSelection(Selection):
     """A peer's training examples. They may change between rounds, but their number does not.
@@ -277,36 +284,19 @@ class TrainingSelection(Selection):
             self.round, self._indices = round_, self._partition.training(round_).to(self.index_device)
 
 
-class StreamSelection(Selection):
-    """A member's training examples from the swarm's shards. No index lists them: there may be billions."""
+class _Streamed(Dataset[Any], ABC):
+    """Training data that no member has whole, so it divides and orders itself. See `tasks/_data/batches/`."""
 
-    def __init__(self, stream: ShardStream, device: torch.device, collate: Collate | None) -> None:
-        super().__init__(BatchLoader(stream, device, collate), torch.arange(0))
-        self._stream, self._position = stream, 0
-        self.data, self.device, self.collate = stream.data, device, collate
-
-    def __len__(self) -> int:
-        return len(self._stream)
-
-    def take(self, positions: Tensor | slice) -> Any:
-        """A slice counts from the last batch, so that looking at a few examples fetches nothing new."""
-        if isinstance(positions, slice):
-            positions = torch.tensor(range(len(self))[positions]) + self._position
-        else:
-            self._position = int(positions[0])
-        self._stream.move_to(int(positions[0]), int(positions[-1]), None)
-        return self._source.take(positions)
-
-    def prefetch(self, positions: Tensor) -> None:
-        if len(positions) and self._stream.holds(int(positions[0]), int(positions[-1])):
-            self._source.prefetch(positions)
-
-    def batch_order(self, batch_size: int, seed: int, slot: int) -> "BatchOrder":
-        return _StreamOrder(len(self), batch_size, seed, slot)
-
-    def is_loaded(self, positions: Callable[[], Tensor]) -> bool:
-        self._position, last = positions()[[0, -1]].tolist()
-        return self._stream.move_to(self._position, last, 0.0)
+    @abstractmethod
+    def _select(
+        self,
+        setup: Setup,
+        end: float,
+        device: torch.device,
+        collate: Collate | None,
+        notify: Callable[[str], None],
+    ) -> Selection:
+        """Return a member's examples. It will take `end` of them, or inf if that is not known."""
 
 
 class Splits(NamedTuple):
@@ -328,10 +318,11 @@ def split(
         return Selection(held, permutation(len(held), name, setup.seed))
 
     examples = load(task, cfg, "train")
-    if isinstance(examples, ShardedData):
-        stream, whole = ShardStream(examples, setup.seed, setup.slot, notify), shuffled("test")
-        stream._use_cache(setup.data_cap, setup.steps * getattr(cfg, "batch_size", 0) or math.inf)
-        return Splits(StreamSelection(stream, device, task.collate), shuffled("validation"), whole, whole)
+    if isinstance(examples, _Streamed):
+        whole = shuffled("test")
+        end = setup.steps * getattr(cfg, "batch_size", 0) or math.inf
+        own = examples._select(setup, end, device, task.collate, notify)
+        return Splits(own, shuffled("validation"), whole, whole)
     train = BatchLoader(examples, device, task.collate)
     test = BatchLoader(load(task, cfg, "test"), device, task.collate)
     labels = train.labels() if setup.by_class else None
@@ -422,13 +413,6 @@ class BatchOrder:
             shuffled = permutation(self._count, "epoch", self._seed, 0, epoch)
             self._epochs[epoch] = shuffled.roll(-self._start).to(self._device)
         return self._epochs[epoch]
-
-
-class _StreamOrder(BatchOrder):
-    """Takes a stream's positions in turn. The stream does the shuffling."""
-
-    def run(self, first: int, count: int) -> Tensor:
-        return torch.arange(first, first + count)
 
 
 def summary(examples: Examples, frozen: str = "") -> str:

@@ -349,7 +349,7 @@ class FileRequest(Struct, frozen=True, tag=True):
 
 
 class ShardRequest(Struct, frozen=True, tag=True):
-    """Try once to fetch part of the swarm's data; see `shards/index.py`. The reply is `ShardReply`."""
+    """Try once to fetch part of the swarm's data; see `storage/index.py`. The reply is `ShardReply`."""
 
     reference: str
 

@@ -32,12 +32,11 @@ from p2ptrain.trainer._diloco.weights import IMMEDIATE, STATELESS, SharedWeights
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.device import choose_all, describe, identify, synchronise, unused_gpu
 from p2ptrain.trainer.engine import Engine
-from p2ptrain.trainer.process import messages
+from p2ptrain.trainer.process import _shard_link, messages
 from p2ptrain.trainer.process._duty import SLICE_S as SLICE_S
 from p2ptrain.trainer.process._duty import TICK_S, DutyCycle, Pulse, WorkClock
 from p2ptrain.trainer.process.messages import ignore_signals, take_pipes
 from p2ptrain.trainer.sampling import sample_reply
-from p2ptrain.trainer.shards import supply
 from p2ptrain.trainer.split.engine import SplitEngine
 from p2ptrain.trainer.training.memory import MemoryLimitError, is_out_of_memory, limit_gpu_memory
 from p2ptrain.trainer.training.pipeline_stage import PipelineStage
@@ -124,7 +123,7 @@ class TrainerWorker:
         self._is_serving = False
         self._halts_read = self._halts_done = 0
         self._framer: StageFramer | None = None
-        self._link = supply.daemon = supply.DaemonLink(send)
+        self._link = _shard_link.daemon = _shard_link.DaemonLink(send)
         threading.Thread(target=self._read, daemon=True).start()  # the first step may need a shard
         checkpoints = FolderCheckpoints(Path(setup.checkpoint_folder))
         self._engine = (SplitEngine if setup.split else Engine)(

@@ -18,8 +18,8 @@ from p2ptrain.trainer._diloco import means
 from p2ptrain.trainer._diloco.fragments import Fragments
 from p2ptrain.trainer._diloco.rule import Values
 from p2ptrain.trainer.data.assigned import Wanted
+from p2ptrain.trainer.process import _shard_link
 from p2ptrain.trainer.seeds import derive_seed
-from p2ptrain.trainer.shards import supply
 from p2ptrain.trainer.task import first_line
 from p2ptrain.trainer.training.trainer import Trainer
 
@@ -43,7 +43,7 @@ def begin_spot_check(
     fragments = Fragments(trainer.vector.spec.trainable, effect.fragments)
     with trainer.randomness.borrowed():
         trainer.randomness.reseed(derive_seed("spot check", effect.seed))
-        would_block = supply.daemon is not None and not trainer.has_batch
+        would_block = _shard_link.daemon is not None and not trainer.has_batch
         if would_block or (found := trainer.assigned.find(list(wanted.values()))) is None:
             return lambda: SpotChecked(effect.tag, is_waiting=True)
         batches = {at: one for at, one in zip(wanted, found.batches, strict=True) if one is not None}

@@ -1,4 +1,4 @@
-"""The messages that keep one history. Those within a round are in `rounds/messages.py`."""
+"""The messages that keep one history. Those within a round are in `_rounds/messages.py`."""
 
 import hashlib
 from typing import Annotated, ClassVar

@@ -18,9 +18,9 @@ from p2ptrain.tasks._data.records.collection import Contents, Reader
 from p2ptrain.tasks._data.records.formats import HINT
 from p2ptrain.tasks._data.records.kinds import END, BadRecordError
 from p2ptrain.tasks._data.records.record_files import without_padding
+from p2ptrain.tasks._data.storage.index import SHARD_BYTES_MAX, HubFile, HubRange, HubSet
 from p2ptrain.tasks.loaders.files import UnusableFileError
 from p2ptrain.trainer.libraries import require
-from p2ptrain.trainer.shards.index import SHARD_BYTES_MAX, HubFile, HubRange, HubSet
 
 PLAIN, LINES, PARQUET = (".txt", ".text"), (".jsonl", ".ndjson", ".json"), (".parquet",)
 

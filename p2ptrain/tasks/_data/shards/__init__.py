@@ -1,22 +1,23 @@
 """Cuts a founder's text, pictures or table into shards, and opens them on every member.
 
-A shard holds UTF-8 text, JPEG images or float32 numbers, never anything that is run. `trainer/shards/`
-fetches shards and orders their examples.
+A shard holds UTF-8 text, JPEG images or float32 numbers, never anything that is run.
 """
 
 from collections.abc import Callable, Sequence
 from math import ceil
 from typing import Any, TypeVar
 
-from torch.utils.data import Dataset
-
 from p2ptrain.protocol.manifest import Settings
-from p2ptrain.tasks.own_files import OwnFilesConfig
+from p2ptrain.tasks._data.storage.index import ShardIndex
 from p2ptrain.trainer.seeds import permutation
-from p2ptrain.trainer.shards.index import Blob, ShardIndex, load_index
-from p2ptrain.trainer.shards.stream import Decode, HeldOutShard, ShardedData
 
 T = TypeVar("T")
+
+Rows = Callable[[int, int], Any]
+"""An opened shard: returns the example in a row, for an epoch."""
+
+Decode = Callable[[bytes, int], Rows]
+"""Opens an unpacked shard that has this many examples. Raises ManifestError if it is invalid."""
 
 SHARDS = 64
 """Data is cut into about this many shards, so that a new member needs a small part of it to start."""
@@ -41,14 +42,3 @@ def settings_of(index: ShardIndex) -> Settings:
     stored: Sequence[Any] = index.hub.files if index.hub else index.shards
     size_bytes = sum(one.size_bytes for one in (*stored, index.validation, index.test))
     return {"shards": index.save(), "data_bytes": size_bytes}
-
-
-def dataset(
-    cfg: OwnFilesConfig, split: str, decode: Decode, read: Callable[[int], bytes] | None = None
-) -> Dataset[Any]:
-    """Return a split of the swarm's data. For `read`, see `ShardedData`."""
-    index = load_index(cfg.shards)
-    if split == "train":
-        return ShardedData(index, decode, read)
-    held_out: Blob = index.test if split == "test" else index.validation
-    return HeldOutShard(held_out, decode, f"the swarm's {split} data")

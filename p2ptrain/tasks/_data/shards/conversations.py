@@ -8,11 +8,10 @@ import numpy as np
 
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.tasks._data.records.kinds import END, BadRecordError
-from p2ptrain.tasks._data.shards import tensors
+from p2ptrain.tasks._data.shards import Rows, tensors
+from p2ptrain.tasks._data.storage.index import ShardIndex
 from p2ptrain.tasks._data.tokens.examples import Example, Examples, example_of, stored_tokens
 from p2ptrain.tasks._data.tokens.template import ChatEncoder
-from p2ptrain.trainer.shards.index import ShardIndex
-from p2ptrain.trainer.shards.stream import Rows
 
 
 def build_index(examples: Examples, held: tuple[int, int]) -> ShardIndex:

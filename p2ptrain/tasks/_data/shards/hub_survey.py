@@ -15,13 +15,13 @@ from p2ptrain.tasks._data.records.hub_text import LINES, PARQUET, PLAIN, HubReco
 from p2ptrain.tasks._data.shards import holding
 from p2ptrain.tasks._data.shards.text import END, Survey
 from p2ptrain.tasks._data.sources import hub_files, layout
+from p2ptrain.tasks._data.storage import supply
+from p2ptrain.tasks._data.storage.hub import read_range
+from p2ptrain.tasks._data.storage.index import SHARDS_MAX, Blob, HubFile, HubSet
 from p2ptrain.tasks._data.tokens.corpus import Corpus
 from p2ptrain.tasks.loaders import files
 from p2ptrain.tasks.own_files import notify
 from p2ptrain.trainer import swarm_files
-from p2ptrain.trainer.shards import supply
-from p2ptrain.trainer.shards.hub import read_range
-from p2ptrain.trainer.shards.index import SHARDS_MAX, Blob, HubFile, HubSet
 
 HUB_SHARD_BYTES = 10**6
 """The smallest part of a hub file to fetch: seconds of work for a fast card, at two requests each."""

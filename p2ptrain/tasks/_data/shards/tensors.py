@@ -11,11 +11,10 @@ from PIL import Image, ImageOps
 from torch import Tensor
 
 from p2ptrain.protocol.errors import ManifestError
-from p2ptrain.tasks._data.shards import deal
+from p2ptrain.tasks._data.shards import Rows, deal
+from p2ptrain.tasks._data.storage import supply
+from p2ptrain.tasks._data.storage.index import Blob, ShardIndex
 from p2ptrain.tasks.loaders.download import StderrProgress
-from p2ptrain.trainer.shards import supply
-from p2ptrain.trainer.shards.index import Blob, ShardIndex
-from p2ptrain.trainer.shards.stream import Rows
 
 T = TypeVar("T")
 

@@ -12,14 +12,13 @@ from torch import Tensor
 
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.limits import MIB
-from p2ptrain.tasks._data.shards import shard_count
+from p2ptrain.tasks._data.shards import Rows, shard_count
+from p2ptrain.tasks._data.storage import supply
+from p2ptrain.tasks._data.storage.index import EXAMPLES_MAX, Blob, HubSet, ShardIndex
 from p2ptrain.tasks._data.tokens import corpus as corpora
 from p2ptrain.tasks._data.tokens.corpus import BLOCK_BYTES_MIN, Corpus
 from p2ptrain.tasks._data.tokens.encoder import TextEncoder
 from p2ptrain.tasks.loaders.download import StderrProgress
-from p2ptrain.trainer.shards import supply
-from p2ptrain.trainer.shards.index import EXAMPLES_MAX, Blob, HubSet, ShardIndex
-from p2ptrain.trainer.shards.stream import Rows
 
 END = corpora.END.encode()
 

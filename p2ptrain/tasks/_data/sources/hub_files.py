@@ -18,12 +18,12 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import MIB
 from p2ptrain.protocol.manifest import Settings
 from p2ptrain.tasks._data.sources import layout, packed
+from p2ptrain.tasks._data.storage import hub
+from p2ptrain.tasks._data.storage.index import HubFile, HubRange, HubSet
 from p2ptrain.tasks.loaders import files, images
 from p2ptrain.tasks.loaders.download import StderrProgress
 from p2ptrain.tasks.own_files import listed, notify
 from p2ptrain.trainer.data.folders import HUB_PREFIX
-from p2ptrain.trainer.shards import hub
-from p2ptrain.trainer.shards.index import HubFile, HubRange, HubSet
 
 T = TypeVar("T")
 
@@ -79,7 +79,7 @@ def split_of(path: str) -> str:
 
 
 def data_files(address: str, kinds: Sequence[Collection[str]], subset: str = "") -> dict[str, list[HubFile]]:
-    """Return each split's files, and print that choice. For the arguments, see `own_files/layout.py`.
+    """Return each split's files, and print that choice. For the arguments, see `layout.py`.
 
     Raises:
         ConfigError: there are none, or the user must choose.

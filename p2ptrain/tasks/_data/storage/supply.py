@@ -1,54 +1,18 @@
 """Gets a shard's bytes for this process: from disk, or else from its daemon, or else from the hub."""
 
 import zlib
-from collections.abc import Callable
-from concurrent.futures import Future
 from contextvars import ContextVar
-from threading import Lock
 
 from p2ptrain.protocol.errors import ConfigError, ManifestError
+from p2ptrain.tasks._data.storage import hub
+from p2ptrain.tasks._data.storage.cache import CAP_BYTES, ShardCache
+from p2ptrain.tasks._data.storage.index import SHARD_BYTES_MAX, Blob, HubSet
 from p2ptrain.trainer import swarm_files
-from p2ptrain.trainer.process.messages import ShardReply, ShardRequest
-from p2ptrain.trainer.shards import hub
-from p2ptrain.trainer.shards.cache import CAP_BYTES, ShardCache
-from p2ptrain.trainer.shards.index import SHARD_BYTES_MAX, Blob, HubSet
+from p2ptrain.trainer.process import _shard_link
 
 
 class UnavailableError(ConfigError):
     """Nobody sent a shard. A later attempt may succeed."""
-
-
-class DaemonLink:
-    """Lets any thread ask the daemon for a shard and wait. The thread that reads the pipe calls the rest."""
-
-    def __init__(self, send: Callable[[ShardRequest], None]) -> None:
-        self._send = send
-        self._lock = Lock()
-        self._waiting: dict[str, Future[str]] | None = {}
-
-    def fetch(self, reference: str) -> str:
-        """Return why the shard was not fetched, or "". Raises ConfigError if the daemon is gone."""
-        with self._lock:
-            if self._waiting is None:
-                raise ConfigError("the daemon is gone")
-            reply = self._waiting.setdefault(reference, Future())
-        self._send(ShardRequest(reference))
-        return reply.result()
-
-    def on_reply(self, reply: ShardReply) -> None:
-        with self._lock:
-            if self._waiting and (waiting := self._waiting.pop(reply.reference, None)):
-                waiting.set_result(reply.reason)
-
-    def close(self) -> None:
-        with self._lock:
-            for waiting in (self._waiting or {}).values():
-                waiting.set_exception(ConfigError("the daemon is gone"))
-            self._waiting = None
-
-
-daemon: DaemonLink | None = None
-"""Set in a daemon's trainer process."""
 
 
 _fetches = ContextVar("fetches", default=True)
@@ -71,8 +35,8 @@ def read(reference: str, source: HubSet | None = None) -> bytes:
         return content
     if not _fetches.get():
         raise UnavailableError(reason)
-    if daemon is not None:
-        reason = daemon.fetch(reference) or reason
+    if _shard_link.daemon is not None:
+        reason = _shard_link.daemon.fetch(reference) or reason
     elif source is not None:
         try:
             fetch_from_hub(source, reference, shards)

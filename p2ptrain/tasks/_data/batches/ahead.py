@@ -7,7 +7,7 @@ from threading import Thread
 
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.types import Seconds
-from p2ptrain.trainer.shards.order import ShardOrder
+from p2ptrain.tasks._data.batches.order import ShardOrder
 
 AHEAD_S: Seconds = 3600.0
 

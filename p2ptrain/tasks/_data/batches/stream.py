@@ -1,31 +1,26 @@
 """Serves a member's examples from shards, which a thread loads a little ahead of need."""
 
 import time
-from collections.abc import Callable, Iterator, Sequence
-from functools import cached_property, lru_cache
+from collections.abc import Callable, Sequence
 from threading import Condition, Thread
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-import numpy as np
 from torch import Tensor
-from torch.utils.data import Dataset, default_collate
+from torch.utils.data import default_collate
 
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.types import Seconds
-from p2ptrain.trainer import activity, swarm_files
-from p2ptrain.trainer.seeds import permutation
-from p2ptrain.trainer.shards import supply
-from p2ptrain.trainer.shards._ahead import ReadAhead
-from p2ptrain.trainer.shards._repeats import Repeats
-from p2ptrain.trainer.shards.cache import CAP_BYTES
-from p2ptrain.trainer.shards.index import Blob, ShardIndex
-from p2ptrain.trainer.shards.order import ShardOrder
+from p2ptrain.tasks._data.batches.ahead import ReadAhead
+from p2ptrain.tasks._data.batches.order import ShardOrder
+from p2ptrain.tasks._data.batches.repeats import Repeats
+from p2ptrain.tasks._data.shards import Rows
+from p2ptrain.tasks._data.storage import supply
+from p2ptrain.tasks._data.storage.cache import CAP_BYTES
+from p2ptrain.trainer import activity
+from p2ptrain.trainer.process import _shard_link
 
-Rows = Callable[[int, int], Any]
-"""An opened shard: returns the example in a row, for an epoch."""
-
-Decode = Callable[[bytes, int], Rows]
-"""Opens an unpacked shard that has this many examples. Raises ManifestError if it is invalid."""
+if TYPE_CHECKING:
+    from p2ptrain.tasks._data.batches.datasets import ShardedData
 
 AHEAD = 2
 """Shards loaded before they are needed, or one whole group. One lasts a fast card for several seconds."""
@@ -35,79 +30,11 @@ PATIENCE_S: Seconds = 20.0
 
 RETRY_S: Seconds = 1.0
 
-HUB_SPARES = 2
-"""Random shards of a hub data set to try as replacements, before those that any member may send."""
-
-
-class HeldOutShard(Dataset[Any]):
-    """The swarm's validation or test examples, fetched at their first use."""
-
-    def __init__(self, blob: Blob, decode: Decode, what: str) -> None:
-        self._blob = blob
-        self._decode = decode
-        self._what = what
-
-    def __len__(self) -> int:
-        return self._blob.examples
-
-    def __getitem__(self, index: int) -> Any:
-        return self._rows(range(len(self))[index], 0)
-
-    @cached_property
-    def _rows(self) -> Rows:
-        store = swarm_files.current()
-        reference = self._blob.reference
-        content = supply.cache().read(reference) or store.get(reference, self._what).read_bytes()
-        return self._decode(supply.unpack(content), len(self))
-
-
-class ShardedData(Dataset[Any]):
-    """The swarm's training examples, numbered shard by shard. A trainer reads them with a `ShardStream`.
-
-    `read` returns a shard's unpacked bytes; by default, those that the founder cut.
-    """
-
-    def __init__(self, index: ShardIndex, decode: Decode, read: Callable[[int], bytes] | None = None) -> None:
-        self._index = index
-        self._decode = decode
-        self._read = read or (lambda shard: supply.unpack(supply.read(index.shards[shard].reference)))
-        self.counts = np.array(index.counts(), np.int64)
-        self.mix = index.mix
-        self._ends = np.cumsum(self.counts)
-        self._opened = lru_cache(maxsize=1)(self.open)
-
-    def __len__(self) -> int:
-        return int(self._ends[-1])
-
-    def __getitem__(self, index: int) -> Any:
-        index = range(len(self))[index]
-        shard = int(self._ends.searchsorted(index, "right"))
-        return self._opened(shard)(index - int(self._ends[shard] - self.counts[shard]), 0)
-
-    def open(self, shard: int) -> Rows:
-        """Fetch and decode a shard. Any row may be asked for, so that it can replace a larger one.
-
-        Raises:
-            UnavailableError: it cannot be fetched now.
-            ManifestError: it is invalid.
-        """
-        count = int(self.counts[shard])
-        rows = self._decode(self._read(shard), count)
-        return lambda row, epoch: rows(row % count, epoch)
-
-    def spares(self, shard: int) -> Iterator[int]:
-        """Yield replacements for a shard."""
-        hub = self._index.hub
-        shuffled = permutation(len(self.counts), "spares", shard).numpy()
-        if hub is not None:
-            shuffled = np.concatenate([shuffled[:HUB_SPARES], shuffled[np.isin(shuffled, hub.opening)]])
-        return (int(one) for one in shuffled if one != shard and self.counts[one])
-
 
 class ShardStream:
     """One member's examples by their position in its `ShardOrder`. `notify` gets messages for the user."""
 
-    def __init__(self, data: ShardedData, seed: int, slot: int, notify: Callable[[str], None]) -> None:
+    def __init__(self, data: "ShardedData", seed: int, slot: int, notify: Callable[[str], None]) -> None:
         self.data = data
         self._notify = notify
         self._order = ShardOrder(data.counts.tolist(), seed, slot, data.mix)
@@ -116,7 +43,7 @@ class ShardStream:
         self._held: dict[int, Rows] = {}
         self._is_loading = self._is_replacing = False
         self._error: BaseException | None = None
-        self._repeats = Repeats(supply.cache().store.folder / "repeats.json" if supply.daemon else None)
+        self._repeats = Repeats(supply.cache().store.folder / "repeats.json" if _shard_link.daemon else None)
         self._ahead: ReadAhead | None = None
         self._cached_max = 0
         self._absent: set[int] = set()
@@ -124,7 +51,7 @@ class ShardStream:
     def _use_cache(self, cap_bytes: int, end: float) -> None:
         """Fetch a daemon's data from the hub well ahead, but not past the position `end`."""
         hub = self.data._index.hub
-        if hub is not None and supply.daemon is not None:
+        if hub is not None and _shard_link.daemon is not None:
             shard_bytes = sum(one.size_bytes for one in hub.files) / len(self.data.counts)
             self._cached_max = int((cap_bytes or CAP_BYTES) / max(1.0, shard_bytes))
             # While a shard waits for its turn, as many again are used and as many fetched, and all are newer.
@@ -186,7 +113,7 @@ class ShardStream:
 
     def _load(self, shard: int) -> Rows:
         """Open a shard, or another in its place. Only a daemon's trainer waits for one to be available."""
-        waits = supply.daemon is not None
+        waits = _shard_link.daemon is not None
         deadline = time.monotonic() + (PATIENCE_S if waits and not self._is_replacing else 0.0)
         while True:
             try:

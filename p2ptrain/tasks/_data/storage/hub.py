@@ -18,8 +18,8 @@ import msgspec
 from p2ptrain import _proxies
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import Seconds, clean
+from p2ptrain.tasks._data.storage.index import REPOSITORY, HubFile, HubRange, HubSet
 from p2ptrain.trainer.data.folders import HUB_PREFIX
-from p2ptrain.trainer.shards.index import REPOSITORY, HubFile, HubRange, HubSet
 
 SHORT_NAMES = {
     "tinystories": f"{HUB_PREFIX}roneneldan/TinyStories/data",  # CDLA-Sharing-1.0
