@@ -5,6 +5,7 @@ SPLIT: dict[str, list[str]] = {
     "cli.local_swarm": ["_bench.pipe"],
     "cli.simulate": ["cli.simulated"],
     "cli.task_train": ["cli.task_compare"],
+    "cli.update": ["installation"],
     "coordination.catch_up": ["coordination.global_weights"],
     "coordination.finalisation": [
         "coordination.setting_types",
@@ -120,6 +121,12 @@ METHODS = {
     "trainer.weights.blobs": {"MemoryBlobs": {"take": "share_from"}},
 }
 """The released and today's name of methods and attributes, by class."""
+
+PROPERTIES = {
+    "tasks.own_files.table": {"ParsedColumn": {"texts": "parsed_texts"}},
+    "tasks.own_files.table_file": {"RawColumn": {"texts": "raw_texts", "codes": "raw_codes"}},
+}
+"""The released name, and its function in `former_properties.py`, by class."""
 
 CLASSES = {"coordination.contract": {"Told": "PeerMessage"}, "protocol.effects": {"Tell": "SendReport"}}
 

@@ -132,7 +132,13 @@ class _Completer:
 
     NAMES = frozenset(
         f"p2ptrain.{one}"
-        for one in (*additions.SPLIT, *additions.METHODS, *additions.CLASSES, *additions.CONSTANTS)
+        for one in (
+            *additions.SPLIT,
+            *additions.METHODS,
+            *additions.PROPERTIES,
+            *additions.CLASSES,
+            *additions.CONSTANTS,
+        )
     )
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
@@ -154,6 +160,10 @@ def _complete(module: ModuleType) -> None:
     name, known = module.__name__.removeprefix("p2ptrain."), vars(module)
     for kind, methods in additions.METHODS.get(name, {}).items():
         former_names(**methods)(known[kind])
+    for kind, properties in additions.PROPERTIES.get(name, {}).items():
+        getters = importlib.import_module("p2ptrain._compat.former_properties")
+        for old, getter in properties.items():
+            setattr(known[kind], old, property(getattr(getters, getter)))
     known |= {old: known[new] for old, new in additions.CLASSES.get(name, {}).items()}
     known |= additions.CONSTANTS.get(name, {})
     if name in additions.SPLIT:

@@ -15,7 +15,7 @@ from p2ptrain.cli.options import yes_option
 from p2ptrain.cli.output import say
 from p2ptrain.cli.progress import status_line_hidden
 from p2ptrain.daemon.storage.home import Home
-from p2ptrain.installation import NAME, origin, shell_line  # noqa: F401 - `NAME` was released here
+from p2ptrain.installation import origin, shell_line
 from p2ptrain.protocol.errors import P2PTrainError
 
 

@@ -198,12 +198,13 @@ def test_names_stay_in_modules_that_were_split(tmp_path, monkeypatch):
     from p2ptrain.cli.simulate import ATTACKS
     from p2ptrain.tasks import text
     from p2ptrain.tasks.models import pretrained
-    from p2ptrain.tasks.own_files.table import read
+    from p2ptrain.tasks.own_files.table import ParsedColumn, read
     from p2ptrain.trainer.training.optimizer import ITERATIONS
 
     (tmp_path / "a.csv").write_text("x,y\n1,b\n2,a\n3,b\n")
     column = read(tmp_path, "y")[0]["y"]
     assert (column.texts, list(column.codes)) == ({"b": 0, "a": 1}, [0, 1, 0])
+    assert ParsedColumn(column, "").texts == ["b", "a"]
     monkeypatch.setattr(text, "F32_BYTES_MAX", 7)
     assert (pretrained.F32_BYTES_MAX, ITERATIONS, ATTACKS[0]) == (7, 5, "mixed")
     monkeypatch.undo()

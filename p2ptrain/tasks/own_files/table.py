@@ -146,11 +146,6 @@ class ParsedColumn:
         self._point = decimal_mark(self._sample.values()) or decimal
         self._day_first = self._spelling.day_first
 
-    @property
-    def texts(self) -> list[str]:
-        """The distinct cells, for released programs."""
-        return list(map(normalise_cell, self.raw.texts))
-
     def fall_back_on(self, column: ColumnSpec) -> None:
         """Read unclear numbers and dates as the founder's were read."""
         self._point = self._point or column.decimal

@@ -92,15 +92,6 @@ class RawColumn:
         is_enough = len(found) >= SAMPLE_CELLS or len(self.cells) <= 16 * SAMPLE_CELLS
         return list((found if is_enough else self.encoded.dictionary)[:SAMPLE_CELLS].to_pylist())
 
-    @property
-    def texts(self) -> dict[str, int]:
-        """The number of each distinct cell. This and `codes` are for released programs."""
-        return {text: code for code, text in enumerate(self.cells.unique().to_pylist())}
-
-    @property
-    def codes(self) -> list[int]:
-        return list(map(self.texts.__getitem__, self.cells.to_pylist()))
-
 
 class RawTable(NamedTuple):
     """The columns by `column_key`, and each row's line in its file."""
