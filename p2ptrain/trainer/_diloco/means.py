@@ -11,7 +11,8 @@ from p2ptrain.trainer._diloco.rule import Values
 SLACK = 1.02
 """A mean may be this much further from the exact one than a local encoding is. Sums round differently."""
 
-NORM_MAX, CHANCE = 3.0, 3.0
+NORM_MAX = 3.0
+CHANCE = 3.0
 """An honest mean is no longer than a member's own update and points along it. The latter is tested only
 where it would show by this many standard deviations."""
 
@@ -63,9 +64,9 @@ def encodes(claimed: bytes, exact: Values | None) -> bool:
 
 def is_bounded(mean: Values, own: Values | None, usual_rms: float) -> bool:
     """Return whether a mean is about as long as earlier ones, 0 if none, or as this member's update."""
-    own_norm = (
-        0.0 if own is None else rule.norm(own) * (1 if usual_rms else NORM_MAX)
-    )  # it may have few steps
+    own_norm = 0.0 if own is None else rule.norm(own)
+    if not usual_rms:
+        own_norm *= NORM_MAX  # its first update may have few steps
     usual = max(usual_rms * len(mean) ** 0.5, own_norm)
     return not usual or rule.norm(mean) <= NORM_MAX * usual
 

@@ -43,13 +43,15 @@ for normal values (Lloyd-Max), and unlike the plain mean it rises with outliers,
 MAGNITUDE_MAX = 1e9
 """Larger values could overflow when they are cubed and summed."""
 
-NORM_MAX, EXAMPLES_MAX = 1.5, 4
+NORM_MAX = 1.5
+EXAMPLES_MAX = 4
 """A contribution's norm and its examples count for at most these multiples of the median."""
 
 _OUTLIER_MAX = 4
 """Among slow members, one that only claims to be a card can raise the bound on norms by at most this."""
 
-AGREEMENT_MIN, SIGNIFICANT = 0.25, 3.0
+AGREEMENT_MIN = 0.25
+SIGNIFICANT = 3.0
 """A contribution must agree with the others by this share of the median agreement, if that is this many
 standard deviations above chance."""
 

@@ -41,6 +41,7 @@ class Answers:
         if not member.has_weights or (own.state is State.FINISHED and not member.has_ended):
             return None
         own.election.on_answer(peer)
+        # Its bid has counted work done alone, so that must be in the history before anybody follows.
         if member.long_work and not leader.is_active and own.state is not State.FINISHED:
             return own.branch()  # the peer asks again
         is_linked = self._can_replay(said)
@@ -49,6 +50,7 @@ class Answers:
         if is_linked:
             self._resend(peer, said)
         elif not said.is_trying or said.work > member.history.tip.work:
+            # Their histories have parted, or the peer has more work. An election decides who yields.
             own.election.bid_to(peer)
         elif said.wants:
             self._offer(peer, said)
@@ -58,12 +60,15 @@ class Answers:
         history = self._member.history
         if said.wants_snapshot or history.digest(said.round) != said.digest:
             return False
-        return (
-            not said.is_trying or history.tip.round - said.round <= SNAPSHOT_CYCLES * self._member.fragments
-        )
+        if not said.is_trying:
+            return True
+        missed = history.tip.round - said.round
+        return missed <= SNAPSHOT_CYCLES * self._member.fragments  # or a snapshot is quicker
 
     def _resend(self, peer: PeerId, said: Attendance) -> None:
-        for round_ in range(said.round + 1, said.round + 1 + RECORDS_AT_ONCE * said.wants):
+        if not said.wants:
+            return
+        for round_ in range(said.round + 1, said.round + 1 + RECORDS_AT_ONCE):
             if entry := self._member.entry(round_):
                 self._member.out.send(peer, entry)
 
@@ -89,6 +94,7 @@ class Answers:
         for offer in self._snapshots.usable():
             is_begun = offer.position.digest in (self._begun.get(peer), *loading)
             is_fresh = self._snapshots.age(offer) <= (SNAPSHOT_CYCLES if is_begun else FRESH_CYCLES)
+            # Invariant 3: the peer would refuse an ancestor of its own weights.
             is_later = offer.position.work > said.work or offer.position.round >= said.round
             is_later |= self._member.history.digest(said.round) != said.digest
             if is_fresh and is_later and offer.position.work >= said.work:

@@ -17,18 +17,25 @@ from p2ptrain.strategies.diloco._history.messages import Candidacy
 from p2ptrain.strategies.diloco._history.participant import Participant, Rank
 from p2ptrain.strategies.diloco._rounds.messages import MEMBERS_MAX
 
-BIDS, BID_AGAIN_S = 6, 1.0
+BIDS = 6
+"""A member bids to this many random members in a tick, and to as many servers."""
+
+BID_AGAIN_S: Seconds = 1.0
 
 CALL_SERVER_S: Seconds = 15.0
 """A server that seems to be away gets a bid this often. The next dial could be many minutes off."""
 
-SHUN_FIRST_S, SHUN_MAX_S = 10.0, 3600.0
+SHUN_FIRST_S = 10.0
+SHUN_MAX_S = 3600.0
 """How long a leader that failed a member is not tried again."""
 
-SEEK_S, SEEK_SERVER_S = 3.0, 20.0
+SEEK_S = 3.0
+SEEK_SERVER_S = 20.0
 """A member that arrives waits this long for the answers of members, and of a trusted server."""
 
-MISSED_MIN_S, AWAIT_STRANGER_S, AWAIT_TRUSTED_S = 120.0, 300.0, 3600.0
+MISSED_MIN_S = 120.0
+AWAIT_STRANGER_S = 300.0
+AWAIT_TRUSTED_S = 3600.0
 """It waits for newer weights that it has heard of, as long as it would take to train them again, within these
 bounds. Their holder may never return."""
 
@@ -64,14 +71,14 @@ class Election:
         return self._strength(peer, bid) > self._strength(self._ctx.me, own)
 
     def _strength(self, peer: PeerId, bid: Candidacy) -> tuple[int, ...]:
-        rank = self._member.rank(peer)
+        """Return what is compared, in order. Both sides compute the same, so only one of them yields."""
         return (
-            bid.has_weights,
-            bid.work,
-            bid.round,
-            bid.is_active,
-            rank,
-            -bid.seniority,
+            bid.has_weights,  # a new server has none
+            bid.work,  # invariant 3
+            bid.round,  # a record may add no work, and still descends from the one before
+            bid.is_active,  # rounds that are running need not stop
+            self._member.rank(peer),
+            -bid.seniority,  # the order in the last round, so all expect the same successor
             -int.from_bytes(peer),
         )
 
@@ -90,6 +97,7 @@ class Election:
             return
         if is_settled:
             return self.bid_to(ctx.rng.choice(outsiders))
+        # Everybody bids to the likely winner, so most elections take one exchange.
         obvious = [*(peer for peer in self.seniors if peer in outsiders), outsiders[0]]
         drawn = ctx.rng.sample(outsiders, len(outsiders))
         drawn.sort(key=lambda peer: peer in self._answered)
@@ -169,6 +177,7 @@ class Election:
 
     def update_members(self) -> None:
         member = self._member
+        # The directory forgets a server that is away for long, but it may still have the newest weights.
         gone = [peer for peer in self.servers if peer not in self._ctx.membership.members]
         known = [*member.servers(), *gone]
         self.servers = sorted(known, key=lambda peer: not member.rank(peer))[:BIDS]

@@ -152,6 +152,7 @@ class Engine:
             case _ if event is not None:
                 self._out.deliver(event)
         self._resting.enforce()
+        # Messages to itself are queued, so that no handler runs inside another.
         while True:
             self._ctx._board.owes = self._hand_over.owes()
             if not self._out.own:
@@ -231,9 +232,8 @@ class Engine:
         now = self._ctx.now
         if own.state is State.FINISHED:
             return True
-        is_alone = own.state is State.LEADING and not (
-            own.leader.is_active or own.leader.followers.audience()
-        )
+        is_followed = own.leader.is_active or own.leader.followers.audience()
+        is_alone = own.state is State.LEADING and not is_followed
         self._alone_at = min(self._alone_at, now) if is_alone else now
         may_come = any(not self._ctx.has_finished(peer) for peer in self.member.present())
         is_lonely = is_alone and (not may_come or now - self._alone_at > LONELY_S)
@@ -241,6 +241,7 @@ class Engine:
             own.finish()
             return True
         if is_lonely:
+            # With a goal in tokens, its weights are the result for all, so the history must say so.
             own.branch(ended=self.member.goal)
         return False
 
@@ -305,7 +306,7 @@ class Engine:
         if member.is_done:
             self._sender.hurry()
         if member.serves:
-            self._ctx._board.warnings = (status.TOO_LARGE,) * self._offers.is_too_large
+            self._ctx._board.warnings = (status.TOO_LARGE,) if self._offers.is_too_large else ()
         else:
             self._ctx._board.warnings = status.warnings(own, self._sender)
 
@@ -313,9 +314,9 @@ class Engine:
         own = self.own
         peer = incoming.sender
         message = incoming.message
-        if own.state in (State.OPENING, State.RESTING) or not (
-            peer == self._ctx.me or self._ctx.trusts(peer)
-        ):
+        if own.state in (State.OPENING, State.RESTING):
+            return
+        if peer != self._ctx.me and not self._ctx.trusts(peer):
             return
         match message:
             case messages.Attendance():

@@ -15,10 +15,12 @@ from p2ptrain.strategies.diloco._history.ancestry import Label
 from p2ptrain.strategies.diloco._history.messages import SnapshotOffer
 from p2ptrain.strategies.diloco._history.participant import Participant
 
-TRUSTED_TOLERANCE, TOLERANCE = 0.1, 0.02
+TRUSTED_TOLERANCE = 0.1
+TOLERANCE = 0.02
 """A snapshot's loss may be higher than the member's by this share, and by the noise of the evaluation."""
 
-GAIN_MIN, GAIN_PER_E_FOLD = 0.002, 0.01
+GAIN_MIN = 0.002
+GAIN_PER_E_FOLD = 0.01
 """With no other evidence, it must be lower by these shares. A language model gains several times the second
 for each factor e in its tokens (Hoffmann 2022, arXiv 2203.15556)."""
 

@@ -1,6 +1,12 @@
 """A member's state machine: whom it follows, and what it does when that one fails it.
 
-`records.py` takes it from TRYING to FOLLOWING by records, and `offers.py` by a snapshot.
+A member that returns goes this way:
+
+1. OPENING: the trainer loads the shared weights from its checkpoint.
+2. SEEKING: it bids with the work in them, and does not train. If no stronger bid comes, it is LEADING.
+3. TRYING: it tells the stronger member its last record. That one sends the records since (`answers.py`).
+4. LOADING, only if those are gone or too many: it downloads and tests a snapshot (`offers.py`).
+5. FOLLOWING: it checks and applies the records (`records.py`), and trains again once it has caught up.
 """
 
 from collections.abc import Callable
@@ -80,7 +86,9 @@ class Following:
             return self.state not in (State.LEADING, State.FINISHED)
         if self.state is State.FOLLOWING:
             behind = max(self.replica.newest, member.history.tip.round) - member.history.applied.round
-            return behind > member.overlap + 2 * member.fragments * tie.takes_part
+            # A member with a place in the rounds trains on through a slow download.
+            slack = 2 * member.fragments if tie.takes_part else 0
+            return behind > member.overlap + slack
         # A stranger's word stops no rounds, and stops a lone member only until it has proved false.
         if tie.ground is None and (self.leader.is_active or self.election.has_failed(tie.peer)):
             return False
@@ -235,6 +243,7 @@ class Following:
         record = self.record
         if tie is None:
             return self._send_bids()
+        # Records come unasked. Asking repairs a lost one, and shows that this member is still there.
         is_steady = record is not None and tie.takes_part and self.state is State.FOLLOWING
         usual_s = record.wait_s + record.deadline_s / 2 if record and is_steady else 0.0
         if self._ctx.now - tie.heard >= usual_s:
@@ -242,6 +251,7 @@ class Following:
         return None
 
     def watch_leader(self) -> None:
+        """Give up a leader or candidate that is gone, silent or of no use."""
         member = self.member
         tie = self.tie
         now = self._ctx.now
@@ -252,13 +262,15 @@ class Following:
         allowed_s = SILENT_S + (record.wait_s + 1.5 * record.deadline_s if record else 0.0)
         heard = max(tie.heard, self.replica.moved_at) if is_following else tie.heard
         is_stranger = not member.rank(tie.peer)
+        # A leader that answers could still hold a member for ever.
+        is_put_off = self.state is State.TRYING and now - tie.began > TRYING_MAX_S
+        is_left_out = is_following and now - tie.began > LEFT_OUT_S + 8 * allowed_s
         if not member.is_present(tie.peer):
             self.give_up()
         elif now - heard > allowed_s:
+            # A claim of more work has stopped this member, and must not do so again at once.
             self.give_up(shuns=is_stranger and not is_following and tie.work > tie.own_work)
-        elif (self.state is State.TRYING and now - tie.began > TRYING_MAX_S) or (
-            is_following and now - tie.began > LEFT_OUT_S + 8 * allowed_s
-        ):
+        elif is_put_off or is_left_out:
             self.give_up(shuns=is_stranger)
         elif now - tie.outranks_since > YIELD_S + 2 * allowed_s:
             self.refuse("refused_round", "it does not hand over to a trusted member")
@@ -266,11 +278,13 @@ class Following:
     def on_bid(self, peer: PeerId, bid: Candidacy) -> None:
         election = self.election
         election.on_bid(peer, bid)
+        # Only those who follow nobody begin an exchange of bids, so no round should wait for this one.
         if not bid.is_reply:
             self.leader.on_left(peer)
         if self.tie is not None and peer == self.tie.peer and self._has_lost_its_claim(self.tie, bid):
             self.give_up()
         if self.tie is not None and not self.leader.is_active:
+            # A follower does not compete. It passes the bidder on to its leader.
             if not bid.is_reply and peer != self.tie.peer:
                 self._out.send(peer, Redirect(self.tie.peer))
         elif self.state in FREE and election.is_stronger(peer, bid) and self._may_try(peer):

@@ -66,10 +66,12 @@ class Leader(Collector):
             self._gathers_until = math.inf
             return
         self._gathers_until = min(self._gathers_until, now + GATHER_S)
-        if now < self._gathers_until + STRAGGLE_S * self._misses_members():
+        extra_s = STRAGGLE_S if self._misses_members() else 0.0
+        if now < self._gathers_until + extra_s:
             return
         self._gathers_until = math.inf
         self._inherit(self._members())
+        # If the next record closes an inherited round, it follows once that round is complete.
         if member.history.tip.round + 1 - member.overlap not in self._open:
             self._publish()
 

@@ -11,7 +11,8 @@ from p2ptrain.protocol.types import Seconds
 from p2ptrain.strategies.diloco._history.participant import Participant
 from p2ptrain.strategies.diloco._rounds.messages import WAIT_MAX_S
 
-FASTER_MAX, FLOPS_MAX = 10.0, 100e12
+FASTER_MAX = 10.0
+FLOPS_MAX = 100e12
 """A member counts up to this many times the plan's speed, or this much arithmetic if that is more: a plan may
 come from a laptop. A faster member is counted as slower, which only makes the run longer (guess)."""
 
@@ -27,7 +28,8 @@ DEADLINE_MAX_S: Seconds = 120.0
 
 UNPLANNED_STEP_S: Seconds = 10.0
 
-ROUND_MAX, WORK_MAX = 2**40, 2**50
+ROUND_MAX = 2**40
+WORK_MAX = 2**50
 """Only an invented history gets this far, and its numbers could outgrow a message. A trainer that inherits
 one begins anew, so histories are taken up to twice this: an honest leader's is then never refused."""
 

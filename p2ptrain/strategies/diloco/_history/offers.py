@@ -53,6 +53,7 @@ class Offers:
         tie = self._own.tie
         if tie is None or tie.peer != incoming.sender or own.state is State.FOLLOWING:
             return
+        # An offer is repeated whenever the member asks, and must not restart a download or its test.
         if own.arrival and (own.arrival.offer.position == offer.position or not own.arrival.is_downloading):
             return
         tie.heard = self._ctx.now
@@ -92,12 +93,14 @@ class Offers:
         own = self._own
         member = self._member
         theirs = evidence.label_of(offer)
+        # Invariant 3.
         is_ancestor = member.label.descends_from(theirs) and theirs.position != member.label.position
         is_older = is_ancestor or offer.position.work < tie.own_work
         if not evidence.is_possible(member, offer) or (is_older and tie.ground is not Ground.OVERRULED):
             return own.give_up(shuns=True)
         signers = evidence.witnesses(member, tie.peer, offer, incoming.carried, tie.own_work)
         ground = self._ground(tie, offer, signers)
+        # Only an evaluation could decide, and a server has no trainer for one.
         if ground is Ground.NONE and member.serves:
             return self._refer(tie, offer)
         if tie.ground is not None or (ground is Ground.WITNESSED and not own.election.has_failed(tie.peer)):
@@ -106,13 +109,16 @@ class Offers:
         return own.load(tie, Arrival(member, tie.peer, offer, ground, then))
 
     def _ground(self, tie: Tie, offer: SnapshotOffer, signers: int) -> Ground:
+        """Return why the offer's work is believed. That sets the loss which its snapshot must reach."""
         member = self._member
         case = self._open_case()
         if tie.ground is not None or member.rank(tie.peer):
             return tie.ground or Ground.TRUSTED
+        # A referee judges by the loss alone: the server has already found no other ground.
         if tie.asker is not None:
             return Ground.NONE
         if case is not None and case.peer == tie.peer:
+            # The referee has tested an earlier snapshot. The ruling covers only what could be trained since.
             grown = limits.speed_limit(member) * signers * (self._ctx.now - case.asked_at + 1)
             is_as_tested = case.is_good and offer.position.work <= case.work + grown
             return Ground.PLAUSIBLE if is_as_tested else Ground.NONE

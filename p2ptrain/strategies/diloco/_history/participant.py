@@ -12,7 +12,8 @@ from p2ptrain.strategies.diloco._history.messages import Entry
 from p2ptrain.strategies.diloco._rounds import member
 from p2ptrain.strategies.diloco._rounds.member import Member
 
-LONG_CYCLES, LONG_MIN_S = 2, 5.0
+LONG_CYCLES = 2
+LONG_MIN_S = 5.0
 """More work alone than this is too much for one update of 2 bits. The time covers a change of leader."""
 
 SNAPSHOT_CYCLES = 8

@@ -51,6 +51,7 @@ class Records:
                 return own.refuse("refused_round", fault)
             if own.state is not State.FOLLOWING:
                 own.follow(tie)
+            # A round that is being replayed has closed, so an update for it would be wasted.
             is_current = entry.author == tie.peer and entry.round > own.replica.newest - self._member.overlap
             self._add(incoming, is_current=is_current)
             self._on_followed(tie, entry, is_current=is_current)
@@ -70,6 +71,7 @@ class Records:
         is_trusted = bool(member.rank(tie.peer))
         if not entry.is_sound or not all(member.fits(mean.piece, mean.slice) for mean in entry.means):
             return "a record that does not fit the model"
+        # A bid is only a claim. By the round that it named, the records must show that work.
         if entry.round > tie.round and member.history.tip.work < tie.work and not is_trusted:
             return "less work than it has claimed"
         return checks.fault(member, entry, incoming.carried, is_trusted=is_trusted)

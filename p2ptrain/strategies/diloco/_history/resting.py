@@ -11,11 +11,13 @@ from p2ptrain.strategies.diloco._history.following import Following
 from p2ptrain.strategies.diloco._history.sender import Sender
 from p2ptrain.strategies.diloco._history.states import State
 
-USELESS, REVIEWS = 0.1, 6
+USELESS = 0.1
+REVIEWS = 6
 """A member rests if less than this share of its work arrives over so many reviews. Sending it the means costs
 the others more than that (guess)."""
 
-REST_FIRST_S, REST_MAX_S = 900.0, 4 * 3600.0
+REST_FIRST_S = 900.0
+REST_MAX_S = 4 * 3600.0
 
 SERVER_REST_S: Seconds = 120.0
 """Long enough for the members to go on by themselves. The server leads again only once it has caught up."""

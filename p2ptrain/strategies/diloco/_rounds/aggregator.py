@@ -198,7 +198,8 @@ class Aggregator:
         member = self._member
         record = duty.record
         me = self._ctx.me
-        mean, used = (reply.pieces[0], reply.used) if reply and reply.pieces else (None, ())
+        mean = reply.pieces[0] if reply and reply.pieces else None
+        used = reply.used if reply and mean else ()
         for at in reply.invalid if reply else ():
             if senders[at] != me:
                 self._out.add(Accuse(senders[at], Offence.BAD_WEIGHTS, "an update that is not valid"))

@@ -13,7 +13,8 @@ from p2ptrain.strategies.diloco._rounds.messages import MEMBERS_MAX
 ROUNDS = 48
 """The length of the memory."""
 
-SHARE_MIN, SIGNIFICANT = 0.25, 4.0
+SHARE_MIN = 0.25
+SIGNIFICANT = 4.0
 """A member is doubted below this share of the median agreement, if it is also this many standard errors below
 the median."""
 

@@ -17,7 +17,8 @@ from p2ptrain.strategies.diloco._rounds.messages import Aggregated, Mean, Recall
 INHERIT_S: Seconds = 3.0
 """A new leader waits this long for the means of open rounds. They exist already, and all await it."""
 
-AHEAD_MAX, HOLD_MAX_S = 4, 10.0
+AHEAD_MAX = 4
+HOLD_MAX_S = 10.0
 """The leader waits, up to that long for each record, while it is this many ahead of every follower. Its line
 would be the only source of the means, and if it were lost it could not undo what the others have dropped."""
 

@@ -91,7 +91,8 @@ class Contributor:
         member = self._member
         ctx = self._ctx
         fragment = record.round % self._member.fragments
-        pieces, samples = (reply.pieces, reply.samples) if reply else ((), member.since[fragment])
+        pieces = reply.pieces if reply else ()
+        samples = reply.samples if reply else member.since[fragment]
         examples = max(0, samples - member.since[fragment])
         self._upto[fragment] = samples
         own = sum(one.end - one.begin for one in record.slices if one.aggregator == ctx.me) / WHOLE

@@ -12,12 +12,14 @@ from p2ptrain.strategies.diloco._rounds.messages import MEMBERS_MAX, Ready, Slic
 FOLLOWERS_MAX = MEMBERS_MAX + 32
 """Those beyond the members of a round are catching up, or waiting for a place."""
 
-SILENT_ROUNDS, SILENT_S = 5, 30.0
+SILENT_ROUNDS = 5
+SILENT_S = 30.0
 """A follower is left out after it has missed this many records, and forgotten if also silent this long."""
 
 SLICE_VALUES_MIN = 2
 
-MISSES_MAX, FORGIVEN = 8.0, 0.125
+MISSES_MAX = 8.0
+FORGIVEN = 0.125
 """Each mean that an aggregator misses halves its slice. Each round gives back this much of a miss."""
 
 SHARE_MIN = 0.3

@@ -14,7 +14,8 @@ from p2ptrain.strategies.diloco._rounds.member import Member
 from p2ptrain.strategies.diloco._rounds.messages import Record, has_bit
 from p2ptrain.strategies.diloco._rounds.schedule import UNLIKE_MAX
 
-RESIZE, RESIZE_AFTER = 1.2, 6
+RESIZE = 1.2
+RESIZE_AFTER = 6
 """The batch changes only if it is off by more than this factor this many times in a row. Members that are
 still compiling would move it otherwise, and each new size can cost another compilation."""
 
@@ -28,7 +29,8 @@ computer. On the scale model, the estimate was right with 20 cycles and twice to
 REPORT_S: Seconds = 30.0
 """Progress is reported this often, also when an evaluation is not due."""
 
-LOSS_STEPS, SPOILT = 32, 0.5
+LOSS_STEPS = 32
+SPOILT = 0.5
 """A history is spoilt if the mean loss of this many steps has risen by this share of its best value, and
 also by this share of what was gained since the start."""
 
@@ -68,7 +70,8 @@ class RoundGauges:
             if is_off and len(self._wanted) == RESIZE_AFTER:
                 wanted = work.batch if 1 / RESIZE <= wanted / work.batch <= RESIZE else wanted
                 self._batch = max(round(wanted), min(work.batch, 2))  # batch norm needs two examples
-        return self._batch * (self._batch != work.batch), work.step_s * self._batch / work.batch
+        batch = 0 if self._batch == work.batch else self._batch
+        return batch, work.step_s * self._batch / work.batch
 
     def on_trained(self, event: Trained, record: Record | None) -> None:
         ctx = self._ctx
@@ -94,8 +97,8 @@ class RoundGauges:
 
     def _estimate(self, steps: int, members: int) -> None:
         """Only the noise in a gradient shrinks with more examples; see `coordination/speedup.py`."""
-        (began, work_then) = self._marks[0]
-        (now, work_now) = self._marks[-1]
+        began, work_then = self._marks[0]
+        now, work_now = self._marks[-1]
         work = self._work
         if now <= began or work_now <= work_then:
             return

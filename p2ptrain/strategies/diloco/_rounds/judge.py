@@ -20,17 +20,21 @@ from p2ptrain.strategies.diloco._rounds.member import Member
 from p2ptrain.strategies.diloco._rounds.messages import MEMBERS_MAX, Record
 from p2ptrain.swarm.credit.standing import Standing
 
-SHARE, PASSED_SHARE = 0.02, 0.005
+SHARE = 0.02
+PASSED_SHARE = 0.005
 """Checks take this share of a judge's examples, and with their downloads at most this share of its time.
 The second holds while every member passes, and so no credit is waiting. It is also the most per member."""
 
 JUDGES = 7
 """A member is judged by this many aggregators, however large the swarm is. Three must agree."""
 
-CLAIMS_MAX, CONTROLS_MIN, EXAMPLES_MIN = 8, 3, 8
+CLAIMS_MAX = 8
+CONTROLS_MIN = 3
+EXAMPLES_MIN = 8
 """The sizes of a check. With fewer examples in all, the spread of their scores is too uncertain."""
 
-CYCLES_MAX, CHECKS_PER_CYCLE = 16, 4
+CYCLES_MAX = 16
+CHECKS_PER_CYCLE = 4
 """The pause between checks grows by a cycle with every few, up to a limit, because each needs shards."""
 
 PATIENCE_S: Seconds = 600.0

@@ -21,7 +21,8 @@ REPLAY_CYCLES = 32
 PROOF_CYCLES = 1
 """Contributions are kept this long, so that members can check the means."""
 
-FRAGMENT_VALUES_MIN, OVERLAP = 4, 3
+FRAGMENT_VALUES_MIN = 4
+OVERLAP = 3
 
 NEAR_END = 0.75
 """A member that has this share of its steps when the run ends takes the shared result (guess)."""

@@ -23,7 +23,8 @@ AHEAD = 6
 SOURCES = 5
 """Members that are asked for an old mean before the leader is. Those that catch up have many of them too."""
 
-PULLS_MAX, PULL_AGAIN_S = 4, 1.0
+PULLS_MAX = 4
+PULL_AGAIN_S = 1.0
 """A mean that nobody sends this many times is lost, and the member needs a snapshot."""
 
 

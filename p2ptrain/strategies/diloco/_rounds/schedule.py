@@ -21,7 +21,8 @@ SHARE_MAX = 8.0
 UNLIKE_MAX = 8.0
 """Step times are claims too, and batches differ from the task's by at most this factor."""
 
-ROUND_MIN_S, CYCLE_S_PER_MEMBER = 0.25, 1.0
+ROUND_MIN_S = 0.25
+CYCLE_S_PER_MEMBER = 1.0
 """Each round costs a member a few messages for every other member. These bound their rate."""
 
 
