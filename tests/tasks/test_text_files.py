@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks import text
-from p2ptrain.tasks._data.records import record_files
+from p2ptrain.tasks._data.records import json_files
 from p2ptrain.tasks._data.records.collection import Reader, collect
 from p2ptrain.tasks._data.records.formats import Format
 from p2ptrain.tasks._data.records.kinds import BadRecordError, Completion
@@ -141,7 +141,7 @@ SAVED = {
 @pytest.mark.parametrize("name", SAVED)
 def test_records_are_the_same_however_they_were_saved(tmp_path, monkeypatch, name):
     clean = collect(write_records(tmp_path / "clean.jsonl", PAIRS), Reader())
-    monkeypatch.setattr(record_files, "READ_CHARS", 64)
+    monkeypatch.setattr(json_files, "READ_CHARS", 64)
     (folder := tmp_path / "set").mkdir()
     (folder / name).write_bytes(SAVED[name].encode())
     write_story(folder / "README.md")

@@ -9,7 +9,8 @@ from p2ptrain.tasks.models.gpt import SCALE, SIZES, LlamaSize, size_named
 from p2ptrain.tasks.own_files import DialectConfig, PretrainedConfig, check_choice, check_range
 from p2ptrain.trainer.task import added_setting
 
-VALIDATION_BATCHES, TEST_BATCHES = 4, 16
+VALIDATION_BATCHES = 4
+TEST_BATCHES = 16
 """These are small because evaluating an example costs a third as much as training on it."""
 
 SCALE_TEST_EXAMPLES = 1024

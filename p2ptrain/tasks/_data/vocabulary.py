@@ -53,7 +53,8 @@ def settings(cfg: Config, form: str = "") -> dict[str, str]:
         encoder = text_encoder(cfg)
         if encoder.begin:
             found["bos_token"] = str(encoder.tokenizer.id_to_token(encoder.begin[0]))
-        found["chat_template"] = "{{ bos_token }}" * bool(encoder.begin) + PLAIN
+        begin = "{{ bos_token }}" if encoder.begin else ""
+        found["chat_template"] = begin + PLAIN
     return {name: one for name, one in found.items() if (name, form) != ("chat_template", "completion")}
 
 

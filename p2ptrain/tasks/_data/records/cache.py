@@ -14,9 +14,11 @@ from p2ptrain import _full_disk
 from p2ptrain.protocol.limits import MIB
 from p2ptrain.tasks.loaders import files, images
 
-PLAIN, LINES = (".txt", ".text", ".md", ".markdown", ".rst"), (".jsonl", ".ndjson")
+PLAIN = (".txt", ".text", ".md", ".markdown", ".rst")
+LINES = (".jsonl", ".ndjson")
 
-BYTES_MIN, RECORD_CHARS_MAX = 2000, 64 * MIB
+BYTES_MIN = 2000
+RECORD_CHARS_MAX = 64 * MIB
 
 
 @contextmanager

@@ -154,6 +154,7 @@ def collect(source: Path, reader: Reader) -> Collection:
                 or f"use more text, as {listed(PLAIN + record_files.SUFFIXES, 20)}",
             )
         (folder / "index").write_bytes(writer.index)
+        # Written last, because it marks the cache as complete.
         (folder / "contents").write_bytes(msgspec.json.encode(contents))
     return Collection(folder, contents)
 
@@ -173,16 +174,16 @@ class _Writer:
         total = sum(map(packed.stored_bytes, given))
         is_packed = any(packed.SUFFIX.search(one.name) or not one.exists() for one in given)
         with doing("reading the text", total * (_USUAL_RATIO if is_packed else 1)) as self._activity:
+            # A README comes last, when it is known whether there is data for it to describe.
             for file in sorted(given, key=lambda one: bool(ABOUT_DATA.fullmatch(one.name))):
                 name = file.name if file == source else file.relative_to(source).as_posix()
                 before = len(self.index)
-                split = (given[file] or 0) * self._reader.splits
-                is_table = suffix_of(file) in record_files.SUFFIXES or record_files._is_parquet(file)
-                if is_table or record_files.holds_json(file):
-                    self._add_records(file, f"{name} " * (file != source), split)
+                split = self._split(given[file])
+                if record_files.holds_records(file):
+                    self._add_records(file, "" if file == source else f"{name} ", split)
                     has_records |= len(self.index) > before
-                elif self._reader.by_content and record_files._holds_articles(file):
-                    for place, text in record_files._articles(file, self._reader.dialect, self.account):
+                elif self._reader.by_content and record_files.holds_articles(file):
+                    for place, text in record_files.articles(file, self._reader.dialect, self.account):
                         has_records |= self._add([self._reader.stored(text)], str, f"{name} {place}", split)
                 elif ABOUT_DATA.fullmatch(file.name) and (has_records or splits.TRAIN in given.values()):
                     self.account.leave_out("file", "it describes the data", name)
@@ -197,6 +198,10 @@ class _Writer:
         self._contents.digest = hashlib.sha256(self.index).hexdigest()[:32]
         return self._contents
 
+    def _split(self, named: int | None) -> int:
+        """Return the split that the user's names give, unless those are to be ignored."""
+        return named if named and self._reader.splits else splits.TRAIN
+
     def _add_records(self, file: Path, prefix: str, split: int) -> None:
         reader = self._reader
         count = 0
@@ -205,9 +210,8 @@ class _Writer:
             count += 1
             try:
                 record = reader.format.record(raw, prefix + place, self.account)
-                if not self._add(
-                    [reader.stored(record)], type(record), prefix + place, (inner or split) * reader.splits
-                ):
+                stored = reader.stored(record)
+                if not self._add([stored], type(record), prefix + place, self._split(inner or split)):
                     raise BadRecordError("empty")
             except BadRecordError as error:
                 self.account.leave_out("record", str(error), prefix + place)
@@ -223,7 +227,8 @@ class _Writer:
             blanks = ""  # trailing newlines depend on the editor, so drop them
             for piece in iter(partial(stream.read, MIB), ""):
                 piece = blanks + piece + stream.readline(KIB)
-                yield self._reader._stored_text(text := piece.rstrip("\n"))
+                text = piece.rstrip("\n")
+                yield self._reader._stored_text(text)
                 blanks = piece[len(text) :][:KIB]
 
     def _add(self, pieces: Iterable[bytes], kind: type, place: str, split: int) -> bool:

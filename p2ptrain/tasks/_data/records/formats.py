@@ -42,7 +42,8 @@ ROLES = {
 }
 PASSED_ON = ("name", "tool_call_id", "reasoning_content", "reasoning", "thinking")
 
-MESSAGES_MAX, EMBEDDED_CHARS_MAX = 1000, 10**6
+MESSAGES_MAX = 1000
+EMBEDDED_CHARS_MAX = 10**6
 HINT = "choose the text with `--set field=NAME`, or name the parts: `--set fields=question:NAME,answer:NAME`"
 
 _key = lru_cache(maxsize=1024)(column_key)
@@ -138,15 +139,19 @@ class _Reading:
         return text
 
     def record(self, fields: _Fields) -> Record:
-        talk, question, answer, document = (
-            fields.find(*one) for one in (MESSAGES, QUESTIONS, ANSWERS, DOCUMENTS)
-        )
-        question = fields.find(*QUESTIONS[:-2]) or question  # an `input` is no question beside an empty one
-        talk = talk if self._are_messages(fields.peek(talk)) else ""
-        is_pair = question and answer and not (document and _is_empty(fields.peek(answer)))
-        if talk or is_pair or self._are_messages(fields.peek(answer)):
+        talk = fields.find(*MESSAGES)
+        # An `input` is no question beside an empty one.
+        question = fields.find(*QUESTIONS[:-2]) or fields.find(*QUESTIONS)
+        answer = fields.find(*ANSWERS)
+        document = fields.find(*DOCUMENTS)
+        if self._are_messages(fields.peek(talk)):
             _check_verdict(fields)
-            return self._exchange(fields, talk or question, answer if not talk or answer == "chosen" else "")
+            # Only preference data keeps the last answer outside the conversation.
+            return self._exchange(fields, talk, answer if answer == "chosen" else "")
+        is_pair = question and answer and not (document and _is_empty(fields.peek(answer)))
+        if is_pair or self._are_messages(fields.peek(answer)):
+            _check_verdict(fields)
+            return self._exchange(fields, question, answer)
         if document:
             return self.only(fields, document)
         if len(fields.raw) == 1 and not question:
@@ -197,7 +202,7 @@ class _Reading:
         untrained = [at for at, one in enumerate(messages) if not one.pop("is_trained", True)]
         tools = _embedded(fields.pop("tools", "functions"))
         options = _embedded(fields.pop("chattemplatekwargs"))
-        tools = [_embedded(one) for one in (tools if isinstance(tools, list) else [tools] * bool(tools))]
+        tools = [_embedded(one) for one in _as_list(tools or [])]
         if not all(isinstance(one, dict) for one in (*tools, options or {})):
             raise BadRecordError("its `tools` or `chat_template_kwargs` are not JSON objects")
         tools = [
@@ -220,15 +225,17 @@ class _Reading:
     def _messages(self, value: Any) -> list[Message]:
         value = _embedded(value)
         found = list[Message]()
-        for one in value if isinstance(value, list) else [value]:
-            one = {"user": one[0], "assistant": one[1]} if isinstance(one, list) and len(one) == 2 else one
+        for one in _as_list(value):
+            if isinstance(one, list) and len(one) == 2:  # a turn of a `history`
+                one = {"user": one[0], "assistant": one[1]}
             if not isinstance(one, dict):
                 raise BadRecordError("a message lacks `role` and `content`")
             fields = self.fields(one, " of a message")
             if fields.find("role", "from", "speaker"):
                 found.append(self._message(fields))
             else:
-                found += [{"role": "system", "content": text}] if (text := fields.text(*SYSTEMS)) else []
+                if system := fields.text(*SYSTEMS):
+                    found.append({"role": "system", "content": system})
                 found.append({"role": "user", "content": fields.text(*QUESTIONS)})
                 found.append({"role": "assistant", "content": fields.text(*ANSWERS)})
         return found
@@ -247,14 +254,15 @@ class _Reading:
             "content": "" if role == "functioncall" else _text(content, "content"),
         }
         if calls:
-            message["tool_calls"] = list(map(_call, calls if isinstance(calls, list) else [calls]))
+            message["tool_calls"] = list(map(_call, _as_list(calls)))
         message |= {name: text for name in PASSED_ON if (text := fields.text(_key(name)))}
         is_trained = fields.pop("weight", "train", "training") not in (0, "0") or ROLES[role] != "assistant"
         return message | {"is_trained": is_trained}
 
 
 def _check_verdict(fields: _Fields) -> None:
-    verdict = str(fields.peek(key := fields.find(*VERDICTS))).lower()
+    key = fields.find(*VERDICTS)
+    verdict = str(fields.peek(key)).lower()
     if verdict in ("false", "0", "0.0"):
         raise BadRecordError(f"`{key}` marks the answer as bad")
     if verdict in ("true", "1", "1.0"):
@@ -271,10 +279,15 @@ def _call(call: Any) -> dict[str, Any]:
     return ({"id": call["id"]} if call.get("id") else {}) | found
 
 
+def _as_list(value: Any) -> list[Any]:
+    return value if isinstance(value, list) else [value]
+
+
 def _is_empty(value: Any) -> bool:
-    return (
-        value is None or value != value or value in ([], {}) or (isinstance(value, str) and not value.strip())
-    )
+    if isinstance(value, str):
+        return not value.strip()
+    is_nan = value != value  # what pandas writes for an empty cell
+    return value is None or is_nan or value in ([], {})
 
 
 def _embedded(value: Any) -> Any:

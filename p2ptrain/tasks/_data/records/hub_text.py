@@ -22,7 +22,9 @@ from p2ptrain.tasks._data.storage.index import SHARD_BYTES_MAX, HubFile, HubRang
 from p2ptrain.tasks.loaders.files import UnusableFileError
 from p2ptrain.trainer.libraries import require
 
-PLAIN, LINES, PARQUET = (".txt", ".text"), (".jsonl", ".ndjson", ".json"), (".parquet",)
+PLAIN = (".txt", ".text")
+LINES = (".jsonl", ".ndjson", ".json")
+PARQUET = (".parquet",)
 
 TAIL_BYTES = 64 * KIB
 """Read beyond a shard to end its last line, or from the end of a Parquet file to find its footer."""

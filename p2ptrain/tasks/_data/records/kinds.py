@@ -8,8 +8,12 @@ from msgspec import Struct
 Message = dict[str, Any]
 """As chat templates take it: `role` and `content`, and perhaps `tool_calls` and others."""
 
-END, TYPED = b"\0", b"\1"
+END = b"\0"
+TYPED = b"\1"
 """Where records are stored, the first follows each one. The second precedes one that is JSON."""
+
+Found = tuple[str, Any, int | None]
+"""A record's place, its value, and the split that the file puts it in."""
 
 
 class Conversation(Struct, frozen=True, tag=True, omit_defaults=True):

@@ -41,7 +41,7 @@ def select(source: Path, present: list[Path], subset: str, account: Account) -> 
         return chosen
     texts = []
     for file in present:
-        if len(present) == 1 or suffix_of(file) in KNOWN or record_files._is_parquet(file):
+        if len(present) == 1 or suffix_of(file) in KNOWN or record_files.is_parquet(file):
             texts.append(file)
         elif suffix_of(file) in BESIDE_DATA or BESIDE_DATA_NAMES.fullmatch(file.name):
             account.leave_out("file", "not a known kind of text", file.name)

@@ -22,7 +22,8 @@ Decode = Callable[[bytes, int], Rows]
 SHARDS = 64
 """Data is cut into about this many shards, so that a new member needs a small part of it to start."""
 
-SHARD_BYTES_MIN, SHARD_BYTES_MAX = 32_000, 2_500_000
+SHARD_BYTES_MIN = 32_000
+SHARD_BYTES_MAX = 2_500_000
 """Before compression. The largest takes under a second on a 20 Mbit/s line."""
 
 

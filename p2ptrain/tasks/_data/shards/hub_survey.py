@@ -29,10 +29,12 @@ HUB_SHARD_BYTES = 10**6
 HUB_SHARDS_MIN = 16
 """A data set with fewer parts is downloaded by the founder and cut like its own files."""
 
-OPENING_BYTES, OPENING_MIN = 16 * 10**6, 2
+OPENING_BYTES = 16 * 10**6
+OPENING_MIN = 2
 """The founder reads this much of a hub data set, and this many shards, to train the tokeniser."""
 
-_PLACES, _PLACES_BYTES = 8, 400 * 10**6
+_PLACES = 8
+_PLACES_BYTES = 400 * 10**6
 """Data sets are often sorted by source, so it reads in this many places, if that takes at most this much."""
 
 
@@ -154,7 +156,7 @@ def _spread(hub: HubSet, least: int) -> tuple[int, ...]:
 
 
 def _as_corpus(texts: list[bytes]) -> Corpus:
-    text = b"".join(one + END * (not one.endswith(END)) for one in texts)
+    text = b"".join(one.removesuffix(END) + END for one in texts)
     digest = hashlib.sha256(text).hexdigest()[:32]
     file = files.cache() / "text" / f"sample-{digest}"
     with _full_disk.filling(file.parent, cleans=True):

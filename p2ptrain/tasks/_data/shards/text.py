@@ -31,7 +31,9 @@ RUN_EXAMPLES = 4
 """A text is dealt into shards in runs of this many examples. With shorter runs, more examples straddle two.
 With longer ones, a shard covers few topics: runs of 46 cost 0.11 nats on a dictionary (measured)."""
 
-MIX_MAX, MIX_BYTES, MIX_SHARE = 4, 12 * 10**6, 1 / 16
+MIX_MAX = 4
+MIX_BYTES = 12 * 10**6
+MIX_SHARE = 1 / 16
 """A shard on the hub is one stretch of a file, so several are shuffled together: at most this many, of this
 size in all, and of this share of the data, so that a new member still starts soon."""
 
@@ -90,7 +92,9 @@ class DocumentWindows(ShardWindows):
                 + usual
                 + TextEncoder.safe_cut(text[start + usual : start + usual + corpora.BOUNDARY_BYTES])
             )
-            piece = text[start:stop] + END * (stop >= len(text) and not text.endswith(END))
+            piece = text[start:stop]
+            if stop >= len(text) and not text.endswith(END):
+                piece += END
             parts = (
                 text[max(0, start - corpora.BOUNDARY_BYTES) : start],
                 piece,

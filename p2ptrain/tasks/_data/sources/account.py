@@ -8,7 +8,8 @@ from msgspec import Struct
 from p2ptrain.protocol.types import clean
 
 LISTED = 8
-PLACES, ENTRIES_MAX = 3, 60
+PLACES = 3
+ENTRIES_MAX = 60
 """A reason may quote the file, so there could be any number of them."""
 
 
@@ -22,9 +23,16 @@ class Entry(Struct):
     places: list[str] = []
 
     def __str__(self) -> str:
-        places = ", ".join(self.places) + ", ..." * (0 < len(self.places) < self.count)
-        counted = f"{'left out ' * self.is_left_out}{self.count:,} {self.noun}{'s' * (self.count != 1)}"
-        return f"{counted}{f' ({places})' if places else ''}: {self.reason}"
+        noun = self.noun if self.count == 1 else f"{self.noun}s"
+        line = f"{self.count:,} {noun}"
+        if self.is_left_out:
+            line = f"left out {line}"
+        places = ", ".join(self.places)
+        if 0 < len(self.places) < self.count:
+            places += ", ..."
+        if places:
+            line += f" ({places})"
+        return f"{line}: {self.reason}"
 
 
 class Account(Struct):

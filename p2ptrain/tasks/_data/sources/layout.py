@@ -21,7 +21,8 @@ from p2ptrain.tasks._data.sources.account import listed
 from p2ptrain.tasks._data.sources.encoding import suffix_of
 from p2ptrain.tasks._data.sources.splits import SPLITS, WORDS
 
-CARD, CARD_BYTES_MAX = "README.md", 4 * MIB
+CARD = "README.md"
+CARD_BYTES_MAX = 4 * MIB
 CARD_KEYS = {"configs", "dataset_info", "license", "language", "pretty_name", "task_categories"}
 
 TEXT_KINDS = (".parquet",), (".jsonl", ".ndjson", ".json"), (".csv", ".tsv"), (".txt", ".text"), (".zip",)
@@ -91,7 +92,8 @@ def choose(
     name, _, split = wanted.partition(":")
     subset = _subset(card, name)
     root = posixpath.normpath(subset.data_dir).strip("./")
-    root += "/" * bool(root)
+    if root:
+        root += "/"
     paths = [one for one in sizes if one.startswith(root) and sizes[one] and not NOT_DATA.fullmatch(one)]
     paths = [one for one in paths if any(suffix_of(Path(one)) in kind for kind in kinds)]
     found = _by_card(paths, root, subset.data_files) if subset.data_files else _by_name(paths, root)

@@ -20,7 +20,8 @@ from zipfile import BadZipFile, ZipFile, ZipInfo
 
 from p2ptrain.protocol.errors import ConfigError
 
-UNPACKED_BYTES, RATIO_MAX = 2 * 10**9, 100
+UNPACKED_BYTES = 2 * 10**9
+RATIO_MAX = 100
 """A file may unpack to this size, or to this many times its own. Text shrinks three to ten times."""
 
 ZSTD_WINDOW_LOG = 31

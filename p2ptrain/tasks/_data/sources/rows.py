@@ -16,7 +16,8 @@ from p2ptrain.tasks._data.sources.account import Account
 from p2ptrain.tasks._data.sources.cells import column_key, normalise_cell, parse_date, parse_number
 from p2ptrain.tasks._data.sources.encoding import unreadable
 
-CSV, WORKBOOKS = (".csv", ".tsv"), (".xlsx", ".xlsm", ".xls", ".ods")
+CSV = (".csv", ".tsv")
+WORKBOOKS = (".xlsx", ".xlsm", ".xls", ".ods")
 SEPARATORS = "\t;,|"
 HEADER_ROWS_MAX = 50
 CELL_CHARS_MAX = 16 * MIB

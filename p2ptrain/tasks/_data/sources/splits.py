@@ -11,7 +11,8 @@ import numpy.typing as npt
 
 from p2ptrain.tasks._data.sources.packed import unpacked_name
 
-SPLITS, GOLDEN = ("train", "validation", "test"), 0.6180339887498949
+SPLITS = ("train", "validation", "test")
+GOLDEN = 0.6180339887498949
 TRAIN, VALIDATION, TEST, LEFT_OUT = range(4)
 
 WORDS = {

@@ -33,7 +33,8 @@ END = "\0"
 """Terminates each document."""
 
 
-BLOCK_BYTES_MIN, BLOCK_BYTES_MAX = 100, 16 * KIB
+BLOCK_BYTES_MIN = 100
+BLOCK_BYTES_MAX = 16 * KIB
 BOUNDARY_BYTES = 64
 """A block is extended to the next space within this many bytes, to avoid splitting a word."""
 

@@ -29,13 +29,15 @@ from p2ptrain.tasks._data.tokens.corpus import (
 from p2ptrain.tasks._data.tokens.encoder import TextEncoder
 from p2ptrain.trainer.activity import doing
 
-HELD_SHARE, HELD_BYTES_MAX = 0.05, 2 * MIB
+HELD_SHARE = 0.05
+HELD_BYTES_MAX = 2 * MIB
 """For validation, and again for testing."""
 
 WHOLE_BYTES_MAX = 256 * KIB
 """A document is held out in passages if it is longer than this, or than all the validation text."""
 
-MARGIN_BYTES, SEARCH_BYTES = 256, 2 * KIB
+MARGIN_BYTES = 256
+SEARCH_BYTES = 2 * KIB
 
 
 class Text(Corpus):
@@ -114,7 +116,8 @@ def _write_splits(collection: Collection) -> Account:
                     stream.seek(start)
                     for at in range(start, stop, MIB):
                         activity.done += out.write(piece := stream.read(min(MIB, stop - at)))
-                    out.write(END * (not piece.endswith(END)))  # what follows does not belong to it
+                    if not piece.endswith(END):
+                        out.write(END)  # what follows does not belong to it
     return account
 
 

@@ -46,5 +46,6 @@ class TextEncoder:
                 starts = zip(whole, found.offsets, strict=True)
                 own = [one for one, (start, _) in starts if start >= low and (high is None or start < high)]
             tokens += self.begun(own) if own and not low else own
-            tokens += [self.end] * (not is_last and whole[-1:] != [self.end])
+            if not is_last and whole[-1:] != [self.end]:
+                tokens.append(self.end)
         return tokens

@@ -32,11 +32,14 @@ from p2ptrain.trainer.activity import doing
 IGNORED = -100
 """The label of an untrained token, as in transformers."""
 
-CONTEXT_MIN, CONTEXT_USUAL, CONTEXT_MAX = 512, 2048, 8192
+CONTEXT_MIN = 512
+CONTEXT_USUAL = 2048
+CONTEXT_MAX = 8192
 """Nothing is padded, so room to spare is free. Beyond the usual, the longest hundredth is cut."""
 
 HELD_MAX = 256
-SHOWN_CHARS, SHOWN_PARTS = 600, 8
+SHOWN_CHARS = 600
+SHOWN_PARTS = 8
 
 Example = dict[str, Tensor]
 """`input_ids` and `labels`, int64 of shape (tokens,), and `weight`: trained tokens over their mean."""
@@ -66,9 +69,11 @@ def choose_context(lengths: Any, limit: int) -> int:
 
 def show(example: Example | Tensor, tokenizer: Any) -> None:
     """Print an example with its special tokens, and mark what is trained."""
-    ids, labels = (
-        (example, example) if isinstance(example, Tensor) else (example["input_ids"], example["labels"])
-    )
+    if isinstance(example, Tensor):
+        ids = labels = example
+    else:
+        ids = example["input_ids"]
+        labels = example["labels"]
     notify(f"an example of {len(ids):,} tokens, as the model sees it:")
     parts = [(is_trained, len(list(run))) for is_trained, run in groupby((labels != IGNORED).tolist())]
     count = 0
