@@ -7,6 +7,7 @@ from tests.daemon.conftest import (  # noqa: F401
     homes,
     own_tasks,
     short_timers,
+    shorten,
     slow_steps,
 )
 from tests.net.web_site import site  # noqa: F401

@@ -63,8 +63,9 @@ def wait_for_connection(home: Home, other: Home) -> None:
 
 
 @pytest.fixture
-def founder(homes: MakeHome) -> Home:
+def founder(homes: MakeHome, shorten) -> Home:
     """A founder that does not train, which saves loading torch."""
+    shorten("daemon.peers.contacts.SAVE_EVERY_S", 0.5)
     home = homes("founder")
     home.found()
     home.start("bootstrap")

@@ -37,7 +37,9 @@ def finishes(home, stage=1):
 
 
 @pytest.mark.timeout(900)
-def test_two_members_follow_the_manual(homes, tmp_path, monkeypatch):
+def test_two_members_follow_the_manual(homes, tmp_path, monkeypatch, shorten):
+    shorten("daemon.page.server.REFRESH_S", 0.3)
+    shorten("daemon.history.BATCH_S", 0.1)
     founder, member = homes("founder"), homes("member")
     monkeypatch.chdir(tmp_path)
     corpus = write_records(tmp_path / "plain.jsonl", [{"text": one} for one in records(600)]).read_bytes()
@@ -96,9 +98,10 @@ def test_two_members_follow_the_manual(homes, tmp_path, monkeypatch):
     assert founder.folder.manifest().tokens == 40_000
 
 
-def test_a_run_that_diverges_says_so_and_exports_its_best_weights(home, tmp_path):
+def diverge(home, tmp_path, report_s):
+    """Return why the run has ended, and what `export` says. The weights that it writes must be good."""
     rising_rate = "optimizer=sgd", "lr=300", "warmup=9000", "schedule=constant"
-    data = "--data", write_story(tmp_path / "a.txt"), "--strategy-set=report_s=0.1"
+    data = "--data", write_story(tmp_path / "a.txt"), f"--strategy-set=report_s={report_s}"
     home.found(*data, *TINY, "--steps=60", *(f"--set={one}" for one in rising_rate), task="text")
     home.start()
     good = finishes(home).node.loss
@@ -107,9 +110,19 @@ def test_a_run_that_diverges_says_so_and_exports_its_best_weights(home, tmp_path
     reason = finishes(home).node.reason
     said = home.call("export", "-o", tmp_path / "w.safetensors").err
     assert "diverged" in reason
+    assert json.loads((tmp_path / "w.json").read_text())["loss"] < 1.1 * good
+    return reason, said
+
+
+def test_a_run_that_ends_diverged_says_so_and_exports_its_best_weights(home, tmp_path):
+    _, said = diverge(home, tmp_path, report_s=3600)  # so only the last evaluation notices
+    assert "the best weights" in said
+
+
+def test_a_run_that_diverges_on_the_way_exports_good_weights(home, tmp_path):
+    reason, said = diverge(home, tmp_path, report_s=0.1)
     # The clock times evaluations, so the run may have gone back to good weights just before its end.
     assert "the best weights" in said or "went back to good weights" in reason
-    assert json.loads((tmp_path / "w.json").read_text())["loss"] < 1.1 * good
 
 
 def test_changed_data_is_noticed_but_not_a_copy(home, tmp_path, capsys):

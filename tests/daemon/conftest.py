@@ -1,5 +1,6 @@
 """Fixtures that create homes and stop their daemons afterwards."""
 
+import json
 import os
 import sys
 from collections.abc import Callable, Iterator
@@ -30,6 +31,19 @@ def short_timers() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("TEST_SHORT_TIMERS", "1")
         yield
+
+
+@pytest.fixture
+def shorten(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
+    """Shorten a wait that a test would only sit out, in the daemons or trainers that it starts later."""
+    waits = []
+
+    def add(constant: str, seconds: float, *, in_trainer: bool = False) -> None:
+        program = "p2ptrain.trainer.process.worker" if in_trainer else "p2ptrain"
+        waits.append([program, *constant.rsplit(".", 1), seconds])
+        monkeypatch.setenv("TEST_WAITS", json.dumps(waits))
+
+    return add
 
 
 @pytest.fixture(scope="module")

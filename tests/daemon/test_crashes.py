@@ -129,7 +129,10 @@ def test_stop_interrupts_the_compiler_and_loses_no_step(home: Home) -> None:
 
 
 @pytest.mark.parametrize("cause", ["could not be written", "did not answer"])
-def test_stop_names_the_cause_of_a_lost_checkpoint(home: Home, cause: str) -> None:
+def test_stop_names_the_cause_of_a_lost_checkpoint(home: Home, cause: str, shorten) -> None:
+    if cause == "did not answer":
+        shorten("daemon.daemon.SAVE_S", 1.0)
+        shorten("daemon.training.trainer.QUIT_S", 1.0)
     home.found()
     home.trains()
     trainer = psutil.Process(home.now().trainer_pid)

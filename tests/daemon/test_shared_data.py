@@ -43,7 +43,9 @@ def serve(founder, server):
     )
 
 
-def test_shards_outlive_the_founder_and_a_wrong_one_is_caught(homes, tmp_path):
+def test_shards_outlive_the_founder_and_a_wrong_one_is_caught(homes, tmp_path, shorten):
+    shorten("daemon.peers.contacts.SAVE_EVERY_S", 0.1)
+    shorten("tasks._data.batches.stream.PATIENCE_S", 2.0, in_trainer=True)
     founder, server, liar, stranger = map(homes, ("founder", "server", "liar", "stranger"))
     file = write_table(tmp_path / "a.csv", customers(1000))
     sharing = "--data", file, "--set", "target=churned", "--steps", "200", "--share-data"

@@ -134,6 +134,7 @@ def impersonate(client):
 def run_for_launcher(launcher):
     Thread(target=lambda: launcher.recv(1) or os._exit(1), daemon=True).start()  # dies with its launcher
     try:
+        import_module("shortcuts").shorten_timers()
         return runpy.run_module(sys.argv[0])["main"]() or 0
     except Exception:  # noqa: BLE001 - as the interpreter would
         traceback.print_exc()

@@ -2,6 +2,7 @@
 
 import atexit
 import gc
+import json
 import os
 import sys
 from importlib import import_module
@@ -21,11 +22,18 @@ TORCH_PROGRAMS = {"p2ptrain.trainer.process.worker", "p2ptrain.trainer.process.p
 
 def shorten_timers():
     if "start" in sys.orig_argv and "TEST_SHORT_TIMERS" in os.environ:
-        for path, name, seconds in TIMERS:
-            module = import_module(f"p2ptrain.{path}")
-            if not hasattr(module, name):
-                sys.exit(f"{path} has no {name}")
-            setattr(module, name, seconds)
+        for timer in TIMERS:
+            shorten(*timer)
+    for program, *timer in json.loads(os.environ.get("TEST_WAITS", "[]")):
+        if program in sys.orig_argv:
+            shorten(*timer)
+
+
+def shorten(path, name, seconds):
+    module = import_module(f"p2ptrain.{path}")
+    if not hasattr(module, name):
+        sys.exit(f"{path} has no {name}")
+    setattr(module, name, seconds)
 
 
 # Garbage collection takes a third of a short process's time. The one whose memory is measured keeps it.
