@@ -396,17 +396,34 @@ def survives_deaths(strategy: str | StrategyVariant, reports_apart: int = 1) -> 
     alone = fmean(alone_score(described, host)[0] for host in usual.hosts)
     losses: list[float] = []
     for number, sends in enumerate(sent):
-        for messages, last in enumerate(sends[:-1], 1):
-            if type(last.message) is News and messages % reports_apart:
-                continue
-            swarm, what = SimSwarm(described, rules=rules), f"peer {number} died after {messages} messages"
-            swarm.die(swarm.hosts[number], messages)
-            ended(swarm, what)
-            late = swarm.world.now - usual.world.now
-            require(late < LATE_MAX_S, f"the swarm finished {late:.0f} s late ({what})")
-            losses += [one.learner.score()[0] for one in swarm.honest]
+        counts = [
+            messages
+            for messages, last in enumerate(sends[:-1], 1)
+            if type(last.message) is not News or messages % reports_apart == 0
+        ]
+        losses += _losses_after_deaths(
+            partial(SimSwarm, described, rules=rules), number, counts, usual.world.now
+        )
     together = fmean(losses)
     require(together < alone, f"loss {together:.3f} for the survivors, {alone:.3f} alone")
+
+
+def _losses_after_deaths(
+    make: Callable[[], SimSwarm], number: int, counts: list[int], usual_s: Seconds
+) -> list[float]:
+    """Return the survivors' losses from one run for each count of messages after which a peer dies."""
+    losses = []
+    for messages in counts:
+        swarm = make()
+        swarm.die(swarm.hosts[number], messages)
+        losses += _losses_in_time(swarm, usual_s, f"peer {number} died after {messages} messages")
+    return losses
+
+
+def _losses_in_time(swarm: SimSwarm, usual_s: Seconds, what: str) -> list[float]:
+    late = ended(swarm, what).world.now - usual_s
+    require(late < LATE_MAX_S, f"the swarm finished {late:.0f} s late ({what})")
+    return [one.learner.score()[0] for one in swarm.honest]
 
 
 # -- limits ------------------------------------------------------------------------------------------

@@ -1,5 +1,7 @@
 """Runs the conformance requirements on every strategy in `strategies/`."""
 
+import subprocess
+import sys
 from collections.abc import Iterator
 from functools import cache
 from random import Random
@@ -25,6 +27,7 @@ from p2ptrain.strategies import load, names
 from p2ptrain.trainer._diloco import means, rule
 from tests.anything import edge_message
 from tests.helpers import first_of
+from tests.sim import forked_deaths
 
 every_strategy = pytest.mark.parametrize("strategy", names())
 
@@ -49,6 +52,11 @@ def test_requirement(strategy: str, requirement: Requirement) -> None:
 @pytest.mark.timeout(600)  # `diloco` takes 100 s of a slow core
 @pytest.mark.parametrize("reports_apart", first_of([4, 1], 1))
 def test_any_peer_may_die_after_any_message(strategy: str, reports_apart: int, monkeypatch) -> None:
+    if strategy == "diloco" and sys.platform == "linux":  # it sends far more messages than the others
+        subprocess.run(
+            [sys.executable, "-Werror", forked_deaths.__file__, strategy, str(reports_apart)], check=True
+        )
+        return
     # The runs are alike until the death, so these pure functions mostly repeat themselves.
     mean_of, exact = cache(means.mean_of), rule.encode
     encode = cache(lambda data: exact(np.frombuffer(data, np.float32)))
