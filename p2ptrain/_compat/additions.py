@@ -28,7 +28,7 @@ SPLIT: dict[str, list[str]] = {
         "strategies.diloco._strategy",
     ],
     "strategies.gossip": [],
-    "tasks._data.batches.stream": ["tasks._data.batches.datasets"],
+    "tasks._data.batches.stream": ["tasks._data.batches.datasets", "tasks._data.batches.shard_set"],
     "tasks._data.records.hub_text": ["_compat.reader1.shards"],
     "tasks._data.records.record_files": ["tasks._data.records.json_files"],
     "tasks._data.shards.hub_survey": ["_compat.reader1.shards"],

@@ -4,11 +4,12 @@ import asyncio
 import shutil
 
 from p2ptrain.daemon.storage.journal import replay
+from p2ptrain.sim._history_checks import engine_of
 from tests.whole.test_succession import check
 
 
 def member(computer):
-    return computer.node._strategy._run._rounds.member
+    return engine_of(computer).member
 
 
 def test_a_stranger_goes_on_from_the_founders_weights_after_the_server_has_restarted(tmp_path):

@@ -1,5 +1,6 @@
 """Finds the examples that another member was assigned, without disturbing this member's own."""
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol
 
@@ -33,11 +34,19 @@ class AssignedData(Protocol):
         """Return None while downloads are running. Ask again for the same examples."""
 
 
+class _StreamedSelection(Selection, ABC):
+    @abstractmethod
+    def _assigned(self, seed: int) -> AssignedData:
+        """Streamed data orders itself, so only it can find another member's examples."""
+
+
 def assigned_data(examples: Selection, seed: int, batch_size: int) -> AssignedData | None:
     """Return the way from this member's training examples to the others', if there is one."""
+    if isinstance(examples, _StreamedSelection):
+        return examples._assigned(seed)
     if isinstance(examples, TrainingSelection) and examples.part_of is not None:
         return AssignedParts(examples.source, examples.part_of, seed, batch_size)
-    return examples._assigned(seed)
+    return None
 
 
 class AssignedParts:

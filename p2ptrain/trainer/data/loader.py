@@ -12,7 +12,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import lru_cache
 from threading import Lock
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
@@ -30,9 +30,6 @@ from p2ptrain.trainer.seeds import derive_seed, permutation, start_of
 from p2ptrain.trainer.task import Task, user_code
 from p2ptrain.trainer.training.memory import free_bytes
 from p2ptrain.trainer.training.precision import map_tensors
-
-if TYPE_CHECKING:
-    from p2ptrain.trainer.data.assigned import AssignedData
 
 GPU_DATA_SHARE = 0.25
 """Data is kept on the GPU if it needs at most this share of the free memory (guess)."""
@@ -256,10 +253,6 @@ class Selection:
     def is_loaded(self, positions: Callable[[], Tensor]) -> bool:
         """Return whether taking these examples needs no download, and otherwise start it."""
         return True
-
-    def _assigned(self, seed: int) -> "AssignedData | None":
-        """Return the way to other members' examples, if streamed data has one."""
-        return None
 
 
 class TrainingSelection(Selection):

@@ -5,26 +5,24 @@ from collections.abc import Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from threading import Thread
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.tasks._data.batches.order import Place, ShardOrder
+from p2ptrain.tasks._data.batches.shard_set import ShardSet
 from p2ptrain.tasks._data.shards import Rows
 from p2ptrain.trainer.data.assigned import Found, Wanted
 from p2ptrain.trainer.data.loader import BatchLoader, Collate
 from p2ptrain.trainer.process import _shard_link
 
-if TYPE_CHECKING:
-    from p2ptrain.tasks._data.batches.datasets import ShardedData
-
 
 class AssignedShards:
     """The swarm's shards, which a thread fetches. None is replaced by another."""
 
-    def __init__(self, data: "ShardedData", seed: int, device: torch.device, collate: Collate | None) -> None:
+    def __init__(self, data: ShardSet, seed: int, device: torch.device, collate: Collate | None) -> None:
         self._data = data
         self._seed = seed
         self._device = device

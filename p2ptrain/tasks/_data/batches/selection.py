@@ -8,10 +8,11 @@ from torch import Tensor
 
 from p2ptrain.tasks._data.batches.assigned import AssignedShards
 from p2ptrain.tasks._data.batches.stream import ShardStream
-from p2ptrain.trainer.data.loader import BatchLoader, BatchOrder, Collate, Selection
+from p2ptrain.trainer.data.assigned import _StreamedSelection
+from p2ptrain.trainer.data.loader import BatchLoader, BatchOrder, Collate
 
 
-class StreamSelection(Selection):
+class StreamSelection(_StreamedSelection):
     """A member's training examples from the swarm's shards. No index lists them: there may be billions."""
 
     def __init__(self, stream: ShardStream, device: torch.device, collate: Collate | None) -> None:

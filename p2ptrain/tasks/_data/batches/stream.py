@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable, Sequence
 from threading import Condition, Thread
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch import Tensor
 from torch.utils.data import default_collate
@@ -13,14 +13,12 @@ from p2ptrain.protocol.types import Seconds
 from p2ptrain.tasks._data.batches.ahead import ReadAhead
 from p2ptrain.tasks._data.batches.order import ShardOrder
 from p2ptrain.tasks._data.batches.repeats import Repeats
+from p2ptrain.tasks._data.batches.shard_set import ShardSet
 from p2ptrain.tasks._data.shards import Rows
 from p2ptrain.tasks._data.storage import supply
 from p2ptrain.tasks._data.storage.cache import CAP_BYTES
 from p2ptrain.trainer import activity
 from p2ptrain.trainer.process import _shard_link
-
-if TYPE_CHECKING:
-    from p2ptrain.tasks._data.batches.datasets import ShardedData
 
 AHEAD = 2
 """Shards loaded before they are needed, or one whole group. One lasts a fast card for several seconds."""
@@ -34,7 +32,7 @@ RETRY_S: Seconds = 1.0
 class ShardStream:
     """One member's examples by their position in its `ShardOrder`. `notify` gets messages for the user."""
 
-    def __init__(self, data: "ShardedData", seed: int, slot: int, notify: Callable[[str], None]) -> None:
+    def __init__(self, data: ShardSet, seed: int, slot: int, notify: Callable[[str], None]) -> None:
         self.data = data
         self._notify = notify
         self._order = ShardOrder(data.counts.tolist(), seed, slot, data.mix)
