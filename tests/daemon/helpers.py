@@ -107,9 +107,10 @@ def processes(mark: object) -> list[psutil.Process]:
     # Windows also shows a mark that this process has set for its children.
     for process in (one for one in psutil.process_iter() if one.pid != os.getpid()):
         with contextlib.suppress(psutil.Error, OSError):
-            is_marked = process.environ().get(MARK) == str(mark)
-            # Wine starts its desktop as a child of the first program that has a window.
-            if is_marked and process.status() != psutil.STATUS_ZOMBIE and process.name() != "explorer.exe":
+            if process.environ().get(MARK) != str(mark) or process.status() == psutil.STATUS_ZOMBIE:
+                continue
+            # Wine starts its desktop as a child of the first program that has a window. `name` fails there.
+            if "explorer.exe" not in str(process.cmdline()):
                 found.append(process)
     return found
 
