@@ -50,6 +50,7 @@ def test_two_daemons_train_and_one_without_a_console_saves_at_logoff(homes):
     for home in (first, second):
         status = home.until(lambda status: status.notes.get("averaged", 0) > 3, "no exchanges", 150)
     assert psutil.Process(status.trainer_pid).nice() == psutil.BELOW_NORMAL_PRIORITY_CLASS
+    assert status.trainer_pid in [one.pid for one in second.processes]  # or `end` would kill nothing
     assert [service.service_of(Home(one.home))._runs() for one in (first, second)] == [True, False]
     assert second.call("stop").code == 0
 
