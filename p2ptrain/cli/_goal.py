@@ -35,7 +35,7 @@ def change(home: Home, folder: "SwarmFolder", changes: dict[str, Any]) -> bool:
     if manifest.tokens and manifest.plan is None:  # released versions may be members, and count only steps
         raise ConfigError(f"`{folder.title}` was created without a plan in tokens", "set `steps`")
     is_goal = changes.keys() <= {*GOAL_FIELDS, "ends_at"}
-    must_tell = is_goal and bool(folder.has_others() or daemon_status(home, folder))
+    must_tell = is_goal and (folder.has_others() or _is_running(home, folder))
     if not must_tell:
         with lock_home(home):  # released versions cannot read a manifest with those two
             folder.change(replace(manifest, corners=(), ends_at=0))
@@ -46,6 +46,14 @@ def change(home: Home, folder: "SwarmFolder", changes: dict[str, Any]) -> bool:
         say(f"`{folder.title}` has a new goal")
         notify_daemon(home, folder)
     return must_tell
+
+
+def _is_running(home: Home, folder: "SwarmFolder") -> bool:
+    """The daemon announces a goal before it restarts for it, so it may fall silent just after an answer."""
+    if daemon_status(home, folder) is not None:
+        return True
+    poll(lambda: not _is_restarting(home), RESTART_S)
+    return daemon_status(home, folder) is not None
 
 
 def _is_restarting(home: Home) -> bool:

@@ -1,11 +1,13 @@
 """Plans: what `start`, `advise` and `join` choose, print and set."""
 
 import re
+from itertools import count
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
+from p2ptrain.cli import _goal
 from p2ptrain.cli import plan as shown
 from p2ptrain.coordination.budget import Budget
 from p2ptrain.coordination.pacing import Pacing
@@ -308,3 +310,15 @@ def test_a_run_with_steps_for_each_member_stays_within_the_traffic_stated_for_a_
     small = replace(LARGE.plan, parameters=10**6, step_s=step_s, exchange_s=1.0)
     costs = Costs(replace(LARGE, strategy="gossip", tokens=0, steps=313, plan=small))
     assert costs.sent(2) <= costs.sent_per_day
+
+
+def test_a_goal_is_taken_by_a_daemon_that_begins_to_restart_meanwhile(home, monkeypatch):
+    home.found()
+    home.start_paused()
+    status, calls = _goal.daemon_status, count()
+    monkeypatch.setattr(
+        _goal, "daemon_status", lambda *args: None if next(calls) in (1, 2) else status(*args)
+    )
+    outcome = home.call("swarm", "set", "steps=70")
+    assert outcome.code == 0, outcome.err
+    assert home.folder.manifest().steps == 70
