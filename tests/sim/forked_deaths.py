@@ -1,6 +1,6 @@
 """`survives_deaths`, but the runs share all that comes before the death: one run forks at each message.
 
-It is a program of its own, because forking a test process that has loaded torch costs as much as it saves.
+It is a program of its own, because a fork costs more the larger the process is, and tests load torch.
 """
 
 import gc

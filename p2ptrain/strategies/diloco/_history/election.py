@@ -97,7 +97,7 @@ class Election:
             return
         if is_settled:
             return self.bid_to(ctx.rng.choice(outsiders))
-        # Everybody bids to the likely winner, so most elections take one exchange.
+        # Everybody bids to the likely winner, so that nobody has to find it by chance.
         obvious = [*(peer for peer in self.seniors if peer in outsiders), outsiders[0]]
         drawn = ctx.rng.sample(outsiders, len(outsiders))
         drawn.sort(key=lambda peer: peer in self._answered)

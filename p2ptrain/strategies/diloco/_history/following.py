@@ -5,7 +5,8 @@ A member that returns goes this way:
 1. OPENING: the trainer loads the shared weights from its checkpoint.
 2. SEEKING: it bids with the work in them, and does not train. If no stronger bid comes, it is LEADING.
 3. TRYING: it tells the stronger member its last record. That one sends the records since (`answers.py`).
-4. LOADING, only if those are gone or too many: it downloads and tests a snapshot (`offers.py`).
+4. LOADING, if those are gone or too many, or if its own weights have gone another way: it downloads and
+   tests a snapshot (`offers.py`).
 5. FOLLOWING: it checks and applies the records (`records.py`), and trains again once it has caught up.
 """
 

@@ -134,7 +134,7 @@ class _JsonValues:
             except (ValueError, RecursionError) as error:
                 at = getattr(error, "pos", self._at)
                 why = getattr(error, "msg", "too deep or too long")
-                # The value may only go on beyond what has been read so far.
+                # The value may be valid, and merely longer than what has been read so far.
                 is_cut = why.startswith("Unterminated") or at > len(self._text) - 16
                 if is_cut and len(self._text) - self._at > RECORD_CHARS_MAX:
                     why = f"the value in line {self._line} is over 64 MB"
