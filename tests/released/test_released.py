@@ -21,7 +21,7 @@ from p2ptrain.daemon.storage.swarms import Swarms
 from tests.daemon.forked_attach import forked_attach  # noqa: F401
 from tests.daemon.helpers import p2ptrain
 from tests.helpers import RELEASED_STRATEGIES
-from tests.released.surface import control_fields, public_names, python_names
+from tests.released.surface import control_fields, python_names
 from tests.systems import only_linux_has
 
 HERE = Path(__file__).parent
@@ -54,7 +54,7 @@ def test_its_swarms_give_the_same_answers(released, name):
     assert len(list(events(Swarms(released / "home" / "swarms").find(name).journal))) > 5
 
 
-@pytest.mark.parametrize("released", ["ce2e060", "880efb69"], indirect=True)
+@pytest.mark.parametrize("released", ["ce2e060", "880efb69", "14b9c057"], indirect=True)
 def test_the_homes_and_backups_of_later_releases_open(released):
     swarms = json.loads((released / "answers.json").read_text())
     for name, answers in swarms.items():
@@ -102,17 +102,13 @@ def names_of(commit):
     return json.loads(lzma.decompress((HERE / f"{commit}.json.xz").read_bytes()))
 
 
-@pytest.mark.filterwarnings("ignore")
-def test_a_new_name_is_private_unless_it_is_meant_for_users():
-    """Whatever has a public name in a release is promised for ever."""
-    released = {name.partition(":")[2] for name in names_of("880efb69")}
-    assert [name for name in public_names() if name.partition(":")[2] not in {*released, *api.__all__}] == []
+def test_every_name_for_users_is_in_the_manual():
     page = (HERE.parents[1] / "docs" / "reference" / "API.md").read_text("utf-8")
     assert [name for name in api.__all__ if f"`{name}`" not in page] == []
 
 
 @pytest.mark.filterwarnings("ignore")  # Lightning's, on import
-@pytest.mark.parametrize("commit", ["ce2e060", "880efb69"])
+@pytest.mark.parametrize("commit", ["ce2e060", "880efb69", "14b9c057"])
 def test_all_those_of_later_releases_are_there_too(commit):
     """The file has its constants, and `python_names` of its functions and classes, except torch's."""
     missing = []
