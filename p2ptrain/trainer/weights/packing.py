@@ -54,6 +54,9 @@ a huge vector would dominate any average (guess)."""
 AT_ONCE = 31 << 10
 """Values squared at a time, which is 10 times faster than all at once (measured)."""
 
+_AT_ONCE_ON_CUDA = 1 << 22
+"""CUDA first copies all values to float64, which would take twice the weights' memory."""
+
 EXACT = "f32"
 """Full weights may always use this codec, whatever the manifest says."""
 
@@ -241,7 +244,9 @@ def check_header(data: Buffer, spec: VectorSpec, kind: BlobKind) -> int:
 def norm(vector: Tensor) -> float:
     """Return the L2 norm in double precision. It is finite exactly when every value is."""
     if vector.device.type == "cuda":
-        return float(torch.linalg.vector_norm(vector, dtype=torch.float64))
+        chunks = torch.split(vector, _AT_ONCE_ON_CUDA)
+        norms = [torch.linalg.vector_norm(chunk, dtype=torch.float64) for chunk in chunks]
+        return float(torch.linalg.vector_norm(torch.stack(norms)))
     parts = disk.chunks(vector.cpu(), size=32 * AT_ONCE)
     pieces = (piece.double() for (part,) in parts for piece in torch.split(part, AT_ONCE))
     return math.sqrt(sum(float(torch.dot(piece, piece)) for piece in pieces))

@@ -82,10 +82,14 @@ class Vector:
         self.spec = _lay_out(floats)
         device = next(iter(floats.values())).device
         self.flat = allocate(self.spec.count) if allocate else torch.empty(self.spec.count, device=device)
-        self.gradient = torch.zeros(self.spec.trainable if gradients else 0, device=device)
         # The fragments written since the last step, as (count, number), and what they added to `_version`.
         self._patched: dict[tuple[int, int], int] = {}
         self._bind(net, floats)
+        # Only now that the model has let go of its own tensors, or a GPU would hold three copies.
+        self.gradient = torch.zeros(self.spec.trainable if gradients else 0, device=device)
+        for entry in self.spec.entries:
+            if entry.offset < len(self.gradient):
+                floats[entry.name].grad = entry.view(self.gradient)
 
     def _bind(self, net: nn.Module, floats: dict[str, Tensor]) -> None:
         self._parameters: list[tuple[nn.Parameter, Tensor, int]] = []
@@ -99,8 +103,6 @@ class Vector:
                     continue
                 tensor.data = view
                 self._parameters.append((tensor, view, view.data_ptr()))
-                if tensor.requires_grad and len(self.gradient):
-                    tensor.grad = entry.view(self.gradient)
         self._buffers = [
             (module, name, homes[id(buffer)])
             for module in net.modules()
