@@ -29,6 +29,7 @@ SYSTEMS = {"linux": "Linux", "windows": "Windows", "macos": "macOS"}
 
 EXTRAS = {
     "eval": "lm_eval",
+    "gpu": "triton_windows",
     "lightning": "lightning",
     "models": "transformers",
     "report": "matplotlib",
@@ -82,6 +83,8 @@ def install_command(
         source: the URL of a repository. Without a plain HTTPS one, the command runs in a clone.
         as_library: install beside a training script, which must import p2ptrain and has its own torch.
     """
+    if system == "windows" and not as_library:
+        extras = [*extras, "gpu"]
     what = _requirement(f"git+{source}" if _REPOSITORY.fullmatch(source) else ".", extras)
     backend = "" if system == "macos" else " --torch-backend auto"
     tool = "pip install" if as_library else f"uv tool install{backend}"

@@ -46,7 +46,14 @@ def test_a_swarm_asks_only_for_the_extras_that_it_needs(task, settings, extras):
 
 def test_the_install_line_names_the_source_the_extras_and_the_back_end():
     words = shlex.split(install_command("windows", ["models"], SOURCE))
-    assert words == ["uv", "tool", "install", "--torch-backend", "auto", f"p2ptrain[models] @ git+{SOURCE}"]
+    assert words == [
+        "uv",
+        "tool",
+        "install",
+        "--torch-backend",
+        "auto",
+        f"p2ptrain[gpu,models] @ git+{SOURCE}",
+    ]
     assert install_command("macos", ["models"]) == 'uv tool install ".[models]"'
     assert (
         install_command("linux", source=SOURCE, as_library=True) == f'pip install "p2ptrain @ git+{SOURCE}"'
