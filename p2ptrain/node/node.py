@@ -299,6 +299,9 @@ class Node(StrategyRunner):
         self._has_trainer, self._postponed = False, None
         self.trainer_lifetime.must_save = False
         self._strategy = self._strategy if self.state is State.FINISHED else None  # to serve late peers
+        if event.is_final:
+            self._transition(Trigger.TRAINER_LOST, event.reason, "`p2ptrain stop`, then `p2ptrain start`")
+            return [Note("trainer_stopped", {"reason": event.reason[:500]})]
         self._transition(Trigger.TRAINER_LOST, event.reason, f"the next attempt in {event.retry_s:.0f} s")
         return [Note("trainer_lost", {"reason": event.reason[:500], "retry_s": event.retry_s})]
 

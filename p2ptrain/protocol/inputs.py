@@ -136,10 +136,11 @@ class TrainerReady(Input, frozen=True, omit_defaults=True):
 
 
 class TrainerLost(Input, frozen=True):
-    """The trainer died or refused to run. The daemon restarts it after `retry_s`."""
+    """The trainer died or refused to run. The daemon restarts it after `retry_s`, unless `is_final`."""
 
     reason: str
     retry_s: Seconds
+    is_final: bool = False
 
 
 class Trained(Input, frozen=True):

@@ -35,6 +35,9 @@ _running: list[Activity] = []
 warnings: dict[object, str] = {}
 """What is wrong with the data right now, by whoever found it. `status` shows the first."""
 
+slowed: dict[str, str] = {}
+"""Why the GPU takes slower steps than it could, by what it does without. `status` shows all."""
+
 
 @contextmanager
 def doing(what: str, total: float = 0) -> Iterator[Activity]:

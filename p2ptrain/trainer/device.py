@@ -1,6 +1,7 @@
 """Chooses the device and the number of CPU threads, and wraps CUDA side streams and graphs."""
 
 import ctypes
+import gc
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -147,6 +148,13 @@ def release_freed_memory() -> None:
     if sys.platform == "linux":
         with suppress(OSError, AttributeError):
             ctypes.CDLL(None).malloc_trim(0)
+
+
+def release_gpu_memory() -> None:
+    """Return to the driver what models that are no longer used have held."""
+    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+        gc.collect()
+        torch.cuda.empty_cache()
 
 
 def set_fastest_threads(step: Callable[[], object], threads_max: int) -> None:

@@ -32,6 +32,7 @@ from p2ptrain.trainer.interruption import Interrupted
 from p2ptrain.trainer.learner import LearnerParts, parts_of_task
 from p2ptrain.trainer.process.messages import Outcome, Setup, TrainerEffect
 from p2ptrain.trainer.seeds import derive_seed
+from p2ptrain.trainer.training._self_test import prove
 from p2ptrain.trainer.training.autotune import tune
 from p2ptrain.trainer.training.pipeline_stage import PipelineStage, start_stage
 from p2ptrain.trainer.training.spot_check import begin_spot_check
@@ -219,8 +220,13 @@ class Engine:
         self._dry_run(lambda: set_fastest_threads(self._trainer.take_step, torch.get_num_threads()))
 
     def tune(self, setup: Setup) -> None:
-        """Autotune, leaving the training state unchanged. Raises ConfigError if memory is too limited."""
+        """Autotune, leaving the training state unchanged. Raises ConfigError if memory is too limited.
+
+        A GPU is tested first, and raises that too if it is faulty.
+        """
         trainer = self._trainer
+        if isinstance(trainer, Trainer):
+            prove(trainer.compute_mode, self.notices.append)
         if isinstance(trainer, Trainer) and trainer.decoder.layers:
             if self.device.type == "cpu" and not setup.threads and not trainer.is_large:
                 self.choose_threads()

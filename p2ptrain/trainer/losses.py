@@ -7,6 +7,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, one_hot
 
+from p2ptrain.trainer.training._lean import add_product, lean_form
+
 LOGITS_AT_ONCE = 1 << 25
 CPU_LOGITS_AT_ONCE = 1 << 22
 TOKENS_MIN = 128
@@ -49,12 +51,15 @@ def next_token(hidden: Tensor, weight: Tensor, targets: Tensor) -> tuple[Tensor,
     kind = hidden.device.type
     dtype = torch.get_autocast_dtype(kind) if _is_autocast(kind) else weight.dtype
     with torch.autocast(kind, enabled=False) if _is_autocast(kind) else nullcontext():
-        hidden, weight = hidden.to(dtype), weight.to(dtype)
+        lean = lean_form(weight)
+        hidden = hidden.to(dtype)
+        values = (lean.values if lean else weight.detach()).to(dtype)
         if torch.is_grad_enabled():
-            return _NextToken.apply(hidden, weight, targets), targets[:0]  # type: ignore[no-untyped-call]
+            total = lean.gradient if lean else None
+            return _NextToken.apply(hidden, weight, targets, values, total), targets[:0]  # type: ignore[no-untyped-call]
         found = []
         for part in _chunks(hidden, weight):
-            logits = hidden[part] @ weight.T
+            logits = hidden[part] @ values.T
             found.append((cross_entropy(logits.float(), targets[part], reduction="none"), logits.argmax(1)))
         return torch.cat([losses for losses, _ in found]), torch.cat([best for _, best in found])
 
@@ -71,9 +76,13 @@ def _chunks(hidden: Tensor, weight: Tensor) -> list[slice]:
 
 def _nats_and_error(hidden: Tensor, weight: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
     """Return the losses in float32, and their gradients in the logits, which take the logits' memory."""
+    if hidden.dtype.itemsize == 2:
+        # Both kernels compute in float32 within, and together move a third of the bytes of the way below.
+        logits = hidden @ weight.T
+        nats = -logits.log_softmax(1).gather(1, targets[:, None]).float()
+        return nats[:, 0], logits.softmax(1).scatter_(1, targets[:, None], (-nats).expm1().to(logits.dtype))
     logits = weight @ hidden.T  # a CPU multiplies faster with short rows (measured)
-    top = logits.amax(0, keepdim=True).float()
-    shifted = logits.sub_(top) if logits.dtype == top.dtype else logits - top
+    shifted = logits.sub_(logits.amax(0, keepdim=True))
     right = shifted.gather(0, targets[None])
     total = shifted.exp_().sum(0, keepdim=True)
     nats = total.log() - right
@@ -85,27 +94,37 @@ class _NextToken(torch.autograd.Function):
     """A token's gradient in its logits is its softmax, less 1 at the target, so nothing is computed twice.
 
     That error is kept in the weight's type for the weight's gradient, and not at all if the weight is frozen.
+    `values` is the weight in the type of `hidden`. Its gradient is added to `total`, if that is given.
     """
 
     @staticmethod
-    def forward(ctx: Any, hidden: Tensor, weight: Tensor, targets: Tensor) -> Tensor:
+    def forward(
+        ctx: Any, hidden: Tensor, weight: Tensor, targets: Tensor, values: Tensor, total: Tensor | None
+    ) -> Tensor:
         losses, slopes, errors = [], [], []
         for part in _chunks(hidden, weight):
-            nats, error = _nats_and_error(hidden[part], weight, targets[part])
+            nats, error = _nats_and_error(hidden[part], values, targets[part])
             losses.append(nats)
-            slopes.append(error @ weight)
+            slopes.append(error @ values)
             errors += [error] if ctx.needs_input_grad[1] else []
         ctx.parts = _chunks(hidden, weight)
+        ctx.total = total
         ctx.save_for_backward(torch.cat(slopes), hidden if errors else None, *errors)
         return torch.cat(losses)
 
     @staticmethod
-    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, Tensor | None, None]:
-        (slopes, hidden, *errors), factors, total = ctx.saved_tensors, gradients[0][:, None], None
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
+        slopes, hidden, *errors = ctx.saved_tensors
+        factors = gradients[0][:, None]
+        total = None
         for part, error in zip(ctx.parts, errors, strict=False):
             scaled = (hidden[part] * factors[part]).to(error.dtype)
-            if total is not None and error.dtype == torch.float32:
+            if ctx.total is not None:
+                add_product(ctx.total, error.T, scaled)
+            elif total is None:
+                total = (error.T @ scaled).float()  # 16 bits are too few to sum many chunks
+            elif error.dtype == torch.float32:
                 total.addmm_(error.T, scaled)
-            else:  # 16 bits are too few to sum many chunks
-                total = (error.T @ scaled).float() if total is None else total.add_(error.T @ scaled)
-        return (slopes * factors).to(slopes.dtype), total, None
+            else:
+                total.add_(error.T @ scaled)
+        return (slopes * factors).to(slopes.dtype), total, None, None, None

@@ -8,6 +8,7 @@ from typing import NamedTuple
 import psutil
 import torch
 
+from p2ptrain.trainer._gpu_room import has_windows_driver, usable_bytes
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.training.precision import fastest_precision
 
@@ -23,10 +24,11 @@ class Room(NamedTuple):
 
     @classmethod
     def of(cls, device: torch.device, setup: Setup) -> "Room":
-        """The memory is the total and not what is free, so that the same computer always decides alike."""
+        """The memory ignores what other programs hold, so that the same computer always decides alike."""
         precision = fastest_precision(device) if setup.precision == "auto" else setup.precision
         if device.type == "cuda":
             total, limit = torch.cuda.get_device_properties(device).total_memory, setup.gpu_memory
+            total = usable_bytes(total, limit, on_windows=has_windows_driver())
         elif device.type == "mps":
             total, limit = torch.mps.recommended_max_memory(), setup.gpu_memory
         else:

@@ -1,13 +1,15 @@
 """A fake GPU: CPU tensors that report `cuda:0` or `mps:0` and follow that device's rules.
 
 It simulates device mismatches, stream ordering, pinned memory, graphs, limited memory, unsupported
-capabilities and a vanishing device, but not a GPU's speed or rounding.
+capabilities and a vanishing device, but not a GPU's speed or rounding. Use it where a test needs values.
+For real sizes and torch's own CUDA code, there is `tests/hollow`.
 """
 
 import threading
 import weakref
 from collections import Counter
 from contextlib import contextmanager
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -20,6 +22,7 @@ from p2ptrain.trainer.training.precision import tensors_in
 CPU = torch.device("cpu")
 CROSSING = {"copy_", "_to_copy", "_foreach_copy_", "set_"}
 INDEXING = {"index", "index_put", "index_put_", "_index_put_impl_"}
+AUTOCAST = "is_autocast_enabled", "set_autocast_enabled", "get_autocast_dtype", "set_autocast_dtype"
 WAITING = {"_local_scalar_dense", "nonzero", "equal", "masked_select"}
 
 
@@ -163,6 +166,7 @@ class Gpu:
             "set_device": lambda _: None,
             "default_generators": (self.generator,),
             "get_device_name": lambda *_: "Fake GPU",
+            "is_bf16_supported": lambda *_, **__: True,
             "get_device_capability": lambda *_: self.capability,
             "get_device_properties": lambda *_: SimpleNamespace(name="Fake GPU", total_memory=self.memory),
             "mem_get_info": lambda *_: (max(0, self.memory - self.used - self.taken), self.memory),
@@ -274,6 +278,10 @@ def intercepting(gpu):
         yield
 
 
+def _for_the_cpu(function, kind="cpu", *args):
+    return function("cpu", *args)
+
+
 @contextmanager
 def plugged_in(gpu):
     """Install the GPU, including in threads that start meanwhile."""
@@ -289,6 +297,8 @@ def plugged_in(gpu):
         for name, function in gpu.functions().items():
             patch.setattr(getattr(torch, gpu.device.type), name, function)
         patch.setattr(torch.backends.mps, "is_available", lambda: gpu.device.type == "mps")
+        for name in AUTOCAST:
+            patch.setattr(torch, name, partial(_for_the_cpu, getattr(torch, name)))
         patch.setattr(torch.Tensor, "device", property(device_of))
         patch.setattr(torch.Tensor, "record_stream", lambda *args: Calls(gpu).record_stream(*args))
         patch.setattr(threading.Thread, "run", run_with_it)

@@ -137,7 +137,6 @@ def test_a_gradient_that_overflows_is_computed_again_and_one_that_always_does_en
 def test_each_card_gets_its_fastest_precision(gpt, engine, monkeypatch, name, capability, shown):
     with plugged_in(Gpu(capability=capability)), monkeypatch.context() as patch:
         patch.setattr(torch.cuda, "get_device_name", lambda *_: name)
-        patch.setattr(torch.cuda, "is_bf16_supported", lambda *_, **__: True)
         one = gpt(task_config={"batch_size": 2}, precision="auto")
         assert one.compute_mode == shown
         assert one.perform(Train(1)).loss < 5
@@ -274,7 +273,7 @@ def test_layers_are_compiled_if_the_run_is_long_and_stay_so_if_it_pays(
     gpt, monkeypatch, steps, factor, calls, is_kept
 ):
     compiled = []
-    monkeypatch.setattr(torch, "compile", lambda call: compiled.append(call) or call)
+    monkeypatch.setattr(torch, "compile", lambda call, **_: compiled.append(call) or call)
     one = gpt(task_config={"batch_size": 1})
     tuned(one, lambda trainer: 20 * factor**trainer.decoder.is_compiled, compile="auto", steps=steps)
     one.perform(Train(6))
@@ -286,7 +285,7 @@ def test_without_a_compiler_training_goes_on_and_loses_no_step(gpt, monkeypatch)
     def fail(*_):
         raise RuntimeError("no C++ compiler")
 
-    monkeypatch.setattr(torch, "compile", lambda _: fail)
+    monkeypatch.setattr(torch, "compile", lambda _, **__: fail)
     one, plain = (gpt(task_config={"batch_size": 1}) for _ in range(2))
     for each in (tuned(one, lambda _: 20, compile=True), plain):
         each.perform(Train(4))

@@ -179,6 +179,7 @@ SENTENCES: Mapping[str, tuple[str, ...]] = {
     "other_version": ("{peer} uses protocol version {speaks}; this computer uses {here}",),
     "identity_used_elsewhere": ("another computer is using this node's identity",),
     "trainer_ready": ("the trainer is ready: {parameters} parameters, step {step}",),
+    "trainer_stopped": ("{reason}",),
     "trainer_lost": ("the trainer exited: {reason}",),
     "spot_checked": ("spot-checked other members' work: {scores}",),
     "saved": ("saved step {step}",),

@@ -88,7 +88,7 @@ class StatusReporter:
         node = self.node()
         exchanges = parts.driver.node.warnings()
         warnings = parts.trainer.warning, self._other_data(node), *exchanges, parts.highlights.warning
-        warnings += (parts.shards.warning, parts.trainer.data_warning)
+        warnings += (parts.shards.warning, parts.trainer.data_warning, *parts.trainer.slowed)
         return Status(
             schema=SCHEMA,
             version=__version__,

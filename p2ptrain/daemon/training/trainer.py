@@ -70,6 +70,7 @@ class TrainerProcess:
         devices: the model's devices, once reported.
         warning: why a GPU is not being used.
         activity: what has been keeping the trainer busy for some seconds, if anything.
+        slowed: why its GPU takes slower steps than it could.
         writes_text: whether the model can be asked for a whole sentence.
         memory_failures: how often the process ran out of memory since the last training step.
         was_unloaded: whether the last process exited because it was asked to.
@@ -98,7 +99,8 @@ class TrainerProcess:
         self._pending: list[tuple[tuple[type, str], asyncio.Future[Any]]] = []
         self._staging: dict[str, Callable[[StageReply | None], None]] = {}
         self._stderr_tail: deque[str] = deque(maxlen=STDERR_LINES)
-        self._quitting = False
+        self.slowed: tuple[str, ...] = ()
+        self._quitting = self._is_final = False
         self._is_ready = False
         self._unloading = False
         self._awake = asyncio.Event()
@@ -178,6 +180,9 @@ class TrainerProcess:
             started = loop_time()
             reason = await self._run_once()
             if self._quitting:
+                return
+            if self._is_final:
+                self._feed(TrainerLost(reason, 0.0, is_final=True))
                 return
             self.was_unloaded = self._unloading
             if self._unloading:
@@ -268,6 +273,7 @@ class TrainerProcess:
         finally:
             stderr.cancel()
             self.activity = self.data_warning = self._stalled = ""
+            self.slowed = ()
             self._fail_pending("the trainer died before replying")
         self.memory_failures += code == KILLED and not (reason or self._unloading)
         return reason or self._describe_exit(code)
@@ -309,8 +315,10 @@ class TrainerProcess:
                     case messages.TrainerActivity():
                         self.activity, self.data_warning = reply.text, reply.warning
                         self._stalled = reply.stalled
+                        self.slowed = reply.slowed
                     case messages.Crashed():
                         self.memory_failures += reply.lacks_memory
+                        self._is_final = reply.is_final
                         return f"{reply.reason}; {reply.hint}" if reply.hint else reply.reason
                     case _:
                         self._is_ready = True  # the first input is `TrainerReady`

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch.nn.functional import scaled_dot_product_attention, silu
+from torch.nn.functional import rms_norm, scaled_dot_product_attention, silu
 
 from p2ptrain.protocol.errors import ManifestError
 
@@ -146,7 +146,7 @@ class LlamaSize(NamedTuple):
         return self.layers * ((12 + 2 * self.qk_norm) * self.width + 4 * self.hidden) + self.vocabulary
 
     def memory_bytes(self, sequences: int) -> int:
-        """Estimate a device's memory for micro-batches of this size; see TRAINING.md."""
+        """Estimate a CPU's memory for micro-batches of this size. For a GPU, see `planning/_footprint.py`."""
         values = DEVICE_COPIES * self.parameters + sequences * self.context * self.activations
         return 4 * values + BASE_BYTES
 
@@ -175,6 +175,20 @@ KvCache = dict[nn.Module, tuple[Tensor, Tensor]]
 """Each block's keys and values so far, of shape (examples, heads, tokens, `HEAD_WIDTH`)."""
 
 
+def _is_autocast(values: Tensor) -> bool:
+    """False while a pipeline traces the model, so that all members find the same layers."""
+    return isinstance(values, Tensor) and not values.is_meta and torch.is_autocast_enabled(values.device.type)
+
+
+def _normed(norm: Any, values: Tensor) -> Tensor:
+    """Under autocast, read and write 16 bits: half the traffic and the activations. Sums stay float32."""
+    if not _is_autocast(values):
+        return norm(values)  # type: ignore[no-any-return]
+    dtype = torch.get_autocast_dtype(values.device.type)
+    with torch.autocast(values.device.type, enabled=False):
+        return rms_norm(values.to(dtype), norm.normalized_shape, norm.weight.to(dtype), EPSILON)
+
+
 class LlamaBlock(nn.Module):
     """A pre-norm block of attention and SwiGLU."""
 
@@ -194,7 +208,7 @@ class LlamaBlock(nn.Module):
 
     def forward(self, hidden: Tensor, cache: KvCache | None = None) -> Tensor:
         """Input and output have shape (examples, tokens, width). A filled cache takes one token at a time."""
-        normed = self.input_layernorm(hidden)
+        normed = _normed(self.input_layernorm, hidden)
         queries, keys, values = (
             self.self_attn[f"{name}_proj"](normed).unflatten(2, (-1, HEAD_WIDTH)).transpose(1, 2)
             for name in "qkv"
@@ -208,7 +222,7 @@ class LlamaBlock(nn.Module):
             cache[self] = keys, values
         mixed = scaled_dot_product_attention(queries, keys, values, is_causal=not past)
         hidden = hidden + self.self_attn["o_proj"](mixed.transpose(1, 2).flatten(2))
-        normed = self.post_attention_layernorm(hidden)
+        normed = _normed(self.post_attention_layernorm, hidden)
         added: Tensor = self.mlp["down_proj"](
             silu(self.mlp["gate_proj"](normed)) * self.mlp["up_proj"](normed)
         )
@@ -216,6 +230,11 @@ class LlamaBlock(nn.Module):
 
     def _rotate(self, heads: Tensor, norm: str, first: int) -> Tensor:
         end = first + heads.shape[2]
+        if _is_autocast(heads):
+            rows = heads.transpose(1, 2)  # as they lie in memory
+            rows = _normed(self.self_attn[norm], rows) if norm in self.self_attn else rows
+            cos, sin = (table[first:end, None].to(rows.dtype) for table in (self.cos, self.sin))
+            return (rows * cos).addcmul_(rows.roll(HEAD_WIDTH // 2, 3), sin).transpose(1, 2)
         heads = self.self_attn[norm](heads.float()) if norm in self.self_attn else heads
         return heads * self.cos[first:end] + heads.roll(HEAD_WIDTH // 2, 3) * self.sin[first:end]
 

@@ -372,19 +372,22 @@ class TrainerActivity(Struct, frozen=True, tag=True):
     """What the trainer has been busy with for some seconds; empty once that is over. See `activity.py`.
 
     stalled: why it takes no steps, if it does not.
+    slowed: why its GPU takes slower steps than it could.
     """
 
     text: str
     warning: str = ""
     stalled: str = ""
+    slowed: tuple[str, ...] = ()
 
 
 class Crashed(Struct, frozen=True, tag=True):
-    """The trainer is exiting with an error. `hint` may be empty."""
+    """The trainer is exiting with an error. `hint` may be empty. With `is_final`, it is not restarted."""
 
     reason: str
     hint: str = ""
     lacks_memory: bool = False
+    is_final: bool = False
 
 
 TrainerReply = (

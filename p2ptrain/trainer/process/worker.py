@@ -38,6 +38,7 @@ from p2ptrain.trainer.process._duty import TICK_S, DutyCycle, Pulse, WorkClock
 from p2ptrain.trainer.process.messages import ignore_signals, take_pipes
 from p2ptrain.trainer.sampling import sample_reply
 from p2ptrain.trainer.split.engine import SplitEngine
+from p2ptrain.trainer.training._self_test import FaultyGpuError
 from p2ptrain.trainer.training.memory import MemoryLimitError, is_out_of_memory, limit_gpu_memory
 from p2ptrain.trainer.training.pipeline_stage import PipelineStage
 from p2ptrain.trainer.weights.blobs import FolderBlobs
@@ -329,7 +330,8 @@ def _report_activity(send: Callable[[messages.TrainerReply], None]) -> None:
         time.sleep(ACTIVITY_S)
         _clock()
         warning = next(filter(None, list(activity.warnings.values())), "")
-        if (now := messages.TrainerActivity(activity.current(), warning, _pulse.trouble())) != said:
+        slowed = tuple(activity.slowed.values())
+        if (now := messages.TrainerActivity(activity.current(), warning, _pulse.trouble(), slowed)) != said:
             send(said := now)
 
 
@@ -365,7 +367,9 @@ def main() -> int:
     except P2PTrainError as error:
         cause = error.__cause__ or error.__context__  # errors in a task's code are wrapped
         is_full = isinstance(cause, Exception) and is_out_of_memory(cause)
-        send(messages.Crashed(error.message, error.hint, is_full or isinstance(error, MemoryLimitError)))
+        is_full |= isinstance(error, MemoryLimitError)
+        # A GPU that fails now and then would pass its test at some restart, and go on to spoil the model.
+        send(messages.Crashed(error.message, error.hint, is_full, is_final=isinstance(error, FaultyGpuError)))
         return 1
     except Exception as error:
         if setup is not None and _full_disk.is_cause_of(error):

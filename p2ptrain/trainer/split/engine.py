@@ -16,6 +16,7 @@ from p2ptrain.trainer.process.messages import Outcome, Setup, TrainerEffect
 from p2ptrain.trainer.split.stage import SplitStage
 from p2ptrain.trainer.split.store import DiskStore
 from p2ptrain.trainer.split.trainer import SplitTrainer
+from p2ptrain.trainer.training._self_test import prove
 from p2ptrain.trainer.training.precision import fastest_precision
 from p2ptrain.trainer.weights.comparison import distance
 from p2ptrain.trainer.weights.evaluate import Score
@@ -47,6 +48,7 @@ class SplitEngine(Engine):
         self._trainer.compute_mode.bf16 |= (
             setup.precision == "auto" and fastest_precision(self.device) == "bf16"
         )
+        prove(self._trainer.compute_mode, self.notices.append)
 
     def _begin(self, effect: TrainerEffect) -> Outcome | Job | None:
         trainer = self._trainer

@@ -6,6 +6,7 @@ It takes commands on stdin and exits when that closes, so it never outlives the 
 import os
 import sys
 import threading
+import time
 from queue import SimpleQueue
 from typing import BinaryIO
 
@@ -16,6 +17,8 @@ from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.trainer.learner import parts_of_task
 from p2ptrain.trainer.process import messages
 from p2ptrain.trainer.process.messages import ignore_signals, take_pipes
+from p2ptrain.trainer.training._self_test import faulty, prove
+from p2ptrain.trainer.training._step_check import StepCheck
 from p2ptrain.trainer.training.data_parallel import (
     Replica,
     ReplicaCommand,
@@ -43,6 +46,9 @@ class ReplicaWorker:
             self._trainer.decoder.is_compiled = True
         elif replica.setup.compile is True:
             self._trainer.net.compile()
+        prove(self._trainer.compute_mode, _refuse_other_precision)
+        if parts.device.type != "cpu":
+            self._trainer.check = StepCheck(self._trainer, time.perf_counter)
         ready.write(b"+")
         ready.flush()
         self._group = Replica(replica.rank, replica.size, parts.device, replica.backend, replica.rendezvous)
@@ -67,8 +73,9 @@ class ReplicaWorker:
         os._exit(0)
 
     def _sync(self, command: SyncState) -> None:
+        # The device has no room for a second state.
         tensors = {
-            name: self._group.broadcast(torch.empty(shape, dtype=getattr(torch, kind)))
+            name: self._group.broadcast(torch.empty(shape, dtype=getattr(torch, kind))).cpu()
             for name, kind, shape in command.tensors
         }
         self._trainer.restore(tensors, command.numbers)
@@ -82,6 +89,10 @@ class ReplicaWorker:
             trainer.decoder.recomputes = command.recomputes
         self._examples.set_round(command.round)
         trainer.take_step()
+
+
+def _refuse_other_precision(_: str) -> None:
+    raise faulty("it fails its test in the precision that all devices must share")
 
 
 def main() -> int:

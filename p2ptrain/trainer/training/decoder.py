@@ -20,6 +20,11 @@ from torch.utils.checkpoint import checkpoint
 
 from p2ptrain.trainer.interruption import Interrupted, interruptible
 
+_OPTIONS = {
+    "fallback_random": True,  # the same dropout as uncompiled, or the two could not be compared
+    "triton.descriptive_names": False,  # they become file names, and Windows limits a path to 260 characters
+}
+
 
 def decoder_layers(net: nn.Module) -> list[nn.Module]:
     """Return the modules whose classes a model names in `_no_split_modules`, as in transformers."""
@@ -45,30 +50,35 @@ def keep_compiled_code() -> None:
 
 
 class Decoder:
-    """How the layers run in a training step. `layers` is empty unless the model is a language model."""
+    """How the layers run in a training step. `layers` is empty unless the model is a language model.
+
+    Attributes:
+        is_warm: whether the next pass can do without the compiler.
+    """
 
     def __init__(self, net: nn.Module) -> None:
         self.layers = decoder_layers(net)
-        self.is_compiled = self.recomputes = self._is_warm = False
+        self.is_compiled = self.recomputes = self.is_warm = False
 
     @cached_property
     def _compiled(self) -> list[Callable[..., Any]]:
-        return [torch.compile(layer._call_impl) for layer in self.layers]
+        return [torch.compile(layer._call_impl, options=dict(_OPTIONS)) for layer in self.layers]
 
     @contextmanager
-    def applied(self, *, compiles: bool = True) -> Iterator[None]:
+    def applied(self, *, compiles: bool = True, recomputes: bool = False) -> Iterator[None]:
         """Surround a forward and backward pass. The one that runs the compiler may raise `Interrupted`."""
         compiles = compiles and self.is_compiled
-        layers = self.layers if compiles or self.recomputes else []
+        recomputes = recomputes or self.recomputes
+        layers = self.layers if compiles or recomputes else []
         try:
-            with interruptible() if compiles and not self._is_warm else nullcontext():
+            with interruptible() if compiles and not self.is_warm else nullcontext():
                 for at, layer in enumerate(layers):
                     call = self._compiled[at] if compiles else layer._call_impl
                     layer._compiled_call_impl = (
-                        partial(checkpoint, call, use_reentrant=False) if self.recomputes else call
+                        partial(checkpoint, call, use_reentrant=False) if recomputes else call
                     )
                 yield
-            self._is_warm |= compiles
+            self.is_warm |= compiles
         except Interrupted:
             self.is_compiled = False
             raise

@@ -1,6 +1,5 @@
 """Measures and limits the memory of this process and its GPU."""
 
-import platform
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -10,12 +9,10 @@ import torch
 
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.validation import Size
+from p2ptrain.trainer._gpu_room import desktop_bytes, has_windows_driver
 
 UNPAGED = 0.95
 """Usable share of free memory on a GPU that pages. Libraries allocate outside torch too (guess)."""
-
-_DESKTOP_BYTES = 10**9
-"""Stays free on a card, beyond what other programs hold. A desktop can crash on a full one."""
 
 OOM_MESSAGES = (
     "out of memory",
@@ -41,12 +38,7 @@ def is_out_of_memory(error: Exception) -> bool:
 
 def pages_gpu_memory() -> bool:
     """Return whether a full GPU slows down instead of failing, because Windows pages it to RAM."""
-    return sys.platform == "win32" or "microsoft" in platform.release().lower()
-
-
-def _desktop_bytes(room_bytes: int) -> int:
-    """Leave less of a nearly full card, so that a small model can still train."""
-    return min(_DESKTOP_BYTES, room_bytes // 4)
+    return has_windows_driver()
 
 
 def limit_gpu_memory(device: torch.device, max_bytes: int) -> None:
@@ -59,7 +51,7 @@ def limit_gpu_memory(device: torch.device, max_bytes: int) -> None:
         held = torch.cuda.memory_reserved(device)
         room = torch.cuda.mem_get_info(device)[0] + held
         # A limit below what training already holds could end it, and lose its work.
-        allowed = max_bytes or max(held, room - _desktop_bytes(room))
+        allowed = max_bytes or max(held, room - desktop_bytes(room))
         if max_bytes and pages_gpu_memory():
             allowed = min(allowed, max(held, int(UNPAGED * room)))
         torch.cuda.set_per_process_memory_fraction(min(1.0, allowed / total), device)

@@ -7,6 +7,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn, optim
 
+from p2ptrain.trainer.training._lean import zeros_in_one_block
+
 POLYNOMIAL = (3.4445, -4.775, 2.0315)
 ITERATIONS = 5
 MUON_MOMENTUM = 0.95
@@ -58,13 +60,42 @@ class Muon(optim.Optimizer):
     Attributes:
         is_quick: whether it lags less behind the gradient; see `QUICK_LEAD`.
         dtype: of the orthogonalisation.
+        momentum_dtype: of the hidden matrices' momentum. bf16 is enough: a step changes it by a twentieth,
+            and only its direction is used.
     """
 
-    is_quick, dtype = False, torch.float32
+    is_quick = False
+    dtype = momentum_dtype = torch.float32
 
     def __init__(self, groups: Iterable[dict[str, Any]], lr: float = 1e-3, weight_decay: float = 0.0) -> None:
         defaults = {"lr": lr, "weight_decay": weight_decay, "momentum": MUON_MOMENTUM, "orthogonal": False}
         super().__init__(groups, defaults | {"lead": 0.0})
+
+    def allocate(self) -> None:
+        """Create the state that is missing, which the first step would do otherwise."""
+        for group in self.param_groups:
+            missing = [one for one in group["params"] if not self.state[one]]
+            if not group["orthogonal"]:
+                for one in missing:
+                    _begin_adam(one, self.state[one])
+            elif missing:
+                for one, mean in zip(missing, zeros_in_one_block(missing, self.momentum_dtype), strict=True):
+                    self.state[one]["mean"] = mean
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Torch would bring the momentum to the device in float32, for which there may be no room."""
+        if self.momentum_dtype == torch.float32:
+            return super().load_state_dict(state_dict)
+        rest = dict(state_dict["state"])
+        means = {}
+        for group, saved in zip(self.param_groups, state_dict["param_groups"], strict=True):
+            for one, index in zip(group["params"], saved["params"], strict=True):
+                if group["orthogonal"] and index in rest:
+                    means[one] = rest.pop(index)["mean"]
+        super().load_state_dict(state_dict | {"state": rest})
+        self.allocate()
+        for one, mean in means.items():
+            self.state[one]["mean"].copy_(mean)
 
     @torch.no_grad()
     def step(self) -> None:  # type: ignore[override]  # the trainer passes no closure
@@ -83,8 +114,8 @@ class Muon(optim.Optimizer):
         for parameter in trained:
             state = self.state[parameter]
             if not state:
-                state["mean"] = torch.zeros_like(parameter.grad)
-            state["mean"].lerp_(parameter.grad, 1 - group["momentum"])
+                state["mean"] = torch.zeros_like(parameter.grad, dtype=self.momentum_dtype)
+            state["mean"].lerp_(parameter.grad.to(self.momentum_dtype), 1 - group["momentum"])
             alike.setdefault(parameter.shape, []).append(parameter)
         for shape, parameters in alike.items():
             count = max(1, AT_ONCE[parameters[0].device.type] // shape.numel())
@@ -95,7 +126,10 @@ class Muon(optim.Optimizer):
         """Update matrices of one shape as a batch, or else one by one if memory is short."""
         share = (1 + lead) * (1 - MUON_MOMENTUM)
         try:
-            matrices = (self.state[one]["mean"].lerp(one.grad, share).flatten(1) for one in alike)
+            matrices = (
+                self.state[one]["mean"].lerp(one.grad.to(self.momentum_dtype), share).flatten(1)
+                for one in alike
+            )
             updates = orthogonalised(torch.stack([one.to(self.dtype) for one in matrices]))
         except torch.OutOfMemoryError:
             if len(alike) == 1:
@@ -109,9 +143,13 @@ class Muon(optim.Optimizer):
             self._move([one], group, lead)
 
 
+def _begin_adam(parameter: Tensor, state: dict[str, Any]) -> None:
+    state.update(step=0, mean=torch.zeros_like(parameter), square=torch.zeros_like(parameter))
+
+
 def _adam(parameter: Any, state: dict[str, Any], rate: float, lead: float) -> None:
     if not state:
-        state.update(step=0, mean=torch.zeros_like(parameter), square=torch.zeros_like(parameter))
+        _begin_adam(parameter, state)
     state["step"] += 1
     first, second = ADAMW_BETAS
     tensors = [

@@ -35,6 +35,8 @@ _ELEMENTWISE: set[type[optim.Optimizer]] = {
 }
 """These treat each value independently, so several tensors can be passed as one."""
 
+_ADAMS = optim.Adam, optim.AdamW
+
 Number = bool | int | float | None
 TrainingState = tuple[dict[str, Tensor], dict[str, Number]]
 
@@ -46,12 +48,19 @@ _GROUP = "group "
 
 
 def build(
-    task: Task, cfg: Any, net: nn.Module, vector: Vector, borders: Collection[int] = ()
+    task: Task,
+    cfg: Any,
+    net: nn.Module,
+    vector: Vector,
+    borders: Collection[int] = (),
+    *,
+    is_fused: bool = False,
 ) -> optim.Optimizer:
     """Build the task's optimiser, or the one that its settings name.
 
     An elementwise optimiser gets slices of the flat vector, split at `borders`, instead of single tensors.
     The result is the same, but Adam on 20 narrow layers takes 74 us instead of 646 (measured, one thread).
+    With `is_fused`, Adam takes one kernel, and needs no temporary of the model's size.
     """
     optimizer = per_tensor(task, cfg, net)
     if type(optimizer) not in _ELEMENTWISE:
@@ -59,8 +68,22 @@ def build(
     groups = [
         group | {"params": _flat_slices(group["params"], vector, borders)} for group in optimizer.param_groups
     ]
+    if is_fused and type(optimizer) in _ADAMS:
+        groups = [group | {"fused": True, "foreach": None} for group in groups]
     remade: optim.Optimizer = type(optimizer)(groups)  # type: ignore[call-arg]  # all have defaults
     return remade
+
+
+def allocate_state(optimizer: optim.Optimizer) -> None:
+    """Create a new Muon's or Adam's state ahead of its step, which cannot be retried if memory is full."""
+    if type(optimizer) is Muon:
+        optimizer.allocate()
+    elif type(optimizer) in _ADAMS:
+        for group in optimizer.param_groups:
+            names = ["exp_avg", "exp_avg_sq", *["max_exp_avg_sq"] * group["amsgrad"]]
+            for one in group["params"]:
+                step = one.new_zeros(()) if group["fused"] or group["capturable"] else torch.zeros(())
+                optimizer.state[one] = {"step": step} | {name: torch.zeros_like(one) for name in names}
 
 
 def per_tensor(task: Task, cfg: Any, net: nn.Module) -> optim.Optimizer:

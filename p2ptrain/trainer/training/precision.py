@@ -28,12 +28,16 @@ SCALE_FIRST, SCALE_STEPS = 2.0**16, 2000
 
 @dataclass
 class ComputeMode:
-    """Whether a model runs under bf16 or fp16 autocast, and whether images are stored channels-last."""
+    """Whether a model runs under bf16 or fp16 autocast, and whether images are stored channels-last.
+
+    caches_casts: whether autocast keeps all cast weights for a whole pass. That pays only if it reuses them.
+    """
 
     device: torch.device
     bf16: bool = False
     channels_last: bool = False
     fp16: bool = False
+    caches_casts: bool = True
 
     @property
     def dtype(self) -> torch.dtype:
@@ -54,7 +58,7 @@ class ComputeMode:
     def _call(self, function: Callable[[nn.Module, Any], T], net: nn.Module, batch: Any) -> T:
         if self.dtype == torch.float32:
             return function(net, batch)
-        with torch.autocast(self.device.type, self.dtype):
+        with torch.autocast(self.device.type, self.dtype, cache_enabled=self.caches_casts):
             return function(net, batch)
 
     def __str__(self) -> str:
@@ -106,7 +110,13 @@ def compute_mode(device: torch.device, net: nn.Module, precision: str) -> Comput
     if on_cuda:
         torch.backends.cudnn.allow_tf32 = precision != "f32"
         torch.set_float32_matmul_precision("highest" if precision == "f32" else "high")
-    return ComputeMode(device, precision == "bf16", on_cuda and has_conv2d(net), precision == "fp16")
+    return ComputeMode(
+        device,
+        bf16=precision == "bf16",
+        channels_last=on_cuda and has_conv2d(net),
+        fp16=precision == "fp16",
+        caches_casts=not decoder_layers(net),
+    )
 
 
 def fastest_precision(device: torch.device) -> str:

@@ -1,7 +1,7 @@
 """The training step, which depends only on the weights, the optimiser's state and the position."""
 
-from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cached_property, partial
 from typing import Any
 
@@ -14,9 +14,9 @@ from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.inputs import Layer
 from p2ptrain.protocol.types import Ranges
 from p2ptrain.trainer import recipe as recipes
-from p2ptrain.trainer.activity import doing
+from p2ptrain.trainer.activity import doing, slowed
 from p2ptrain.trainer.data.assigned import assigned_data
-from p2ptrain.trainer.data.loader import Selection
+from p2ptrain.trainer.data.loader import PREFETCH_MAX, Selection
 from p2ptrain.trainer.device import CapturedGradient, FindGradient
 from p2ptrain.trainer.layers import LayerChain, model_input
 from p2ptrain.trainer.process.messages import Setup
@@ -25,6 +25,7 @@ from p2ptrain.trainer.seeds import Randomness, derive_seed
 from p2ptrain.trainer.task import Task
 from p2ptrain.trainer.training import gradients, learning_rate, slow_momentum
 from p2ptrain.trainer.training import optimizer as optimizers
+from p2ptrain.trainer.training._lean import LeanWeights
 from p2ptrain.trainer.training.auxiliary_heads import PREFIX, LayerwiseState, strip_prefix
 from p2ptrain.trainer.training.data_parallel import DeviceGroup, ReplicaStep, _Patch
 from p2ptrain.trainer.training.decoder import Decoder
@@ -42,6 +43,9 @@ from p2ptrain.trainer.weights.vector import Vector
 
 PREFETCH_STEPS = 2
 """Batches to prefetch, so that the next can make up for a slow one (guess)."""
+
+_PREFETCHED = PREFETCH_MAX // 2
+"""Micro-batches that are loaded ahead. A longer step asks for one more whenever it takes one."""
 
 LARGE = 10**7
 """The parameter count from which a model benefits from every CPU thread (guess)."""
@@ -68,6 +72,7 @@ class Trainer:
         assigned: finds other members' examples; None if that is impossible.
         batch_size: the task's examples per step. A `Train` may ask for another number.
         is_halting: whether the user is waiting for training to stop, which ends a long step early.
+        check: gets the number of micro-batches before each gradient; see `_step_check.py`.
         context: a language model's tokens per example; 0 if not known.
         step: optimiser steps this node has taken in total.
         lr_scale: multiplies the task's learning rate.
@@ -102,12 +107,13 @@ class Trainer:
             self._recipe.accumulate, self._order.batch_size, self.net, device, notify
         )
         self.find_gradient: FindGradient = self.add_gradient
-        self.accumulation.release, self.accumulation.economise = self.drop_graph, self.recompute
-        self.decoder, self._scale, self.notify = (
-            Decoder(self.net),
-            LossScale(self.compute_mode, notify),
-            notify,
-        )
+        self.accumulation.release = self.drop_graph
+        self.accumulation.economise = self._economise
+        self.decoder = Decoder(self.net)
+        self.lean = LeanWeights(self.net)
+        self.check: Callable[[int], None] = lambda _: None
+        self.notify = notify
+        self._scale = LossScale(self.compute_mode, notify)
         mean_tokens = getattr(cfg, "example_tokens", 0)
         self.lengths_vary = bool(mean_tokens)
         self.context: int = (mean_tokens or getattr(cfg, "context", 0)) if self.decoder.layers else 0
@@ -135,7 +141,8 @@ class Trainer:
         return net, Vector(net, with_frozen=self._setup.format == 1)
 
     def _build_optimizer(self) -> torch.optim.Optimizer:
-        return optimizers.build(self._task, self._cfg, self.net, self.vector)
+        is_fused = self._suits_lean and self.vector.flat.is_cuda
+        return optimizers.build(self._task, self._cfg, self.net, self.vector, is_fused=is_fused)
 
     def _restore_optimizer(self, tensors: Mapping[str, Tensor], scalars: dict[str, Number]) -> None:
         optimizers.restore(self._optimizer, tensors, scalars)
@@ -162,6 +169,20 @@ class Trainer:
     @property
     def is_muon(self) -> bool:
         return type(self._optimizer) is Muon
+
+    @property
+    def _suits_lean(self) -> bool:
+        """A CPU in float32 gains nothing from the lean step, and whoever asks for `f32` wants every bit."""
+        mode = self.compute_mode
+        is_exact = mode.dtype == torch.float32 and (
+            mode.device.type == "cpu" or self._setup.precision == "f32"
+        )
+        return bool(self.decoder.layers) and not (is_exact or self._setup.split)
+
+    @property
+    def is_lean(self) -> bool:
+        """Whether steps go through `_lean.py`."""
+        return self._suits_lean and self.lean.is_enabled and not isinstance(self._rule, LayerRule)
 
     @property
     def is_large(self) -> bool:
@@ -206,6 +227,9 @@ class Trainer:
     def take_step(self) -> Tensor:
         """Train on one batch and return its mean loss as a scalar on the device."""
         rule = self._rule
+        if self.is_lean and not self._optimizer.state:
+            self._free_gpu_memory()
+            optimizers.allocate_state(self._optimizer)
         if self.group.size > 1:
             self._start_replicas()
         with rule.applied():
@@ -228,6 +252,29 @@ class Trainer:
         self.notify("activations are computed twice to save memory, which makes steps about a third slower")
         return True
 
+    def _economise(self) -> bool:
+        """Trade speed for memory in the next way that is left. Return False if there is none."""
+        if self.recompute():
+            return True
+        if not (self.is_lean and self.lean.keeps_copies) or self.compute_mode.dtype == torch.float32:
+            return False
+        self.lean.keeps_copies = False
+        self.notify("weights are cast to 16 bits at each use to save memory, which makes steps slower")
+        return True
+
+    def _free_gpu_memory(self) -> None:
+        """What is allocated next then gets memory of its own, and pins no large block that torch has kept."""
+        self.lean.release()
+        if self.compute_mode.device.type == "cuda":
+            torch.cuda.empty_cache()
+
+    def stop_compiling(self, reason: str) -> None:
+        """Run the layers uncompiled, and tell the user why."""
+        self.decoder.is_compiled = False
+        if self.compute_mode.device.type == "cuda":  # other devices gain little from it
+            slowed["compiler"] = f"the model runs uncompiled: {reason}"
+        self.notify(f"the model is not compiled: {reason}")
+
     def _start_replicas(self) -> None:
         mode, patched = self.compute_mode, self.vector._patched
         has_changed = self.vector.flat._version != self._version + sum(patched.values())
@@ -244,7 +291,7 @@ class Trainer:
             self.accumulation.count,
             self.decoder.recomputes,
         )
-        self.group.begin(step, self.state if has_changed else None)
+        self.group.begin(step, partial(self.state, copies=False) if has_changed else None)
 
     def _use_gradient(self, step: Callable[[float], None]) -> None:
         """Clip the gradient and call `step` with the learning rate factor."""
@@ -309,6 +356,8 @@ class Trainer:
 
     def reset_optimizer(self) -> None:
         self._optimizer = self._build_optimizer()
+        if type(self._optimizer) is Muon and self._suits_lean:
+            self._optimizer.momentum_dtype = torch.bfloat16
         self._rates = optimizers.rates(self._optimizer)
         self._slow = slow_momentum.SlowMomentum(self.vector.flat[: self.vector.spec.trainable])
         self.blocks.reset_optimizer()
@@ -369,17 +418,34 @@ class Trainer:
         """Prefetch the next batches while the device works on this one."""
         if not self._examples.prefetches:
             return
-        for ahead in range(PREFETCH_STEPS):
-            positions = self._positions(ahead)
-            for piece in self.accumulation.split(
-                self.group.share(positions), self.accumulation.count, len(positions)
-            ):
-                self._examples.prefetch(piece)
+        steps = [self.next_micro_batches(self.accumulation.count, ahead) for ahead in range(PREFETCH_STEPS)]
+        for piece in [piece for step in steps for piece in step][:_PREFETCHED]:
+            self._examples.prefetch(piece)
+
+    def next_micro_batches(self, count: int, ahead: int = 0) -> tuple[Tensor, ...]:
+        """Return the positions of this device's examples in the next step, or so many steps after it."""
+        positions = self._positions(ahead)
+        return self.accumulation.split(self.group.share(positions), count, len(positions))
 
     def _find_gradient(self, count: int) -> Tensor:
         """Compute this step's gradient in `count` micro-batches and return the mean loss."""
-        with self.decoder.applied() if self._rule.net is None else nullcontext():
-            return self._scale.unscaled(partial(self._sum_gradients, count), self.vector.gradient)
+        is_whole_model = self._rule.net is None
+        if is_whole_model:
+            self.check(count)
+
+        def find() -> Tensor:
+            with self._fast() if is_whole_model else nullcontext():
+                return self._sum_gradients(count)
+
+        return self._scale.unscaled(find, self.vector.gradient)
+
+    @contextmanager
+    def _fast(self, *, compiles: bool = True) -> Iterator[None]:
+        lean = self.lean.applied(self.compute_mode.dtype) if self.is_lean else nullcontext()
+        # Uncompiled layers keep more activations than compiled ones, for which there may be no room.
+        recomputes = self.decoder.is_compiled and not compiles
+        with lean, self.decoder.applied(compiles=compiles, recomputes=recomputes):
+            yield
 
     def _sum_gradients(self, count: int) -> Tensor:
         self.randomness.reseed(derive_seed("step", self._setup.peer_seed, self.step, *self.group.salt))
@@ -399,6 +465,8 @@ class Trainer:
             for activity.done, piece in enumerate(parts):
                 if self.group.size == 1 and self.is_halting() and activity.is_long:
                     raise StepAbandonedError
+                if activity.done + _PREFETCHED < len(parts):
+                    self._examples.prefetch(parts[activity.done + _PREFETCHED])
                 weight = len(piece) / len(positions)
                 losses.append(self.add_gradient(self._prepared(piece), weight, self._rule.net))
                 self._after_micro_batch()
@@ -421,14 +489,35 @@ class Trainer:
         """Return the next examples, each as a batch of its own, without moving on."""
         return [self._examples.take(one) for one in split_batch(self._order.run(self.samples, count), count)]
 
+    def coming_batches(self, *sizes: int) -> list[Any]:
+        """Return prepared batches that all begin with the next example, without moving on."""
+        return [self._prepared(self._order.run(self.samples, size)) for size in sizes]
+
+    def trial_pass(self, batches: list[Any], *, is_plain: bool) -> Tensor:
+        """Fill the gradient from prepared batches, always with the same dropout, and return their mean loss.
+
+        The plain pass is torch's own. It computes activations twice, so it fits wherever the fast one does.
+        """
+
+        def find() -> Tensor:
+            self.randomness.reseed(derive_seed("trial", self.step))
+            self.vector.gradient.zero_()
+            with self.decoder.applied(compiles=False, recomputes=True) if is_plain else self._fast():
+                return torch.stack([self.add_gradient(one, 1 / len(batches)) for one in batches]).sum()
+
+        self._free_gpu_memory()
+        self.decoder.is_warm = False
+        return self._scale.unscaled(find, self.vector.gradient)
+
     def gradient_of(self, batch: Any) -> Tensor:
         """Return a batch's gradient until the next step. Evaluation mode keeps the buffers unchanged."""
 
         def find() -> Tensor:
             self.vector.gradient.zero_()
-            return self.add_gradient(self._task.prepared(self._cfg, batch, False))
+            with self._fast(compiles=False):
+                return self.add_gradient(self._task.prepared(self._cfg, batch, False))
 
-        with evaluating(self.net), torch.enable_grad(), self.decoder.applied(compiles=False):
+        with evaluating(self.net), torch.enable_grad():
             self._scale.unscaled(find, self.vector.gradient)
         self.vector.settle()
         return self.vector.gradient

@@ -19,12 +19,14 @@ from msgspec.structs import replace
 from platformdirs import user_cache_path
 from torch import Tensor
 
+from p2ptrain.installation import extra_hint
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.trainer.activity import doing
 from p2ptrain.trainer.device import describe, release_freed_memory, synchronise
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import first_line
 from p2ptrain.trainer.training import memory
+from p2ptrain.trainer.training._step_check import StepCheck
 from p2ptrain.trainer.training.decoder import _has_compiler, keep_compiled_code
 from p2ptrain.trainer.training.precision import cpu_has_bf16
 from p2ptrain.trainer.training.trainer import Trainer
@@ -48,6 +50,8 @@ REGROW_S: Seconds = 600.0
 
 TUNED = "tuned: "
 """Begins the notice at the end of a search."""
+
+_NO_GAIN = "compiled steps were slower here"
 
 Search = Generator[None, None, Seconds]
 """Yields for each step that it needs, and returns the seconds per example of the choices that it leaves."""
@@ -76,6 +80,9 @@ class Tuner:
         self._compiles: bool | None = None
         self._idle_bytes = 0
         self._burst_s: Seconds = inf  # the longest work between two rests
+        self._check = StepCheck(trainer, self._clock)
+        if not self._on_cpu:
+            trainer.check = self._check
         self._search = self._tune()
         next(self._search)
 
@@ -91,16 +98,19 @@ class Tuner:
         return ", ".join(filter(None, [*words, "activations computed twice" * decoder.recomputes]))
 
     def take_step(self) -> Tensor:
-        trainer, began = self._trainer, self._clock()
+        trainer, began = self._trainer, self._now()
         trainer.accumulation._polite_count = self._polite_count()
         samples, loss = trainer.samples, self._step()
         if self._is_timing:
             synchronise(self._device)
-            self._step_s = self._clock() - began
+            self._step_s = self._now() - began
             self._example_s = self._step_s / (trainer.samples - samples)
         self._trained_s += self._step_s
         next(self._search)
         return loss
+
+    def _now(self) -> Seconds:
+        return self._clock() - self._check.seconds
 
     def _polite_count(self) -> int:
         """Return the micro-batches that let a card rest in time. Few sizes, as each is compiled anew."""
@@ -119,8 +129,7 @@ class Tuner:
         except RuntimeError as error:  # includes all compiler errors
             if not trainer.decoder.is_compiled or memory.is_out_of_memory(error):
                 raise
-            trainer.decoder.is_compiled = False
-            trainer.notify(f"the model is not compiled: {first_line(error)}")
+            trainer.stop_compiling(first_line(error))
         finally:
             self._is_compiling = False
         return trainer.take_step()
@@ -153,10 +162,11 @@ class Tuner:
                 )
             elif self._trained_s >= regrow_at:
                 regrow_at, best_s = inf, (yield from self._measure())
-                best_s = yield from self._try(best_s, self._trainer.decoder, "recomputes", False)
-                best_s = yield from self._grow(best_s)
+                best_s = yield from self._use_more_memory(best_s)
             else:
                 may_compile, best_s = False, (yield from self._compile(best_s))
+                if self._trainer.decoder.is_compiled and not self._on_cpu:  # which keeps fewer activations
+                    best_s = yield from self._use_more_memory(best_s)
 
     def _settle(self) -> None:
         if self._is_timing:
@@ -199,6 +209,18 @@ class Tuner:
             return best_s
         return seconds
 
+    def _use_more_memory(self, best_s: Seconds) -> Search:
+        """Undo what saves memory, as far as that fits now."""
+        trainer = self._trainer
+        best_s = yield from self._try(best_s, trainer.lean, "keeps_copies", True)
+        if self._on_cpu:
+            best_s = yield from self._try(best_s, trainer.decoder, "recomputes", False)
+        elif trainer.decoder.recomputes and trainer.lean.keeps_copies:
+            # Small micro-batches cost far less than recomputing. The step goes back to that if it must.
+            trainer.decoder.recomputes = False
+            best_s = yield from self._measure()
+        return (yield from self._grow(best_s))
+
     def _grow(self, best_s: Seconds) -> Search:
         """Double the micro-batch while that is faster. This also stops where Windows begins to page."""
         accumulation, gain = self._trainer.accumulation, GAIN
@@ -222,16 +244,28 @@ class Tuner:
         return more < free / 2 and (not self._setup.memory or peak + more < self._setup.memory)
 
     def _may_compile(self) -> bool:
-        wish = self._setup.compile
-        if wish is True or not wish:
-            return bool(wish)
-        # The compiler takes a third of a gigabyte, and other devices would not be any faster.
-        has_room = self._has_room() and self._trainer.group.size == 1
+        """On a GPU, where compiling gains much, also say why not."""
+        obstacle = self._compiling_obstacle()
+        if obstacle and self._device.type == "cuda":
+            self._trainer.stop_compiling(obstacle)
+        return not obstacle
+
+    def _compiling_obstacle(self) -> str:
+        if self._setup.compile is True:
+            return ""
+        if not self._setup.compile:
+            return "`training.compile` is false"
         if self._trainer.lengths_vary:  # new shapes would be compiled again and again
-            return False
+            return "its examples differ in length"
+        if self._trainer.group.size > 1:  # the other devices would not be any faster
+            return "it trains on several devices"
+        if self._device.type not in SAVED:
+            return "this device has no compiler"
         if not _has_compiler(self._device):
-            return False
-        return has_room and self._compiles is not False and self._device.type in SAVED
+            return f"Triton is missing; {extra_hint('gpu')}"
+        if not self._has_room():
+            return "the compiler needs a third of a gigabyte"
+        return _NO_GAIN if self._compiles is False else ""
 
     def _compiling_pays(self) -> bool:
         """A run of unknown length is expected to go on for as long as it has."""
@@ -252,7 +286,8 @@ class Tuner:
             if (seconds := (yield from self._measure())) < SLOWER * best_s:
                 break
         self._compiles = bool(self._compiles) or seconds < SLOWER * best_s
-        decoder.is_compiled = self._compiles or self._setup.compile is True
+        if not (self._compiles or self._setup.compile is True):
+            self._trainer.stop_compiling(_NO_GAIN)
         return min(seconds, best_s)
 
     # -- memory of earlier runs ------------------------------------------------------------------------
@@ -268,7 +303,9 @@ class Tuner:
         trainer.accumulation.count = min(
             max(known.count, trainer.accumulation.count_min), trainer.accumulation.count_max
         )
-        trainer.compute_mode.bf16, trainer.decoder.recomputes = known.bf16, known.recomputes and self._on_cpu
+        if self._on_cpu:  # a GPU's test has just chosen its precision
+            trainer.compute_mode.bf16 = known.bf16
+            trainer.decoder.recomputes = known.recomputes
         self._compiles = known.compiles
         return True
 
