@@ -10,6 +10,7 @@ import safetensors
 import torch
 from torch import Tensor
 
+from p2ptrain.tasks._data.sources.account import notify
 from p2ptrain.tasks.gguf_export import modelfile
 from p2ptrain.tasks.gguf_export.architectures import Architecture
 from p2ptrain.tasks.gguf_export.vocabulary import Vocabulary
@@ -46,8 +47,11 @@ def convert(exported: Path, out: Path, base: Path | None = None) -> str:
         )
         _write(writer, exported, architecture.adapters)
     lines = [f"FROM ./{MODEL}", *[f"ADAPTER ./{ADAPTER}"] * bool(base), *modelfile.lines(vocabulary)]
+    if needed := modelfile.version_note(architecture.name, vocabulary):
+        notify(needed)
+        lines.append(f"# {needed}")
     (out / "Modelfile").write_bytes("\n".join([*lines, ""]).encode())
-    return f"With llama.cpp: `llama-cli -m {MODEL}{f' --lora {ADAPTER}' * bool(base)}`"
+    return f"With llama.cpp: `llama-cli -m {MODEL}{f' --lora {ADAPTER}' * bool(base)}`\n\n{needed}".strip()
 
 
 def _stored(folder: Path, device: str) -> Tensors:

@@ -23,6 +23,18 @@ def lines(vocabulary: Vocabulary) -> list[str]:
     return [f'TEMPLATE """{template}"""', *stops]
 
 
+def version_note(architecture: str, vocabulary: Vocabulary) -> str:
+    """Name the Ollama that is needed, if older ones tokenise otherwise than training did.
+
+    Before 0.30, Ollama ran these architectures with code of its own, which ignores the file's word splitter
+    (`model/models/qwen3` and `qwen3next` in its source). Its copy of llama.cpp did not know Qwen 3.5's.
+    """
+    is_ignored = architecture in ("qwen3", "qwen35") and vocabulary.splitter != "qwen2"
+    if not (is_ignored or vocabulary.splitter == "qwen35"):
+        return ""
+    return "This model needs Ollama 0.30 or newer. Older ones split some words otherwise than training did."
+
+
 def _template(vocabulary: Vocabulary) -> str:
     start, asked, answered, cue = _between(vocabulary, "user", "assistant", "user")
     try:

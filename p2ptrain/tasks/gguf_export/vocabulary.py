@@ -40,6 +40,11 @@ class Vocabulary:
         if self._model["type"] != "BPE":
             raise unsupported(f"a {self._model['type']} tokeniser")
 
+    @property
+    def splitter(self) -> str:
+        """One of `SPLITTERS`; empty for SentencePiece."""
+        return "" if self._model["byte_fallback"] else self._splitter()
+
     def describe(self, writer: Any, size: int) -> None:
         """`size` is that of the embedding, which may have rows to spare."""
         tokenizer, merges, begin = self._tokenizer, self._model["merges"], self._encoder.begin
