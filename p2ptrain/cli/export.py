@@ -16,7 +16,13 @@ from p2ptrain.cli.options import data_option, device_option
 from p2ptrain.cli.output import say
 from p2ptrain.cli.progress import waiting
 from p2ptrain.cli.push import check_can_push, push
-from p2ptrain.cli.results import _choose_weights, attached_result, personal_suffix, trained_result
+from p2ptrain.cli.results import (
+    _choose_weights,
+    attached_result,
+    personal_suffix,
+    spare_device,
+    trained_result,
+)
 from p2ptrain.control.formatting import percent
 from p2ptrain.control.progress import quality
 from p2ptrain.daemon.storage.home import Home
@@ -107,16 +113,18 @@ def export(
         attached = attached_result(home, folder)
         note = write(form, attached, None) if form else attached.save(path)
         return click.echo(f"{path}: step {attached.step:,}. {note}".strip())
-    result = trained_result(home, folder, device)
+    result = trained_result(home, folder, spare_device(home, device))
     history["weights"] = "the last weights" if last else _choose_weights(result)
     say(f"exporting {history['weights']}")
     measured, reason = None, ""
     try:
         with waiting("evaluating on the test data"):
-            measured = result.measure()
+            measured = result.measure(is_brief=True)
     except P2PTrainError as error:
         reason = error.message
         say(f"the weights could not be evaluated: {reason}")
+    if measured is not None:
+        say(f"evaluated on {measured.examples:,} test examples")
     extra = {"swarm": manifest.name, "strategy": manifest.strategy, "members": 1 + len(folder.contacts())}
     samples = _samples(folder, result.step or 0)
     if form:

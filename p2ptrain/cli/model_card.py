@@ -119,6 +119,7 @@ class Card:
         facts["licence of the data"] = settings.get("data_licence") or LICENCES.get(manifest.task)
         if measured is not None:
             facts["loss on this member's test data"] = f"{number(measured.loss)} ± {measured.error:.2g}"
+            facts["test examples"] = f"{measured.examples:,}"
             facts["bits per byte"] = measured.bits_per_byte and f"{measured.bits_per_byte:.3f}"
             facts["accuracy"] = None if measured.accuracy is None else percent(measured.accuracy)
         return facts | self.history

@@ -123,6 +123,8 @@ def evaluate(
         if has_file:
             _whole_file.use_users_file(result)
         cfg = result.cfg
+        if result.device.type == "cpu" and device == "auto" and trains_on_gpu(home):
+            warn("training fills the GPU, so this runs on the CPU; it is faster after `p2ptrain stop`")
         with waiting("evaluating"):
             if has_file and not has_split:
                 metrics = _metrics(
@@ -191,19 +193,16 @@ def try_(
     if (attached := _attached_swarm(home, swarm, task or task_set or weights)) is not None:
         load_torch()
         sample, is_language_model = _loop_sampler(home, attached, _setup(home, attached, device))
+    elif not (task or task_set or weights) and _trains_text(home, folder := find_swarm(home, swarm)):
+        sample, is_language_model = _running_sampler(home, folder, device), True
     else:
-        result = _load_model(home, swarm, task, task_set, weights, device)
+        result = _load_model(home, swarm, task, task_set, weights, spare_device(home, device))
         source = parse_path(prompt)
         is_many = out or os.path.isdir(source) or result.task.name != "pictures"
         if result.task.predict and prompt and os.path.exists(source) and is_many:
             return write_predictions(result.predict(source), source, parse_path(out) if out else None)
         is_language_model = result.task.name == "text" and result.task.inspect is not None
-
-        def sample(prompt: str, /) -> str:
-            if is_language_model and result._memory:  # the daemon may have saved newer weights
-                result.load_checkpoint(Path(result.setup.checkpoint_folder))
-            return result.sample(prompt)
-
+        sample = result.sample
     if out:
         raise ConfigError(
             f"`{clean(prompt, 200)}` is no table or folder that this model predicts",
@@ -213,6 +212,41 @@ def try_(
         chat(sample)
     else:
         _print_sample(sample, prompt)
+
+
+def _trains_text(home: Home, folder: "SwarmFolder") -> bool:
+    manifest = folder.manifest()
+    return manifest.task == "text" and manifest.reads_files and daemon_status(home, folder) is not None
+
+
+def _running_sampler(home: Home, folder: "SwarmFolder", device: str) -> Sampler:
+    """Let the trainer answer between two steps. If it cannot, or has overfitted, use what it has saved."""
+    asks_trainer = device == "auto" and not _has_declined(folder)
+    saved: TrainedModel | None = None
+
+    def sample(prompt: str) -> str:
+        nonlocal saved
+        status = daemon_status(home, folder)
+        if asks_trainer and saved is None and status is not None and status.trainer_pid:
+            try:
+                return connect(home).sample(prompt).text
+            except P2PTrainError as error:
+                warn(f"using the last checkpoint, since the trainer did not answer: {error.message}")
+        if saved is None:
+            saved = _best_result(home, folder, spare_device(home, device), saves=not _has_checkpoint(folder))
+        return saved.sample(prompt)
+
+    return sample
+
+
+def trains_on_gpu(home: Home) -> bool:
+    status = daemon_status(home)
+    return bool(status and status.trainer_pid and any(one.place != "cpu" for one in status.devices))
+
+
+def spare_device(home: Home, device: str) -> str:
+    """Leave a GPU to the trainer, which fills it, unless the user has named it."""
+    return "cpu" if device == "auto" and trains_on_gpu(home) else device
 
 
 def _print_sample(sample: Sampler, prompt: str) -> str:
@@ -311,10 +345,7 @@ def _load_model(
             raise ConfigError("the settings of a swarm's task cannot be changed", "use --set with --task")
         folder = find_swarm(home, swarm)
         if weights is None:
-            result = trained_result(home, folder, device)
-            if _has_declined(folder) and (chosen := _choose_weights(result)) != _LAST:
-                warn(f"using {chosen}")
-            return result
+            return _best_result(home, folder, device)
         result = _build(_setup(home, folder, device))
     else:
         allow_local_import(task)
@@ -334,13 +365,26 @@ def _build(setup: Setup) -> "TrainedModel":
         return build(setup)
 
 
-def trained_result(home: Home, folder: "SwarmFolder", device: str) -> "TrainedModel":
+def _best_result(home: Home, folder: "SwarmFolder", device: str, *, saves: bool = True) -> "TrainedModel":
+    result = trained_result(home, folder, device, saves=saves)
+    if _has_declined(folder) and (chosen := _choose_weights(result)) != _LAST:
+        warn(f"using {chosen}")
+    return result
+
+
+def _has_checkpoint(folder: "SwarmFolder") -> bool:
+    return any(folder.checkpoint.glob("checkpoint*.safetensors"))
+
+
+def trained_result(home: Home, folder: "SwarmFolder", device: str, *, saves: bool = True) -> "TrainedModel":
+    """Load the last checkpoint. With `saves`, a running daemon first writes a new one."""
     from p2ptrain.strategies import is_personal
 
     result = _build(_setup(home, folder, device))
     result.is_personal = is_personal(folder.manifest())
-    _save_now(home, folder)
-    if result.setup.task_config.get("start") and not any(folder.checkpoint.glob("checkpoint*.safetensors")):
+    if saves:
+        _save_now(home, folder)
+    if result.setup.task_config.get("start") and not _has_checkpoint(folder):
         result.step = 0  # a new stage begins with trained weights
     else:
         result.load_checkpoint(folder.checkpoint)

@@ -27,14 +27,16 @@ def prefer_best(result: TrainedModel) -> Losses | None:
     kept = [one for one in blobs if one.name.encode() in result._memory]
     if not kept:
         return None
-    last = chosen = result._score("validation")[0]
+    last = chosen = result._score("validation", is_brief=True)[0]
     weights = result.vector.flat.to("cpu", copy=True)
     for file in kept:
         with suppress(OSError, P2PTrainError):  # it is gone, or is only a part of the weights
             other = packing.decode(file.read_bytes(), result.vector.spec, AUTO)
             result.vector.load(other)
             if _is_better(
-                score := result._score("validation")[0], chosen, is_text=result.task.text is not None
+                score := result._score("validation", is_brief=True)[0],
+                chosen,
+                is_text=result.task.text is not None,
             ):
                 chosen, weights = score, other
     result.vector.load(weights)

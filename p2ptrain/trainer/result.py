@@ -17,19 +17,21 @@ from safetensors.torch import save_file
 from torch import nn
 
 from p2ptrain import _system
-from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.protocol.manifest import Settings
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.trainer.activity import doing
 from p2ptrain.trainer.data import loader
 from p2ptrain.trainer.data.loader import BatchLoader, Selection
-from p2ptrain.trainer.device import choose_all
+from p2ptrain.trainer.device import choose_all, release_gpu_memory
 from p2ptrain.trainer.export_files import check_form, cpu_copies, write_json, write_weights
+from p2ptrain.trainer.process.hardware import torch_names
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.room import room_for
 from p2ptrain.trainer.sampling import sample
 from p2ptrain.trainer.seeds import Randomness, derive_seed
 from p2ptrain.trainer.task import Task, find, user_code
+from p2ptrain.trainer.training.memory import is_out_of_memory, limit_gpu_memory
 from p2ptrain.trainer.training.precision import compute_mode
 from p2ptrain.trainer.weights import importing
 from p2ptrain.trainer.weights.checkpoint import fingerprint, peek
@@ -37,6 +39,10 @@ from p2ptrain.trainer.weights.evaluate import Evaluator, Score, evaluating
 from p2ptrain.trainer.weights.vector import Vector
 
 CARD_VERSION = 1
+
+_BRIEF_FLOPS = 5e12
+_BRIEF_EXAMPLES_MIN = 8
+"""A brief evaluation takes a desktop's CPU about half a minute. All test data of `350m` is 40 times that."""
 
 
 class Evaluation(Struct, frozen=True):
@@ -123,14 +129,25 @@ class TrainedModel:
         self.step = state.facts.step
         self._memory = state.facts.memory
 
-    def measure(self, split: Literal["test", "validation"] = "test") -> Evaluation:
-        """Evaluate on a whole split. Raises ConfigError or ManifestError if the data is missing."""
-        return self._score(split)[1]
+    def measure(self, split: Literal["test", "validation"] = "test", *, is_brief: bool = False) -> Evaluation:
+        """Evaluate on a split. Raises ConfigError or ManifestError if the data is missing.
 
-    def _score(self, split: str) -> tuple[Score, Evaluation]:
+        With `is_brief`, a large language model on the CPU gets only the first examples.
+        """
+        return self._score(split, is_brief=is_brief)[1]
+
+    def _brief_count(self) -> int:
+        """Return the examples of a brief evaluation, or 0 for all."""
+        if self.device.type != "cpu" or self.setup.task != "text":
+            return 0
+        tokens = self.cfg.example_tokens or self.cfg.context
+        flops = 2 * tokens * sum(one.numel() for one in self.net.parameters())
+        return max(_BRIEF_EXAMPLES_MIN, int(_BRIEF_FLOPS / flops))
+
+    def _score(self, split: str, *, is_brief: bool = False) -> tuple[Score, Evaluation]:
         randomness = Randomness(self.device)
         with randomness.borrowed(), user_code("evaluation fails"):
-            examples = self._examples(split)
+            examples = self._examples(split).first(self._brief_count() if is_brief else 0)
             started = time.perf_counter()
             exact = compute_mode(self.device, self.net, "f32")
             evaluator = Evaluator(self.net, self.task, self.cfg, examples.take(slice(2)), exact)
@@ -201,13 +218,33 @@ def write_card(card: ModelCard, path: Path) -> None:
 
 
 def build(setup: Setup) -> TrainedModel:
-    """Build a task's model with the swarm's initial weights. See `Engine` for the errors."""
+    """Build a task's model with the swarm's initial weights. See `Engine` for the errors.
+
+    With the device `auto`, it is on the CPU if the GPU has no room for it.
+    """
     task = find(setup.task, setup.format)
     cfg = task.configure(setup.task_config)
     device = choose_all(setup.device)[0]
+    if device.type == "cpu" or torch_names(setup.device) != "auto":
+        return _build_on(device, task, cfg, setup)
+    try:
+        limit_gpu_memory(
+            device, setup.gpu_memory
+        )  # or Windows would page, and slow down whoever uses the GPU
+        return _build_on(device, task, cfg, setup)
+    except (RuntimeError, P2PTrainError) as error:
+        if not is_out_of_memory(error):
+            raise
+    release_gpu_memory()
+    return _build_on(torch.device("cpu"), task, cfg, setup)
+
+
+def _build_on(device: torch.device, task: Task, cfg: Any, setup: Setup) -> TrainedModel:
     randomness = Randomness(device)
     with randomness.borrowed(), user_code("the model cannot be built"):
         randomness.reseed(derive_seed("start", setup.seed))
         with doing("building the model"), room_for(device, replace(setup, precision="auto")):
             net = task.model(cfg).to(device)
-    return TrainedModel(task, cfg, setup, device, net, Vector(net, with_frozen=setup.format == 1))
+    return TrainedModel(
+        task, cfg, setup, device, net, Vector(net, gradients=False, with_frozen=setup.format == 1)
+    )
