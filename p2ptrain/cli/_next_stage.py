@@ -30,6 +30,7 @@ from p2ptrain.trainer.data import folders
 
 if TYPE_CHECKING:
     from p2ptrain.daemon.storage.swarms import SwarmFolder
+    from p2ptrain.planning.hardware import Hardware
     from p2ptrain.trainer.result import TrainedModel
 
 OF_THE_MODEL = ("size", "tied", "edition", "model", "revision", "base", "base_bytes", "licence", "lora")
@@ -144,6 +145,7 @@ def _planned(
 
     before = folder.manifest()
     cfg = result.cfg
+    here = _busy_gpu(home, before, result)
     store = swarm_files.current()
     base = (
         [cfg.base, *store.get_json(cfg.base, "the model's files", dict[str, str]).values()]
@@ -163,10 +165,24 @@ def _planned(
         )
         group = _same_group(before) | _group.given(options)
         return own_data.planned(
-            manifest, settings_or_defaults(home), tokens, UPLINK, has_strategy=True, group=group
+            manifest, settings_or_defaults(home), tokens, UPLINK, has_strategy=True, group=group, here=here
         )
     finally:
         swarm_files.use("")
+
+
+def _busy_gpu(home: Home, before: Manifest, result: "TrainedModel") -> "Hardware | None":
+    """Describe a GPU that the trainer fills, and that therefore cannot be timed, by the last stage's plan."""
+    from p2ptrain.cli.results import trains_on_gpu
+    from p2ptrain.planning.hardware import untimed
+    from p2ptrain.trainer.device import choose_all
+
+    if before.plan is None or not trains_on_gpu(home):
+        return None
+    gpu = untimed(choose_all(settings_or_defaults(home).training.device)[0], result.setup)
+    values = sum(one.numel() for one in result.net.parameters())
+    flops = (4 if result.cfg.lora else 6) * values * before.step_tokens / before.plan.step_s
+    return replace(gpu, flops=flops, muon_flops=float("inf"))  # the old step's time included Muon's
 
 
 def _same_group(before: Manifest) -> dict[str, Any]:

@@ -176,9 +176,8 @@ def _plan_text(home: Home, config: Config, options: dict[str, Any]) -> tuple[dic
         manifest = with_plan(manifest, hardware, local, wishes)
     if not options["data"]:
         manifest = replace(manifest, task_config=manifest.task_config | {"source": AMPLE_DATA})
-    chosen = [
-        f"{name}={manifest.task_config[name]}" for name in ("size", "context") if name in manifest.task_config
-    ]
+    names = ("size", "context", "batch_size") if wishes.group else ("size", "context")
+    chosen = [f"{name}={manifest.task_config[name]}" for name in names if name in manifest.task_config]
     pairs = [*options["task_set"], *(one for one in chosen if one.partition("=")[0] not in settings)]
     flags = ["--tokens", str(Count(manifest.tokens))] if manifest.tokens else []
     flags += ["--plan", "--steps", str(manifest.steps)] if manifest.steps else []
@@ -249,7 +248,7 @@ def _cost_of(manifest: Manifest, hardware: "Hardware") -> "TaskCost":
     plan, settings = manifest.plan, manifest.task_config
     size = SIZES.get(str(settings.get("size")))
     layers = size.layers if size and settings.get("tied") is False else 1
-    memory = COPIES * F32_BYTES * plan.parameters + int(settings.get("base_bytes") or 0)
+    memory = plan.gpu_bytes or COPIES * F32_BYTES * plan.parameters + int(settings.get("base_bytes") or 0)
     return TaskCost(
         device=plan.device,
         step_s=plan.step_s,
@@ -333,13 +332,15 @@ def _format_advice(task: str, profile: "TaskCost", step_s: float, found: list[Ad
 
 def _estimate_gpt_sizes(hardware: "Hardware", bandwidth: float) -> list[GptEstimate]:
     """`bandwidth` is in bytes per second."""
+    from p2ptrain.planning._footprint import Layout, of_gpt
     from p2ptrain.tasks.models.gpt import SIZES
     from p2ptrain.tasks.text import Config as TextConfig
+    from p2ptrain.trainer._gpu_room import usable_bytes
 
     found = []
     for name, size in SIZES.items():
-        memory = size.memory_bytes(1)
-        card = next(gb for gb in CARDS_GB if memory <= gb * GIB)
+        memory = of_gpt(size._replace(qk_norm=True)).gpu_bytes(Layout())
+        card = next(gb for gb in CARDS_GB if memory <= usable_bytes(gb * GIB, on_windows=True))
         train_s = USUAL_STEPS * hardware.step_s(size, TextConfig(size=name).batch_size)
         found.append(GptEstimate(name, size.parameters, memory, card, train_s, size.parameters / bandwidth))
     return found

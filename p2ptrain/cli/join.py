@@ -14,7 +14,7 @@ import click
 from msgspec.structs import replace
 
 from p2ptrain import strategies
-from p2ptrain.cli import _consent, own_data
+from p2ptrain.cli import _consent, _fit, own_data
 from p2ptrain.cli import plan as run_plan
 from p2ptrain.cli.context import daemon_status, pass_home, settings_or_defaults, warn_if_missing
 from p2ptrain.cli.invite import validity
@@ -106,12 +106,18 @@ def join(
     welcome, redeemed = _request_membership(home, identity, invitation, ask=ask)
     plan = _plan(running, here=start_now and not detach) if starts else ""
     config, budget = settings_or_defaults(home), run_plan.budget_for(home, decode_manifest(_current(welcome)))
-    path = confirm_membership(welcome, identity, ask=ask, data=path, config=config, plan=plan, budget=budget)
+    lacks = _fit.shortages(decode_manifest(_current(welcome)), config)
+    plan = "" if lacks and not explicit else plan
+    path = confirm_membership(
+        welcome, identity, ask=ask, data=path, config=config, plan=plan, budget=budget, lacks=lacks
+    )
     folder = save_membership(home, welcome, redeemed, trusted, ask=ask)
     run_plan.set_budget(home, budget)
     if path:
         folder.save_own_data(OwnData(path))
     obstacle = _obstacle(folder, running)
+    if lacks and not (explicit or obstacle):
+        obstacle = "the model was not downloaded; to try in spite of the memory: `p2ptrain start`"
     if not explicit and (obstacle or not starts):
         say(f"next: {obstacle or '`p2ptrain start`'}")
         return
@@ -313,10 +319,12 @@ def confirm_membership(
     config: Config | None = None,
     plan: str = "",
     budget: int = 0,
+    lacks: Collection[str] = (),
 ) -> str:
     """Explain what joining means and let the user decide. Return the data path, prompting for it if needed.
 
     `plan` says what happens after joining. `budget` is the daily traffic budget that joining sets, if any.
+    `lacks` says which memory is too small here.
 
     Raises:
         ManifestError: the task or the strategy is not installed.
@@ -344,8 +352,10 @@ def confirm_membership(
     if plan:
         show(f"  then         {plan}")
     warn_if_missing(manifest.task)
+    for shortage in lacks:
+        warn(f"too little memory: {shortage}")
     if ask:
-        click.confirm("Join?", default=True, abort=True, err=True)
+        click.confirm("Join?", default=not lacks, abort=True, err=True)
     if manifest.shares_data and data:
         warn(f"{data} is not used: this swarm has its own data")
         data = ""

@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, nullcontext
 from itertools import count
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 from msgspec.structs import replace
@@ -35,6 +35,9 @@ from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import find, is_file_task
+
+if TYPE_CHECKING:
+    from p2ptrain.planning.hardware import Hardware
 
 SHARING = f"data={SHARED}"
 """The setting for which `--share-data` stands."""
@@ -228,8 +231,12 @@ def planned(
     *,
     has_strategy: bool,
     group: dict[str, Any] | None = None,
+    here: "Hardware | None" = None,
 ) -> Manifest:
-    """Plan a run. `group` holds `--people` and its like; for the others after `config`, see `Wishes`."""
+    """Plan a run. `here` stands for this computer if that cannot be timed.
+
+    `group` holds `--people` and its like; for the others after `config`, see `Wishes`.
+    """
     load_torch()
     from p2ptrain.planning.hardware import named_card, this_computer
     from p2ptrain.planning.plan import Wishes, with_plan
@@ -239,12 +246,14 @@ def planned(
     with waiting("planning the run"):
         wishes = Wishes(tokens=tokens, uplink=uplink, has_strategy=has_strategy, **_group.wishes(group or {}))
         card = _group.card(group or {})
-        hardware = named_card(card) if card else this_computer(local)
+        hardware = named_card(card) if card else here or this_computer(local)
         if manifest.task == "text" and not hardware.is_gpu and (idle := _cards.idle_card(local.device)):
             raise idle
         if not card and (spare := device.unused_gpu(local.device, device.choose_all(local.device)[0])):
             warn(spare)
-        return with_plan(manifest, hardware, local, wishes)
+        manifest = with_plan(manifest, hardware, local, wishes)
+    device.release_gpu_memory()  # this process may live on beside the trainer
+    return manifest
 
 
 def confirm_sharing(task: str, path: str, yes: bool) -> None:

@@ -12,6 +12,7 @@ from p2ptrain.daemon.storage.config import Config, _stays_awake
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.planning import _server, rounds
 from p2ptrain.planning._group import GroupCosts, with_cycles
+from p2ptrain.planning._needs import needs_of
 from p2ptrain.planning.costs import UPLINK, Costs
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest
@@ -46,8 +47,21 @@ def founder_lines(
         rows += _group_rows(manifest)
     else:
         rows += _time_rows(manifest, computers) + _traffic_rows(manifest, config, computers)
-    rows += [("disk", _disk(costs, config))]
+    rows += [*_memory_rows(manifest), ("disk", _disk(costs, config))]
     return _indented(rows)
+
+
+def _memory_rows(manifest: Manifest) -> _Rows:
+    plan, needs = manifest.plan, needs_of(manifest)
+    if plan is None or needs is None or not (manifest.task == "text" or manifest.strategy == "diloco"):
+        return []
+    rows = [
+        ("memory", f"at least {human_bytes(needs.gpu)} on a GPU, and about {human_bytes(needs.ram)} of RAM")
+    ]
+    if plan.gpu_bytes:
+        used = f"{human_bytes(plan.gpu_bytes)}, for micro-batches of {plan.micro_batch}"
+        rows.append(("", f"the planned GPU uses {used}"))
+    return rows
 
 
 def _disk(costs: Costs, config: Config) -> str:
@@ -209,9 +223,7 @@ def member_lines(manifest: Manifest, config: Config) -> list[str]:
     rows.append(("disk", f"about {_disk(costs, config)}"))
     if _stays_awake(config, manifest):
         rows.append(("sleep", _AWAKE))
-    if has_rounds:
-        memory = human_bytes(rounds.MEMORY_BYTES * plan.parameters)
-        rows.append(("memory", f"{memory} for the shared weights, besides what training needs"))
+    rows += _memory_rows(manifest)
     if plan.people and manifest.tokens:
         days = plural(GroupCosts(manifest).whole_days, "day")
         planned = f"planned as {days} of {plan.hours:g} h for {plural(plan.people, 'member')}"

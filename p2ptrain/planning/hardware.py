@@ -7,12 +7,15 @@ import torch
 from msgspec import Struct
 from msgspec.structs import replace
 
+from p2ptrain.planning._footprint import SMALLEST, Footprint, Layout, of_gpt
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import GIB
 from p2ptrain.protocol.types import Seconds, clean
 from p2ptrain.tasks.models.gpt import SIZES, Llama, LlamaSize
 from p2ptrain.trainer import device
+from p2ptrain.trainer._gpu_room import usable_bytes
 from p2ptrain.trainer.process.messages import Setup
+from p2ptrain.trainer.room import Room
 from p2ptrain.trainer.training.precision import compute_mode
 
 CARDS = {
@@ -38,8 +41,17 @@ CARDS = {
 """Peak float32 TFLOP/s, memory bandwidth in GB/s, and memory in GiB. From RTX 30 on, bf16 is twice
 as fast. On RTX 20, fp16 is four times as fast."""
 
-BYTES_PER_ACTIVATION, BYTES_PER_PARAMETER = 18.6, 149.0
-"""Memory traffic of a step besides its matrix products (counted at `125m`, not compiled)."""
+BYTES_PER_ACTIVATION, BYTES_PER_PARAMETER = 13.3, 87.0
+"""Memory traffic of a step besides its matrix products (counted at `350m`, not compiled)."""
+
+_PRODUCT_BYTES = 12
+"""What a micro-batch's products move for each trained parameter, while they compute."""
+
+_CAST_BYTES = 12
+"""What a micro-batch moves for each parameter if no 16-bit copy is kept."""
+
+_LAYER_LAUNCH_S: Seconds = 90 * 10e-6
+"""A micro-batch takes 90 kernels for each layer (counted), and a CPU issues one in 10 us (guess)."""
 
 MUON_ITERATIONS = 5
 
@@ -51,6 +63,8 @@ class Hardware(Struct, frozen=True, kw_only=True):
     bytes_per_s: memory bandwidth, if `flops` is a peak that leaves it out.
     given_step_s: the step time that the user named, whatever the model.
     is_here: whether this is the computer at hand, on which a task can be timed.
+    usable_bytes: of a GPU's memory; with 0, what Windows and its desktop would leave.
+    has_16_bits: whether a GPU trains in bf16 or fp16.
     """
 
     name: str
@@ -61,14 +75,44 @@ class Hardware(Struct, frozen=True, kw_only=True):
     bytes_per_s: float = float("inf")
     given_step_s: Seconds | None = None
     is_here: bool = False
+    usable_bytes: int = 0
+    has_16_bits: bool = True
+
+    @property
+    def room_bytes(self) -> int:
+        return self.usable_bytes or usable_bytes(self.memory_bytes, on_windows=True)
+
+    def holding(self, model: Footprint) -> Footprint:
+        """Return a model in the form that it has on this GPU."""
+        return replace(model, value_bytes=2 if self.has_16_bits else 4).within(self.room_bytes)
+
+    def layout(self, model: Footprint, examples: int) -> Layout | None:
+        """Return how this GPU takes a step; None if the model does not fit."""
+        return self.holding(model).layout(self.room_bytes, examples)
 
     def step_s(self, size: LlamaSize, examples: int, optimizer: str = "muon") -> Seconds:
-        """Estimate the time of a step."""
-        tokens, in_muon = examples * size.context, muon_flops(size) * (optimizer == "muon")
-        values = size.activations + 2 * size.vocabulary  # logits in chunks are not kept, but still moved
-        moved = BYTES_PER_ACTIVATION * tokens * values + BYTES_PER_PARAMETER * size.parameters
-        products_s = tokens * flops_per_token(size) / self.flops + in_muon / self.muon_flops
-        return self.given_step_s or products_s + moved / self.bytes_per_s
+        """Estimate the time of a step. Compiling is left out, to make up for peak rates being too high."""
+        muon_s = muon_flops(size) * (optimizer == "muon") / self.muon_flops
+        if not self.is_gpu:
+            return self.given_step_s or examples * size.context * flops_per_token(size) / self.flops + muon_s
+        return self.given_step_s or self.gradient_s(of_gpt(size, optimizer), examples) + muon_s
+
+    def gradient_s(self, model: Footprint, examples: int) -> Seconds:
+        """Estimate a GPU's step without Muon's products, micro-batch by micro-batch."""
+        layout = self.layout(model, examples) or SMALLEST
+        count = -(-examples // layout.micro_batch)
+        tokens = examples * model.context / count
+        products_s = max(
+            tokens * model.flops_per_token / self.flops, _PRODUCT_BYTES * model.trained / self.bytes_per_s
+        )
+        activations = tokens * (model.layers * model.kept + model.vocabulary) * (1 if self.has_16_bits else 2)
+        moved = BYTES_PER_ACTIVATION * model.traffic * activations
+        moved += _CAST_BYTES * model.trained * (not layout.keeps_copies)
+        micro_batch_s = max(
+            products_s + moved / self.bytes_per_s, _LAYER_LAUNCH_S * model.layers * model.traffic
+        )
+        passes = 4 / 3 if layout.recomputes else 1
+        return count * passes * micro_batch_s + BYTES_PER_PARAMETER * model.trained / self.bytes_per_s
 
 
 def muon_flops(size: LlamaSize) -> float:
@@ -103,6 +147,7 @@ def named_card(text: str) -> Hardware:
         flops=tflops * 1e12 * (2 if has_bf16 else 4 if series == 20 else 1),
         muon_flops=tflops * 1e12 * (2 if has_bf16 else 1),
         bytes_per_s=gb_per_s * 1e9,
+        has_16_bits=series >= 20,
     )
 
 
@@ -110,17 +155,34 @@ def this_computer(setup: Setup) -> Hardware:
     """Time a small GPT on the setup's devices, within their limits. This takes about a second each."""
     each = [_timed(target, setup) for target in device.choose_all(setup.device)]
     slowest = min(each, key=lambda one: one.flops)  # all take an equal share of the batch
-    memory = min(one.memory_bytes for one in each)
-    return replace(slowest, flops=len(each) * slowest.flops, memory_bytes=memory)
+    smallest = min(each, key=lambda one: one.memory_bytes)
+    return replace(
+        slowest,
+        flops=len(each) * slowest.flops,
+        memory_bytes=smallest.memory_bytes,
+        usable_bytes=smallest.usable_bytes,
+    )
+
+
+def untimed(target: torch.device, setup: Setup) -> Hardware:
+    """Describe a device without its speed, which takes none of its memory."""
+    room = Room.of(target, setup)
+    memory = setup.memory or psutil.virtual_memory().total // 2
+    if target.type == "cuda":
+        memory = setup.gpu_memory or torch.cuda.get_device_properties(target).total_memory
+    return Hardware(
+        name=device.describe(target),
+        memory_bytes=memory,
+        is_gpu=target.type != "cpu",
+        usable_bytes=room.memory_bytes,
+        has_16_bits=room.dtype != torch.float32,
+    )
 
 
 def _timed(target: torch.device, setup: Setup) -> Hardware:
     if setup.threads:
         torch.set_num_threads(setup.threads)
-    is_gpu, memory = target.type != "cpu", setup.memory or psutil.virtual_memory().total // 2
-    if target.type == "cuda":
-        memory = setup.gpu_memory or torch.cuda.get_device_properties(target).total_memory
-    size = SIZES["40m" if is_gpu else "5m"]
+    size = SIZES["5m" if target.type == "cpu" else "40m"]
     net, tokens = Llama(size).to(target), torch.zeros(4, size.context, dtype=torch.int64, device=target)
     mode = compute_mode(target, net, setup.precision)
 
@@ -129,7 +191,4 @@ def _timed(target: torch.device, setup: Setup) -> Hardware:
         device.synchronise(target)
 
     flops = tokens.numel() * flops_per_token(size) / device.best_step_time(step)
-    name = device.describe(target)
-    return Hardware(
-        name=name, memory_bytes=memory, is_gpu=is_gpu, flops=flops, muon_flops=flops, is_here=True
-    )
+    return replace(untimed(target, setup), flops=flops, muon_flops=flops, is_here=True)

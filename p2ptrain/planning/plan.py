@@ -7,11 +7,13 @@ from statistics import median
 from msgspec import Struct
 from msgspec.structs import replace
 
+from p2ptrain.control.formatting import human_bytes
 from p2ptrain.coordination import _gain
 from p2ptrain.coordination.averaging_rule import COST_SHARE, TEXT_APART
 from p2ptrain.coordination.exchange_timer import usual_steps
-from p2ptrain.planning import rounds
+from p2ptrain.planning import _footprint, rounds
 from p2ptrain.planning import text as text_plan
+from p2ptrain.planning._footprint import SMALLEST, Footprint
 from p2ptrain.planning._group import Group, with_cycles
 from p2ptrain.planning.costs import EXCHANGE_TOKENS, UPLINK, bytes_per_value
 from p2ptrain.planning.hardware import Hardware
@@ -59,7 +61,7 @@ STORED_SHARE = 0.5
 """The size of compressed text, until it has been cut."""
 
 TUNING_SHARE = 0.4
-"""The share of a card's peak that a pretrained model reaches (guess)."""
+"""The share of a card's peak that a model reaches whose step cannot be counted (guess)."""
 
 
 class Wishes(Struct, frozen=True, kw_only=True):
@@ -158,9 +160,17 @@ def _from_scratch(
     name, token_bytes = _size_and_token_bytes(cfg, hardware, survey, wishes)
     size = text_plan.shape(name, cfg, hardware, sample)
     settings: Settings = manifest.task_config | {"size": name, "context": size.context}
+    if wishes.group is not None:
+        usual, size = size, text_plan.shape_for_group(name, cfg, hardware, sample)
+        settings["context"] = size.context
+        if size.context > usual.context and not settings.get("batch_size"):
+            settings["batch_size"] = max(1, size.step_tokens // size.context)
     cfg = read_settings(text.Config, settings, "the task text")  # the usual batch follows from those
     manifest = replace(manifest, task_config=settings | {"batch_size": cfg.batch_size})
-    parameters = size.parameters + size.vocabulary * size.width * (not cfg.tied)
+    model = _footprint.of_gpt(size, cfg.optimizer, is_tied=cfg.tied)
+    if manifest.strategy != "pipeline":
+        _check_fit(model, hardware, "choose a smaller `--set size=` or `--set context=`")
+    parameters = model.parameters
     step_s = hardware.step_s(size, cfg.batch_size, cfg.optimizer)
     plan = Plan(parameters=parameters, device=hardware.name, step_s=step_s)
     is_timed = survey and hardware.is_here and not hardware.given_step_s and step_s <= TRIAL_STEP_MAX_S
@@ -171,7 +181,27 @@ def _from_scratch(
     if is_timed:
         plan = _trial(manifest, hardware, local)
     plan = replace(plan, token_bytes=token_bytes, critical_tokens=_gain.critical_tokens(plan.parameters))
-    return manifest, plan, text_bytes
+    return manifest, _with_memory(plan, model, hardware, cfg.batch_size), text_bytes
+
+
+def _check_fit(model: Footprint, hardware: Hardware, remedy: str) -> None:
+    # Where the GPU is at hand, an estimate must not refuse what a trial might find to fit.
+    room_bytes = hardware.room_bytes * (1.1 if hardware.is_here else 1)
+    needed_bytes = hardware.holding(model).gpu_bytes(SMALLEST)
+    if hardware.is_gpu and needed_bytes > room_bytes:
+        raise ConfigError(
+            f"training this model needs {human_bytes(needed_bytes)} of GPU memory, "
+            f"and the {hardware.name} can spare {human_bytes(hardware.room_bytes)}",
+            f"{remedy}; or plan for a larger GPU with --gpu",
+        )
+
+
+def _with_memory(plan: Plan, model: Footprint, hardware: Hardware, examples: int) -> Plan:
+    plan = replace(plan, gpu_bytes_min=model.within(0).gpu_bytes(SMALLEST))
+    layout = hardware.layout(model, examples) if hardware.is_gpu else None
+    if layout is None:
+        return plan
+    return replace(plan, micro_batch=layout.micro_batch, gpu_bytes=hardware.holding(model).gpu_bytes(layout))
 
 
 def _size_and_token_bytes(
@@ -197,24 +227,44 @@ def _size_and_token_bytes(
 
 
 def _pretrained(
-    manifest: Manifest, cfg: text.Config, hardware: Hardware, local: Setup, _: Wishes
+    manifest: Manifest, cfg: text.Config, hardware: Hardware, local: Setup, wishes: Wishes
 ) -> tuple[Manifest, Plan, float]:
     has_form = not cfg.has_first_reader and text.survey(cfg).form
     context = cfg.context if has_form else text_plan.tuning_context(cfg, hardware)
     if context and not cfg.context:
+        context = text_plan.GROUP_CONTEXT if wishes.group else context
         folder = hub._config_folder(cfg)
         limit = pretrained.context_max(folder) or context
         context = limit if pretrained._own_size(folder) else min(context, limit)
+    if hardware.is_gpu:  # before gigabytes are downloaded
+        _counted(replace_settings(cfg, context=context), hardware)
     manifest = _completed(replace(manifest, task_config=manifest.task_config | {"context": context}))
     pinned = read_settings(text.Config, manifest.task_config, "the task text")
     survey = text.survey(replace_settings(pinned, source=cfg.source))
     token_bytes = text_plan._token_bytes(survey.sample, vocabulary.text_encoder(pinned).tokenizer)
     counted = survey.records * pinned.example_tokens * token_bytes  # with the template
-    return (
-        manifest,
-        replace(_trial(manifest, hardware, local), token_bytes=token_bytes),
-        counted or survey.text_bytes,
-    )
+    model = _counted(pinned, hardware)
+    plan = replace(_trial(manifest, hardware, local), token_bytes=token_bytes)
+    if model is not None:
+        plan = _with_memory(plan, model, hardware, pinned.batch_size)
+        if hardware.is_gpu and not (hardware.is_here or hardware.given_step_s):
+            usual = replace(model, context=manifest.example_tokens)
+            plan = replace(plan, step_s=hardware.gradient_s(usual, pinned.batch_size))
+    return manifest, plan, counted or survey.text_bytes
+
+
+def _counted(cfg: text.Config, hardware: Hardware) -> Footprint | None:
+    """Count a pretrained model from its config. Raises ConfigError if it does not fit the GPU."""
+    model = _footprint.of_pretrained(hub._config_folder(cfg), cfg)
+    if model is None:
+        return None
+    remedy = "choose a smaller model or `--set context=`"
+    if not cfg.lora:
+        remedy = "train adapters with `--set lora=16`"
+    elif hardware.holding(model).bits != 4:
+        remedy = "quantise its base with `--set bits=4`"
+    _check_fit(model, hardware, remedy)
+    return model
 
 
 def _completed(manifest: Manifest) -> Manifest:
@@ -227,6 +277,8 @@ def _completed(manifest: Manifest) -> Manifest:
 def _trial(manifest: Manifest, hardware: Hardware, local: Setup) -> Plan:
     """Build the model, and time its steps as a trainer would take them if the hardware is at hand."""
     setup = replace(local, task=manifest.task, task_config=manifest.task_config, seed=manifest.seed)
+    if not hardware.is_here:  # this computer's GPU may be a smaller one, or in use
+        setup = replace(setup, device="cpu")
     with user_code("the task cannot be trained"):
         parts = parts_of_task(setup)
         trainer, name, step_s = parts.trainer, hardware.name, hardware.given_step_s

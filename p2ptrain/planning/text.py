@@ -5,6 +5,7 @@ from math import ceil, log2
 from tokenizers import Tokenizer
 
 from p2ptrain.coordination import _gain
+from p2ptrain.planning._footprint import Layout, of_gpt
 from p2ptrain.planning._group import CYCLES, Group
 from p2ptrain.planning.hardware import Hardware
 from p2ptrain.protocol.limits import MIB
@@ -12,7 +13,6 @@ from p2ptrain.protocol.types import Seconds
 from p2ptrain.tasks._data.tokens.corpus import END, Corpus
 from p2ptrain.tasks.models.gpt import SIZES, LlamaSize
 from p2ptrain.tasks.text import Config
-from p2ptrain.trainer.training.memory import _desktop_bytes
 
 TOKENS_PER_PARAMETER = 20
 """The best use of a given amount of computation (Hoffmann 2022, arXiv 2203.15556)."""
@@ -39,6 +39,9 @@ BYTES_PER_TOKEN = 3.5
 _MEASURED_BLOCKS = 64
 
 CONTEXT_MIN, TUNING_GPU_CONTEXT = 128, 512
+
+GROUP_CONTEXT = 1024
+"""The least for a group with GPUs. Its model is meant to chat, and a few turns fill 512 tokens."""
 
 
 def choose_size(
@@ -73,8 +76,8 @@ def _size_for_group(
     """Return the largest size that a group can fill, with at most `available` tokens."""
 
     def suits(name: str) -> bool:
-        size = shape(name, cfg, hardware, sample)
-        batch = max(cfg.batch_size, size.step_tokens // size.context)
+        size = shape_for_group(name, cfg, hardware, sample)
+        batch = max(1, size.step_tokens // size.context)
         step_tokens = batch * size.context
         signal = _gain.signal_share(step_tokens, _gain.critical_tokens(size.parameters))
         steps = group.steps(hardware.step_s(size, batch, cfg.optimizer)) / group.people
@@ -109,6 +112,15 @@ def shape(name: str, cfg: Config, hardware: Hardware, sample: Corpus | None) -> 
     return size._replace(context=cfg.context or min(context, _useful_context(sample)))
 
 
+def shape_for_group(name: str, cfg: Config, hardware: Hardware, sample: Corpus | None) -> LlamaSize:
+    """Like `shape`, with at least `GROUP_CONTEXT`. Its `step_tokens` are those of the shorter context."""
+    size = shape(name, cfg, hardware, sample)
+    return size._replace(
+        context=cfg.context or max(size.context, GROUP_CONTEXT * hardware.is_gpu),
+        step_tokens=size.step_tokens or cfg.batch_size * size.context,
+    )
+
+
 def tuning_context(cfg: Config, hardware: Hardware) -> int:
     """Return the context for a pretrained model; 0 leaves it to the task."""
     return cfg.context or TUNING_GPU_CONTEXT * hardware.is_gpu
@@ -134,8 +146,10 @@ def choose_tokens(
 
 
 def fits(size: LlamaSize, hardware: Hardware) -> bool:
-    desktop = _desktop_bytes(hardware.memory_bytes) if hardware.is_gpu else 0
-    return size.memory_bytes(1) + desktop <= hardware.memory_bytes
+    """Return whether one example fits without computing anything twice."""
+    if not hardware.is_gpu:
+        return size.memory_bytes(1) <= hardware.memory_bytes
+    return hardware.layout(of_gpt(size), 1) == Layout()
 
 
 def _seconds_max(hardware: Hardware) -> Seconds:

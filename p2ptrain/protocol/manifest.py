@@ -27,7 +27,17 @@ KEEP = 0.5
 CLASSES = 2
 """Defaults of `Manifest.keep` and `Manifest.classes` (guess)."""
 
-_NEWER_IN_PLAN = ("people", "hours", "apart", "cycle_steps", "token_bytes", "critical_tokens")
+_NEWER_IN_PLAN = (
+    "people",
+    "hours",
+    "apart",
+    "cycle_steps",
+    "token_bytes",
+    "critical_tokens",
+    "micro_batch",
+    "gpu_bytes",
+    "gpu_bytes_min",
+)
 
 
 class Plan(Struct, frozen=True, kw_only=True):
@@ -43,6 +53,8 @@ class Plan(Struct, frozen=True, kw_only=True):
     cycle_steps: under `diloco`, the steps of all members together in a cycle; with 0, the line decides.
     token_bytes: the text in a token; 0 if it was not measured.
     critical_tokens: the batch beyond which more examples help little; 0 if it is not known.
+    micro_batch, gpu_bytes: the examples that the planned GPU takes at once, and its memory for them; or 0.
+    gpu_bytes_min: the least GPU memory with which a member can train, if more slowly; 0 if it is not known.
     """
 
     parameters: Annotated[int, Meta(ge=0, le=limits.BLOB_BYTES_MAX)]
@@ -57,6 +69,9 @@ class Plan(Struct, frozen=True, kw_only=True):
     cycle_steps: Annotated[float, Meta(ge=0, le=1e18)] = 0.0
     token_bytes: Annotated[float, Meta(ge=0, le=1e3)] = 0.0
     critical_tokens: Natural = 0
+    micro_batch: Natural = 0
+    gpu_bytes: Natural = 0
+    gpu_bytes_min: Natural = 0
 
 
 class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):

@@ -232,8 +232,9 @@ class TorchProbe:
         self,
         wanted: ProbeRequest,
         command: tuple[str, ...] = (sys.executable, "-m", "p2ptrain.trainer.process.probe"),
+        timeout_s: Seconds | None = None,
     ) -> None:
-        self._deadline = time.monotonic() + PROBE_TIMEOUT_S
+        self._deadline = time.monotonic() + (timeout_s or PROBE_TIMEOUT_S)
         self._process = subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE
         )

@@ -122,14 +122,26 @@ def _stored_dtype(cfg: PretrainedConfig) -> torch.dtype:
     return torch.bfloat16 if name == "bfloat16" else torch.float16 if name == "float16" else torch.float32
 
 
-def _base(cfg: PretrainedConfig, dtype: torch.dtype, quantised_in: Room | None = None) -> Any:
-    folder, transformers = hub.folder_of(cfg), require("transformers")
-    settings, options = config_of(folder), {}
+def _config(folder: Path) -> Any:
+    transformers, settings = require("transformers"), config_of(folder)
     if settings["model_type"] not in transformers.CONFIG_MAPPING:
         raise ConfigError(
             f"transformers lacks `{clean(str(settings['model_type']))}`, and a model's own code is never run",
             "update transformers, or choose another model",
         )
+    return transformers.CONFIG_MAPPING[settings["model_type"]].from_dict(settings)
+
+
+def skeleton(folder: Path) -> Any:
+    """Build a model whose tensors have shapes and no values. The folder needs no weights."""
+    config = _config(folder)
+    with torch.device("meta"):
+        return require("transformers").AutoModelForCausalLM.from_config(config, trust_remote_code=False)
+
+
+def _base(cfg: PretrainedConfig, dtype: torch.dtype, quantised_in: Room | None = None) -> Any:
+    folder, transformers = hub.folder_of(cfg), require("transformers")
+    settings, options = config_of(folder), {}
     if quantised_in is not None:
         require("bitsandbytes")
         options["device_map"] = {"": quantised_in.device}  # it is quantised on its way there
@@ -146,7 +158,7 @@ def _base(cfg: PretrainedConfig, dtype: torch.dtype, quantised_in: Room | None =
     transformers.logging.disable_progress_bar()
     net = transformers.AutoModelForCausalLM.from_pretrained(
         folder,
-        config=transformers.CONFIG_MAPPING[settings["model_type"]].from_dict(settings),
+        config=_config(folder),
         dtype=dtype,
         use_safetensors=True,
         trust_remote_code=False,

@@ -1,0 +1,32 @@
+"""The memory that a member needs, from the manifest alone. Needs no torch."""
+
+from typing import NamedTuple
+
+from p2ptrain.planning import rounds
+from p2ptrain.protocol.manifest import Manifest
+
+PROGRAM_BYTES = 1.5e9
+"""The daemon, and a trainer with CUDA's libraries and the compiler (measured)."""
+
+COPY_BYTES = 8
+"""Per parameter, in RAM: the weights that are evaluated, and those that are fetched or rolled back to."""
+
+
+class Needs(NamedTuple):
+    """In bytes: the least GPU memory, the RAM beside it, and the RAM for training without a GPU."""
+
+    gpu: int
+    ram: int
+    ram_alone: int
+
+
+def needs_of(manifest: Manifest) -> Needs | None:
+    """Return None without a plan, and for a pipeline, whose members take as many layers as they can hold."""
+    plan = manifest.plan
+    if plan is None or manifest.strategy == "pipeline":
+        return None
+    # For a plan that does not say: weights, gradient and the usual optimiser.
+    gpu = plan.gpu_bytes_min or (16 if manifest.task_config.get("model") else 11) * plan.parameters
+    shared = rounds.MEMORY_BYTES * (manifest.strategy == "diloco")
+    ram = round(PROGRAM_BYTES + (shared + COPY_BYTES) * plan.parameters)
+    return Needs(gpu, ram, ram + gpu)
