@@ -1,0 +1,96 @@
+"""Engines for language models of full size, without data or downloads."""
+
+from dataclasses import dataclass
+from types import SimpleNamespace
+from unittest import mock
+
+import torch
+
+from p2ptrain.protocol.effects import Train
+from p2ptrain.tasks import text
+from p2ptrain.tasks.models import pretrained
+from p2ptrain.tasks.models.gpt import SIZES, Llama
+from p2ptrain.trainer import room
+from p2ptrain.trainer.libraries import require
+from p2ptrain.trainer.process.messages import Setup
+from p2ptrain.trainer.recipe import Recipe
+from p2ptrain.trainer.task import Task
+from p2ptrain.trainer.weights.blobs import MemoryBlobs
+from tests.hollow.card import counter
+from tests.trainer.helpers import InspectedEngine
+
+KEYS = (
+    "model_type",
+    "hidden_size",
+    "intermediate_size",
+    "num_hidden_layers",
+    "num_attention_heads",
+    "num_key_value_heads",
+    "head_dim",
+    "vocab_size",
+)
+SHAPES = {
+    "SmolLM2-135M": ("llama", 576, 1536, 30, 9, 3, 64, 49152),
+    "SmolLM2-360M": ("llama", 960, 2560, 32, 15, 5, 64, 49152),
+    "SmolLM2-1.7B": ("llama", 2048, 8192, 24, 32, 32, 64, 49152),
+    "Qwen3-0.6B": ("qwen3", 1024, 3072, 28, 16, 8, 128, 151936),
+}
+
+
+def config_json(name):
+    return dict(zip(KEYS, SHAPES[name], strict=True)) | {"tie_word_embeddings": True}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Config(Recipe):
+    clip: float = 1.0
+    shape: str = "350m"
+    context: int = 1024
+    lora: int = 0
+    has_quick_muon = True
+    evaluated_at_once = 16
+
+
+def model(cfg):
+    with torch.device("meta"):  # nothing is computed, so the weights need no values
+        if cfg.shape in SIZES:
+            net = Llama(SIZES[cfg.shape]._replace(context=cfg.context, qk_norm=True))
+        else:
+            transformers = require("transformers")
+            config = transformers.AutoConfig.for_model(**config_json(cfg.shape))
+            net = transformers.AutoModelForCausalLM.from_config(config)
+            net.has_plain_head = True
+    if cfg.lora and 2 * net.num_parameters() > pretrained.F32_BYTES_MAX:
+        net.to(room.current().dtype)
+    net.to_empty(device="cpu")
+    net.lm_head.weight = net.model.embed_tokens.weight
+    return pretrained._with_adapters(net, SimpleNamespace(revision=""), cfg.lora) if cfg.lora else net
+
+
+def data(cfg, split):
+    return [torch.zeros(cfg.context + 1, dtype=torch.int64)] * 640
+
+
+task = Task("hollow", "1", model, data, text.loss, Config)
+
+
+def engine(shape="350m", compiles=False, checkpoints=None, **settings):
+    """Its clock counts kernels, so the tuner takes the largest micro-batch that fits."""
+    torch.backends.cuda.enable_flash_sdp(False)  # as in the wheels for Windows
+    settings = {"shape": shape, "optimizer": "muon" if shape in SIZES else "adamw"} | settings
+    local = {"threads": 1, "precision": "auto", "compile": compiles, "steps": 10**5, "costs": False}
+    setup = Setup(task=f"{__name__}:task", task_config=settings, **local)
+    one = InspectedEngine(setup, MemoryBlobs(), checkpoints, clock=lambda: counter("kernels").value / 100)
+    with mock.patch("p2ptrain.trainer.training.tuner.Tuner._recall", return_value=False):
+        one.tune(setup)
+    return one
+
+
+def step(one, batch=0):
+    return one.perform(Train(1, members=12, batch=batch))
+
+
+def settled(one):
+    while not one.tuner.is_settled:
+        step(one)
+    return one
