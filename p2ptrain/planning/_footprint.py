@@ -19,6 +19,9 @@ from p2ptrain.trainer.training.decoder import decoder_layers
 WORKSPACE_BYTES = 50 * 10**6
 """cuBLAS's workspaces, and what the allocator rounds up (measured)."""
 
+FILLED_MAX = 0.9
+"""The share of the room that a larger micro-batch can fill. Freed activations leave gaps (measured)."""
+
 QUANTISED_BYTES = 0.52
 """Of a 4-bit weight, with its share of the scales (Dettmers 2023)."""
 
@@ -89,7 +92,8 @@ class Footprint(Struct, frozen=True, kw_only=True):
         sizes = [-(-examples // 2**power) for power in range(examples.bit_length() + 1)]
         for way in (Layout(), Layout(recomputes=True), SMALLEST):
             for size in sizes:
-                if self.gpu_bytes(layout := replace(way, micro_batch=size)) <= room_bytes:
+                layout = replace(way, micro_batch=size)
+                if self.gpu_bytes(layout) <= room_bytes * (FILLED_MAX if size > 1 else 1):
                     return layout
         return None
 
@@ -123,7 +127,7 @@ class Footprint(Struct, frozen=True, kw_only=True):
         layer = self.value_bytes * self.kept
         softmax = self.value_bytes * self.vocabulary * (not self.adapters)
         if recomputes:  # each layer's input; the softmax is gone when the first layer is computed again
-            return 4 * self.width * self.layers + max(softmax, 3 * layer // 2)
+            return self._base_value_bytes * self.width * self.layers + max(softmax, 3 * layer // 2)
         return self.layers * layer + softmax
 
 

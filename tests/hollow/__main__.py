@@ -1,7 +1,8 @@
 """Run the CUDA path without a GPU, on the hollow card of `card.c`. It needs Linux (x86-64), gcc and 6 GB.
 
 \b
-    python -m tests.hollow                   # its tests
+    python -m tests.hollow                   # all its tests
+    python -m tests.hollow --short           # those of CI
     python -m tests.hollow -k memory         # with arguments for pytest
     python -m tests.hollow --python -m benchmarks.training.gpu_step
 
@@ -24,14 +25,16 @@ HERE = Path(__file__).parent
 TORCH = "2.14.1"
 """PyPI has it as a build for CUDA 13, whose functions `card.c` replaces."""
 
-OFFLINE = "unshare", "--map-root-user", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "-"
+NAMESPACES = "--map-root-user", "--net", "--mount"
+OFFLINE = "unshare", *NAMESPACES, "sh", "-c", 'ip link set lo up && exec "$@"', "-"
 
 
 @click.command(help=__doc__, context_settings={"ignore_unknown_options": True})
 @click.argument("args", nargs=-1, type=click.UNPROCESSED)
+@click.option("--short", "is_short", is_flag=True, help="Leave out the thorough tests.")
 @click.option("--python", "is_for_python", is_flag=True, help="Give the arguments to Python instead.")
 @click.option("--cache", type=Path, default=user_cache_path("p2ptrain-tests") / "hollow", show_default=True)
-def main(args: tuple[str, ...], is_for_python: bool, cache: Path) -> None:
+def main(args: tuple[str, ...], is_short: bool, is_for_python: bool, cache: Path) -> None:
     folder = cache.resolve() / f"{sys.implementation.cache_tag}-torch-{TORCH}"
     folder.mkdir(parents=True, exist_ok=True)
     with FileLock(folder / "lock"):
@@ -46,7 +49,8 @@ def main(args: tuple[str, ...], is_for_python: bool, cache: Path) -> None:
         "CXX": "absent",  # as on a gaming PC
     }
     if not is_for_python:
-        args = ("-m", "pytest", "-n0", "--timeout=1800", str(HERE), *args)
+        marks = "not thorough" if is_short else ""
+        args = ("-m", "pytest", "-n0", "--timeout=1800", "-m", marks, str(HERE), *args)
     os.execvpe(OFFLINE[0], [*OFFLINE, str(folder / "bin" / "python"), *args], environment)
 
 

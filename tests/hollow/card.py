@@ -22,6 +22,12 @@ def counter(name):
     return ctypes.c_long.in_dll(ctypes.CDLL(None), f"hollow_{name}")
 
 
+def kernels_of(work):
+    before = counter("kernels").value
+    work()
+    return counter("kernels").value - before
+
+
 def _on_card(*values):
     return [one for one in tree_leaves(values) if isinstance(one, torch.Tensor) and one.is_cuda]
 

@@ -17,28 +17,8 @@ from p2ptrain.trainer.recipe import Recipe
 from p2ptrain.trainer.task import Task
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
 from tests.hollow.card import counter
+from tests.hollow.shapes import config_json
 from tests.trainer.helpers import InspectedEngine
-
-KEYS = (
-    "model_type",
-    "hidden_size",
-    "intermediate_size",
-    "num_hidden_layers",
-    "num_attention_heads",
-    "num_key_value_heads",
-    "head_dim",
-    "vocab_size",
-)
-SHAPES = {
-    "SmolLM2-135M": ("llama", 576, 1536, 30, 9, 3, 64, 49152),
-    "SmolLM2-360M": ("llama", 960, 2560, 32, 15, 5, 64, 49152),
-    "SmolLM2-1.7B": ("llama", 2048, 8192, 24, 32, 32, 64, 49152),
-    "Qwen3-0.6B": ("qwen3", 1024, 3072, 28, 16, 8, 128, 151936),
-}
-
-
-def config_json(name):
-    return dict(zip(KEYS, SHAPES[name], strict=True)) | {"tie_word_embeddings": True}
 
 
 @dataclass(frozen=True, kw_only=True)
