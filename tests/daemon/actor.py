@@ -27,6 +27,11 @@ def main(act: str) -> int:
     if act in ("crashes", "crashes and hangs"):
         send(messages.frame(messages.Crashed("out of memory", "use smaller batches")))
         return 1 if act == "crashes" else Event().wait(60) or 1
+    if act == "has a faulty GPU":
+        send(messages.frame(messages.Crashed("wrong results", "undo any overclocking", is_final=True)))
+        return 1
+    if act == "runs uncompiled":
+        send(messages.frame(messages.TrainerActivity("", slowed=("uncompiled",))))
     if act == "prints an error":
         sys.stderr.write("first line\nValueError: the last line\n\n")
         return 3

@@ -176,6 +176,19 @@ async def test_the_last_error_output_is_the_reason(
     assert fake.losses[0].reason.endswith(reason)
 
 
+async def test_a_trainer_whose_gpu_is_faulty_is_not_restarted(harness: Callable[[str], Harness]) -> None:
+    fake = harness("has a faulty GPU")
+    async with asyncio.timeout(SECONDS):
+        await fake.trainer.run()
+    assert fake.losses == [TrainerLost("wrong results; undo any overclocking", 0.0, is_final=True)]
+
+
+async def test_what_slows_the_gpu_is_kept_for_status(harness: Callable[[str], Harness]) -> None:
+    fake = harness("runs uncompiled")
+    await fake.start()
+    assert fake.trainer.slowed == ("uncompiled",)
+
+
 async def test_restarts_back_off(harness: Callable[[str], Harness]) -> None:
     fake = harness("crashes")
     fake.task = asyncio.create_task(fake.trainer.run())
