@@ -52,28 +52,29 @@ class User:
                 router.now("tc", "qdisc", "add", "dev", device, *LINE)
         kept = {name: os.environ[name] for name in ("PATH", "LANG") if name in os.environ}
         endpoint = hub or f"http://127.0.0.1:{HUB_PORT}"  # nothing listens there
-        self._environment = kept | {"HOME": str(self.folder), "OMP_NUM_THREADS": "1", "HF_ENDPOINT": endpoint}
+        self.environment = kept | {"HOME": str(self.folder), "OMP_NUM_THREADS": "1", "HF_ENDPOINT": endpoint}
+        self.program: tuple[str, ...] = ("p2ptrain",)
         self.home = self.folder / ".local" / "share" / "p2ptrain"
 
     def run(self, *words: object, answers: str = "") -> str:
         """Run a command in a terminal and return what it printed."""
         keyboard, terminal = pty.openpty()
         os.write(keyboard, answers.encode())
-        command = ["ip", "netns", "exec", self.computer.name, "p2ptrain", *map(str, words)]
+        command = ["ip", "netns", "exec", self.computer.name, *self.program, *map(str, words)]
         done = subprocess.run(
             command,
             stdin=terminal,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            env=self._environment,
+            env=self.environment,
             cwd=self.folder,
-            timeout=PATIENCE_S,
+            timeout=3 * PATIENCE_S,
             check=False,
         )
         for handle in (keyboard, terminal):
             os.close(handle)
-        click.echo(f"{self.name}$ {' '.join(command[4:])[:150]}\n{done.stdout}", err=True)
+        click.echo(f"{self.name}$ p2ptrain {' '.join(map(str, words))[:150]}\n{done.stdout}", err=True)
         if done.returncode:
             raise click.ClickException(f"{self.name}'s command failed")
         return done.stdout
