@@ -83,7 +83,7 @@ def install_command(
         source: the URL of a repository. Without a plain HTTPS one, the command runs in a clone.
         as_library: install beside a training script, which must import p2ptrain and has its own torch.
     """
-    if system == "windows" and not as_library:
+    if system != "macos" and not as_library:  # it adds nothing on Linux, so one command serves both
         extras = [*extras, "gpu"]
     what = _requirement(f"git+{source}" if _REPOSITORY.fullmatch(source) else ".", extras)
     backend = "" if system == "macos" else " --torch-backend auto"

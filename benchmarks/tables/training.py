@@ -1,7 +1,9 @@
 """Tables of training on one computer."""
 
+from statistics import fmean
+
 from benchmarks.store import stored
-from benchmarks.tables.rows import Rows, results_of, table
+from benchmarks.tables.rows import Rows, latest, listed, results_of, table
 
 
 @table
@@ -45,3 +47,31 @@ def layerwise() -> Rows:
     yield "model", "loss", "blocks", "speedup of a step"
     for one in {(one["net"], one["loss"]): one for one in stored("training.layerwise_speed")}.values():
         yield f"`{one['net']}`", one["loss"], len(one["blocks"]), f"{one['speedup']:.2f}"
+
+
+@table
+def gpu_step() -> Rows:
+    yield "context", "how", "peak memory", "kernels", "counted", "planned"
+    for one in latest("training.gpu_step", by="name"):
+        planned = f"{one['planned_s']:.1f} s" if "planned_s" in one else ""
+        counted = f"{one['peak_gb']:.1f} GB", f"{one['kernels']:,}", f"{one['counted_s']:.1f} s"
+        yield f"{one['context']:,}", one["way"], *counted, planned
+
+
+@table
+def lean_step() -> Rows:
+    run = latest("training.lean_step", "loss")[-1]
+    yield "step", "validation loss with three seeds", "mean"
+    for name, title in {"plain": "plain, in f32", "lean": "lean, in bf16"}.items():
+        yield title, listed(run[name], 3), f"{fmean(run[name]):.3f}"
+
+
+@table
+def life() -> Rows:
+    yield "device", "parameters", "step", "loss: first, before the next stage, in it", "a member's RAM"
+    for one in latest("daemons.life", by="device"):
+        stages = one["first_stage"], one["second_stage"]
+        losses = listed([one["first_loss"], *(stage["loss"][1] for stage in stages)])
+        ram_gb = max(each for stage in stages for each in stage["ram_gb"])
+        shown = losses if one["device"] == "cpu" else "not computed"
+        yield one["device"], f"{one['parameters']:,}", stages[0]["tuned"][1], shown, f"{ram_gb} GB"

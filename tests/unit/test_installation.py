@@ -54,6 +54,7 @@ def test_the_install_line_names_the_source_the_extras_and_the_back_end():
         "auto",
         f"p2ptrain[gpu,models] @ git+{SOURCE}",
     ]
+    assert install_command("linux") == install_command("windows")
     assert install_command("macos", ["models"]) == 'uv tool install ".[models]"'
     assert (
         install_command("linux", source=SOURCE, as_library=True) == f'pip install "p2ptrain @ git+{SOURCE}"'
