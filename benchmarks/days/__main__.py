@@ -73,7 +73,7 @@ def main(cases: tuple[str, ...], changes: tuple[str, ...], seeds: str, events: b
                 msgspec.convert(USUAL | CASES[case] | given | {"seed": seed}, Settings, strict=False)
             ).finish()
             if events:
-                _print_events(run)
+                print_events(run)
             line = json.dumps({"case": case, "seed": int(seed), **run.figures(), "commit": began_at})
             click.echo(line)
             if run.settings.plan == "group":
@@ -83,7 +83,7 @@ def main(cases: tuple[str, ...], changes: tuple[str, ...], seeds: str, events: b
                     file.write(line + "\n")
 
 
-def _print_events(run: Run) -> None:
+def print_events(run: Run) -> None:
     notes = [(at, host, note) for host in run.world.hosts.values() for at, note in host.notes]
     for at, host, note in sorted(notes, key=lambda one: one[0]):
         who = "server" if host is run.server else host.number

@@ -30,7 +30,7 @@ class Computer(Host):
         self.settings: list[inputs.Input] = []
         self.connected: dict[PeerId, None] = {}
         self.shown = self.bytes_received = 0
-        self._is_leaving = False
+        self._is_leaving = self.is_in_visit = False
         self._frozen: list[Callable[[], None]] | None = None
 
     def start(self) -> None:
@@ -45,10 +45,27 @@ class Computer(Host):
     def answer(self, delay: float, event: inputs.Input) -> None:
         super().answer(delay + LOAD_S * isinstance(event, inputs.TrainerReady), event)
 
+    def disk(self) -> object:
+        return self.learner.disk(), dict(self.blobs), self.register
+
+    def restore(self, disk: object) -> None:
+        """Put a backup in place of all that is stored. A computer that was on starts again."""
+        was_on = self.alive and not self.is_asleep
+        if self.alive:
+            self.crash()
+        self._frozen = None
+        self.world.on_sleep()
+        saved, blobs, self.register = disk
+        self.blobs = dict(blobs)
+        self.learner.restore(saved)
+        if was_on and (self.is_in_visit or self.number == len(self.world.hosts) - 1):
+            self.start()
+
     def arrive(self, visit: Visit) -> None:
         if self._is_leaving:
             return self.world.after(1.0, self.arrive, visit)
         self.learner.visit = visit
+        self.is_in_visit = True
         self.world.after(max(0.0, visit.end - self.world.now), self.leave, visit)
         if not self.alive:
             self.start()
@@ -61,6 +78,7 @@ class Computer(Host):
             self.feed(inputs.Resumed())
 
     def leave(self, visit: Visit) -> None:
+        self.is_in_visit = False
         if visit.ending == "stop":
             self.feed(inputs.Leaving())
         elif visit.ending == "pause":
@@ -70,7 +88,7 @@ class Computer(Host):
     def _go_once_handed_over(self, visit: Visit) -> None:
         """The wait counts as donated."""
         view = self.node.view(self.world.now, with_peers=False)
-        self._is_leaving = view.is_handing_over
+        self._is_leaving = view.is_handing_over and self.alive
         if self._is_leaving:
             return self.world.after(1.0, self._go_once_handed_over, visit)
         self.shown = view.swarm_step
@@ -114,6 +132,7 @@ class Internet(World):
         self._events.clear()
         self.handlers[Pull] = self._on_pull
         self._offline: list[PeerId] = []
+        self._apart: list[PeerId] = []
         self.introducer = self.budgeted = None
         for peer, one in self.hosts.items():
             self.hosts[peer] = Computer(self, one.number, one.setup, one._members, one.learner, one.step_s)
@@ -157,7 +176,15 @@ class Internet(World):
                 self.hang_up(self.hosts[peer], other, HEARTBEAT_S)
 
     def _is_cut(self, one: PeerId, other: PeerId) -> bool:
-        return one in self._cut or other in self._cut
+        return one in self._cut or other in self._cut or (one in self._apart) != (other in self._apart)
+
+    def set_apart(self, peers: list[PeerId]) -> None:
+        """Let these reach only each other."""
+        self._apart = peers
+        self.transfers.drop_unreachable()
+        for peer in peers:
+            for other in [one for one in self.hosts[peer].connected if one not in peers]:
+                self.hang_up(self.hosts[peer], other, HEARTBEAT_S)
 
     def on_sleep(self) -> None:
         self.cut_off(self._offline)

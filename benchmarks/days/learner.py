@@ -24,6 +24,17 @@ SAVE_S = 5.0
 LOSS_NOISE = 0.002
 """Of an evaluation (guess)."""
 
+TRAINING_NOISE = 0.02
+"""Of one step's training loss (guess)."""
+
+RANDOM_LOSS = 10.4
+
+RUINED_AT = 4.0
+"""Weights that are this far off in the harmful direction have twice the loss. It grows with the square."""
+
+MEASURED_STEPS = 8
+"""The training loss is worked out only this often, which saves most of the time."""
+
 
 class Weights(NamedTuple):
     values: np.ndarray
@@ -32,11 +43,18 @@ class Weights(NamedTuple):
 
 @dataclass
 class Model:
-    """What all learners share. `issued` counts the batches of all of them."""
+    """What all learners share. `issued` counts the batches of all of them.
+
+    done: the batches in the founder's first weights.
+    is_fragile: whether the values come in equal pairs, which only a bad GPU drives apart. That raises the
+        loss and, unlike real damage, never heals.
+    """
 
     parameters: int
     fragments: int
     seed: int
+    done: int = 0
+    is_fragile: bool = False
     issued: int = 0
     blobs: dict[str, Weights] = field(default_factory=dict)
 
@@ -45,8 +63,18 @@ class Model:
         return 1.69 + 406.4 / self.parameters**0.34 + 410.7 / (STEP_TOKENS * batches + 1.3e6) ** 0.28
 
 
+def _in_pairs(values: np.ndarray) -> np.ndarray:
+    """The codec rounds equal neighbours alike, so it does no damage either."""
+    return np.repeat(values[::2], 2)
+
+
 class Learner:
-    """See `p2ptrain.sim.trainer.Learner`."""
+    """See `p2ptrain.sim.trainer.Learner`.
+
+    gives_nan: whether its GPU computes NaN for every loss.
+    harm: the error in its GPU's steps, as a share of their length.
+    tainted: the batches that it has trained while either was so.
+    """
 
     poison = None
     lies_as = "both"
@@ -61,7 +89,33 @@ class Learner:
         self._model = model
         self._rng = np.random.default_rng([model.seed, number])
         self._drift = np.random.default_rng(model.seed).normal(0, 3e-4, self.values).astype(np.float32)
-        self._saved = Weights(self._drift, self.books.local), 0, 0, b"", {}, {}
+        self._harmful = np.resize(np.float32([1, -1]), self.values) / math.sqrt(self.values)
+        if model.is_fragile:
+            self._drift = _in_pairs(self._drift)
+        self.gives_nan = False
+        self.harm = 0.0
+        self.tainted = 0
+        steps = 0 if number else model.done
+        if steps:  # one batch of the books stands for all that the founder has begun with
+            model.issued += 1
+            self.books.on_trained(1)
+        self._saved = (
+            Weights(self._drift * (1 + bool(steps)), self.books.local),
+            steps,
+            steps * BATCH,
+            b"",
+            {},
+            {},
+        )
+
+    def disk(self) -> object:
+        """Return a backup for `restore`."""
+        return self._saved, dict(self.pieces)
+
+    def restore(self, disk: object) -> None:
+        self._saved, pieces = disk
+        self.pieces.clear()
+        self.pieces.update(pieces)
 
     def ready(self) -> inputs.TrainerReady:
         own, self.step, self.samples, memory, arrays, past = self._saved
@@ -82,7 +136,7 @@ class Learner:
             case _ if isinstance(effect, shared_effects.SharedEffect):
                 return self._share(effect)
             case effects.Evaluate():
-                losses = tuple(self._loss(self._find(ref)) for ref in effect.refs)
+                losses = tuple(self._computed(self._loss(self._find(ref))) for ref in effect.refs)
                 zeros = (0.0,) * len(losses)
                 return inputs.Evaluated(effect.tag, losses, zeros, zeros, zeros, 2 * BATCH)
             case effects.Combine(terms=[(_, ref)]):
@@ -112,7 +166,16 @@ class Learner:
         self.step += steps
         self.samples += steps * batch
         self._steps_due += steps
-        return inputs.Trained(self.step, self.samples, model.loss(self.books.shared[0].bit_count()), 0.0)
+        if self.harm or self.gives_nan:
+            self.tainted |= batches
+            self.own[:] += self.harm * steps * rule.norm(self._drift) * self._harmful
+        if self._training_loss is None or self.step % MEASURED_STEPS < steps:
+            self._training_loss = self._loss(Weights(self.own, self.books.local))
+        noise = float(self._rng.normal(0, TRAINING_NOISE / math.sqrt(steps or 1)))
+        return inputs.Trained(self.step, self.samples, self._computed(self._training_loss + noise), 0.0)
+
+    def _computed(self, loss: float) -> float:
+        return math.nan if self.gives_nan else loss
 
     def _share(self, effect: shared_effects.SharedEffect) -> inputs.Input | None:
         reply = self._shared.perform(effect)
@@ -144,7 +207,17 @@ class Learner:
     def _loss(self, weights: Weights) -> float:
         """Values that point against the drift are as bad as random ones, so a test can ruin the model."""
         batches = count(weights.marks) if rule.dot(weights.values, self._drift) > 0 else 0
-        return self._model.loss(batches) + float(self._rng.normal(0, LOSS_NOISE))
+        batches += self._model.done * bool(batches)
+        loss = min(RANDOM_LOSS, self._model.loss(batches) * (1 + self._damage(weights.values)))
+        return loss + float(self._rng.normal(0, LOSS_NOISE))
+
+    def _damage(self, values: np.ndarray) -> float:
+        return (rule.dot(values, self._harmful) / RUINED_AT) ** 2 if self._model.is_fragile else 0.0
+
+    def shared_damage(self) -> float:
+        """Return the share by which damage has raised the loss of the shared weights."""
+        self._shared.perform(shared_effects.ReadShared("", "probe"))
+        return self._damage(self._slots["probe"].values)
 
     def _find(self, ref: str) -> Weights:
         if ref == OWN:
@@ -154,6 +227,7 @@ class Learner:
     def _adopt(self, weights: Weights) -> None:
         self._own = weights.values.copy()
         self._steps_due = 0
+        self._training_loss: float | None = None
         self.books.local = weights.marks
 
     @property
@@ -161,6 +235,8 @@ class Learner:
         """The local values. They move only when they are needed, which saves most of the time."""
         if steps := self._steps_due:
             noise = self._rng.standard_normal(self.values, np.float32)
+            if self._model.is_fragile:
+                noise = _in_pairs(noise)
             self._own += steps * self._drift + 1e-3 * math.sqrt(steps) * noise
             self._steps_due = 0
         return self._own

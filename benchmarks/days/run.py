@@ -1,6 +1,7 @@
 """Plays a schedule against the real node, and compares what it shows with the books."""
 
 from dataclasses import dataclass
+from functools import partial
 from math import ceil, inf
 from random import Random
 from statistics import fmean
@@ -10,6 +11,7 @@ from msgspec.structs import replace
 from benchmarks.days import books, schedules
 from benchmarks.days.computers import Computer, Internet
 from benchmarks.days.learner import BATCH, CONTEXT, STEP_TOKENS, Learner, Model
+from benchmarks.days.mishaps import SERVER, Mishap
 from benchmarks.days.schedules import ENDINGS, HOUR
 from p2ptrain.planning._group import Group, GroupCosts, with_cycles
 from p2ptrain.planning.costs import Costs
@@ -37,6 +39,8 @@ class Settings:
     plan: `line` has cycles as short as the lines allow, and `alone` those of `start` without options. `group`
         is that of `--people`, `--hours` and `--days`: it sets the tokens, and people come until the end.
     budget: each member's `limits.budget` in GB, like `step_s`; 0 for what the plan sets, if any.
+    done: the tokens in the founder's first weights.
+    mishaps: separated by spaces; see `Mishap.parse`.
     """
 
     visits: str = ""
@@ -54,6 +58,8 @@ class Settings:
     seed: int = 1
     plan: str = "line"
     budget: tuple[float, ...] = (0.0,)
+    done: float = 0.0
+    mishaps: str = ""
 
 
 class Run:
@@ -82,6 +88,31 @@ class Run:
             self.server.start()
         for visit in self.visits:
             self.world.after(visit.begin, hosts[visit.member].arrive, visit)
+        self.mishaps = list(map(Mishap.parse, settings.mishaps.split()))
+        for mishap in self.mishaps:
+            self.world.after(mishap.begin, self._begin, mishap)
+
+    def _begin(self, mishap: Mishap) -> None:
+        hosts = [self.server if one == SERVER else self.members[one] for one in mishap.who]
+        host = hosts[0]
+        later = partial(self.world.after, mishap.end - mishap.begin)
+        if mishap.is_of_gpu:
+            name, value = ("harm", mishap.strength) if mishap.kind == "harm" else ("gives_nan", True)
+            setattr(host.learner, name, value)
+            later(setattr, host.learner, name, False)
+        elif mishap.kind == "outage":
+            host.crash()
+            later(host.start)
+        elif mishap.kind == "partition":
+            self.world.set_apart([one.peer for one in hosts])
+            later(self.world.set_apart, [])
+        else:
+            later(host.restore, host.disk())
+
+    @property
+    def tainted(self) -> int:
+        """The batches that bad GPUs have trained."""
+        return sum(host.learner.tainted for host in self.members)
 
     def budget(self, host: Computer) -> int:
         planned = 0 if self.settings.plan == "line" else Costs(self.manifest).budget
@@ -115,7 +146,7 @@ class Run:
 
     @property
     def tokens(self) -> float:
-        return STEP_TOKENS * books.count(self.model)
+        return STEP_TOKENS * books.count(self.model) + self.settings.done
 
     @property
     def shown(self) -> int:
@@ -211,7 +242,8 @@ def _manifest(settings: Settings) -> Manifest:
 
 
 def _world(settings: Settings, manifest: Manifest, members: int) -> Internet:
-    model = Model(int(settings.parameters), settings.fragments, settings.seed)
+    done = int(settings.done / STEP_TOKENS)
+    model = Model(int(settings.parameters), settings.fragments, settings.seed, done, bool(settings.mishaps))
     setups = []
     for number in range(members + bool(settings.server)):
         name = 1000 * settings.seed + number

@@ -38,6 +38,8 @@ class Board:
     changes: counts the times that the weights were replaced, when `steps` jumps.
     lost_steps: work that was in the weights here and no longer is.
     heard: the steps that each neighbour says are in its weights.
+    register: the kept snapshots and the rollbacks, encoded. The node recalls it at the start.
+    rollbacks, rolled_back_steps: the sums in it.
     """
 
     brief: _Briefed = field(default_factory=_Briefed)
@@ -54,6 +56,9 @@ class Board:
     transfer: Transfer | None = None
     warnings: tuple[str, ...] = ()
     heard: dict[PeerId, int] = field(default_factory=dict)
+    register: bytes = b""
+    rollbacks: int = 0
+    rolled_back_steps: int = 0
 
 
 class ModelCount(StepCount):

@@ -18,6 +18,16 @@ SHARED_FACTOR = 2
 """While other members hold its work, a power cut costs a member only its optimiser's state and its place in
 the data. They keep best weights too, and rounds take their part of the day's writes."""
 
+SNAPSHOTS_APART_MIN_S: Seconds = 300.0
+
+SNAPSHOTS_ROOM = 4
+"""Kept snapshots take at most this many times the size of the largest that a server may keep."""
+
+
+def snapshots_apart_s(parameters: int) -> Seconds:
+    """Return the time between kept snapshots, which is the most work that a rollback costs."""
+    return max(SNAPSHOTS_APART_MIN_S, apart_s(parameters) / 2)
+
 
 def apart_s(parameters: int, *, is_shared: bool = False) -> Seconds:
     """Return the least time between two checkpoints, and between two sets of best weights."""

@@ -144,6 +144,8 @@ class NodeView(Struct, frozen=True):
     lost_steps: under `diloco`, steps that were in this member's weights and are not in the model.
     download: of the shared weights, while it lasts.
     is_handing_over: whether a stop or a pause waits for this member's work to reach another.
+    is_current: under `diloco`, whether it has the newest weights that it knows of.
+    rollbacks, rolled_back_steps: how often the swarm went back to a snapshot, and the steps that it gave up.
     """
 
     state: str
@@ -170,3 +172,6 @@ class NodeView(Struct, frozen=True):
     lost_steps: int = 0
     download: Transfer | None = None
     is_handing_over: bool = False
+    is_current: bool = False
+    rollbacks: int = 0
+    rolled_back_steps: int = 0

@@ -124,6 +124,9 @@ class Node(StrategyRunner):
             lost_steps=self._context._board.lost_steps,
             download=self._context._board.transfer if self._strategy else None,
             is_handing_over=self._departure is not None,
+            is_current=self._context._board.is_current and self._strategy is not None,
+            rollbacks=self._context._board.rollbacks,
+            rolled_back_steps=self._context._board.rolled_back_steps,
         )
 
     def warnings(self) -> tuple[str, ...]:
@@ -395,6 +398,10 @@ class Node(StrategyRunner):
         self._context._board.brief = event
         return []
 
+    def _on_recalled(self, event: inputs._Recalled) -> list[Effect]:
+        self._context._board.register = event.register
+        return []
+
     def _on_metered(self, event: inputs._Metered) -> list[Effect]:
         self._context._board.meter = event
         return []
@@ -484,6 +491,7 @@ ROUTES: dict[type[Input], Callable[[Node, Any], list[Effect]]] = {
     inputs.Assigned: Node._on_assigned,
     inputs.Budgeted: Node._on_budgeted,
     inputs._Briefed: Node._on_briefed,
+    inputs._Recalled: Node._on_recalled,
     inputs._Metered: Node._on_metered,
     inputs.Leaving: Node._on_leaving,
 }

@@ -103,6 +103,12 @@ class Throttle(Effect, frozen=True):
     bytes_per_s: float
 
 
+class _StoreRegister(Effect, frozen=True):
+    """Store the list of kept snapshots and rollbacks, for commands and for the next start."""
+
+    register: bytes
+
+
 class Drop(Effect, frozen=True):
     """Delete a blob that is no longer needed."""
 

@@ -359,12 +359,20 @@ class _Briefed(Input, frozen=True):
     clock_s: Unix time less the node's time, so that times can be compared across restarts.
     keep_bytes: the largest snapshot that a server may keep.
     relayed: the peers that this node reaches only through a relay.
+    restore: the number of the founder's last order to restore a snapshot, and that snapshot's digest.
     """
 
     trusted: tuple[PeerId, ...] = ()
     clock_s: Seconds = 0.0
     keep_bytes: int = limits.GIB
     relayed: tuple[PeerId, ...] = ()
+    restore: tuple[int, bytes] = (0, b"")
+
+
+class _Recalled(Input, frozen=True):
+    """What the last `_StoreRegister` has stored. It comes before `Started`."""
+
+    register: bytes
 
 
 class _Metered(Input, frozen=True):

@@ -19,6 +19,9 @@ from p2ptrain.strategies.diloco._history.states import State
 
 POSITIONS_MAX = 4096
 
+GOING_BACK = "overruled", "left_history", "found_spoilt", "rolled_back"
+"""These excuse lost work, but only once somebody has lied, diverged or given an order."""
+
 
 @dataclass
 class Seen:
@@ -45,6 +48,16 @@ def engine_of(host: Host) -> Engine | None:
     return None
 
 
+def _is_cause(event: inputs.Input) -> bool:
+    return isinstance(event, inputs._Briefed) and event.restore[0] > 0
+
+
+def was_ordered_back(host: Host) -> bool:
+    """Return whether a member knows that the founder has restored a snapshot."""
+    engine = engine_of(host)
+    return engine is not None and any(one.by is None for one in engine.member.register.rollbacks)
+
+
 class HistoryChecks:
     """`fail` is called with the host and what it has done."""
 
@@ -52,15 +65,20 @@ class HistoryChecks:
         self._fail = fail
         self._seen: dict[Host, Seen] = {}
         self._hashes: dict[bytes, bytes] = {}
+        self._has_cause = False
 
     def observe(self, host: Host, now: Seconds) -> None:
         engine = engine_of(host)
+        self._has_cause |= host.lies or _is_cause(host.event)
         if engine is None or host.lies:
             return
         seen = self._seen.get(host)
         if seen is None or seen.engine is not engine:
             seen = self._seen[host] = Seen(engine)
         event = host.event
+        for effect in host.effects:  # the note about a rollback comes with the trainer's reply
+            if isinstance(effect, Note):
+                self._on_note(seen, effect)
         asked = seen.asked.pop(getattr(event, "tag", ""), None)
         if asked is not None and isinstance(event, inputs.Shared):
             self._on_shared(host, seen, asked[0], event)
@@ -81,8 +99,10 @@ class HistoryChecks:
                 self._fail(host, "deletes a piece that the trainer has yet to read")
         elif isinstance(effect, Train):
             self._check_may_train(host, seen.engine)
-        elif isinstance(effect, Note) and effect.event in ("overruled", "left_history"):
-            seen.may_go_back = True
+
+    def _on_note(self, seen: Seen, note: Note) -> None:
+        self._has_cause |= note.event in ("diverged", "found_spoilt")
+        seen.may_go_back |= note.event in GOING_BACK
 
     def _check_may_train(self, host: Host, engine: Engine) -> None:
         own = engine.own
@@ -114,7 +134,7 @@ class HistoryChecks:
         if isinstance(effect, OpenShared):
             if effect.rewinds and before.position.round - after.position.round <= UNDO_MAX:
                 return
-            if seen.may_go_back:
+            if self._has_cause and (seen.may_go_back or seen.engine.member.register.abandons(before)):
                 seen.may_go_back = False
                 return
             if effect.snapshot is None and gained > seen.engine.member.work.samples:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from p2ptrain.node.node import Node, NodeSetup
 from p2ptrain.protocol import inputs
-from p2ptrain.protocol.effects import Drop, Effect, Fetch, Note, Remember, SetTimer, Sign
+from p2ptrain.protocol.effects import Drop, Effect, Fetch, Note, Remember, SetTimer, Sign, _StoreRegister
 from p2ptrain.protocol.errors import Offence, RemoteProtocolError
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.messages import Message, Report
@@ -96,8 +96,8 @@ class Host:
     __slots__ = (
         "_contacts", "_feeding", "_inbox", "_members", "_replays", "_sealer", "_timers", "ahead_s", "alive",
         "blobs", "boot", "bytes_sent", "downloads", "effects", "event", "frames_received", "learner", "lies",
-        "messages_sent", "node", "note_counts", "notes", "number", "opener", "peer", "scale", "setup",
-        "step_s", "trainer", "world",
+        "messages_sent", "node", "note_counts", "notes", "number", "opener", "peer", "register", "scale",
+        "setup", "step_s", "trainer", "world",
     )  # fmt: skip
 
     def __init__(
@@ -116,6 +116,7 @@ class Host:
         self.lies = False
         self.boot = 0
         self.blobs: dict[BlobId, None] = {}
+        self.register = b""
         self.notes: list[tuple[Seconds, Note]] = []
         self.note_counts: dict[str, int] = {}
         self.bytes_sent = self.messages_sent = self.frames_received = 0
@@ -153,6 +154,8 @@ class Host:
         self.opener = Opener(SimVerifier(), SWARM, world.codec, world.opened)
         self._replays = ReplayGuard() if world.has_duplicates else None
         ready = self._start_trainer()
+        if self.register:
+            self.feed(inputs._Recalled(self.register))
         self.feed(inputs.Started(tuple(self._contacts.values()), tuple(self.blobs)))
         if world.budgeted is not None:
             self.feed(world.budgeted)
@@ -296,6 +299,9 @@ class Host:
         """Sign a message that its receiver may forward. It is numbered like the unsigned ones."""
         return replace(self._sealer.seal(message), sequence=self.messages_sent)
 
+    def _store_register(self, effect: _StoreRegister) -> None:
+        self.register = effect.register
+
     def _drop(self, effect: Drop) -> None:
         self.blobs.pop(effect.blob, None)
 
@@ -322,6 +328,7 @@ LOCAL_HANDLERS: Handlers = {
     Note: Host._note,
     Sign: Host._sign,
     Drop: Host._drop,
+    _StoreRegister: Host._store_register,
     Vouch: lambda *_: None,
     Remember: Host._remember,
 }

@@ -23,7 +23,7 @@ from p2ptrain.protocol.effects import (
 )
 from p2ptrain.protocol.messages import Report
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ref, Seconds, is_blob, short
-from p2ptrain.sim._history_checks import HistoryChecks
+from p2ptrain.sim._history_checks import HistoryChecks, was_ordered_back
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.world import World
 
@@ -86,7 +86,8 @@ class InvariantChecker:
             return
         history = self._histories.get(host.peer)
         if history is None or history.boot != host.boot:
-            history = self._histories[host.peer] = HostHistory(boot=host.boot)
+            own_blobs = history.own_blobs if history else {}  # its best weights are still on its disk
+            history = self._histories[host.peer] = HostHistory(boot=host.boot, own_blobs=own_blobs)
         for effect in host.effects:
             if type(effect) in self._rules:
                 self._rules[type(effect)](host, history, effect)
@@ -138,7 +139,7 @@ class InvariantChecker:
         if report.offer.blob not in host.blobs:
             self._fail(host, f"offers {report.offer.blob[:12]} but does not have it")
         history.own_blobs[report.offer.blob] = None
-        if report.offer.loss > history.best_offer:
+        if report.offer.loss > history.best_offer and not was_ordered_back(host):
             self._fail(host, "offers worse weights than before")
         history.best_offer = min(history.best_offer, report.offer.loss)
 

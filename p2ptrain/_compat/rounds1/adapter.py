@@ -16,9 +16,6 @@ class FirstRounds(Rounds):
     is_backed_up = False
     """Its servers keep the members' best weights, so those must stay recent."""
 
-    follows_stranger = False
-    """It treats all leaders alike."""
-
     def voices(self, record: Record) -> int:
         return len(record.members)
 
@@ -34,11 +31,6 @@ class FirstRounds(Rounds):
 
     def on_best(self) -> None:
         """Its weights carry no count of work."""
-
-    def start_over(self, why: str) -> None:
-        """A lone member has no history to give up."""
-        if self.record is not None:
-            super().start_over(why)
 
 
 AnyRounds = Engine | FirstRounds

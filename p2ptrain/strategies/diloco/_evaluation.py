@@ -5,7 +5,7 @@ import math
 from p2ptrain._compat.rounds1.adapter import AnyRounds
 from p2ptrain.coordination import _wear
 from p2ptrain.coordination.contract import Context
-from p2ptrain.coordination.progress import Progress
+from p2ptrain.coordination.progress import BestCheckpoint, Progress
 from p2ptrain.protocol.effects import Drop, Effect, Evaluate
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published
 from p2ptrain.protocol.types import OWN, Seconds
@@ -19,7 +19,6 @@ class Evaluation:
     A large model's copy is written to disk, so most evaluations make none.
 
     tag: of the evaluation whose result counts; "" if none does.
-    has_failed: whether its loss was not finite.
     """
 
     def __init__(self, ctx: Context, own: Progress, rounds: AnyRounds) -> None:
@@ -31,7 +30,7 @@ class Evaluation:
         self._has_copy = True
         self._may_keep_at: Seconds = -math.inf
         self.tag = "own"
-        self.has_failed = False
+        self._forgotten: list[Effect] = []
 
     def start_if_due(self) -> list[Effect]:
         ctx = self._ctx
@@ -58,8 +57,7 @@ class Evaluation:
         return self._ctx.now + REPORT_S >= self._may_keep_at
 
     def on_evaluated(self, event: Evaluated) -> list[Effect]:
-        self.has_failed = not self._own.measure(event)
-        if self.has_failed:
+        if not self._own.measure(event):
             return []
         return self._keep_if_best() or self._own.report()
 
@@ -77,9 +75,17 @@ class Evaluation:
         self._rounds.on_best()
         return effects
 
+    def forget_best(self) -> None:
+        """Its file goes once the next best weights are offered in its place."""
+        if best := self._own.keep.offer:
+            self._forgotten = [Drop(best.blob)]
+        self._own.keep = BestCheckpoint()
+        self._may_keep_at = -math.inf
+
     def on_kept(self, event: Published | LearnFailed) -> list[Effect]:
         before = self._own.keep.offer
-        effects = self._own.on_kept(event)
+        effects = self._own.on_kept(event) + self._forgotten
+        self._forgotten = []
         if before is not None and before != self._own.keep.offer:
             effects.append(Drop(before.blob))  # rounds never need earlier weights
         return effects

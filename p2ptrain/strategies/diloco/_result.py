@@ -23,10 +23,12 @@ from p2ptrain.protocol.inputs import Evaluated, LearnFailed
 from p2ptrain.protocol.shared_effects import ReadShared
 from p2ptrain.protocol.types import OWN
 from p2ptrain.strategies.diloco._evaluation import Evaluation
+from p2ptrain.strategies.diloco._history.engine import Engine
+from p2ptrain.strategies.diloco._history.soundness import Measured, is_spoilt
 from p2ptrain.strategies.diloco._rounds.messages import Record
 
 TOLERANCE = 0.1
-"""A result is poor if its loss is above the member's best by more than this share."""
+"""A claimed loss may be off by this share. In the first protocol, a result may be this far above the best."""
 
 CLEARLY = 0.02
 """A member takes the shared result unless its own weights have a loss that is lower by this share."""
@@ -114,8 +116,13 @@ class Result:
             return
         if self._is_agreed(last):
             return
-        limit = claim_limit(self._settled_loss or best.loss, TOLERANCE, 0.0)
-        if not event.losses[0] <= limit:  # true of NaN too
+        good_loss = self._settled_loss or best.loss
+        if isinstance(self._rounds, Engine):
+            found = Measured(event.losses[0], last.work)
+            is_poor = is_spoilt(self._ctx.manifest, found, Measured(good_loss, self._rounds.best_work))
+        else:
+            is_poor = not event.losses[0] <= claim_limit(good_loss, TOLERANCE, 0.0)  # true of NaN too
+        if is_poor:
             self.phase = Phase.CHOOSING
 
     def _is_agreed(self, last: Record) -> bool:

@@ -1,4 +1,4 @@
-"""The learning side of `diloco`: asks for steps beside the rounds, and goes back when they diverge."""
+"""The learning side of `diloco`: asks for steps beside the rounds."""
 
 import math
 
@@ -8,23 +8,25 @@ from msgspec.structs import replace
 
 from p2ptrain._compat.rounds1.adapter import FirstRounds
 from p2ptrain._compat.rounds1.engine import RoundsMemory
+from p2ptrain._compat.rounds1.recovery import FirstRecovery
 from p2ptrain.coordination import progress
 from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.coordination.progress import Progress
-from p2ptrain.protocol.effects import Adopt, Effect, OptimizerState
+from p2ptrain.protocol.effects import Effect
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published, Trained, TrainerReady
-from p2ptrain.protocol.shared_effects import ReadShared
-from p2ptrain.protocol.types import OWN, Seconds
+from p2ptrain.protocol.types import Seconds
 from p2ptrain.strategies.diloco._config import Config
 from p2ptrain.strategies.diloco._evaluation import Evaluation
 from p2ptrain.strategies.diloco._history import messages as history_messages
 from p2ptrain.strategies.diloco._history.engine import Engine, HistoryMemory
+from p2ptrain.strategies.diloco._history.messages import Appraisal, Appraise
+from p2ptrain.strategies.diloco._history.register import Register
+from p2ptrain.strategies.diloco._recovery import Recovery, Setbacks
 from p2ptrain.strategies.diloco._result import Phase, Result
 from p2ptrain.strategies.diloco._rounds import messages
-from p2ptrain.strategies.diloco._rounds.gauges import LossWatch
 from p2ptrain.strategies.diloco._rounds.messages import Record
 
-MESSAGES = (*messages.MESSAGES, *history_messages.MESSAGES)
+MESSAGES = (*messages.MESSAGES, *history_messages.MESSAGES, Appraise, Appraisal, Register)
 
 TRAIN_S: Seconds = 2.0
 """Steps are requested for this long at a time."""
@@ -40,6 +42,7 @@ class Memory(Struct, frozen=True):
     rounds: RoundsMemory | None = None
     first_loss: float | None = None
     history: HistoryMemory | None = None
+    setbacks: Setbacks | None = None
 
 
 class Strategy:
@@ -76,8 +79,6 @@ class _Run:
         self._own.resume(ctx, replace(ready, memory=memory.progress))
         if not memory.progress:  # a trainer that had no checkpoint yet may have offered weights
             self._own.restore(ctx, None, 1.0)
-        self._watch = LossWatch()
-        self._watch.first = memory.first_loss
 
         build = Engine if ctx.manifest._has_history else FirstRounds
         self._rounds = build(ctx, config, ready, self._on_applied)
@@ -85,17 +86,23 @@ class _Run:
         self._rounds.start(getattr(memory, build.MEMORY_FIELD))
         self._evaluation = Evaluation(ctx, self._own, self._rounds)
         self._result = Result(ctx, self._own, self._rounds, self._evaluation)
+        self._recovery: Recovery | FirstRecovery
+        if isinstance(self._rounds, Engine):
+            self._recovery = Recovery(self._own, self._rounds, self._evaluation, memory.setbacks)
+        else:
+            self._recovery = FirstRecovery(self._own, self._rounds, memory.first_loss)
 
         # A script cannot be told to take no steps, and the statistics of batch norm come only from steps.
         self._may_skip_steps = not ctx.manifest.is_attached and ready.numbers <= ready.parameters
         self._awaits_steps = False
-        self._failures_in_a_row = 0
 
     def start(self) -> list[Effect]:
         return self._rounds.handle(None) + self._evaluation.start_if_due() + self._go_on()
 
     def memory(self) -> Memory:
-        memory = Memory(self._own.memory(), first_loss=self._watch.first)
+        recovery = self._recovery
+        first_loss = recovery.watch.first if isinstance(recovery, FirstRecovery) else None
+        memory = Memory(self._own.memory(), first_loss=first_loss, setbacks=recovery.setbacks)
         return replace(memory, **{self._rounds.MEMORY_FIELD: self._rounds.memory()})
 
     def activity(self) -> str:
@@ -116,7 +123,7 @@ class _Run:
             case Trained():
                 effects += self._on_trained(event)
             case Evaluated(tag=self._evaluation.tag):
-                effects += self._evaluation.on_evaluated(event)
+                effects += self._on_evaluated(event)
             case Published(tag=progress.TAG) | LearnFailed(tag=progress.TAG):
                 effects += self._evaluation.on_kept(event)
         if result.phase is Phase.TRAINING:
@@ -135,50 +142,16 @@ class _Run:
         self._rounds.count()
         if steps <= 0 or self._result.phase is not Phase.TRAINING:
             return []
-        if recovery := self._recover(event, steps):
-            return recovery
-        return self._evaluation.start_if_due() or self._gauges.report_if_due(self._own)
+        effects = self._recovery.on_trained(event, steps)
+        if self._recovery.is_examining:
+            return self._rounds.handle(None)
+        return effects or self._evaluation.start_if_due() or self._gauges.report_if_due(self._own)
 
-    # -- divergence ------------------------------------------------------------------------------------
-
-    def _recover(self, event: Trained, steps: int) -> list[Effect]:
-        """Return the way back to good weights, if these steps show that it is needed."""
-        if self._has_diverged(event):
-            self._failures_in_a_row += 1
-        else:
-            self._failures_in_a_row = 0
-        is_in_rounds = self._rounds.record is not None
-        # The member first blames its own steps. If it diverges again at once, the shared weights are bad.
-        if self._failures_in_a_row == 1 and is_in_rounds:
-            return self._back_to_shared()
-        is_spoilt = self._watch.is_spoilt(steps, event.loss)
-        if self._failures_in_a_row or (is_spoilt and is_in_rounds):
-            return self._back_to_best()
-        return []
-
-    def _has_diverged(self, event: Trained) -> bool:
-        if not self._ctx.manifest.is_attached:
-            return not math.isfinite(event.loss)
-        # A script reports no training loss, so its last evaluation counts, once.
-        has_failed = self._evaluation.has_failed
-        self._evaluation.has_failed = False
-        return has_failed
-
-    def _back_to_shared(self) -> list[Effect]:
-        note = self._own.diverge()
-        return [note, ReadShared("back", OWN), Adopt("back", OWN, OptimizerState.RESET, self._own.lr_scale)]
-
-    def _back_to_best(self) -> list[Effect]:
-        """Their count of work comes back with them."""
-        best = self._own.keep.offer
-        if best is not None and self._rounds.follows_stranger:
-            # The leader may be the cause, and must not be able to lower the rate for good.
-            effects: list[Effect] = [Adopt("back", best.blob, OptimizerState.RESET)]
-        else:
-            effects = self._own.recover(self._ctx, self._ctx.manifest.seed)
-        self._watch.forget()
-        self._rounds.start_over("the loss has risen far above its best")
-        return effects + self._rounds.handle(None)
+    def _on_evaluated(self, event: Evaluated) -> list[Effect]:
+        effects = self._evaluation.on_evaluated(event)
+        if self._result.phase is Phase.TRAINING:
+            self._recovery.on_evaluated(event)
+        return effects + self._rounds.handle(None) if self._recovery.is_examining else effects
 
     # -- steps -----------------------------------------------------------------------------------------
 
@@ -189,7 +162,7 @@ class _Run:
         work.expect_end(self._ctx.now, self._left_s() - rounds.last_cycle_s)
         work.is_done |= self._own.is_done(self._ctx)
         self._result.watch_for_end()
-        if self._awaits_steps:
+        if self._awaits_steps or self._recovery.is_examining:
             return []
         came_after_end = rounds.has_ended and not self._own.step and self._may_skip_steps
         if self._own.is_done(self._ctx) or came_after_end or rounds.is_overdue:

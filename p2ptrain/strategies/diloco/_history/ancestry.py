@@ -57,6 +57,14 @@ class Label(Struct, frozen=True, array_like=True):
         fork = self.fork(other)
         return fork is not None and fork.round == other.position.round
 
+    def contains(self, term: bytes, round_: int) -> bool:
+        """Return whether these weights are those of a term's round, or descend from them."""
+        return any(one.id == term and one.round <= round_ <= end.round for one, end in self._ends().items())
+
+    def term_at(self, round_: int) -> bytes:
+        """Return the term of the ancestor at a round; empty if there is none."""
+        return next((one.id for one in self.terms if self.contains(one.id, round_)), b"")
+
     def _ends(self) -> dict[Term, Fork]:
         ends = [Fork(later.round - 1, later.work) for later in self.terms[1:]]
         ends.append(Fork(self.position.round, self.position.work))

@@ -10,7 +10,7 @@ from enum import Enum, auto
 from functools import partial
 
 from p2ptrain.coordination._board import Transfer
-from p2ptrain.protocol.effects import Accuse, Evaluate
+from p2ptrain.protocol.effects import Accuse, Evaluate, Split
 from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.inputs import Combined, Evaluated
 from p2ptrain.protocol.limits import UPLOAD_MIN
@@ -20,6 +20,7 @@ from p2ptrain.strategies.diloco._history import evidence
 from p2ptrain.strategies.diloco._history.evidence import Ground
 from p2ptrain.strategies.diloco._history.messages import Holders, SnapshotOffer
 from p2ptrain.strategies.diloco._history.participant import Participant
+from p2ptrain.strategies.diloco._history.soundness import Gpu, Measured, is_spoilt
 from p2ptrain.strategies.diloco._rounds.messages import bits_of, has_bit
 
 PULLS_MAX = 4
@@ -28,19 +29,29 @@ PULLS_MAX = 4
 FAILURES_MAX = 8
 """In a row."""
 
+TRAINING_EXAMPLES = 64
+
 
 class Outcome(Enum):
     GOOD = auto()
-    BAD = auto()
+    UNPROVEN = auto()
+    """It is sound, but nothing bears its work out; or, in a challenge, the member's own are sound too."""
+    SPOILT = auto()
+    FAULTY = auto()
+    """It seems spoilt, but so do weights that this GPU has found good before."""
     NOT_SENT = auto()
 
 
 class Arrival:
-    """One attempt. `then` learns its outcome, unless it is cancelled."""
+    """One attempt. `then` learns its outcome, unless it is cancelled.
+
+    loss, own_loss: of the snapshot and of the member's weights; NaN until they have been measured.
+    """
 
     def __init__(
         self,
         member: Participant,
+        gpu: Gpu,
         leader: PeerId,
         offer: SnapshotOffer,
         ground: Ground,
@@ -49,12 +60,14 @@ class Arrival:
         self.offer = offer
         self.ground = ground
         self._member = member
+        self._gpu = gpu
         self._leader = leader
         self._then: Callable[[Outcome], None] | None = then
         self._holders: dict[PeerId, bytes] = {}
         self._pulls: dict[int, PeerId] = {}
         self._failures: list[PeerId] = []
         self._limit: float | None = None
+        self.loss = self.own_loss = math.nan
         self._began = self._arrived = member.ctx.now
         self._resumed_bytes = self._done_bytes()
         self.is_downloading = True
@@ -67,7 +80,7 @@ class Arrival:
         # With other data or buffers than the swarm's, the local weights may always look better here.
         is_unfair = not member.ctx.manifest.has_comparable_losses
         is_unfair |= member.has_buffers and (self.ground is Ground.TRUSTED or not member.standing)
-        if member.serves or is_unfair:
+        if member.serves or is_unfair or member.register.is_ordered_out(member.label):
             self._on_own(None)
         elif member.long_work:  # the shared weights are far behind
             member.out.ask(Evaluate("", (OWN,)), Evaluated, self._on_own)
@@ -107,7 +120,7 @@ class Arrival:
             missing = [at for at, one in enumerate(self.offer.parts) if not member.pieces.holds(one)]
             if not missing and self._limit is not None:
                 self.is_downloading = False
-                return self._test(self._limit)
+                return self._test()
             if len(self._failures) >= FAILURES_MAX:
                 return self._end(Outcome.NOT_SENT)
             choice = self._choose([at for at in missing if at not in self._pulls])
@@ -157,29 +170,59 @@ class Arrival:
         if reply is not None and all(map(math.isfinite, reply.losses)):
             growth = self.offer.position.work / max(1, self._member.standing)
             self._limit = evidence.loss_limit(self.ground, reply.losses, reply.errors[0], growth)
+            # Each verdict needs all of the member's weights to agree with it.
+            self.own_loss = min(reply.losses) if self.ground is Ground.CHALLENGE else max(reply.losses)
         self._go_on()
 
-    def _test(self, limit: float) -> None:
+    def _test(self) -> None:
+        if self._member.serves:
+            return self._end(Outcome.GOOD)
+        return self._evaluate(Evaluate("", (SNAPSHOT,)), self._on_evaluated)
+
+    def _evaluate(self, effect: Evaluate, then: Callable[[Evaluated | None], None]) -> None:
         member = self._member
 
         def on_read(reply: Combined | None) -> None:
             if reply is None and self._then is not None:
                 detail = "a snapshot that does not fit the model"
                 member.out.add(Accuse(self._leader, Offence.BAD_WEIGHTS, detail))
-                self._end(Outcome.BAD)
+                self._end(Outcome.SPOILT)
 
-        def on_evaluated(reply: Evaluated | None) -> None:
-            if reply is None:
-                self._end(Outcome.NOT_SENT)
-            elif math.isfinite(reply.losses[0]) and reply.losses[0] <= limit:
-                self._end(Outcome.GOOD)
-            else:
-                self._end(Outcome.BAD)
-
-        if member.serves:
-            return self._end(Outcome.GOOD)
         self._read(tuple(one.blob for one in self.offer.parts), on_read)
-        return member.out.ask(Evaluate("", (SNAPSHOT,)), Evaluated, on_evaluated)
+        member.out.ask(effect, Evaluated, then)
+
+    def _on_evaluated(self, reply: Evaluated | None) -> None:
+        if reply is None or self._then is None:
+            return self._end(Outcome.NOT_SENT)
+        self.loss = reply.losses[0]
+        manifest = self._member.ctx.manifest
+        theirs = Measured(self.loss, self.offer.position.work)
+        own = Measured(self.own_loss, self._member.history.tip.work + self._member.long_work)
+        if not math.isfinite(self.loss):
+            return self._end_if_gpu_is_sound(Outcome.SPOILT)
+        if math.isnan(own.loss):  # there is nothing to compare with
+            return self._end(Outcome.UNPROVEN if self.ground is Ground.CHALLENGE else Outcome.GOOD)
+        is_challenge = self.ground is Ground.CHALLENGE
+        if is_spoilt(manifest, own, theirs) if is_challenge else is_spoilt(manifest, theirs, own):
+            trained = Evaluate("", (SNAPSHOT, OWN), Split.TRAINING, TRAINING_EXAMPLES)
+            return self._evaluate(trained, self._on_confirmed)
+        return self._end_sound()
+
+    def _on_confirmed(self, reply: Evaluated | None) -> None:
+        """Weights that have overfitted are worse only on the validation data."""
+        theirs, own = reply.losses if reply else (math.nan, math.nan)
+        if self.ground is Ground.CHALLENGE:
+            return self._end_sound() if own < theirs else self._end_if_gpu_is_sound(Outcome.GOOD)
+        return self._end_sound() if theirs < own else self._end_if_gpu_is_sound(Outcome.SPOILT)
+
+    def _end_sound(self) -> None:
+        assert self._limit is not None
+        is_borne_out = self.ground is not Ground.CHALLENGE and self.loss <= self._limit
+        self._end(Outcome.GOOD if is_borne_out else Outcome.UNPROVEN)
+
+    def _end_if_gpu_is_sound(self, outcome: Outcome) -> None:
+        if self._then is not None:
+            self._gpu.test(lambda has_passed: self._end(outcome if has_passed else Outcome.FAULTY))
 
     def _end(self, outcome: Outcome) -> None:
         then = self._then

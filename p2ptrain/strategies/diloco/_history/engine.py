@@ -21,10 +21,12 @@ from p2ptrain.strategies.diloco._history.checks import CLOCKS_S
 from p2ptrain.strategies.diloco._history.following import Following
 from p2ptrain.strategies.diloco._history.gauges import Gauges
 from p2ptrain.strategies.diloco._history.hand_over import HandOver
+from p2ptrain.strategies.diloco._history.keeper import Keeper
 from p2ptrain.strategies.diloco._history.messages import Entry
 from p2ptrain.strategies.diloco._history.offers import Offers
 from p2ptrain.strategies.diloco._history.participant import Participant
 from p2ptrain.strategies.diloco._history.records import Records
+from p2ptrain.strategies.diloco._history.register import Register
 from p2ptrain.strategies.diloco._history.resting import Resting
 from p2ptrain.strategies.diloco._history.sender import Sender
 from p2ptrain.strategies.diloco._history.states import State
@@ -84,6 +86,7 @@ class Engine:
     ) -> None:
         member = self.member = cast("Participant", Participant.of(ctx, rule, ready))
         member.serves = serves
+        member.register = Register.decode(ctx._board.register)
         member.has_buffers = ready.numbers > ready.parameters and not ctx.count.goal
         ctx.membership._allow_busy(CONNECTIONS)
         self._ctx = ctx
@@ -94,12 +97,14 @@ class Engine:
         self._watch = Watch(member, self._sender, self._auditor, on_applied)
         self.own = self._watch.own = Following(member, self._sender, self._auditor, self._watch)
         self._records = Records(self.own, self._take_part)
-        self._offers = Offers(self.own)
+        self._keeper = Keeper(self.own)
+        self._offers = Offers(self.own, self._keeper)
         self._answers = Answers(self.own)
         self._hand_over = HandOver(self.own, self._sender)
         self._best = Best()
         self._ticked_at = member.unix_time
         self._alone_at = math.inf
+        self._apart_since = ctx.now
         self._resting = Resting(self.own, self._sender)
 
     def start(self, memory: HistoryMemory | None) -> None:
@@ -117,6 +122,7 @@ class Engine:
     def _resume(self, records: list[Entry]) -> None:
         def on_opened(has_worked: bool) -> None:
             if has_worked:
+                self._keeper.resume()
                 self.own.seek()
             else:
                 self._out.after("resume", 10 * TICK_S, partial(self._resume, records))
@@ -210,11 +216,6 @@ class Engine:
         latest = self.member.history.latest
         return latest is not None and len(latest.members) > 1
 
-    @property
-    def follows_stranger(self) -> bool:
-        record = self.record
-        return record is not None and record._leader not in (self._ctx.me, *self._ctx._board.brief.trusted)
-
     def voices(self, record: Record) -> int:
         """Count the members by their examples. A laptop removes little noise, so it holds no rate up."""
         return self.member.voices
@@ -252,19 +253,53 @@ class Engine:
         """Note that the local weights are being kept as the member's best."""
         self._best = Best(self.member.label, self.member.local_work)
 
-    def start_over(self, why: str) -> None:
-        """Give up the leader, and branch from the best weights, which the strategy has put back."""
+    @property
+    def best_work(self) -> int:
+        return self._best.label.position.work + self._best.local_work
+
+    def forget_ordered_best(self) -> bool:
+        """Return whether the best weights are of a history that the founder has given up. True only once."""
+        is_ordered_out = self.member.register.is_ordered_out(self._best.label)
+        if is_ordered_out:
+            self._best = Best()
+        return is_ordered_out
+
+    @property
+    def can_compare_with_kept(self) -> bool:
+        member = self.member
+        keeper = member.register.keeper
+        is_in_reach = self.own.state is State.FOLLOWING and member.is_present(keeper)
+        return is_in_reach and member.is_server(keeper) and self._ctx.manifest.has_comparable_losses
+
+    def compare_with_kept(self, digest: bytes) -> None:
+        self.own.challenge(self.member.register.keeper, digest)
+
+    def drop_local_work(self) -> None:
+        """Book that the strategy has put the shared weights in place of the local ones."""
+        self._sender.drop_all()
+
+    def roll_back(self, spoilt_loss: float | None) -> None:
+        """Branch from the best weights, which the strategy has put back; or from a newer kept snapshot.
+
+        `spoilt_loss` is that of the shared weights, or None if only work done alone since them is spoilt.
+        """
         own = self.own
         member = self.member
         if own.state in (State.OPENING, State.FINISHED):
-            return
-        self._out.add(Note("left_history", {"reason": why}))
-        if own.other is not None:
-            own.election.shun(own.other)
-            own.overrule(own.other)
-        work = self._best.label.position.work + self._best.local_work
-        member.lost += max(0, member.history.applied.work + member.local_work - work)
-        own.branch_from(self._best.label, work)
+            return None
+        self._out.add(Note("left_history", {"reason": "its loss has risen far above its best"}))
+        held = member.history.applied.work + member.local_work
+        if spoilt_loss is not None:
+            objection = own.object_to(own.other or self._ctx.me, member.label, spoilt_loss)
+            good = self._keeper.good_instead(objection)
+            if good is not None and good.work > self.best_work:
+                member.lost += max(0, held - good.work)
+                return self._keeper.restore(good, self._keeper.cause_of(self._ctx.me, objection))
+            self._keeper.keep_abandoned()
+            if own.other is not None:  # until it has had time to roll back
+                own.election.shun(own.other)
+        member.lost += max(0, held - self.best_work)
+        return own.branch_from(self._best.label, self.best_work)
 
     def count(self) -> None:
         """Tell the node what is in the weights. In a group, work counts once it is in a record."""
@@ -282,6 +317,8 @@ class Engine:
         board.has_ended = member.has_ended
         too_late = member.local_work if member.has_ended else 0
         board.lost_steps = int((member.lost + too_late) / member.work.batch)
+        board.rollbacks = member.register.count
+        board.rolled_back_steps = member.register.lost // member.work.batch
         board.transfer = own.arrival.transfer() if own.arrival else None
         cast("ModelCount", self._ctx.count).refresh()
 
@@ -299,29 +336,43 @@ class Engine:
             if has_slept:
                 own.seek()
             self._sender.spare_the_line()
+            self._offers.leave_abandoned()
             own.on_tick()
+            self._keeper.on_tick()
         if (own.tie is not None or own.leader.followers.audience()) and not member.long_work:
             member.followed = member.work.samples  # the steps during an election fit into the next update
         self._resting.review()
         if member.is_done:
             self._sender.hurry()
+        if not status.is_apart(own):
+            self._apart_since = self._ctx.now
         if member.serves:
-            self._ctx._board.warnings = (status.TOO_LARGE,) if self._offers.is_too_large else ()
+            self._ctx._board.warnings = status.server_warnings(member, is_too_large=self._offers.is_too_large)
         else:
-            self._ctx._board.warnings = status.warnings(own, self._sender)
+            self._ctx._board.warnings = status.warnings(own, self._sender, self._ctx.now - self._apart_since)
 
     def _on_peer_message(self, incoming: PeerMessage) -> None:
         own = self.own
         peer = incoming.sender
         message = incoming.message
-        if own.state in (State.OPENING, State.RESTING):
-            return
         if peer != self._ctx.me and not self._ctx.trusts(peer):
             return
         match message:
+            case Register():
+                self._keeper.on_register(peer, message)
+            case messages.Appraisal():
+                self._keeper.on_appraisal(peer, message)
+            case _ if own.state in (State.OPENING, State.RESTING):
+                pass
+            case messages.Attendance() if message.kept:
+                self._keeper.offer(peer, message)
             case messages.Attendance():
+                if message.is_trying:
+                    self._keeper.tell(peer)
+                self._offers.on_attendance(peer)
                 self._answers.answer(peer, message)
             case messages.Candidacy():
+                self._keeper.tell(peer)
                 own.on_bid(peer, message)
             case _ if own.state is State.FINISHED:
                 pass
@@ -343,6 +394,8 @@ class Engine:
                 self._offers.on_referral(peer, message)
             case messages.Ruling():
                 self._offers.on_ruling(peer, message)
+            case messages.Appraise():
+                own.appraiser.is_asked |= peer in (own.other, self._ctx.me) and bool(self.member.rank(peer))
             case in_round.Recall():
                 self._aggregator.on_recall(peer, message)
             case in_round.Challenge():

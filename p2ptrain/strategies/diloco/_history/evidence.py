@@ -2,6 +2,7 @@
 
 Anybody can copy the swarm's weights and claim more work for them. So the claim must be borne out by
 trust, by witnesses or by the time that has passed. Otherwise the weights must show it by a lower loss.
+A claim that is not borne out is only *unproven*: its holders keep their weights, and try again later.
 """
 
 import math
@@ -15,9 +16,12 @@ from p2ptrain.strategies.diloco._history.ancestry import Label
 from p2ptrain.strategies.diloco._history.messages import SnapshotOffer
 from p2ptrain.strategies.diloco._history.participant import Participant
 
-TRUSTED_TOLERANCE = 0.1
 TOLERANCE = 0.02
-"""A snapshot's loss may be higher than the member's by this share, and by the noise of the evaluation."""
+"""An untrusted snapshot's loss may be above the member's by this share, and by the evaluation's noise."""
+
+APART_MAX_S: Seconds = 2 * 86_400.0
+GROWTH_MAX = 1.25
+"""Another branch is believed for the time that it had, within these bounds. More work shows in the loss."""
 
 GAIN_MIN = 0.002
 GAIN_PER_E_FOLD = 0.01
@@ -43,6 +47,8 @@ class Ground(Enum):
     PLAUSIBLE = auto()
     """There was time for the work, or one lone stranger claims at most twice as much as another."""
     NONE = auto()
+    CHALLENGE = auto()
+    """Its work does not matter. It is taken if the member's own weights are spoilt beside it."""
 
 
 def label_of(offer: SnapshotOffer) -> Label:
@@ -84,8 +90,29 @@ def needed_s(member: Participant, offer: SnapshotOffer, signers: int) -> Seconds
     return max(0, offer.position.work - member.history.tip.work) / signers / limits.speed_limit(member)
 
 
+def had_time_apart(member: Participant, sender: PeerId, offer: SnapshotOffer, signers: int) -> bool:
+    """Return whether an offer is of another branch that had time for its further work while they were apart.
+
+    Time that one branch has been believed for is used up, so repeating the claim gains nothing.
+    """
+    if label_of(offer).descends_from(member.label) or offer.position.work > GROWTH_MAX * member.standing:
+        return False
+    apart_s = member.ctx.now - member.together.get(sender, -math.inf)
+    unused_s = member.unix_time - member.believed_until
+    return needed_s(member, offer, signers) <= min(apart_s, unused_s, APART_MAX_S)
+
+
+def use_time(member: Participant, sender: PeerId, offer: SnapshotOffer, signers: int) -> None:
+    """Account for the work of a snapshot that is being taken."""
+    seconds = needed_s(member, offer, signers)
+    if seconds <= limits.unused_s(member) + limits.SLACK_S:
+        limits.use_time(member, seconds, is_current=False)
+    elif had_time_apart(member, sender, offer, signers):  # the records since it still need their time
+        member.believed_until = max(member.believed_until, member.unix_time - APART_MAX_S) + seconds
+
+
 def ground_of(
-    member: Participant, offer: SnapshotOffer, signers: int, company: int, *, is_at_tip: bool
+    member: Participant, sender: PeerId, offer: SnapshotOffer, signers: int, company: int, *, is_at_tip: bool
 ) -> Ground:
     """Judge a stranger's offer. `company` counts those that have lately been in rounds here.
 
@@ -94,8 +121,9 @@ def ground_of(
     had_time = needed_s(member, offer, signers) <= limits.unused_s(member) + limits.SLACK_S
     if not member.has_weights or (not member.standing and not member.serves):
         return Ground.PLAUSIBLE  # there is nothing to lose
+    is_other_branch = had_time_apart(member, sender, offer, signers)
     if member.serves:
-        return Ground.PLAUSIBLE if had_time and not company else Ground.NONE
+        return Ground.PLAUSIBLE if (had_time or is_other_branch) and not company else Ground.NONE
     is_stranger = not member.rank(member.ctx.me)
     if is_stranger and signers >= max(2, company):
         return Ground.WITNESSED
@@ -104,11 +132,11 @@ def ground_of(
         return Ground.PLAUSIBLE
     if is_stranger and company <= 1 and offer.position.work <= 2 * member.standing:
         return Ground.PLAUSIBLE
-    return Ground.NONE
+    return Ground.PLAUSIBLE if is_other_branch else Ground.NONE
 
 
 def loss_limit(ground: Ground, own: Sequence[float], error: float, growth: float) -> float:
-    """Return the highest loss with which a snapshot is taken.
+    """Return the highest loss with which a snapshot that is not spoilt bears its work out.
 
     Args:
         ground: why its work is believed.
@@ -119,4 +147,6 @@ def loss_limit(ground: Ground, own: Sequence[float], error: float, growth: float
     if ground is Ground.NONE:
         gain = GAIN_MIN + GAIN_PER_E_FOLD * math.log(max(growth, 1.0))
         return min(own) - gain * abs(min(own))
-    return claim_limit(max(own), TRUSTED_TOLERANCE if ground is Ground.TRUSTED else TOLERANCE, error)
+    if ground in (Ground.TRUSTED, Ground.OVERRULED):
+        return math.inf
+    return claim_limit(max(own), TOLERANCE, error)

@@ -10,22 +10,25 @@ A member that returns goes this way:
 5. FOLLOWING: it checks and applies the records (`records.py`), and trains again once it has caught up.
 """
 
+import math
 from collections.abc import Callable
 from functools import partial
 
 from p2ptrain.protocol.effects import Note
-from p2ptrain.protocol.types import PeerId, Seconds, short
+from p2ptrain.protocol.types import PeerId, Seconds, remember, short
 from p2ptrain.strategies.diloco._history import limits
 from p2ptrain.strategies.diloco._history.ancestry import Label
+from p2ptrain.strategies.diloco._history.appraiser import Appraiser
 from p2ptrain.strategies.diloco._history.arrival import Arrival
 from p2ptrain.strategies.diloco._history.election import Election
 from p2ptrain.strategies.diloco._history.evidence import Ground
 from p2ptrain.strategies.diloco._history.leader import Leader
-from p2ptrain.strategies.diloco._history.messages import Attendance, Candidacy, Entry, Ruling
+from p2ptrain.strategies.diloco._history.messages import Attendance, Candidacy, Entry, Objection, Ruling
 from p2ptrain.strategies.diloco._history.participant import Participant
 from p2ptrain.strategies.diloco._history.replica import LabelledReplica, Then
 from p2ptrain.strategies.diloco._history.sender import Sender
 from p2ptrain.strategies.diloco._history.snapshots import Snapshots
+from p2ptrain.strategies.diloco._history.soundness import Gpu
 from p2ptrain.strategies.diloco._history.states import FREE, NEXT, State, Tie
 from p2ptrain.strategies.diloco._rounds.auditor import Auditor
 from p2ptrain.strategies.diloco._rounds.messages import MEMBERS_MAX, WAIT_MAX_S, Redirect, bits_of
@@ -51,6 +54,7 @@ class Following:
 
     arrival: set while LOADING.
     lost_track_of: a leader whose records did not give its weights here, so that only a snapshot helps.
+    refused: why it last turned a member's weights down, by that member.
     wants_place: false for a server, and for a member that has handed over all its work.
     """
 
@@ -60,6 +64,8 @@ class Following:
         self._out = member.out
         self._sender = sender
         self.snapshots = Snapshots(member)
+        self.gpu = Gpu(member)
+        self.appraiser = Appraiser(member)
         self.replica = LabelledReplica(member, sender, auditor, listener)
         self.leader = Leader(member, self.replica, auditor, self.attendance)
         self.election = Election(member, self._bid)
@@ -67,6 +73,7 @@ class Following:
         self.tie: Tie | None = None
         self.arrival: Arrival | None = None
         self.lost_track_of: PeerId | None = None
+        self.refused: dict[PeerId, str] = {}
         self.wants_place = not member.serves
 
     @property
@@ -144,6 +151,7 @@ class Following:
         self._enter(State.FOLLOWING, tie)
         self.replica.leader = tie.peer
         self.lost_track_of = None
+        self.refused = {}
         tie.began = tie.heard = self._ctx.now
         tie.wants_snapshot = False
 
@@ -167,10 +175,25 @@ class Following:
         tie = Tie(peer, round_, work, member.standing, now, now)
         # Records are not evaluated, so they must not replace weights with much work of their own.
         tie.wants_snapshot = self.leader.is_active or member.has_stake or not member.has_weights
-        tie.wants_snapshot |= peer == self.lost_track_of
+        tie.wants_snapshot |= peer == self.lost_track_of or member.is_abandoned
         if member.rank(peer) and not self.election.has_failed(peer):
             tie.ground = Ground.TRUSTED
         return tie
+
+    def yield_to(self, peer: PeerId) -> None:
+        """Take that member's weights, whatever their work."""
+        tie = self.tie_to(peer)
+        tie.ground = Ground.OVERRULED
+        tie.own_work = 0
+        self.try_(tie)
+
+    def challenge(self, peer: PeerId, kept: bytes = b"") -> None:
+        """Find out whether the weights here are spoilt, beside that member's or a snapshot that it keeps."""
+        tie = self.tie_to(peer)
+        tie.is_challenge = tie.wants_snapshot = True
+        tie.own_work = 0
+        tie.kept = kept
+        self.try_(tie)
 
     def branch(self, *, ended: int = 0) -> None:
         """Put work that this member has done alone into the history."""
@@ -182,6 +205,7 @@ class Following:
         def on_opened(has_worked: bool) -> None:
             if has_worked and not ended:
                 self.snapshots.write()
+                self.appraiser.on_keyframe(self._ctx.me)
             self.lead()
 
         self.open(partial(self.replica.branch, parent, work, ended), on_opened)
@@ -204,9 +228,24 @@ class Following:
     def refuse(self, event: str, reason: str) -> None:
         """Give up a leader that has done wrong."""
         if self.tie is not None:
-            self._out.add(Note(event, {"leader": short(self.tie.peer), "reason": reason}))
             self.overrule(self.tie.peer)
+        self.turn_down(event, reason)
+
+    def turn_down(self, event: str, reason: str) -> None:
+        """Give up a leader or candidate, and leave its history to others."""
+        if self.tie is not None:
+            self._out.add(Note(event, {"leader": short(self.tie.peer), "reason": reason}))
+            remember(self.refused, self.tie.peer, reason, MEMBERS_MAX)
         self.give_up(shuns=True)
+
+    def object_to(self, holder: PeerId, label: Label, loss: float) -> Objection:
+        """Tell those who may have these weights that they are spoilt."""
+        objection = Objection(label.terms[-1].id, label.position.round, loss if math.isfinite(loss) else None)
+        self._out.add(Note("found_spoilt", {"loss": loss} if math.isfinite(loss) else {}))
+        for other in dict.fromkeys([holder, *self.member.present()[:MEMBERS_MAX]]):
+            if other != self._ctx.me:
+                self._out.send(other, Ruling(holder, False, label.position.work, objection))
+        return objection
 
     def overrule(self, peer: PeerId) -> None:
         """If this member is trusted, call that leader and its followers over."""
@@ -368,6 +407,7 @@ class Following:
             snapshot=snapshot,
             parts=parts,
             relayed=sum(peer in members for peer in self._ctx._board.brief.relayed),
+            kept=tie.kept if tie else b"",
         )
 
     def _held_parts(self) -> tuple[bytes, bytes]:

@@ -7,7 +7,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from p2ptrain.protocol import limits
-from p2ptrain.protocol.messages import Message, Natural, PeerName, Piece, SignedBytes
+from p2ptrain.protocol.messages import Message, Natural, Number, PeerName, Piece, SignedBytes
 from p2ptrain.protocol.shared_effects import WHOLE
 from p2ptrain.protocol.types import PeerId
 from p2ptrain.strategies.diloco._rounds.messages import MEMBERS_MAX, Digest, Duration, Position, Ready, Record
@@ -136,6 +136,7 @@ class Attendance(Ready, frozen=True):
     wants_snapshot, work: it asks for a snapshot with at least this work.
     snapshot, parts: the position's digest of a snapshot, and a bit for each part of it that it holds.
     relayed: how many members of its last round it reaches only through a relay.
+    kept: it asks for this kept snapshot instead, to compare its own weights with.
     """
 
     line: Annotated[float, Meta(ge=0, le=1e12)]
@@ -147,6 +148,7 @@ class Attendance(Ready, frozen=True):
     snapshot: Digest
     parts: PartBits
     relayed: Natural = 0
+    kept: Digest = b""
 
 
 class SnapshotOffer(Message, frozen=True):
@@ -178,17 +180,49 @@ class Holders(Message, frozen=True):
 
 
 class Referral(Message, frozen=True):
-    """A server cannot evaluate, so it asks one of its followers to test this member's history."""
+    """A server cannot evaluate, so it asks one of its followers to test this member's history.
+
+    is_believed: there was time for that history's work, so its loss need only be no worse.
+    """
 
     peer: PeerName
+    is_believed: bool = False
+
+
+class Objection(Struct, frozen=True, array_like=True, gc=False):
+    """The weights at this position are spoilt. `loss` is theirs, or None if it is not finite."""
+
+    term: TermId
+    round: Natural
+    loss: Number | None
 
 
 class Ruling(Message, frozen=True):
-    """The sender has tested this member's history, with this work. It must be trusted, or asked."""
+    """The sender has tested this member's history, with this work.
+
+    With an `objection`, anybody may send it: a member then measures for itself, and a server counts the
+    objectors. Without one, it is an order to follow the sender, who must be trusted; or a referee's answer.
+
+    is_unproven: the referee has found it neither good nor spoilt.
+    """
 
     peer: PeerName
     is_good: bool
     work: Natural = 0
+    objection: Objection | None = None
+    is_unproven: bool = False
+
+
+class Appraise(Message, frozen=True):
+    """The keeper asks a member of its rounds for the validation loss of the next keyframe."""
+
+
+class Appraisal(Message, frozen=True):
+    """The validation loss that the sender has measured for the snapshot with this position's digest."""
+
+    snapshot: Digest
+    loss: Number
 
 
 MESSAGES = (Entry, WorkClaim, Candidacy, Attendance, SnapshotOffer, Holders, Referral, Ruling)
+"""New kinds go after `Register`, in `_strategy.py`."""

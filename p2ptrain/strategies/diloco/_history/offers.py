@@ -1,5 +1,6 @@
 """Moves a member to a history that it cannot replay: weighs the offer, and takes its snapshot."""
 
+import math
 from functools import partial
 from typing import NamedTuple
 
@@ -10,7 +11,10 @@ from p2ptrain.strategies.diloco._history import evidence, limits
 from p2ptrain.strategies.diloco._history.arrival import Arrival, Outcome
 from p2ptrain.strategies.diloco._history.evidence import Ground
 from p2ptrain.strategies.diloco._history.following import Following
-from p2ptrain.strategies.diloco._history.messages import Holders, Referral, Ruling, SnapshotOffer
+from p2ptrain.strategies.diloco._history.keeper import Keeper
+from p2ptrain.strategies.diloco._history.messages import Holders, Objection, Referral, Ruling, SnapshotOffer
+from p2ptrain.strategies.diloco._history.participant import Rank
+from p2ptrain.strategies.diloco._history.soundness import MISCOMPUTES
 from p2ptrain.strategies.diloco._history.states import State, Tie
 
 UNDO_MAX = 6
@@ -21,6 +25,12 @@ COMPANY_S: Seconds = 300.0
 
 REFERRAL_S: Seconds = 900.0
 """A server waits this long for a ruling, and asks for no other meanwhile."""
+
+LEAVING_S: Seconds = 5.0
+"""What a referee has sent before it was asked may still arrive for this long."""
+
+CHALLENGE_S: Seconds = 900.0
+"""An untrusted objection costs a download, so a member looks into only one in this time."""
 
 SNAPSHOT_BYTES = 1.55
 """For each parameter."""
@@ -34,17 +44,20 @@ class Case(NamedTuple):
     work: int
     asked_at: Seconds
     is_good: bool = False
+    is_ruled: bool = False
 
 
 class Offers:
     """is_too_large: a server has turned the model down, because of the founder's limit."""
 
-    def __init__(self, own: Following) -> None:
+    def __init__(self, own: Following, keeper: Keeper) -> None:
         self._own = own
+        self._keeper = keeper
         self._member = own.member
         self._ctx = own.member.ctx
         self._out = own.member.out
         self._case: Case | None = None
+        self._challenged_at = -math.inf
         self.is_too_large = False
 
     def on_offer(self, incoming: PeerMessage, offer: SnapshotOffer) -> None:
@@ -93,30 +106,36 @@ class Offers:
         own = self._own
         member = self._member
         theirs = evidence.label_of(offer)
+        if member.register.abandons(theirs) and not (member.serves and tie.ground is Ground.OVERRULED):
+            return own.refuse("refused_snapshot", "a rollback has abandoned them")
         # Invariant 3.
         is_ancestor = member.label.descends_from(theirs) and theirs.position != member.label.position
         is_older = is_ancestor or offer.position.work < tie.own_work
-        if not evidence.is_possible(member, offer) or (is_older and tie.ground is not Ground.OVERRULED):
+        may_be_older = tie.ground is Ground.OVERRULED or tie.is_challenge or member.is_abandoned
+        if not evidence.is_possible(member, offer) or (is_older and not may_be_older):
             return own.give_up(shuns=True)
         signers = evidence.witnesses(member, tie.peer, offer, incoming.carried, tie.own_work)
         ground = self._ground(tie, offer, signers)
         # Only an evaluation could decide, and a server has no trainer for one.
         if ground is Ground.NONE and member.serves:
-            return self._refer(tie, offer)
-        if tie.ground is not None or (ground is Ground.WITNESSED and not own.election.has_failed(tie.peer)):
+            return self._refer(tie, offer, signers)
+        is_certain = tie.ground is not None and not tie.is_challenge
+        if is_certain or (ground is Ground.WITNESSED and not own.election.has_failed(tie.peer)):
             own.pass_followers(tie.peer)  # their further rounds would be lost
         then = partial(self._on_tested, tie, offer, signers)
-        return own.load(tie, Arrival(member, tie.peer, offer, ground, then))
+        return own.load(tie, Arrival(member, own.gpu, tie.peer, offer, ground, then))
 
     def _ground(self, tie: Tie, offer: SnapshotOffer, signers: int) -> Ground:
         """Return why the offer's work is believed. That sets the loss which its snapshot must reach."""
         member = self._member
         case = self._open_case()
+        if tie.is_challenge:
+            return Ground.CHALLENGE
         if tie.ground is not None or member.rank(tie.peer):
             return tie.ground or Ground.TRUSTED
-        # A referee judges by the loss alone: the server has already found no other ground.
+        # A referee judges by the loss alone: only the server knows how long the branches were apart.
         if tie.asker is not None:
-            return Ground.NONE
+            return Ground.PLAUSIBLE if tie.is_believed else Ground.NONE
         if case is not None and case.peer == tie.peer:
             # The referee has tested an earlier snapshot. The ruling covers only what could be trained since.
             grown = limits.speed_limit(member) * signers * (self._ctx.now - case.asked_at + 1)
@@ -128,20 +147,36 @@ class Offers:
         # Had the others of its last round gone on with that peer, they would have signed.
         has_partner = signers == 1 and any(peer not in (self._ctx.me, tie.peer) for peer in company)
         is_at_tip = self._own.leader.is_active or has_partner
-        return evidence.ground_of(member, offer, signers, len(company), is_at_tip=is_at_tip)
+        return evidence.ground_of(member, tie.peer, offer, signers, len(company), is_at_tip=is_at_tip)
 
     def _on_tested(self, tie: Tie, offer: SnapshotOffer, signers: int, outcome: Outcome) -> None:
         own = self._own
         member = self._member
+        arrival = own.arrival
+        assert arrival is not None
         if outcome is Outcome.NOT_SENT:  # the parts stay for the next attempt
             return own.give_up(shuns=not member.rank(tie.peer))
+        if outcome is Outcome.FAULTY:
+            own.gpu.stop(MISCOMPUTES)
+            return own.give_up()
+        own.appraiser.report(tie.peer, offer.position.digest, arrival.loss)
+        objection = None
+        if outcome is Outcome.SPOILT:
+            objection = own.object_to(tie.peer, evidence.label_of(offer), arrival.loss)
         if tie.asker is not None:
-            self._out.send(tie.asker, Ruling(tie.peer, outcome is Outcome.GOOD, offer.position.work))
-        if outcome is Outcome.BAD:
+            is_good, is_unproven = outcome is Outcome.GOOD, outcome is Outcome.UNPROVEN
+            self._out.send(tie.asker, Ruling(tie.peer, is_good, offer.position.work, objection, is_unproven))
+        if tie.is_challenge and outcome is Outcome.GOOD:
+            own.object_to(tie.peer if tie.kept else self._ctx.me, member.label, arrival.own_loss)
+            self._keeper.keep_abandoned()
+        if tie.kept or (tie.is_challenge and outcome is Outcome.UNPROVEN):  # the keeper decides on a rollback
+            return own.give_up()
+        if outcome is not Outcome.GOOD:
             own.snapshots.drop(offer)
-            return own.refuse("refused_snapshot", "its loss does not bear its work out")
+            reason = "they are spoilt" if objection else "their loss does not bear their work out"
+            return own.turn_down("refused_snapshot", reason)
         own.pass_followers(tie.peer)
-        limits.use_time(member, evidence.needed_s(member, offer, signers), is_current=False)
+        evidence.use_time(member, tie.peer, offer, signers)
         then = partial(self._on_taken, tie, offer, self._left_behind(offer))
         return own.open(partial(own.replica.take, offer), then)
 
@@ -174,15 +209,23 @@ class Offers:
         is_open = self._case is not None and self._ctx.now - self._case.asked_at < REFERRAL_S
         return self._case if is_open else None
 
-    def _refer(self, tie: Tie, offer: SnapshotOffer) -> None:
+    def _refer(self, tie: Tie, offer: SnapshotOffer, signers: int) -> None:
         member = self._member
         latest = self._own.record
         others = [peer for peer in (latest.members if latest else ()) if peer != tie.peer]
         if others and self._open_case() is None:
             referee = max(others, key=member.rank)  # or else the most senior
             self._case = Case(tie.peer, referee, offer.position.work, self._ctx.now)
-            self._out.send(referee, Referral(tie.peer))
+            self._out.send(
+                referee, Referral(tie.peer, evidence.had_time_apart(member, tie.peer, offer, signers))
+            )
         self._own.give_up(shuns=True)
+
+    def on_attendance(self, peer: PeerId) -> None:
+        """A referee that is back without a ruling has found nobody to test, so another can be asked about."""
+        case = self._case
+        if case and case.referee == peer and not case.is_ruled and self._ctx.now - case.asked_at > LEAVING_S:
+            self._case = None
 
     def on_referral(self, server: PeerId, message: Referral) -> None:
         own = self._own
@@ -191,22 +234,57 @@ class Offers:
         if is_asked and not member.serves and message.peer not in (server, self._ctx.me):
             tie = own.tie_to(message.peer)
             tie.asker = server
+            tie.is_believed = message.is_believed
             tie.wants_snapshot = True
             own.try_(tie)
 
     def on_ruling(self, sender: PeerId, ruling: Ruling) -> None:
         own = self._own
+        member = self._member
         case = self._open_case()
         if case is not None and (sender, ruling.peer) == (case.referee, case.peer):
-            self._case = case._replace(is_good=ruling.is_good, work=ruling.work)
+            self._case = case._replace(is_good=ruling.is_good, is_ruled=True, work=ruling.work)
             if ruling.is_good:
                 own.election.pardon(case.peer)
-            else:
-                own.overrule(case.peer)
-        elif self._member.rank(sender) and not ruling.is_good and ruling.peer in (self._ctx.me, own.other):
-            self._out.add(Note("overruled", {"peer": short(sender), "leader": short(ruling.peer)}))
-            own.election.shun(ruling.peer)
-            tie = own.tie_to(sender)
-            tie.ground = Ground.OVERRULED
-            tie.own_work = 0
-            own.try_(tie)
+            elif ruling.objection is not None:  # its holder heeds a trusted member sooner
+                self._out.send(case.peer, ruling)
+        elif ruling.objection is not None:
+            self._on_objection(sender, ruling.objection)
+        elif member.rank(sender) and not ruling.is_good and ruling.peer in (self._ctx.me, own.other):
+            self._obey(sender, ruling.peer)
+
+    def _obey(self, sender: PeerId, leader: PeerId) -> None:
+        own = self._own
+        tie = own.tie if own.state is not State.FOLLOWING else None
+        if tie is not None and tie.peer == sender and tie.ground is Ground.OVERRULED:
+            return  # it is on its way already
+        self._out.add(Note("overruled", {"peer": short(sender), "leader": short(leader)}))
+        if leader != sender:
+            own.election.shun(leader)
+        self._keeper.keep_abandoned()
+        own.yield_to(sender)
+
+    def leave_abandoned(self) -> None:
+        """Go to the keeper's weights, if a rollback has abandoned those here."""
+        own = self._own
+        member = self._member
+        keeper = member.register.keeper
+        if own.state not in (State.LEADING, State.FOLLOWING, State.SEEKING) or not member.is_abandoned:
+            return
+        if member.is_present(keeper) and not own.election.is_shunned(keeper):
+            self._obey(keeper, keeper)
+
+    def _on_objection(self, sender: PeerId, objection: Objection) -> None:
+        own = self._own
+        member = self._member
+        if member.serves:
+            return self._keeper.on_objection(sender, objection)
+        if not member.label.contains(objection.term, objection.round) or own.state is State.LOADING:
+            return None
+        # A server rolls back for everybody. Without one, a leader looks first, and its followers train on.
+        has_server = any(member.rank(one) is Rank.TRUSTED_SERVER for one in member.present())
+        is_heeded = own.state is State.LEADING and self._ctx.now - self._challenged_at > CHALLENGE_S
+        if (member.rank(sender) or is_heeded) and not (has_server and own.record is not None):
+            self._challenged_at = self._ctx.now
+            own.challenge(sender)
+        return None

@@ -6,9 +6,11 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import cast
 
+from p2ptrain.protocol.effects import _StoreRegister
 from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.strategies.diloco._history.ancestry import LONG_AGO, Label
 from p2ptrain.strategies.diloco._history.messages import Entry
+from p2ptrain.strategies.diloco._history.register import Register
 from p2ptrain.strategies.diloco._rounds import member
 from p2ptrain.strategies.diloco._rounds.member import Member
 
@@ -43,6 +45,9 @@ class Participant(Member):
     empty_rounds: the latest records in a row that had no mean.
     added_at: when its history last grew.
     followed: `Work.samples` when it was last in touch with others.
+    register: its own if it is the keeper, and otherwise the last that the keeper has sent.
+    together: when each member was last in a round of its history.
+    believed_until: the Unix time up to which other branches have been believed for the time that they had.
     """
 
     serves: bool = False
@@ -53,6 +58,20 @@ class Participant(Member):
     voices: int = 1
     empty_rounds: int = 0
     added_at: Seconds = -math.inf
+    register: Register = field(default_factory=Register)
+    together: dict[PeerId, Seconds] = field(default_factory=dict)
+    believed_until: Seconds = LONG_AGO
+
+    @property
+    def is_abandoned(self) -> bool:
+        return self.register.abandons(self.label)
+
+    def set_register(self, register: Register) -> None:
+        board = self.ctx._board
+        self.register = register
+        if (data := register.encode()) != board.register:
+            board.register = data
+            self.out.add(_StoreRegister(data))
 
     @property
     def has_weights(self) -> bool:
@@ -129,7 +148,7 @@ class Participant(Member):
     @property
     def standing(self) -> int:
         """The work with which this member bids."""
-        return self.history.tip.work + self.long_work
+        return 0 if self.is_abandoned else self.history.tip.work + self.long_work
 
     @property
     def has_stake(self) -> bool:

@@ -12,6 +12,7 @@ from p2ptrain.strategies.diloco._history.ending import LONE_CYCLES
 from p2ptrain.strategies.diloco._history.following import RECORDS_AT_ONCE, Following
 from p2ptrain.strategies.diloco._history.messages import Entry
 from p2ptrain.strategies.diloco._history.states import State, Tie
+from p2ptrain.strategies.diloco._rounds.messages import MEMBERS_MAX
 
 
 class Records:
@@ -86,6 +87,8 @@ class Records:
         member.history.add(entry)
         member.followed = member.work.samples
         member.added_at = self._ctx.now
+        for peer in entry.members if is_current else ():
+            remember(member.together, peer, self._ctx.now, 2 * MEMBERS_MAX)
         if len(entry.members) > 1:
             self._own.election.seniors = entry.members
         if is_current:

@@ -189,6 +189,12 @@ class Sender(Contributor):
         member.lost += max(0, member.work.samples - member.since[fragment]) / member.fragments
         member.since[fragment] = member.work.samples
 
+    def drop_all(self) -> None:
+        """Book that the local weights have gone back to the shared ones."""
+        self._updates = {}
+        for fragment in range(self._member.fragments):
+            self.on_dropped(fragment)
+
     def _add_to_review(self, covered: float, sent: float, held: float) -> None:
         """A line can be slower than measured. If most pieces come too late, fewer of them may be in time."""
         review = self._review

@@ -47,6 +47,9 @@ class Tie:
     heard: when the other last showed progress.
     ground: why its snapshot would be believed, if that is known already.
     asker: a server that wants to know what this member thinks of that snapshot.
+    is_believed: the asker believes the work of that snapshot.
+    kept: the digest of a kept snapshot, if the member asks for that one.
+    is_challenge: the member wants to know whether its own weights are spoilt beside that snapshot.
     takes_part: whether the member has had a place in an open round of that leader.
     outranks_since: since when the member could lead in its place, and should.
     early: records that have overtaken an earlier one.
@@ -61,6 +64,9 @@ class Tie:
     heard: Seconds
     ground: Ground | None = None
     asker: PeerId | None = None
+    is_believed: bool = False
+    kept: bytes = b""
+    is_challenge: bool = False
     wants_snapshot: bool = False
     has_rewound: bool = False
     takes_part: bool = False

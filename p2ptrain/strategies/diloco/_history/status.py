@@ -2,12 +2,32 @@
 
 from statistics import fmean
 
+from p2ptrain.protocol.types import Seconds, plural, short
 from p2ptrain.strategies.diloco._history import allowance
 from p2ptrain.strategies.diloco._history.following import Following
+from p2ptrain.strategies.diloco._history.participant import Participant
 from p2ptrain.strategies.diloco._history.sender import Sender
 from p2ptrain.strategies.diloco._history.states import State
 
 DELIVERED_LOW = 0.75
+
+APART_S: Seconds = 300.0
+"""An election, or a referee's test of a snapshot, seldom takes longer."""
+
+RECENT_S: Seconds = 3600.0
+
+FAULTY = (
+    "this computer has stopped training, because {}; undo any overclocking, check the GPU's cooling "
+    "and driver, and run `p2ptrain doctor`; it tests the GPU again by itself"
+)
+REFUSES = (
+    "the work done here is not reaching the swarm's model: this computer has refused the others' weights, "
+    "because {}; if that lasts, ask the founder to look at `p2ptrain swarm snapshots`"
+)
+NOT_TAKEN = (
+    "the work done here is not reaching the server yet, which has other weights or is still fetching these; "
+    "keep p2ptrain running, and if that lasts, ask the founder to run `p2ptrain doctor` on the server"
+)
 
 RESTS = (
     "this computer's updates do not reach the others in time, so it neither trains nor sends; it tries again "
@@ -35,7 +55,7 @@ def activity(own: Following) -> str:
             "downloading the shared weights" if own.arrival.is_downloading else "testing the shared weights"
         )
     if own.state is State.RESTING:
-        return "resting"
+        return "stopped until its GPU passes a test" if own.gpu.fault else "resting"
     if own.state is State.SEEKING and own.election.awaited_s():
         return "waiting for a member that has newer weights"
     if own.state in (State.OPENING, State.SEEKING):
@@ -47,12 +67,33 @@ def activity(own: Following) -> str:
     return ""
 
 
-def warnings(own: Following, sender: Sender) -> tuple[str, ...]:
+def server_warnings(member: Participant, *, is_too_large: bool) -> tuple[str, ...]:
+    return (TOO_LARGE,) if is_too_large else tuple(_recent_rollback(member))
+
+
+def is_apart(own: Following) -> bool:
+    """Return whether a member is in no rounds, though somebody is there to be in rounds with."""
+    member = own.member
+    is_downloading = own.arrival is not None and own.arrival.is_downloading and not own.refused
+    if own.state in (State.RESTING, State.FINISHED) or is_downloading or member.has_ended:
+        return False
+    servers = [peer for peer in own.election.servers if member.rank(peer) and member.is_present(peer)]
+    if own.record is not None:
+        return bool(servers) and not own.record.servers
+    return bool(servers or own.refused.keys() & member.present())
+
+
+def warnings(own: Following, sender: Sender, apart_s: Seconds) -> tuple[str, ...]:
+    """`apart_s` is the time for which `is_apart` has held."""
+    if own.gpu.fault:
+        return (FAULTY.format(own.gpu.fault),)
     if own.state is State.RESTING:
         if own.member.ctx.paused:
             return ()
         return (SPENT if allowance.is_spent(own.member) else RESTS,)
-    found = _shortage(own)
+    found = [*_shortage(own), *_recent_rollback(own.member)]
+    if apart_s > APART_S:
+        found.insert(0, REFUSES.format(list(own.refused.values())[-1]) if own.refused else NOT_TAKEN)
     if own.record is not None and sender.delivered[3:] and fmean(sender.delivered) < DELIVERED_LOW:
         found.append(
             f"about {round(100 * fmean(sender.delivered), -1):.0f} % of this computer's work reaches the "
@@ -67,6 +108,16 @@ def warnings(own: Following, sender: Sender) -> tuple[str, ...]:
     elif _cannot_know(own):
         found.append(CANNOT_KNOW)
     return tuple(found)
+
+
+def _recent_rollback(member: Participant) -> list[str]:
+    recent = [one for one in member.register.rollbacks if 0 <= member.unix_time - one.at < RECENT_S]
+    if not recent:
+        return []
+    last = recent[-1]
+    cause = f"because {short(last.by)} found it spoilt" if last.by else "by the founder"
+    steps = plural(last.lost // member.work.batch, "step")
+    return [f"the model was rolled back by {steps} {cause}; see `p2ptrain swarm snapshots`"]
 
 
 def _shortage(own: Following) -> list[str]:

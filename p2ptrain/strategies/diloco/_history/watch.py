@@ -51,6 +51,8 @@ class Watch:
         is_asked = entry.wants_snapshot and is_current and self._ctx.me in entry.members[:WRITERS]
         if entry.is_keyframe and (member.serves or entry.author == self._ctx.me or is_asked):
             self.own.snapshots.write()
+        if entry.is_keyframe and is_current:
+            self.own.appraiser.on_keyframe(entry.author)
         if is_current and len(entry.members) > 1:
             self._audit_at_random(entry)
         if member.serves and is_current:

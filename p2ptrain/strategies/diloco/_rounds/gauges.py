@@ -1,4 +1,4 @@
-"""Measures a member's training beside its rounds: its speed and batch, its gain, and a spoilt history."""
+"""Measures a member's training beside its rounds: its speed, its batch and its gain."""
 
 import math
 from collections import deque
@@ -28,11 +28,6 @@ computer. On the scale model, the estimate was right with 20 cycles and twice to
 
 REPORT_S: Seconds = 30.0
 """Progress is reported this often, also when an evaluation is not due."""
-
-LOSS_STEPS = 32
-SPOILT = 0.5
-"""A history is spoilt if the mean loss of this many steps has risen by this share of its best value, and
-also by this share of what was gained since the start."""
 
 
 class RoundGauges:
@@ -145,34 +140,3 @@ class RoundGauges:
             return []
         self._reported = self._ctx.now
         return own.report()
-
-
-class LossWatch:
-    """The last defence: whatever a leader and its friends do, a member sees its own training loss.
-
-    first: the loss at the start of the run; None until known.
-    """
-
-    def __init__(self) -> None:
-        self.first: float | None = None
-        self.forget()
-
-    def forget(self) -> None:
-        self._best = math.inf
-        self._sum = 0.0
-        self._steps = 0
-
-    def is_spoilt(self, steps: int, loss: float) -> bool:
-        """Record the mean loss of some steps, and return whether the weights have been ruined."""
-        if not math.isfinite(loss):
-            return False
-        self.first = loss if self.first is None else self.first
-        self._sum += steps * loss
-        self._steps += steps
-        if self._steps < LOSS_STEPS:
-            return False
-        mean = self._sum / self._steps
-        self._sum = 0.0
-        self._steps = 0
-        best = self._best = min(self._best, mean)
-        return mean - best > SPOILT * max(abs(best), self.first - best)

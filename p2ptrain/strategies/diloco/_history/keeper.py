@@ -1,0 +1,304 @@
+"""Keeps dated snapshots, and rolls the history back to one. A trusted server does this, or else the founder.
+
+Invariants:
+
+1. A rollback first writes the weights that it abandons.
+2. It begins a new term, so that no record of the abandoned history can be replayed onto it.
+3. On the word of untrusted members, it needs half of those that train, and leaves a finished run alone.
+"""
+
+import math
+from functools import partial
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from p2ptrain.coordination import _wear
+from p2ptrain.protocol.effects import Note
+from p2ptrain.protocol.types import PeerId, Seconds, remember, short
+from p2ptrain.strategies.diloco._history import evidence
+from p2ptrain.strategies.diloco._history.following import Following
+from p2ptrain.strategies.diloco._history.messages import (
+    Appraisal,
+    Appraise,
+    Attendance,
+    Holder,
+    Holders,
+    Objection,
+    Ruling,
+    SnapshotOffer,
+)
+from p2ptrain.strategies.diloco._history.participant import Rank
+from p2ptrain.strategies.diloco._history.register import Kept, Register, Report, Rollback
+from p2ptrain.strategies.diloco._history.replica import Then
+from p2ptrain.strategies.diloco._history.soundness import Measured, is_spoilt
+from p2ptrain.strategies.diloco._history.states import State
+from p2ptrain.strategies.diloco._rounds.messages import MEMBERS_MAX, Position, bits_of
+
+OBJECTION_S: Seconds = 900.0
+"""An objection counts this long, while the keeper waits for others."""
+
+TELL_AGAIN_S: Seconds = 60.0
+"""A member that was paused or starting has missed the register."""
+
+OBJECTED_CYCLES = 2
+"""An objection abandons the history from at most so far back. Older weights may win again by their work."""
+
+PENDING_MAX = 4
+
+
+class Cause(NamedTuple):
+    """Who wants a rollback, or None for the founder's order; and the first position that it abandons."""
+
+    by: PeerId | None
+    term: bytes
+    round: int
+
+
+class Keeper:
+    """Every member has one. On those that keep nothing, it only takes the keeper's register."""
+
+    def __init__(self, own: Following) -> None:
+        self._own = own
+        self._member = own.member
+        self._ctx = own.member.ctx
+        self._out = own.member.out
+        self._asked_at = self._member.unix_time
+        self._pending: dict[bytes, Report] = {}
+        self._objectors: dict[PeerId, Seconds] = {}
+        self._told: dict[PeerId, Seconds] = {}
+
+    @property
+    def is_in_office(self) -> bool:
+        member = self._member
+        if not member.rank(self._ctx.me):
+            return False
+        return member.serves or Rank.TRUSTED_SERVER not in map(member.rank, self._own.election.servers)
+
+    @property
+    def _register(self) -> Register:
+        """Another keeper's snapshots are not here, but its rollbacks hold."""
+        register = self._member.register
+        return (
+            register if register.keeper == self._ctx.me else replace(register, keeper=self._ctx.me, kept=())
+        )
+
+    def resume(self) -> None:
+        """Take over the snapshots that an earlier run has left whole."""
+        register = self._member.register
+        if register.keeper == self._ctx.me:
+            holds = self._member.pieces.holds
+            whole = tuple(one for one in register.kept if all(map(holds, one.offer.parts)))
+            self._store(replace(register, kept=whole))
+
+    def on_tick(self) -> None:
+        own = self._own
+        if not (self.is_in_office and self._member.has_weights):
+            return
+        self._keep_appraised()
+        if self._member.is_abandoned:  # it has taken these weights since
+            self._reinstate()
+        if own.state in (State.LEADING, State.FOLLOWING):
+            self._obey_the_founder()
+        if own.state is State.LEADING and self._is_due():
+            self._ask_for_snapshot()
+
+    # -- the register ----------------------------------------------------------------------------------
+
+    def on_register(self, peer: PeerId, register: Register) -> None:
+        if register.keeper == peer and self._member.rank(peer) and not self.is_in_office:
+            self._store(register)
+
+    def tell(self, peer: PeerId) -> None:
+        register = self._member.register
+        is_due = self._ctx.now - self._told.get(peer, -math.inf) >= TELL_AGAIN_S
+        if is_due and register.keeper == self._ctx.me != peer:
+            remember(self._told, peer, self._ctx.now, MEMBERS_MAX)
+            self._out.send(peer, register.for_members())
+
+    def _store(self, register: Register) -> None:
+        is_own = register.keeper == self._ctx.me
+        self._own.snapshots.archive([one.offer for one in register.kept] if is_own else [])
+        self._member.set_register(register)
+
+    def _publish(self, register: Register) -> None:
+        self._store(register)
+        self._told = {}
+        for peer in self._member.present()[:MEMBERS_MAX]:
+            self.tell(peer)
+
+    def _with(self, register: Register, kept: Kept) -> Register:
+        return register.with_kept(kept, _wear.SNAPSHOTS_ROOM * self._ctx._board.brief.keep_bytes)
+
+    # -- keeping snapshots -----------------------------------------------------------------------------
+
+    def _is_due(self) -> bool:
+        member = self._member
+        newest = max((one for one in self._register.kept if not one.is_abandoned), key=_work, default=None)
+        if member.has_ended or member.history.tip.work + member.local_work <= (newest.work if newest else 0):
+            return False
+        last = max(self._asked_at, newest.kept_at if newest else 0.0)
+        # The absolute value, because the clock may have been put back.
+        return abs(member.unix_time - last) >= _wear.snapshots_apart_s(member.parameters)
+
+    def _ask_for_snapshot(self) -> None:
+        """A snapshot is kept once a member has measured its loss."""
+        own = self._own
+        member = self._member
+        record = own.record
+        if record is not None and record.members and not record.final:
+            drawn = self._ctx.rng.sample(record.members, len(record.members))
+            self._out.send(max(drawn, key=member.rank), Appraise())
+            own.leader.wants_keyframe = True
+        elif record is None and member.long_work and not self._ctx._board.is_leaving:
+            own.appraiser.is_asked = True
+            own.branch()
+        else:
+            return
+        self._asked_at = member.unix_time
+
+    def on_appraisal(self, peer: PeerId, appraisal: Appraisal) -> None:
+        if not self.is_in_office:
+            return
+        report = Report(peer, appraisal.loss, bool(self._member.rank(peer)))
+        if kept := self._register.find(appraisal.snapshot):
+            if all(one.peer != peer for one in kept.reports):  # each change is sent to everybody
+                self._publish(self._with(self._register, kept.with_report(report)))
+        else:  # the keeper may still be writing it
+            remember(self._pending, appraisal.snapshot, report, PENDING_MAX)
+
+    def _keep_appraised(self) -> None:
+        for offer in self._own.snapshots.usable() if self._pending else ():
+            if report := self._pending.pop(offer.position.digest, None):
+                self._out.add(Note("kept_snapshot", {"round": offer.position.round, "loss": report.loss}))
+                self._publish(self._with(self._register, Kept(offer, self._member.unix_time, (report,))))
+
+    def offer(self, peer: PeerId, said: Attendance) -> None:
+        """Answer a member that wants to compare its weights with a kept snapshot."""
+        self._own.leader.on_left(peer)
+        if kept := self._register.find(said.kept):
+            everything = bits_of(list(range(len(kept.offer.parts))))
+            self._out.send(peer, kept.offer)
+            self._out.send(peer, Holders(kept.digest, (Holder(self._ctx.me, everything),)))
+
+    # -- rolling back ----------------------------------------------------------------------------------
+
+    def on_objection(self, peer: PeerId, objection: Objection) -> None:
+        """A server cannot evaluate, so it goes by its members' word."""
+        member = self._member
+        if not member.label.contains(objection.term, min(objection.round, member.label.position.round)):
+            return
+        if not (member.rank(peer) or self._is_carried(peer)):
+            return
+        if good := self.good_instead(objection):
+            self.restore(good, self.cause_of(peer, objection))
+        elif member.rank(peer) or not any(one.is_vouched_for for one in self._register.kept):
+            self.keep_abandoned()
+            self._own.yield_to(peer)
+
+    def _is_carried(self, objector: PeerId) -> bool:
+        """Whoever has half of a round can spoil its mean anyway, so this gives a liar no new power."""
+        now = self._ctx.now
+        remember(self._objectors, objector, now, MEMBERS_MAX)
+        objectors = [peer for peer, at in self._objectors.items() if now - at < OBJECTION_S]
+        record = self._own.record
+        others = [peer for peer in (record.members if record else ()) if peer not in objectors]
+        return len(objectors) >= len(others) and not self._member.has_ended
+
+    def good_instead(self, objection: Objection) -> Kept | None:
+        """Return the snapshot to go back to, if it is clearly better than what the objection is about."""
+        good = self._register.last_good()
+        if good is None or not self.is_in_office:
+            return None
+        found = Measured(
+            math.inf if objection.loss is None else objection.loss, self._member.label.position.work
+        )
+        return good if is_spoilt(self._ctx.manifest, found, Measured(good.loss, good.work)) else None
+
+    def cause_of(self, peer: PeerId, objection: Objection) -> Cause:
+        label = self._member.label
+        earliest = label.position.round - OBJECTED_CYCLES * self._member.fragments
+        round_ = min(max(objection.round, earliest), label.position.round)
+        return Cause(peer, label.term_at(round_), round_)
+
+    def _obey_the_founder(self) -> None:
+        number, digest = self._ctx._board.brief.restore
+        register = self._register
+        if number <= register.order:
+            return
+        self._store(replace(register, order=number))
+        if kept := register.find(digest):
+            label = self._member.label
+            fork = label.fork(evidence.label_of(kept.offer))
+            round_ = fork.round + 1 if fork else label.terms[0].round
+            self.restore(kept, Cause(None, label.term_at(round_), round_))
+
+    def keep_abandoned(self) -> None:
+        """Keep the shared weights, which are about to be replaced by a member's."""
+        if self.is_in_office and self._member.has_weights:
+            self._own.snapshots.write(self._on_abandoned)
+
+    def _on_abandoned(self, offer: SnapshotOffer | None) -> None:
+        if offer is not None:
+            kept = self._register.find(offer.position.digest) or Kept(offer, self._member.unix_time)
+            self._publish(self._with(self._register, replace(kept, is_abandoned=True)))
+
+    def restore(self, kept: Kept, cause: Cause) -> None:
+        own = self._own
+        member = self._member
+        before = member.label
+        parent = evidence.label_of(kept.offer)
+        digest = member.unique_digest()
+        position = Position(parent.position.round + 1, digest, kept.work)
+        restored = replace(kept.offer, position=position, terms=parent.terms_with(digest[:8]))
+        lost = max(0, before.position.work - kept.work)
+        rollback = Rollback(member.unix_time, cause.by, kept.work, lost, cause.term, cause.round)
+        followers = own.leader.followers.audience()
+
+        def on_written(then: Then, abandoned: SnapshotOffer | None) -> None:
+            # Spoilt weights need not be kept at any price, but the founder's order may be a mistake.
+            if abandoned is None and cause.by is None:
+                return then(False)
+            own.snapshots.add(restored)  # so that making room cannot delete its parts
+            self._on_abandoned(abandoned)
+            return own.replica.take(restored, then)
+
+        own.replica.drop_unapplied()
+        own.open(
+            lambda then: own.snapshots.write(partial(on_written, then)),
+            partial(self._on_restored, rollback, followers),
+        )
+
+    def _on_restored(self, rollback: Rollback, followers: list[PeerId], has_worked: bool) -> None:
+        if has_worked:
+            steps = rollback.lost // self._member.work.batch
+            by = {"peer": short(rollback.by)} if rollback.by else {}
+            self._out.add(Note("rolled_back", {"steps": steps} | by))
+            self._objectors = {}
+            self._member.set_register(self._register.with_rollback(rollback))
+            self._reinstate()
+            for peer in followers:
+                self._out.send(peer, Ruling(self._ctx.me, is_good=False))
+        else:
+            self._out.add(Note("learn_failed", {"what": "the rollback", "reason": "the disk may be full"}))
+        self._own.lead()
+
+    def _reinstate(self) -> None:
+        """Lift the rollbacks that abandoned the weights here, and mark the snapshots that are still so."""
+        label = self._member.label
+        register = self._register
+        rollbacks = tuple(
+            replace(one, term=b"") if one.abandons(label) else one for one in register.rollbacks
+        )
+        register = replace(register, rollbacks=rollbacks)
+
+        def marked(kept: Kept) -> Kept:
+            theirs = evidence.label_of(kept.offer)
+            is_left = kept.is_abandoned or register.abandons(theirs)
+            return replace(kept, is_abandoned=is_left and not label.descends_from(theirs))
+
+        self._publish(replace(register, kept=tuple(map(marked, register.kept))))
+
+
+def _work(kept: Kept) -> int:
+    return kept.work

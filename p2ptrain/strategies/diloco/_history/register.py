@@ -1,0 +1,173 @@
+"""The dated snapshots that a keeper holds, and the rollbacks that it has made. Members get a copy.
+
+The *keeper* is a trusted server, or else the founder. The daemon stores the register as it changes.
+"""
+
+import math
+from statistics import median_high
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from p2ptrain.protocol.messages import Message, Natural, Number, PeerName
+from p2ptrain.protocol.types import PeerId, Seconds
+from p2ptrain.strategies.diloco._history.ancestry import Label
+from p2ptrain.strategies.diloco._history.messages import SnapshotOffer, TermId
+
+KEPT_MAX = 8
+ROLLBACKS_MAX = 32
+REPORTS_MAX = 3
+
+OLDEST_S: Seconds = 2 * 86_400.0
+"""The oldest snapshot stays until another is this old, so that yesterday's model is always there."""
+
+CLOSE = 0.005
+"""A rollback goes to the snapshot with the most work among those whose loss is this close to the lowest."""
+
+UnixTime = Annotated[float, Meta(ge=0, le=1e11)]
+
+
+class Report(Struct, frozen=True, array_like=True, gc=False):
+    peer: PeerName
+    loss: Number
+    is_trusted: bool
+
+
+class Kept(Struct, frozen=True, array_like=True, gc=False):
+    """A snapshot, with the validation losses that members have measured. Fields may only be appended.
+
+    is_abandoned: a rollback has left these weights, so only the founder can go back to them.
+    """
+
+    offer: SnapshotOffer
+    kept_at: UnixTime
+    reports: Annotated[tuple[Report, ...], Meta(max_length=REPORTS_MAX)] = ()
+    is_abandoned: bool = False
+
+    @property
+    def digest(self) -> bytes:
+        return self.offer.position.digest
+
+    @property
+    def work(self) -> int:
+        return self.offer.position.work
+
+    @property
+    def size_bytes(self) -> int:
+        return sum(one.size_bytes for one in self.offer.parts)
+
+    @property
+    def is_vouched_for(self) -> bool:
+        return any(one.is_trusted for one in self.reports)
+
+    @property
+    def loss(self) -> float:
+        """Trusted members' reports overrule the others'. It is inf if nobody has reported."""
+        losses = [one.loss for one in self.reports if one.is_trusted or not self.is_vouched_for]
+        return median_high(losses) if losses else math.inf
+
+    def with_report(self, report: Report) -> "Kept":
+        reports = [*(one for one in self.reports if one.peer != report.peer), report]
+        reports.sort(key=lambda one: one.is_trusted)
+        return replace(self, reports=tuple(reports[-REPORTS_MAX:]))
+
+
+class Rollback(Struct, frozen=True, array_like=True, gc=False):
+    """Fields may only be appended.
+
+    by: the member that found the weights spoilt; None if the founder has ordered it.
+    work, lost: the examples in the restored weights, and those that were given up.
+    term, round: all weights that descend from this position are abandoned. The term is empty if none are.
+    """
+
+    at: UnixTime
+    by: PeerName | None
+    work: Natural
+    lost: Natural
+    term: TermId
+    round: Natural
+
+    def abandons(self, label: Label) -> bool:
+        return label.contains(self.term, self.round)
+
+
+class Register(Message, frozen=True):
+    """A keeper's snapshots and rollbacks, each oldest first. It counts only from a trusted member.
+
+    count, lost: of all rollbacks, also those that are no longer listed.
+    order: the number of the founder's last order to restore a snapshot that the keeper has seen.
+    """
+
+    keeper: PeerName = PeerId(bytes(32))
+    kept: Annotated[tuple[Kept, ...], Meta(max_length=KEPT_MAX)] = ()
+    rollbacks: Annotated[tuple[Rollback, ...], Meta(max_length=ROLLBACKS_MAX)] = ()
+    count: Natural = 0
+    lost: Natural = 0
+    order: Natural = 0
+
+    @classmethod
+    def decode(cls, data: bytes) -> "Register":
+        """A damaged file reads as an empty register, which the keeper then fills again."""
+        try:
+            return msgspec.msgpack.decode(data, type=cls)
+        except (msgspec.DecodeError, UnicodeDecodeError):
+            return cls()
+
+    def encode(self) -> bytes:
+        return msgspec.msgpack.encode(self)
+
+    def for_members(self) -> "Register":
+        """Leave out the snapshots' ancestry, which could outgrow a frame."""
+        return replace(
+            self, kept=tuple(replace(one, offer=replace(one.offer, terms=())) for one in self.kept)
+        )
+
+    def find(self, digest: bytes) -> Kept | None:
+        return next((one for one in self.kept if one.digest == digest), None)
+
+    def abandons(self, label: Label) -> bool:
+        return any(one.abandons(label) for one in self.rollbacks)
+
+    def is_ordered_out(self, label: Label) -> bool:
+        """Return whether the founder has given these weights up, so that their loss is no yardstick."""
+        return any(one.by is None and one.abandons(label) for one in self.rollbacks)
+
+    def last_good(self) -> Kept | None:
+        """Return the snapshot that a rollback would go to."""
+        usable = [one for one in self.kept if one.reports and not one.is_abandoned]
+        lowest = min((one.loss for one in usable), default=0.0)
+        close = [one for one in usable if one.loss <= lowest + CLOSE * abs(lowest)]
+        return max(close, key=lambda one: one.work, default=None)
+
+    def with_kept(self, kept: Kept, room_bytes: int) -> "Register":
+        """Add or update a snapshot, and drop others until the rest fit."""
+        others = [one for one in self.kept if one.digest != kept.digest]
+        register = replace(self, kept=tuple(sorted([*others, kept], key=lambda one: one.kept_at)))
+        while len(register.kept) > KEPT_MAX or sum(one.size_bytes for one in register.kept) > room_bytes:
+            if (spare := register._least_needed()) is None:
+                break
+            register = replace(register, kept=tuple(one for one in register.kept if one is not spare))
+        return register
+
+    def with_rollback(self, rollback: Rollback) -> "Register":
+        rollbacks = (*self.rollbacks, rollback)[-ROLLBACKS_MAX:]
+        return replace(self, rollbacks=rollbacks, count=self.count + 1, lost=self.lost + rollback.lost)
+
+    def _least_needed(self) -> Kept | None:
+        """Drop where snapshots lie closest for their age, so that the gaps grow into the past."""
+        kept = self.kept
+        newest = kept[-1]
+        abandoned = [one for one in kept if one.is_abandoned]
+        vouched = [one for one in kept if one.is_vouched_for and not one.is_abandoned]
+        needed = [newest, self.last_good(), *abandoned[-1:], *vouched[-1:]]
+
+        def worth(at: int) -> float:
+            if at == 0:
+                return 0.0 if newest.kept_at - kept[1].kept_at > OLDEST_S else math.inf
+            gap_s = kept[at + 1].kept_at - kept[at - 1].kept_at
+            return gap_s / (newest.kept_at - kept[at].kept_at + 1)
+
+        spare = [at for at, one in enumerate(kept) if one not in needed]
+        return kept[min(spare, key=worth)] if spare else None

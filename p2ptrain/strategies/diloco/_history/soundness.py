@@ -1,0 +1,98 @@
+"""The one rule for bad weights, and the test that a GPU must pass before its verdict counts.
+
+Weights are *spoilt* if their validation loss is clearly above that of weights known to be good. A loss that
+has merely failed to fall proves nothing: late in a run, hours of work change it by less than its noise.
+"""
+
+import math
+from collections.abc import Callable
+from typing import NamedTuple
+
+from p2ptrain.coordination._decline import is_clearly_worse, is_ruined
+from p2ptrain.protocol._schedule import cooling
+from p2ptrain.protocol.effects import Evaluate, Note
+from p2ptrain.protocol.inputs import Evaluated
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.messages import Offer
+from p2ptrain.protocol.rate_limit import backoff
+from p2ptrain.protocol.types import OWN, Seconds
+from p2ptrain.strategies.diloco._rounds.member import Member
+
+RETEST_FIRST_S: Seconds = 300.0
+RETEST_MAX_S: Seconds = 4 * 3600.0
+"""A GPU that has stopped is tested again after this long. It may only have been too hot."""
+
+MISCOMPUTES = "its GPU gives a wrong loss for weights that are known to be good"
+
+
+class Measured(NamedTuple):
+    """The validation loss of some weights, and their work in examples."""
+
+    loss: float
+    work: int
+
+
+def is_spoilt(manifest: Manifest, found: Measured, good: Measured) -> bool:
+    """Return whether a loss is not finite, or so far above a good one that training cannot explain it.
+
+    A language model's loss on the swarm's own data falls smoothly, so 5 % is enough. It takes half as much
+    again on other data, in other tasks, and while a lengthened run has a higher learning rate than before.
+    """
+    is_smooth = manifest.tokens and manifest.has_comparable_losses
+    if is_smooth and not _is_reheated(manifest, good.work, found.work):
+        return is_clearly_worse(found.loss, good.loss)
+    return is_ruined(found.loss, good.loss)
+
+
+def _is_reheated(manifest: Manifest, earlier_work: int, later_work: int) -> bool:
+    earlier, later = (work * manifest.example_tokens for work in (earlier_work, later_work))
+    turns = [tokens for tokens, _ in manifest.corners if earlier < tokens < later]
+    coolest = max(cooling(manifest.corners, manifest.tokens, tokens) for tokens in (earlier, *turns))
+    return earlier < later and cooling(manifest.corners, manifest.tokens, later) < coolest
+
+
+class Gpu:
+    """Whether this member's GPU can be believed. While it cannot, the member rests and judges nobody.
+
+    best: returns the member's best weights, whose loss this GPU has measured before.
+    fault: why it has stopped; empty if it has not.
+    """
+
+    def __init__(self, member: Member) -> None:
+        self._member = member
+        self._stops = 0
+        self.best: Callable[[], Offer | None] = lambda: None
+        self.fault = ""
+
+    def test(self, then: Callable[[bool], None]) -> None:
+        """Evaluate the best weights again. Without any, the local ones must at least have a finite loss."""
+        best = self.best()
+
+        def on_evaluated(reply: Evaluated | None) -> None:
+            if reply is None:  # the file is gone, which says nothing about the GPU
+                return then(True)
+            return then(self.reproduces(reply.losses[0], best))
+
+        self._member.out.ask(Evaluate("", (best.blob if best else OWN,)), Evaluated, on_evaluated)
+
+    def reproduces(self, loss: float, best: Offer | None) -> bool:
+        if best is None:
+            return math.isfinite(loss)
+        return not is_spoilt(self._member.ctx.manifest, Measured(loss, 0), Measured(best.loss, 0))
+
+    def stop(self, reason: str) -> None:
+        self._member.out.add(Note("gpu_stopped", {"reason": reason}))
+        self.fault = reason
+        self._retest_later()
+
+    def _retest_later(self) -> None:
+        wait_s = backoff(self._stops, RETEST_FIRST_S, RETEST_MAX_S)
+        self._stops += 1
+        self._member.out.after("retest", wait_s, lambda: self.test(self._on_retested))
+
+    def _on_retested(self, has_passed: bool) -> None:
+        if has_passed:
+            self.fault = ""
+            self._member.out.add(Note("gpu_passed"))
+        else:
+            self._retest_later()

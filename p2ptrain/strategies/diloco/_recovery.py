@@ -1,0 +1,218 @@
+"""Notices that a member's own training has gone wrong, finds out why, and goes back to good weights.
+
+The training loss is free but noisy, so it only calls for an evaluation. If that finds the local weights
+spoilt, the member *examines* them beside the shared weights and its best ones:
+
+    the best weights have another loss than before    the GPU is faulty: stop, and judge nobody
+    the shared weights are spoilt too                 roll back, and object to their history
+    only the local weights are spoilt                 go back to the shared ones
+
+Each of the last two halves the learning rate, which later recovers. The third in a row stops the member.
+"""
+
+import math
+from collections.abc import Callable
+from functools import partial
+
+from msgspec import Struct
+
+from p2ptrain.coordination._decline import CLEARLY
+from p2ptrain.coordination.progress import Progress
+from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Note, OptimizerState
+from p2ptrain.protocol.inputs import Combined, Evaluated, Trained
+from p2ptrain.protocol.messages import Offer
+from p2ptrain.protocol.shared_effects import ReadShared
+from p2ptrain.protocol.types import OWN, SNAPSHOT, Seconds
+from p2ptrain.strategies.diloco._evaluation import Evaluation
+from p2ptrain.strategies.diloco._history.engine import Engine
+from p2ptrain.strategies.diloco._history.soundness import MISCOMPUTES, Measured, is_spoilt
+
+SMOOTHED_STEPS = 16
+
+ALARM = CLEARLY / 2
+"""An evaluation is due when the training loss has risen by this share since the last one."""
+
+ALARMS_SHARE = 0.02
+"""At most this share of the time goes to such evaluations, in case the training loss is only noisy."""
+
+FAILURES_MAX = 3
+
+RECOVERY_STEPS = 250
+"""After so many sound steps, the learning rate doubles again. Each failure in a row doubles the wait."""
+
+FORGIVEN_STEPS = 5000
+"""Failures count as in a row until so many sound steps have followed."""
+
+KEEPS_FAILING = "its steps keep spoiling good weights, even at a lower learning rate"
+
+
+class Setbacks(Struct, frozen=True):
+    """The failures in a row, the step of the last, and the step at which the learning rate last changed."""
+
+    count: int = 0
+    failed_at: int = 0
+    changed_at: int = 0
+
+
+class Recovery:
+    """is_examining: the member takes no steps until it knows from which weights to go on."""
+
+    def __init__(self, own: Progress, rounds: Engine, evaluation: Evaluation, saved: Setbacks | None) -> None:
+        self._own = own
+        self._rounds = rounds
+        self._evaluation = evaluation
+        self._member = member = rounds.member
+        self._manifest = member.ctx.manifest
+        self._smoothed = math.nan
+        self._usual = math.inf
+        self._alarm_from: Seconds = -math.inf
+        self._compared = b""
+        self._changes = member.ctx._board.changes
+        self.setbacks = saved or Setbacks()
+        self.is_examining = False
+        rounds.own.gpu.best = lambda: own.keep.offer
+
+    @property
+    def _best(self) -> Measured | None:
+        best = self._own.keep.offer
+        return None if best is None else Measured(best.loss, self._rounds.best_work)
+
+    def _is_spoilt(self, loss: float, good: Measured | None) -> bool:
+        member = self._member
+        if good is None:
+            return not math.isfinite(loss)
+        return is_spoilt(
+            self._manifest, Measured(loss, member.history.applied.work + member.local_work), good
+        )
+
+    # -- watching --------------------------------------------------------------------------------------
+
+    def on_trained(self, event: Trained, steps: int) -> list[Effect]:
+        """Return what must happen in place of the usual evaluation or report."""
+        ctx = self._member.ctx
+        if self._rounds.forget_ordered_best():
+            self._evaluation.forget_best()
+        if self._changes != ctx._board.changes:  # these steps may have begun on other weights
+            self._changes = ctx._board.changes
+            self._smoothed = math.nan
+        if self._manifest.is_attached:  # a script reports no training loss
+            return self._recover_rate()
+        if not math.isfinite(event.loss):
+            self._examine()
+            return []
+        share = 1.0 if math.isnan(self._smoothed) else min(1.0, steps / SMOOTHED_STEPS)
+        self._smoothed = event.loss if share == 1 else self._smoothed + share * (event.loss - self._smoothed)
+        if math.isinf(self._usual):
+            self._usual = self._smoothed
+        if self._smoothed > self._usual + ALARM * abs(self._usual) and ctx.now >= self._alarm_from:
+            self._alarm_from = math.inf
+            return self._evaluation.start("own")
+        return self._recover_rate()
+
+    def on_evaluated(self, event: Evaluated) -> None:
+        loss = event.losses[0]
+        if math.isinf(self._alarm_from):
+            self._alarm_from = self._member.ctx.now + event.seconds / ALARMS_SHARE
+        if (
+            not math.isfinite(loss)
+            or self._has_risen(loss, self._best)
+            or self._has_risen(loss, self._kept())
+        ):
+            self._examine()
+        elif math.isfinite(self._smoothed):
+            self._usual = self._smoothed
+
+    def _has_risen(self, loss: float, good: Measured | None) -> bool:
+        """A model that overfits has a low training loss. Going back would not help it."""
+        return good is not None and self._is_spoilt(loss, good) and self._smoothed > good.loss
+
+    def _kept(self) -> Measured | None:
+        """A newcomer has no good weights of its own, so it also goes by the keeper's. Once for each."""
+        member = self._member
+        good = member.register.last_good()
+        if good is None or good.digest == self._compared or not self._rounds.can_compare_with_kept:
+            return None
+        return Measured(good.loss, good.work) if good.work <= member.history.applied.work else None
+
+    def _recover_rate(self) -> list[Effect]:
+        own = self._own
+        setbacks = self.setbacks
+        if setbacks.count and own.step - setbacks.failed_at >= FORGIVEN_STEPS << setbacks.count - 1:
+            self.setbacks = Setbacks(0, 0, setbacks.changed_at)
+        if own.lr_scale >= 1 or own.step - setbacks.changed_at < RECOVERY_STEPS << setbacks.count:
+            return []
+        own.lr_scale = min(1.0, 2 * own.lr_scale)
+        self.setbacks = Setbacks(self.setbacks.count, self.setbacks.failed_at, own.step)
+        return [Note("rate_raised", {"lr_scale": own.lr_scale}), Adopt("rate", OWN, lr_scale=own.lr_scale)]
+
+    # -- examining -------------------------------------------------------------------------------------
+
+    def _examine(self) -> None:
+        member = self._member
+        if self.is_examining or self._rounds.own.gpu.fault:
+            return
+        self.is_examining = True
+        best = self._own.keep.offer
+        member.has_borrowed_slot = True
+        member.out.ask(ReadShared("", SNAPSHOT), Combined, lambda _: None)
+        self._evaluate(best)
+
+    def _evaluate(self, best: Offer | None) -> None:
+        refs = (OWN, SNAPSHOT, best.blob) if best else (OWN, SNAPSHOT)
+        then = partial(self._on_examined, best, self._member.ctx._board.changes)
+        self._member.out.ask(Evaluate("", refs), Evaluated, then)
+
+    def _on_examined(self, best: Offer | None, changes: int, reply: Evaluated | None) -> None:
+        member = self._member
+        gpu = self._rounds.own.gpu
+        if reply is None and best is not None:  # the file of the best weights is gone
+            self._evaluation.forget_best()
+            return self._evaluate(None)
+        self.is_examining = False
+        self._smoothed = math.nan
+        self._usual = math.inf
+        if reply is None or changes != member.ctx._board.changes:  # the weights have been replaced anyway
+            return None
+        own, shared = reply.losses[:2]
+        if not gpu.reproduces(reply.losses[-1], best):
+            if best is None:  # the retest needs weights that should be good
+                self._back_to_shared()
+            return gpu.stop(MISCOMPUTES)
+        # After long work alone, the shared weights are merely old.
+        if best is not None and not member.long_work and self._is_spoilt(shared, self._best):
+            return self._fail(partial(self._back_to_best, best, shared))
+        if self._is_spoilt(own, self._best):
+            is_best_newer = best is not None and member.long_work and best.loss < shared
+            return self._fail(
+                partial(self._back_to_best, best, None) if is_best_newer else self._back_to_shared
+            )
+        if (kept := self._kept()) is not None:
+            return self._compare_with_kept(shared, kept)
+        return None
+
+    def _compare_with_kept(self, shared: float, kept: Measured) -> None:
+        """The keeper's figure is only a hint. The verdict needs both losses from this GPU."""
+        good = self._member.register.last_good()
+        assert good is not None
+        self._compared = good.digest
+        if self._is_spoilt(shared, kept):
+            self._rounds.compare_with_kept(good.digest)
+
+    # -- going back ------------------------------------------------------------------------------------
+
+    def _fail(self, go_back: Callable[[], None]) -> None:
+        own = self._own
+        self.setbacks = Setbacks(min(self.setbacks.count + 1, FAILURES_MAX), own.step, own.step)
+        self._member.out.add(own.diverge())
+        go_back()
+        if self.setbacks.count == FAILURES_MAX:
+            self._rounds.own.gpu.stop(KEEPS_FAILING)
+
+    def _back_to_shared(self) -> None:
+        reset = Adopt("back", OWN, OptimizerState.RESET, self._own.lr_scale)
+        self._member.out.add(ReadShared("back", OWN), reset)
+        self._rounds.drop_local_work()
+
+    def _back_to_best(self, best: Offer, spoilt_shared_loss: float | None) -> None:
+        self._member.out.add(Adopt("back", best.blob, OptimizerState.RESET, self._own.lr_scale))
+        self._rounds.roll_back(spoilt_shared_loss)
