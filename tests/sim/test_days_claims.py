@@ -42,6 +42,12 @@ def alter(host, kind, change):
     make_liar(host).world.handlers[effects.Send] = altered
 
 
+def overlooks_faults(host):
+    """Until its next start, it neither goes back nor objects."""
+    host.node._strategy._run._recovery._examine = lambda: None
+    return host
+
+
 def honest(run):
     return [host for host in run.world.honest if host is not run.server]
 
@@ -146,10 +152,11 @@ def test_a_lone_stranger_cannot_hand_the_server_a_finished_model():
 
 def test_the_founder_brings_the_server_back_from_weights_that_a_stranger_has_ruined():
     run = days("0:0-0.2,1:0.3-0.7,0:0.8-1").until(0.65)
-    make_liar(run.members[1]).learner.own[:] *= -1
+    overlooks_faults(make_liar(run.members[1])).learner.own[:] *= -1
     run.finish()
-    assert run.members[0].note_counts["refused_snapshot"] == run.server.note_counts["overruled"] == 1
-    assert (run.share(0) > 0.85, run.share(1)) == (True, 0)
+    assert run.members[0].note_counts["refused_snapshot"] == run.server.note_counts["rolled_back"] == 1
+    assert run.share(0) > 0.85
+    assert books.count(run.model, run.visits[1].batches) < 0.35 * 2000, "what it trained afterwards is gone"
     assert shows_the_truth(run.server)
 
 

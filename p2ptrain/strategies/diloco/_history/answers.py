@@ -38,7 +38,8 @@ class Answers:
         leader = self._leader
         if own.other is not None and not leader.is_active:
             return member.out.send(peer, Redirect(own.other))
-        if not member.has_weights or (own.state is State.FINISHED and not member.has_ended):
+        has_nothing = not member.has_weights or member.is_abandoned
+        if has_nothing or (own.state is State.FINISHED and not member.has_ended):
             return None
         own.election.on_answer(peer)
         # Its bid has counted work done alone, so that must be in the history before anybody follows.

@@ -294,7 +294,7 @@ class Engine:
             good = self._keeper.good_instead(objection)
             if good is not None and good.work > self.best_work:
                 member.lost += max(0, held - good.work)
-                return self._keeper.restore(good, self._keeper.cause_of(self._ctx.me, objection))
+                return self._keeper.restore(good, self._ctx.me)
             self._keeper.keep_abandoned()
             if own.other is not None:  # until it has had time to roll back
                 own.election.shun(own.other)

@@ -9,7 +9,6 @@ Invariants:
 
 import math
 from functools import partial
-from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -17,6 +16,7 @@ from p2ptrain.coordination import _wear
 from p2ptrain.protocol.effects import Note
 from p2ptrain.protocol.types import PeerId, Seconds, remember, short
 from p2ptrain.strategies.diloco._history import evidence
+from p2ptrain.strategies.diloco._history.ancestry import Label
 from p2ptrain.strategies.diloco._history.following import Following
 from p2ptrain.strategies.diloco._history.messages import (
     Appraisal,
@@ -29,7 +29,7 @@ from p2ptrain.strategies.diloco._history.messages import (
     SnapshotOffer,
 )
 from p2ptrain.strategies.diloco._history.participant import Rank
-from p2ptrain.strategies.diloco._history.register import Kept, Register, Report, Rollback
+from p2ptrain.strategies.diloco._history.register import Kept, Mark, Register, Report, Rollback
 from p2ptrain.strategies.diloco._history.replica import Then
 from p2ptrain.strategies.diloco._history.soundness import Measured, is_spoilt
 from p2ptrain.strategies.diloco._history.states import State
@@ -41,18 +41,10 @@ OBJECTION_S: Seconds = 900.0
 TELL_AGAIN_S: Seconds = 60.0
 """A member that was paused or starting has missed the register."""
 
-OBJECTED_CYCLES = 2
-"""An objection abandons the history from at most so far back. Older weights may win again by their work."""
+LATE_CYCLES = 2
+"""Members that were in the rounds at a rollback lag behind by less than this."""
 
 PENDING_MAX = 4
-
-
-class Cause(NamedTuple):
-    """Who wants a rollback, or None for the founder's order; and the first position that it abandons."""
-
-    by: PeerId | None
-    term: bytes
-    round: int
 
 
 class Keeper:
@@ -191,7 +183,7 @@ class Keeper:
         if not (member.rank(peer) or self._is_carried(peer)):
             return
         if good := self.good_instead(objection):
-            self.restore(good, self.cause_of(peer, objection))
+            self.restore(good, peer)
         elif member.rank(peer) or not any(one.is_vouched_for for one in self._register.kept):
             self.keep_abandoned()
             self._own.yield_to(peer)
@@ -210,16 +202,11 @@ class Keeper:
         good = self._register.last_good()
         if good is None or not self.is_in_office:
             return None
-        found = Measured(
-            math.inf if objection.loss is None else objection.loss, self._member.label.position.work
-        )
-        return good if is_spoilt(self._ctx.manifest, found, Measured(good.loss, good.work)) else None
+        return good if objection.loss is None or self._is_worse(objection.loss, good) else None
 
-    def cause_of(self, peer: PeerId, objection: Objection) -> Cause:
-        label = self._member.label
-        earliest = label.position.round - OBJECTED_CYCLES * self._member.fragments
-        round_ = min(max(objection.round, earliest), label.position.round)
-        return Cause(peer, label.term_at(round_), round_)
+    def _is_worse(self, loss: float, good: Kept) -> bool:
+        found = Measured(loss, self._member.label.position.work)
+        return is_spoilt(self._ctx.manifest, found, Measured(good.loss, good.work))
 
     def _obey_the_founder(self) -> None:
         number, digest = self._ctx._board.brief.restore
@@ -228,36 +215,40 @@ class Keeper:
             return
         self._store(replace(register, order=number))
         if kept := register.find(digest):
-            label = self._member.label
-            fork = label.fork(evidence.label_of(kept.offer))
-            round_ = fork.round + 1 if fork else label.terms[0].round
-            self.restore(kept, Cause(None, label.term_at(round_), round_))
+            self.restore(kept, None)
 
     def keep_abandoned(self) -> None:
         """Keep the shared weights, which are about to be replaced by a member's."""
         if self.is_in_office and self._member.has_weights:
             self._own.snapshots.write(self._on_abandoned)
 
+    def on_replaced(self, by: PeerId, lost: int) -> None:
+        """List that as a rollback too. It rules nothing out, since no kept snapshot vouches for it."""
+        member = self._member
+        if self.is_in_office:
+            rollback = Rollback(member.unix_time, by, member.label.position.work, lost)
+            self._out.add(Note("rolled_back", {"steps": lost // member.work.batch, "peer": short(by)}))
+            self._publish(self._register.with_rollback(rollback))
+
     def _on_abandoned(self, offer: SnapshotOffer | None) -> None:
         if offer is not None:
             kept = self._register.find(offer.position.digest) or Kept(offer, self._member.unix_time)
             self._publish(self._with(self._register, replace(kept, is_abandoned=True)))
 
-    def restore(self, kept: Kept, cause: Cause) -> None:
+    def restore(self, kept: Kept, by: PeerId | None) -> None:
+        """Roll back, for the member that has found the weights spoilt, or else on the founder's order."""
         own = self._own
         member = self._member
-        before = member.label
         parent = evidence.label_of(kept.offer)
         digest = member.unique_digest()
         position = Position(parent.position.round + 1, digest, kept.work)
         restored = replace(kept.offer, position=position, terms=parent.terms_with(digest[:8]))
-        lost = max(0, before.position.work - kept.work)
-        rollback = Rollback(member.unix_time, cause.by, kept.work, lost, cause.term, cause.round)
+        rollback = self._rollback_to(parent, by)
         followers = own.leader.followers.audience()
 
         def on_written(then: Then, abandoned: SnapshotOffer | None) -> None:
             # Spoilt weights need not be kept at any price, but the founder's order may be a mistake.
-            if abandoned is None and cause.by is None:
+            if abandoned is None and by is None:
                 return then(False)
             own.snapshots.add(restored)  # so that making room cannot delete its parts
             self._on_abandoned(abandoned)
@@ -267,6 +258,17 @@ class Keeper:
         own.open(
             lambda then: own.snapshots.write(partial(on_written, then)),
             partial(self._on_restored, rollback, followers),
+        )
+
+    def _rollback_to(self, good: Label, by: PeerId | None) -> Rollback:
+        member = self._member
+        label = member.label
+        fork = label.fork(good)
+        first = fork.round + 1 if fork else label.terms[0].round
+        late = max(first, label.position.round - LATE_CYCLES * member.fragments)
+        lost = max(0, label.position.work - good.position.work)
+        return Rollback(
+            member.unix_time, by, good.position.work, lost, Mark.at(label, first), Mark.at(label, late)
         )
 
     def _on_restored(self, rollback: Rollback, followers: list[PeerId], has_worked: bool) -> None:
@@ -288,7 +290,7 @@ class Keeper:
         label = self._member.label
         register = self._register
         rollbacks = tuple(
-            replace(one, term=b"") if one.abandons(label) else one for one in register.rollbacks
+            replace(one, first=Mark()) if one.abandons(label) else one for one in register.rollbacks
         )
         register = replace(register, rollbacks=rollbacks)
 

@@ -159,6 +159,10 @@ class Offers:
         if outcome is Outcome.FAULTY:
             own.gpu.stop(MISCOMPUTES)
             return own.give_up()
+        # Its rounds have gone on during the download. The next bids tell who is ahead now.
+        is_overtaken = own.leader.is_active and member.standing > max(offer.position.work, tie.work)
+        if outcome is Outcome.GOOD and is_overtaken and tie.ground is None and not tie.is_challenge:
+            return own.give_up()
         own.appraiser.report(tie.peer, offer.position.digest, arrival.loss)
         objection = None
         if outcome is Outcome.SPOILT:
@@ -199,6 +203,8 @@ class Offers:
         self._out.add(Note("caught_up", {"from": short(tie.peer), "round": offer.position.round}))
         if steps := lost // member.work.batch:
             self._out.add(Note("lost_work", {"steps": steps}))
+        if lost and (tie.ground is Ground.OVERRULED or tie.is_challenge):
+            self._keeper.on_replaced(tie.peer, lost)
         tie.work = 0  # the snapshot has been tested in place of the bid
         own.follow(tie)
         return own.ask()
@@ -206,8 +212,10 @@ class Offers:
     # -- rulings ---------------------------------------------------------------------------------------
 
     def _open_case(self) -> Case | None:
-        is_open = self._case is not None and self._ctx.now - self._case.asked_at < REFERRAL_S
-        return self._case if is_open else None
+        case = self._case
+        if case is None or self._ctx.now - case.asked_at >= REFERRAL_S:
+            return None
+        return case if case.is_ruled or self._member.is_present(case.referee) else None
 
     def _refer(self, tie: Tie, offer: SnapshotOffer, signers: int) -> None:
         member = self._member

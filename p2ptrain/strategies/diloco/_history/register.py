@@ -74,23 +74,39 @@ class Kept(Struct, frozen=True, array_like=True, gc=False):
         return replace(self, reports=tuple(reports[-REPORTS_MAX:]))
 
 
+class Mark(Struct, frozen=True, array_like=True, gc=False):
+    """A position in a history. With an empty term it is in none."""
+
+    term: TermId = b""
+    round: Natural = 0
+
+    @classmethod
+    def at(cls, label: Label, round_: int) -> "Mark":
+        return cls(label.term_at(round_), round_)
+
+    def is_in(self, label: Label) -> bool:
+        return label.contains(self.term, self.round)
+
+
 class Rollback(Struct, frozen=True, array_like=True, gc=False):
     """Fields may only be appended.
 
     by: the member that found the weights spoilt; None if the founder has ordered it.
     work, lost: the examples in the restored weights, and those that were given up.
-    term, round: all weights that descend from this position are abandoned. The term is empty if none are.
+    first, late: the first position that was given up, and one shortly before the last.
     """
 
     at: UnixTime
     by: PeerName | None
     work: Natural
     lost: Natural
-    term: TermId
-    round: Natural
+    first: Mark = Mark()
+    late: Mark = Mark()
 
     def abandons(self, label: Label) -> bool:
-        return label.contains(self.term, self.round)
+        """A branch that parted early and has more work than what was spoilt would have won anyway."""
+        is_longer = self.by is not None and label.position.work > self.work + self.lost
+        return self.first.is_in(label) and (self.late.is_in(label) or not is_longer)
 
 
 class Register(Message, frozen=True):

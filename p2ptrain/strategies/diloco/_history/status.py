@@ -79,7 +79,8 @@ def is_apart(own: Following) -> bool:
         return False
     servers = [peer for peer in own.election.servers if member.rank(peer) and member.is_present(peer)]
     if own.record is not None:
-        return bool(servers) and not own.record.servers
+        is_kept = own.leader.followers.is_kept if own.leader.is_active else own.record.servers
+        return bool(servers) and not is_kept
     return bool(servers or own.refused.keys() & member.present())
 
 

@@ -1,0 +1,269 @@
+"""Bad GPUs, outages and rollbacks, late in a run, when the loss hardly falls. SECURITY.md states the bounds."""
+
+import pytest
+from msgspec.structs import replace
+
+from benchmarks.days import mishaps, schedules, troubled
+from benchmarks.days.mishaps import Mishap
+from p2ptrain.protocol import effects
+from p2ptrain.sim._history_checks import engine_of
+from p2ptrain.sim.invariants import BrokenInvariantError
+from p2ptrain.strategies.diloco._history.messages import Appraisal, Objection, Ruling
+from tests.helpers import first_of
+from tests.sim.test_days import days, requests, view
+from tests.sim.test_days_claims import claim, make_liar, overlooks_faults
+
+SETBACKS = "diverged", "found_spoilt", "rolled_back", "overruled", "gpu_stopped", "left_history"
+
+NEVER = "outage:server:99-100"
+"""Any mishap lets the weights be damaged."""
+
+
+def late(visits, mishaps=NEVER, **settings):
+    return days(visits, done=6e9, plan="alone", mishaps=mishaps, **settings)
+
+
+def count(host, event):
+    return host.note_counts.get(event, 0)
+
+
+def register(host):
+    return engine_of(host).member.register
+
+
+def damage(host):
+    return host.learner._damage(host.learner.own)
+
+
+def spoil(host):
+    """Its steps ruin the weights within minutes, and it does not notice."""
+    overlooks_faults(host).learner.harm = 1.0
+
+
+def tell_server(run, host, message):
+    run.world.handlers[effects.Send](host, effects.Send(run.server.peer, message))
+
+
+def objection_to(host, loss=None):
+    label = engine_of(host).member.label
+    return Ruling(host.peer, False, 0, Objection(label.terms[-1].id, label.position.round, loss))
+
+
+# -- unproven is not bad -------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("apart", ["1..2", "1"])
+def test_the_longer_branch_wins_after_an_outage_of_the_server(apart):
+    run = late(f"0:0-0.1,{apart}:0.05-0.8,3:0.9-1.3,{apart}:1.05-1.3", "outage:server:0.2-0.85").finish()
+    assert run.share(1) > 0.8
+    assert not any(count(host, event) for host in run.world.hosts.values() for event in SETBACKS)
+
+
+@pytest.mark.parametrize("apart", ["1..2", "1"])
+def test_without_a_server_the_founders_shorter_branch_loses(apart):
+    run = late(f"0:0-0.1,{apart}:0.05-0.8,0:0.9-1.3,{apart}:1.05-1.3", "nan:0:99-100", server=0).finish()
+    assert run.share(1) > 0.8
+
+
+@pytest.mark.byzantine
+def test_a_member_of_the_rounds_has_had_no_time_for_another_branch_and_nobody_is_ordered_back():
+    run = late("0:0-0.05,1..3:0.01-0.5").until(0.15)
+    liar = run.members[3]
+    claim(liar, round(1.1 * engine_of(liar).member.standing))
+    run.until(0.4)
+    assert sum(count(host, "refused_snapshot") for host in run.members)
+    assert all(view(host).swarm_step < 6e9 / 32_768 + 3000 for host in (run.server, *run.members[1:3]))
+    assert count(liar, "overruled") == 0
+
+
+# -- bad GPUs ------------------------------------------------------------------------------------------
+
+
+def test_a_gpu_that_fails_for_a_moment_stops_says_so_and_goes_on_at_the_full_rate():
+    run = late("0:0-0.1,1:0.15-0.7", "nan:1:0.4-0.406").until(0.42)
+    host, trained = run.members[1], requests(run.members[1], effects.Train)
+    assert "wrong loss for weights that are known to be good; undo any" in host.node.warnings()[0]
+    run.until(0.47)
+    assert trained == []
+    run.until(0.65)
+    assert (bool(trained), host.node.warnings(), count(host, "diverged")) == (True, (), 0)
+
+
+@pytest.mark.parametrize("away_h", [0.3, 1.0], ids=["replay", "snapshot"])
+def test_the_founders_faulty_gpu_judges_nobody(away_h):
+    back = 0.2 + away_h
+    run = late(f"0:0-0.1,1:0.15-{back - 0.03},0:{back}-{back + 0.2}", f"nan:0:{back - 0.01}-9").finish()
+    assert count(run.members[0], "gpu_stopped") == 1
+    assert count(run.members[0], "found_spoilt") == count(run.server, "rolled_back") == 0
+    assert run.share(1) > 0.9
+
+
+def test_a_lowered_learning_rate_recovers_also_across_a_restart():
+    run = late("0:0-0.3,0:0.32-0.8", "harm=1:0:0.2-0.25")
+    adopted = requests(run.members[0], effects.Adopt)
+    run.finish()
+    rates = [one.lr_scale for one in adopted]
+    assert (min(rates), rates[-1]) == (0.5, 1.0)
+
+
+@pytest.mark.parametrize("server", [100, 0])
+def test_a_gpu_whose_steps_keep_spoiling_the_weights_stops_with_good_ones(server):
+    run = late("0:0-0.9", "harm=1:0:0.3-9", server=server).until(0.3)
+    host = run.members[0]
+    assert run.world.run_until(lambda: count(host, "gpu_stopped"), 0.6 * 3600)
+    run.world.run(run.world.now + 10)
+    assert "keep spoiling good weights" in host.node.warnings()[0]
+    assert damage(host) < 0.05
+
+
+@pytest.mark.parametrize("next_member", [2, 3], ids=["returning", "newcomer"])
+def test_the_next_member_repairs_what_a_lone_gpu_has_spoilt(next_member):
+    run = late(f"0:0-0.1,2:0.05-0.12,1:0.15-0.9,{next_member}:1-1.4").until(0.75)
+    spoil(run.members[1])
+    assert run.until(0.99).server.learner.shared_damage() > 0.2
+    run.until(1.3)
+    assert "rolled back by" in run.server.node.warnings()[0]
+    assert view(run.members[next_member]).rollbacks == 1
+    abandoned = [one for one in register(run.server).kept if one.is_abandoned]
+    assert all(piece.blob in run.server.learner.pieces for piece in abandoned[-1].offer.parts)
+    run.finish()
+    assert run.server.learner.shared_damage() < 0.001
+    assert run.share(next_member) > 0.7
+    assert run.share(1) > 0.5, "what it trained until the last snapshot stays"
+    assert run.shown == pytest.approx(run.tokens, abs=20 * 32_768)
+
+
+def test_abandoned_weights_do_not_win_again_by_their_work_even_after_a_restart_of_the_server():
+    run = late("0:0-0.1,1:0.15-0.9,2:1-1.15,1:1.25-1.5", "outage:server:1.18-1.2").until(0.7)
+    spoil(run.members[1])
+    run.until(1.2).members[1].learner.harm = 0.0
+    run.finish()
+    assert count(run.server, "rolled_back") == 1
+    assert max(run.server.learner.shared_damage(), damage(run.members[1])) < 0.001
+
+
+def test_an_empty_server_that_was_handed_spoilt_weights_takes_a_members_instead():
+    run = late("0:0-0.1,1..2:0.05-0.2,1:0.3-0.8,2:0.9-1.3", "disk:server:0-0.7").until(0.5)
+    spoil(run.members[1])
+    assert run.until(0.89).server.learner.shared_damage() > 0.2
+    assert run.finish().server.learner.shared_damage() < 0.001
+
+
+def test_without_a_server_the_holder_of_spoilt_weights_finds_that_out_for_itself():
+    run = late("0:0-0.1,1..2:0.05-0.2,1:0.3-1.1,2:0.7-1.1", "nan:0:99-100", server=0).until(0.4)
+    spoil(run.members[1])
+    run.until(0.6).members[1].learner.harm = 0.0
+    run.finish()
+    assert max(map(damage, run.members[1:])) < 0.001
+
+
+# -- what an untrusted member can do with that ---------------------------------------------------------
+
+
+@pytest.mark.byzantine
+def test_one_objector_among_three_rolls_nothing_back():
+    run = late("0:0-0.05,1..3:0.01-0.4").until(0.3)
+    tell_server(run, make_liar(run.members[3]), objection_to(run.server))
+    assert count(run.until(0.35).server, "rolled_back") == 0
+
+
+@pytest.mark.byzantine
+def test_a_lone_liar_cannot_go_behind_a_snapshot_that_the_founder_has_measured():
+    run = late("0:0-0.7,1:0.75-1.2").until(0.9)
+    liar, vouched = (
+        make_liar(run.members[1]),
+        [one for one in register(run.server).kept if one.is_vouched_for],
+    )
+    for _ in range(12):
+        run.world.run(run.world.now + 60)
+        for kept in register(run.server).kept:
+            tell_server(run, liar, Appraisal(kept.digest, 9.0))
+        tell_server(run, liar, objection_to(run.server))
+    assert count(run.server, "rolled_back") > 8
+    assert engine_of(run.server).member.standing >= vouched[-1].work
+    assert register(run.server).find(vouched[-1].digest).loss == vouched[-1].loss
+
+
+@pytest.mark.byzantine
+def test_a_false_objection_costs_a_member_without_a_server_no_work():
+    run = late("0:0-0.1,1..2:0.05-0.2,1:0.3-0.8,2:0.6-0.8", "nan:0:99-100", server=0).until(0.61)
+    liar, victim = make_liar(run.members[2]), run.members[1]
+    run.world.handlers[effects.Send](liar, effects.Send(victim.peer, objection_to(victim)))
+    assert run.finish().share(1) > 0.85
+
+
+# -- the founder's snapshots ---------------------------------------------------------------------------
+
+
+def order(run, number, kept):
+    for host in run.world.hosts.values():
+        host.settings[0] = replace(host.settings[0], restore=(number, kept.digest))
+        host.feed(host.settings[0])
+
+
+@pytest.mark.parametrize("server", [100, 0])
+def test_the_founder_restores_an_early_snapshot_and_can_undo_that(server):
+    """The loss is much higher there, and member 2 is away with better weights."""
+    run = days("0..1:0-1.9,2:0.6-1.15,2:1.35-1.9", plan="alone", server=server).until(1.2)
+    keeper = run.server or run.members[0]
+    early = next(one for one in register(keeper).kept if one.work > 100 * 32)
+    before = engine_of(keeper).member.standing
+    order(run, 1, early)
+    run.until(1.55)
+    assert len({engine_of(host).record.term for host in run.members}) == 1
+    assert early.work < engine_of(keeper).member.standing < early.work + 0.35 * 3 * 2000 * 32
+    assert [count(host, "found_spoilt") + count(host, "diverged") for host in run.members] == [0, 0, 0]
+    order(run, 2, max((one for one in register(keeper).kept if one.is_abandoned), key=lambda one: one.work))
+    run.until(1.85)
+    assert min(engine_of(host).member.standing for host in run.members) > before
+    assert count(keeper, "rolled_back") == 2
+
+
+def test_a_founder_that_trains_alone_keeps_snapshots_across_a_restart():
+    run = late("0:0-1.2,0:1.25-1.3", "nan:0:99-100", server=0).until(1.28)
+    founder = run.members[0]
+    assert [one.loss for one in register(founder).kept] == [pytest.approx(3.157, abs=0.01)] * 2
+    assert all(
+        piece.blob in founder.learner.pieces for one in register(founder).kept for piece in one.offer.parts
+    )
+
+
+# -- trouble is visible --------------------------------------------------------------------------------
+
+
+def test_a_member_whose_work_does_not_reach_the_server_is_told_within_ten_minutes():
+    run = late("0:0-0.1,1:0.15-0.6").until(0.3)
+    claim(run.members[1], round(1.4 * engine_of(run.members[1]).member.standing))
+    assert "not reaching the server" in run.until(0.3 + 10 / 60).members[1].node.warnings()[0]
+
+
+# -- whole days ----------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("seed", first_of(range(1, 7), 1))
+def test_a_short_day_with_three_mishaps_ends_with_a_sound_model(seed):
+    figures = troubled.figures(troubled.day(seed, hours=1.0).finish())
+    assert figures["damage"] < 0.05, f"seed {seed}: {figures}"
+    assert figures["kept"] > 0.75, f"seed {seed}: {figures}"
+
+
+def test_the_limit_follows_from_the_schedule():
+    visits = [schedules.Visit(0, 0, 10), schedules.Visit(1, 20, 24), schedules.Visit(0, 22, 30)]
+
+    def limit(*some):
+        return mishaps.sound_limit_s(visits, list(some), has_server=True)
+
+    assert limit() == 22
+    assert limit(Mishap("nan", (1,), 0, 21)) == 21
+    assert limit(Mishap("outage", (mishaps.SERVER,), 4, 15)) == 20, "member 1 goes on from 4 of the 10"
+    assert limit(Mishap("partition", (0,), 22, 30)) == 18
+    assert limit(Mishap("disk", (mishaps.SERVER,), 1, 15)) == 20
+
+
+def test_among_sound_members_no_note_excuses_lost_work():
+    run = days("0..1:0-0.1", server=0).until(0.06)
+    engine = engine_of(run.members[1])
+    engine.member.out.add(effects.Note("overruled"))
+    engine.own.branch_from(engine.member.label, 0)
+    with pytest.raises(BrokenInvariantError, match="goes back"):
+        run.until(0.09)
