@@ -6,7 +6,6 @@ while its process is suspended, so its daemons train without a break, before a l
 """
 
 import contextlib
-import os
 import platform
 import random
 import time
@@ -21,6 +20,7 @@ import torch
 from msgspec import Struct
 from msgspec.structs import replace
 
+from p2ptrain import _machine
 from p2ptrain._bench.pipe import BaselinePipe
 from p2ptrain._bench.text_loops import TextProfile, TextTurn
 from p2ptrain._bench.time_slices import alternating
@@ -107,7 +107,8 @@ class TextBenchmark(Struct, frozen=True, kw_only=True):
 
 def measure(folder: Path, workload: TextWorkload) -> TextBenchmark:
     """Raises P2PTrainError if training fails."""
-    threads = max(1, (psutil.cpu_count(logical=False) or os.cpu_count() or 1) // workload.members)
+    cores = _machine.cores()
+    threads = max(1, min(psutil.cpu_count(logical=False) or cores, cores) // workload.members)
     with sigterm_as_interrupt(), contextlib.ExitStack() as stack:
         config = _config(workload, threads)
         members = [LocalDaemon(folder / f"peer{slot}", config) for slot in range(workload.members)]

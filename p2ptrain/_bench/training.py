@@ -5,7 +5,6 @@ exchanges, evaluations, checkpoints, and the time from `resume` to the trainer's
 """
 
 import contextlib
-import os
 import time
 from pathlib import Path
 from statistics import median
@@ -15,6 +14,7 @@ import psutil
 from msgspec import Struct
 from msgspec.structs import replace
 
+from p2ptrain import _machine
 from p2ptrain._bench.pipe import BaselinePipe
 from p2ptrain._bench.plain_loop import LoopProfile, LoopTurn
 from p2ptrain.cli.local_swarm import CONFIG, LocalDaemon, sigterm_as_interrupt, start_swarm
@@ -144,7 +144,7 @@ def workloads(
 
 def measure(folder: Path, workload: Workload) -> TrainingSpeed:
     """Train the daemons and the loops in turns. Raise P2PTrainError if either fails."""
-    threads = max(1, (os.cpu_count() or 1) // MEMBERS)
+    threads = max(1, _machine.cores() // MEMBERS)
     with sigterm_as_interrupt(), contextlib.ExitStack() as stack:
         members = [LocalDaemon(folder / f"peer{slot}", _config(workload, threads)) for slot in range(MEMBERS)]
         _start_swarm(stack, members, workload)

@@ -2,8 +2,7 @@
 
 from collections.abc import Sequence
 
-import psutil
-
+from p2ptrain import _machine
 from p2ptrain.cli.progress import waiting
 from p2ptrain.control.formatting import human_bytes
 from p2ptrain.daemon.doctor.gpu import TorchProbe
@@ -57,8 +56,10 @@ def compare(needs: Needs, gpus: Sequence[GpuInfo], config: Config) -> list[str]:
                 f"training needs {human_bytes(needs.gpu)} of GPU memory, and {owner} {human_bytes(room)}"
             )
 
-    room = max(0, psutil.virtual_memory().total - SYSTEM_BYTES)
-    owner = "this computer can spare"
+    memory = _machine.memory()
+    # The system and its desktop are outside a container's limit.
+    room = memory.total if memory.is_limited else max(0, memory.total - SYSTEM_BYTES)
+    owner = "this container or job may use" if memory.is_limited else "this computer can spare"
     if not gpus and 0 < limits.memory < room:
         room = limits.memory
         owner = "limits.memory allows"

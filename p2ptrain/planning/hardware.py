@@ -2,11 +2,11 @@
 
 import re
 
-import psutil
 import torch
 from msgspec import Struct
 from msgspec.structs import replace
 
+from p2ptrain import _machine
 from p2ptrain.planning._footprint import SMALLEST, Footprint, Layout, of_gpt
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import GIB
@@ -167,7 +167,7 @@ def this_computer(setup: Setup) -> Hardware:
 def untimed(target: torch.device, setup: Setup) -> Hardware:
     """Describe a device without its speed, which takes none of its memory."""
     room = Room.of(target, setup)
-    memory = setup.memory or psutil.virtual_memory().total // 2
+    memory = setup.memory or _machine.memory().total // 2
     if target.type == "cuda":
         memory = setup.gpu_memory or torch.cuda.get_device_properties(target).total_memory
     return Hardware(
@@ -180,8 +180,7 @@ def untimed(target: torch.device, setup: Setup) -> Hardware:
 
 
 def _timed(target: torch.device, setup: Setup) -> Hardware:
-    if setup.threads:
-        torch.set_num_threads(setup.threads)
+    torch.set_num_threads(setup.threads or min(torch.get_num_threads(), _machine.cores()))
     size = SIZES["5m" if target.type == "cpu" else "40m"]
     net, tokens = Llama(size).to(target), torch.zeros(4, size.context, dtype=torch.int64, device=target)
     mode = compute_mode(target, net, setup.precision)

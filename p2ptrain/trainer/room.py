@@ -5,9 +5,9 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import NamedTuple
 
-import psutil
 import torch
 
+from p2ptrain import _machine
 from p2ptrain.trainer._gpu_room import has_windows_driver, usable_bytes
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.training.precision import fastest_precision
@@ -32,7 +32,7 @@ class Room(NamedTuple):
         elif device.type == "mps":
             total, limit = torch.mps.recommended_max_memory(), setup.gpu_memory
         else:
-            total, limit = psutil.virtual_memory().total, setup.memory
+            total, limit = _machine.memory().total, setup.memory
         return cls(device, DTYPES.get(precision, torch.float32), min(total, limit or total))
 
 

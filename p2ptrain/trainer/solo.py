@@ -9,11 +9,11 @@ from collections.abc import Callable, Iterator
 from itertools import chain
 from math import inf, nan
 
-import psutil
 import torch
 from msgspec import Struct
 from msgspec.structs import replace
 
+from p2ptrain import _machine
 from p2ptrain.protocol.effects import Evaluate, Split, Train
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.inputs import Evaluated, Trained
@@ -179,7 +179,7 @@ def measure(setup: Setup, seconds: Seconds) -> TaskCost:
     batch_size = last.samples // last.step
     widest = max((math.prod(shape[1:]) for shape in chain.shapes[:-1]), default=0)
     memory = COPIES * F32_BYTES * spec.count + sum(one.nbytes for one in parts.trainer.vector.frozen.values())
-    available = free_bytes(parts.device) if parts.device.type == "cuda" else psutil.virtual_memory().total
+    available = free_bytes(parts.device) if parts.device.type == "cuda" else _machine.memory().total
     return TaskCost(
         device=run.device,
         step_s=step_s,

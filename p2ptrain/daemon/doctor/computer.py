@@ -12,9 +12,7 @@ from math import isfinite
 from pathlib import Path
 from typing import Any
 
-import psutil
-
-from p2ptrain import __version__
+from p2ptrain import __version__, _machine
 from p2ptrain.control.api import Finding
 from p2ptrain.control.formatting import human_seconds
 from p2ptrain.daemon.doctor import network
@@ -67,11 +65,13 @@ def versions(python: tuple[int, ...] = sys.version_info[:3]) -> Finding:
 
 
 def memory(available: int | None = None) -> Finding:
-    total = psutil.virtual_memory().total
-    available = psutil.virtual_memory().available if available is None else available
-    seen = f"{_gb(available)} of {_gb(total)} available"
+    found = _machine.memory()
+    available = found.available if available is None else available
+    limited = " in this container or job" if found.is_limited else ""
+    seen = f"{_gb(available)} of {_gb(found.total)} available{limited}"
     if available < MEMORY_MIN:
-        return warning("memory", seen, "close other programs: below 1 GB the system may kill the trainer")
+        remedy = "raise its limit" if found.is_limited else "close other programs"
+        return warning("memory", seen, f"{remedy}: below 1 GB the system may kill the trainer")
     return ok("memory", seen)
 
 

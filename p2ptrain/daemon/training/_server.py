@@ -5,8 +5,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-import psutil
-
+from p2ptrain import _machine
 from p2ptrain.daemon.training._kept_weights import KeptWeights
 from p2ptrain.daemon.training.trainer import NoTrainer
 from p2ptrain.protocol import shared_effects
@@ -25,7 +24,7 @@ class ServerTrainer(NoTrainer):
         self, folder: Path, setup: Setup, feed: Callable[[Input], None], log: Callable[[str], None]
     ) -> None:
         super().__init__(setup, feed, log)
-        memory_bytes = min(MEMORY_BYTES, int(MEMORY_SHARE * (setup.memory or psutil.virtual_memory().total)))
+        memory_bytes = min(MEMORY_BYTES, int(MEMORY_SHARE * (setup.memory or _machine.memory().total)))
         self._weights = KeptWeights(Path(setup.blob_folder), folder, memory_bytes)
         self._changes: asyncio.Queue[Command] = asyncio.Queue()
         self._tests: asyncio.Queue[Command] = asyncio.Queue()

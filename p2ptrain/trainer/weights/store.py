@@ -7,10 +7,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Protocol
 
-import psutil
 import torch
 from torch import Tensor
 
+from p2ptrain import _machine
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.effects import Combine, Publish
 from p2ptrain.protocol.errors import WeightsError
@@ -156,7 +156,7 @@ class WeightStore:
         if self._is_large and (effect.out, effect.terms, effect.ranges) == (SNAPSHOT, ((1.0, OWN),), ()):
             self.refs.slots.pop(SNAPSHOT, None)
             flat = self._vector.flat
-            if flat.device.type == "cuda" and psutil.virtual_memory().available > 4 * flat.nbytes:
+            if flat.device.type == "cuda" and _machine.memory().available > 4 * flat.nbytes:
                 return self.refs.put(SNAPSHOT, self.own())  # which spares the disk
             with suppress(WeightsError):  # with a full disk, it stays in memory
                 return self.refs.put(SNAPSHOT, disk.clone(self._folder, self._vector.flat))

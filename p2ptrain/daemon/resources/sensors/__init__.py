@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 import psutil
 from msgspec import Struct
 
+from p2ptrain import _machine
 from p2ptrain.daemon.resources.readings import CpuReading, Readings
 from p2ptrain.daemon.resources.sensors.nvidia import Nvidia
 from p2ptrain.daemon.resources.sensors.systems import OperatingSystem, this_system
@@ -90,7 +91,7 @@ def _read(file: Path) -> str:
 
 def cpu(own: float | None = None) -> CpuReading:
     """Read the CPU. Utilisation covers the time since the last call."""
-    memory = psutil.virtual_memory()
+    memory = _machine.memory()
     return CpuReading(
         busy=psutil.cpu_percent(None) / 100,
         memory_used=memory.total - memory.available,
@@ -113,7 +114,7 @@ class OwnLoad:
             with suppress(psutil.Error):
                 self._processes[pid] = known.get(pid) or psutil.Process(pid)
                 percent += self._processes[pid].cpu_percent()
-        return min(1.0, percent / 100 / (psutil.cpu_count() or 1))
+        return min(1.0, percent / 100 / _machine.cores())
 
 
 class Programs:
