@@ -5,6 +5,7 @@ import sys
 
 import click
 import msgspec
+import platformdirs
 
 from p2ptrain.cli.context import connect, pass_home
 from p2ptrain.cli.output import json_option, print_result, say, table, warn
@@ -124,6 +125,7 @@ def path(home: Home, json_file: str | None) -> None:
 
     paths = {"home": home.path, "settings": home.config, "log": home.log, "swarms": home.swarms}
     paths["data"] = cache()
+    paths["cache"] = platformdirs.user_cache_path("p2ptrain", appauthor=False)
     text = "\n".join(f"{name:<10}{entry}" for name, entry in paths.items())
     print_result({name: str(entry) for name, entry in paths.items()}, text, json_file)
 

@@ -1,0 +1,26 @@
+"""`config path` names every folder that has to be deleted after uninstalling."""
+
+from pathlib import Path
+
+import pytest
+
+from p2ptrain.cli import _sample_text
+from p2ptrain.trainer import swarm_files
+from tests.daemon.helpers import Home
+from tests.systems import only_linux_has
+
+
+@only_linux_has("a variable that moves the cache")
+def test_what_is_cached_lies_in_a_folder_that_is_named(
+    home: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.delenv(swarm_files.VARIABLE, raising=False)
+    _sample_text.resolved(_sample_text.NAME)
+    swarm_files.current().put([b"a tokeniser"])
+
+    shown = home.call("config", "path", "--json").json
+    named = [Path(one) for name, one in shown.items() if name != "schema"]
+    files = [one for one in (tmp_path / "cache").rglob("*") if one.is_file()]
+    assert len(files) == 2
+    assert [one for one in files if not any(map(one.is_relative_to, named))] == []
