@@ -6,6 +6,7 @@ import click
 
 from p2ptrain.cli.context import node_identity, pass_home
 from p2ptrain.cli.output import json_option, print_result, say
+from p2ptrain.control.formatting import human_bytes
 from p2ptrain.daemon.storage import backup as backups
 from p2ptrain.daemon.storage.home import Home, lock_home
 from p2ptrain.daemon.storage.swarms import Swarms
@@ -45,6 +46,8 @@ def backup(home: Home, file: Path, yes: bool) -> None:
         raise ConfigError(f"{file} already exists", "choose another file, or add --yes to overwrite it")
     swarms = backups.back_up(home, file)
     say(f"wrote {file}: this identity and {plural(swarms, 'swarm')}")
+    if left_out := backups.left_out_bytes(home, file):
+        say(f"{human_bytes(left_out)} of shared data did not fit: keep a server that has it")
     say("treat it like a password; restore it on any computer with `p2ptrain identity restore FILE`")
 
 

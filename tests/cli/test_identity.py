@@ -5,9 +5,12 @@ from pathlib import Path
 
 import pytest
 
+from p2ptrain.daemon.peers.peer_book import PeerBook
 from p2ptrain.daemon.storage.backup import SWARM_FILES
+from p2ptrain.protocol.types import peer_text
 from tests.daemon.conftest import MakeHome
-from tests.daemon.helpers import Home
+from tests.daemon.helpers import Home, p2ptrain
+from tests.helpers import peer
 from tests.systems import IS_WINDOWS
 
 
@@ -77,3 +80,30 @@ def test_a_missing_identity_is_reported(home: Home, tmp_path: Path) -> None:
         outcome = home.call("identity", *words)
         assert (outcome.code, "fix: " in outcome.err) == (2, True)
     assert home.call("identity", "restore", tmp_path / "none").code == 2
+
+
+def test_an_old_backup_replaces_only_what_is_missing_or_damaged(founder: Home, tmp_path: Path) -> None:
+    def expel(number: int) -> None:
+        assert founder.call("swarm", "revoke", peer_text(peer(number)), "--yes").code == 0
+        assert founder.call("peers", "ban", peer_text(peer(number))).code == 0
+
+    expel(1)
+    founder.call("identity", "backup", tmp_path / "backup")
+    expel(2)
+    (founder.folder.path / "issuer").write_bytes(b"damaged")
+
+    assert founder.call("identity", "restore", tmp_path / "backup").code == 0
+    assert founder.folder.swarm_state().revoked == {peer(1), peer(2)}
+    assert PeerBook(founder.home / "peers.json").banned == [peer(1), peer(2)]
+    assert founder.folder.issuer() is not None
+
+    new = tmp_path / "new"
+    assert p2ptrain("--home", new, "identity", "restore", tmp_path / "backup").code == 0
+    assert PeerBook(new / "peers.json").banned == [peer(1)]
+
+
+def test_a_backup_says_how_much_shared_data_it_lacks(founder: Home, tmp_path: Path) -> None:
+    assert "did not fit" not in founder.call("identity", "backup", tmp_path / "small").err
+    founder.folder.files.mkdir(exist_ok=True)
+    (founder.folder.files / ("a" * 64)).write_bytes(bytes(20_000_000))
+    assert "20.0 MB of shared data did not fit" in founder.call("identity", "backup", tmp_path / "large").err

@@ -9,6 +9,7 @@ from operator import methodcaller
 from aiohttp import web
 from msgspec.structs import replace
 
+from p2ptrain.daemon.peers._settling import Settler
 from p2ptrain.daemon.public.stewardship import Stewardship
 from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.daemon.storage.swarms import SwarmFolder
@@ -117,6 +118,8 @@ class IssuerRole:
             self._warn()
             return
         now = self._clock()
+        if now >= root.expires:  # nothing can outlast the root, and more likely the clock is wrong
+            return
 
         def needs_renewal(certificate: bytes) -> bool:
             return is_due(certificate, now) or is_ahead(certificate, root, now)
@@ -245,6 +248,9 @@ class MembershipManager:
         self._known_revoked = self._state_store.revoked | self.stewardship.tally.revoked
         self._is_bootstrap = False
         self._state_gossip = StateGossip(self._state_store, offended)
+        self._state_gossip.compared = self._on_compared
+        self._settler = Settler(folder, lambda: (peer for peer, _ in certificates()))
+        self._is_unsaved = False
         self._issuer_role = IssuerRole(
             folder, identity, lambda: self.state, self._slots, refused, wall_clock, self.stewardship
         )
@@ -301,8 +307,12 @@ class MembershipManager:
         self.stewardship.greet(peer)
         if self._claim is not None and peer in self._founders():
             self._wake.set()
-        if is_due(self._renewer.membership.leaf, wall_clock()) and peer in self._issuers():
+        if self._renewer.is_due and peer in self._issuers():
             self._wake.set()  # the issuer may be online only briefly
+
+    def on_clock_set(self) -> None:
+        """Check the certificates at once, since those that were issued by the wrong clock are useless."""
+        self._wake.set()
 
     def on_disconnect(self, peer: PeerId, reason: str) -> None:
         self._rejections.on_disconnect(peer, reason)
@@ -316,17 +326,34 @@ class MembershipManager:
 
     def reload(self) -> str:
         """Load and broadcast a swarm state that a command has written, and return its description."""
-        if self._state_store.adopt(self._folder.state()):
-            self._state_gossip.broadcast()
+        self._announce_saved_state()
         self.stewardship.reload()
         self.reloaded()
         return self._state_store.describe()
 
+    def _announce_saved_state(self) -> None:
+        self._settler.settle()
+        if self._state_store.adopt(self._folder.state()):
+            self._state_gossip.broadcast()
+
+    def _on_compared(self, peer: PeerId) -> None:
+        if self._is_unsaved:
+            self._save_state(self._state_store.raw)
+            self.changed.set()  # a new goal is read from the disk
+        if self._settler.on_compared(peer, self.state):
+            self._announce_saved_state()
+
     def _save_state(self, raw: bytes) -> None:
         try:
             self._folder.save_state(raw)
-        except OSError as error:  # the state still applies, and peers will send it again
-            logger.error("the state of the swarm could not be saved: %s", error.strerror)
+        except OSError as error:  # the state still applies, and the next comparison saves it again
+            if not self._is_unsaved:
+                logger.error("the state of the swarm could not be saved: %s", error.strerror)
+            self._is_unsaved = True
+            return
+        self._is_unsaved = False
+        if self._folder.state() != raw:  # the founder's provisional decisions were applied to it
+            asyncio.get_running_loop().call_soon(self._announce_saved_state)
 
     def _state_changed(self) -> None:
         logger.info("%s", self._state_store.describe())
@@ -421,7 +448,7 @@ class MembershipManager:
 
     def _issuers(self) -> Iterator[PeerId]:
         """Yield issuers by preference: this node, connected peers, the rest, then likely stewards."""
-        if self.admission is not None:
+        if self._own_admission() is not None:
             yield self._me
         issuers = [peer for peer, chain in self._certificates() if self._may_issue(peer, chain)]
         up = set(self._transport.connected)
@@ -429,6 +456,17 @@ class MembershipManager:
         yield from islice(
             (one for one in self.stewardship.likely_stewards() if one not in issuers), ISSUERS_MAX
         )
+
+    def _own_admission(self) -> Admission | None:
+        """Return what this node can renew its own certificate with.
+
+        Nobody accepts a certificate that is not valid, so no other issuer can be asked to replace it. A
+        steward then uses its key even if the founder is not away. A wrong clock would else lock it out.
+        """
+        if self.admission is not None or self._renewer.is_valid:
+            return self.admission
+        standby = self.stewardship.standby
+        return self._issuer_role.admission_by(standby) if standby else None
 
     def _founders(self) -> list[PeerId]:
         """Return the issuers that are not delegates. The founder, who holds the root key, is among them."""
@@ -459,11 +497,10 @@ class MembershipManager:
     async def _request_renewal(self, issuer: PeerId) -> Membership:
         if issuer != self._me:
             return await self._ask(issuer, self._me)
-        assert self.admission is not None
+        admission = self._own_admission()
+        assert admission is not None
         # An issuer that returns after its own certificate has expired needs no invite.
-        return self.admission.renew(
-            replace(self._renewer.membership.member, expires=self.admission.issuer.expires)
-        )
+        return admission.renew(replace(self._renewer.membership.member, expires=admission.issuer.expires))
 
     def _on_renewal(self, membership: Membership) -> None:
         self._folder.save_membership(membership)

@@ -1,4 +1,4 @@
-"""Backs up what cannot be recreated in a home: the identity, memberships and swarm keys.
+"""Backs up what cannot be recreated in a home: the identity, memberships, keys, servers and bans.
 
 Weights are not included: other members have them, and `p2ptrain export` saves them.
 """
@@ -6,14 +6,22 @@ Weights are not included: other members have them, and `p2ptrain export` saves t
 import re
 import zipfile
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from io import BytesIO
 from pathlib import Path
 
+import msgspec
+
+from p2ptrain.daemon.peers.invites import Invites
+from p2ptrain.daemon.peers.peer_book import PeerBook
+from p2ptrain.daemon.public.servers import ServerList
+from p2ptrain.daemon.public.unpaired import paired_options
 from p2ptrain.daemon.storage.home import Home
-from p2ptrain.daemon.storage.swarms import Swarms
+from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms
+from p2ptrain.net.members.swarm_state import is_newer
+from p2ptrain.net.trust.certificates import decode_membership, wall_clock
 from p2ptrain.net.trust.identity import PRIVATE_BYTES_MAX, Identity, read_private, write_private
-from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 
 IDENTITY = "identity.pem"
 SWARM_FILES = (
@@ -30,11 +38,18 @@ SWARM_FILES = (
     "standby",
     "votes",
     "own-votes",
+    "servers",
+    "paired",
+    "data",
+    "data-stamp",
+    "agreed",
 )
 """The files saved from each swarm's folder."""
 
+_BANS = "peers.json"
+
 ALLOWED_PATH = re.compile(
-    rf"{re.escape(IDENTITY)}"
+    rf"{re.escape(IDENTITY)}|{re.escape(_BANS)}"
     rf"|swarms/[0-9a-f]{{16}}/({'|'.join(map(re.escape, SWARM_FILES))}|files/[0-9a-f]{{64}})"
 )
 
@@ -55,10 +70,12 @@ def back_up(home: Home, file: Path) -> int:
     buffer = BytesIO()
     with zipfile.ZipFile(buffer, "w", zipfile.ZIP_DEFLATED) as archive:
         archive.writestr(IDENTITY, read_private(home.identity))
+        if home.peers.exists():
+            archive.writestr(_BANS, read_private(home.peers))
         for folder in swarms:
             for name in SWARM_FILES:
                 if (folder.path / name).exists():
-                    archive.writestr(f"swarms/{folder.path.name}/{name}", read_private(folder.path / name))
+                    archive.writestr(f"swarms/{folder.path.name}/{name}", _content(folder, name))
         room = SHARED_BYTES_MAX
         shared = [one for folder in swarms for one in folder.files.glob("[0-9a-f]" * 64)]
         records = b"".join(
@@ -73,8 +90,23 @@ def back_up(home: Home, file: Path) -> int:
     return len(swarms)
 
 
+def _content(folder: SwarmFolder, name: str) -> bytes:
+    if name == "servers":  # a pairing that is under way will long be over when this is restored
+        return msgspec.msgpack.encode([one for one in ServerList(folder).all() if one.code is None])
+    return read_private(folder.path / name)
+
+
+def left_out_bytes(home: Home, file: Path) -> int:
+    """Return the size of the shared files of this founder's swarms that did not fit into a backup."""
+    with zipfile.ZipFile(file) as archive:
+        saved = set(archive.namelist())
+    founded = [folder for folder in Swarms(home.swarms).all() if (folder.path / "root").exists()]
+    shared = [one for folder in founded for one in folder.files.glob("[0-9a-f]" * 64)]
+    return sum(one.stat().st_size for one in shared if one.relative_to(home.path).as_posix() not in saved)
+
+
 def restore(home: Home, file: Path) -> int:
-    """Restore a backup and return the number of swarms in the home.
+    """Restore a backup and return the number of swarms in the home. Intact files that are newer stay.
 
     Raises:
         ConfigError: the file is not a backup, or the home is in a swarm under another identity.
@@ -95,12 +127,50 @@ def restore(home: Home, file: Path) -> int:
     for name, data in files.items():
         target = home.path / name
         target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        write_private(target, data)
+        if _is_wanted(target, data):
+            write_private(target, data)
     swarms = Swarms(home.swarms).all()
     for folder in swarms:
         folder.prepare()
     Identity.load(home.identity)
     return len(swarms)
+
+
+def _is_wanted(target: Path, data: bytes) -> bool:
+    """Return whether a file of the backup should replace what is there, which may hold later decisions."""
+    if not target.exists():
+        return True
+    folder = SwarmFolder(target.parent)
+    try:
+        match target.name:
+            case "state":
+                return is_newer(folder.membership().root_key, data, folder.state())
+            case "membership":
+                return decode_membership(data).member.expires > folder.membership().member.expires
+            case name if name in _READERS:
+                _READERS[name](folder)
+                return False
+    except P2PTrainError:  # it is damaged, which is what a backup is for
+        return True
+    return True
+
+
+_READERS: dict[str, Callable[[SwarmFolder], object]] = {
+    "swarm.msgpack": SwarmFolder.record,
+    "contacts.msgpack": SwarmFolder.contacts,
+    "issuer": SwarmFolder.issuer,
+    "admissions": SwarmFolder.admitted,
+    "standby": SwarmFolder.standby,
+    "votes": SwarmFolder.tally,
+    "own-votes": SwarmFolder.tally,
+    "data": SwarmFolder.own_data,
+    "invites": lambda folder: Invites(folder).listed(wall_clock()),
+    "servers": lambda folder: ServerList(folder).all(),
+    "paired": paired_options,
+    "credit": lambda _: None,  # the daemon recovers it from other members
+    _BANS: lambda home: PeerBook(home.path / _BANS),
+}
+"""The files that change after a backup, each with a function that fails if it is damaged."""
 
 
 def _read_archive(file: Path) -> Iterator[tuple[str, bytes]]:

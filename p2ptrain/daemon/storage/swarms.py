@@ -8,6 +8,7 @@ contacts.msgpack  the other members' signed contacts
 root, issuer      keys, on the founder's computer
 invites           issued invites, on the founder's computer
 state             the state signed by the root key, see `net/members/swarm_state.py`
+state.base        the state before the founder's provisional decisions, see `_decisions.py`
 admissions        the members that this node admitted
 claim             this node's issuer invite, until the founder confirms it
 servers           the servers that the founder pairs with, see `servers.py`
@@ -42,14 +43,14 @@ from typing import TypeVar
 import msgspec
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
-from filelock import FileLock
 from msgspec import Struct
 
+from p2ptrain.daemon.storage._decisions import Decisions
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.net.members.admission import Admission, AdmissionBook, Welcome, decode_book
 from p2ptrain.net.members.invite import Invite, decode_invite
 from p2ptrain.net.members.succession import OwnerVote, VoteTally, decode_votes
-from p2ptrain.net.members.swarm_state import SwarmState, is_newer, read_state, sign_state
+from p2ptrain.net.members.swarm_state import SwarmState, read_state
 from p2ptrain.net.trust.authority import Issuer, Root, decode_issuer, decode_root, decode_standby
 from p2ptrain.net.trust.certificates import Clock, Membership, Role, decode_membership, wall_clock
 from p2ptrain.net.trust.identity import Identity, read_private, write_private
@@ -336,10 +337,10 @@ class SwarmFolder:
 
     def save_state(self, raw: bytes) -> None:
         """Save a signed state, unless a newer one is already on disk."""
-        key = self.membership().root_key
-        with FileLock(self.path / "state.lock"):
-            if is_newer(key, raw, self.state()):
-                write_private(self.path / "state", raw)
+        self.decisions().receive(raw, self.root)
+
+    def decisions(self) -> Decisions:
+        return Decisions(self.path, self.membership().root_key, self.state)
 
     def decide(self, change: Callable[[SwarmState], SwarmState], clock: Clock = wall_clock) -> SwarmState:
         """Apply a change to the swarm's state, and sign and save the result if it differs.
@@ -347,20 +348,15 @@ class SwarmFolder:
         Raises:
             ConfigError: the root key is on another computer, or the state is full.
         """
-        root = self.need_root()
-        before = self.swarm_state()
-        after = change(before)
-        if after != before:
-            self.save_state(sign_state(root, after, before, clock()))
-        return after
+        return self.decisions().decide(self.need_root(), change, clock())
 
     def save_contacts(self, contacts: dict[PeerId, bytes]) -> None:
         write_private(self.path / "contacts.msgpack", msgspec.msgpack.encode(contacts))
 
-    def count_boot(self, clock: Clock = wall_clock) -> SwarmRecord:
+    def count_boot(self, clock: Clock = wall_clock, above: int = 0) -> SwarmRecord:
         """Assign a new boot number. Call this before signing anything."""
         record = self.record()
-        boots = max(record.boots + 1, round(1000 * clock().timestamp()))
+        boots = max(record.boots + 1, above + 1, round(1000 * clock().timestamp()))
         record = msgspec.structs.replace(record, boots=boots)
         self.save_record(record)
         return record
@@ -392,11 +388,14 @@ class SwarmFolder:
     def thin(self, *, inactive: bool) -> int:
         """Delete set-aside files and the previous journal, and return the number of files.
 
-        If the swarm is `inactive`, delete the previous checkpoint too.
+        If the swarm is `inactive`, delete the previous checkpoint too. Without a current checkpoint, the
+        others are the only weights here, and stay.
         """
-        spare = ["checkpoint/checkpoint.refused.*", "journal.1", "history.damaged.*"]
-        before = "checkpoint/checkpoint.previous.*"
-        found = [path for name in [*spare, *([before] if inactive else [])] for path in self.path.glob(name)]
+        spare = ["journal.1", "history.damaged.*"]
+        if (self.checkpoint / "checkpoint.safetensors").exists():
+            spare += ["checkpoint/checkpoint.refused.*"]
+            spare += ["checkpoint/checkpoint.previous.*"] if inactive else []
+        found = [path for name in spare for path in self.path.glob(name)]
         for path in found:
             with contextlib.suppress(OSError):  # Windows cannot delete an open file
                 path.unlink()

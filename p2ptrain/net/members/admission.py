@@ -309,6 +309,8 @@ class Admission:
 class Renewer:
     """Renews `membership` when a third of its life is left, backing off after failures.
 
+    It also replaces one that is not valid yet, as after a renewal while the clock was ahead.
+
     Args:
         issuers: returns the peers to ask, the most promising first.
         ask: asks one of them; raises P2PTrainError.
@@ -333,11 +335,19 @@ class Renewer:
         self._clock = clock
         self._failures = 0
 
+    @property
+    def is_valid(self) -> bool:
+        return self.membership.begins <= self._clock() < self.membership.member.expires
+
+    @property
+    def is_due(self) -> bool:
+        return not self.membership.begins <= self._clock() < renewal_due(self.membership.leaf)
+
     async def step(self) -> Seconds:
         """Renew if due, and return the delay until the next check."""
         now = self._clock()
         due = renewal_due(self.membership.leaf)
-        if now < due:
+        if not self.is_due:
             return min(RENEWAL_CHECK_S, max(1.0, (due - now).total_seconds()))
         failures = []
         for issuer in self._issuers():
@@ -362,7 +372,7 @@ class Renewer:
         new = check_member(self.membership.root, fresh.chain, self._clock())
         if fresh.root != self.membership.root or (new.peer, new.slot) != (old.peer, old.slot):
             raise RemoteProtocolError(Offence.FOREIGN, "its certificate is for another peer")
-        if new.expires <= old.expires:
+        if self.is_valid and new.expires <= old.expires:
             raise RemoteProtocolError(Offence.FOREIGN, "its certificate would not last longer")
 
 

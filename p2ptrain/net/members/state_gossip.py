@@ -46,10 +46,15 @@ class GossipTransport(Requester, Protocol):
 
 
 class StateGossip:
-    """Spreads the swarm state. Set `transport` first. `offended` reports protocol violations."""
+    """Spreads the swarm state. Set `transport` first. `offended` reports protocol violations.
+
+    Attributes:
+        compared: called with a peer once it is known to have no newer state than this node.
+    """
 
     def __init__(self, store: SwarmStateStore, offended: Offended) -> None:
         self.transport: GossipTransport
+        self.compared: Callable[[PeerId], None] = lambda _: None
         self._store = store
         self._offended = offended
         self._rates = Buckets(EXCHANGES_PER_S, EXCHANGES_BURST, limits.PEERS_MAX)
@@ -77,7 +82,9 @@ class StateGossip:
 
     def greet(self, peer: PeerId) -> None:
         """Compare states with a new peer, unless the handshake showed that they match."""
-        if not self.transport.agrees(peer):
+        if self.transport.agrees(peer):
+            self.compared(peer)
+        else:
             self._background.start(self.compare(peer))
 
     @property
@@ -113,6 +120,8 @@ class StateGossip:
             )
             if reply.status == 200 and not self._adopt(reply.body, peer) and reply.body != self._store.raw:
                 await self._push(peer)
+            if reply.status in (200, 304):
+                self.compared(peer)
 
     async def _push(self, peer: PeerId) -> None:
         with exchange_with(peer, self._offended):

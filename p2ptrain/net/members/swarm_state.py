@@ -43,6 +43,9 @@ DELEGATES_MAX = 16
 DELEGATE_BYTES_MAX = 640
 """A certificate that lets a member issue takes about 420 bytes."""
 
+_SERVERS_MAX = 8
+"""Four can be paired, and two lists of those may have to be merged."""
+
 _SIGNATURE_BYTES = 64
 
 
@@ -96,6 +99,14 @@ class SuccessionRules(Struct, frozen=True, array_like=True):
     invites: Annotated[tuple[Key, ...], Meta(max_length=OWNER_INVITES_MAX)] = ()
 
 
+class _ServerPlace(Struct, frozen=True, array_like=True):
+    """The name or IP address at which the founder paired with a server. Fields may only be appended."""
+
+    host: Annotated[str, Meta(max_length=253)]
+    port: Annotated[int, Meta(ge=1, le=65535)]
+    peer: Key
+
+
 class SwarmState(Struct, frozen=True, array_like=True):
     """The root's decisions. Fields may only be appended.
 
@@ -110,6 +121,8 @@ class SwarmState(Struct, frozen=True, array_like=True):
         succession: the rules for the founder's absence, if there are any.
         tokens, corners, ends_at: with `aim`, they override the manifest's.
         stage, manifest: from the second stage on, this manifest replaces the one that the swarm began with.
+        servers: where members look for the paired servers.
+        decided_at: when the founder last changed anything, in Unix seconds; 0 if that is not known.
     """
 
     version: Annotated[int, Meta(ge=0, le=1 << 53)] = 0
@@ -127,6 +140,8 @@ class SwarmState(Struct, frozen=True, array_like=True):
     ends_at: Natural = 0
     stage: Annotated[int, Meta(ge=1, le=_STAGES_MAX)] = 1
     manifest: bytes = b""
+    servers: Annotated[tuple[_ServerPlace, ...], Meta(max_length=_SERVERS_MAX)] = ()
+    decided_at: Natural = 0
 
     @property
     def revoked(self) -> frozenset[PeerId]:
@@ -140,7 +155,13 @@ class SwarmState(Struct, frozen=True, array_like=True):
                 "create a new swarm and invite the remaining members",
             )
         issuers = tuple(one for one in self.issuers if read_delegate(one) != peer)
-        return replace(self, peers=_with(self.peers, peer), issuers=issuers)
+        servers = tuple(one for one in self.servers if one.peer != peer)
+        return replace(self, peers=_with(self.peers, peer), issuers=issuers, servers=servers)
+
+    def with_server(self, host: str, port: int, peer: PeerId) -> "SwarmState":
+        """Name a server, in place of whichever was at that address, and of its own former address."""
+        others = [one for one in self.servers if one.peer != peer and (one.host, one.port) != (host, port)]
+        return replace(self, servers=(_ServerPlace(host, port, peer), *others)[:_SERVERS_MAX])
 
     def readmit(self, peer: PeerId) -> "SwarmState":
         """Undo a revocation."""

@@ -70,6 +70,10 @@ class Root:
     def swarm(self) -> SwarmId:
         return swarm_id(self.public_key)
 
+    @property
+    def expires(self) -> datetime:
+        return x509.load_der_x509_certificate(self.certificate).not_valid_after_utc
+
     def sign(self, data: bytes) -> bytes:
         """Return a 64-byte signature. `data` must start with a domain separator."""
         return self._key.sign(data)
