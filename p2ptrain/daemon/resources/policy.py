@@ -262,7 +262,7 @@ def disk_space_rule(now: PolicyInput) -> Iterator[RuleResult]:
     free, used, limit = now.readings.disk_free, now.readings.disk_used, now.limits.disk
     if free is not None and free < DISK_FREE_MIN:
         seen = f"{human_bytes(free)} free"
-        yield RuleResult("disk_full", "pauses", seen, f"the disk is full: {seen}")
+        yield RuleResult("disk_full", "pauses", seen, f"the disk is full: {seen}; free some space")
     elif limit and used is not None and used > limit:
         seen = f"{human_bytes(used)} of {human_bytes(limit)} on disk"
         if not now.disk_stays_full:

@@ -14,6 +14,7 @@ from bisect import bisect
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from functools import partial
 from itertools import accumulate
 
 from aiohttp import web
@@ -124,8 +125,15 @@ class ShardService:
         self._driver.trainer.send(ShardReply(reference, reason))
 
     def make_room(self) -> None:
-        """Delete half of the fetched shards, because the disk is full."""
-        self._cache.trim(self._cache.trim(self.cap_bytes) // 2)
+        """Delete half of the shards that can be fetched again, because the disk is full.
+
+        The founder may be away for good, so a mirror's copy of its text may be the only one. So may a
+        member's, unless a mirror is there.
+        """
+        contacts = map(self._network.contacts.of, self._driver.transport.connected)
+        has_mirror = any(one is not None and not one.trains for one in contacts)
+        trim = partial(self._cache.trim, only_hub=self._mirrors() or not has_mirror)
+        trim(trim(math.inf) // 2)
 
     # -- fetching ------------------------------------------------------------------------------------
 

@@ -55,10 +55,13 @@ class ShardCache:
         self._markers.mkdir(parents=True, exist_ok=True)
         self._marker(reference).write_text(blob, "ascii")
 
-    def trim(self, cap_bytes: float) -> int:
-        """Delete the least recently used shards beyond the cap, and return the size of the rest."""
+    def trim(self, cap_bytes: float, *, only_hub: bool = False) -> int:
+        """Delete the least recently used shards beyond the cap, and return the size of the rest.
+
+        `only_hub` leaves out the shards of the founder's own files, which the hub cannot send again.
+        """
         found = []
-        for marker in self._markers.glob("*"):
+        for marker in self._markers.glob("hub-*" if only_hub else "*"):
             with suppress(OSError, UnicodeError, ManifestError):
                 blob = marker.read_text("ascii")
                 found.append((marker.stat().st_mtime_ns, parse(blob)[1], marker, blob))
