@@ -20,6 +20,12 @@ _CLOUD_SERVICES = tuple(ipaddress.ip_network(f"169.254.{third}.0/24") for third 
 CARRIER_NAT = ipaddress.ip_network("100.64.0.0/10")
 """The addresses that a provider shares among its customers (RFC 6598)."""
 
+_NAT64 = ipaddress.IPv6Network("64:ff9b::/96")
+"""Where an IPv6-only network maps public IPv4 addresses (RFC 6052 2.1 and 3.1). Python calls it reserved."""
+
+_LOCAL_NAT64 = ipaddress.IPv6Network("64:ff9b:1::/48")
+"""The same for a provider's own translators, which may place the IPv4 address anywhere (RFC 8215)."""
+
 INTERNET_HOSTS = {4: "192.0.2.1", 6: "2001:db8::1"}
 """Unassigned addresses (RFC 5737, RFC 3849) by IP version, for looking up the route to the internet."""
 
@@ -99,6 +105,10 @@ def is_peer_host(host: str) -> bool:
     Two PCs joined by a cable have only link-local addresses. IPv6 ones are useless without their interface.
     """
     ip = ipaddress.ip_address(host)
+    if ip in _NAT64:
+        return is_public(str(ipaddress.IPv4Address(ip.packed[-4:])))
+    if ip in _LOCAL_NAT64:
+        return True
     if ip.is_link_local:
         return ip.version == 4 and not any(ip in network for network in _CLOUD_SERVICES)
     return not (ip.is_loopback or ip.is_multicast or ip.is_unspecified or ip.is_reserved)

@@ -12,6 +12,7 @@ from urllib.parse import urldefrag, urljoin, urlsplit
 import certifi
 import msgspec
 
+from p2ptrain.net.addresses import ip_version
 from p2ptrain.net.members.invite import EntryPoint, Invite, decode_invite
 from p2ptrain.net.members.invite_link import ENTRY_POINTS_MAX, Invitation, PageReply
 from p2ptrain.net.trust.certificates import Role
@@ -26,6 +27,9 @@ FETCH_S: Seconds = 15.0
 
 REPLY_BYTES_MAX = 32 * 1024
 REDIRECTS_MAX = 3
+
+_NAMED_MAX = 4
+"""As many as a swarm has paired servers."""
 
 
 def resolve(invitation: Invitation) -> tuple[Invite, tuple[EntryPoint, ...]]:
@@ -57,7 +61,18 @@ def resolve(invitation: Invitation) -> tuple[Invite, tuple[EntryPoint, ...]]:
             "copy the whole link again, and put it in double quotes",
         )
     hints = list(dict.fromkeys([*fresh, *invitation.entry_points]))[:ENTRY_POINTS_MAX]
-    return invite, tuple(dict.fromkeys([*invite.entry_points, *hints]))
+    known = [*invite.entry_points, *hints]
+    return invite, tuple(dict.fromkeys([*known, *_by_name(invitation.pages, known)]))
+
+
+def _by_name(pages: Sequence[str], known: Sequence[EntryPoint]) -> list[EntryPoint]:
+    """Return the first entry points, which are the servers', under the name in the link.
+
+    Only the name leads to a server that has moved, or to an IPv4 server from a network with IPv6 alone.
+    """
+    hosts = [host for page in pages if (host := urlsplit(page).hostname) and not ip_version(host)]
+    servers = list(dict.fromkeys((entry.port, entry.peer) for entry in known))[:_NAMED_MAX]
+    return [EntryPoint(host, port, peer) for host in hosts for port, peer in servers]
 
 
 def fetch_all(urls: Sequence[str], bytes_max: int, timeout_s: Seconds) -> list[bytes | UnreachableError]:
