@@ -80,7 +80,8 @@ def save_server(folder: SwarmFolder, server: Server) -> None:
     for old in servers.all():
         if _replaces(server, old) and old.key != server.key and old.peer in delegates:
             name = short(PeerId(old.peer))
-            warn(f"the earlier server {name} can still admit; if it is gone: `p2ptrain swarm revoke {name}`")
+            warn(f"the earlier server {name} can still admit, which does no harm if its disk was wiped")
+            warn(f"  if not: `p2ptrain swarm revoke {name}`; members that it admitted must then join again")
     servers.change(lambda found: [*(one for one in found if not _replaces(server, one)), server])
 
 

@@ -41,7 +41,7 @@ from p2ptrain.protocol.effects import (
 )
 from p2ptrain.protocol.errors import Offence, P2PTrainError, RemoteProtocolError, WeightsError
 from p2ptrain.protocol.inputs import Input
-from p2ptrain.protocol.messages import Contact
+from p2ptrain.protocol.messages import Contact, Message
 from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.signed_envelope import _STAGES_MAX, VERSION, Opener, Sealer, version_of
 from p2ptrain.protocol.spot_check import SpotCheck, Vouch
@@ -224,6 +224,16 @@ class Driver:
         """Sign this node's updated contact and send it to all connected peers."""
         self.feed(inputs.Signed(self._sealer.seal(contact)))
 
+    def sign_with(self, sealer: Sealer) -> None:
+        """Sign all further messages with another boot number."""
+        self._sealer = sealer
+
+    def send(self, peer: PeerId, message: Message) -> None:
+        self.transport.send(peer, self._sealer.seal(message).raw)
+
+    def dial(self, peer: PeerId) -> None:
+        self._background.start(self.transport.dial(peer))
+
     async def saved(self, timeout_s: Seconds) -> bool:
         """Wait for the pending checkpoint, if any, and return whether it was saved."""
         if self._saving is None:
@@ -240,7 +250,7 @@ class Driver:
     # -- effects -------------------------------------------------------------------------------------
 
     def _send(self, effect: Send) -> None:
-        self.transport.send(effect.to, self._sealer.seal(effect.message).raw)
+        self.send(effect.to, effect.message)
 
     def _sign(self, effect: Sign) -> None:
         self._inbox.append(inputs.Signed(self._sealer.seal(effect.statement)))

@@ -41,6 +41,7 @@ from p2ptrain.net.channel.sockets import Sockets
 from p2ptrain.net.channel.traffic import Bandwidth, TrafficMeter
 from p2ptrain.net.event_loop import Background, loop_time
 from p2ptrain.net.members.join import JoinServer
+from p2ptrain.net.reach._identify import identify
 from p2ptrain.net.reach.client import CONNECTION_ERRORS, DIAL_S, Headers, PeerClient, PendingResponse, explain
 from p2ptrain.net.reach.dial_back import DialBack
 from p2ptrain.net.reach.hole_punching import (
@@ -282,10 +283,16 @@ class Transport:
         self._book.learn(peer, addresses)
 
     def meet(self, peer: PeerId, addresses: Collection[Address]) -> None:
-        """Record a peer's local-network addresses and dial it. No addresses means it has left."""
+        """Record addresses that were found for a peer, and dial it. No addresses means it has left."""
         self._book.hint(peer, addresses)
         if addresses and not self._is_up(peer) and not self._leaving and not self._refused(peer):
             self._background.start(self.dial(peer))
+
+    async def identify(self, address: Address) -> PeerId:
+        """Return the member that listens at an address, or raise UnreachableError."""
+        if not self._book.allow(address):
+            raise UnreachableError("its address cannot be dialled")
+        return await identify(address, self._context)
 
     async def dial(self, peer: PeerId, addresses: Iterable[str] = ()) -> bool:
         """Connect unless already connected. The outcome is also reported as `peer_up` or `peer_down`."""

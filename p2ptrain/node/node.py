@@ -81,6 +81,10 @@ class Node(StrategyRunner):
         """This node's signed contact, or None until it is signed."""
         return self._membership.own_contact
 
+    def signed_contact(self, peer: PeerId) -> bytes | None:
+        """Return a member's newest contact as it signed it, if one is known."""
+        return self._membership.signed_contact(peer)
+
     def reachable(self, now: Seconds) -> list[PeerId]:
         """Return the other members that are not known to be offline, sorted."""
         return self._membership.others(now)

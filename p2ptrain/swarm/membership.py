@@ -119,6 +119,10 @@ class Membership:
         record = self._directory.get(peer)
         return record.contact.message if record else None
 
+    def signed_contact(self, peer: PeerId) -> bytes | None:
+        record = self._directory.get(peer)
+        return record.contact.raw if record else None
+
     @property
     def own_contact(self) -> bytes | None:
         """This node's signed contact, or None until it is signed."""

@@ -7,10 +7,13 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from p2ptrain.control.api import Checkup
+from p2ptrain.control.api import Checkup, Finding
 from p2ptrain.daemon.doctor.network import CheckupContext, examine
 from p2ptrain.daemon.doctor.reachability import CloneEvidence
 from p2ptrain.daemon.driver import Driver
+from p2ptrain.daemon.peers._clock import are_all_out_of_date, clock_trouble, watch_clock
+from p2ptrain.daemon.peers._copies import CopyGuard
+from p2ptrain.daemon.peers._server_search import ServerSearch
 from p2ptrain.daemon.peers.contacts import FORMER_MAX, ContactBook, saved_contacts
 from p2ptrain.daemon.peers.invites import choose_entry_points
 from p2ptrain.daemon.peers.lan import JoinApproval, LanService
@@ -34,7 +37,7 @@ from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.messages import Contact, Message
 from p2ptrain.protocol.rate_limit import backoff
-from p2ptrain.protocol.signed_envelope import MessageCodec, Opener, Verified
+from p2ptrain.protocol.signed_envelope import MessageCodec, Opener, Sealer, Verified
 from p2ptrain.protocol.types import PeerId, Seconds, short
 
 REDIAL_FIRST_S, REDIAL_MAX_S = 5.0, 600.0
@@ -74,12 +77,13 @@ class SwarmNetwork:
         book: PeerBook,
     ) -> None:
         self.membership = folder.membership()
-        self._valid_from = self.membership.begins
         self._config = config
         self._caps = caps
         self._folder = folder
         self._identity = identity
         self._contact = contact
+        self._codec = codec
+        self._rejects_all = False
         self._book = book
         self.manager = MembershipManager(
             folder,
@@ -113,6 +117,7 @@ class SwarmNetwork:
         """Build the transport and connect it to the driver."""
         manifest = self._folder.manifest()
         self._driver = self.keeper.driver = driver
+        self._copies = CopyGuard(driver, self._identity.peer, self._folder.record().boots, self._reboot)
         self.transport = Transport(
             self._identity,
             self.membership,
@@ -120,7 +125,7 @@ class SwarmNetwork:
             blobs=self._folder.blobs,
             reception=self._join_server,
             routes=[*self.manager.routes(), *self.join_requests.routes(), *self.keeper.routes()],
-            refused=self.is_refused,
+            refused=lambda peer: self._copies.stands_back or self.is_refused(peer),
             distrusted=self.manager.revokes,
             allow=self._may_dial,
             relay=self._relay_bounds(),
@@ -135,6 +140,9 @@ class SwarmNetwork:
             self.transport,
             (manifest.name, manifest.task),
             self.join_requests.is_open,
+        )
+        self._search = ServerSearch(
+            self.manager, self.contacts, self.transport, self._identity.peer, lambda: len(driver.node.members)
         )
         self.manager.attach(self.transport, self._join_server, is_bootstrap=not self._contact.trains)
         self.transport.blobs.kept = self._folder.kept
@@ -161,6 +169,7 @@ class SwarmNetwork:
     def known(self) -> tuple[Verified[Message], ...]:
         """Load the saved contacts and pass their addresses to the transport."""
         contacts = self.contacts.load()
+        self._rejects_all = not contacts and are_all_out_of_date(self._folder)
         for contact in contacts:
             if isinstance(contact.message, Contact):
                 self.transport.learn(contact.sender, contact.message.addresses)
@@ -168,6 +177,7 @@ class SwarmNetwork:
 
     def start(self) -> None:
         """Start the background tasks. The node must already have started."""
+        self._driver.observers.append(self._copies.observe)
         self._background.start(self.contacts.run())
         self._background.start(self.manager.run())
         self._background.start(self.keeper.run())
@@ -176,7 +186,9 @@ class SwarmNetwork:
             # Many members may have left, but the one that admitted this node and the bootstraps rarely have.
             for peer, _ in (*self.contacts.some(bool, 1), *self.contacts.some(lambda one: not one.trains, 2)):
                 self._background.start(self.transport.dial(peer))
-        self._background.start(connect_when_clock_is_set(self._valid_from, self._dial_known))
+        self._background.start(connect_when_clock_is_set(self.membership.begins, self._dial_known))
+        self._background.start(watch_clock(self._on_clock_set))
+        self._background.start(self._search.run())
         self.nat.start()
         servers = ServerConnector(
             self._folder,
@@ -192,6 +204,7 @@ class SwarmNetwork:
     def stop(self) -> None:
         """Withdraw the local announcement and start no new work."""
         self.discovery.stop()
+        self._copies.close()
         self._background.stop()
 
     async def close(self) -> None:
@@ -246,7 +259,15 @@ class SwarmNetwork:
     def refusal_warning(self) -> str:
         """Why members refuse this node, or an empty string if none is known to."""
         now = wall_clock()
-        return clock_warning(now) if now < self._valid_from else self.manager.refusal_warning
+        return clock_warning(now) if now < self.membership.begins else self.manager.refusal_warning
+
+    def troubles(self) -> list[Finding]:
+        """Return what keeps this node's work from other members, each with its remedy."""
+        clock = clock_trouble(self.membership, self.nat.clock_offsets_s, self._rejects_all)
+        copies = self._copies.trouble
+        # A copy explains why no server is connected. A server is not troubled by the absence of another.
+        server = self._search.trouble if self._contact.trains and not copies else None
+        return [one for one in (copies, clock, server) if one is not None]
 
     def entry_points(self) -> tuple[EntryPoint, ...]:
         """Return up to eight addresses at which a stranger can join now."""
@@ -292,6 +313,18 @@ class SwarmNetwork:
                 break
         return bool(self.transport.connected)
 
+    def _on_clock_set(self) -> None:
+        self.manager.on_clock_set()
+        self.nat.clock_offsets_s = []
+        self.nat.reachability.verify_soon()
+        self._background.start(self._dial_known())  # their contacts looked invalid by the wrong clock
+
+    def _reboot(self, above: int) -> int:
+        boot = self._folder.count_boot(above=above).boots
+        self._driver.sign_with(Sealer(self._identity, self.membership.swarm, self._codec, boot))
+        self._driver.introduce(self._contact)
+        return boot
+
     async def _dial_former(self) -> None:
         """Until a peer connects, dial members whose saved contacts have expired: they may have renewed."""
         saved = saved_contacts(self._folder, expired=True)
@@ -314,6 +347,7 @@ class SwarmNetwork:
         return [one for one in self._seen_online.values() if not self.manager.revokes(one.peer)]
 
     def _on_connect(self, peer: PeerId) -> None:
+        self._rejects_all = False
         self.manager.on_connect(peer)
         self.nat.on_connect()
         if (rules := self.manager.state.succession) is not None:

@@ -7,6 +7,7 @@ from functools import partial
 
 import psutil
 
+from p2ptrain.daemon.doctor.reachability import CLOCK_WRONG_S
 from p2ptrain.daemon.peers.contacts import ContactBook
 from p2ptrain.daemon.storage.config import NetworkSettings, named_address
 from p2ptrain.net.addresses import (
@@ -281,6 +282,9 @@ class NatTraversal:
     """Connects `Reachability` to the transport and the router, and chooses relays when they are needed.
 
     It calls `changed` with the addresses to advertise whenever they change.
+
+    Attributes:
+        clock_offsets_s: how far the clocks of the members that last dialled back were ahead of this one.
     """
 
     def __init__(
@@ -297,6 +301,7 @@ class NatTraversal:
         self._contacts = contacts
         self._is_loopback = config.is_loopback
         self._is_unverified = True
+        self.clock_offsets_s: list[Seconds] = []
         secret = hashlib.sha256(identity.sign(SECRET_DOMAIN)).digest()
         asks_router = config.map_port and not self._is_loopback
         self.reachability = Reachability(
@@ -379,6 +384,10 @@ class NatTraversal:
         results = await self._transport.dial_back.ask_some(self._transport, peers, port)
         replies = [one for one in results if one.outcome is not DialBackOutcome.NO_ANSWER]
         self._is_unverified = not replies
+        self.clock_offsets_s = [one.offset_s for one in replies if one.offset_s is not None]
+        if min(map(abs, self.clock_offsets_s), default=0.0) > CLOCK_WRONG_S:
+            # The other side does not say when it has corrected its clock.
+            asyncio.get_running_loop().call_later(RECHECK_S, self.reachability.verify_soon)
         if not replies:
             return None
         found = tuple(str(address) for address in proven(replies) if is_public(address.host))

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable
 from datetime import timedelta
+from operator import methodcaller
 
 import msgspec
 from filelock import FileLock
@@ -145,6 +146,8 @@ class ServerConnector:
     async def _step(self) -> Seconds | None:
         """Contact each server that needs it, and return the delay until the next step."""
         servers = self._list.all()
+        if not self._manager.state.servers:  # they were paired by an earlier release
+            self._sign([one for one in servers if one.code is None and one.peer in self._delegates])
         waiting = [one for one in servers if one.code is not None]
         paired = [] if self._transport.connected else [one for one in servers if one.code is None]
         await asyncio.gather(*map(self._dial, paired), *map(self._tend, waiting))
@@ -204,10 +207,21 @@ class ServerConnector:
 
     def _finish(self, server: Server) -> None:
         self._contacts.save()  # invites are made from the saved contacts
+        self._sign([server])
         page = server.page and server.page_url
         self._publish(server, page)
         self._list.update(replace(server, code=None, page=page, problem=""))
         logger.info("paired with the server %s", server.address)
+
+    @property
+    def _delegates(self) -> dict[PeerId, bytes]:
+        return self._manager.state.delegates
+
+    def _sign(self, servers: list[Server]) -> None:
+        """Tell members where to look for these servers."""
+        for one in servers:
+            self._folder.decide(methodcaller("with_server", one.host, one.port, PeerId(one.peer)))
+            self._manager.reload()
 
     def _publish(self, server: Server, page: str) -> None:
         """Replace the server's page in the profile, and bring the public invite's addresses up to date."""

@@ -12,6 +12,7 @@ from random import Random
 
 import msgspec
 from aiohttp import web
+from msgspec.structs import replace
 
 from p2ptrain.daemon.public.owners import confirm_votes
 from p2ptrain.daemon.reporting.logs import logger
@@ -38,7 +39,7 @@ from p2ptrain.net.members.succession import (
     decode_votes,
     sign_vote,
 )
-from p2ptrain.net.members.swarm_state import SwarmState
+from p2ptrain.net.members.swarm_state import SuccessionRules, SwarmState
 from p2ptrain.net.reach.client import ask, read_body
 from p2ptrain.net.trust.authority import Issuer, decode_standby
 from p2ptrain.net.trust.certificates import public_key_of, wall_clock
@@ -174,6 +175,7 @@ class Stewardship:
             return
         self._hand_on(rules.stewards)
         if rules.founder == self._identity.peer:
+            self._redate(rules)
             self._beat(rules.absence_s)
         elif self._was_active != (self.issuer is not None):
             self._was_active = not self._was_active
@@ -182,6 +184,13 @@ class Stewardship:
             self.changed()
 
     # -- votes ---------------------------------------------------------------------------------------
+
+    def _redate(self, rules: SuccessionRules) -> None:
+        """Rules that a fast clock dated would void all votes, and hide any absence, until that date."""
+        if rules.since > self._now + rules.absence_s and self._compared_at is not None:
+            dated = replace(rules, since=int(self._now))
+            self._folder.decide(lambda state: replace(state, succession=dated))
+            self.decided()
 
     def _beat(self, absence_s: Seconds) -> None:
         """Sign a heartbeat when it is due. A founder that no member can hear counts as away."""

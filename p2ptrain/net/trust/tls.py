@@ -24,7 +24,9 @@ PeerTest = Callable[[PeerId], bool]
 
 
 class OtherPeerError(ssl.SSLCertVerificationError):
-    """The certificate is valid but belongs to another member."""
+    """The certificate is valid but belongs to another member, `peer`."""
+
+    peer: PeerId
 
 
 class PeerContext(ssl.SSLContext):
@@ -173,7 +175,9 @@ def _proved_peer(connection: PeerObject | PeerSocket) -> PeerId | None:
         raise ssl.SSLCertVerificationError(error.detail) from None
     peer = member.peer
     if not connection.server_side and connection.dialled != host_name(peer):
-        raise OtherPeerError("another peer answers there")
+        mismatch = OtherPeerError("another peer answers there")
+        mismatch.peer = peer
+        raise mismatch
     if context.refused(peer):
         raise ssl.SSLCertVerificationError("this peer is refused here")
     if member.issuer is not None and context.distrusted(member.issuer):
