@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from threading import Event
 
 from p2ptrain.protocol.types import Seconds
 
@@ -37,6 +38,9 @@ warnings: dict[object, str] = {}
 
 slowed: dict[str, str] = {}
 """Why the GPU takes slower steps than it could, by what it does without. `status` shows all."""
+
+has_waited = Event()
+"""Set again and again by whoever waits for members to send a file, so that this is not taken for a freeze."""
 
 
 @contextmanager

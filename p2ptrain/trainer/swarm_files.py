@@ -21,6 +21,7 @@ from p2ptrain import _system
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.types import BlobId, Ref, blob_id, chunk_digest
+from p2ptrain.trainer import activity
 from p2ptrain.trainer.process import messages
 
 T = TypeVar("T")
@@ -127,6 +128,7 @@ class SwarmFileStore:
             parent = os.getppid()
             self.ask(messages.FileRequest(blob, size, what))
             while not path.exists() and not gives_up() and os.getppid() == parent:
+                activity.has_waited.set()
                 time.sleep(POLL_INTERVAL_S)
         if not path.exists():
             raise ConfigError(

@@ -16,6 +16,9 @@ STEP_S = float(os.environ.get("TEST_STEP_S", "0.005"))
 IN_DAEMON = "p2ptrain.trainer.process.worker" in sys.orig_argv
 """Steps are not slowed down elsewhere, such as in the simulator."""
 
+HANG_FILE = os.environ.get("TEST_HANG_FILE", "")
+"""When this file appears, one step never ends, as in a hung driver."""
+
 
 @dataclass(frozen=True)
 class Config:
@@ -35,6 +38,9 @@ def data(cfg: Config, split: str) -> TensorDataset:
 def loss(net: nn.Module, batch: list[Tensor]) -> tuple[Tensor, dict[str, Tensor]]:
     if IN_DAEMON:
         Event().wait(STEP_S)
+        if HANG_FILE and os.path.exists(HANG_FILE):
+            os.unlink(HANG_FILE)
+            Event().wait()
     return classification(net, batch)
 
 

@@ -1,4 +1,4 @@
-"""Supervises the trainer process: starts it, exchanges messages with it and restarts it if it dies."""
+"""Supervises the trainer process: starts it, talks to it, and restarts it if it dies or hangs."""
 
 import asyncio
 import os
@@ -12,6 +12,7 @@ import msgspec
 from p2ptrain.daemon.processes import be_nice, kill, start
 from p2ptrain.daemon.storage.config import Config
 from p2ptrain.daemon.storage.swarms import SwarmFolder
+from p2ptrain.daemon.training._watchdog import TICK_S, Watchdog
 from p2ptrain.net.event_loop import loop_time
 from p2ptrain.protocol.effects import Stage
 from p2ptrain.protocol.errors import LocalProtocolError, P2PTrainError
@@ -78,6 +79,7 @@ class TrainerProcess:
         fetch: called with each shared file that the trainer lacks.
         fetch_shard: called with each shard that the trainer lacks; it must send a `ShardReply`.
         on_hashed: called with the id, size and chunk digests of each blob that the trainer writes.
+        watchdog: knows whether the process has frozen.
     """
 
     def __init__(
@@ -92,6 +94,7 @@ class TrainerProcess:
         self.on_hashed: Callable[[BlobId, int, bytes], None] = lambda *_: None
         self.writes_text = self.was_unloaded = False
         self._pid = self.memory_failures = 0
+        self.watchdog = Watchdog()
         self._setup = setup
         self._feed = feed
         self._log = log
@@ -110,6 +113,11 @@ class TrainerProcess:
     def pid(self) -> int | None:
         process = self._process
         return (self._pid or process.pid) if process and process.returncode is None else None
+
+    @property
+    def stall(self) -> str:
+        """Why the process takes no steps, if it does not."""
+        return (self.pid is not None and self.watchdog.stall) or self._stalled
 
     def send(self, command: messages.Command) -> None:
         """Send a command. Without a process it is dropped, like all work in progress."""
@@ -260,10 +268,12 @@ class TrainerProcess:
         assert process.stdin is not None
         assert process.stdout is not None
         assert process.stderr is not None
-        process.stdin.write(messages.frame(self._setup))
+        process.stdin.write(messages.frame(msgspec.structs.replace(self._setup, is_watched=True)))
         stderr = asyncio.create_task(self._log_stderr(process.stderr))
+        self.watchdog.on_start()
+        watch = asyncio.create_task(self._kill_if_frozen())
         try:
-            reason = await self._read(process.stdout)
+            reason = await self._read(process.stdout) or self.watchdog.verdict
             code = await self._wait_for_exit(process)
             await stderr
         except asyncio.CancelledError:
@@ -272,11 +282,18 @@ class TrainerProcess:
             raise
         finally:
             stderr.cancel()
+            watch.cancel()
             self.activity = self.data_warning = self._stalled = ""
             self.slowed = ()
             self._fail_pending("the trainer died before replying")
         self.memory_failures += code == KILLED and not (reason or self._unloading)
         return reason or self._describe_exit(code)
+
+    async def _kill_if_frozen(self) -> None:
+        while True:
+            await asyncio.sleep(TICK_S)
+            if self.watchdog.tick(is_loading=self.is_loading):
+                self.kill()
 
     async def _read(self, stream: asyncio.StreamReader) -> str:
         """Dispatch replies until the pipe closes, and return the reason for a crash, if any."""
@@ -316,6 +333,7 @@ class TrainerProcess:
                         self.activity, self.data_warning = reply.text, reply.warning
                         self._stalled = reply.stalled
                         self.slowed = reply.slowed
+                        self.watchdog.on_report(reply)
                     case messages.Crashed():
                         self.memory_failures += reply.lacks_memory
                         self._is_final = reply.is_final

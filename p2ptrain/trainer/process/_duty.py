@@ -53,6 +53,7 @@ class WorkClock:
         self._source = source
         self._read_at = source()
         self._total: Seconds = 0.0
+        self._piece_began: Seconds = 0.0
         self._is_resting = False
         self._lock = Lock()
 
@@ -64,9 +65,18 @@ class WorkClock:
                 self._total += passed
             return self._total
 
+    def begin_piece(self) -> None:
+        """Note that one piece of work has ended, so that the thread which does it is not stuck."""
+        self._piece_began = self()
+
+    @property
+    def piece_s(self) -> Seconds:
+        """How long the current piece of work has taken."""
+        return max(0.0, self() - self._piece_began)
+
     @contextmanager
     def stopped(self) -> Iterator[None]:
-        self()
+        self.begin_piece()
         self._is_resting = True
         try:
             yield

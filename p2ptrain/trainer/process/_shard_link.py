@@ -2,10 +2,14 @@
 
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextlib import suppress
 from threading import Lock
 
 from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.trainer import activity
 from p2ptrain.trainer.process.messages import ShardReply, ShardRequest
+
+WAIT_S = 5.0
 
 
 class DaemonLink:
@@ -23,7 +27,10 @@ class DaemonLink:
                 raise ConfigError("the daemon is gone")
             reply = self._waiting.setdefault(reference, Future())
         self._send(ShardRequest(reference))
-        return reply.result()
+        while True:
+            activity.has_waited.set()
+            with suppress(TimeoutError):
+                return reply.result(WAIT_S)
 
     def on_reply(self, reply: ShardReply) -> None:
         with self._lock:

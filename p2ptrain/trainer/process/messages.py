@@ -115,6 +115,7 @@ class Setup(PartitionPlan, frozen=True, forbid_unknown_fields=True, kw_only=True
     own_data: the user's file or folder for this swarm.
     split: hold only a pipeline's stage in memory, for this many micro-batches a step; 0 holds all layers.
     data_cap: the bytes of fetched shards that stay on disk; 0 for no limit.
+    is_watched: send `TrainerActivity` every few seconds, even if it has not changed.
     """
 
     task: str
@@ -141,6 +142,7 @@ class Setup(PartitionPlan, frozen=True, forbid_unknown_fields=True, kw_only=True
     own_data: str = ""
     split: Natural = 0
     data_cap: Natural = 0
+    is_watched: bool = False
 
     @classmethod
     def of(cls, manifest: Manifest, **local: Any) -> "Setup":
@@ -373,12 +375,14 @@ class TrainerActivity(Struct, frozen=True, tag=True):
 
     stalled: why it takes no steps, if it does not.
     slowed: why its GPU takes slower steps than it could.
+    busy_s: how long it has been at one piece of work, such as a step.
     """
 
     text: str
     warning: str = ""
     stalled: str = ""
     slowed: tuple[str, ...] = ()
+    busy_s: float = 0.0
 
 
 class Crashed(Struct, frozen=True, tag=True):

@@ -5,6 +5,7 @@ import gc
 if __name__ == "__main__":  # garbage collection during torch's import takes a third of the startup time
     gc.set_threshold(100_000)
 
+import itertools
 import math
 import os
 import struct
@@ -20,6 +21,7 @@ from queue import Empty, SimpleQueue
 from typing import Any, BinaryIO
 
 import torch
+from msgspec.structs import replace
 
 from p2ptrain import _full_disk
 from p2ptrain.protocol.effects import Halt
@@ -55,6 +57,9 @@ _MEMORY_EVERY_S: Seconds = 60.0
 
 DATA_POLL_S: Seconds = 0.02
 ACTIVITY_S: Seconds = 0.7
+
+_ALIVE_EVERY = 7
+"""Every so many times, the activity is sent even if it is the same. See `daemon/training/_watchdog.py`."""
 
 _SENDING = threading.Lock()
 _clock, _pulse = WorkClock(), Pulse()
@@ -191,6 +196,7 @@ class TrainerWorker:
 
     def _rest_within_step(self) -> None:
         _pulse.beat()
+        _clock.begin_piece()
         if not self._duty.rests:
             return
         synchronise(self._engine.device)
@@ -324,15 +330,22 @@ class TrainerWorker:
                 self._send(item.result())
 
 
-def _report_activity(send: Callable[[messages.TrainerReply], None]) -> None:
+def _report_activity(send: Callable[[messages.TrainerReply], None], is_watched: bool) -> None:
     said = messages.TrainerActivity("")
-    while True:
+    if is_watched:
+        send(said)
+    for turn in itertools.count(1):
         time.sleep(ACTIVITY_S)
         _clock()
         warning = next(filter(None, list(activity.warnings.values())), "")
         slowed = tuple(activity.slowed.values())
-        if (now := messages.TrainerActivity(activity.current(), warning, _pulse.trouble(), slowed)) != said:
-            send(said := now)
+        now = messages.TrainerActivity(activity.current(), warning, _pulse.trouble(), slowed)
+        if now.text != said.text or activity.has_waited.is_set():
+            activity.has_waited.clear()
+            _clock.begin_piece()
+        if now != said or (is_watched and turn % _ALIVE_EVERY == 0):
+            send(replace(now, busy_s=_clock.piece_s))
+        said = now
 
 
 def _check_blob(blob: BlobId, check: Callable[[], None]) -> messages.TrainerReply:
@@ -359,7 +372,7 @@ def main() -> int:
         folders.set_user_data(setup.own_data)
         swarm_files.use(setup.file_folder)
         swarm_files.ask_daemon = send
-        threading.Thread(target=_report_activity, args=(send,), daemon=True).start()
+        threading.Thread(target=_report_activity, args=(send, setup.is_watched), daemon=True).start()
         worker = TrainerWorker(setup, reading, send)
         gc.freeze()
         gc.set_threshold(700)  # Python's default
