@@ -15,7 +15,7 @@ from p2ptrain.cli import _streams
 from p2ptrain.cli.context import connect, pass_home
 from p2ptrain.cli.output import LINE_CHARS_MAX, Exit, json_option, paint, say, write_json
 from p2ptrain.cli.progress import status_line_hidden, waiting
-from p2ptrain.control import _history, claims, formatting, progress
+from p2ptrain.control import _build, _history, claims, formatting, progress
 from p2ptrain.control.api import Contribution, DeviceView, Status
 from p2ptrain.control.client import Client
 from p2ptrain.control.formatting import clock, human_bytes, human_seconds
@@ -55,11 +55,11 @@ def status(home: Home, watch: bool, json_file: str | None) -> None:
             return _record(client, json_file)
         with contextlib.suppress(KeyboardInterrupt):
             while True:
-                shown = format_status(client.status())
+                shown = format_status(_build.with_warning(client.status()))
                 click.echo(f"{CLEAR_SCREEN if sys.stdout.isatty() else ''}{shown}\n")
                 time.sleep(WATCH_EVERY_S)
         return
-    current = client.status()
+    current = _build.with_warning(client.status())
     if json_file is not None:
         write_json(current, json_file)
     else:

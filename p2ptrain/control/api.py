@@ -195,6 +195,7 @@ class Status(Struct, frozen=True):
     milestones: oldest first.
     away: what has happened since the last `POST /v1/seen`; empty if that was recent or nothing has.
     is_stalled: the node's state is `training`, but it takes no steps, as while it waits for data.
+    build: a digest of the daemon's source files, which tells two commits of one version apart.
     """
 
     schema: int
@@ -233,6 +234,7 @@ class Status(Struct, frozen=True):
     sample: RecentSample | None = None
     contribution: Contribution | None = None
     is_stalled: bool = False
+    build: str = ""
 
 
 class Done(Struct, frozen=True):

@@ -141,7 +141,10 @@ class DaemonCommands:
 
     async def checkup(self) -> api.Checkup:
         notes = self._parts.notes
-        return await self._network.checkup(notes.counts["identity_used_elsewhere"], notes.replaced)
+        found = await self._network.checkup(notes.counts["identity_used_elsewhere"], notes.replaced)
+        # A trouble has been watched for longer than a check, so it replaces the one of its name.
+        findings = {one.name: one for one in (*found.findings, *self._reporter.troubles())}
+        return api.Checkup(tuple(findings.values()))
 
     def invite(self, command: api.InviteCommand) -> api.Invited:
         parts, uses = self._parts, command.uses or api.INVITE_USES_MAX

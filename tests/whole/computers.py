@@ -26,6 +26,7 @@ from unittest.mock import patch
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from msgspec.structs import replace
 
 from p2ptrain.daemon.daemon import Daemon, StartMode
 from p2ptrain.daemon.resources import enforcer
@@ -73,6 +74,7 @@ class Computer(network.Host):
 
     node: the node of the current or latest daemon.
     signed: when each report was signed, by (boot, sequence).
+    clock_error_s: how far its wall clock is ahead.
     """
 
     def __init__(self, world: "World", number: int) -> None:
@@ -91,6 +93,7 @@ class Computer(network.Host):
         self.node: Node | None = None
         self.signed: dict[tuple[int, int], Seconds] = {}
         self.starts = 0
+        self.clock_error_s = 0.0
         self.mode = StartMode.TRAIN
         self._config = Config(
             name=self.name,
@@ -167,6 +170,14 @@ class Computer(network.Host):
                 self.world.loop.failures.append(f"{self.name} does not stop: {_left(process)}")
                 network.kill(process, power=False)
             await asyncio.sleep(0.1)
+
+    def move(self, ip: str) -> None:
+        """Give it another address while its daemon is stopped."""
+        assert not self.up
+        del self.network.hosts[self.ip]
+        self.ip = ip
+        self.network.hosts[ip] = self
+        self._config = replace(self._config, network=replace(self._config.network, listen=ip))
 
     def kill_trainer(self) -> None:
         """Kill the trainer, as the out-of-memory killer would."""
@@ -339,7 +350,9 @@ def _clock(world: World, base: datetime) -> type[datetime]:
     class Clock(datetime):
         @classmethod
         def now(cls, tz: Any = None) -> datetime:
-            return base + timedelta(seconds=world.skipped_s + world.speed * world.loop.time())
+            process = HERE.get()
+            error_s = getattr(process.host, "clock_error_s", 0.0) if process else 0.0
+            return base + timedelta(seconds=error_s + world.skipped_s + world.speed * world.loop.time())
 
     return Clock
 

@@ -10,8 +10,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from msgspec import Struct
+from msgspec.structs import replace
 from textual.message import Message
 
+from p2ptrain.control import _build
 from p2ptrain.control.api import Event, Frame, PeerTraffic, Point, Status, Turn
 from p2ptrain.control.client import START_HINT, Client
 from p2ptrain.control.live import watch
@@ -102,7 +104,7 @@ async def live(node: Node, every_s: float = 1.0) -> AsyncIterator[Frame | Discon
     while True:
         try:
             async for frame in watch(node.client.endpoint, every_s):
-                yield frame
+                yield replace(frame, status=_build.with_warning(frame.status))
             yield Disconnected("the daemon has stopped", START_HINT)
         except ControlError as error:
             yield Disconnected(error.message, error.hint)

@@ -7,11 +7,12 @@ from pathlib import Path
 from msgspec import Struct
 
 from p2ptrain import __version__
+from p2ptrain.control import _build
 from p2ptrain.control.api import SCHEMA, Finding, Status
 from p2ptrain.control.client import Client
 from p2ptrain.daemon.doctor import computer, network
 from p2ptrain.daemon.doctor import gpu as graphics
-from p2ptrain.daemon.doctor.findings import broken, failure, ok, skipped
+from p2ptrain.daemon.doctor.findings import broken, failure, ok, skipped, warning
 from p2ptrain.daemon.doctor.gpu import TorchProbe
 from p2ptrain.daemon.doctor.shared_data import shared_data
 from p2ptrain.daemon.storage.config import Config
@@ -109,6 +110,12 @@ def _daemon(home: Home) -> tuple[Finding, Client | None, Status | None]:
     summary = f"pid {status.pid}, {status.node.state}: {status.node.reason}"
     if status.node.state == "recovering":
         return failure("daemon", summary, "see `p2ptrain logs` for the cause"), client, status
+    if status.manners.reason == "disk_full" and status.node.state == "paused":
+        return failure("daemon", summary, "it goes on by itself once there is room"), client, status
+    if differs := _build.mismatch(status):
+        return warning("daemon", f"{summary}; {differs}", _build.RESTART), client, status
+    if status.is_stalled:
+        return warning("daemon", summary, "if this lasts, see `p2ptrain logs` for the cause"), client, status
     return ok("daemon", summary), client, status
 
 

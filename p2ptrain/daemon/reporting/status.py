@@ -12,7 +12,8 @@ from datetime import datetime
 from msgspec.structs import replace
 
 from p2ptrain import __version__
-from p2ptrain.control.api import SCHEMA, PeerTraffic, Point, Status, SwarmView
+from p2ptrain.control._build import build
+from p2ptrain.control.api import SCHEMA, Finding, PeerTraffic, Point, Status, SwarmView
 from p2ptrain.coordination.pacing import TogetherView
 from p2ptrain.daemon.driver import Driver
 from p2ptrain.daemon.peers.network import SwarmNetwork
@@ -80,6 +81,7 @@ class StatusReporter:
     def __init__(self, parts: Components) -> None:
         self._parts = parts
         self._started = loop_time()
+        self._build = build()
         self._manifest = parts.folder.manifest()
         self._last_point = next(reversed(read(parts.folder.path, or_empty=True)), None)
 
@@ -89,6 +91,7 @@ class StatusReporter:
         exchanges = parts.driver.node.warnings()
         warnings = parts.trainer.warning, self._other_data(node), *exchanges, parts.highlights.warning
         warnings += (parts.shards.warning, parts.trainer.data_warning, *parts.trainer.slowed)
+        warnings = (*(f"{one.seen}; {one.repair}" for one in self.troubles()), *warnings)
         return Status(
             schema=SCHEMA,
             version=__version__,
@@ -126,11 +129,22 @@ class StatusReporter:
             sample=parts.progress.sample,
             contribution=parts.progress.contribution(),
             is_stalled=self._is_stalled(node),
+            build=self._build,
         )
+
+    def troubles(self) -> list[Finding]:
+        """Return what is wrong with this computer or its connections, for `status` and `doctor` alike."""
+        parts = self._parts
+        found = [*parts.network.troubles(), parts.trainer.watchdog.trouble]
+        rule = parts.enforcer.manners
+        if rule.reason == "disk_full" and parts.driver.node.state == State.SERVING:  # a server does not pause
+            seen = "this server cannot store the swarm's work"
+            found.append(Finding("storage", "failure", seen, rule.sentence))
+        return [one for one in found if one is not None]
 
     def _is_stalled(self, node: NodeView) -> bool:
         should_train = node.state == State.TRAINING and self._parts.driver.node.roles.assignment.trains
-        return should_train and bool(self._parts.trainer._stalled)
+        return should_train and bool(self._parts.trainer.stall)
 
     def _has_other_data(self, peer: PeerView) -> bool:
         own, theirs = (data.partition(":")[0] for data in (self._parts.network.data, peer.data))
@@ -184,7 +198,7 @@ class StatusReporter:
         elif node.partners == 0 and is_cut_off:
             node = replace(node, reason="alone: no other member can be reached; see `p2ptrain peers`")
         if self._is_stalled(node) and not problem:
-            node = replace(node, reason=self._parts.trainer._stalled, partners=None, activity="")
+            node = replace(node, reason=self._parts.trainer.stall, partners=None, activity="")
         return replace(node, peers=tuple(map(self._peer, node.peers)))
 
     def _with_role(self, node: NodeView) -> NodeView:

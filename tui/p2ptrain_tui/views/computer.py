@@ -56,8 +56,9 @@ def computer_title(model: ViewModel, width: int) -> Text:
 
 
 def greeting(model: ViewModel, width: int, height: int) -> Text:
-    """Show what happened while the user was away, and any advice."""
-    texts = (model.away, GOOD), (model.status.role.advice, WARN)
+    """Show the warnings with their remedies, what happened while the user was away, and any advice."""
+    warnings = ((one, WARN) for one in model.status.warnings)
+    texts = *warnings, (model.away, GOOD), (model.status.role.advice, WARN)
     rows = [safe_text(row, style) for text, style in texts for row in textwrap.wrap(text, max(10, width))]
     return lines(*rows[:height], width=width)
 

@@ -1,0 +1,43 @@
+"""`status`, `top` and `doctor` say when the package was updated under a running daemon."""
+
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+from p2ptrain_tui.connection import Node, ViewModel, live
+from p2ptrain_tui.views.computer import greeting
+
+from p2ptrain.control import _build
+from p2ptrain.daemon import doctor
+from p2ptrain.daemon.storage.home import Home as HomeFolder
+from tests.daemon.helpers import Home
+
+
+async def test_all_three_name_the_cause_and_the_remedy(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    home.found(task="digits")
+    home.start("bootstrap")
+    assert "another version" not in home.call("status").out
+    released = replace(home.now(), version="0.2.0", build="")
+    assert "0.2.0" in _build.with_warning(released).warnings[0]
+
+    monkeypatch.setattr(_build, "build", lambda: "after the update")
+    frames = live(Node(home.home, home.control))
+    in_top = greeting(ViewModel(await anext(frames)), 60, 6).plain
+    await frames.aclose()
+    (finding,) = (one for one in doctor.examine(HomeFolder(home.home)) if one.name == "daemon")
+    for shown in (home.call("status").out, in_top, f"{finding.seen} {finding.repair}"):
+        assert "another version" in " ".join(shown.split())
+        assert "`p2ptrain stop`" in " ".join(shown.split())
+
+
+def test_two_commits_of_one_version_differ_and_two_installations_do_not(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def build_of(name: str, source: str) -> str:
+        (tmp_path / name / "daemon" / "__pycache__").mkdir(parents=True)
+        (tmp_path / name / "daemon" / "__pycache__" / f"{name}.pyc").touch()
+        (tmp_path / name / "daemon" / "daemon.py").write_text(source)
+        monkeypatch.setattr(_build, "PACKAGE", tmp_path / name)
+        return _build.build.__wrapped__()
+
+    assert build_of("first", "old") == build_of("second", "old") != build_of("third", "newer")
