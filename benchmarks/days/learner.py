@@ -47,7 +47,7 @@ class Model:
 
     done: the batches in the founder's first weights.
     is_fragile: whether the values come in equal pairs, which only a bad GPU drives apart. That raises the
-        loss and, unlike real damage, never heals.
+        loss. It fades only as far as later steps outnumber the earlier ones, so late damage all but stays.
     """
 
     parameters: int
@@ -237,6 +237,8 @@ class Learner:
             noise = self._rng.standard_normal(self.values, np.float32)
             if self._model.is_fragile:
                 noise = _in_pairs(noise)
+                faded = min(1.0, steps / (self._model.done + self._model.issued))
+                self._own -= faded * rule.dot(self._own, self._harmful) * self._harmful
             self._own += steps * self._drift + 1e-3 * math.sqrt(steps) * noise
             self._steps_due = 0
         return self._own

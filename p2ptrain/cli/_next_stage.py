@@ -1,5 +1,6 @@
 """`swarm next`: move a swarm on to another stage."""
 
+import math
 import secrets
 from contextlib import suppress
 from pathlib import Path
@@ -11,6 +12,7 @@ from msgspec.structs import replace
 
 from p2ptrain import _full_disk
 from p2ptrain.cli import _group
+from p2ptrain.cli.background import start_detached
 from p2ptrain.cli.context import daemon_status, find_swarm, notify_daemon, pass_home, settings_or_defaults
 from p2ptrain.cli.options import (
     parse_settings,
@@ -21,6 +23,8 @@ from p2ptrain.cli.options import (
     yes_option,
 )
 from p2ptrain.cli.output import confirm, say, warn
+from p2ptrain.cli.progress import poll, waiting
+from p2ptrain.control.api import Status
 from p2ptrain.daemon.storage.home import AlreadyRunningError, Home, lock_home
 from p2ptrain.planning.costs import UPLINK
 from p2ptrain.protocol.errors import ConfigError
@@ -39,6 +43,8 @@ OF_THE_MODEL = ("size", "tied", "edition", "model", "revision", "base", "base_by
 OF_THE_RECIPE = ("optimizer", "momentum", "weight_decay", "clip", "bits", "data", "context")
 OF_THE_FILES = ("field", "fields", "encoding", "header", "quotes", "sheet", "splits", "subset", "train_on")
 """These stay only if the data does. All other settings are derived anew."""
+
+FETCHING = "fetching the swarm's newest model"
 
 
 @click.command(
@@ -70,6 +76,8 @@ def next_stage(home: Home, /, name: str | None, yes: bool, **options: Any) -> No
     settings = _settings(folder.manifest(), options, path)
     if options["share_data"] or (settings.get("data") == SHARED and not path.startswith(folders.HUB_PREFIX)):
         own_data.confirm_sharing("text", path, yes)
+    if folder.manifest()._has_history and folder.has_others():
+        _catch_up(home, folder, yes)
     _warn_unless_finished(home, folder)
     result = results.trained_result(home, folder, "cpu")
     warn(f"stage {stage} begins with {results._choose_weights(result)}")
@@ -120,6 +128,31 @@ def _settings(before: Manifest, options: dict[str, Any], path: str) -> Settings:
     if options["share_data"] or path.startswith(folders.HUB_PREFIX):
         settings["data"] = SHARED
     return settings | {"reader": 3} | typed
+
+
+def _catch_up(home: Home, folder: "SwarmFolder", yes: bool) -> None:
+    """Wait until this computer has the swarm's newest model, which may be days ahead of its own."""
+    if daemon_status(home) is None:
+        say("starting p2ptrain, to fetch the swarm's newest model")
+        start_detached(home, ["start", folder.swarm.hex()])
+
+    def current() -> Status | None:
+        status = daemon_status(home, folder)
+        if status is None:
+            raise ConfigError(f"p2ptrain does not run `{folder.title}` here", "run `p2ptrain stop` first")
+        node = status.node
+        if node.state in ("paused", "recovering") or node.gpu_fault:
+            problem = f"this computer cannot fetch the swarm's newest model now: {node.reason}"
+            raise ConfigError(problem, "see `p2ptrain status`, and `p2ptrain resume` if it is paused")
+        activity.what = node.activity or FETCHING
+        return status if node.is_current or node.state == "finished" else None
+
+    with waiting(FETCHING) as activity:
+        status = poll(current, math.inf)
+    servers = [one for one in status.node.peers if not one.trains] if status else []
+    if servers and not any(one.connected for one in servers):
+        warn("the server cannot be reached, and may have a newer model than this computer")
+        confirm("Go on from this computer's model?", yes)
 
 
 def _warn_unless_finished(home: Home, folder: "SwarmFolder") -> None:

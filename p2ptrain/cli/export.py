@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2ptrain import __version__, _full_disk, _system
+from p2ptrain.cli._snapshots import find_kept, fragments_of
 from p2ptrain.cli.context import find_swarm, pass_home, use_data
 from p2ptrain.cli.model_card import LOADING, MARK, Card
 from p2ptrain.cli.options import data_option, device_option
@@ -20,6 +21,7 @@ from p2ptrain.cli.results import (
     _choose_weights,
     attached_result,
     personal_suffix,
+    shared_result,
     spare_device,
     trained_result,
 )
@@ -64,6 +66,7 @@ GGUF_FILES = re.compile(r"(model|adapter)\.gguf|Modelfile")
 @click.option("--about", default="", help="A description for the card; by default that of `publish`.")
 @click.option("--last", is_flag=True, help="Take the last weights, even if earlier ones are clearly better.")
 @click.option("--stage", type=click.IntRange(1), help="Take the result of an earlier stage.")
+@click.option("--snapshot", metavar="ID", help="Take one of `p2ptrain swarm snapshots`.")
 @data_option
 @device_option
 @pass_home
@@ -80,6 +83,7 @@ def export(
     about: str = "",
     last: bool = False,
     stage: int | None = None,
+    snapshot: str | None = None,
 ) -> None:
     """Export SWARM's local weights as safetensors, with a JSON model card.
 
@@ -109,12 +113,15 @@ def export(
             say(f"uploaded to {address}" + "; a new repository is private without --public" * (not public))
         return note
 
+    if snapshot is not None and (manifest.is_attached or stage):
+        raise ConfigError(
+            "a snapshot can be exported only from a task's present stage", "leave out --snapshot"
+        )
     if manifest.is_attached:
         attached = attached_result(home, folder)
         note = write(form, attached, None) if form else attached.save(path)
         return click.echo(f"{path}: step {attached.step:,}. {note}".strip())
-    result = trained_result(home, folder, spare_device(home, device))
-    history["weights"] = "the last weights" if last else _choose_weights(result)
+    result, history["weights"] = _weights(home, folder, spare_device(home, device), snapshot, last=last)
     say(f"exporting {history['weights']}")
     measured, reason = None, ""
     try:
@@ -126,7 +133,7 @@ def export(
     if measured is not None:
         say(f"evaluated on {measured.examples:,} test examples")
     extra = {"swarm": manifest.name, "strategy": manifest.strategy, "members": 1 + len(folder.contacts())}
-    samples = _samples(folder, result.step or 0)
+    samples = None if snapshot else _samples(folder, result.step or 0)
     if form:
         write(form, result, measured)
     else:
@@ -142,6 +149,27 @@ def export(
             )
         )
     click.echo(f"{path if form else out}: step {result.step:,}, test {_figure(result, measured)}")
+
+
+def _weights(
+    home: Home, folder: "SwarmFolder", device: str, snapshot: str | None, *, last: bool
+) -> tuple["TrainedModel", str]:
+    """Return the model to export, and which weights it has."""
+    from p2ptrain.daemon.storage._stages import PastStage
+
+    if snapshot is not None:
+        kept, name = find_kept(folder, snapshot)
+        parts = fragments_of(home, folder, kept)
+        return shared_result(home, folder, device, kept.work, len(kept.offer.parts), parts), name
+    if isinstance(folder, PastStage) and folder.kept.exists() and not any(folder.checkpoint.glob("*")):
+        from p2ptrain.daemon.training._kept_weights import KeptWeights
+        from p2ptrain.strategies.diloco._history.ancestry import Label
+
+        label, count, parts = KeptWeights(folder.blobs, folder.kept, 0).saved()
+        work = Label.decode(label).position.work
+        return shared_result(home, folder, device, work, count, parts), "the server's last weights"
+    result = trained_result(home, folder, device)
+    return result, "the last weights" if last else _choose_weights(result)
 
 
 def _figure(result: "TrainedModel", measured: "Evaluation | None") -> str:

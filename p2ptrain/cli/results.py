@@ -2,7 +2,7 @@
 
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -34,6 +34,7 @@ from p2ptrain.trainer.process.messages import Setup
 
 if TYPE_CHECKING:
     from p2ptrain.daemon.storage.swarms import SwarmFolder
+    from p2ptrain.trainer._diloco.rule import Values
     from p2ptrain.trainer.loop.result import LoopResult
     from p2ptrain.trainer.result import Evaluation, TrainedModel
 
@@ -388,6 +389,18 @@ def trained_result(home: Home, folder: "SwarmFolder", device: str, *, saves: boo
         result.step = 0  # a new stage begins with trained weights
     else:
         result.load_checkpoint(folder.checkpoint)
+    return result
+
+
+def shared_result(
+    home: Home, folder: "SwarmFolder", device: str, work: int, count: int, parts: Iterable["Values"]
+) -> "TrainedModel":
+    """Load `count` fragments of shared weights, which have been trained on `work` examples."""
+    result = _build(_setup(home, folder, device))
+    if result.vector.spec.count > result.parameters and _has_checkpoint(folder):
+        result.load_checkpoint(folder.checkpoint)  # for the buffers, which are not shared
+    result.load_fragments(count, parts)
+    result.step = work // max(1, getattr(result.cfg, "batch_size", 1))
     return result
 
 

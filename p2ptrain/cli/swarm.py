@@ -12,6 +12,7 @@ from msgspec.structs import asdict, replace
 from p2ptrain.cli import _goal, _group
 from p2ptrain.cli._finish import finish
 from p2ptrain.cli._next_stage import next_stage
+from p2ptrain.cli._snapshots import restore, snapshots
 from p2ptrain.cli.context import (
     allow_local_import,
     connect,
@@ -70,7 +71,7 @@ CHANGEABLE = ("name", "steps", "tokens", "target_loss", "codec")
 """Fields that can change without invalidating the weights."""
 
 
-@click.group(commands=[succession, owner, vote, finish, next_stage])
+@click.group(commands=[succession, owner, vote, finish, next_stage, snapshots, restore])
 def swarm() -> None:
     """Manage swarms and their members."""
 

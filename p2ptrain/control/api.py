@@ -359,6 +359,19 @@ class AdmitCommand(Struct, frozen=True):
     code: str
 
 
+class SnapshotCommand(Struct, frozen=True):
+    """Download the dated snapshot whose id starts so. Repeat the command to see how far that is."""
+
+    id: str
+
+
+class SnapshotDownload(Struct, frozen=True):
+    """The download is complete when both are equal."""
+
+    done_bytes: int
+    size_bytes: int
+
+
 class Finding(Struct, frozen=True):
     """The result of one check by `p2ptrain doctor`.
 

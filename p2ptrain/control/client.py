@@ -110,6 +110,10 @@ class Client:
         """Run the current model on a prompt."""
         return self._call(routes.SAMPLE, api.SampleCommand(prompt), SAMPLE_S)
 
+    def snapshot(self, id_: str) -> api.SnapshotDownload:
+        """Download a dated snapshot from the server, or say how far that is."""
+        return self._call(routes.SNAPSHOT, api.SnapshotCommand(id_))
+
     def page(self) -> api.Done:
         """Serve the swarm's page on this computer. The reply's message is its URL."""
         return self._call(routes.PAGE)

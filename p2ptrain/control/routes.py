@@ -49,6 +49,9 @@ PEER = Route("POST", "/v1/peer", api.PeerCommand, api.Done, "Bans, unbans or ren
 SAMPLE = Route("POST", "/v1/sample", api.SampleCommand, api.Sample, "Runs the current model on a prompt.")
 PAGE = Route("POST", "/v1/page", None, api.Done, "Serves the swarm's page locally; the message is its URL.")
 SEEN = Route("POST", "/v1/seen", None, api.Done, "Restarts the summary of what the user has missed.")
+SNAPSHOT = Route(
+    "POST", "/v1/snapshot", api.SnapshotCommand, api.SnapshotDownload, "Downloads a snapshot for `export`."
+)
 METRICS = Route("GET", "/metrics", None, str, "Returns metrics in the Prometheus text format.")
 
 ROUTES: tuple[Route[Any], ...] = tuple(one for one in globals().values() if isinstance(one, Route))

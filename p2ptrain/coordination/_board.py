@@ -38,6 +38,7 @@ class Board:
     changes: counts the times that the weights were replaced, when `steps` jumps.
     lost_steps: work that was in the weights here and no longer is.
     heard: the steps that each neighbour says are in its weights.
+    gpu_fault: why the member has stopped training; usually empty.
     register: the kept snapshots and the rollbacks, encoded. The node recalls it at the start.
     rollbacks, rolled_back_steps: the sums in it.
     """
@@ -56,6 +57,7 @@ class Board:
     transfer: Transfer | None = None
     warnings: tuple[str, ...] = ()
     heard: dict[PeerId, int] = field(default_factory=dict)
+    gpu_fault: str = ""
     register: bytes = b""
     rollbacks: int = 0
     rolled_back_steps: int = 0

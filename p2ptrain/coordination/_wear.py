@@ -18,6 +18,9 @@ SHARED_FACTOR = 2
 """While other members hold its work, a power cut costs a member only its optimiser's state and its place in
 the data. They keep best weights too, and rounds take their part of the day's writes."""
 
+SNAPSHOT_BYTES = 5.5
+"""For each parameter: a dated snapshot, and the copy whose loss is measured."""
+
 SNAPSHOTS_APART_MIN_S: Seconds = 300.0
 
 SNAPSHOTS_ROOM = 4

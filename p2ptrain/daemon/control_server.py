@@ -29,6 +29,7 @@ from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.daemon.reporting.recorder import WatchFeed
 from p2ptrain.daemon.reporting.status import METRICS_TYPE, Components, StatusReporter, format_metrics
 from p2ptrain.daemon.storage.settings import LiveSettings
+from p2ptrain.daemon.training._snapshot_download import SnapshotDownloads
 from p2ptrain.daemon.training.trainer import HANGS_S
 from p2ptrain.net.event_loop import loop_time
 from p2ptrain.net.members.invite_link import link_of
@@ -59,6 +60,8 @@ SAMPLE_LINES_MAX, LINE_CHARS_MAX = 200, 2000
 
 class DaemonCommands:
     """One method for each route in `control/routes.py`. Failures raise P2PTrainError."""
+
+    downloads: SnapshotDownloads
 
     def __init__(
         self,
@@ -111,6 +114,9 @@ class DaemonCommands:
             raise P2PTrainError(self._driver.save_failure or "the trainer did not answer in time")
         return api.Done("saved")
 
+    def snapshot(self, command: api.SnapshotCommand) -> api.SnapshotDownload:
+        return self.downloads.advance(command.id)
+
     def reload(self) -> api.Done:
         """Apply changes that a command or the user made in the home folder."""
         swarm = self._network.manager.reload()
@@ -144,7 +150,7 @@ class DaemonCommands:
         found = await self._network.checkup(notes.counts["identity_used_elsewhere"], notes.replaced)
         # A trouble has been watched for longer than a check, so it replaces the one of its name.
         findings = {one.name: one for one in (*found.findings, *self._reporter.troubles())}
-        return api.Checkup(tuple(findings.values()))
+        return api.Checkup((*findings.values(), *self._reporter.training_troubles()))
 
     def invite(self, command: api.InviteCommand) -> api.Invited:
         parts, uses = self._parts, command.uses or api.INVITE_USES_MAX

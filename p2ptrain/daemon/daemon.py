@@ -7,6 +7,7 @@ import os
 import secrets
 from collections.abc import Callable
 from enum import Enum, auto
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -30,13 +31,14 @@ from p2ptrain.daemon.reporting.recorder import NoteLog, ProgressRecorder, Traini
 from p2ptrain.daemon.reporting.status import Components, StatusReporter
 from p2ptrain.daemon.resources.enforcer import ResourceEnforcer, Sensors
 from p2ptrain.daemon.resources.sensors import SystemSensors
-from p2ptrain.daemon.storage import _stages
+from p2ptrain.daemon.storage import _snapshots, _stages
 from p2ptrain.daemon.storage.config import Config, _stays_awake, without_training_rules
 from p2ptrain.daemon.storage.history import History
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.daemon.storage.journal import Header, Journal
 from p2ptrain.daemon.storage.settings import LiveSettings
 from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms
+from p2ptrain.daemon.training._snapshot_download import SnapshotDownloads
 from p2ptrain.daemon.training.roles import RoleManager
 from p2ptrain.daemon.training.shards import ShardService
 from p2ptrain.daemon.training.shared_files import SharedFileFetcher
@@ -138,6 +140,8 @@ class Daemon:
             self._page.listen(self._config)
             await self._control.start()
             logger.info("started as %s in the swarm %s", self.name, self._manifest.name)
+            if self._manifest._has_history:
+                self._driver.feed(inputs._Recalled(_snapshots.stored(self._folder)))
             self._driver.feed(inputs.Started(self._network.known(), self._folder.held_blobs()))
             if self._manifest._has_history:
                 briefing = Briefing(self._network, self._driver.feed)
@@ -223,6 +227,7 @@ class Daemon:
             self._network.contacts.remember,
             self._notes.add,
         )
+        self._driver.store_register = partial(_snapshots.store, folder)
         self._driver.observers += self._journal.record, meter.record
         options = trainer_setup(self._manifest, self._config, folder)
         options = replace(options, costs=weighs_layers(setup.settings))
@@ -343,6 +348,7 @@ class Daemon:
         self._watch_feed = WatchFeed(self._reporter.status, self._folder.path)
         settings = LiveSettings(self._home.config, self._config, self._apply_config)
         commands = DaemonCommands(parts, self._reporter, self._watch_feed, settings, self.stop, self._page)
+        commands.downloads = SnapshotDownloads(self._folder, self._network.transport, self._background)
         self._control = ControlServer(commands, self._home.control, parts.started_at, self._started_by)
 
     def _apply_config(self, config: Config) -> None:

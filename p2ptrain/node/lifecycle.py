@@ -145,6 +145,7 @@ class NodeView(Struct, frozen=True):
     download: of the shared weights, while it lasts.
     is_handing_over: whether a stop or a pause waits for this member's work to reach another.
     is_current: under `diloco`, whether it has the newest weights that it knows of.
+    gpu_fault: why it has stopped training until its GPU passes a test; usually empty.
     rollbacks, rolled_back_steps: how often the swarm went back to a snapshot, and the steps that it gave up.
     """
 
@@ -173,5 +174,6 @@ class NodeView(Struct, frozen=True):
     download: Transfer | None = None
     is_handing_over: bool = False
     is_current: bool = False
+    gpu_fault: str = ""
     rollbacks: int = 0
     rolled_back_steps: int = 0

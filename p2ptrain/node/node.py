@@ -129,6 +129,7 @@ class Node(StrategyRunner):
             download=self._context._board.transfer if self._strategy else None,
             is_handing_over=self._departure is not None,
             is_current=self._context._board.is_current and self._strategy is not None,
+            gpu_fault=self._context._board.gpu_fault if self._strategy else "",
             rollbacks=self._context._board.rollbacks,
             rolled_back_steps=self._context._board.rolled_back_steps,
         )
@@ -356,7 +357,10 @@ class Node(StrategyRunner):
         if event.key == _DEPARTURE_TIMER:
             return self._depart()
         if event == SAVE_NOW:
-            return self._checkpoint() if self._position[0] != self._saved_step else []
+            is_unsaved = (
+                self._position[0] != self._saved_step or self._context._board.steps != self._saved_work
+            )
+            return self._checkpoint() if is_unsaved else []
         if event.key == CHECKPOINT_TIMER:
             return self._on_checkpoint_timer()
         return self._to_strategy(inputs.TimerFired(event.key.removeprefix(STRATEGY_TIMER)))

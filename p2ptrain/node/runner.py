@@ -96,6 +96,7 @@ class StrategyRunner:
         self._tested_on = tested_on(setup.settings)
         self._stopping = EarlyStopping(setup.manifest, setup.settings)
         self._saved_step = self._measured_step = 0
+        self._saved_work: int | None = None  # others' work changes the weights too
         self._has_evaluated = False
         self._trains, self.roles = True, RoleChooser(self._context)
         self._trained_alone = False
@@ -109,6 +110,7 @@ class StrategyRunner:
     def _checkpoint(self) -> list[Effect]:
         if self._strategy is None or not self._has_trainer:
             return []
+        self._saved_work = self._context._board.steps
         memory = self._context.count.memory(self._stopping.memory(self._strategy.memory()))
         return [Checkpoint(memory if len(memory) <= limits.MEMORY_BYTES_MAX else b"")]
 

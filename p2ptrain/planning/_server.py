@@ -16,8 +16,8 @@ ALLOWANCE = 10**12
 
 MONTH_DAYS = 31
 
-DISK_BYTES = 24
-"""For each parameter: two saves of the weights, two snapshots, and the means to replay."""
+DISK_BYTES = 36
+"""For each parameter: two saves of the weights, the means to replay, and ten snapshots."""
 
 MB = 10**6
 

@@ -36,8 +36,9 @@ WEIGHT_COPIES = 18
 """Disk space, in float32 copies of the weights: two checkpoints with optimiser state, and those offered to
 members (measured)."""
 
-ROUNDS_COPIES = 15
-"""Under `diloco`: two checkpoints, the best weights, means to replay and snapshots; see TRAINING.md."""
+ROUNDS_COPIES = 18
+"""Under `diloco`: two checkpoints, the best weights, means to replay and snapshots; see TRAINING.md.
+Three are for the dated snapshots of a founder without a server."""
 
 FIRST_DATA_BYTES = 5 * 10**6
 """The held-out data and the first shards."""
@@ -226,6 +227,8 @@ class Costs:
         parameters = max(1, plan.parameters)
         rate = _wear.bytes_per_s(parameters, is_shared=self._manifest._has_history and computers > 1)
         rate += plan.step_bytes / plan.step_s
+        if self._manifest._has_history:  # members take turns at measuring a snapshot
+            rate += _wear.SNAPSHOT_BYTES * parameters / _wear.snapshots_apart_s(parameters) / computers
         if computers > 1 and (interval_s := self.interval_s(computers)):
             rate += _STORED_PER_SENT * self.exchanged(computers) / interval_s
         starting_and_stopping = 2 * (_wear.CHECKPOINT_BYTES + _wear.BEST_BYTES) * parameters

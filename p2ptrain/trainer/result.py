@@ -3,7 +3,7 @@
 import hashlib
 import math
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,9 +17,11 @@ from safetensors.torch import save_file
 from torch import nn
 
 from p2ptrain import _system
-from p2ptrain.protocol.errors import ConfigError, P2PTrainError
+from p2ptrain.protocol.errors import ConfigError, P2PTrainError, WeightsError
 from p2ptrain.protocol.manifest import Settings
 from p2ptrain.protocol.types import Seconds
+from p2ptrain.trainer._diloco.fragments import Fragments
+from p2ptrain.trainer._diloco.rule import Values
 from p2ptrain.trainer.activity import doing
 from p2ptrain.trainer.data import loader
 from p2ptrain.trainer.data.loader import BatchLoader, Selection
@@ -128,6 +130,15 @@ class TrainedModel:
         self.vector.restore(state.tensors)
         self.step = state.facts.step
         self._memory = state.facts.memory
+
+    def load_fragments(self, count: int, parts: Iterable[Values]) -> None:
+        """Load shared weights of `diloco`, which have no buffers. Raises WeightsError if they do not fit."""
+        fragments = Fragments(self.parameters, count)
+        for at, values in enumerate(parts):
+            if len(values) != fragments.size(at):
+                raise WeightsError("that is not a snapshot of this model")
+            fragments.write(self.vector.flat, at, torch.from_numpy(values.copy()).to(self.device), adds=False)
+        self._memory = b""
 
     def measure(self, split: Literal["test", "validation"] = "test", *, is_brief: bool = False) -> Evaluation:
         """Evaluate on a split. Raises ConfigError or ManifestError if the data is missing.

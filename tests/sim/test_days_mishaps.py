@@ -1,4 +1,4 @@
-"""Bad GPUs, outages and rollbacks, late in a run, when the loss hardly falls. SECURITY.md states the bounds."""
+"""Bad GPUs, outages and rollbacks, late in a run, when the loss hardly falls. See SECURITY.md."""
 
 import pytest
 from msgspec.structs import replace

@@ -20,6 +20,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from p2ptrain.control.svg import badge
+from p2ptrain.daemon.page._health import Health
 from p2ptrain.daemon.page.server import VISITORS_MIN, PageServer, WebResource, WebSite, room_for_visitors
 from p2ptrain.daemon.page.summary import (
     DIGEST_BYTES,
@@ -32,6 +33,7 @@ from p2ptrain.daemon.page.summary import (
 from p2ptrain.daemon.page.summary_writer import SummaryWriter
 from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.daemon.reporting.status import Components
+from p2ptrain.daemon.storage import _snapshots
 from p2ptrain.daemon.storage.config import Config
 from p2ptrain.daemon.storage.home import modules_of
 from p2ptrain.installation import extras_for, source_url
@@ -178,6 +180,7 @@ class SwarmPage:
         self._writer = SummaryWriter(parts, identity, self._store)
         self._marker = folder.path / PUBLISHED_FILE
         self._was_published = self._marker.exists()
+        self._health = Health(parts)
         self._servers: list[PageServer] = []
         self._preview_url = ""
         network.transport.add_routes(self._gossip.routes())
@@ -212,6 +215,8 @@ class SwarmPage:
         while True:
             await asyncio.sleep(TICK_S)
             self._note_profile()
+            if self._servers:
+                self._health.observe(loop_time())
             if self._gossip.is_active:
                 await self._writer.update(int(wall_clock().timestamp()), may_sign=self._gossip.has_exchanged)
                 await self._gossip.exchange(self._network.transport)
@@ -270,6 +275,7 @@ class SwarmPage:
             time=int(wall_clock().timestamp()),
             progress=progress,
             sample_by=next(map(short, senders), "") if progress.sample else "",
+            lost=content.lost_work(_snapshots.read(self._parts.folder), manifest.example_tokens),
         )
         entry_points = self._network.entry_points()
         bodies = {f"/j/{facts.id}/entry-points": encode_entry_points(entry_points, facts.invite)}
@@ -278,6 +284,7 @@ class SwarmPage:
                 self._identity, state.listing, wall_clock(), facts.training, entry_points
             )
         replies = {path: WebResource(body, "application/json") for path, body in bodies.items()}
+        replies["/health"] = self._health.reply(loop_time())
         headers = content.security_headers()
         if self._was_published and state.profile is None and not is_preview:
             # Private links still need the entry points, and lists need the withdrawal.

@@ -19,6 +19,7 @@ from p2ptrain.control.milestones import sentence_of
 from p2ptrain.daemon.page.server import WebResource
 from p2ptrain.daemon.page.summary import AgreedProgress, CurvePoint, measurements
 from p2ptrain.protocol.types import clean
+from p2ptrain.strategies.diloco._history.register import Register
 from p2ptrain.swarm.credit import CreditTable
 from p2ptrain.trainer.process.messages import IMAGE_SIDE_MAX
 
@@ -30,8 +31,31 @@ JPEG_START, JPEG_PREAMBLE, JPEG_FRAME = b"\xff\xd8", (b"\xff\xe0", b"\xff\xdb"),
 LIVE_SECTIONS = ("intro", "goal", "figures", "sample", "progress", "members", "terms", "model")
 """The template's blocks that the stream keeps up to date."""
 
+ROLLBACKS_SHOWN = 5
+
 PULSE_S = 30
 """One event changes this often, so that a browser can tell a quiet swarm from a lost connection."""
+
+
+class PageRollback(Struct, frozen=True):
+    """`lost` is in tokens for a language model, and otherwise in examples."""
+
+    time: int
+    lost: int
+    is_ordered: bool
+
+
+class LostWork(Struct, frozen=True):
+    """What has been in the model and is no longer, in the unit of `PageRollback`.
+
+    rollbacks: the latest of `count`.
+    displaced: lost when two branches met, and the one with more work won.
+    """
+
+    rollbacks: tuple[PageRollback, ...] = ()
+    count: int = 0
+    rolled_back: int = 0
+    displaced: int = 0
 
 
 class PageFacts(Struct, frozen=True, kw_only=True):
@@ -70,6 +94,14 @@ class PageFacts(Struct, frozen=True, kw_only=True):
     training: int = 0
     run: Progress = Progress()
     time: int = 0
+    lost: LostWork = LostWork()
+
+
+def lost_work(register: Register, example_tokens: int) -> LostWork:
+    unit = example_tokens or 1
+    latest = register.rollbacks[-ROLLBACKS_SHOWN:]
+    rollbacks = tuple(PageRollback(int(one.at), one.lost * unit, one.by is None) for one in latest)
+    return LostWork(rollbacks, register.count, register.lost * unit, register.displaced * unit)
 
 
 def invite_mark(root_key: bytes) -> str:

@@ -34,7 +34,7 @@ class Briefing:
             clock_s = self._last.clock_s
         keep_bytes = rules.weights_bytes if rules else _Briefed().keep_bytes
         relayed = tuple(sorted(self._network.transport._relayed()))
-        brief = _Briefed(self._trusted(), clock_s, keep_bytes, relayed)
+        brief = _Briefed(self._trusted(), clock_s, keep_bytes, relayed, self._network.manager.state.restore)
         if brief != self._last:
             self._last = brief
             self._feed(brief)

@@ -142,9 +142,19 @@ class StatusReporter:
             found.append(Finding("storage", "failure", seen, rule.sentence))
         return [one for one in found if one is not None]
 
+    def training_troubles(self) -> list[Finding]:
+        """Return the warnings of `status` about this member's work, for `doctor`."""
+        parts = self._parts
+        is_faulty = bool(parts.driver.node.view(loop_time(), with_peers=False).gpu_fault)
+        found = []
+        for warning in (*parts.driver.node.warnings(), *parts.trainer.slowed):
+            seen, _, repair = warning.partition("; ")
+            found.append(Finding("training", "failure" if is_faulty else "warning", seen, repair))
+        return found
+
     def _is_stalled(self, node: NodeView) -> bool:
         should_train = node.state == State.TRAINING and self._parts.driver.node.roles.assignment.trains
-        return should_train and bool(self._parts.trainer.stall)
+        return should_train and bool(self._parts.trainer.stall or node.gpu_fault)
 
     def _has_other_data(self, peer: PeerView) -> bool:
         own, theirs = (data.partition(":")[0] for data in (self._parts.network.data, peer.data))
@@ -198,7 +208,9 @@ class StatusReporter:
         elif node.partners == 0 and is_cut_off:
             node = replace(node, reason="alone: no other member can be reached; see `p2ptrain peers`")
         if self._is_stalled(node) and not problem:
-            node = replace(node, reason=self._parts.trainer.stall, partners=None, activity="")
+            node = replace(
+                node, reason=node.gpu_fault or self._parts.trainer.stall, partners=None, activity=""
+            )
         return replace(node, peers=tuple(map(self._peer, node.peers)))
 
     def _with_role(self, node: NodeView) -> NodeView:

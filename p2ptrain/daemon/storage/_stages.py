@@ -16,7 +16,20 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest, decode_manifest
 from p2ptrain.tasks._data.storage.cache import ShardCache
 
-RUN_FILES = ("checkpoint", "blobs", "history.*", "journal*", "progress.json", "highlights.json", "summaries")
+RUN_FILES = (
+    "checkpoint",
+    "blobs",
+    "kept",
+    "snapshots",
+    "history.*",
+    "journal*",
+    "progress.json",
+    "highlights.json",
+    "summaries",
+)
+
+WORKING_FILES = ("blobs/pieces", "snapshots", "journal*")
+"""Nobody trains on in a past stage. Its last and best weights stay, and on a server its result."""
 
 
 class PastStage(SwarmFolder):
@@ -27,7 +40,8 @@ class PastStage(SwarmFolder):
         self._archive = _archive(folder, stage)
         self.checkpoint = self._archive / "checkpoint"
         self.blobs = self._archive / "blobs"
-        if not self.checkpoint.exists():
+        self.kept = self._archive / "kept"
+        if not (self.checkpoint.exists() or self.kept.exists()):
             raise ConfigError(f"this computer has no weights of stage {stage}", "leave out --stage")
 
     def manifest(self) -> Manifest:
@@ -45,14 +59,24 @@ def enter(folder: SwarmFolder) -> None:
         for path in [one for name in RUN_FILES for one in folder.path.glob(name)]:
             if not (archive / path.name).exists():
                 _system.move(path, archive / path.name)
-        if folder.kept.exists():
-            _system.patiently(lambda: shutil.rmtree(folder.kept))
         ShardCache(folder.files)._forget_places()
         if held == 1:
             write_private(archive / "manifest", folder.record().manifest)
     folder.prepare()
     _archive(folder, stage).mkdir(parents=True, exist_ok=True)
     write_private(_archive(folder, stage) / "manifest", folder._stage_manifest())
+    for earlier in range(1, stage):
+        _prune(_archive(folder, earlier))
+
+
+def _prune(archive: Path) -> None:
+    has_checkpoint = (archive / "checkpoint" / "checkpoint.safetensors").exists()
+    spare = ["checkpoint/checkpoint.previous.*"] if has_checkpoint else []
+    for path in [one for name in (*WORKING_FILES, *spare) for one in archive.glob(name)]:
+        if path.is_dir():
+            shutil.rmtree(path, ignore_errors=True)
+        else:
+            _system.discard(path)
 
 
 def _held(folder: SwarmFolder) -> int:

@@ -381,7 +381,7 @@ class SwarmFolder:
         """Delete what was learned: weights, checkpoints, history."""
         for folder in (self.blobs, self.checkpoint, self.kept):
             shutil.rmtree(folder, ignore_errors=True)
-        for path in [*self.path.glob("journal*"), *self.path.glob("history.*")]:
+        for path in [*self.path.glob("journal*"), *self.path.glob("history.*"), self.path / "snapshots"]:
             path.unlink(missing_ok=True)
         self.prepare()
 

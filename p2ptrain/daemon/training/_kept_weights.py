@@ -7,6 +7,7 @@ Fragments that fit in memory are kept up to date there, and the others are worke
 import hashlib
 import os
 from collections import deque
+from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
@@ -128,6 +129,13 @@ class KeptWeights:
         piece = self._stored[at].base
         link(self._folder / FOLDER / piece.blob, self._served / piece.blob)
         return Encoded(tag, (piece,))
+
+    def saved(self) -> tuple[bytes, int, Iterator[Values]]:
+        """Return the label, and the number and the values of the fragments, if no daemon uses the folder."""
+        self._load()
+        if not self._stored:
+            raise WeightsError("this server has kept no weights of that stage")
+        return self._label, len(self._stored), (self._current(at).weights for at in range(len(self._stored)))
 
     def screen(self, effect: shared_effects.Screen) -> Checked:
         where = self._stored[effect.fragment].where(effect.span)

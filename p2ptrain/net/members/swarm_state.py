@@ -123,6 +123,7 @@ class SwarmState(Struct, frozen=True, array_like=True):
         stage, manifest: from the second stage on, this manifest replaces the one that the swarm began with.
         servers: where members look for the paired servers.
         decided_at: when the founder last changed anything, in Unix seconds; 0 if that is not known.
+        restore: the number of the last order to roll the model back, and the digest of that snapshot.
     """
 
     version: Annotated[int, Meta(ge=0, le=1 << 53)] = 0
@@ -142,6 +143,7 @@ class SwarmState(Struct, frozen=True, array_like=True):
     manifest: bytes = b""
     servers: Annotated[tuple[_ServerPlace, ...], Meta(max_length=_SERVERS_MAX)] = ()
     decided_at: Natural = 0
+    restore: tuple[Natural, Annotated[bytes, Meta(max_length=32)]] = (0, b"")
 
     @property
     def revoked(self) -> frozenset[PeerId]:

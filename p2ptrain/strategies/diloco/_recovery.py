@@ -7,6 +7,7 @@ spoilt, the member *examines* them beside the shared weights and its best ones:
     the shared weights are spoilt too                 roll back, and object to their history
     only the local weights are spoilt                 go back to the shared ones
 
+It also examines them when another member objects to them, and agrees if it finds the same.
 Each of the last two halves the learning rate, which later recovers. The third in a row stops the member.
 """
 
@@ -34,6 +35,9 @@ ALARM = CLEARLY / 2
 
 ALARMS_SHARE = 0.02
 """At most this share of the time goes to such evaluations, in case the training loss is only noisy."""
+
+OBJECTIONS_APART_S: Seconds = 300.0
+"""Other members' objections lead to at most one examination in this time."""
 
 FAILURES_MAX = 3
 
@@ -70,20 +74,21 @@ class Recovery:
         self._changes = member.ctx._board.changes
         self.setbacks = saved or Setbacks()
         self.is_examining = False
+        self._objected_at: Seconds = -math.inf
         rounds.own.gpu.best = lambda: own.keep.offer
+        rounds.own.on_objection = self._on_objection
 
     @property
     def _best(self) -> Measured | None:
         best = self._own.keep.offer
         return None if best is None else Measured(best.loss, self._rounds.best_work)
 
-    def _is_spoilt(self, loss: float, good: Measured | None) -> bool:
+    def _is_spoilt(self, loss: float, good: Measured | None, *, is_suspected: bool = False) -> bool:
         member = self._member
         if good is None:
             return not math.isfinite(loss)
-        return is_spoilt(
-            self._manifest, Measured(loss, member.history.applied.work + member.local_work), good
-        )
+        found = Measured(loss, member.history.applied.work + member.local_work)
+        return is_spoilt(self._manifest, found, good, is_suspected=is_suspected)
 
     # -- watching --------------------------------------------------------------------------------------
 
@@ -121,6 +126,12 @@ class Recovery:
             self._examine()
         elif math.isfinite(self._smoothed):
             self._usual = self._smoothed
+
+    def _on_objection(self) -> None:
+        now = self._member.ctx.now
+        if now - self._objected_at > OBJECTIONS_APART_S and self._rounds.record is not None:
+            self._objected_at = now
+            self._examine()
 
     def _has_risen(self, loss: float, good: Measured | None) -> bool:
         """A model that overfits has a low training loss. Going back would not help it."""
@@ -179,13 +190,17 @@ class Recovery:
                 self._back_to_shared()
             return gpu.stop(MISCOMPUTES)
         # After long work alone, the shared weights are merely old.
-        if best is not None and not member.long_work and self._is_spoilt(shared, self._best):
-            return self._fail(partial(self._back_to_best, best, shared))
+        is_history_bad = (
+            best and not member.long_work and self._is_spoilt(shared, self._best, is_suspected=True)
+        )
         if self._is_spoilt(own, self._best):
-            is_best_newer = best is not None and member.long_work and best.loss < shared
-            return self._fail(
-                partial(self._back_to_best, best, None) if is_best_newer else self._back_to_shared
-            )
+            if best is not None and is_history_bad:
+                return self._fail(partial(self._back_to_best, best, shared))
+            if best is not None and member.long_work and best.loss < shared:
+                return self._fail(partial(self._back_to_best, best, None))
+            return self._fail(self._back_to_shared)
+        if is_history_bad and member.ctx.now - self._objected_at < OBJECTIONS_APART_S:
+            return self._rounds.second_objection(shared)
         if (kept := self._kept()) is not None:
             return self._compare_with_kept(shared, kept)
         return None
@@ -202,6 +217,7 @@ class Recovery:
 
     def _fail(self, go_back: Callable[[], None]) -> None:
         own = self._own
+        self._objected_at = self._member.ctx.now  # others may now repeat its objection
         self.setbacks = Setbacks(min(self.setbacks.count + 1, FAILURES_MAX), own.step, own.step)
         self._member.out.add(own.diverge())
         go_back()

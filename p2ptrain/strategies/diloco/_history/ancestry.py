@@ -61,6 +61,10 @@ class Label(Struct, frozen=True, array_like=True):
         """Return whether these weights are those of a term's round, or descend from them."""
         return any(one.id == term and one.round <= round_ <= end.round for one, end in self._ends().items())
 
+    def is_on_line(self, term: bytes, round_: int) -> bool:
+        """Like `contains`, but also true of weights that have yet to reach that round of their own term."""
+        return self.contains(term, min(round_, self.position.round))
+
     def term_at(self, round_: int) -> bytes:
         """Return the term of the ancestor at a round; empty if there is none."""
         return next((one.id for one in self.terms if self.contains(one.id, round_)), b"")

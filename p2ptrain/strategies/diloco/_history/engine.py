@@ -278,6 +278,14 @@ class Engine:
         """Book that the strategy has put the shared weights in place of the local ones."""
         self._sender.drop_all()
 
+    def second_objection(self, loss: float) -> None:
+        """Agree with a member that has found the shared weights spoilt, and leave the rest to the keeper."""
+        own = self.own
+        if own.state in (State.LEADING, State.FOLLOWING):
+            objection = own.object_to(own.other or self._ctx.me, self.member.label, loss)
+            if good := self._keeper.good_instead(objection):
+                self._keeper.restore(good, self._ctx.me)
+
     def roll_back(self, spoilt_loss: float | None) -> None:
         """Branch from the best weights, which the strategy has put back; or from a newer kept snapshot.
 
@@ -317,6 +325,7 @@ class Engine:
         board.has_ended = member.has_ended
         too_late = member.local_work if member.has_ended else 0
         board.lost_steps = int((member.lost + too_late) / member.work.batch)
+        board.gpu_fault = own.gpu.fault
         board.rollbacks = member.register.count
         board.rolled_back_steps = member.register.lost // member.work.batch
         board.transfer = own.arrival.transfer() if own.arrival else None

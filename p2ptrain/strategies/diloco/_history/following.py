@@ -54,6 +54,7 @@ class Following:
 
     arrival: set while LOADING.
     lost_track_of: a leader whose records did not give its weights here, so that only a snapshot helps.
+    on_objection: called when a member says that the shared weights here are spoilt.
     refused: why it last turned a member's weights down, by that member.
     wants_place: false for a server, and for a member that has handed over all its work.
     """
@@ -73,6 +74,7 @@ class Following:
         self.tie: Tie | None = None
         self.arrival: Arrival | None = None
         self.lost_track_of: PeerId | None = None
+        self.on_objection: Callable[[], None] = lambda: None
         self.refused: dict[PeerId, str] = {}
         self.wants_place = not member.serves
 

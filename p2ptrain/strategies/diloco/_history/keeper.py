@@ -178,7 +178,7 @@ class Keeper:
     def on_objection(self, peer: PeerId, objection: Objection) -> None:
         """A server cannot evaluate, so it goes by its members' word."""
         member = self._member
-        if not member.label.contains(objection.term, min(objection.round, member.label.position.round)):
+        if not member.label.is_on_line(objection.term, objection.round):
             return
         if not (member.rank(peer) or self._is_carried(peer)):
             return
@@ -206,7 +206,7 @@ class Keeper:
 
     def _is_worse(self, loss: float, good: Kept) -> bool:
         found = Measured(loss, self._member.label.position.work)
-        return is_spoilt(self._ctx.manifest, found, Measured(good.loss, good.work))
+        return is_spoilt(self._ctx.manifest, found, Measured(good.loss, good.work), is_suspected=True)
 
     def _obey_the_founder(self) -> None:
         number, digest = self._ctx._board.brief.restore
@@ -229,6 +229,10 @@ class Keeper:
             rollback = Rollback(member.unix_time, by, member.label.position.work, lost)
             self._out.add(Note("rolled_back", {"steps": lost // member.work.batch, "peer": short(by)}))
             self._publish(self._register.with_rollback(rollback))
+
+    def on_displaced(self, lost: int) -> None:
+        if self.is_in_office:
+            self._publish(replace(self._register, displaced=self._register.displaced + lost))
 
     def _on_abandoned(self, offer: SnapshotOffer | None) -> None:
         if offer is not None:

@@ -205,6 +205,8 @@ class Offers:
             self._out.add(Note("lost_work", {"steps": steps}))
         if lost and (tie.ground is Ground.OVERRULED or tie.is_challenge):
             self._keeper.on_replaced(tie.peer, lost)
+        elif lost:
+            self._keeper.on_displaced(lost)
         tie.work = 0  # the snapshot has been tested in place of the bid
         own.follow(tie)
         return own.ask()
@@ -287,8 +289,9 @@ class Offers:
         member = self._member
         if member.serves:
             return self._keeper.on_objection(sender, objection)
-        if not member.label.contains(objection.term, objection.round) or own.state is State.LOADING:
+        if not member.label.is_on_line(objection.term, objection.round) or own.state is State.LOADING:
             return None
+        own.on_objection()
         # A server rolls back for everybody. Without one, a leader looks first, and its followers train on.
         has_server = any(member.rank(one) is Rank.TRUSTED_SERVER for one in member.present())
         is_heeded = own.state is State.LEADING and self._ctx.now - self._challenged_at > CHALLENGE_S

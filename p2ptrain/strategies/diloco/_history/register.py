@@ -113,6 +113,7 @@ class Register(Message, frozen=True):
     """A keeper's snapshots and rollbacks, each oldest first. It counts only from a trusted member.
 
     count, lost: of all rollbacks, also those that are no longer listed.
+    displaced: the examples that the keeper's weights have lost to branches with more work.
     order: the number of the founder's last order to restore a snapshot that the keeper has seen.
     """
 
@@ -121,6 +122,7 @@ class Register(Message, frozen=True):
     rollbacks: Annotated[tuple[Rollback, ...], Meta(max_length=ROLLBACKS_MAX)] = ()
     count: Natural = 0
     lost: Natural = 0
+    displaced: Natural = 0
     order: Natural = 0
 
     @classmethod

@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable
 from typing import NamedTuple
 
-from p2ptrain.coordination._decline import is_clearly_worse, is_ruined
+from p2ptrain.coordination._decline import CLEARLY, is_ruined
 from p2ptrain.protocol._schedule import cooling
 from p2ptrain.protocol.effects import Evaluate, Note
 from p2ptrain.protocol.inputs import Evaluated
@@ -32,15 +32,19 @@ class Measured(NamedTuple):
     work: int
 
 
-def is_spoilt(manifest: Manifest, found: Measured, good: Measured) -> bool:
+def is_spoilt(manifest: Manifest, found: Measured, good: Measured, *, is_suspected: bool = False) -> bool:
     """Return whether a loss is not finite, or so far above a good one that training cannot explain it.
 
     A language model's loss on the swarm's own data falls smoothly, so 5 % is enough. It takes half as much
     again on other data, in other tasks, and while a lengthened run has a higher learning rate than before.
+
+    `is_suspected` says that a member of their rounds has failed, and halves the 5 %. Otherwise a bad GPU
+    would leave the weights just below the limit, and noise would roll hours back much later.
     """
     is_smooth = manifest.tokens and manifest.has_comparable_losses
     if is_smooth and not _is_reheated(manifest, good.work, found.work):
-        return is_clearly_worse(found.loss, good.loss)
+        tolerance = CLEARLY / 2 if is_suspected else CLEARLY
+        return not found.loss <= good.loss + tolerance * abs(good.loss)
     return is_ruined(found.loss, good.loss)
 
 

@@ -1,0 +1,61 @@
+"""The register of a swarm's dated snapshots and rollbacks on disk, and where their parts are."""
+
+from pathlib import Path
+
+from p2ptrain import _system
+from p2ptrain.daemon.reporting.logs import logger
+from p2ptrain.daemon.storage.swarms import SwarmFolder
+from p2ptrain.net.blobs.server import PIECES
+from p2ptrain.net.trust.identity import write_private
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.messages import Piece
+from p2ptrain.protocol.types import clean
+from p2ptrain.strategies.diloco._history.register import Kept, Register
+
+ID_CHARS = 8
+
+
+def _file(folder: SwarmFolder) -> Path:
+    return folder.blobs.with_name("snapshots")
+
+
+def stored(folder: SwarmFolder) -> bytes:
+    try:
+        return _system.patiently(_file(folder).read_bytes)
+    except FileNotFoundError:
+        return b""
+
+
+def read(folder: SwarmFolder) -> Register:
+    return Register.decode(stored(folder))
+
+
+def store(folder: SwarmFolder, data: bytes) -> None:
+    try:
+        write_private(_file(folder), data)
+    except OSError as error:  # the next change is stored whole
+        logger.warning("the list of snapshots could not be stored: %s", error)
+
+
+def id_of(kept: Kept) -> str:
+    return kept.digest.hex()[:ID_CHARS]
+
+
+def find(register: Register, name: str) -> Kept:
+    """Return the snapshot whose id starts so. Raises ConfigError unless there is exactly one."""
+    start = name.strip().lower()
+    found = [one for one in register.kept if start and one.digest.hex().startswith(start)]
+    if len(found) != 1:
+        problem = "more than one snapshot" if found else "no snapshot"
+        raise ConfigError(f"{problem} has the id `{clean(name)}`", "`p2ptrain swarm snapshots` lists them")
+    return found[0]
+
+
+def downloads(folder: SwarmFolder) -> Path:
+    return folder.blobs.with_name("snapshot-download")
+
+
+def file_of(folder: SwarmFolder, part: Piece) -> Path | None:
+    """Return a part's file, if this computer keeps it or has downloaded it."""
+    files = (place / part.blob for place in (folder.blobs / PIECES, downloads(folder)))
+    return next((one for one in files if one.is_file()), None)
