@@ -9,6 +9,7 @@ spoilt, the member *examines* them beside the shared weights and its best ones:
 
 It also examines them when another member objects to them, and agrees if it finds the same.
 Each of the last two halves the learning rate, which later recovers. The third in a row stops the member.
+In rounds with others, whose work its failures cost, already the second does, and for longer.
 """
 
 import math
@@ -40,6 +41,9 @@ OBJECTIONS_APART_S: Seconds = 300.0
 """Other members' objections lead to at most one examination in this time."""
 
 FAILURES_MAX = 3
+FAILURES_IN_COMPANY_MAX = 2
+
+REST_IN_COMPANY_S: Seconds = 3600.0
 
 RECOVERY_STEPS = 250
 """After so many sound steps, the learning rate doubles again. Each failure in a row doubles the wait."""
@@ -220,8 +224,12 @@ class Recovery:
         self._objected_at = self._member.ctx.now  # others may now repeat its objection
         self.setbacks = Setbacks(min(self.setbacks.count + 1, FAILURES_MAX), own.step, own.step)
         self._member.out.add(own.diverge())
+        record = self._rounds.record
+        has_company = record is not None and len(record.members) > 1
         go_back()
-        if self.setbacks.count == FAILURES_MAX:
+        if has_company and self.setbacks.count >= FAILURES_IN_COMPANY_MAX:
+            self._rounds.own.gpu.stop(KEEPS_FAILING, REST_IN_COMPANY_S)
+        elif self.setbacks.count == FAILURES_MAX:
             self._rounds.own.gpu.stop(KEEPS_FAILING)
 
     def _back_to_shared(self) -> None:

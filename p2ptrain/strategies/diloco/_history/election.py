@@ -35,7 +35,7 @@ SEEK_SERVER_S = 20.0
 
 MISSED_MIN_S = 120.0
 AWAIT_STRANGER_S = 300.0
-AWAIT_TRUSTED_S = 3600.0
+AWAIT_TRUSTED_S = 900.0
 """It waits for newer weights that it has heard of, as long as it would take to train them again, within these
 bounds. Their holder may never return."""
 

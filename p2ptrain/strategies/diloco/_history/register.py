@@ -23,7 +23,7 @@ REPORTS_MAX = 3
 OLDEST_S: Seconds = 2 * 86_400.0
 """The oldest snapshot stays until another is this old, so that yesterday's model is always there."""
 
-CLOSE = 0.005
+CLOSE = 0.01
 """A rollback goes to the snapshot with the most work among those whose loss is this close to the lowest."""
 
 UnixTime = Annotated[float, Meta(ge=0, le=1e11)]

@@ -84,13 +84,13 @@ class Gpu:
             return math.isfinite(loss)
         return not is_spoilt(self._member.ctx.manifest, Measured(loss, 0), Measured(best.loss, 0))
 
-    def stop(self, reason: str) -> None:
+    def stop(self, reason: str, first_wait_s: Seconds = RETEST_FIRST_S) -> None:
         self._member.out.add(Note("gpu_stopped", {"reason": reason}))
         self.fault = reason
-        self._retest_later()
+        self._retest_later(first_wait_s)
 
-    def _retest_later(self) -> None:
-        wait_s = backoff(self._stops, RETEST_FIRST_S, RETEST_MAX_S)
+    def _retest_later(self, first_wait_s: Seconds = RETEST_FIRST_S) -> None:
+        wait_s = backoff(self._stops, first_wait_s, RETEST_MAX_S)
         self._stops += 1
         self._member.out.after("retest", wait_s, lambda: self.test(self._on_retested))
 
