@@ -7,6 +7,7 @@
 They start, join by snapshot, exchange, evaluate, roll back, answer `try`, export, and go on to a next stage.
 """
 
+import json
 import os
 import sys
 import time
@@ -88,9 +89,13 @@ class Life:
         self.until(self.member, lambda it: it.notes.get("caught_up") and it.node.step)
 
     def roll_back(self) -> None:
-        (fault := self.member.folder / "nan").touch()
-        self.until(self.member, lambda it: it.notes.get("diverged", 0) >= 2)
-        fault.unlink()
+        """A hollow card has no values that could go bad, so the founder orders it."""
+        self.until(self.server, lambda it: it.notes.get("kept_snapshot"))
+        self.founder.run("swarm", "snapshots", "--json", "snapshots.json")
+        kept = json.loads((self.founder.folder / "snapshots.json").read_text())["snapshots"]
+        caught_up = self.until(self.member, bool).notes["caught_up"]
+        self.founder.run("swarm", "restore", kept[-1]["id"], "--yes")
+        self.until(self.member, lambda it: it.node.rollbacks and it.notes["caught_up"] > caught_up)
 
     def use_the_model(self, text: Path) -> None:
         member = self.member
@@ -101,7 +106,7 @@ class Life:
         self.figures["checkpoints_for_try"] = self.until(member, bool).notes.get("saved", 0) - saves
         (member.folder / "unseen.txt").write_bytes(text.read_bytes()[-2000:])
         member.run("evaluate", "--data", "unseen.txt")
-        member.run("export", "--as", "gguf", "-o", "model")
+        member.run("export", "--last", "--as", "gguf", "-o", "model")
         self.figures["gguf_mb"] = round((member.folder / "model" / "model.gguf").stat().st_size / 1e6)
 
     def note(self, name: str) -> None:

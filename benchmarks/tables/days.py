@@ -1,5 +1,7 @@
 """Tables of runs in which people come and go."""
 
+from statistics import fmean
+
 from benchmarks.days.__main__ import CASES, USUAL
 from benchmarks.days.run import Settings, planned_totals
 from benchmarks.store import stored
@@ -29,6 +31,36 @@ def days() -> Rows:
         )
         shares = (span([100 * one[name] for one in runs], 1) for name in ("share", "limit"))
         yield title, *shares, f"{100 * error:.2f}", len(runs), f"`{case}`"
+
+
+@table
+def troubled() -> Rows:
+    runs = {one["seed"]: one for one in stored("days.troubled")}.values()
+    kept = sorted(100 * one["kept"] for one in runs)
+    yield "days", "kept, % of the limit: mean", "least", "days below 90 %", "most damage, %", "rollbacks"
+    yield (
+        len(kept),
+        f"{fmean(kept):.1f}",
+        f"{kept[0]:.1f}",
+        sum(one < 90 for one in kept),
+        f"{100 * max(one['damage'] for one in runs):.1f}",
+        sum(one["rollbacks"] for one in runs),
+    )
+
+
+@table
+def repair() -> Rows:
+    run = latest("daemons.repair")[-1]
+    yield "run", "final loss", "rollbacks", "different hashes at the end"
+    for name, title in {"troubled": "with the mishaps", "calm": "undisturbed"}.items():
+        yield title, f"{run[name]['loss']:.3f}", run[name]["rollbacks"], run[name]["hashes"]
+
+
+@table
+def update() -> Rows:
+    yield "updated", "the swarm's steps", "loss", "setbacks"
+    for one in latest("daemons.update")[-1]["stages"]:
+        yield one["updated"], one["steps"], one["loss"], one["setbacks"]
 
 
 @table

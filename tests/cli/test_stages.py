@@ -6,7 +6,9 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
+import torch
 from msgspec.structs import replace
+from safetensors.torch import load_file
 
 from p2ptrain.cli import _data_stamp
 from p2ptrain.planning._stage import rising
@@ -96,6 +98,49 @@ def test_two_members_follow_the_manual(homes, tmp_path, monkeypatch, shorten):
     assert f"bits per byte: `{tested:.3f}`" in Path("base/README.md").read_text("utf-8")
     founder.call(*start, *TINY, "--tokens=15k", "--yes")  # people repeat their first command
     assert founder.folder.manifest().tokens == 40_000
+
+
+def last_weights(home, *words):
+    file = home.home / "exported.safetensors"
+    file.unlink(missing_ok=True)
+    outcome = home.call("export", "--last", "-o", file, *words)
+    assert outcome.code == 0, outcome.err
+    return torch.cat([one.flatten() for one in load_file(file).values()])
+
+
+@pytest.mark.timeout(600)
+def test_the_next_stage_starts_from_what_others_trained_while_the_founder_was_away(homes, tmp_path):
+    founder, server, member = homes("founder"), homes("server"), homes("member")
+    data = "--data", write_story(tmp_path / "a.txt"), "--share-data", "--yes", "--strategy=diloco"
+    founder.found(*data, *TINY, "--tokens=100M", task="text")
+    founder.start()
+    assert server.call("join", founder.invite("--role", "issuer"), "--yes").code == 0
+    server.start("bootstrap")
+    server.until(lambda it: it.notes.get("shared"), "it does not follow")
+
+    saves = founder.now().notes.get("saved", 0)
+    assert founder.call("try", "the cat").out.startswith("the cat")
+    assert founder.now().notes.get("saved", 0) == saves, "`try` needs no checkpoint"
+
+    founder.call("pause")
+    tokens = founder.until(lambda it: it.notes.get("handed_over"), "it hands nothing over").node.samples * 32
+    founder.call("swarm", "set", f"tokens={tokens + 20_000}")
+    assert member.call("join", founder.invite(), "--yes").code == 0
+    member.start_paused()
+    member.until(lambda it: sum(one.connected for one in it.node.peers) == 2, "it does not meet the server")
+    founder.call("stop")
+    member.call("resume", "--yes")
+    finishes(member)
+    result = last_weights(member)
+    member.call("stop")
+    assert not last_weights(founder).equal(result)
+
+    moved = founder.call("swarm", "next", "--tokens=100M", "--yes")
+    assert moved.code == 0, moved.err
+    server.until(lambda it: it.progress.stage == 2, "it stays in the first stage")
+    for home in (founder, server):
+        assert torch.allclose(last_weights(home, "--stage=1"), result, atol=1e-6)
+        assert not list(home.folder.path.glob("stages/*/blobs/pieces")), "working files are pruned"
 
 
 def diverge(home, tmp_path, report_s):

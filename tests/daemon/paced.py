@@ -19,6 +19,9 @@ IN_DAEMON = "p2ptrain.trainer.process.worker" in sys.orig_argv
 HANG_FILE = os.environ.get("TEST_HANG_FILE", "")
 """When this file appears, one step never ends, as in a hung driver."""
 
+NAN_FILE = os.environ.get("TEST_NAN_FILE", "")
+"""While this file exists, the model's outputs are not numbers, as on a faulty GPU."""
+
 
 @dataclass(frozen=True)
 class Config:
@@ -27,7 +30,10 @@ class Config:
 
 
 def model(cfg: Config) -> nn.Module:
-    return nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 2))
+    net = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 2))
+    if NAN_FILE:
+        net.register_forward_hook(lambda _, __, out: out * torch.nan if os.path.exists(NAN_FILE) else out)
+    return net
 
 
 def data(cfg: Config, split: str) -> TensorDataset:

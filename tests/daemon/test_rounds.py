@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from p2ptrain.control.client import Client
 from p2ptrain.protocol.manifest import decode_manifest
 
 pytestmark = pytest.mark.usefixtures("forked_trainers", "short_timers", "slow_steps")
@@ -82,3 +83,19 @@ def test_a_pair_that_880efb69_has_saved_goes_on_from_its_shared_weights(homes, t
     first, second = (dict(re.findall(r"shared round=(\d+) hash=(\w+)", one.log)) for one in (founder, friend))
     assert first.items() & second.items()
     assert min(map(int, first)) >= saved - 8
+
+
+def test_a_faulty_gpu_stops_and_status_and_doctor_give_cause_and_remedy(home, monkeypatch, shorten):
+    fault = home.home / "nan"
+    monkeypatch.setenv("TEST_NAN_FILE", str(fault))
+    shorten("strategies.diloco._history.soundness.RETEST_MAX_S", 2.0)
+    home.found("--strategy", "diloco", "--steps", "100000")
+    home.start()
+    home.until(lambda status: status.node.step > 20 and status.node.loss, "it does not train")
+    fault.touch()
+    stopped = home.until(lambda status: status.node.gpu_fault, "it trains on")
+    assert "wrong loss for weights that are known to be good" in " ".join(home.call("status").out.split())
+    (finding,) = (one for one in Client(home.control).checkup().findings if one.name == "training")
+    assert (finding.state, "overclock" in finding.repair) == ("failure", True)
+    fault.unlink()
+    home.until(lambda status: status.node.step > stopped.node.step + 20, "it does not train again")

@@ -30,6 +30,7 @@ from p2ptrain.sim.host import SWARM, SimSigner
 from p2ptrain.strategies import load
 from p2ptrain.strategies.allreduce import protocol as words
 from p2ptrain.strategies.diloco._history import messages as history
+from p2ptrain.strategies.diloco._history import register
 from p2ptrain.strategies.diloco._rounds import messages as rounds
 from p2ptrain.strategies.federated.protocol import Columns, Known, Task, Update
 from p2ptrain.strategies.gossip import Answer, Busy, Give, Receipt, Swap, Took
@@ -152,6 +153,22 @@ STRATEGIES: dict[str, dict[str, Message]] = {
         "diloco-holders": history.Holders(bytes(32), (history.Holder(AUTHOR, b"\x05"),)),
         "diloco-referral": history.Referral(AUTHOR),
         "diloco-ruling": history.Ruling(AUTHOR, True, 1280),
+        "diloco-objection": history.Ruling(AUTHOR, False, 1280, history.Objection(bytes(8), 9, 7.5)),
+        "diloco-appraise": history.Appraise(),
+        "diloco-appraisal": history.Appraisal(bytes(32), 3.25),
+        "diloco-register": register.Register(
+            AUTHOR,
+            (
+                register.Kept(
+                    history.SnapshotOffer(rounds.Position(9, bytes(32), 1280, 0), (), 160_000, (PIECE,), ()),
+                    1.8e9,
+                    (register.Report(AUTHOR, 3.25, True),),
+                ),
+            ),
+            (register.Rollback(1.8e9, AUTHOR, 1280, 640, register.Mark(bytes(8), 10)),),
+            count=1,
+            lost=640,
+        ),
     },
     "allreduce": {
         "allreduce-ready": words.Ready(

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from benchmarks.days import books
+from benchmarks.days import books, mishaps
 from benchmarks.days.learner import STEP_TOKENS
 from p2ptrain.protocol import effects
 from tests.anything import edge_message
@@ -57,6 +57,11 @@ def test_all_end_with_one_model_that_has_the_tokens_shown(seed):
     for host in run.world.hosts.values():
         assert view(host).swarm_step == pytest.approx(books.count(run.model), rel=0.02), f"seed {seed}"
         assert "peer_charged" not in host.note_counts, f"seed {seed}"
+        assert not {"rolled_back", "found_spoilt", "diverged"} & set(host.note_counts), f"seed {seed}"
+    visits = [one for one in run.visits if one.end < CALM_H * 3600]
+    kept_s = sum(books.count(run.model, one.batches) * run.members[one.member].step_s for one in visits)
+    limit_s = mishaps.sound_limit_s(visits, [], has_server=bool(run.server))
+    assert kept_s > limit_s / 2, f"seed {seed}"  # the limit knows nothing of the outages and downloads
 
 
 @pytest.mark.byzantine

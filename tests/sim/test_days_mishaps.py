@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from benchmarks.days import mishaps, schedules, troubled
+from benchmarks.days.learner import RUINED_AT
 from benchmarks.days.mishaps import Mishap
 from p2ptrain.protocol import effects
 from p2ptrain.sim._history_checks import engine_of
@@ -96,6 +97,16 @@ def test_the_founders_faulty_gpu_judges_nobody(away_h):
     assert count(run.members[0], "gpu_stopped") == 1
     assert count(run.members[0], "found_spoilt") == count(run.server, "rolled_back") == 0
     assert run.share(1) > 0.9
+
+
+@pytest.mark.parametrize(("rise", "is_spoilt"), [(0.035, False), (0.065, True)])
+def test_weights_are_given_up_from_a_rise_of_five_percent(rise, is_spoilt):
+    run = late("0:0-0.5,1:0.01-0.5").until(0.2)
+    for host in run.members:
+        host.learner.own[:] += RUINED_AT * rise**0.5 * host.learner._harmful
+    run.finish()
+    assert any(count(host, "diverged") for host in run.members) == is_spoilt
+    assert (run.server.learner.shared_damage() < 0.025) == is_spoilt
 
 
 def test_a_lowered_learning_rate_recovers_also_across_a_restart():

@@ -17,7 +17,7 @@ Use it when the model is too large for `gossip` to exchange often.
 # 2. Work along a history only grows. A record adds no more than members have signed for, and a branch no
 #    more than its author has trained.
 # 3. Nobody leaves weights for their ancestor, or for less work. The exceptions are undoing the last few
-#    records of a lost leader, and giving up a history that this member or a trusted one has found bad.
+#    records of a lost leader, and a rollback: from spoilt weights, or on the founder's order.
 # 4. A piece lives until every effect that names it has been answered.
 # 5. Nobody trains while it looks for newer weights, or downloads those of a trusted member.
 #
@@ -37,7 +37,8 @@ Use it when the model is too large for `gossip` to exchange often.
 # A member that returns is SEEKING. If the records since its checkpoint still exist, it replays them (TRYING).
 # If not, it takes a snapshot (LOADING). Then it is FOLLOWING; or LEADING, if nobody has more work.
 #
-#     _strategy.py                 steps and rates, and going back after divergence
+#     _strategy.py                 steps and rates
+#     _recovery.py                 a member finds that its training has gone wrong, and why
 #     _config.py                   the settings, and the outer rate and momentum
 #     _evaluation.py               evaluations, and the best weights
 #     _result.py                   which weights a member ends with
@@ -47,6 +48,8 @@ Use it when the model is too large for `gossip` to exchange often.
 #       what a leader does                 leader.py, pace.py, roster.py, tally.py, ending.py
 #       what members check in a record     checks.py, limits.py
 #       when another history is believed   evidence.py, ancestry.py
+#       when weights are spoilt            soundness.py
+#       dated snapshots and rollbacks      keeper.py, register.py, appraiser.py
 #       a member returns                   records.py, or offers.py and arrival.py; answers.py, snapshots.py
 #       a member sends, and leaves         sender.py, allowance.py, hand_over.py, resting.py
 #     _rounds/                     one round: contribute, average, test, apply

@@ -55,7 +55,8 @@ class Keeper:
         self._member = own.member
         self._ctx = own.member.ctx
         self._out = own.member.out
-        self._asked_at = self._member.unix_time
+        # A server that was set up anew has nothing to go back to, so it does not wait for its first one.
+        self._asked_at = 0.0 if self._member.serves else self._member.unix_time
         self._pending: dict[bytes, Report] = {}
         self._objectors: dict[PeerId, Seconds] = {}
         self._told: dict[PeerId, Seconds] = {}

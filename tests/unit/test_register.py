@@ -1,0 +1,62 @@
+"""Which dated snapshots a keeper holds, and which of them a rollback goes to."""
+
+from itertools import pairwise
+
+from msgspec.structs import replace
+
+from p2ptrain.protocol.messages import Piece
+from p2ptrain.protocol.types import PeerId, hash_blob
+from p2ptrain.strategies.diloco._history.messages import SnapshotOffer
+from p2ptrain.strategies.diloco._history.register import KEPT_MAX, Kept, Register, Report
+from p2ptrain.strategies.diloco._rounds.messages import Position
+
+HALF_HOUR_S = 1800
+SIZE = 100
+
+
+def kept(number, loss=3.0, *, is_trusted=False, is_abandoned=False):
+    """The snapshot after so many half hours."""
+    digest = number.to_bytes(32, "little")
+    offer = SnapshotOffer(Position(number, digest, number), (), 1, (Piece(hash_blob(digest), SIZE),), ())
+    report = Report(PeerId(bytes(32)), loss, is_trusted)
+    return Kept(offer, HALF_HOUR_S * number, (report,), is_abandoned)
+
+
+def holding(snapshots, room_bytes=10 * SIZE):
+    register = Register()
+    for one in snapshots:
+        register = register.with_kept(one, room_bytes)
+    return register
+
+
+def test_after_two_weeks_it_has_the_last_hour_and_the_day_before_yesterday():
+    register = holding(map(kept, range(1, 673)))
+    ages = [672 - one.work for one in reversed(register.kept)]
+    assert (len(ages), ages[0]) == (KEPT_MAX, 0)
+    assert ages[1] <= 2
+    assert 96 <= ages[-1] <= 300
+    assert all(older <= 5 * younger for younger, older in pairwise(ages[1:])), ages
+    assert Register.decode(register.encode()) == register
+
+
+def test_lack_of_room_never_drops_the_way_back_or_the_way_to_undo_that():
+    snapshots = [kept(1, is_trusted=True), kept(2), kept(3, is_abandoned=True), kept(4, 2.5)]
+    register = holding([*snapshots, *(kept(number, 9.0) for number in range(5, 20))], room_bytes=SIZE)
+    assert [one.work for one in register.kept] == [1, 3, 4, 19]
+    assert register.last_good().work == 4
+
+
+def test_a_rollback_prefers_more_work_to_a_loss_that_is_lower_by_noise():
+    assert holding([kept(1, 3.0), kept(2, 3.01), kept(3, 3.1)]).last_good().work == 2
+
+
+def test_a_trusted_members_loss_overrules_strangers():
+    one = kept(1, 3.0, is_trusted=True)
+    for number in range(1, 9):
+        one = one.with_report(Report(PeerId(bytes([number]) * 32), 9.0, False))
+    assert one.loss == 3.0
+    assert replace(one, reports=tuple(each for each in one.reports if not each.is_trusted)).loss == 9.0
+
+
+def test_a_damaged_file_reads_as_an_empty_register():
+    assert Register.decode(holding([kept(1)]).encode()[:-9]) == Register()
