@@ -50,8 +50,12 @@ def export_earliest(founder: User) -> dict[str, object]:
     founder.run("swarm", "snapshots", "--json", "snapshots.json")
     earliest = json.loads((founder.folder / "snapshots.json").read_text())["snapshots"][0]
     founder.run("export", "--snapshot", earliest["id"], "-o", "earlier.safetensors")
-    card = json.loads((founder.folder / "earlier.json").read_text())
-    return {"tokens": earliest["tokens"], "listed_loss": round(earliest["loss"], 4), "card": card}
+    test_loss = json.loads((founder.folder / "earlier.json").read_text())["loss"]
+    return {
+        "tokens": earliest["tokens"],
+        "loss": round(earliest["loss"], 4),
+        "test_loss": round(test_loss, 4),
+    }
 
 
 def one_run(words: list[object], *, has_mishaps: bool) -> dict[str, object]:

@@ -135,6 +135,8 @@ def test_the_next_stage_starts_from_what_others_trained_while_the_founder_was_aw
     member.call("stop")
     assert not last_weights(founder).equal(result)
 
+    assert "paused by its owner" in founder.call("swarm", "next", "--tokens=100M", "--yes").err
+    founder.call("resume", "--yes")
     moved = founder.call("swarm", "next", "--tokens=100M", "--yes")
     assert moved.code == 0, moved.err
     server.until(lambda it: it.progress.stage == 2, "it stays in the first stage")

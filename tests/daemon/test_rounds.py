@@ -93,7 +93,7 @@ def test_a_faulty_gpu_stops_and_status_and_doctor_give_cause_and_remedy(home, mo
     home.start()
     home.until(lambda status: status.node.step > 20 and status.node.loss, "it does not train")
     fault.touch()
-    stopped = home.until(lambda status: status.node.gpu_fault, "it trains on")
+    stopped = home.until(lambda it: it.node.gpu_fault and "GPU" in "".join(it.warnings), "it trains on")
     assert "wrong loss for weights that are known to be good" in " ".join(home.call("status").out.split())
     (finding,) = (one for one in Client(home.control).checkup().findings if one.name == "training")
     assert (finding.state, "overclock" in finding.repair) == ("failure", True)

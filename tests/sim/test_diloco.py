@@ -468,7 +468,7 @@ def test_a_member_whose_history_is_ruined_goes_back_to_its_best_weights():
     honest.learner.own += 5  # whatever a majority of false identities can do to the shared weights
     them.leader.learner.own += 5
     them.until(250)
-    assert notes(honest, "left_history")[0] == {"reason": "its loss has risen far above its best"}
+    assert notes(honest, "left_history")[0] == {"reason": "the loss has risen far above its best"}
     assert honest.learner.score()[0] < 1.05 * before
 
 

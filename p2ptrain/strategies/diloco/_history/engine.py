@@ -295,7 +295,7 @@ class Engine:
         member = self.member
         if own.state in (State.OPENING, State.FINISHED):
             return None
-        self._out.add(Note("left_history", {"reason": "its loss has risen far above its best"}))
+        self._out.add(Note("left_history", {"reason": "the loss has risen far above its best"}))
         held = member.history.applied.work + member.local_work
         if spoilt_loss is not None:
             objection = own.object_to(own.other or self._ctx.me, member.label, spoilt_loss)
