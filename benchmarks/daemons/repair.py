@@ -14,7 +14,7 @@ from pathlib import Path
 
 import click
 
-from benchmarks.daemons.joining import User, found_in_public, laboratory
+from benchmarks.daemons.joining import User, laboratory, link_in
 from benchmarks.daemons.life import user_of
 from benchmarks.store import store
 from p2ptrain.control.api import Status
@@ -34,11 +34,16 @@ def come(user: User, link: str) -> None:
     user.until(lambda it: it.notes.get("caught_up") and it.node.step)
 
 
+def pair(server: User, founder: User) -> str:
+    """Return the public link."""
+    code = re.findall(r"--server (\S+)", server.run("bootstrap", "--pair", "-d"))[-1]
+    return link_in(founder.run("publish", "--server", code, "--yes"))
+
+
 def replace_server(server: User, founder: User) -> None:
     server.run("stop")
     shutil.rmtree(server.home)
-    code = re.findall(r"--server (\S+)", server.run("bootstrap", "--pair", "-d"))[-1]
-    founder.run("publish", "--server", code, "--yes")
+    pair(server, founder)
     server.until(lambda it: it.notes.get("kept_snapshot"))
 
 
@@ -61,7 +66,9 @@ def export_earliest(founder: User) -> dict[str, object]:
 def one_run(words: list[object], *, has_mishaps: bool) -> dict[str, object]:
     with laboratory() as (lab, folder):
         server, ann, bob, cid = (user_of(lab, folder, name) for name in ("server", "ann", "bob", "cid"))
-        _, link = found_in_public(ann, server, *words)
+        ann.run("swarm", "create", *words, "--yes")
+        ann.run("start", "-d")
+        link = pair(server, ann)
         reach(ann, BOB_COMES)
         ann.run("stop")
         come(bob, link)
