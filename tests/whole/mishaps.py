@@ -38,9 +38,9 @@ class NamedSwarm:
         self.server: Computer
         self.invite: Invite
 
-    async def found(self) -> None:
+    async def found(self, strategy: str) -> None:
         self.founder.behind_nat = True
-        await self.swarm.found({}, period_s=30.0, task="text")
+        await self.swarm.found({}, period_s=30.0, task="text", strategy=strategy)
         await self.pair(self.swarm.computer(trains=False))
         self.invite = await self.swarm.invite(self.founder)
 
@@ -121,13 +121,18 @@ async def until(holds: Callable[[], object], within_s: Seconds = 90.0) -> None:
     raise AssertionError(f"not within {within_s:.0f} s: {inspect.getsource(holds).strip()}")
 
 
-def tell(story: Callable[[NamedSwarm], Awaitable[None]], seed: int = 1, expected: str = "\0") -> None:
+def tell(
+    story: Callable[[NamedSwarm], Awaitable[None]],
+    seed: int = 1,
+    expected: str = "\0",
+    strategy: str = "gossip",
+) -> None:
     """Found the swarm and run a story. No daemon may log an error, except one that contains `expected`."""
 
     async def run(swarm: PublicSwarm) -> None:
         named = NamedSwarm(swarm)
         with patch.object(socket, "getaddrinfo", named.look_up):
-            await named.found()
+            await named.found(strategy)
             await story(named)
             await asyncio.gather(*(one.stop() for one in swarm.world.up))
 

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from p2ptrain.daemon.peers._copies import STAND_BACK_S
+from p2ptrain.sim._history_checks import engine_of
 from tests.whole.computers import Computer
 from tests.whole.mishaps import NamedSwarm, meets, tell, until, warnings
 from tests.whole.public_swarm import DAY_S
@@ -19,7 +20,7 @@ def is_heard(member: Computer, server: Computer) -> bool:
     return bool(signed) and member.world.loop.time() - signed < 60
 
 
-@pytest.mark.parametrize("stopped", ["working", "waiting"])
+@pytest.mark.parametrize("stopped", ["working", pytest.param("waiting", marks=pytest.mark.thorough)])
 def test_one_copy_stands_back_and_whichever_remains_is_heard(stopped: str) -> None:
     async def story(swarm: NamedSwarm) -> None:
         original, server = await swarm.member(), swarm.server
@@ -60,3 +61,18 @@ def test_files_from_before_a_fast_clock_are_heard_again() -> None:
         await until(lambda: is_heard(restored, swarm.server))
 
     tell(story, expected=IGNORED)
+
+
+@pytest.mark.parametrize("seed", [6, *(pytest.param(one, marks=pytest.mark.thorough) for one in range(1, 6))])
+def test_the_work_of_the_copy_that_stays_reaches_the_server(seed: int) -> None:
+    async def story(swarm: NamedSwarm) -> None:
+        swarm.swarm.step_s = 0.3
+        original, server = await swarm.member(), swarm.server
+        await swarm.founder.stop()
+        await asyncio.sleep(30)
+        swarm.copy(original).start()
+        await asyncio.sleep(40)
+        before = engine_of(server).member.label.position.work
+        await until(lambda: engine_of(server).member.label.position.work > before, 30)
+
+    tell(story, seed, expected=IGNORED, strategy="diloco")

@@ -113,7 +113,9 @@ class CopyGuard:
         logger.warning("%s; %s", SEEN, REMEDY)
         self._stood_back_at = now
         self._return = asyncio.get_running_loop().call_later(STAND_BACK_S, self._come_back)
-        for peer in self._driver.transport.connected:
+        # A peer that has just dropped this node may still hold a connection for downloads. Unless that is
+        # cut too, it goes on asking here for the work of the copy.
+        for peer in self._driver.node.members:
             self._driver.transport.hangup(peer, "another computer uses this identity")
 
     def _come_back(self) -> None:
