@@ -75,9 +75,11 @@ def _groups(controller: str) -> Iterator[Path]:
         controllers, _, name = rest.partition(":")
         if controllers and controller not in controllers.split(","):
             continue
-        mount = GROUPS / controller if controllers else GROUPS
+        # v1 mounts a hierarchy under all its controllers' names, such as `cpu,cpuacct`, usually with links.
+        mounts = {GROUPS / controllers, GROUPS / controller} if controllers else {GROUPS}
         group = PurePosixPath(name.lstrip("/"))
-        yield from (mount / one for one in (group, *group.parents) if ".." not in one.parts)
+        levels = [one for one in (group, *group.parents) if ".." not in one.parts]
+        yield from (mount / level for mount in mounts for level in levels)
 
 
 def _slurm_memory() -> Iterator[Memory]:

@@ -180,7 +180,7 @@ def untimed(target: torch.device, setup: Setup) -> Hardware:
 
 
 def _timed(target: torch.device, setup: Setup) -> Hardware:
-    torch.set_num_threads(setup.threads or min(torch.get_num_threads(), _machine.cores()))
+    device.fit_threads(setup.threads)
     size = SIZES["5m" if target.type == "cpu" else "40m"]
     net, tokens = Llama(size).to(target), torch.zeros(4, size.context, dtype=torch.int64, device=target)
     mode = compute_mode(target, net, setup.precision)

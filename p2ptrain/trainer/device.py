@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from p2ptrain import _machine
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import GIB, MIB
 from p2ptrain.trainer.process.hardware import CHOICES, torch_names
@@ -132,6 +133,12 @@ def describe(device: torch.device) -> str:
         return "Apple GPU"
     threads = torch.get_num_threads()
     return f"CPU, {threads} thread{'s' if threads > 1 else ''}"
+
+
+def fit_threads(wanted: int = 0) -> None:
+    """Use `wanted` threads, or else no more than a container's quota. torch counts the host's cores."""
+    if wanted or _machine.cores() < torch.get_num_threads():
+        torch.set_num_threads(wanted or _machine.cores())
 
 
 def keep_freed_memory() -> None:

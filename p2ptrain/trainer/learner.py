@@ -8,7 +8,6 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from p2ptrain import _machine
 from p2ptrain.protocol.inputs import Layer
 from p2ptrain.trainer import _token_bytes, device
 from p2ptrain.trainer.activity import doing
@@ -122,10 +121,7 @@ def parts_of_task(setup: Setup, kind: type[Trainer] = Trainer) -> LearnerParts:
     primary = devices[0]
     if primary.type == "cuda":
         torch.cuda.set_device(primary)  # streams and graphs use the current device
-    # By itself, torch takes a thread for each of the host's cores, whatever a container's quota is.
-    threads = setup.threads or min(torch.get_num_threads(), _machine.cores())
-    if setup.threads or threads != torch.get_num_threads():
-        torch.set_num_threads(threads)
+    device.fit_threads(setup.threads)
     limit_gpu_memory(primary, setup.gpu_memory)
     randomness, notices = Randomness(primary), list[str]()
     notices += filter(None, [device.unused_gpu(setup.device, primary)])

@@ -67,8 +67,8 @@ LAYOUTS = {
             "memory/memory.limit_in_bytes": 6 * GB,
             "memory/memory.usage_in_bytes": 3 * GB,
             "memory/memory.stat": f"inactive_file 5\ntotal_inactive_file {GB}",
-            "cpu/cpu.cfs_quota_us": 300000,
-            "cpu/cpu.cfs_period_us": 100000,
+            "cpu,cpuacct/cpu.cfs_quota_us": 300000,
+            "cpu,cpuacct/cpu.cfs_period_us": 100000,
         },
     ),
 }

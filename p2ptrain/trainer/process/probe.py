@@ -38,8 +38,9 @@ def probe(request: ProbeRequest, report: Callable[[ProbeResult], None]) -> None:
 
 
 def _devices(found: ProbeResult, request: str) -> ProbeResult:
-    from p2ptrain.trainer.device import choose_all, describe, gpus
+    from p2ptrain.trainer.device import choose_all, describe, fit_threads, gpus
 
+    fit_threads()
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         infos = () if request == "cpu" else tuple(map(_gpu, gpus()))
