@@ -28,7 +28,8 @@ def build() -> str:
     for folder, folders, names in os.walk(PACKAGE):
         folders[:] = [one for one in folders if one != "__pycache__"]
         place = folder.removeprefix(str(PACKAGE))
-        files += [(place, one, os.path.getsize(f"{folder}/{one}")) for one in names if one.endswith(".py")]
+        sources = [one for one in names if one.endswith(".py")]
+        files += [(place, one, os.lstat(f"{folder}/{one}").st_size) for one in sources]
     return hashlib.sha256(repr(sorted(files)).encode()).hexdigest()[:16]
 
 
