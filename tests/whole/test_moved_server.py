@@ -17,7 +17,7 @@ async def move(swarm: NamedSwarm) -> None:
     swarm.server.start()
 
 
-@pytest.mark.parametrize("keeps_running", [False, True])
+@pytest.mark.parametrize("keeps_running", [True, pytest.param(False, marks=pytest.mark.thorough)])
 def test_a_member_follows_the_servers_name_without_the_founder(keeps_running: bool) -> None:
     async def story(swarm: NamedSwarm) -> None:
         member = await swarm.member()
@@ -38,7 +38,7 @@ def test_a_member_follows_the_servers_name_without_the_founder(keeps_running: bo
     tell(story)
 
 
-@pytest.mark.parametrize("keeps_its_address", [True, False])
+@pytest.mark.parametrize("keeps_its_address", [True, pytest.param(False, marks=pytest.mark.thorough)])
 def test_a_member_that_was_away_connects_to_a_server_that_was_set_up_anew(keeps_its_address: bool) -> None:
     async def story(swarm: NamedSwarm) -> None:
         member, old = await swarm.member(), swarm.server

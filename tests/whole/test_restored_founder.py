@@ -11,7 +11,7 @@ from p2ptrain.net.members.swarm_state import Profile
 from tests.whole.mishaps import NAME, NamedSwarm, meets, tell, until
 
 
-@pytest.mark.parametrize("how", ["backup", "folder"])
+@pytest.mark.parametrize("how", ["backup", pytest.param("folder", marks=pytest.mark.thorough)])
 def test_old_files_undo_no_goal_ban_revoked_link_stage_or_server(how: str) -> None:
     async def story(swarm: NamedSwarm) -> None:
         founder, banned = swarm.founder, await swarm.member()

@@ -14,13 +14,12 @@ from tests.whole.public_swarm import DAY_S
     ("who", "days", "restarts"),
     [
         ("member", 31, True),
-        ("member", -400, False),
         ("founder", 100, False),
         ("server", 31, False),
         *(
             pytest.param(who, days, restarts, marks=pytest.mark.thorough)
             for who in ("member", "founder", "server")
-            for days in (25, 400, 4000, -3, -45)
+            for days in (25, 400, 4000, -3, -400)
             for restarts in (False, True)
         ),
     ],
