@@ -25,6 +25,6 @@ def wait_for_a_compiler(*_):
 
 
 if paced.IN_DAEMON:
-    torch.compile = lambda _: wait_for_a_compiler
+    torch.compile = lambda *_, **__: wait_for_a_compiler
 
 task = replace(paced.task, model=model)

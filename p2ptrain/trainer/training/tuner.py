@@ -12,13 +12,13 @@ from math import ceil, inf, log2
 from pathlib import Path
 
 import msgspec
-import psutil
 import torch
 from msgspec import Struct
 from msgspec.structs import replace
 from platformdirs import user_cache_path
 from torch import Tensor
 
+from p2ptrain import _machine
 from p2ptrain.installation import extra_hint
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.trainer.activity import doing
@@ -239,7 +239,7 @@ class Tuner:
         """Return whether twice the activations would fit a CPU's memory. A GPU says so when they do not."""
         if not self._on_cpu:
             return True
-        peak, free = memory.peak_bytes(), psutil.virtual_memory().available
+        peak, free = memory.peak_bytes(), _machine.memory().available
         more = peak - self._idle_bytes
         return more < free / 2 and (not self._setup.memory or peak + more < self._setup.memory)
 

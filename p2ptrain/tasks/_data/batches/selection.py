@@ -1,6 +1,7 @@
 """Gives the trainer batches from a stream."""
 
 from collections.abc import Callable
+from copy import copy
 from typing import Any
 
 import torch
@@ -19,12 +20,19 @@ class StreamSelection(_StreamedSelection):
         super().__init__(BatchLoader(stream, device, collate), torch.arange(0))
         self._stream = stream
         self._position = 0
+        self._count = 0
         self.data = stream.data
         self.device = device
         self.collate = collate
 
     def __len__(self) -> int:
-        return len(self._stream)
+        return self._count or len(self._stream)
+
+    def first(self, count: int) -> "StreamSelection":
+        """Return the next `count` examples, to evaluate on."""
+        some = copy(self)
+        some._count = min(count, len(self))
+        return some
 
     def take(self, positions: Tensor | slice) -> Any:
         """A slice counts from the last batch, so that looking at a few examples fetches nothing new."""
