@@ -10,8 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as some
 from PIL import Image
 
-from p2ptrain.protocol.effects import Checkpoint, Train
+from p2ptrain.protocol.effects import Checkpoint, Evaluate, Split, Train
 from p2ptrain.protocol.errors import ConfigError, ManifestError
+from p2ptrain.protocol.types import OWN
 from p2ptrain.tasks import pictures, table, text
 from p2ptrain.tasks._data import shards as shared_data
 from p2ptrain.tasks._data.batches.order import ShardOrder
@@ -147,6 +148,18 @@ def test_a_member_reads_only_the_shards_that_it_needs_next(stories, monkeypatch)
     engine = Engine(Setup(task="text", task_config=stories, slot=3), MemoryBlobs())
     engine.perform(Train(2))
     assert 1 <= len(set(asked)) <= 2 + AHEAD
+
+
+def test_evaluating_on_training_examples_leaves_the_stream_as_it_is(stories):
+    def loss(evaluates):
+        engine = Engine(Setup(task="text", task_config=stories, slot=1), MemoryBlobs())
+        for _ in range(2):
+            if evaluates:
+                assert engine.perform(Evaluate("", (OWN,), Split.TRAINING, 64)).losses[0] > 0
+            last = engine.perform(Train(2))
+        return last.loss
+
+    assert loss(True) == loss(False)
 
 
 def test_training_resumes_on_the_same_examples(stories):
