@@ -87,10 +87,10 @@ def one_run(words: list[object], *, has_mishaps: bool) -> dict[str, object]:
         if has_mishaps:
             replace_server(server, ann)
         ends: list[Status] = [
-            one.until(lambda it: it.node.state == "finished", PATIENCE_S) for one in (ann, cid)
+            one.until(lambda it: it.node.test_loss is not None, PATIENCE_S) for one in (ann, cid)
         ]
         figures: dict[str, object] = {
-            "loss": round(ends[0].node.loss, 4),
+            "loss": round(ends[0].node.test_loss, 4),
             "hashes": len({last_hash(one) for one in (ann, cid, server)}),
             "rollbacks": rollbacks + ends[0].node.rollbacks * (not has_mishaps),
             "setbacks": sum(one.notes.get("diverged", 0) for one in ends),
