@@ -152,6 +152,10 @@ class KeptWeights:
         for blob in effect.blobs:
             self._pieces.drop(blob)
 
+    def unload(self) -> None:
+        """Free the memory. Fragments are worked out from the disk again if they are needed."""
+        self._loaded = {}
+
     def save(self) -> None:
         """Files reach the disk before the index that names them, and are deleted after it."""
         if not self._stored:

@@ -38,8 +38,11 @@ class ServerTrainer(NoTrainer):
 
     async def run(self) -> None:
         # Each queue stays on one thread, because each thread keeps the memory that it has freed.
-        with ThreadPoolExecutor(1, "weights") as first, ThreadPoolExecutor(1, "means") as second:
-            await asyncio.gather(self._work(self._changes, first), self._work(self._tests, second))
+        try:
+            with ThreadPoolExecutor(1, "weights") as first, ThreadPoolExecutor(1, "means") as second:
+                await asyncio.gather(self._work(self._changes, first), self._work(self._tests, second))
+        finally:  # the next stage runs in this process, and its weights must not come on top
+            self._weights.unload()
 
     async def quit(self) -> None:
         await self._changes.join()
