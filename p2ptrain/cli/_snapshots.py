@@ -89,7 +89,7 @@ def _work(examples: int, manifest: Manifest) -> str:
     return f"{rounded(tokens)} tokens" if manifest.example_tokens else f"{rounded(examples)} examples"
 
 
-@click.command(epilog="\b\nExamples:\n  p2ptrain swarm snapshots\n  p2ptrain export --snapshot 3fa85f64")
+@click.command(epilog="\b\nExamples:\n  p2ptrain swarm snapshots")
 @swarm_option
 @json_option
 @pass_home

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from benchmarks.tables.rows import latest
 from p2ptrain.cli import _goal
 from p2ptrain.cli import plan as shown
 from p2ptrain.coordination.budget import Budget
@@ -76,10 +77,10 @@ def test_what_the_user_gives_is_kept():
 
 
 def test_a_named_card_gives_the_counted_step_time():
-    """An operation count on fake tensors gave 602 and 133 ms with Muon in TF32. bf16 is twice as fast."""
-    for name, step_s in (("RTX 3060", 0.602), ("RTX 4090", 0.133)):
-        in_tf32 = replace(card := named_card(name), muon_flops=card.muon_flops / 2)
-        assert in_tf32.step_s(SIZES["125m"], 16) == pytest.approx(step_s, rel=0.05)
+    """`benchmarks.training.gpu_step` has counted the kernels of this step on the hollow card."""
+    (counted,) = (one for one in latest("training.gpu_step", by="name") if one["name"] == "uncompiled")
+    planned_s = named_card("RTX 4060").step_s(SIZES["350m"]._replace(context=1024), 64)
+    assert planned_s == pytest.approx(counted["counted_s"], rel=0.05)
     with pytest.raises(ConfigError, match="RTX 3060"):
         named_card("RTX 3069")
 
@@ -150,7 +151,7 @@ def test_the_plan_chooses_diloco_where_the_line_is_too_slow_for_gossip(home):
     assert reply["plan"]["strategy"] == reply["advice"][0]["strategy"] == "diloco"
     assert reply["plan"]["sent_per_day"] == pytest.approx(17.4e9, rel=0.01)
     assert reply["next"].endswith("--tokens 2.5B --strategy diloco")
-    assert "diloco, as the uplink carries 0.29 bits per parameter and step" in advised().out
+    assert "diloco, as the uplink carries 0.24 bits per parameter and step" in advised().out
     assert "strategy     gossip, as" in advised("--up", "10Gbit", "--down", "10Gbit", "--set", "size=5m").out
     assert "diloco, as a GPT of this size" in advised("--up", "10Gbit", "--down", "10Gbit").out
     assert "gossip, as members bring their own files" in advised("--set", "data=own").out
@@ -201,7 +202,7 @@ def test_cycles_of_diloco_cost_a_pair_half_and_end_with_one_more():
     run_s = costs.seconds(2) - START_S
     assert costs.sent(2) == pytest.approx(costs.exchanged(2) * run_s / 50 + rounds.testing_bytes(run_s))
     lines = "\n".join(shown.member_lines(replace(LARGE, strategy="diloco"), Config()))
-    assert all(fact in lines for fact in ("up to 500 MB of weights", "1.2 GB for the shared weights"))
+    assert all(fact in lines for fact in ("up to 500 MB of weights", "about 3.8 GB of RAM"))
 
 
 @pytest.mark.usefixtures("laptop")

@@ -75,7 +75,8 @@ def test_a_repeated_loss_draws_no_plateau_and_looks_old() -> None:
 def test_the_page_says_what_to_install_and_to_bring() -> None:
     source = "https://example.org/p2ptrain"
     own = unescape(html(replace(PLAIN, needs_files=True, extras=("models",), source=source)))
-    assert own.count(f'"p2ptrain[models] @ git+{source}"') == 3
+    counts = [own.count(f'"p2ptrain[{extras}] @ git+{source}"') for extras in ("models", "gpu,models")]
+    assert counts == [1, 2], "a Mac needs no compiler for a GPU"
     assert '"LINK" --data PATH' in own
     shared = html(replace(PLAIN, shares_data=True))
     assert ("need no data" in shared, "--data" in shared, "[models]" in shared) == (True, False, False)

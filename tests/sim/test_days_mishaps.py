@@ -101,12 +101,12 @@ def test_the_founders_faulty_gpu_judges_nobody(away_h):
 
 @pytest.mark.parametrize(("rise", "is_spoilt"), [(0.035, False), (0.065, True)])
 def test_weights_are_given_up_from_a_rise_of_five_percent(rise, is_spoilt):
-    run = late("0:0-0.5,1:0.01-0.5").until(0.2)
-    for host in run.members:
-        host.learner.own[:] += RUINED_AT * rise**0.5 * host.learner._harmful
-    run.finish()
-    assert any(count(host, "diverged") for host in run.members) == is_spoilt
-    assert (run.server.learner.shared_damage() < 0.025) == is_spoilt
+    run = late("0:0-0.5", server=0).until(0.2)
+    host = run.members[0]
+    host.learner.own[:] += RUINED_AT * rise**0.5 * host.learner._harmful
+    run.until(0.4)
+    assert count(host, "diverged") == is_spoilt
+    assert damage(host) == pytest.approx(0 if is_spoilt else rise, abs=0.002)
 
 
 def test_a_lowered_learning_rate_recovers_also_across_a_restart():

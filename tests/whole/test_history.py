@@ -30,10 +30,12 @@ def test_a_stranger_goes_on_from_the_founders_weights_after_the_server_has_resta
         await asyncio.sleep(60)
         assert member(stranger).label.descends_from(first.label)
         assert member(server).label.position.work > first.label.position.work
+        reached = member(server).label
         founder.start()
         await asyncio.sleep(60)
         assert member(stranger).latest.members == (founder.peer, stranger.peer)
         assert member(stranger).latest.author == founder.peer
+        assert member(founder).label.descends_from(reached)
 
     check(story)
     count, divergences = replay(tmp_path / "journal")

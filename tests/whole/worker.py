@@ -15,6 +15,7 @@ from random import Random
 from typing import Any
 
 import msgspec
+import numpy as np
 
 from p2ptrain.net.blobs.server import PIECES
 from p2ptrain.protocol.effects import Checkpoint, Effect, Publish
@@ -97,6 +98,12 @@ class _Learner(ToyLearner):
         self.pieces = _Pieces(self._files.folder / PIECES)  # type: ignore[assignment]
         if self._checkpoint.exists():
             self._saved = msgspec.msgpack.decode(self._checkpoint.read_bytes(), type=Saving)
+            with np.load(self._shared_file) as arrays:
+                self._saved_shared = dict(arrays)
+
+    @property
+    def _shared_file(self) -> Path:
+        return self._checkpoint.with_name("shared.npz")
 
     def ready(self) -> TrainerReady:
         ready = super().ready()
@@ -116,6 +123,7 @@ class _Learner(ToyLearner):
         if isinstance(effect, Checkpoint):
             new = self._checkpoint.with_name("toy.new")
             new.write_bytes(msgspec.msgpack.encode(self._saved))
+            np.savez(self._shared_file, **self._saved_shared)
             new.replace(self._checkpoint)
             assert isinstance(answer, Saved)
             return Saved(answer.step, SAVING_S)
