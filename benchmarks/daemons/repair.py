@@ -15,7 +15,7 @@ from pathlib import Path
 import click
 
 from benchmarks.daemons.joining import User, laboratory, link_in
-from benchmarks.daemons.life import user_of
+from benchmarks.daemons.life import shared_round, user_of
 from benchmarks.store import store
 from p2ptrain.control.api import Status
 
@@ -83,7 +83,7 @@ def one_run(words: list[object], *, has_mishaps: bool) -> dict[str, object]:
         reach(cid, ANN_RETURNS)
         rollbacks = server.until(bool).notes.get("rolled_back", 0)
         ann.run("start", "-d")
-        ann.until(lambda it: it.notes.get("caught_up"))
+        ann.until(shared_round)
         if has_mishaps:
             replace_server(server, ann)
         ends: list[Status] = [
