@@ -60,6 +60,8 @@ ELSEWHERE = {
     "swarm finish": "test_group_plan.py: needs a run with a goal in tokens",
     "swarm next": "test_stages.py: needs a trained language model",
     "evaluate --data": "test_stages.py",
+    "swarm restore": "test_snapshots.py: needs a run of `diloco`",
+    "swarm snapshots": "test_snapshots.py",
     "swarm owner": "test_succession_commands.py: needs another member",
     "swarm succession --after": "test_succession_commands.py: needs owners",
     "swarm vote": "test_succession_commands.py",

@@ -68,7 +68,7 @@ def test_a_pretrained_model_that_does_not_fit_gets_no_plan(home, tmp_path, shape
     ],
 )
 def test_join_names_the_memory_that_is_too_small(monkeypatch, gpu_mib, ram_gb, limits, found):
-    monkeypatch.setattr("psutil.virtual_memory", lambda: SimpleNamespace(total=ram_gb * GB))
+    monkeypatch.setattr("psutil.virtual_memory", lambda: SimpleNamespace(total=ram_gb * GB, available=GB))
     monkeypatch.setattr(_fit, "has_windows_driver", lambda: True)
     gpus = [SimpleNamespace(name="RTX", total_bytes=gpu_mib * MIB)] * bool(gpu_mib)
     needs = Needs(gpu=4_200_000_000, ram=7 * GB, ram_alone=11_200_000_000)

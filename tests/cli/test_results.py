@@ -151,7 +151,7 @@ def test_an_export_without_data_says_so_on_the_card(
     from p2ptrain.protocol.errors import ConfigError
     from p2ptrain.trainer.result import TrainedModel
 
-    def absent(*_: object) -> None:
+    def absent(*_: object, **__: object) -> None:
         raise ConfigError("the data is not here")
 
     monkeypatch.setattr(TrainedModel, "measure", absent)

@@ -113,6 +113,7 @@ def test_the_next_stage_starts_from_what_others_trained_while_the_founder_was_aw
     founder, server, member = homes("founder"), homes("server"), homes("member")
     data = "--data", write_story(tmp_path / "a.txt"), "--share-data", "--yes", "--strategy=diloco"
     founder.found(*data, *TINY, "--tokens=100M", task="text")
+    assert founder.call("config", "set", "training.compile", "false").code == 0
     founder.start()
     assert server.call("join", founder.invite("--role", "issuer"), "--yes").code == 0
     server.start("bootstrap")
@@ -135,9 +136,10 @@ def test_the_next_stage_starts_from_what_others_trained_while_the_founder_was_aw
     member.call("stop")
     assert not last_weights(founder).equal(result)
 
-    assert "paused by its owner" in founder.call("swarm", "next", "--tokens=100M", "--yes").err
+    with founder._marked():  # the command starts a daemon, which must end with the test
+        assert "paused by its owner" in founder.call("swarm", "next", "--tokens=20k", "--yes").err
     founder.call("resume", "--yes")
-    moved = founder.call("swarm", "next", "--tokens=100M", "--yes")
+    moved = founder.call("swarm", "next", "--tokens=20k", "--yes")
     assert moved.code == 0, moved.err
     server.until(lambda it: it.progress.stage == 2, "it stays in the first stage")
     for home in (founder, server):

@@ -65,7 +65,7 @@ def test_neither_rest_nor_sleep_lengthens_a_piece_of_work() -> None:
 @pytest.mark.usefixtures("forked_trainers", "slow_steps")
 @pytest.mark.parametrize("frozen", ["process", "step"])
 def test_a_daemon_replaces_its_frozen_trainer_and_says_so(
-    home: Home, shorten, monkeypatch: pytest.MonkeyPatch, frozen: str
+    home: Home, shorten, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest, frozen: str
 ) -> None:
     hang = home.home / "hang"
     monkeypatch.setenv("TEST_HANG_FILE", str(hang))
@@ -76,7 +76,10 @@ def test_a_daemon_replaces_its_frozen_trainer_and_says_so(
     home.trains()
     before = home.until(lambda status: status.node.step > 5, "it takes no steps")
     if frozen == "process":
-        psutil.Process(before.trainer_pid).send_signal(signal.SIGSTOP)
+        trainer = psutil.Process(before.trainer_pid)
+        trainer.send_signal(signal.SIGSTOP)
+        # A forked trainer ends when its launcher is killed, but only if it runs.
+        request.addfinalizer(lambda: trainer.is_running() and trainer.kill())
     else:
         hang.touch()
     home.until(lambda status: status.trainer_pid not in (None, before.trainer_pid), "it is not replaced")

@@ -14,6 +14,7 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from p2ptrain.planning import hardware
 from p2ptrain.planning import text as text_plan
+from p2ptrain.planning._footprint import of_gpt
 from p2ptrain.protocol.effects import Evaluate, Halt, Train
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import OWN
@@ -344,7 +345,8 @@ def test_the_plan_for_350m_fits_a_card_of_8_gb():
     card = hardware.named_card("RTX 4060")
     size = text_plan.shape("350m", text.Config(), card, None)
     assert text_plan.fits(size, card)
-    assert size.memory_bytes(1) < 8e9
+    assert size.context == 1024
+    assert not card.layout(of_gpt(size, "muon"), 64).recomputes
 
 
 @pytest.mark.parametrize("prompt", [1, 5, 12])
