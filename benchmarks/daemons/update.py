@@ -30,7 +30,7 @@ def observe(life: Life, updated: str) -> dict[str, object]:
 def update(user: User) -> None:
     user.run("stop")
     user.program = sys.executable, "-m", "p2ptrain"
-    user.run("start", "-d")
+    user.run("bootstrap" if user.name == "server" else "start", "-d")
 
 
 @click.command(help=__doc__)
@@ -43,6 +43,7 @@ def main(data: Path, released: str, order: str) -> None:
         users = {name: user_of(lab, folder, name) for name in ("server", "ann", "bob")}
         for user in users.values():
             user.program = released, "-m", "p2ptrain"
+            user.run("config", "set", "training.compile", "false")  # it would take most of the time
         life = Life(*users.values())
         life.join(found_in_public(life.founder, life.server, *words, "--set=size=1m", "--set=context=64")[1])
         stages = [observe(life, "nobody")]
