@@ -51,7 +51,7 @@ def troubled() -> Rows:
 @table
 def repair() -> Rows:
     run = latest("daemons.repair")[-1]
-    yield "run", "test loss", "rollbacks", "different hashes at the end"
+    yield "run", "test loss", "rollbacks", "final hashes"
     for name, title in {"troubled": "with the mishaps", "calm": "undisturbed"}.items():
         yield title, f"{run[name]['loss']:.3f}", run[name]["rollbacks"], run[name]["hashes"]
 

@@ -108,6 +108,7 @@ def last_weights(home, *words):
     return torch.cat([one.flatten() for one in load_file(file).values()])
 
 
+@pytest.mark.thorough
 @pytest.mark.timeout(600)
 def test_the_next_stage_starts_from_what_others_trained_while_the_founder_was_away(homes, tmp_path):
     founder, server, member = homes("founder"), homes("server"), homes("member")

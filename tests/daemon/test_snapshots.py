@@ -64,6 +64,7 @@ def test_the_founder_exports_and_restores_a_snapshot_of_the_server(homes, tmp_pa
     assert (status, json.loads(body)) == (200, {"status": "ok", "problems": []})
 
 
+@pytest.mark.thorough
 def test_a_founder_without_a_server_exports_its_own_snapshot_after_it_has_stopped(home, tmp_path):
     home.found(*DILOCO)
     home.start()

@@ -135,7 +135,26 @@ def test_every_bit_flip_and_truncation_is_rejected():
 
 def test_fields_of_newer_versions_are_passed_on_unread():
     data = msgspec.msgpack.encode(
-        [5, [PEERS[0]], [], [], None, None, b"", None, 0, [], 0, 1, b"", [], 0, ["new"], {"more": 1}]
+        [
+            5,
+            [PEERS[0]],
+            [],
+            [],
+            None,
+            None,
+            b"",
+            None,
+            0,
+            [],
+            0,
+            1,
+            b"",
+            [],
+            0,
+            [0, b""],
+            ["new"],
+            {"more": 1},
+        ]
     )
     raw = ROOT.sign(STATE_DOMAIN + data) + data
     kept, saved = store()

@@ -53,14 +53,14 @@ def objection_to(host, loss=None):
 # -- unproven is not bad -------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("apart", ["1..2", "1"])
+@pytest.mark.parametrize("apart", first_of(["1..2", "1"], 1))
 def test_the_longer_branch_wins_after_an_outage_of_the_server(apart):
     run = late(f"0:0-0.1,{apart}:0.05-0.8,3:0.9-1.3,{apart}:1.05-1.3", "outage:server:0.2-0.85").finish()
     assert run.share(1) > 0.8
     assert not any(count(host, event) for host in run.world.hosts.values() for event in SETBACKS)
 
 
-@pytest.mark.parametrize("apart", ["1..2", "1"])
+@pytest.mark.parametrize("apart", first_of(["1", "1..2"], 1))
 def test_without_a_server_the_founders_shorter_branch_loses(apart):
     run = late(f"0:0-0.1,{apart}:0.05-0.8,0:0.9-1.3,{apart}:1.05-1.3", "nan:0:99-100", server=0).finish()
     assert run.share(1) > 0.8
@@ -212,7 +212,7 @@ def order(run, number, kept):
         host.feed(host.settings[0])
 
 
-@pytest.mark.parametrize("server", [100, 0])
+@pytest.mark.parametrize("server", first_of([0, 100], 1))
 def test_the_founder_restores_an_early_snapshot_and_can_undo_that(server):
     """The loss is much higher there, and member 2 is away with better weights."""
     run = days("0..1:0-1.9,2:0.6-1.15,2:1.35-1.9", plan="alone", server=server).until(1.2)
@@ -251,7 +251,8 @@ def test_a_member_whose_work_does_not_reach_the_server_is_told_within_ten_minute
 # -- whole days ----------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("seed", first_of(range(1, 7), 1))
+@pytest.mark.thorough
+@pytest.mark.parametrize("seed", range(1, 7))
 def test_a_short_day_with_three_mishaps_ends_with_a_sound_model(seed):
     figures = troubled.figures(troubled.day(seed, hours=1.0).finish())
     assert figures["damage"] < 0.05, f"seed {seed}: {figures}"

@@ -28,7 +28,7 @@ from p2ptrain.strategies.diloco._history.soundness import Measured, is_spoilt
 from p2ptrain.strategies.diloco._rounds.messages import Record
 
 TOLERANCE = 0.1
-"""A claimed loss may be off by this share. In the first protocol, a result may be this far above the best."""
+"""A claimed loss may be off by this share. Without a goal in tokens, so may a result from the best."""
 
 CLEARLY = 0.02
 """A member takes the shared result unless its own weights have a loss that is lower by this share."""
@@ -117,7 +117,7 @@ class Result:
         if self._is_agreed(last):
             return
         good_loss = self._settled_loss or best.loss
-        if isinstance(self._rounds, Engine):
+        if isinstance(self._rounds, Engine) and self._ctx.manifest.tokens:
             found = Measured(event.losses[0], last.work)
             is_poor = is_spoilt(self._ctx.manifest, found, Measured(good_loss, self._rounds.best_work))
         else:

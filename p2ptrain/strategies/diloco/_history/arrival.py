@@ -31,6 +31,9 @@ FAILURES_MAX = 8
 
 TRAINING_EXAMPLES = 64
 
+BEATEN = 0.1
+"""Without a goal in tokens, a rise within one run says little. Between two histories, this share does."""
+
 
 class Outcome(Enum):
     GOOD = auto()
@@ -203,7 +206,9 @@ class Arrival:
         if math.isnan(own.loss):  # there is nothing to compare with
             return self._end(Outcome.UNPROVEN if self.ground is Ground.CHALLENGE else Outcome.GOOD)
         is_challenge = self.ground is Ground.CHALLENGE
-        if is_spoilt(manifest, own, theirs) if is_challenge else is_spoilt(manifest, theirs, own):
+        worse, better = (own, theirs) if is_challenge else (theirs, own)
+        is_beaten = not manifest.tokens and worse.loss > better.loss + BEATEN * abs(better.loss)
+        if is_beaten or is_spoilt(manifest, worse, better):
             trained = Evaluate("", (SNAPSHOT, OWN), Split.TRAINING, TRAINING_EXAMPLES)
             return self._evaluate(trained, self._on_confirmed)
         return self._end_sound()

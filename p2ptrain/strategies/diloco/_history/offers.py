@@ -144,6 +144,8 @@ class Offers:
         is_recent = self._ctx.now - member.added_at < COMPANY_S
         members = member.latest.members if member.latest and is_recent else ()
         company = list(filter(self._ctx.is_available, members))
+        if member.serves and company == [tie.peer]:  # nobody else could test it, or has anything to lose
+            company = []
         # Had the others of its last round gone on with that peer, they would have signed.
         has_partner = signers == 1 and any(peer not in (self._ctx.me, tie.peer) for peer in company)
         is_at_tip = self._own.leader.is_active or has_partner
