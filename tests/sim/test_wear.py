@@ -14,10 +14,7 @@ def test_four_hours_take_few_checkpoints_and_best_weights(server, checkpoints):
     saved, best, copies, evaluations = (requests(run.members[0], kind) for kind in kinds)
     run.until(4.4)
     assert len(saved) == checkpoints
-    assert 3 <= len(best) <= len(copies)
-    assert len(best) <= 5
-    dated = 0 if server else 4  # the founder keeps a snapshot every half hour, and copies it to evaluate it
-    assert len(copies) <= 5 + dated
+    assert 3 <= len(best) <= len(copies) <= 5
     assert len(evaluations) > 20
 
 

@@ -35,9 +35,10 @@ class Evaluation:
     def start_if_due(self) -> list[Effect]:
         ctx = self._ctx
         is_due = self._own.is_due_in(ctx, REPORT_S)
-        if self._changes != ctx._board.changes:
+        changes = ctx._board.changes - self._member.kept_branches
+        if self._changes != changes:
             # The weights have been replaced, so the last loss and the best weights are out of date.
-            self._changes = ctx._board.changes
+            self._changes = changes
             self._may_keep_at = -math.inf
             is_due = True
         return self.start("own") if is_due else []

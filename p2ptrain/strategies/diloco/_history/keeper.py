@@ -145,6 +145,7 @@ class Keeper:
             own.leader.wants_keyframe = True
         elif record is None and member.long_work and not self._ctx._board.is_leaving:
             own.appraiser.is_asked = True
+            member.kept_branches += 1
             own.branch()
         else:
             return

@@ -77,6 +77,7 @@ class Member:
     followed: `Work.samples` when the last record of another leader came.
     round_s: the time between rounds while this member led.
     has_borrowed_slot: whether other weights have replaced those of the last `Progress.evaluate`.
+    kept_branches: how many of the board's changes only made a dated snapshot of the local weights.
     """
 
     ctx: Context
@@ -95,6 +96,7 @@ class Member:
     can_check: bool = False
     bits: float = 2.0
     _own_means: dict[BlobId, None] = field(default_factory=dict)
+    kept_branches: int = field(default=0, kw_only=True)
 
     @classmethod
     def of(cls, ctx: Context, rule: Rule, ready: TrainerReady) -> "Member":
