@@ -1,5 +1,6 @@
 """Plays a schedule against the real node, and compares what it shows with the books."""
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from math import ceil, inf
@@ -67,10 +68,10 @@ class Run:
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
-        self.visits = _visits(settings)
+        self.visits = self.make_visits()
         count = 1 + max(one.member for one in self.visits)
-        self.manifest = _manifest(settings)
-        self.world = _world(settings, self.manifest, count)
+        self.manifest = self.make_manifest()
+        self.world = self.make_world(count)
         self.ended_at: float | None = None
         hosts: list[Computer] = list(self.world.hosts.values())
         self.members = hosts[:count]
@@ -91,6 +92,20 @@ class Run:
         self.mishaps = list(map(Mishap.parse, settings.mishaps.split()))
         for mishap in self.mishaps:
             self.world.after(mishap.begin, self._begin, mishap)
+
+    def make_visits(self) -> list[schedules.Visit]:
+        return _visits(self.settings)
+
+    def make_manifest(self) -> Manifest:
+        return _manifest(self.settings)
+
+    def make_world(self, members: int) -> Internet:
+        settings = self.settings
+        done = int(settings.done / STEP_TOKENS)
+        model = Model(
+            int(settings.parameters), settings.fragments, settings.seed, done, bool(settings.mishaps)
+        )
+        return world_of(settings, self.manifest, members, lambda number: Learner(model, number))
 
     def _begin(self, mishap: Mishap) -> None:
         hosts = [self.server if one == SERVER else self.members[one] for one in mishap.who]
@@ -241,13 +256,11 @@ def _manifest(settings: Settings) -> Manifest:
     return manifest if settings.plan == "line" else with_cycles(manifest)
 
 
-def _world(settings: Settings, manifest: Manifest, members: int) -> Internet:
-    done = int(settings.done / STEP_TOKENS)
-    model = Model(int(settings.parameters), settings.fragments, settings.seed, done, bool(settings.mishaps))
+def world_of(settings: Settings, manifest: Manifest, members: int, learner: Callable) -> Internet:
     setups = []
     for number in range(members + bool(settings.server)):
         name = 1000 * settings.seed + number
         contact = Contact(CERTIFICATE, ("simulated",), trains=number < members)
         setups.append(node_setup(manifest, peer_number(name), 1000 * name, contact))
     faults = Faults(upload=USUAL_MBIT * MBIT)
-    return Internet(setups, faults, settings.seed, lambda number: Learner(model, number))
+    return Internet(setups, faults, settings.seed, learner)

@@ -9,6 +9,7 @@ from p2ptrain.cli.output import warn
 from p2ptrain.cli.progress import waiting
 from p2ptrain.daemon.storage.swarms import SwarmFolder
 from p2ptrain.net.trust.identity import write_private
+from p2ptrain.trainer.data import _mix
 
 FILE = "data-stamp"
 """Four digests: of the path, and of the files' sizes, times and contents."""
@@ -30,7 +31,7 @@ def warn_if_changed(folder: SwarmFolder) -> None:
         if not files or before[:3] == now:
             return
         has_changed = before[:1] == now[:1] and (before[:2] != now[:2] or before[3:] != [_content(files)])
-        path = folder.own_data().path
+        path = " or ".join(_mix.local_paths(folder.own_data().path))
         manifest = folder.manifest()
         if has_changed and manifest.shares_data:
             command = "swarm next" if manifest.task == "text" else "swarm create"
@@ -44,7 +45,11 @@ def warn_if_changed(folder: SwarmFolder) -> None:
 
 
 def _files(folder: SwarmFolder) -> list[Path]:
-    path = folder.own_data().path if folder.manifest().reads_files else ""
+    paths = _mix.local_paths(folder.own_data().path) if folder.manifest().reads_files else []
+    return [file for path in paths for file in _files_in(path)]
+
+
+def _files_in(path: str) -> list[Path]:
     found = [Path(path)] if os.path.isfile(path) else []
     for parent, folders, names in os.walk(path):
         folders[:] = [one for one in folders if not one.startswith(".")]

@@ -5,6 +5,7 @@ from typing import Any, TypeVar
 
 import click
 
+from p2ptrain.protocol.limits import PEERS_MAX
 from p2ptrain.protocol.validation import Duration
 
 Command = TypeVar("Command", bound=Callable[..., Any])
@@ -37,7 +38,7 @@ class Amount(click.ParamType[float]):
 
 
 OPTIONS = (
-    click.option("--people", type=click.IntRange(1, 64), help="Plan `text` for so many members."),
+    click.option("--people", type=click.IntRange(1, PEERS_MAX), help="Plan `text` for so many members."),
     click.option("--hours", type=Amount("h", 0.1, 24), help="Each member's hours a day.  [default: 4]"),
     click.option("--days", type=Amount("d", 1, 365), help="Days that the run may take.  [default: 14]"),
     click.option(

@@ -15,6 +15,7 @@ from p2ptrain.cli import _group
 from p2ptrain.cli.background import start_detached
 from p2ptrain.cli.context import daemon_status, find_swarm, notify_daemon, pass_home, settings_or_defaults
 from p2ptrain.cli.options import (
+    mixed_data_option,
     parse_settings,
     set_option,
     share_data_option,
@@ -30,17 +31,28 @@ from p2ptrain.planning.costs import UPLINK
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import SHARED, Manifest, Settings
 from p2ptrain.protocol.signed_envelope import _STAGES_MAX
-from p2ptrain.trainer.data import folders
+from p2ptrain.trainer.data import _mix, folders
 
 if TYPE_CHECKING:
     from p2ptrain.daemon.storage.swarms import SwarmFolder
     from p2ptrain.planning.hardware import Hardware
     from p2ptrain.trainer.result import TrainedModel
 
-OF_THE_MODEL = ("size", "tied", "edition", "model", "revision", "base", "base_bytes", "licence", "lora")
+OF_THE_MODEL = (
+    "size",
+    "tied",
+    "edition",
+    "model",
+    "revision",
+    "base",
+    "base_bytes",
+    "licence",
+    "lora",
+    "new_tokens",
+)
 """Settings that no stage can change."""
 
-OF_THE_RECIPE = ("optimizer", "momentum", "weight_decay", "clip", "bits", "data", "context")
+OF_THE_RECIPE = ("optimizer", "momentum", "weight_decay", "clip", "bits", "data", "context", "recipe")
 OF_THE_FILES = ("field", "fields", "encoding", "header", "quotes", "sheet", "splits", "subset", "train_on")
 """These stay only if the data does. All other settings are derived anew."""
 
@@ -52,7 +64,9 @@ FETCHING = "fetching the swarm's newest model"
     epilog="\b\nExamples:\n  p2ptrain swarm next --data chats.jsonl\n"
     "  p2ptrain swarm next --set context=2048 --days 2",
 )
-@click.option("--data", metavar="PATH", help="New text or conversations.  [default: the same]")
+@mixed_data_option(
+    metavar="PATH", help="New text or conversations; repeat it to mix them.  [default: the same]"
+)
 @share_data_option
 @set_option
 @tokens_option
@@ -74,7 +88,7 @@ def next_stage(home: Home, /, name: str | None, yes: bool, **options: Any) -> No
     stage = folder._stage() + 1
     path = own_data.resolve_data_path(options["data"] or own.path)
     settings = _settings(folder.manifest(), options, path)
-    if options["share_data"] or (settings.get("data") == SHARED and not path.startswith(folders.HUB_PREFIX)):
+    if options["share_data"] or (settings.get("data") == SHARED and not _mix.is_on_hub(path)):
         own_data.confirm_sharing("text", path, yes)
     if folder.manifest()._has_history and folder.has_others():
         _catch_up(home, folder, yes)
@@ -125,9 +139,11 @@ def _settings(before: Manifest, options: dict[str, Any], path: str) -> Settings:
             settings["batch_size"] = max(1, before.step_tokens // context)
     elif options["data"]:
         del settings["context"]  # conversations get what they need
-    if options["share_data"] or path.startswith(folders.HUB_PREFIX):
+    if options["share_data"] or _mix.is_on_hub(path):
         settings["data"] = SHARED
-    return settings | {"reader": 3} | typed
+    # Members of a swarm that began with an earlier reader may lack the fourth.
+    reader = 4 if _mix.is_mix(path) else max(3, int(before.task_config.get("reader") or 0))
+    return settings | {"reader": reader} | typed
 
 
 def _catch_up(home: Home, folder: "SwarmFolder", yes: bool) -> None:

@@ -7,19 +7,19 @@ import click
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
-from p2ptrain.cli import _cards, _group
+from p2ptrain.cli import _alternatives, _cards, _data_option, _group
 from p2ptrain.cli.context import allow_local_import, load_torch, pass_home, settings_or_defaults, use_data
 from p2ptrain.cli.options import (
     DURATION,
     RATE,
     codec_option,
-    data_option,
     device_option,
     make_manifest,
     parse_settings,
     planned_strategy_option,
     set_option,
     share_data_option,
+    swarm_data_option,
     tokens_option,
 )
 from p2ptrain.cli.output import json_option, print_result, say, table, warn
@@ -43,10 +43,12 @@ from p2ptrain.protocol.types import Seconds
 from p2ptrain.protocol.validation import Count
 from p2ptrain.strategies import load
 from p2ptrain.tasks._data.storage.cache import CAP_BYTES
+from p2ptrain.trainer.data import _mix
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import is_file_task
 
 if TYPE_CHECKING:
+    from p2ptrain.planning._bases import Recommendation
     from p2ptrain.planning.hardware import Hardware
     from p2ptrain.trainer.solo import TaskCost
 
@@ -102,7 +104,7 @@ class GptEstimate(Struct, frozen=True):
 @planned_strategy_option
 @click.option("--strategies", is_flag=True, help="For `text`: rank the strategies too.")
 @share_data_option
-@data_option
+@swarm_data_option
 @device_option
 @json_option
 @pass_home
@@ -116,6 +118,10 @@ def advise(home: Home, /, task: str, json_file: str | None, **options: Any) -> N
         raise click.UsageError("--gpu and --tokens need the task `text`; use --step-time.")
     if not is_text and (told := _group.given(options)):
         raise click.UsageError(f"--{next(iter(told))} needs the task `text`; use --peers.")
+    if _mix.is_mix(options["data"] or ""):
+        if not is_text:
+            raise click.UsageError("several --data need the task `text`.")
+        options["share_data"] = not _mix.is_on_hub(options["data"])  # only shared data is mixed
     if not is_text and options["strategy"]:
         raise click.UsageError("--strategy needs the task `text`; for other tasks, all are ranked.")
     result, text = _plan_text(home, config, options) if is_text else _rank(task, config, options)
@@ -164,7 +170,9 @@ def _plan_text(home: Home, config: Config, options: dict[str, Any]) -> tuple[dic
     )
     load(manifest.strategy)
     tokens = options["tokens"] and int(options["tokens"])
+    bases: list[Recommendation] = []
     wishes = Wishes(
+        on_base=bases.append,
         tokens=tokens,
         uplink=uplink,
         has_text=bool(options["data"]),
@@ -192,6 +200,8 @@ def _plan_text(home: Home, config: Config, options: dict[str, Any]) -> tuple[dic
         "advice": _plain(found),
         "plan": _summary(manifest, options),
         "next": command,
+        "crowd": _alternatives.crowd(manifest, options),
+        "base": None,
     }
     blocks = [_format_advice("text", profile, profile.step_s, found)] if options["strategies"] else []
     if "model" not in settings:
@@ -202,14 +212,19 @@ def _plan_text(home: Home, config: Config, options: dict[str, Any]) -> tuple[dic
     lines = [
         *founder_lines(manifest, config, options["peers"], uplink),
         *_shortfall(manifest, options),
+        *_alternatives.crowd_lines(manifest, options),
         *budget_note(manifest, config, is_set=bool(budget)),
     ]
+    for base in bases:
+        result["base"] = asdict(base) | {"next": _alternatives.base_command(base, manifest, options)}
+        blocks.append("\n".join(_alternatives.base_lines(base, manifest, options)))
+        title = "the plan from scratch:"
     return result, "\n\n".join([*blocks, "\n".join([title, *lines, f"next: {command}"])])
 
 
 def _command(task: str, options: dict[str, Any], settings: list[str], flags: list[str]) -> str:
     """Return the command that creates the swarm, from any folder."""
-    data = ["--data", resolve_data_path(options["data"])] if options["data"] else []
+    data = _data_option.flags(resolve_data_path(options["data"]))
     data += ["--share-data"] * options["share_data"]
     pairs = [word for pair in settings for word in ("--set", pair)]
     codec = ["--codec", options["codec"]] if options["codec"] != AUTO else []

@@ -19,7 +19,7 @@ from p2ptrain.daemon.storage.home import Home, find_home
 from p2ptrain.protocol.errors import ConfigError, ControlError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import peer_text
-from p2ptrain.trainer.data import folders
+from p2ptrain.trainer.data import _mix, folders
 
 if TYPE_CHECKING:
     from p2ptrain.daemon.storage.config import Config
@@ -131,6 +131,8 @@ def use_data(folder: str | None) -> None:
     from p2ptrain.tasks._data.storage.hub import address_of
 
     folder = resolved(folder)
+    if folder and _mix.is_mix(folder):
+        return folders.set_user_data(folder)
     if folder and (address := address_of(folder)):
         return folders.set_user_data(address)
     if folder is not None and not folders.parse_path(folder).exists():

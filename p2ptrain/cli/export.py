@@ -188,7 +188,8 @@ def _at_stage(folder: "SwarmFolder", stage: int | None) -> tuple["SwarmFolder", 
         history[f"data of stage {earlier}"] = "not known on this computer"
         with suppress(ConfigError):
             settings = PastStage(folder, earlier).manifest().task_config
-            source, licence = settings.get("source") or "members' files", settings.get("data_licence")
+            source = settings.get("source") or settings.get("sources") or "members' files"
+            licence = settings.get("data_licence")
             history[f"data of stage {earlier}"] = f"{source}, licence {licence or 'not stated'}"
     return folder if stage == folder._stage() else PastStage(folder, stage), history
 

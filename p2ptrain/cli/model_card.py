@@ -115,7 +115,8 @@ class Card:
             facts["base model"] = f"{settings['model']} {settings.get('revision', '')}".strip()
             facts["licence of the base model"] = settings.get("licence")
         files = "the founder's files" if manifest.reads_files else f"that of the task {manifest.task}"
-        facts["data"] = settings.get("source") or ("each member's own" if manifest.has_own_data else files)
+        named = settings.get("source") or settings.get("sources")
+        facts["data"] = named or ("each member's own" if manifest.has_own_data else files)
         facts["licence of the data"] = settings.get("data_licence") or LICENCES.get(manifest.task)
         if measured is not None:
             facts["loss on this member's test data"] = f"{number(measured.loss)} ± {measured.error:.2g}"

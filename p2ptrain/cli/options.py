@@ -8,6 +8,7 @@ import click
 import msgspec
 from msgspec.structs import replace
 
+from p2ptrain.cli import _data_option
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import CLASSES, KEEP, Manifest
 from p2ptrain.protocol.validation import Count, Duration, Quantity, Rate, Share, Size, explain
@@ -54,13 +55,15 @@ home_option = click.option(
 )
 yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 swarm_option = click.option("--swarm", "name", metavar="NAME", help="Swarm to use.  [default: last joined]")
-data_option = click.option(
-    "--data", metavar="DIR", help="Data file or folder (env: P2PTRAIN_DATA), or hf://datasets/OWNER/NAME."
+_one_data_option = partial(click.option, "--data", multiple=True, callback=_data_option.the_last)
+mixed_data_option = partial(click.option, "--data", multiple=True, callback=_data_option.mixed)
+data_option = _one_data_option(
+    metavar="DIR", help="Data file or folder (env: P2PTRAIN_DATA), or hf://datasets/OWNER/NAME."
 )
-swarm_data_option = click.option(
-    "--data",
+swarm_data_option = mixed_data_option(
     metavar="PATH",
-    help="File or folder to train on, hf://datasets/OWNER/NAME, tinystories, fineweb-edu or smoltalk.",
+    help="File or folder to train on, hf://datasets/OWNER/NAME, tinystories, fineweb-edu or smoltalk. "
+    "Repeat it to mix texts, with shares as in fineweb-edu:20%.",
 )
 share_data_option = click.option(
     "--share-data", is_flag=True, help="Send the files of --data to members, so that they need none."
@@ -68,8 +71,8 @@ share_data_option = click.option(
 tokens_option = click.option(
     "--tokens", type=COUNT, help="Tokens for all members together, such as 2.5B; for the task `text`."
 )
-remembered_data_option = click.option(
-    "--data", metavar="PATH", help="File or folder to train on; remembered for this swarm."
+remembered_data_option = _one_data_option(
+    metavar="PATH", help="File or folder to train on; remembered for this swarm."
 )
 device_option = click.option(
     "--device",

@@ -32,11 +32,12 @@ from p2ptrain.strategies import node_setup
 from p2ptrain.tasks._data.storage import hub
 from p2ptrain.tasks._data.storage.index import REPOSITORY
 from p2ptrain.trainer import swarm_files
-from p2ptrain.trainer.data import folders
+from p2ptrain.trainer.data import _mix, folders
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import find, is_file_task
 
 if TYPE_CHECKING:
+    from p2ptrain.planning._bases import Recommendation
     from p2ptrain.planning.hardware import Hardware
 
 SHARING = f"data={SHARED}"
@@ -50,7 +51,9 @@ SENT = {
 
 
 def resolve_data_path(data: str | None) -> str:
-    """Return the absolute path or the hub address of `--data`, or "". Raise ConfigError if it is neither."""
+    """Return the absolute path, hub address or mix of `--data`, or "". Raise ConfigError if it is missing."""
+    if data and _mix.is_mix(data):
+        return _mix.encode([one._replace(place=resolve_data_path(one.place)) for one in _mix.choices(data)])
     data = _sample_text.resolved(data)
     if data and (address := hub.address_of(data)):
         return address
@@ -64,7 +67,7 @@ def resolve_data_path(data: str | None) -> str:
 
 def typed_settings(settings: tuple[str, ...], path: str, *, shares: bool) -> tuple[str, ...]:
     """Return the settings of `--set`, with the one for `--share-data`. Data on the hub is shared anyway."""
-    is_implied = SHARING in settings or path.startswith(folders.HUB_PREFIX)
+    is_implied = SHARING in settings or _mix.is_on_hub(path)
     return (*settings, SHARING) if shares and not is_implied else settings
 
 
@@ -126,7 +129,7 @@ def _matches(folder: SwarmFolder, path: str, settings: tuple[str, ...]) -> bool:
     has_path = not path or path in (own.path, *own.earlier) or not (own.path or folder.manifest().shares_data)
     if folder.root() is not None:
         return has_path and sorted(own.typed) == sorted(settings)
-    if path.startswith(folders.HUB_PREFIX):
+    if _mix.is_on_hub(path) or _mix.is_mix(path):
         return False
     agreed = {f"{name}={value}".lower() for name, value in folder.manifest().task_config.items()}
     return has_path and {pair.lower() for pair in settings} <= agreed
@@ -140,7 +143,7 @@ def _create(
     names = (f"my-{short_name(task)}"[:36] + (f"-{number}" if number > 1 else "") for number in count(1))
     name = next(name for name in names if not any(folder.is_called(name) for folder in swarms.all()))
     args = ["swarm", "create", "--quiet", f"--task={task}", f"--name={name}", f"--data={path}", *options]
-    if SHARING in settings and task in SENT and not path.startswith(folders.HUB_PREFIX):
+    if SHARING in settings and task in SENT and not _mix.is_on_hub(path):
         confirm_sharing(task, path, "--yes" in options)  # here, since this process draws the status line
         args.append("--agreed")
     command = [sys.executable, "-m", "p2ptrain", "--home", str(home.path), *args]
@@ -167,7 +170,7 @@ def create_swarm(
         P2PTrainError: a setting or a file is invalid. Nothing is left on disk.
     """
     folders.set_user_data(own.path)
-    if own.path and epochs and not folders.hub_data():
+    if own.path and epochs and not (folders.hub_data() or folders.mixed_data()):
         folders.use(own.path)
     with (
         _full_disk.filling(home.path, "--home"),
@@ -232,6 +235,7 @@ def planned(
     has_strategy: bool,
     group: dict[str, Any] | None = None,
     here: "Hardware | None" = None,
+    on_base: "Callable[[Recommendation], None] | None" = None,
 ) -> Manifest:
     """Plan a run. `here` stands for this computer if that cannot be timed.
 
@@ -244,7 +248,13 @@ def planned(
 
     local = Setup(task=manifest.task, **local_settings(config))
     with waiting("planning the run"):
-        wishes = Wishes(tokens=tokens, uplink=uplink, has_strategy=has_strategy, **_group.wishes(group or {}))
+        wishes = Wishes(
+            tokens=tokens,
+            uplink=uplink,
+            has_strategy=has_strategy,
+            on_base=on_base,
+            **_group.wishes(group or {}),
+        )
         card = _group.card(group or {})
         hardware = named_card(card) if card else here or this_computer(local)
         if manifest.task == "text" and not hardware.is_gpu and (idle := _cards.idle_card(local.device)):
@@ -260,16 +270,18 @@ def confirm_sharing(task: str, path: str, yes: bool) -> None:
     """Say what `--share-data` sends, and ask. Raises click.Abort or ConfigError."""
     if not path:
         raise ConfigError("there is no data to share", "add `--data FILE_OR_FOLDER`")
-    warn(f"Everyone who joins this swarm gets a copy of {SENT[task].format(path)}.")
+    sent = SENT[task].format(" and ".join(_mix.local_paths(path)))
+    warn(f"Everyone who joins this swarm gets a copy of {sent}.")
     warn("They can keep it and pass it on, and you cannot take it back. Share only what you may publish.")
     confirm("Share it?", yes)
 
 
 def check_compatible(manifest: Manifest, path: str) -> None:
     """Raise ConfigError if the files, or the libraries here, do not fit the swarm. Nothing is downloaded."""
-    if path.startswith(folders.HUB_PREFIX):
+    if _mix.is_on_hub(path) or _mix.is_mix(path):
         raise ConfigError(
-            "only a swarm's founder can choose a data set on the hub", "give --data a file or folder"
+            "only a swarm's founder can choose a data set on the hub, or several sources",
+            "give --data a file or folder",
         )
     is_needed = path or (manifest.shares_data and manifest.task_config.get("model"))
     if manifest.reads_files and is_needed and ":" not in manifest.task:  # never run an untrusted module

@@ -11,7 +11,7 @@ from p2ptrain.daemon.storage import settings
 from p2ptrain.daemon.storage.config import Config, _stays_awake
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.planning import _server, rounds
-from p2ptrain.planning._group import GroupCosts, with_cycles
+from p2ptrain.planning._group import AT_ONCE_MAX, GroupCosts, with_cycles
 from p2ptrain.planning._needs import needs_of
 from p2ptrain.planning.costs import UPLINK, Costs
 from p2ptrain.protocol.errors import ConfigError
@@ -38,9 +38,12 @@ def founder_lines(
     shape += [f"context {task['context']}"] if manifest.step_tokens else []
     rows = [
         ("model", ", ".join(shape)),
+        *[("sources", str(task.get("sources")))] * bool(task.get("sources")),
         ("length", _length(manifest)),
         ("step", f"{lasting(plan.step_s)} on {plan.device}"),
     ]
+    if task.get("recipe") == "continue" and not task.get("form"):
+        rows += _continuing_rows(manifest)
     if manifest.task == "text":
         rows += [("strategy", manifest.strategy + _reason(manifest, uplink))]
     if plan.people and manifest.tokens:
@@ -49,6 +52,16 @@ def founder_lines(
         rows += _time_rows(manifest, computers) + _traffic_rows(manifest, config, computers)
     rows += [*_memory_rows(manifest), ("disk", _disk(costs, config))]
     return _indented(rows)
+
+
+def _continuing_rows(manifest: Manifest) -> _Rows:
+    task = manifest.task_config
+    added = f", with {task['new_tokens']:,} new tokens" if task.get("new_tokens") else ""
+    steps = f"{manifest.step_tokens:,} tokens a step, {task.get('warmup')} steps of warm-up"
+    return [
+        ("continues", f"{task['model']}, licence {task['licence']}{added}"),
+        ("", f"learning rate {task['lr']}, {steps}"),
+    ]
 
 
 def _memory_rows(manifest: Manifest) -> _Rows:
@@ -107,9 +120,11 @@ def _group_rows(manifest: Manifest) -> _Rows:
     who = f"{plan.people} people" if plan.people > 1 else "one person"
     took = plural(group.whole_days, "day") if group.days > 1 else _hours(3600 * group.days * plan.hours)
     costs = Costs(manifest)
-    sends_data = costs._has_founders_data and costs._data_bytes > 0
-    speedup = costs._speedup(plan.people)
-    gain = f"{speedup:.1f} times as fast as one of them, to the same loss, if all train at once"
+    sends_data = costs.founders_bytes > 0
+    together = min(plan.people, AT_ONCE_MAX)
+    speedup = costs._speedup(together)
+    who_meets = "all" if together == plan.people else together
+    gain = f"{speedup:.1f} times as fast as one of them, to the same loss, if {who_meets} train at once"
     sends = f"sends {human_bytes(group.sent)}, {human_bytes(group.sent_a_day)} a day"
     serves = f"sends {human_bytes(group.server_sent)}; receives {human_bytes(group.server_received)}"
     if plan.people > 1:
@@ -119,10 +134,10 @@ def _group_rows(manifest: Manifest) -> _Rows:
         ("end", f"{last:%A} {last.day} {last:%B %Y}: {took} for {who} with {plan.hours:g} h a day"),
         *[("", f"they begin up to {group.apart:g} h apart (--apart)"), ("gain", gain)] * (plan.people > 1),
         ("each member", f"{sends}; receives {human_bytes(group.received)}, with its data"),
-        *[("", f"you also send the data once: {human_bytes(costs._data_bytes)}")] * sends_data,
+        *[("", f"you also send the data once: {human_bytes(costs.founders_bytes)}")] * sends_data,
         ("the server", serves),
         ("", f"{human_bytes(_server.disk_bytes(manifest))} of disk for the model"),
-        *_trade_rows(manifest, plan.people),
+        *_trade_rows(manifest, together),
     ]
 
 
@@ -205,6 +220,9 @@ def member_lines(manifest: Manifest, config: Config) -> list[str]:
     if not manifest.shares_data:
         which = "your own" if manifest.has_own_data else "the same as the founder's"
         rows.append(("data", f"{which} (--data); files stay here, but weights can reveal their contents"))
+    elif sources := task.get("sources"):
+        licence = f"; licence {task['data_licence']}" if task.get("data_licence") else ""
+        rows.append(("data", f"{sources}{licence}; you need none"))
     elif source := task.get("source", "").removeprefix(HUB_PREFIX).partition("@")[0]:
         rows.append(
             ("data", f"{source} from Hugging Face, licence {task.get('data_licence')}; you need none")

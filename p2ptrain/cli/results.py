@@ -101,7 +101,7 @@ def evaluate(
     if model and (swarm or weights):
         raise click.UsageError("--model replaces SWARM and --weights; use --beside to see both.")
     load_torch()
-    from p2ptrain.cli import _whole_file
+    from p2ptrain.cli import _by_source, _whole_file
     from p2ptrain.trainer.task import is_file_task
 
     cfg: Any = parse_settings(task_set)
@@ -133,10 +133,13 @@ def evaluate(
                 )
             else:
                 metrics = _metrics(result, split, result.measure(split))
+                if sources := _by_source.measure(result, split):
+                    metrics["sources"] = sources
         if result.task.name == "text":
             metrics["context"] = context or cfg.context
     others = [_whole_file.measure_other(one, metrics["context"], cfg, device) for one in beside]
-    text = "\n".join(map(_described, [metrics, *others]))
+    lines = [*map(_described, [metrics, *others]), *map(_by_source.described, metrics.get("sources", ()))]
+    text = "\n".join(lines)
     print_result(metrics | ({"beside": others} if others else {}), text, json_file)
 
 

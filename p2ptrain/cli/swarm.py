@@ -60,10 +60,11 @@ from p2ptrain.planning.costs import UPLINK
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import AUTO, SHARED, Manifest
 from p2ptrain.protocol.types import clean, peer_text, short
-from p2ptrain.trainer.data.folders import HUB_PREFIX
+from p2ptrain.trainer.data import _mix
 
 if TYPE_CHECKING:
     from p2ptrain.daemon.storage.swarms import SwarmFolder
+    from p2ptrain.planning._bases import Recommendation
 
 
 GOAL_FIELDS = _goal.GOAL_FIELDS
@@ -103,7 +104,7 @@ def swarm() -> None:
 @pass_home
 def create(home: Home, /, task: str, name: str | None, **options: Any) -> None:
     """Create a swarm. This computer admits its members."""
-    from p2ptrain.cli import own_data, plan
+    from p2ptrain.cli import _alternatives, own_data, plan
     from p2ptrain.daemon.storage.swarms import OwnData, own_identity
     from p2ptrain.trainer.task import check_known, is_file_task
 
@@ -113,8 +114,10 @@ def create(home: Home, /, task: str, name: str | None, **options: Any) -> None:
     allow_local_import(strategy)
     path = own_data.resolve_data_path(options["data"])
     typed = own_data.typed_settings(options["task_set"], path, shares=options["share_data"])
-    if (own_data.SHARING in typed or path.startswith(HUB_PREFIX)) and not is_file_task(task):
+    if (own_data.SHARING in typed or _mix.is_on_hub(path)) and not is_file_task(task):
         raise ConfigError(f"the task {task} has data of its own", "use --task text, pictures or table")
+    if _mix.is_mix(path) and task != "text":
+        raise ConfigError("several --data need the task `text`", "put the files into one folder")
     if options["tokens"] and (task != "text" or options["epochs"]):
         raise ConfigError("--tokens needs the task `text`, and no --epochs", "use --steps")
     if (told := _group.given(options)) and (task != "text" or options["epochs"] or options["steps"]):
@@ -136,33 +139,43 @@ def create(home: Home, /, task: str, name: str | None, **options: Any) -> None:
             raise ConfigError(f"version 0.1.0 has no task `{task}`", "leave out --compatible")
         manifest = replace(manifest, format=1, codec="f32" if manifest.codec == AUTO else manifest.codec)
     is_shared = config.get("data") == SHARED and is_file_task(task)
-    if is_shared and not (path.startswith(HUB_PREFIX) or options["agreed"]):
+    if is_shared and not (_mix.is_on_hub(path) or options["agreed"]):
         own_data.confirm_sharing(task, path, options["yes"])
-    planner = _planner(home, manifest, path, options)
+    bases: list[Recommendation] = []
+    planner = _planner(home, manifest, path, options, bases.append)
     folder = own_data.create_swarm(home, identity, manifest, OwnData(path, typed), options["epochs"], planner)
     folder.show(options["visible"])
     if planner is not None:  # shown even with `-q`, which `start` uses
         lines = plan.founder_lines(
             folder.manifest(), settings_or_defaults(home), uplink=options["up"] or UPLINK
         )
-        warn("\n".join(["the plan:", *lines, *plan._shortfall(folder.manifest(), options)]))
+        lines += plan._shortfall(folder.manifest(), options)
+        lines += _alternatives.crowd_lines(folder.manifest(), options)
+        warn("\n".join(["the plan:", *lines]))
         strategy = folder.manifest().strategy
         plan.set_budget(home, plan.budget_for(home, folder.manifest()))
         if note := plan.budget_note(folder.manifest(), settings_or_defaults(home)):
             warn(note[0])
+        for base in bases:
+            warn("\n".join(_alternatives.base_lines(base, folder.manifest(), options)))
     say(f"created the swarm `{manifest.name}` ({folder.swarm.hex()[:8]}): task {task}, strategy {strategy}")
     say("next: `p2ptrain start`, then `p2ptrain invite` to let others join")
 
 
 def _planner(
-    home: Home, manifest: Manifest, path: str, options: dict[str, Any]
+    home: Home,
+    manifest: Manifest,
+    path: str,
+    options: dict[str, Any],
+    on_base: "Callable[[Recommendation], None]",
 ) -> Callable[[Manifest], Manifest] | None:
     """Return what plans the run, if the options ask for a plan."""
     from p2ptrain.cli.own_data import planned
     from p2ptrain.trainer.task import is_file_task
 
-    is_shared = path.startswith(HUB_PREFIX) or manifest.task_config.get("data") == SHARED
-    is_asked = manifest.task == "text" and (options["plan"] or options["tokens"] or _group.given(options))
+    is_shared = _mix.is_on_hub(path) or manifest.task_config.get("data") == SHARED
+    wishes = options["plan"], options["tokens"], _group.given(options), manifest.task_config.get("recipe")
+    is_asked = manifest.task == "text" and any(wishes)
     if not (is_file_task(manifest.task) and (is_shared or is_asked)):
         return None
     has_steps = click.get_current_context().get_parameter_source("steps") is not ParameterSource.DEFAULT
@@ -179,6 +192,7 @@ def _planner(
         uplink=uplink,
         has_strategy=has_strategy,
         group=_group.given(options),
+        on_base=on_base,
     )
 
 

@@ -146,6 +146,26 @@ def of_gpt(size: LlamaSize, optimizer: str = "muon", *, is_tied: bool = True) ->
     )
 
 
+class Dimensions(Struct, frozen=True, kw_only=True):
+    """A pretrained model's. For most, see `Footprint`.
+
+    matrix_sides: the rows and columns of all matrices in its layers, which is the size of adapters of rank 1.
+    hidden, queries, keys: the widths of the feed-forward network, and of all query and key heads.
+    """
+
+    parameters: int
+    in_layers: int
+    matrix_sides: int
+    layers: int
+    width: int
+    hidden: int
+    queries: int
+    keys: int
+    vocabulary: int
+    qk_norm: bool
+    is_tied: bool
+
+
 def of_pretrained(folder: Path, cfg: Config) -> Footprint | None:
     """Count from a model's config alone. Return None if it has no repeated layers. Raises ConfigError."""
     net = pretrained.skeleton(folder)
@@ -161,23 +181,41 @@ def of_pretrained(folder: Path, cfg: Config) -> Footprint | None:
     hidden = max(max(one.shape, default=0) for one in weights.values())
     if isinstance(stated := getattr(config, "intermediate_size", None), int):
         hidden = stated
-
-    # Transformers keeps a norm's input in float32, and for a trained norm its output too.
-    kept = 4 * hidden + 2 * (queries + keys) + (9 * width + queries if cfg.lora else 13 * width)
-    if any("q_norm" in name for name in weights):
-        kept += (2 if cfg.lora else 3) * (queries + keys)
-    parameters = net.num_parameters()
-    return Footprint(
-        parameters=parameters,
+    dimensions = Dimensions(
+        parameters=net.num_parameters(),
         in_layers=sum(one.numel() for one in weights.values()),
+        matrix_sides=sum(sum(one.shape) for one in weights.values() if one.ndim == 2),
         layers=len(layers),
         width=width,
-        attention_width=queries,
+        hidden=hidden,
+        queries=queries,
+        keys=keys,
         vocabulary=vocabulary,
+        qk_norm=any("q_norm" in name for name in weights),
+        is_tied=net.get_input_embeddings().weight is net.get_output_embeddings().weight,
+    )
+    return of_dimensions(dimensions, cfg)
+
+
+def of_dimensions(model: Dimensions, cfg: Config) -> Footprint:
+    heads = model.queries + model.keys
+    # Transformers keeps a norm's input in float32, and for a trained norm its output too.
+    kept = 4 * model.hidden + 2 * heads + (9 * model.width + model.queries if cfg.lora else 13 * model.width)
+    if model.qk_norm:
+        kept += (2 if cfg.lora else 3) * heads
+    new_values = cfg.new_tokens * model.width * (1 if model.is_tied else 2)
+    parameters = model.parameters + new_values
+    return Footprint(
+        parameters=parameters,
+        in_layers=model.in_layers,
+        layers=model.layers,
+        width=model.width,
+        attention_width=model.queries,
+        vocabulary=model.vocabulary + cfg.new_tokens,
         context=cfg.context,
         kept=kept,
         optimizer=cfg.optimizer,
-        adapters=cfg.lora * sum(sum(one.shape) for one in weights.values() if one.ndim == 2),
+        adapters=cfg.lora * model.matrix_sides + new_values if cfg.lora else 0,
         traffic=2.8 if cfg.lora else 1.8,
         is_large_base=bool(cfg.lora) and (cfg.base_bytes or 2 * parameters) > pretrained.F32_BYTES_MAX,
         bits=cfg.bits,

@@ -32,6 +32,9 @@ CHEAP_BYTES = 16e9
 VISIT_CYCLES = 16
 """A member that leaves loses half a cycle. With so many in a day's visit, that is 3 % of it."""
 
+AT_ONCE_MAX = 64
+"""Every member of a round talks to every other, and no larger round has been tried."""
+
 ARRIVAL_BYTES = 1.7
 """For each parameter: a snapshot, and the means since it was made (measured)."""
 
@@ -43,6 +46,16 @@ class Group(Struct, frozen=True):
     hours: float = HOURS
     days: float = DAYS
     apart: float = APART
+
+    @property
+    def online(self) -> int:
+        """The members at the busiest hour."""
+        return ceil(self.people * min(1.0, self.hours / self.apart))
+
+    @property
+    def counted(self) -> "Group":
+        """The part of a crowd that a plan counts on."""
+        return replace(self, people=min(self.people, int(AT_ONCE_MAX * max(1.0, self.apart / self.hours))))
 
     def steps(self, step_s: Seconds) -> float:
         """Return the steps that all take together."""
@@ -112,11 +125,11 @@ class GroupCosts:
 
         fragments = int(manifest.strategy_config.get("fragments") or rounds._FRAGMENTS)
         records = self.cycles * fragments * RECORD_BYTES * self.people
-        self.server_sent = self.people * (records + data * costs._has_founders_data)
+        self.server_sent = self.people * (records + min(data, costs.founders_bytes))
         # If all meet, the last to leave may be the first to return, and still has the weights.
         returning = self.people - (self.apart < self.hours or self.people == 1)
         self.server_sent += returning * arriving
-        kept = costs._data_bytes * costs._has_founders_data
+        kept = costs.founders_bytes
         self.server_received = self.people * for_server + kept
         self.server_received_max = self.people * self.sent + kept
 

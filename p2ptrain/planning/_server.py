@@ -79,7 +79,7 @@ def _fit_relay(manifest: Manifest, capacity: _Capacity, found: Fit) -> None:
 def _fit_disk(manifest: Manifest, capacity: _Capacity, found: Fit) -> None:
     costs = Costs(manifest)
     # Members get data on the hub from there, but the founder's must be at hand while it is away.
-    data = costs._data_bytes * costs._has_founders_data
+    data = costs.founders_bytes
     room = capacity.disk_free - disk_bytes(manifest)
     if min(data, room) > LimitSettings().data:
         found.limits["limits.data"] = MB * ceil(min(data, room) / MB)

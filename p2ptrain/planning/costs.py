@@ -186,17 +186,19 @@ class Costs:
     @property
     def _served_per_day(self) -> float:
         each = min(self.downloaded_data(1), self._plan.step_bytes * DAY_S / self._plan.step_s)
-        data = max(2, self._plan.people) * each + self._data_bytes  # a server fetches it all
-        return _SERVED_ARRIVALS * self.joining_bytes + data * self._has_founders_data
+        data = max(2, self._plan.people) * min(each, self.founders_bytes)
+        return _SERVED_ARRIVALS * self.joining_bytes + data + self.founders_bytes  # a server fetches it all
 
     @property
     def _data_bytes(self) -> int:
         return _number(self._manifest, "data_bytes")
 
     @property
-    def _has_founders_data(self) -> bool:
-        """Whether members get their data from each other, and not from the hub."""
-        return not self._manifest.task_config.get("source")
+    def founders_bytes(self) -> int:
+        """The data that members get from each other, and not from the hub."""
+        if self._manifest.task_config.get("sources"):
+            return _number(self._manifest, "founders_bytes")
+        return 0 if self._manifest.task_config.get("source") else self._data_bytes
 
     @property
     def _sent_max(self) -> float:

@@ -1,6 +1,7 @@
 """Makes the plan of a run, for `start`, `swarm create` and `advise`."""
 
 import time
+from collections.abc import Callable
 from dataclasses import replace as replace_settings
 from statistics import median
 
@@ -11,22 +12,25 @@ from p2ptrain.control.formatting import human_bytes
 from p2ptrain.coordination import _gain
 from p2ptrain.coordination.averaging_rule import COST_SHARE, TEXT_APART
 from p2ptrain.coordination.exchange_timer import usual_steps
-from p2ptrain.planning import _footprint, rounds
+from p2ptrain.planning import _bases, _continuing, _footprint, rounds
 from p2ptrain.planning import text as text_plan
 from p2ptrain.planning._footprint import SMALLEST, Footprint
 from p2ptrain.planning._group import Group, with_cycles
 from p2ptrain.planning.costs import EXCHANGE_TOKENS, UPLINK, bytes_per_value
 from p2ptrain.planning.hardware import Hardware
+from p2ptrain.planning.text import Amount
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import SHARED, Manifest, Plan, Settings, read_settings
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.strategies import diloco
 from p2ptrain.tasks import text
 from p2ptrain.tasks._data import vocabulary
+from p2ptrain.tasks._data.shards import mixture
 from p2ptrain.tasks._data.shards.text import Survey
 from p2ptrain.tasks.models import pretrained
 from p2ptrain.tasks.own_files import hub
 from p2ptrain.trainer import device
+from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.learner import parts_of_task
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import find, user_code, with_source
@@ -60,6 +64,9 @@ AMPLE_BYTES = 1e12
 STORED_SHARE = 0.5
 """The size of compressed text, until it has been cut."""
 
+FILLED_SHARE = 0.85
+"""A text fills the hours if it lasts for this share of them."""
+
 TUNING_SHARE = 0.4
 """The share of a card's peak that a model reaches whose step cannot be counted (guess)."""
 
@@ -74,6 +81,7 @@ class Wishes(Struct, frozen=True, kw_only=True):
     has_strategy: whether the user named one. If not, the plan chooses one for the task `text`.
     group: who trains, and for how long. Without one, the run is sized for the founder alone.
     cycles: of `diloco` in the whole run; 0 lets the plan choose.
+    on_base: is told of an open model that would be better to continue.
     """
 
     tokens: int | None = None
@@ -83,6 +91,7 @@ class Wishes(Struct, frozen=True, kw_only=True):
     has_strategy: bool = True
     group: Group | None = None
     cycles: int = 0
+    on_base: Callable[[_bases.Recommendation], None] | None = None
 
 
 def with_plan(manifest: Manifest, hardware: Hardware, local: Setup, wishes: Wishes) -> Manifest:
@@ -97,6 +106,8 @@ def with_plan(manifest: Manifest, hardware: Hardware, local: Setup, wishes: Wish
         return replace(manifest, plan=_trial(manifest, hardware, local))
     cfg: text.Config = read_settings(text.Config, manifest.task_config, "the task text")
     _check_group(manifest, cfg, wishes)
+    wishes = replace(wishes, group=wishes.group.counted if wishes.group else None)
+    may_recommend = wishes.has_text and wishes.tokens is None and not (cfg.model or cfg.size)
     planner = _pretrained if cfg.model else _from_scratch
     manifest, plan, text_bytes = planner(manifest, cfg, hardware, local, wishes)
     cfg, tokens = read_settings(text.Config, manifest.task_config, "the task text"), wishes.tokens
@@ -109,7 +120,10 @@ def with_plan(manifest: Manifest, hardware: Hardware, local: Setup, wishes: Wish
     if cfg.data == SHARED:
         stored = cfg.data_bytes or round(STORED_SHARE * text_bytes)
         manifest = replace(manifest, task_config=manifest.task_config | {"data_bytes": stored})
-        plan = replace(plan, step_bytes=stored / text_bytes * token_bytes * manifest.step_tokens)
+        share = STORED_SHARE if cfg.sources else stored / text_bytes  # a mix reads only a part of its data
+        plan = replace(plan, step_bytes=share * token_bytes * manifest.step_tokens)
+    if may_recommend and not hardware.given_step_s:
+        _recommend(hardware, wishes, text_bytes / token_bytes, tokens, plan.step_s / manifest.step_tokens)
     is_free = not (wishes.has_strategy or manifest.strategy_config or cfg.data == "own")
     is_large = rounds.is_large(plan.parameters, plan.step_s, wishes.uplink, is_pretrained=bool(cfg.model))
     if group or wishes.cycles or (is_free and is_large):
@@ -122,6 +136,15 @@ def with_plan(manifest: Manifest, hardware: Hardware, local: Setup, wishes: Wish
     manifest = with_cycles(replace(manifest, tokens=tokens, plan=plan), wishes.cycles)
     manifest.check()
     return manifest
+
+
+def _recommend(hardware: Hardware, wishes: Wishes, text_tokens: float, tokens: int, token_s: Seconds) -> None:
+    available_s = text_plan.available_s(hardware, wishes.group)
+    fills_hours = text_plan.EPOCHS_MAX * text_tokens * token_s >= FILLED_SHARE * available_s
+    if wishes.on_base is None or fills_hours:
+        return
+    if base := _bases.recommend(hardware, text_tokens, tokens * token_s, available_s):
+        wishes.on_base(base)
 
 
 def _check_group(manifest: Manifest, cfg: text.Config, wishes: Wishes) -> None:
@@ -156,10 +179,14 @@ def _from_scratch(
     manifest: Manifest, cfg: text.Config, hardware: Hardware, local: Setup, wishes: Wishes
 ) -> tuple[Manifest, Plan, float]:
     survey = text.survey(cfg) if wishes.has_text else None
-    text_bytes, sample = (survey.text_bytes, survey.sample) if survey else (AMPLE_BYTES, None)
-    name, token_bytes = _size_and_token_bytes(cfg, hardware, survey, wishes)
+    sample = survey.sample if survey else None
+    name, (text_bytes, token_bytes) = _size_and_amount(cfg, hardware, survey, wishes)
     size = text_plan.shape(name, cfg, hardware, sample)
     settings: Settings = manifest.task_config | {"size": name, "context": size.context}
+    if survey and survey.parts:  # `advise` cuts no shards, from which these would follow
+        own_bytes = sum(one.survey.text_bytes for one in survey.parts if one.survey.hub is None)
+        settings |= mixture.settings(folders.mixed_data(), survey.parts)
+        settings["founders_bytes"] = round(STORED_SHARE * own_bytes)
     if wishes.group is not None:
         usual, size = size, text_plan.shape_for_group(name, cfg, hardware, sample)
         settings["context"] = size.context
@@ -178,6 +205,10 @@ def _from_scratch(
         is_timed = False
     if wishes.is_final or is_timed:
         manifest = _completed(manifest)
+    if survey and manifest.task_config.get("example_tokens"):  # conversations are shorter than the context
+        text_bytes = survey.records * manifest.example_tokens * token_bytes or text_bytes
+        usual_size = size._replace(context=manifest.example_tokens)
+        plan = replace(plan, step_s=hardware.step_s(usual_size, cfg.batch_size, cfg.optimizer))
     if is_timed:
         plan = _trial(manifest, hardware, local)
     plan = replace(plan, token_bytes=token_bytes, critical_tokens=_gain.critical_tokens(plan.parameters))
@@ -204,53 +235,76 @@ def _with_memory(plan: Plan, model: Footprint, hardware: Hardware, examples: int
     return replace(plan, micro_batch=layout.micro_batch, gpu_bytes=hardware.holding(model).gpu_bytes(layout))
 
 
-def _size_and_token_bytes(
+def _size_and_amount(
     cfg: text.Config, hardware: Hardware, survey: Survey | None, wishes: Wishes
-) -> tuple[str, float]:
+) -> tuple[str, Amount]:
     """Each depends on the other, since a larger size has longer tokens. One correction is enough."""
-    text_bytes, sample = (survey.text_bytes, survey.sample) if survey else (AMPLE_BYTES, None)
+    sample = survey.sample if survey else None
 
-    def size_for(token_bytes: float) -> str:
+    def size_for(text_bytes: float, token_bytes: float) -> str:
         if wishes.group is None:
             return text_plan.choose_size(cfg, hardware, text_bytes, sample, wishes.tokens or 0, token_bytes)
         available = wishes.tokens or text_plan.EPOCHS_MAX * text_bytes / token_bytes
         return text_plan._size_for_group(cfg, hardware, available, sample, wishes.group)
 
-    def measured(name: str) -> float:
-        if sample is None:
-            return 0.0
-        return text_plan._token_bytes(sample, text._tokenizer_for(cfg, sample, name))
+    if survey is None:
+        return size_for(AMPLE_BYTES, text_plan.BYTES_PER_TOKEN), Amount(AMPLE_BYTES, 0.0)
 
-    name = size_for(text_plan.BYTES_PER_TOKEN)
-    name = size_for(measured(name) or text_plan.BYTES_PER_TOKEN)
+    def measured(name: str) -> Amount:
+        return text_plan.amount(survey, text._tokenizer_for(cfg, survey.sample, name))
+
+    name = size_for(*measured(size_for(survey.text_bytes, text_plan.BYTES_PER_TOKEN)))
     return name, measured(name)
 
 
 def _pretrained(
     manifest: Manifest, cfg: text.Config, hardware: Hardware, local: Setup, wishes: Wishes
 ) -> tuple[Manifest, Plan, float]:
-    has_form = not cfg.has_first_reader and text.survey(cfg).form
-    context = cfg.context if has_form else text_plan.tuning_context(cfg, hardware)
-    if context and not cfg.context:
-        context = text_plan.GROUP_CONTEXT if wishes.group else context
-        folder = hub._config_folder(cfg)
-        limit = pretrained.context_max(folder) or context
-        context = limit if pretrained._own_size(folder) else min(context, limit)
+    typed = manifest.task_config
+    continues = _continuing.applies(cfg, has_group=wishes.group is not None)
+    settings = typed | {"context": _pretrained_context(cfg, hardware, wishes, continues=continues)}
+    if continues and not cfg.start:
+        settings = {"recipe": "continue", "new_tokens": _continuing.NEW_TOKENS, **settings}
     if hardware.is_gpu:  # before gigabytes are downloaded
-        _counted(replace_settings(cfg, context=context), hardware)
-    manifest = _completed(replace(manifest, task_config=manifest.task_config | {"context": context}))
+        _counted(replace_settings(cfg, context=int(settings["context"] or 0)), hardware)
+    manifest = _completed(replace(manifest, task_config=settings))
     pinned = read_settings(text.Config, manifest.task_config, "the task text")
     survey = text.survey(replace_settings(pinned, source=cfg.source))
-    token_bytes = text_plan._token_bytes(survey.sample, vocabulary.text_encoder(pinned).tokenizer)
+    text_bytes, token_bytes = text_plan.amount(survey, vocabulary.text_encoder(pinned).tokenizer)
     counted = survey.records * pinned.example_tokens * token_bytes  # with the template
     model = _counted(pinned, hardware)
+    if continues:
+        recipe = _continuing.settings(
+            pinned, _member_tokens(text_bytes / token_bytes, model, hardware, wishes)
+        )
+        chosen = {name: one for name, one in recipe.items() if name not in typed}
+        manifest = replace(manifest, task_config=manifest.task_config | chosen)
+        pinned = replace_settings(pinned, **chosen)
     plan = replace(_trial(manifest, hardware, local), token_bytes=token_bytes)
     if model is not None:
         plan = _with_memory(plan, model, hardware, pinned.batch_size)
         if hardware.is_gpu and not (hardware.is_here or hardware.given_step_s):
             usual = replace(model, context=manifest.example_tokens)
             plan = replace(plan, step_s=hardware.gradient_s(usual, pinned.batch_size))
-    return manifest, plan, counted or survey.text_bytes
+    return manifest, plan, counted or text_bytes
+
+
+def _pretrained_context(cfg: text.Config, hardware: Hardware, wishes: Wishes, *, continues: bool) -> int:
+    """0 leaves it to the task."""
+    if cfg.context or not hardware.is_gpu or (not cfg.has_first_reader and text.survey(cfg).form):
+        return cfg.context
+    wanted = text_plan.GROUP_CONTEXT if wishes.group or continues else text_plan.tuning_context(cfg, hardware)
+    folder = hub._config_folder(cfg)
+    limit = pretrained.context_max(folder) or wanted
+    return limit if pretrained._own_size(folder) else min(wanted, limit)
+
+
+def _member_tokens(text_tokens: float, model: Footprint | None, hardware: Hardware, wishes: Wishes) -> float:
+    """Estimate what each member trains, before the step is known."""
+    tokens = text_plan.TUNING_EPOCHS * text_tokens
+    if model is not None and not hardware.given_step_s:
+        tokens = min(tokens, text_plan.available_s(hardware, wishes.group) / _bases.token_s(model, hardware))
+    return (wishes.tokens or tokens) / (wishes.group.people if wishes.group else 1)
 
 
 def _counted(cfg: text.Config, hardware: Hardware) -> Footprint | None:

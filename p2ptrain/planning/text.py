@@ -1,15 +1,17 @@
 """Chooses a language model's size and context, and the length of its run, from the text and the hardware."""
 
 from math import ceil, log2
+from typing import NamedTuple
 
 from tokenizers import Tokenizer
 
 from p2ptrain.coordination import _gain
 from p2ptrain.planning._footprint import Layout, of_gpt
-from p2ptrain.planning._group import CYCLES, Group
+from p2ptrain.planning._group import AT_ONCE_MAX, CYCLES, Group
 from p2ptrain.planning.hardware import Hardware
 from p2ptrain.protocol.limits import MIB
 from p2ptrain.protocol.types import Seconds
+from p2ptrain.tasks._data.shards.text import Survey
 from p2ptrain.tasks._data.tokens.corpus import END, Corpus
 from p2ptrain.tasks.models.gpt import SIZES, LlamaSize
 from p2ptrain.tasks.text import Config
@@ -80,8 +82,9 @@ def _size_for_group(
         batch = max(1, size.step_tokens // size.context)
         step_tokens = batch * size.context
         signal = _gain.signal_share(step_tokens, _gain.critical_tokens(size.parameters))
-        steps = group.steps(hardware.step_s(size, batch, cfg.optimizer)) / group.people
-        worth = steps * step_tokens * _gain.speedup(group.people, signal, CYCLES)
+        together = min(group.people, AT_ONCE_MAX)
+        steps = group.steps(hardware.step_s(size, batch, cfg.optimizer)) / together
+        worth = steps * step_tokens * _gain.speedup(together, signal, CYCLES)
         return fits(size, hardware) and _TOKENS_PER_PARAMETER_MIN * size.parameters <= min(worth, available)
 
     return cfg.size or next((name for name in reversed(SIZES) if suits(name)), next(iter(SIZES)))
@@ -95,6 +98,25 @@ def _tokens_for_group(cfg: Config, text_tokens: float, step_s: Seconds, group: G
     )
     tokens = int(max(wanted, STEPS_MIN * step_tokens))
     return tokens - tokens % int(10 ** (len(str(tokens)) - 2))
+
+
+class Amount(NamedTuple):
+    """The bytes that can be read before any source repeats, and the mean bytes of a token."""
+
+    text_bytes: float
+    token_bytes: float
+
+
+def amount(survey: Survey, tokenizer: Tokenizer) -> Amount:
+    measured = [(one, _token_bytes(one.survey.sample, tokenizer)) for one in survey.sources]
+    tokens = min(one.survey.text_bytes / token_bytes / one.share for one, token_bytes in measured)
+    mean = sum(one.share * token_bytes for one, token_bytes in measured)
+    return Amount(tokens * mean, mean)
+
+
+def available_s(hardware: Hardware, group: Group | None) -> Seconds:
+    """Return the time of all members together."""
+    return 3600 * group.people * group.hours * group.days if group else _seconds_max(hardware)
 
 
 def _token_bytes(sample: Corpus, tokenizer: Tokenizer) -> float:

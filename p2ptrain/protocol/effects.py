@@ -173,6 +173,7 @@ class Train(Effect, frozen=True, omit_defaults=True):
     batch: examples per step; 0 for the task's `batch_size`. Any sizes go through the same order of examples.
     members: under `diloco`, how many members share the weights, even if only one; otherwise 0.
     is_late: whether peers' work arrives so late that the gain must not raise Muon's learning rate.
+    skip: the position in the member's order of examples, less the examples that it has trained on.
     """
 
     steps: int
@@ -184,6 +185,7 @@ class Train(Effect, frozen=True, omit_defaults=True):
     batch: int = 0
     members: int = 0
     is_late: bool = False
+    skip: int = 0
 
 
 class Halt(Effect, frozen=True):

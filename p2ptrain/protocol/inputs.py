@@ -116,6 +116,7 @@ class TrainerReady(Input, frozen=True, omit_defaults=True):
     batch: the task's examples per step; 0 if the trainer ignores `Train.batch`.
     can_check: whether it can find the examples that other members are assigned, for a `SpotCheck`.
     room, layer_bytes: if the model is split, the bytes of memory for a stage, and what each layer needs.
+    data_examples, data_start: if members divide the data, its examples, and where this one's order begins.
     """
 
     step: int
@@ -133,6 +134,8 @@ class TrainerReady(Input, frozen=True, omit_defaults=True):
     can_check: bool = False
     room: int = 0
     layer_bytes: tuple[int, ...] = ()
+    data_examples: int = 0
+    data_start: int = 0
 
 
 class TrainerLost(Input, frozen=True):

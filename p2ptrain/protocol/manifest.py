@@ -176,6 +176,12 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         return self.reads_files and self.task_config.get("data") == SHARED
 
     @property
+    def divides_data(self) -> bool:
+        """Whether members tell each other what they have read of the shared text, and jump over that."""
+        reader = self.task_config.get("reader")
+        return self._has_history and self.shares_data and isinstance(reader, int) and reader >= 4
+
+    @property
     def needs_files(self) -> bool:
         """Whether each member must bring files."""
         return self.reads_files and not self.shares_data

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from p2ptrain._compat.reader1 import reader as first_reader
 from p2ptrain._compat.reader1.corpus import train_tokenizer
 from p2ptrain.control.formatting import human_bytes
+from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import SHARED, Settings
 from p2ptrain.protocol.types import TURN
 from p2ptrain.tasks._data import reader, vocabulary
@@ -26,7 +27,7 @@ from p2ptrain.tasks._data.sources import hub_files
 from p2ptrain.tasks._data.tokens import new_tokenizer
 from p2ptrain.tasks._data.tokens.corpus import BYTES_PER_TOKEN, Corpus, read_tokenizer
 from p2ptrain.tasks._data.tokens.examples import Example
-from p2ptrain.tasks.models import _loss, _packing, _scoring, _start, pretrained
+from p2ptrain.tasks.models import _loss, _new_tokens, _packing, _scoring, _start, pretrained
 from p2ptrain.tasks.models.gpt import KvCache, Llama, size_named
 from p2ptrain.tasks.models.pretrained import config_of as config_of
 from p2ptrain.tasks.own_files import (
@@ -78,6 +79,8 @@ def inspect(cfg: Config) -> Settings:
             "context": cfg.context or (0 if cfg.form else usual_context),
             "lr": cfg.lr or (1e-3 if cfg.lora else _LATER_RATE * own.lr if own else 5e-5),
         }
+        if cfg.new_tokens and not cfg.start:
+            found |= vocabulary.pin_extended(replace(cfg, **found), survey(cfg))
     else:
         found |= _from_scratch(cfg)
     found |= _reader(cfg).found(replace(cfg, **found), context_max)
@@ -139,7 +142,9 @@ def _gpt(cfg: Config) -> nn.Module:
 
 
 def _pretrained(cfg: Config) -> nn.Module:
-    net = pretrained.load(cfg, cfg.lora, cfg.bits)
+    net = pretrained.load(cfg, cfg.lora, cfg.bits, vocabulary.new_tokens(cfg))
+    if net.new_tokens and not cfg.start:
+        _new_tokens.quicken(net, net.new_tokens, cfg.rate)
     if pretrained._own_size(hub.folder_of(cfg)):
         net.config.max_position_embeddings = max(net.config.max_position_embeddings, cfg.context)
     if (end := vocabulary._end_of_turn(cfg)) is not None:  # a base model knows only the end of a text
@@ -186,7 +191,7 @@ def sample(net: nn.Module, cfg: Config, prompt: str) -> str:
 
 
 def text(cfg: Config) -> str:
-    if cfg.model:
+    if cfg.model or cfg.answer_tokens:
         return ""
     if cfg.data == SHARED:
         return b"\n".join(reader.held_out(cfg)).decode(errors="ignore")
@@ -198,6 +203,11 @@ def text(cfg: Config) -> str:
 
 def export(net: nn.Module, cfg: Config, form: str, folder: Path) -> str:
     export_files.check_form(form, "transformers", "gguf", *["peft", "gguf-adapter"] * bool(cfg.lora))
+    if cfg.new_tokens and form in ("peft", "gguf-adapter"):
+        raise ConfigError(
+            "the base model lacks the new tokens, so adapters alone do not work",
+            "use --as gguf or --as transformers",
+        )
     if form.startswith("gguf"):
         return _export_gguf(net, cfg, folder, keeps_adapters=form != "gguf")
     if isinstance(net, Llama):

@@ -157,6 +157,8 @@ class Engine:
         own = self._trainer if isinstance(self._trainer, Trainer) else None
         is_muon, batch = (own.is_muon, own.batch_size) if own else (False, 0)
         ready = msgspec.structs.replace(ready, can_check=own is not None and own.assigned is not None)
+        if own is not None:
+            ready = msgspec.structs.replace(ready, data_examples=own.data_examples, data_start=own.data_start)
         return msgspec.structs.replace(ready, has_answers=not lacks_labels, is_muon=is_muon, batch=batch)
 
     def perform(self, effect: TrainerEffect) -> Outcome | None:
@@ -351,6 +353,7 @@ class Engine:
         if isinstance(self._trainer, Trainer):
             self._trainer.request = effect
         self._splits.training.set_round(effect.round)
+        self._splits.training.on_skip(effect.skip)
 
     def _stage(self, effect: effects.Stage) -> PipelineStage:
         return start_stage(self._trainer, self._splits.training, effect, self._clock)

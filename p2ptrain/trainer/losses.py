@@ -1,7 +1,7 @@
 """Losses that many tasks share."""
 
 from contextlib import nullcontext
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -37,13 +37,23 @@ def smoothed(labels: Tensor, classes: int, share: float) -> Tensor:
     return one_hot(labels, classes) * (1 - share) + share / classes
 
 
-def next_token(hidden: Tensor, weight: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
+class TrainedRows(NamedTuple):
+    """The rows of a frozen output layer that are trained all the same."""
+
+    ids: slice
+    values: Tensor
+
+
+def next_token(
+    hidden: Tensor, weight: Tensor, targets: Tensor, rows: TrainedRows | None = None
+) -> tuple[Tensor, Tensor]:
     """Apply an output layer and the cross-entropy in chunks, so that the logits never exist in full.
 
     Args:
         hidden: shape (tokens, width).
         weight: shape (vocabulary, width).
         targets: int64, shape (tokens,).
+        rows: they replace those of `weight`, and get the gradient.
 
     Returns:
         Each token's loss in nats, and the likeliest token, which is found only without gradients.
@@ -54,9 +64,12 @@ def next_token(hidden: Tensor, weight: Tensor, targets: Tensor) -> tuple[Tensor,
         lean = lean_form(weight)
         hidden = hidden.to(dtype)
         values = (lean.values if lean else weight.detach()).to(dtype)
+        if rows is not None:
+            values.data[rows.ids] = rows.values.data
         if torch.is_grad_enabled():
+            ids, trained = rows or (None, weight)
             total = lean.gradient if lean else None
-            return _NextToken.apply(hidden, weight, targets, values, total), targets[:0]  # type: ignore[no-untyped-call]
+            return _NextToken.apply(hidden, trained, targets, values, total, ids), targets[:0]  # type: ignore[no-untyped-call]
         found = []
         for part in _chunks(hidden, weight):
             logits = hidden[part] @ values.T
@@ -95,19 +108,27 @@ class _NextToken(torch.autograd.Function):
 
     That error is kept in the weight's type for the weight's gradient, and not at all if the weight is frozen.
     `values` is the weight in the type of `hidden`. Its gradient is added to `total`, if that is given.
+    With `ids`, `weight` is only these rows of it.
     """
 
     @staticmethod
     def forward(
-        ctx: Any, hidden: Tensor, weight: Tensor, targets: Tensor, values: Tensor, total: Tensor | None
+        ctx: Any,
+        hidden: Tensor,
+        weight: Tensor,
+        targets: Tensor,
+        values: Tensor,
+        total: Tensor | None,
+        ids: slice | None,
     ) -> Tensor:
         losses, slopes, errors = [], [], []
-        for part in _chunks(hidden, weight):
+        for part in _chunks(hidden, values):
             nats, error = _nats_and_error(hidden[part], values, targets[part])
             losses.append(nats)
             slopes.append(error @ values)
-            errors += [error] if ctx.needs_input_grad[1] else []
-        ctx.parts = _chunks(hidden, weight)
+            if ctx.needs_input_grad[1]:
+                errors.append(error if ids is None else error[:, ids].clone())
+        ctx.parts = _chunks(hidden, values)
         ctx.total = total
         ctx.save_for_backward(torch.cat(slopes), hidden if errors else None, *errors)
         return torch.cat(losses)
@@ -127,4 +148,4 @@ class _NextToken(torch.autograd.Function):
                 total.addmm_(error.T, scaled)
             else:
                 total.add_(error.T @ scaled)
-        return (slopes * factors).to(slopes.dtype), total, None, None, None
+        return (slopes * factors).to(slopes.dtype), total, None, None, None, None

@@ -5,6 +5,7 @@ import difflib
 import hashlib
 import importlib
 import importlib.metadata
+import os
 import pkgutil
 import sys
 import traceback
@@ -23,6 +24,7 @@ from p2ptrain.protocol.errors import ManifestError, P2PTrainError
 from p2ptrain.protocol.manifest import ATTACHED, SHARED, Settings, read_settings
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
+from p2ptrain.trainer.data._mix import Choice
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -130,8 +132,10 @@ class Task:
             raise ManifestError("the swarm's manifest has no schema", "ask its founder for a new swarm")
         settings = with_source(settings)
         cfg = read_settings(self.config, settings, f"the task {self.name}")
-        own = None if settings.get("source") else folders.user_data()
-        changed = own and own.stat().st_mtime_ns
+        own = tuple(folders.mixed_data()) or (
+            () if settings.get("source") else (Choice(str(folders.user_data())),)
+        )
+        changed = tuple(os.stat(one.place).st_mtime_ns for one in own if not one.is_on_hub)
         return settings | _inspected(self.inspect, cfg, own, changed, swarm_files.current())
 
     def prepared(self, cfg: Any, batch: Any, training: bool) -> Any:
@@ -162,6 +166,8 @@ class Task:
 def with_source(settings: Settings) -> Settings:
     """Add the hub data set that the user chose with `--data`, if any."""
     address = folders.hub_data()
+    if (mixed := folders.mixed_data()) and all(one.is_on_hub for one in mixed):
+        return {"data": SHARED, **settings}
     return {"data": SHARED, **settings, "source": address} if address else settings
 
 

@@ -31,6 +31,7 @@ from p2ptrain.strategies import load
 from p2ptrain.strategies.allreduce import protocol as words
 from p2ptrain.strategies.diloco._history import messages as history
 from p2ptrain.strategies.diloco._history import register
+from p2ptrain.strategies.diloco._history.reading import DataRead
 from p2ptrain.strategies.diloco._rounds import messages as rounds
 from p2ptrain.strategies.federated.protocol import Columns, Known, Task, Update
 from p2ptrain.strategies.gossip import Answer, Busy, Give, Receipt, Swap, Took
@@ -154,6 +155,7 @@ STRATEGIES: dict[str, dict[str, Message]] = {
         "diloco-referral": history.Referral(AUTHOR),
         "diloco-ruling": history.Ruling(AUTHOR, True, 1280),
         "diloco-objection": history.Ruling(AUTHOR, False, 1280, history.Objection(bytes(8), 9, 7.5)),
+        "diloco-data-read": DataRead(((0, 640), (5000, 5128)), False),
         "diloco-appraise": history.Appraise(),
         "diloco-appraisal": history.Appraisal(bytes(32), 3.25),
         "diloco-register": register.Register(

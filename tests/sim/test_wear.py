@@ -5,6 +5,7 @@ import pytest
 from p2ptrain.node._checkpoints import SAVE_NOW
 from p2ptrain.protocol import effects
 from tests.sim.test_days import days, requests
+from tests.sim.test_days_reading import ReadingRun
 
 
 @pytest.mark.parametrize(("server", "checkpoints"), [(0, 4), (100, 2)], ids=["alone", "with a server"])
@@ -37,3 +38,10 @@ def test_a_member_that_is_left_alone_saves_within_the_hour():
 def test_an_export_gets_a_checkpoint_at_once():
     run = days("0:0-1", server=0).until(0.2)
     assert [type(one) for one in run.members[0].node.handle(run.world.now, SAVE_NOW)] == [effects.Checkpoint]
+
+
+def test_a_language_models_best_weights_are_never_clearly_behind_its_lowest_loss():
+    run = ReadingRun("0:0-1", server=0)
+    for hours in (0.1, 0.3):
+        own = run.until(hours).members[0].node._strategy._run._own
+        assert own.keep.offer.loss <= 1.05 * own.loss

@@ -50,10 +50,12 @@ def disturbed(cfg):
     return net
 
 
-def compare(tmp_path, forms, **settings):
+def compare(tmp_path, forms, content="", **settings):
     if not shutil.which("llama-perplexity"):
         pytest.skip("llama.cpp is not installed")
-    (file := tmp_path / "a.txt").write_text("It's 12345,  日本語 🙂\n\n\tx (y)\n" + story(), "utf-8")
+    (file := tmp_path / "a.txt").write_text(
+        "It's 12345,  日本語 🙂\n\n\tx (y)\n" + content + story(), "utf-8"
+    )
     cfg = configured(file, **settings)
     net, encoder = disturbed(cfg), vocabulary.text_encoder(cfg)
     ours = llama_cpp.our_perplexity(net, encoder, file, 64, 2)
@@ -62,6 +64,7 @@ def compare(tmp_path, forms, **settings):
         text.export(net, cfg, form, out)
         assert llama_cpp.perplexity(out, file, 64, 2) == pytest.approx(ours, rel=0.003), form
     assert llama_cpp.tokens(out, file) == encoder.encode("", file.read_text("utf-8"))
+    return cfg
 
 
 @pytest.mark.parametrize("settings", [{}, {"edition": 1, "tied": False}])

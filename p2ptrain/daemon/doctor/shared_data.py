@@ -9,7 +9,7 @@ from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.tasks._data.storage import hub
 from p2ptrain.tasks._data.storage.cache import ShardCache
-from p2ptrain.tasks._data.storage.index import HubRange, load_index
+from p2ptrain.tasks._data.storage.index import HubRange, ShardIndex, load_index
 
 
 def shared_data(manifest: Manifest, folder: SwarmFolder, config: Config) -> Finding:
@@ -21,6 +21,12 @@ def shared_data(manifest: Manifest, folder: SwarmFolder, config: Config) -> Find
         return broken("data", error)
     except ConfigError:
         return skipped("data", "the swarm brings its own, which is fetched when training starts")
+    findings = [_of_source(one, cache, config) for one in index.sources]
+    troubles = (one for one in findings if one.state != "ok")
+    return next(troubles, ok("data", ". ".join(one.seen for one in findings)))
+
+
+def _of_source(index: ShardIndex, cache: ShardCache, config: Config) -> Finding:
     size = f"{sum(counts := index.counts()):,} examples in {len(counts):,} shards"
     if index.hub is None:
         held = [one.size_bytes for one in index.shards if cache.blob_of(one.reference)]

@@ -30,13 +30,13 @@ from p2ptrain.net.event_loop import Background, in_daemon_thread, loop_time
 from p2ptrain.net.reach.client import ask
 from p2ptrain.net.trust.certificates import Role, read_chain
 from p2ptrain.protocol import limits
-from p2ptrain.protocol.errors import ManifestError, P2PTrainError, UnreachableError
+from p2ptrain.protocol.errors import P2PTrainError, UnreachableError
 from p2ptrain.protocol.rate_limit import Buckets, backoff
 from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.tasks._data.storage import supply
 from p2ptrain.tasks._data.storage.cache import CAP_BYTES, ShardCache
 from p2ptrain.tasks._data.storage.hub import HubError
-from p2ptrain.tasks._data.storage.index import HubSet, ShardIndex, load_index
+from p2ptrain.tasks._data.storage.index import Blob, HubSet, ShardIndex, load_index
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.process.messages import ShardReply
 
@@ -172,10 +172,8 @@ class ShardService:
         self._rng.shuffle(peers)
         return sorted(peers, key=lambda peer: (one := self._network.contacts.of(peer)) is None or one.trains)
 
-    async def _hub(self) -> HubSet:
-        if (hub := (await self._read_index()).hub) is None:
-            raise ManifestError("the swarm's data is not on the hub")
-        return hub
+    async def _hub(self, reference: str) -> HubSet:
+        return (await self._read_index()).hub_of(reference)
 
     async def _ask_hub(self, reference: str) -> str:
         """Fetch a range from the hub, and return why that failed, or ""."""
@@ -183,7 +181,7 @@ class ShardService:
         if loop_time() < self._hub_rests_until or transport.bandwidth.down.is_blocked:
             return self._hub_error or "transfers are paused"
         try:
-            hub = await self._hub()
+            hub = await self._hub(reference)
             part = hub.range_of(reference)
             await transport.bandwidth.down.pay(part.stop - part.start)
             await in_daemon_thread(supply.fetch_from_hub, hub, reference, self._cache)
@@ -202,7 +200,7 @@ class ShardService:
 
     async def _ask_members(self, reference: str) -> None:
         """Have a member fetch a range from the hub and send it. Raises P2PTrainError."""
-        hub = await self._hub()
+        hub = await self._hub(reference)
         pinned, part = hub.pinned.get(reference), hub.range_of(reference)
         for peer in [one for one in self._sources() if pinned or self._is_issuer(one)][:ASKED_MAX]:
             with suppress(P2PTrainError):
@@ -237,7 +235,7 @@ class ShardService:
         throttle(self._rates, request)
         reference = request.match_info["reference"]
         try:
-            part = (await self._hub()).range_of(reference)
+            part = (await self._hub(reference)).range_of(reference)
         except P2PTrainError:
             raise web.HTTPNotFound from None
         if self._cache.blob_of(reference) is None:
@@ -274,8 +272,9 @@ class ShardService:
         index = await self._read_index()
         # The test data is needed only at the end, so it must not delay the first step.
         if self._mirrors() or self._driver.node.view(loop_time(), with_peers=False).step:
-            for held_out in (index.validation, index.test):
-                await self._keep(held_out.reference)
+            for source in index.sources:
+                await self._keep(source.validation.reference)
+                await self._keep(source.test.reference)
         if not self._mirrors():
             return False
         if self._mirrored_cap != self.cap_bytes:
@@ -290,9 +289,10 @@ class ShardService:
 
     def _share_of(self, index: ShardIndex) -> list[str]:
         """Return the shards that fit the cap. Mirrors that lack room for all each keep different ones."""
-        blobs = list(
-            (index.hub.pinned if index.hub else {one.reference: one for one in index.shards}).items()
-        )
+        by_reference: dict[str, Blob] = {}
+        for source in index.sources:
+            by_reference |= source.hub.pinned if source.hub else {one.reference: one for one in source.shards}
+        blobs = list(by_reference.items())
         random.Random(self._network.membership.member.peer).shuffle(blobs)
         totals = list(accumulate(blob.size_bytes for _, blob in blobs))
         fitting = bisect(totals, self.cap_bytes or math.inf)

@@ -51,6 +51,7 @@ Use it when the model is too large for `gossip` to exchange often.
 #       when weights are spoilt            soundness.py
 #       dated snapshots and rollbacks      keeper.py, register.py, appraiser.py
 #       a member returns                   records.py, or offers.py and arrival.py; answers.py, snapshots.py
+#       who reads which examples           reading.py
 #       a member sends, and leaves         sender.py, allowance.py, hand_over.py, resting.py
 #     _rounds/                     one round: contribute, average, test, apply
 #

@@ -4,6 +4,7 @@ import math
 
 from p2ptrain._compat.rounds1.adapter import AnyRounds
 from p2ptrain.coordination import _wear
+from p2ptrain.coordination._decline import is_clearly_worse
 from p2ptrain.coordination.contract import Context
 from p2ptrain.coordination.progress import BestCheckpoint, Progress
 from p2ptrain.protocol.effects import Drop, Effect, Evaluate
@@ -60,7 +61,17 @@ class Evaluation:
     def on_evaluated(self, event: Evaluated) -> list[Effect]:
         if not self._own.measure(event):
             return []
+        if self._has_missed_best():
+            self._may_keep_at = -math.inf
+            return self._own.report() + self.start("own")
         return self._keep_if_best() or self._own.report()
+
+    def _has_missed_best(self) -> bool:
+        """A language model that overfits is at its best only briefly. A run has about twenty such gains."""
+        keep = self._own.keep
+        if self._has_copy or keep.offer is None or keep.is_writing or not self._ctx.manifest.reads_files:
+            return False
+        return self._ctx.manifest.task == "text" and is_clearly_worse(keep.offer.loss, self._own.loss)
 
     def _keep_if_best(self) -> list[Effect]:
         member = self._member

@@ -12,7 +12,7 @@ from p2ptrain._compat.rounds1.recovery import FirstRecovery
 from p2ptrain.coordination import progress
 from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.coordination.progress import Progress
-from p2ptrain.protocol.effects import Effect
+from p2ptrain.protocol.effects import Effect, Train
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published, Trained, TrainerReady
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.strategies.diloco._config import Config
@@ -20,13 +20,14 @@ from p2ptrain.strategies.diloco._evaluation import Evaluation
 from p2ptrain.strategies.diloco._history import messages as history_messages
 from p2ptrain.strategies.diloco._history.engine import Engine, HistoryMemory
 from p2ptrain.strategies.diloco._history.messages import Appraisal, Appraise
+from p2ptrain.strategies.diloco._history.reading import DataRead
 from p2ptrain.strategies.diloco._history.register import Register
 from p2ptrain.strategies.diloco._recovery import Recovery, Setbacks
 from p2ptrain.strategies.diloco._result import Phase, Result
 from p2ptrain.strategies.diloco._rounds import messages
 from p2ptrain.strategies.diloco._rounds.messages import Record
 
-MESSAGES = (*messages.MESSAGES, *history_messages.MESSAGES, Appraise, Appraisal, Register)
+MESSAGES = (*messages.MESSAGES, *history_messages.MESSAGES, Appraise, Appraisal, Register, DataRead)
 
 TRAIN_S: Seconds = 2.0
 """Steps are requested for this long at a time."""
@@ -169,7 +170,8 @@ class _Run:
             return self._result.on_steps_done()
         if rounds.is_catching_up:
             return []
-        return [self._train()]
+        train = self._train()
+        return rounds.direct(train) if isinstance(rounds, Engine) else [train]
 
     def _left_s(self) -> Seconds:
         """Return how long this member will go on training with others; inf if that is not known."""
@@ -182,7 +184,7 @@ class _Run:
             return left_s / len(record.members)
         return left_s
 
-    def _train(self) -> Effect:
+    def _train(self) -> Train:
         own = self._own
         record = self._rounds.record
         self._awaits_steps = True

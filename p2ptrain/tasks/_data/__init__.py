@@ -7,7 +7,9 @@
     shards/     the same for data that the swarm shares, cut into shards
     batches/    which examples of the shards a member takes, and what it does when one is missing
     reader.py   puts them together for the task `text`, by the settings in `config.py`
+    shared.py   the same on a member whose swarm shares its text
 
+Several sources are cut each by itself. `shards/mixture.py` and `batches/mixture.py` join them.
 Text that is not shared leaves `tokens/` as a plain torch `Dataset`, which the trainer batches like any other.
 Tables and pictures use all folders but `records/` and `tokens/`.
 

@@ -1,12 +1,14 @@
 """The settings of the task `text`."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.tasks._data.records.collection import Reader
+from p2ptrain.tasks._data.storage.hub import SHORT_NAMES
 from p2ptrain.tasks._data.tokens.examples import HELD_MAX
 from p2ptrain.tasks.models.gpt import SCALE, SIZES, LlamaSize, size_named
 from p2ptrain.tasks.own_files import DialectConfig, PretrainedConfig, check_choice, check_range
+from p2ptrain.trainer.data.folders import HUB_PREFIX
 from p2ptrain.trainer.task import added_setting
 
 VALIDATION_BATCHES = 4
@@ -21,6 +23,8 @@ EVALUATED_MAX = 16
 
 EDITION = 2
 
+NEW_TOKENS_MAX = 65_536
+
 
 @dataclass(frozen=True, kw_only=True)
 class Config(PretrainedConfig, DialectConfig):
@@ -32,13 +36,16 @@ class Config(PretrainedConfig, DialectConfig):
         conversations need.
     field: the only field or column to train on; by default the format is recognised.
     fields: your names for the usual fields and roles, as in `question:Frage,answer:Antwort`.
-    train_on: `answers`, or `all` tokens of a `model`'s conversations.
+    train_on: `answers`, or `all` tokens of the conversations of a `model` or a later stage.
     tied: share the input and output embeddings of a GPT from scratch; `pipeline` unties them.
     optimizer: by default `muon` from scratch, and `adamw` for a `model`.
     batch_size: examples per step; 0 uses 16 from scratch, more from `125m` on, and 4 for a `model`.
     bits: 4 quantises the base model of `lora`, and 16 forbids it; by default members do if memory is short.
     edition: of a GPT from scratch: 1 is a Llama; 2, the default, normalises queries and keys as Qwen3 does,
         and has a quicker Muon.
+    recipe: for a `model`: `continue` for a long run on plain text, or `tune`; by default the plan chooses.
+    new_tokens: the most by which a `model`'s tokeniser is extended, if that saves a quarter of the tokens.
+    sources, founders_bytes: derived from several `--data`.
     start: the weights with which a later stage begins; see `p2ptrain swarm next`.
     form, template, example_tokens, answer_tokens: derived from the founder's conversations: how the model is
         asked, its template with marks around answers, and the mean lengths.
@@ -62,6 +69,10 @@ class Config(PretrainedConfig, DialectConfig):
     template: str = added_setting("")
     example_tokens: int = added_setting(0)
     answer_tokens: int = added_setting(0)
+    recipe: str = added_setting("")
+    new_tokens: int = added_setting(0)
+    sources: str = added_setting("")
+    founders_bytes: int = added_setting(0)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "optimizer", self.optimizer or ("adamw" if self.model else "muon"))
@@ -76,6 +87,10 @@ class Config(PretrainedConfig, DialectConfig):
         check_range("edition", self.edition, 0, EDITION)
         check_choice("train_on", self.train_on, ("answers", "all"))
         check_choice("form", self.form, ("", "conversation", "completion"))
+        check_choice("recipe", self.recipe, ("", "continue", "tune"))
+        check_range("new_tokens", self.new_tokens, 0, NEW_TOKENS_MAX)
+        if (self.recipe or self.new_tokens) and not self.model:
+            raise ManifestError("`recipe` and `new_tokens` need a pretrained model", "add `--set model=NAME`")
         if self.bits and not self.lora:
             raise ManifestError("only the frozen base of `lora` can have fewer `bits`", "add `--set lora=16`")
         if self.lora and not self.model:
@@ -98,12 +113,38 @@ class Config(PretrainedConfig, DialectConfig):
 
     @property
     def record_reader(self) -> Reader:
-        usual = str(self.field), self.fields, self.dialect, self.splits, bool(self.model)
-        return Reader(*usual, subset=str(self.subset), by_content=self._has_third_reader)
+        usual = str(self.field), self.fields, self.dialect, self.splits, self.knows_answers
+        return Reader(
+            *usual,
+            subset=str(self.subset),
+            by_content=self._has_third_reader,
+            drops_duplicates=self.has_fourth_reader,
+        )
+
+    def reader_in_mix(self, place: str) -> Reader:
+        """Settings that describe files apply to all sources, except the data sets with a short name."""
+        if not place.startswith(HUB_PREFIX):
+            return replace(self.record_reader, subset="")
+        owner, name = place.removeprefix(HUB_PREFIX).partition("@")[0].split("/")[:2]
+        if any(
+            one.lower().startswith(f"{HUB_PREFIX}{owner}/{name}/".lower()) for one in SHORT_NAMES.values()
+        ):
+            return Reader(fine_tunes=self.knows_answers, drops_duplicates=True)
+        return self.record_reader
+
+    @property
+    def knows_answers(self) -> bool:
+        """Whether a conversation is an example with answers. A GPT from scratch must learn from all of it."""
+        return bool(self.model or (self.start and self.has_fourth_reader))
 
     @property
     def _newest_reader(self) -> int:
-        return 3
+        return 4
+
+    @property
+    def has_fourth_reader(self) -> bool:
+        """It drops duplicates and mixes sources; see also `knows_answers` and `Manifest.divides_data`."""
+        return self._has_third_reader and self.reader != 3
 
     @property
     def _has_third_reader(self) -> bool:

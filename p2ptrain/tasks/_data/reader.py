@@ -1,4 +1,4 @@
-"""A swarm's text data: what its founder derives from it, and each member's examples."""
+"""Reads the user's text: what a founder derives from it, and the examples of a member with own files."""
 
 from dataclasses import replace
 from functools import cache, lru_cache, partial
@@ -13,24 +13,21 @@ from p2ptrain.control.formatting import human_bytes
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import SHARED
 from p2ptrain.tasks._data import shards as shared_data
-from p2ptrain.tasks._data import vocabulary
-from p2ptrain.tasks._data.batches import datasets
+from p2ptrain.tasks._data import shared, vocabulary
 from p2ptrain.tasks._data.config import Config
-from p2ptrain.tasks._data.records.collection import Collection, collect
-from p2ptrain.tasks._data.records.hub_text import HubRecords
+from p2ptrain.tasks._data.records.collection import Collection, Reader, collect
 from p2ptrain.tasks._data.records.kinds import END, BadRecordError
-from p2ptrain.tasks._data.shards import Decode, conversations, holding, hub_survey
+from p2ptrain.tasks._data.shards import conversations, hub_survey, mixture
 from p2ptrain.tasks._data.shards import text as shards
 from p2ptrain.tasks._data.shards.text import Survey
 from p2ptrain.tasks._data.sources.account import Account, notify
 from p2ptrain.tasks._data.storage import supply
-from p2ptrain.tasks._data.storage.index import load_index
+from p2ptrain.tasks._data.storage.index import ShardIndex, load_index
 from p2ptrain.tasks._data.tokens import documents, examples
 from p2ptrain.tasks._data.tokens.corpus import EXAMPLES_MAX, Corpus
 from p2ptrain.tasks._data.tokens.encoder import TextEncoder
 from p2ptrain.tasks._data.tokens.examples import Examples, ExampleSet
 from p2ptrain.tasks.loaders.images import cache_key
-from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
 
 SAMPLE_RECORDS = 2000
@@ -39,20 +36,40 @@ SAMPLE_RECORDS = 2000
 CONTEXT_MAX = 32768
 
 
-def _source(cfg: Config) -> Collection | Survey:
-    """Return all the records, or a sample of a data set that is read in parts."""
+Source = Collection | Survey
+"""All the records, or a sample of a data set that is read in parts."""
+
+
+def _sources(cfg: Config) -> list[Source]:
+    choices = folders.mixed_data()
+    if not (choices and cfg.data == SHARED):
+        return [_on_hub(cfg, cfg.source, cfg.record_reader, 0) if cfg.source else _own(cfg)]
+    if not cfg.has_fourth_reader:
+        raise ConfigError("several --data need the newest `reader`", "leave out that setting")
+    sources: list[Source] = []
+    for number, choice in enumerate(choices):
+        earlier = tuple(one.folder for one in sources if isinstance(one, Collection))
+        reader = replace(cfg.reader_in_mix(choice.place), earlier=earlier, keeps_records=cfg.knows_answers)
+        if choice.is_on_hub:
+            sources.append(_on_hub(cfg, choice.place, reader, number))
+        else:
+            sources.append(_collection(Path(choice.place), reader))
+    return sources
+
+
+def _on_hub(cfg: Config, address: str, reader: Reader, number: int) -> Source:
     sampler = hub_survey.Sampler if cfg._has_third_reader else LastShardSampler
-    found = (
-        hub_survey.sample_or_download(cfg.source, cfg.record_reader, sampler)
-        if cfg.source
-        else folders.user_data()
-    )
-    return _collection(cfg, found) if isinstance(found, Path) else found
+    found = hub_survey.sample_or_download(address, reader, sampler, number)
+    # Only the subset has been downloaded.
+    return _collection(found, replace(reader, subset="")) if isinstance(found, Path) else found
 
 
-def _collection(cfg: Config, path: Path) -> Collection:
-    # Of a data set on the hub, only the subset has been downloaded.
-    found = collect(path, replace(cfg.record_reader, subset="") if cfg.source else cfg.record_reader)
+def _own(cfg: Config) -> Collection:
+    return _collection(folders.user_data(), cfg.record_reader)
+
+
+def _collection(path: Path, reader: Reader) -> Collection:
+    found = collect(path, reader)
     _show_once(found.folder, str(found.contents), *found.contents.account.lines())
     return found
 
@@ -83,10 +100,18 @@ def _examples(cfg: Config, collection: Collection, context_max: int = CONTEXT_MA
 
 
 def survey(cfg: Config) -> Survey:
-    if isinstance(source := _source(cfg), Survey):
+    sources = _sources(cfg)
+    forms = [one.form if isinstance(one, Survey) else one.contents.form for one in sources]
+    form = "conversation" if "conversation" in forms else max(forms)
+    surveys = [_survey(one, has_answers=bool(cfg.knows_answers and form)) for one in sources]
+    return surveys[0] if len(surveys) == 1 else mixture.survey(folders.mixed_data(), surveys, form)
+
+
+def _survey(source: Source, *, has_answers: bool) -> Survey:
+    if isinstance(source, Survey):
         return source
     form = source.contents.form
-    if cfg.model and form:
+    if has_answers:
         size = source.file.stat().st_size
         records = 0 if "document" in source.contents.kinds else sum(source.contents.kinds.values())
         return Survey(Corpus(source.file, size, ""), size, form=form, records=records)
@@ -95,56 +120,75 @@ def survey(cfg: Config) -> Survey:
 
 
 def digest(cfg: Config) -> str:
-    return _collection(cfg, folders.user_data()).contents.digest
+    return _own(cfg).contents.digest
 
 
 def found(cfg: Config, context_max: int) -> dict[str, Any]:
     """Show an example, cut any shards, and return the settings that follow from the data."""
-    source = _source(cfg)
     surveyed = survey(cfg)
-    if cfg.model and cfg.form:
+    settings = mixture.settings(folders.mixed_data(), surveyed.parts) if surveyed.parts else {}
+    if cfg.knows_answers and cfg.form:
         pinned = vocabulary.pin_template(cfg)
-        return pinned | _found_conversations(
-            replace(cfg, template=pinned.get("template", "")), source, context_max
-        )
+        cfg = replace(cfg, template=pinned.get("template", ""))
+        return settings | pinned | _found_conversations(cfg, surveyed, context_max)
     encoder = vocabulary.text_encoder(cfg)
     examples.show(
         torch.tensor(encoder.encode("", surveyed.sample.block(0))[: cfg.context]), encoder.tokenizer
     )
     if cfg.data != SHARED:
         return {}
+    indices = [_documents_index(cfg, one) for one in _sources(cfg)]
+    shares = [one.share for one in surveyed.sources]
+    return settings | shared_data.settings_of(mixture.index(surveyed.sources, indices, shares))
+
+
+def _documents_index(cfg: Config, source: Source) -> ShardIndex:
+    surveyed = _survey(source, has_answers=False)
     if isinstance(source, Collection):
         surveyed = replace(surveyed, held_out=tuple(map(shards.excerpt, list(_texts(source).values())[1:])))
-    return shared_data.settings_of(shards.build_index(surveyed, _windows(cfg), _held(cfg)))
+    return shards.build_index(surveyed, shared.windows(cfg), _held(cfg))
 
 
-def _found_conversations(cfg: Config, source: Collection | Survey, context_max: int) -> dict[str, Any]:
-    if isinstance(source, Survey):
-        context, sample = _hub_sample(cfg, source, context_max)
-    else:
-        own = _examples(cfg, source, context_max)
-        context = own.context
-        sample = list(map(own.tokens, own.some("train", SAMPLE_RECORDS)))
+def _found_conversations(cfg: Config, surveyed: Survey, context_max: int) -> dict[str, Any]:
+    sources = _sources(cfg)
+    if len(sources) > 1 and not cfg.context:
+        cfg = replace(cfg, context=max(_sample(cfg, one, context_max)[0] for one in sources))
+    contexts, samples = zip(*(_sample(cfg, one, context_max) for one in sources), strict=True)
+    lengths = np.array([np.mean(list(map(len, sample))) for sample in samples])
+    shares = np.array([one.share for one in surveyed.sources]) / lengths  # from tokens to examples
+    shares /= shares.sum()
     settings: dict[str, Any] = {
-        "context": context,
-        "example_tokens": round(np.mean(list(map(len, sample)))),
-        "answer_tokens": _answer_tokens(sample),
+        "context": contexts[0],
+        "example_tokens": round(shares @ lengths),
+        "answer_tokens": round(shares @ list(map(_answer_tokens, samples))),
     }
-    shown = next((one for one in sample if one[0] < 0), sample[0])
+    shown = next((one for sample in samples for one in sample if one[0] < 0), samples[0][0])
     examples.show(examples.example_of(shown, 1), vocabulary.text_encoder(cfg).tokenizer)
-    held = _held(replace(cfg, **settings))
+    if cfg.data != SHARED:
+        return settings
+    indices = [_conversations_index(replace(cfg, **settings), one, context_max) for one in sources]
+    return settings | shared_data.settings_of(mixture.index(surveyed.sources, indices, shares.tolist()))
+
+
+def _conversations_index(cfg: Config, source: Source, context_max: int) -> ShardIndex:
+    held = _held(cfg)
+    if isinstance(source, Collection):
+        return conversations.build_index(_examples(cfg, source, context_max), held)
+    if not source.records:
+        raise ConfigError("plain text files on the hub cannot be mixed with conversations", "download them")
+    blobs = (supply.pack(one, min(one.count(END), n)) for one, n in zip(source.held_out, held, strict=True))
+    return shards.hub_index(source, source.records, *blobs)
+
+
+def _sample(cfg: Config, source: Source, context_max: int) -> tuple[int, list[Any]]:
+    """Return the context, and the tokens of some examples."""
     if isinstance(source, Survey):
-        blobs = (
-            supply.pack(one, min(one.count(END), n)) for one, n in zip(source.held_out, held, strict=True)
-        )
-        return settings | shared_data.settings_of(shards.hub_index(source, source.records, *blobs))
-    return settings | (
-        shared_data.settings_of(conversations.build_index(own, held)) if cfg.data == SHARED else {}
-    )
+        return _hub_sample(cfg, source, context_max)
+    own = _examples(cfg, source, context_max)
+    return own.context, list(map(own.tokens, own.some("train", SAMPLE_RECORDS)))
 
 
 def _hub_sample(cfg: Config, surveyed: Survey, context_max: int) -> tuple[int, list[Any]]:
-    """Return the context, and the tokens of some records."""
     records = surveyed.sample.file.read_bytes().split(END)[:-1]
     encoder = vocabulary.chat_encoder(cfg)
     records = records[:: 1 + len(records) // SAMPLE_RECORDS]
@@ -157,7 +201,9 @@ def _hub_sample(cfg: Config, surveyed: Survey, context_max: int) -> tuple[int, l
         except BadRecordError as error:
             account.leave_out("record", str(error))
     if not sample:
-        raise ConfigError(f"no record of {cfg.source} can be used", "; ".join(account.lines()[:3]))
+        raise ConfigError(
+            f"no record of {cfg.source or 'a data set'} can be used", "; ".join(account.lines()[:3])
+        )
     context = cfg.context or examples.choose_context(list(map(len, sample)), context_max)
     account.note("record", f"cut at {context} tokens", count=sum(len(one) > context for one in sample))
     _show_once(surveyed.sample.file, f"tokenised a sample of {len(records):,} records", *account.lines())
@@ -172,16 +218,11 @@ def _held(cfg: Config) -> tuple[int, int]:
     return cfg.held_examples("validation"), cfg.held_examples("test")
 
 
-def _windows(cfg: Config) -> shards.DocumentWindows:
-    encoder = vocabulary.text_encoder(cfg)
-    return shards.DocumentWindows(encoder.tokenizer, "", cfg.context, encoder)
-
-
 def data(cfg: Config, split: str) -> Any:
     if cfg.data == SHARED:
-        return _shared(cfg, split)
-    collection = _collection(cfg, folders.user_data())
-    if cfg.model and collection.contents.form:
+        return shared.data(cfg, split)
+    collection = _own(cfg)
+    if cfg.knows_answers and collection.contents.form:
         own = _examples(cfg, collection)
         usual = _answer_tokens(list(map(own.tokens, own.some("train", SAMPLE_RECORDS))))
         return ExampleSet(
@@ -200,41 +241,6 @@ def _tokens(text: documents.Text, encoder: TextEncoder, name: str) -> documents.
     return tokens
 
 
-def _shared(cfg: Config, split: str) -> Any:
-    source = load_index(cfg.shards).hub
-    decode = _decoder(cfg)
-    if source is None or split != "train":
-        return datasets.dataset(cfg, split, decode)
-    reader = replace(cfg.record_reader, fine_tunes=bool(cfg.answer_tokens))
-    withheld = {one for text in held_out(cfg) for one in text.split(END)}
-
-    def read(shard: int) -> bytes:
-        records = HubRecords(source, partial(supply.read, source=source), reader, withheld)
-        text = records.text(shard)
-        for entry in (one for one in records.contents.account.entries.values() if one.is_left_out):
-            notify(f"shard {shard}: {entry}")
-        return holding.without(text, withheld) if cfg._has_third_reader else text
-
-    return datasets.dataset(cfg, split, decode, read)
-
-
-def _decoder(cfg: Config) -> Decode:
-    if not cfg.answer_tokens:
-        return _windows(cfg)
-    if load_index(cfg.shards).hub:
-        return partial(
-            conversations.open_records, vocabulary.chat_encoder(cfg), cfg.context, cfg.answer_tokens
-        )
-    size = vocabulary.text_encoder(cfg).tokenizer.get_vocab_size()
-    return partial(conversations.open_tokens, size, cfg.context, cfg.answer_tokens)
-
-
 def held_out(cfg: Config) -> list[bytes]:
-    """Return the shared validation and test text. Every member has it, so this fetches no shard."""
-    index = load_index(cfg.shards)
-    store = swarm_files.current()
-    held = (one.reference for one in (index.validation, index.test))
-    return [
-        supply.unpack(supply.cache().read(one) or store.get(one, "the held-out text").read_bytes())
-        for one in held
-    ]
+    """Return the shared validation and test text of each source."""
+    return [text for source in load_index(cfg.shards).sources for text in shared.held_out(source)]

@@ -6,14 +6,18 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
+from p2ptrain.protocol.manifest import Settings
 from p2ptrain.tasks._data.config import Config
 from p2ptrain.tasks._data.records.kinds import BadRecordError, Conversation
 from p2ptrain.tasks._data.records.plain import END_TOKEN, PLAIN
+from p2ptrain.tasks._data.shards.text import Survey
+from p2ptrain.tasks._data.tokens import extension
 from p2ptrain.tasks._data.tokens.corpus import read_tokenizer
 from p2ptrain.tasks._data.tokens.encoder import TextEncoder
 from p2ptrain.tasks._data.tokens.template import ChatEncoder, render
+from p2ptrain.tasks.models._new_tokens import NewTokens
 from p2ptrain.tasks.models.pretrained import tokenizer_settings
-from p2ptrain.tasks.own_files import hub
+from p2ptrain.tasks.own_files import hub, notify
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.libraries import require
 
@@ -100,6 +104,29 @@ def pin_tokenizer(cfg: Config) -> str:
             if ids != others and built.decode(built.encode(PROBE).ids) == PROBE:
                 return swarm_files.current().put([built.to_str().encode()])
     return swarm_files.reference_of(swarm_files.pieces_of(folder / "tokenizer.json"))
+
+
+def pin_extended(cfg: Config, survey: Survey) -> Settings:
+    """Extend the pinned tokeniser for the sources on which it wastes tokens, and pin the result."""
+    base = read_tokenizer(tokenizer_file(cfg))
+    if not extension.is_extensible(base):
+        notify("the tokeniser stays as it is: only one that merges pairs of bytes can be extended")
+        return {"new_tokens": 0}
+    found = extension.for_texts(base, [one.survey.sample for one in survey.sources], cfg.new_tokens)
+    if found is None:
+        notify("the tokeniser stays as it is: new tokens would save little on this text")
+        return {"new_tokens": 0}
+    count = found.tokenizer.get_vocab_size() - base.get_vocab_size()
+    notify(f"added {count:,} tokens to the tokeniser, so the text takes {100 * found.ratio:.0f} % as many")
+    return {"schema": swarm_files.current().put([found.tokenizer.to_str().encode()]), "new_tokens": count}
+
+
+def new_tokens(cfg: Config) -> NewTokens | None:
+    if not cfg.new_tokens:
+        return None
+    tokenizer = text_encoder(cfg).tokenizer
+    first = extension.first_free_id(tokenizer) - cfg.new_tokens
+    return NewTokens(first, extension.pieces(tokenizer, cfg.new_tokens))
 
 
 def pin_template(cfg: Config) -> dict[str, str]:

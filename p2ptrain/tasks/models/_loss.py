@@ -6,7 +6,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import cross_entropy
 
-from p2ptrain.tasks.models import pretrained
+from p2ptrain.tasks.models import _new_tokens, pretrained
 from p2ptrain.tasks.models.gpt import Llama
 from p2ptrain.trainer import losses
 from p2ptrain.trainer.layers import ModelProxy
@@ -18,8 +18,13 @@ def next_token(net: Any, inputs: Tensor, targets: Tensor) -> tuple[Tensor, Tenso
         return losses.next_token(net.model(inputs).flatten(0, 1), net.lm_head.weight, targets)
     if not isinstance(net, ModelProxy) and getattr(net, "has_plain_head", False):
         hidden = pretrained.hidden_states(net, inputs).flatten(0, 1)
-        return losses.next_token(hidden, net.get_output_embeddings().weight, targets)
+        return through_head(net, hidden, targets)
     scores = net(input_ids=inputs, use_cache=False).logits if hasattr(net, "generate") else net(inputs)
     scores = scores.flatten(0, 1).float()
     likeliest = targets[:0] if torch.is_grad_enabled() else scores.argmax(1)
     return cross_entropy(scores, targets, reduction="none"), likeliest
+
+
+def through_head(net: Any, hidden: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
+    head = net.get_output_embeddings()
+    return losses.next_token(hidden, head.weight, targets, _new_tokens.trained_rows(head))

@@ -9,6 +9,8 @@ from torch.nn.utils.rnn import pad_sequence
 
 from p2ptrain.tasks._data.tokens.examples import IGNORED, Example
 from p2ptrain.tasks.models import pretrained
+from p2ptrain.tasks.models._loss import through_head
+from p2ptrain.tasks.models.gpt import Llama
 from p2ptrain.trainer import losses
 from p2ptrain.trainer.layers import ModelProxy
 from p2ptrain.trainer.weights.evaluate import WEIGHT
@@ -64,8 +66,10 @@ def loss(net: Any, batch: Example) -> tuple[Tensor, dict[str, Tensor]]:
 
 
 def _scored(net: Any, tokens: Tensor, options: Any, chosen: Tensor, wanted: Tensor) -> tuple[Tensor, Tensor]:
+    if type(net) is Llama:
+        return losses.next_token(net.model(tokens)[chosen], net.lm_head.weight, wanted)
     if not isinstance(net, ModelProxy) and getattr(net, "has_plain_head", False):
         hidden = pretrained.hidden_states(net, tokens, **options)[chosen]
-        return losses.next_token(hidden, net.get_output_embeddings().weight, wanted)
+        return through_head(net, hidden, wanted)
     scores = net(input_ids=tokens, use_cache=False, **options).logits[chosen].float()
     return cross_entropy(scores, wanted, reduction="none"), scores.argmax(1)

@@ -68,7 +68,7 @@ def of_task(net: Any, cfg: Config, context: int = 0) -> Model:
     _check_context("this model", context, max(limit, cfg.context))
     encoder = vocabulary.text_encoder(cfg)
     first = encoder.tokenizer.token_to_id(vocabulary.settings(cfg).get("bos_token", ""))
-    chat = vocabulary.chat_encoder(cfg) if cfg.model and cfg.form else None
+    chat = vocabulary.chat_encoder(cfg) if cfg.knows_answers and cfg.form else None
     return Model(net, encoder, encoder.end if first is None else first, context or cfg.context, chat)
 
 

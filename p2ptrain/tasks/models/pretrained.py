@@ -14,6 +14,8 @@ from torch import Tensor, nn
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import clean
 from p2ptrain.tasks._data.tokens.corpus import read_tokenizer
+from p2ptrain.tasks.models import _new_tokens
+from p2ptrain.tasks.models._new_tokens import NewTokens
 from p2ptrain.tasks.models.gpt import SCALE_SIZE, SIZES, LlamaSize
 from p2ptrain.tasks.own_files import PretrainedConfig, hub, listed, notify
 from p2ptrain.trainer import export_files, room
@@ -84,7 +86,7 @@ def _without_unsafe_keys(value: Any) -> Any:
     }
 
 
-def load(cfg: PretrainedConfig, rank: int, bits: int) -> Any:
+def load(cfg: PretrainedConfig, rank: int, bits: int, new: NewTokens | None = None) -> Any:
     """Load the swarm's model. A `rank` above 0 freezes it and adds adapters to all linear layers.
 
     `bits` is 4 to quantise the frozen weights as in QLoRA (Dettmers 2023, arXiv 2305.14314), 16 not to, and 0
@@ -100,7 +102,7 @@ def load(cfg: PretrainedConfig, rank: int, bits: int) -> Any:
         notify(f"the base model is held in 4 bits, because {size_bytes / 1e9:.1f} GB would not fit")
         bits = 4
     with torch.random.fork_rng(devices=[]):  # the adapters start alike however the base is loaded
-        net = _base(cfg, dtype, here if bits == 4 else None)
+        net = _base(cfg, dtype, here if bits == 4 else None, new)
     if is_large:
         _restore_buffer_types(net, _stored_dtype(cfg))
     net.has_plain_head = _has_plain_head(net)
@@ -139,7 +141,9 @@ def skeleton(folder: Path) -> Any:
         return require("transformers").AutoModelForCausalLM.from_config(config, trust_remote_code=False)
 
 
-def _base(cfg: PretrainedConfig, dtype: torch.dtype, quantised_in: Room | None = None) -> Any:
+def _base(
+    cfg: PretrainedConfig, dtype: torch.dtype, quantised_in: Room | None = None, new: NewTokens | None = None
+) -> Any:
     folder, transformers = hub.folder_of(cfg), require("transformers")
     settings, options = config_of(folder), {}
     if quantised_in is not None:
@@ -169,6 +173,9 @@ def _base(cfg: PretrainedConfig, dtype: torch.dtype, quantised_in: Room | None =
         # With such a CPU, bitsandbytes 0.51 repacks a layer at its first evaluation, for inference only.
         if hasattr(module, "support_avx512bf16_for_cpu"):
             module.support_avx512bf16_for_cpu = False
+    net.new_tokens = new
+    if new is not None:
+        _new_tokens.add(net, new)
     if "text_config" in settings:  # text never reaches the parts that see or hear
         used = {*net.get_decoder().parameters(), *net.get_output_embeddings().parameters()}
         for parameter in set(net.parameters()) - used:
@@ -226,7 +233,10 @@ def _with_adapters(net: Any, cfg: PretrainedConfig, rank: int) -> Any:
         decoder = next(name for name, one in net.named_modules() if one is net.get_decoder())
         lora.exclude_modules = rf"(?!{re.escape(decoder)}\.).*"
     with warnings.catch_warnings(action="ignore"):  # peft warns when it adjusts to GPT-2's layers
-        return peft.get_peft_model(net, lora, revision=cfg.revision or None)
+        adapted = peft.get_peft_model(net, lora, revision=cfg.revision or None)
+    if net.new_tokens is not None:
+        _new_tokens.train_beside_adapters(net, net.new_tokens)
+    return adapted
 
 
 @lru_cache(maxsize=2)
@@ -280,6 +290,8 @@ def _merged(net: Any, cfg: PretrainedConfig) -> Any:
     dtype = _stored_dtype(cfg) if cfg.base_bytes > F32_BYTES_MAX else torch.float32
     if getattr(net, "is_loaded_in_4bit", False) or net.dtype != dtype:
         adapters = {name: one.detach() for name, one in net.named_parameters() if one.requires_grad}
-        net = _with_adapters(_base(cfg, dtype), cfg, net.active_peft_config.r)
+        net = _with_adapters(_base(cfg, dtype, new=net.new_tokens), cfg, net.active_peft_config.r)
         net.load_state_dict(adapters, strict=False)
+    if net.new_tokens is not None:
+        _new_tokens.merge(net)
     return net.merge_and_unload()

@@ -4,6 +4,7 @@ import os
 from pathlib import Path
 
 from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.trainer.data import _mix
 
 VARIABLE = "P2PTRAIN_DATA"
 """A list of folders, separated as in PATH. Tasks read it in whichever process they run."""
@@ -11,8 +12,7 @@ VARIABLE = "P2PTRAIN_DATA"
 OWN_VARIABLE = "P2PTRAIN_OWN_DATA"
 """A separate variable, so that a swarm trains only on the files chosen for it."""
 
-
-HUB_PREFIX = "hf://datasets/"
+HUB_PREFIX = _mix.HUB_PREFIX
 
 
 def parse_path(text: str) -> Path:
@@ -50,8 +50,8 @@ def use(*lists: str) -> None:
 
 
 def set_user_data(path: str) -> None:
-    """Set the file, folder or hub address that tasks such as `text` train on. An empty path clears it."""
-    is_local = path and not path.startswith(HUB_PREFIX)
+    """Set the file, folder, hub address or mix that tasks such as `text` train on. "" clears it."""
+    is_local = path and not (path.startswith(HUB_PREFIX) or _mix.is_mix(path))
     os.environ[OWN_VARIABLE] = os.path.abspath(parse_path(path)) if is_local else path
 
 
@@ -61,9 +61,20 @@ def hub_data() -> str:
     return chosen if chosen.startswith(HUB_PREFIX) else ""
 
 
+def mixed_data() -> list[_mix.Choice]:
+    """Return the sources if the user chose several."""
+    chosen = os.environ.get(OWN_VARIABLE, "")
+    return _mix.choices(chosen) if _mix.is_mix(chosen) else []
+
+
 def user_data() -> Path:
     """Return the user's training file or folder. Raises ConfigError if it is unset or missing."""
     path = os.environ.get(OWN_VARIABLE)
+    if mixed_data():
+        raise ConfigError(
+            "several --data need the task `text`, and data that the swarm shares",
+            "add --share-data; or put the files into one folder, and give that",
+        )
     if not path or not os.path.exists(path):
         problem = (
             f"{path} does not exist" if path else "this task trains on your own files, but none were given"

@@ -243,6 +243,9 @@ class Selection:
         """Return the first `count` examples, or all if it is 0."""
         return Selection(self._source, self._indices[:count]) if count else self
 
+    def on_skip(self, skip: int) -> None:
+        """Hear of a `Train.skip`. Only data that is fetched ahead needs to know."""
+
     def set_round(self, round_: int) -> None:
         """Switch to a round's examples. Most selections never change."""
 

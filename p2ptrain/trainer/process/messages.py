@@ -116,6 +116,7 @@ class Setup(PartitionPlan, frozen=True, forbid_unknown_fields=True, kw_only=True
     split: hold only a pipeline's stage in memory, for this many micro-batches a step; 0 holds all layers.
     data_cap: the bytes of fetched shards that stay on disk; 0 for no limit.
     is_watched: send `TrainerActivity` every few seconds, even if it has not changed.
+    divides_data: as in the manifest.
     """
 
     task: str
@@ -143,6 +144,7 @@ class Setup(PartitionPlan, frozen=True, forbid_unknown_fields=True, kw_only=True
     split: Natural = 0
     data_cap: Natural = 0
     is_watched: bool = False
+    divides_data: bool = False
 
     @classmethod
     def of(cls, manifest: Manifest, **local: Any) -> "Setup":
@@ -150,6 +152,7 @@ class Setup(PartitionPlan, frozen=True, forbid_unknown_fields=True, kw_only=True
         names = [name for name in cls.__struct_fields__ if name in Manifest.__struct_fields__]
         shared = {name: getattr(manifest, name) for name in names}
         shared["steps"] = manifest.steps or manifest.swarm_steps
+        shared["divides_data"] = manifest.divides_data
         return cls(columns=manifest.by_columns, answers=manifest.answers, **shared, **local)
 
 

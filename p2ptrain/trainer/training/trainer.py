@@ -21,11 +21,12 @@ from p2ptrain.trainer.device import CapturedGradient, FindGradient
 from p2ptrain.trainer.layers import LayerChain, model_input
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.room import room_for
-from p2ptrain.trainer.seeds import Randomness, derive_seed
+from p2ptrain.trainer.seeds import Randomness, derive_seed, start_of
 from p2ptrain.trainer.task import Task
 from p2ptrain.trainer.training import gradients, learning_rate, slow_momentum
 from p2ptrain.trainer.training import optimizer as optimizers
 from p2ptrain.trainer.training._lean import LeanWeights
+from p2ptrain.trainer.training._quick_rows import quickened
 from p2ptrain.trainer.training.auxiliary_heads import PREFIX, LayerwiseState, strip_prefix
 from p2ptrain.trainer.training.data_parallel import DeviceGroup, ReplicaStep, _Patch
 from p2ptrain.trainer.training.decoder import Decoder
@@ -71,6 +72,7 @@ class Trainer:
         find_gradient: accumulates a prepared batch's gradient, possibly through a CUDA graph.
         assigned: finds other members' examples; None if that is impossible.
         batch_size: the task's examples per step. A `Train` may ask for another number.
+        data_examples, data_start: see `TrainerReady`.
         is_halting: whether the user is waiting for training to stop, which ends a long step early.
         check: gets the number of micro-batches before each gradient; see `_step_check.py`.
         context: a language model's tokens per example; 0 if not known.
@@ -97,6 +99,8 @@ class Trainer:
         size = self._recipe.batch_size
         self._order = examples.batch_order(size, setup.seed, setup.slot)
         self.batch_size, self.epoch_steps = self._order.batch_size, self._order.epoch_steps
+        self.data_examples = len(examples) if setup.divides_data else 0
+        self.data_start = start_of(setup.slot, self.data_examples)
         is_own = task.inspect is not None and getattr(cfg, "data", "own") == "own"
         self.assigned = None if is_own else assigned_data(examples, setup.seed, size)
         randomness.reseed(derive_seed("start", setup.seed))
@@ -190,8 +194,13 @@ class Trainer:
 
     @property
     def samples(self) -> int:
-        """The examples trained on so far, which is also the position in this member's order."""
+        """The examples trained on so far."""
         return self.step * self.batch_size + self._surplus
+
+    @property
+    def _position(self) -> int:
+        """Of the next example in this member's order."""
+        return self.samples + self.request.skip
 
     @property
     def _size(self) -> int:
@@ -201,7 +210,7 @@ class Trainer:
 
     def _positions(self, ahead: int = 0) -> Tensor:
         size = self._size
-        return self._order.run(self.samples + ahead * size, size)
+        return self._order.run(self._position + ahead * size, size)
 
     @property
     def has_batch(self) -> bool:
@@ -301,7 +310,8 @@ class Trainer:
             gradients.clip(self.vector.gradient, self._recipe.clip)
         request, steps = self.request, self._setup.steps
         factor = learning_rate.schedule_factor(self._recipe, self.step, steps, request.ahead, request.members)
-        step(self.lr_scale * factor)
+        with quickened(self.net):
+            step(self.lr_scale * factor)
         self._surplus += self._size - self.batch_size
         self.step += 1
         self._prefetch()
@@ -487,11 +497,13 @@ class Trainer:
 
     def coming(self, count: int) -> list[Any]:
         """Return the next examples, each as a batch of its own, without moving on."""
-        return [self._examples.take(one) for one in split_batch(self._order.run(self.samples, count), count)]
+        return [
+            self._examples.take(one) for one in split_batch(self._order.run(self._position, count), count)
+        ]
 
     def coming_batches(self, *sizes: int) -> list[Any]:
         """Return prepared batches that all begin with the next example, without moving on."""
-        return [self._prepared(self._order.run(self.samples, size)) for size in sizes]
+        return [self._prepared(self._order.run(self._position, size)) for size in sizes]
 
     def trial_pass(self, batches: list[Any], *, is_plain: bool) -> Tensor:
         """Fill the gradient from prepared batches, always with the same dropout, and return their mean loss.

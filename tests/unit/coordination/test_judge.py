@@ -23,7 +23,7 @@ def scored(effect, _):
     return SpotChecked(effect.tag, tuple(0.0 if one.peer == IDLE else 5.0 for one in effect.claims))
 
 
-def judged(answer=scored, can_check=True, start=0, **agreed):
+def judged(answer=scored, can_check=True, start=0, starts=None, **agreed):
     """Return the examples that passed and the checks that were asked for, in rounds of a second."""
     ctx = SimpleNamespace(me=ME, now=0.0, rng=Random(1), manifest=Manifest(name="j", task="text", **agreed))
     ctx.is_available = PEERS.__contains__
@@ -33,6 +33,10 @@ def judged(answer=scored, can_check=True, start=0, **agreed):
         ctx.now, member.work.samples = float(number), PACE * number
         position = start + PACE * number
         used = {peer: Delivery(Piece(f"{peer.hex()}{number}", 1), 8 * PACE, position) for peer in PEERS}
+        if starts:
+            member.pass_examples = 10**6
+            stretches = {peer: (starts[peer], starts[peer] + position) for peer in PEERS}
+            used = {peer: one._replace(stretch=stretches[peer]) for peer, one in used.items()}
         for one in used.values():
             member.pieces.keep(one.update.blob, member.proof_rounds)
         record = SimpleNamespace(round=number, slices=[Slice(peer, 0, WHOLE) for peer in PEERS])
@@ -84,3 +88,15 @@ def test_nothing_is_checked_without_assigned_data_or_beyond_the_goal():
     goal = {"tokens": 10**6, "task_config": {"batch_size": 4, "context": 10}}
     assert judged(**goal)[0]
     assert judged(can_check=False) == judged(start=10**5 + 1, **goal) == ({}, [])
+
+
+def test_members_that_jump_are_checked_where_they_read_and_gain_nothing_from_anothers_examples():
+    starts = {peer: 10_000 * at for at, peer in enumerate(PEERS)}
+    copier, late_copier = PEERS[4:6]
+    starts[copier] = starts[PEERS[2]] - 5 * PACE
+    starts[late_copier] = starts[PEERS[2]] + 10**6
+    passed, checks = judged(starts=starts)
+    assert passed[PEERS[2]] == passed[PEERS[3]] == PACE * (ROUNDS - 1)
+    assert passed[copier] <= 5 * PACE
+    assert not passed[late_copier]
+    assert all(0 <= one.first - starts[one.peer] < PACE * ROUNDS for it in checks for one in it.claims)

@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from p2ptrain.coordination._board import ModelCount
 from p2ptrain.coordination.contract import Context, Event, PeerMessage
-from p2ptrain.protocol.effects import Effect, Note
+from p2ptrain.protocol.effects import Effect, Note, Train
 from p2ptrain.protocol.inputs import PeerDown, Pulled, PullFailed, TrainerReady
 from p2ptrain.protocol.limits import MEMORY_BYTES_MAX
 from p2ptrain.protocol.types import Seconds
@@ -25,6 +25,7 @@ from p2ptrain.strategies.diloco._history.keeper import Keeper
 from p2ptrain.strategies.diloco._history.messages import Entry
 from p2ptrain.strategies.diloco._history.offers import Offers
 from p2ptrain.strategies.diloco._history.participant import Participant
+from p2ptrain.strategies.diloco._history.reading import DataRead, Reading, ReadingMemory
 from p2ptrain.strategies.diloco._history.records import Records
 from p2ptrain.strategies.diloco._history.register import Register
 from p2ptrain.strategies.diloco._history.resting import Resting
@@ -66,6 +67,7 @@ class HistoryMemory(Struct, frozen=True):
     lost: float
     records: list[Entry]
     best: Best
+    reading: ReadingMemory | None = None
 
 
 class Engine:
@@ -91,7 +93,8 @@ class Engine:
         ctx.membership._allow_busy(CONNECTIONS)
         self._ctx = ctx
         self._out = member.out
-        self._sender = Sender(member)
+        self._reading = Reading(member, ready)
+        self._sender = Sender(member, self._reading)
         self._aggregator = Aggregator(member)
         self._auditor = Auditor(member)
         self._watch = Watch(member, self._sender, self._auditor, on_applied)
@@ -116,6 +119,8 @@ class Engine:
             member.moved = memory.moved
             member.lost = memory.lost
             self._best = memory.best
+        if memory is not None and memory.reading is not None:
+            self._reading.resume(memory.reading)
         self._resume(memory.records if memory else [])
         self._out.after("tick", TICK_S, self._on_tick)
 
@@ -140,7 +145,13 @@ class Engine:
                 break
             records.append(entry)
         return HistoryMemory(
-            member.since, member.followed, member.moved, member.lost, records[::-1], self._best
+            member.since,
+            member.followed,
+            member.moved,
+            member.lost,
+            records[::-1],
+            self._best,
+            self._reading.memory(),
         )
 
     def handle(self, event: Event | None) -> list[Effect]:
@@ -215,6 +226,10 @@ class Engine:
         """Whether other members could give this one its weights back."""
         latest = self.member.history.latest
         return latest is not None and len(latest.members) > 1
+
+    def direct(self, train: Train) -> list[Effect]:
+        """Ask for these steps, on examples that nobody has read."""
+        return [self._reading.direct(train, self.own.other), *self._out.drain()]
 
     def voices(self, record: Record) -> int:
         """Count the members by their examples. A laptop removes little noise, so it holds no rate up."""
@@ -369,6 +384,8 @@ class Engine:
         match message:
             case Register():
                 self._keeper.on_register(peer, message)
+            case DataRead() if self._ctx.manifest.divides_data:
+                self._reading.on_message(peer, message)
             case messages.Appraisal():
                 self._keeper.on_appraisal(peer, message)
             case _ if own.state in (State.OPENING, State.RESTING):

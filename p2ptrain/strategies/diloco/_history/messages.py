@@ -225,4 +225,4 @@ class Appraisal(Message, frozen=True):
 
 
 MESSAGES = (Entry, WorkClaim, Candidacy, Attendance, SnapshotOffer, Holders, Referral, Ruling)
-"""New kinds go after `Register`, in `_strategy.py`."""
+"""New kinds go at the end of the list in `_strategy.py`."""

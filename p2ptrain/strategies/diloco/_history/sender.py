@@ -13,6 +13,7 @@ from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.strategies.diloco._history import allowance
 from p2ptrain.strategies.diloco._history.messages import EXAMPLES_MAX, Entry, WorkClaim
 from p2ptrain.strategies.diloco._history.participant import Participant
+from p2ptrain.strategies.diloco._history.reading import Reading
 from p2ptrain.strategies.diloco._history.tally import held_share
 from p2ptrain.strategies.diloco._rounds.contributor import LINE_SHARE, Contributor
 from p2ptrain.strategies.diloco._rounds.messages import Contribution, Record, Slice
@@ -50,8 +51,9 @@ class Sender(Contributor):
 
     _member: Participant
 
-    def __init__(self, member: Participant) -> None:
+    def __init__(self, member: Participant, reading: Reading) -> None:
         super().__init__(member)
+        self._reading = reading
         self.settled = 0
         self._updates: dict[int, Update] = {}
         self._waiting: list[Record] = []
@@ -125,10 +127,11 @@ class Sender(Contributor):
         self._offered.pop(fragment, None)
         if len(sent) == len(record.slices):
             self._offered[fragment] = digest, examples
+        stretch = self._reading.stretch(samples)
         for index, one in enumerate(record.slices):
             update = pieces[one] if one in sent else None
             self._out.send(
-                one.aggregator, Contribution(record.round, digest, index, update, examples, samples)
+                one.aggregator, Contribution(record.round, digest, index, update, examples, samples, stretch)
             )
 
     def _affordable(self, entry: Entry, pieces: dict[Slice, Piece]) -> list[Slice]:

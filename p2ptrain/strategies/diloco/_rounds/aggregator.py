@@ -25,6 +25,7 @@ from p2ptrain.strategies.diloco._rounds.messages import (
     Record,
     bits_of,
 )
+from p2ptrain.strategies.diloco._rounds.ranges import Range
 from p2ptrain.strategies.diloco._rounds.schedule import cut_off_s
 
 
@@ -36,10 +37,11 @@ class Part:
     update: Piece
     raw: bytes
     samples: int
+    stretch: Range | None = None
 
     @property
     def delivery(self) -> Delivery:
-        return Delivery(self.update, self.examples, self.samples)
+        return Delivery(self.update, self.examples, self.samples, self.stretch)
 
 
 class UpdateState(Enum):
@@ -127,7 +129,7 @@ class Aggregator:
         # The envelope goes into the proof, which must fit one message.
         if update is None or not member.fits(update, slice_) or len(incoming.raw) > CONTRIBUTION_BYTES_MAX:
             return self._give_up(duty, sender)
-        part = Part(max(1, message.examples), update, incoming.raw, message.samples)
+        part = Part(max(1, message.examples), update, incoming.raw, message.samples, message.stretch)
         then = partial(self._on_pulled, duty, sender, part)
         return member.pieces.pull(update, [sender], duty.record.deadline_s + 1, member.proof_rounds, then)
 

@@ -7,6 +7,7 @@ keeps those pieces, and only then draws an example. No message is sent. CREDIT.m
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import takewhile
 from typing import NamedTuple
 
 from p2ptrain.protocol.effects import Note
@@ -16,8 +17,10 @@ from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.shared_effects import Span
 from p2ptrain.protocol.spot_check import Claim, SpotCheck, Vouch, Work
 from p2ptrain.protocol.types import PeerId, Seconds, remember, short
+from p2ptrain.strategies.diloco._rounds import ranges
 from p2ptrain.strategies.diloco._rounds.member import Member
 from p2ptrain.strategies.diloco._rounds.messages import MEMBERS_MAX, Record
+from p2ptrain.strategies.diloco._rounds.ranges import Range, Ranges
 from p2ptrain.swarm.credit.standing import Standing
 
 SHARE = 0.02
@@ -42,11 +45,15 @@ PATIENCE_S: Seconds = 600.0
 
 
 class Delivery(NamedTuple):
-    """A contribution that went into a mean: `examples` of a member's, up to its position `samples`."""
+    """A contribution that went into a mean: `examples` of a member's, up to its position `samples`.
+
+    stretch: see `Contribution`.
+    """
 
     update: Piece
     examples: int
     samples: int
+    stretch: Range | None = None
 
 
 @dataclass
@@ -75,6 +82,7 @@ class Judge:
         self._out = member.out
         self._standings: dict[PeerId, Standing] = {}
         self._checked: dict[PeerId, int] = {}
+        self._claimed: dict[PeerId, tuple[int, Ranges]] = {}
         self._case: Case | None = None
         self._checks = self._rounds_left = self._due_samples = 0
         self._due_at: Seconds = 0.0
@@ -85,6 +93,8 @@ class Judge:
         member = self._member
         if not member.can_check:
             return
+        if member.pass_examples:
+            used = {peer: one._replace(examples=self._unclaimed(peer, one)) for peer, one in used.items()}
         ring = sorted(one.aggregator for one in record.slices)
         used = {
             peer: one
@@ -103,13 +113,36 @@ class Judge:
         if self._case is not None:
             self._prepare(self._case, record.round, span, used)
 
+    def _unclaimed(self, peer: PeerId, one: Delivery) -> int:
+        """Return how many of a delivery's last examples nobody has claimed before, and note them.
+
+        A member that may jump could name another's examples, and send what the means have learnt from them.
+        Of two, the one that has jumped later yields, so that nobody can take credit away by jumping ahead.
+        """
+        member = self._member
+        began, end = one.stretch or (0, 0)
+        passes = 1 + 2 * member.history.tip.work // member.pass_examples
+        if end > passes * member.pass_examples:  # a later pass has the same text at new positions
+            return 0
+        began_before, own = self._claimed.get(peer, (began, ()))
+        if began != began_before:
+            del self._claimed[peer]  # it is ordered by the members' last jumps
+        earlier = takewhile(peer.__ne__, self._claimed)
+        taken = [*own, *(some for other in earlier for some in self._claimed[other][1])]
+        begin = max(began, end - one.examples, *(stop for start, stop in taken if start < end))
+        self._claimed[peer] = began, ranges.union([*own, (begin, end)])
+        if len(self._claimed) > 2 * MEMBERS_MAX:
+            del self._claimed[next(iter(self._claimed))]
+        return max(0, end - begin)
+
     def _claims(self, used: Mapping[PeerId, Delivery]) -> dict[PeerId, tuple[int, int]]:
         claims = {}
         for peer, one in used.items():
             standing = self._standings.get(peer) or Standing(one.samples)
             remember(self._standings, peer, standing, 2 * MEMBERS_MAX)
             if count := standing.claim(one.samples, one.examples):
-                claims[peer] = one.samples - count, count
+                end = one.stretch[1] if one.stretch and self._member.pass_examples else one.samples
+                claims[peer] = end - count, count
         return claims
 
     def _vouch(self, peers: Iterable[PeerId]) -> None:

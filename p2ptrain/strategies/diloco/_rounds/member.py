@@ -78,6 +78,7 @@ class Member:
     round_s: the time between rounds while this member led.
     has_borrowed_slot: whether other weights have replaced those of the last `Progress.evaluate`.
     kept_branches: how many of the board's changes only made a dated snapshot of the local weights.
+    pass_examples: the examples in a pass if members divide the data, or else 0.
     """
 
     ctx: Context
@@ -97,6 +98,7 @@ class Member:
     bits: float = 2.0
     _own_means: dict[BlobId, None] = field(default_factory=dict)
     kept_branches: int = field(default=0, kw_only=True)
+    pass_examples: int = field(default=0, kw_only=True)
 
     @classmethod
     def of(cls, ctx: Context, rule: Rule, ready: TrainerReady) -> "Member":

@@ -178,6 +178,7 @@ class Contribution(Message, frozen=True):
     update: None if the member has nothing for this slice.
     examples: behind the update.
     samples: the member's running total, so the update comes from the examples just before this position.
+    stretch: if members divide the data, the positions that it has read since its last jump.
     """
 
     is_forwarded: ClassVar[bool] = True
@@ -188,6 +189,7 @@ class Contribution(Message, frozen=True):
     update: Piece | None
     examples: Natural
     samples: Natural
+    stretch: tuple[Natural, Natural] | None = None
 
 
 class Aggregated(Message, frozen=True):

@@ -7,6 +7,7 @@ from threading import Thread
 
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.types import Seconds
+from p2ptrain.tasks._data.batches.mixture import MixedOrder
 from p2ptrain.tasks._data.batches.order import ShardOrder
 
 AHEAD_S: Seconds = 3600.0
@@ -18,10 +19,13 @@ APART_S: Seconds = 1.0
 
 
 class ReadAhead:
-    """`fetch` brings a shard into the cache, which has room for `shards_max` of these."""
+    """`fetch` brings a shard into the cache, which has room for `shards_max` of these.
+
+    skip: see `Train`. A jump is no speed, and does not bring the end nearer.
+    """
 
     def __init__(
-        self, order: ShardOrder, fetch: Callable[[int], object], shards_max: int, end: float
+        self, order: ShardOrder | MixedOrder, fetch: Callable[[int], object], shards_max: int, end: float
     ) -> None:
         self._order = order
         self._fetch = fetch
@@ -29,9 +33,11 @@ class ReadAhead:
         self._end = end
         self._first: tuple[Seconds, int] | None = None
         self._position = 0
+        self.skip = 0
         self._fetched: set[int] = set()
 
     def move_to(self, position: int, now: Seconds) -> None:
+        position -= self.skip
         # A trainer looks at position 0 before it reads its checkpoint, and that jump is no speed.
         if self._first is None and position > 0:
             self._first = now, position
@@ -45,7 +51,7 @@ class ReadAhead:
         position = self._position
         examples = AHEAD_S * (position - first) / max(now - since, EVERY_S)
         last = min(position + min(examples, self._order.total), self._end)
-        wanted = self._order.shards(position, int(last), 0)[: self._shards_max]
+        wanted = self._order.shards(position + self.skip, int(last) + self.skip, 0)[: self._shards_max]
         self._fetched.intersection_update(wanted)
         return [shard for shard in wanted if shard not in self._fetched]
 

@@ -11,7 +11,7 @@ import torch
 
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.types import Seconds
-from p2ptrain.tasks._data.batches.order import Place, ShardOrder
+from p2ptrain.tasks._data.batches.order import Place
 from p2ptrain.tasks._data.batches.shard_set import ShardSet
 from p2ptrain.tasks._data.shards import Rows
 from p2ptrain.trainer.data.assigned import Found, Wanted
@@ -22,7 +22,16 @@ from p2ptrain.trainer.process import _shard_link
 class AssignedShards:
     """The swarm's shards, which a thread fetches. None is replaced by another."""
 
-    def __init__(self, data: ShardSet, seed: int, device: torch.device, collate: Collate | None) -> None:
+    def __init__(
+        self,
+        data: ShardSet,
+        seed: int,
+        device: torch.device,
+        collate: Collate | None,
+        *,
+        is_divided: bool = False,
+    ) -> None:
+        self._is_divided = is_divided
         self._data = data
         self._seed = seed
         self._device = device
@@ -42,8 +51,8 @@ class AssignedShards:
         return Found([self._select(rows.get(place.shard), place) for place in places], seconds)
 
     def _place(self, one: Wanted) -> Place:
-        order = ShardOrder(self._data.counts.tolist(), self._seed, one.slot, self._data.mix)
-        return order.place(one.position)
+        slot = 0 if self._is_divided else one.slot  # members that jump name positions in the swarm's order
+        return self._data.order(self._seed, slot).place(one.position)
 
     def _select(self, rows: Rows | None, place: Place) -> Any:
         if rows is None:

@@ -1,14 +1,15 @@
 """The swarm's shards as the data sets that a task returns."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import cached_property
 from typing import Any
 
 import torch
 from torch.utils.data import Dataset
 
+from p2ptrain.tasks._data.batches.mixture import Turns
 from p2ptrain.tasks._data.batches.selection import StreamSelection
-from p2ptrain.tasks._data.batches.shard_set import ShardSet
+from p2ptrain.tasks._data.batches.shard_set import ShardSet, Source
 from p2ptrain.tasks._data.batches.stream import ShardStream
 from p2ptrain.tasks._data.shards import Decode, Rows
 from p2ptrain.tasks._data.storage import supply
@@ -41,6 +42,24 @@ class HeldOutShard(Dataset[Any]):
         return self._decode(supply.unpack(content), len(self))
 
 
+class HeldOutMixture(Dataset[Any]):
+    """Held-out examples of several sources by their weights, as many as the longest has by itself."""
+
+    def __init__(self, parts: Sequence[HeldOutShard], weights: Sequence[int]) -> None:
+        self.parts = parts
+        self._turns = Turns(weights)
+
+    def __len__(self) -> int:
+        return max(map(len, self.parts))
+
+    def __getitem__(self, index: int) -> Any:
+        index = range(len(self))[index]
+        source = self._turns.source(index)
+        part = self.parts[source]
+        # The examples come from all over a part. One with too few repeats them, and so keeps its weight.
+        return part[self._turns.before(source, index) * len(part) // self._turns.before(source, len(self))]
+
+
 class ShardedData(ShardSet, _Streamed):
     """Training data from which each member takes its own `ShardStream`."""
 
@@ -52,7 +71,7 @@ class ShardedData(ShardSet, _Streamed):
         collate: Collate | None,
         notify: Callable[[str], None],
     ) -> Selection:
-        stream = ShardStream(self, setup.seed, setup.slot, notify)
+        stream = ShardStream(self, setup.seed, setup.slot, notify, is_divided=setup.divides_data)
         stream._use_cache(setup.data_cap, end)
         return StreamSelection(stream, device, collate)
 
@@ -60,9 +79,15 @@ class ShardedData(ShardSet, _Streamed):
 def dataset(
     cfg: OwnFilesConfig, split: str, decode: Decode, read: Callable[[int], bytes] | None = None
 ) -> Dataset[Any]:
-    """Return a split of the swarm's data. For `read`, see `ShardSet`."""
-    index = load_index(cfg.shards)
+    """Return a split of the swarm's data, which has one `Source`."""
+    return mixed([Source(load_index(cfg.shards), decode, read)], split)
+
+
+def mixed(sources: Sequence[Source], split: str) -> Dataset[Any]:
     if split == "train":
-        return ShardedData(index, decode, read)
-    held_out: Blob = index.test if split == "test" else index.validation
-    return HeldOutShard(held_out, decode, f"the swarm's {split} data")
+        return ShardedData(*sources[0], others=sources[1:])
+    parts = [
+        HeldOutShard(index.test if split == "test" else index.validation, decode, f"the swarm's {split} data")
+        for index, decode, _ in sources
+    ]
+    return parts[0] if len(parts) == 1 else HeldOutMixture(parts, [one.shards.weight for one in sources])

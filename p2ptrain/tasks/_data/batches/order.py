@@ -4,6 +4,9 @@ The shards are shuffled once, and each epoch shuffles the examples within each g
 members follow that one order, each from its own starting point. Members with slots below 2^k therefore share
 no example until one of them has trained on 1 / 2^k of the data. After that they stay evenly spaced, so no
 shard returns before the swarm has seen the others.
+
+That holds for members of equal speed. Under `diloco`, they also jump over what others have read: see
+`strategies/diloco/_history/reading.py`.
 """
 
 from collections.abc import Sequence
@@ -41,6 +44,7 @@ class ShardOrder:
         self._seed = seed
         self._mix = mix
         self.total = int(self._counts.sum())
+        self.shard_count = len(counts)
         self._start = start_of(slot, self.total)
         self._first_epoch = CUTS * slot
         shards: Numbers = permutation(len(counts), "shards", seed, 0).numpy()
@@ -66,7 +70,7 @@ class ShardOrder:
             first += int(self._counts[shards].sum()) - offset
         return list(dict.fromkeys(found))
 
-    def _before(self, shard: int, count: int) -> list[int]:
+    def before(self, shard: int, count: int) -> list[int]:
         """Return the shards that come just before one, the latest first."""
         turn = int(np.flatnonzero(self._shards == shard)[0])
         earlier: list[int] = self._shards[turn - 1 - np.arange(min(count, len(self._shards) - 1))].tolist()

@@ -47,6 +47,9 @@ class StreamSelection(_StreamedSelection):
         if len(positions) and self._stream.holds(int(positions[0]), int(positions[-1])):
             self._source.prefetch(positions)
 
+    def on_skip(self, skip: int) -> None:
+        self._stream.on_skip(skip)
+
     def batch_order(self, batch_size: int, seed: int, slot: int) -> BatchOrder:
         return _StreamOrder(len(self), batch_size, seed, slot)
 
@@ -55,7 +58,7 @@ class StreamSelection(_StreamedSelection):
         return self._stream.move_to(self._position, last, 0.0)
 
     def _assigned(self, seed: int) -> AssignedShards:
-        return AssignedShards(self.data, seed, self.device, self.collate)
+        return AssignedShards(self.data, seed, self.device, self.collate, is_divided=self._stream.is_divided)
 
 
 class _StreamOrder(BatchOrder):

@@ -11,7 +11,6 @@ from torch.utils.data import default_collate
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.tasks._data.batches.ahead import ReadAhead
-from p2ptrain.tasks._data.batches.order import ShardOrder
 from p2ptrain.tasks._data.batches.repeats import Repeats
 from p2ptrain.tasks._data.batches.shard_set import ShardSet
 from p2ptrain.tasks._data.shards import Rows
@@ -32,10 +31,13 @@ RETRY_S: Seconds = 1.0
 class ShardStream:
     """One member's examples by their position in its `ShardOrder`. `notify` gets messages for the user."""
 
-    def __init__(self, data: ShardSet, seed: int, slot: int, notify: Callable[[str], None]) -> None:
+    def __init__(
+        self, data: ShardSet, seed: int, slot: int, notify: Callable[[str], None], *, is_divided: bool = False
+    ) -> None:
         self.data = data
         self._notify = notify
-        self._order = ShardOrder(data.counts.tolist(), seed, slot, data.mix)
+        self.is_divided = is_divided
+        self._order = data.order(seed, slot, is_divided=is_divided)
         self._changed = Condition()
         self._wanted: Sequence[int] = ()
         self._held: dict[int, Rows] = {}
@@ -48,13 +50,17 @@ class ShardStream:
 
     def _use_cache(self, cap_bytes: int, end: float) -> None:
         """Fetch a daemon's data from the hub well ahead, but not past the position `end`."""
-        hub = self.data._index.hub
-        if hub is not None and _shard_link.daemon is not None:
-            shard_bytes = sum(one.size_bytes for one in hub.files) / len(self.data.counts)
+        files = [one for hub in self.data.hubs for one in hub.files]
+        if files and _shard_link.daemon is not None:
+            shard_bytes = sum(one.size_bytes for one in files) / sum(one.shards for one in files)
             self._cached_max = int((cap_bytes or CAP_BYTES) / max(1.0, shard_bytes))
             # While a shard waits for its turn, as many again are used and as many fetched, and all are newer.
-            self._ahead = ReadAhead(self._order, self.data._read, self._cached_max // 3, end)
+            self._ahead = ReadAhead(self._order, self.data.read, self._cached_max // 3, end)
             self._ahead.start()
+
+    def on_skip(self, skip: int) -> None:
+        if self._ahead is not None:
+            self._ahead.skip = skip
 
     def __len__(self) -> int:
         """The examples in one epoch. Positions go on beyond it."""
@@ -132,7 +138,7 @@ class ShardStream:
         """Open the shard that has been repeated least. Once all are used up, training must wait."""
         is_missing = isinstance(cause, supply.UnavailableError)
         usual = dict.fromkeys(self.data.spares(shard))
-        cached = [one for one in self._order._before(shard, self._cached_max) if one not in self._absent]
+        cached = [one for one in self._order.before(shard, self._cached_max) if one not in self._absent]
         for other in self._repeats.allowed([*usual, *cached]) if is_missing else usual:
             before = supply._fetches.set(other in usual)
             try:

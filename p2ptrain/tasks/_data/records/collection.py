@@ -52,6 +52,9 @@ class Reader:
 
     by_content: archives, cards and files of any name are read, as from reader 3 on.
     is_verbatim: the text is for a score, so it is not normalised and may be short.
+    drops_duplicates: a document is used only once, as from reader 4 on.
+    earlier: the collections of the sources before this one, whose documents it does not repeat.
+    keeps_records: documents also stay undivided, as they become examples if mixed with conversations.
     """
 
     field: str = ""
@@ -62,6 +65,9 @@ class Reader:
     subset: str = ""
     by_content: bool = True
     is_verbatim: bool = False
+    drops_duplicates: bool = False
+    earlier: tuple[Path, ...] = ()
+    keeps_records: bool = False
 
     @cached_property
     def format(self) -> formats.Format:
@@ -108,6 +114,7 @@ class Collection:
 
     folder: Path
     contents: Contents
+    reader: Reader = Reader()
 
     @property
     def file(self) -> Path:
@@ -116,6 +123,11 @@ class Collection:
     def index(self) -> Any:
         """Return int64 of shape (records, 3): where each ends, its `key_of`, and the user's split."""
         return np.fromfile(self.folder / "index", np.int64).reshape(-1, 3)
+
+    def earlier_keys(self) -> Any:
+        """Return the keys of all records of the earlier sources."""
+        keys = [Collection(one, Contents()).index()[:, 1].copy() for one in self.reader.earlier]
+        return np.concatenate([np.zeros(0, np.int64), *keys])
 
     def all_places(self) -> Iterator[str]:
         with (self.folder / "places").open("rb") as stream:
@@ -135,7 +147,9 @@ def collect(source: Path, reader: Reader) -> Collection:
     watched = [one for one in known if len(known) == 1 or suffix_of(one) not in selection.BESIDE_DATA]
     with cache_folder((str(source), reader, VERSION), watched) as folder:
         with suppress(OSError, msgspec.DecodeError):
-            return Collection(folder, msgspec.json.decode((folder / "contents").read_bytes(), type=Contents))
+            return Collection(
+                folder, msgspec.json.decode((folder / "contents").read_bytes(), type=Contents), reader
+            )
         with (folder / "records").open("wb") as records, (folder / "places").open("wb") as places:
             writer = _Writer(reader, records, places)
             for file in sorted(set(present) - set(known)):
@@ -156,7 +170,7 @@ def collect(source: Path, reader: Reader) -> Collection:
         (folder / "index").write_bytes(writer.index)
         # Written last, because it marks the cache as complete.
         (folder / "contents").write_bytes(msgspec.json.encode(contents))
-    return Collection(folder, contents)
+    return Collection(folder, contents, reader)
 
 
 class _Writer:

@@ -18,6 +18,7 @@ from p2ptrain.tasks._data.records.collection import Contents, Reader
 from p2ptrain.tasks._data.records.formats import HINT
 from p2ptrain.tasks._data.records.kinds import END, BadRecordError
 from p2ptrain.tasks._data.records.record_files import without_padding
+from p2ptrain.tasks._data.sources import splits
 from p2ptrain.tasks._data.storage.index import SHARD_BYTES_MAX, HubFile, HubRange, HubSet
 from p2ptrain.tasks.loaders.files import UnusableFileError
 from p2ptrain.trainer.libraries import require
@@ -83,7 +84,7 @@ class HubRecords:
             raise ManifestError(f"{clean(file.path, 200)} cannot be read: {clean(str(error), 200)}") from None
 
     def _range(self, number: int, start: int, stop: int) -> bytes:
-        return self._read(HubRange(number, start, stop).reference)
+        return self._read(self._hub.reference_of(HubRange(number, start, stop)))
 
     def _pieces(self, number: int, file: HubFile, part: int) -> Iterator[bytes]:
         if file.path.lower().endswith(PARQUET):
@@ -100,12 +101,17 @@ class HubRecords:
         account = self.contents.account
         reason = ""
         used = 0
+        seen = set[int]()
         for place, raw in records:
             try:
                 raw = without_padding(raw) if place.startswith("a row") else raw
                 record = self._reader.format.record(raw, "", account)
                 if (stored := self._reader.stored(record)) in self._withheld:
                     raise BadRecordError("the held-out data has the same")
+                if self._reader.drops_duplicates and isinstance(record, str):
+                    if (key := splits.key_of(stored)) in seen:
+                        raise BadRecordError(splits.DUPLICATE)
+                    seen.add(key)
             except BadRecordError as error:
                 account.leave_out("record", reason := str(error))
                 continue

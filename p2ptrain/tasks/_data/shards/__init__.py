@@ -40,6 +40,11 @@ def deal(items: Sequence[T], item_bytes: float) -> list[list[T]]:
 
 def settings_of(index: ShardIndex) -> Settings:
     """Save an index, and return the settings that pin it."""
-    stored: Sequence[Any] = index.hub.files if index.hub else index.shards
-    size_bytes = sum(one.size_bytes for one in (*stored, index.validation, index.test))
-    return {"shards": index.save(), "data_bytes": size_bytes}
+    size_bytes = 0
+    for source in index.sources:
+        stored: Sequence[Any] = source.hub.files if source.hub else source.shards
+        size_bytes += sum(one.size_bytes for one in (*stored, source.validation, source.test))
+    settings: Settings = {"shards": index.save(), "data_bytes": size_bytes}
+    if index.others:
+        settings["founders_bytes"] = sum(one.size_bytes for source in index.sources for one in source.shards)
+    return settings

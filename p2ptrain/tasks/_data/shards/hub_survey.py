@@ -17,7 +17,7 @@ from p2ptrain.tasks._data.shards.text import END, Survey
 from p2ptrain.tasks._data.sources import hub_files, layout
 from p2ptrain.tasks._data.storage import supply
 from p2ptrain.tasks._data.storage.hub import read_range
-from p2ptrain.tasks._data.storage.index import SHARDS_MAX, Blob, HubFile, HubSet
+from p2ptrain.tasks._data.storage.index import SHARDS_MAX, SOURCES_MAX, Blob, HubFile, HubSet
 from p2ptrain.tasks._data.tokens.corpus import Corpus
 from p2ptrain.tasks.loaders import files
 from p2ptrain.tasks.own_files import notify
@@ -42,24 +42,34 @@ Division = tuple[tuple[bytes, ...], tuple[int, ...], list[bytes]]
 """The validation and test text, the shards that nobody trains on, and what remains of the sample."""
 
 
-def sample_or_download(address: str, reader: Reader, kind: type["Sampler"] | None = None) -> Survey | Path:
-    """Sample a data set, or download one that is not read in parts. Raises ConfigError or ManifestError."""
-    return _sample_or_download(address, reader, kind or Sampler, swarm_files.current().folder)  # type: ignore[arg-type]
+def sample_or_download(
+    address: str, reader: Reader, kind: type["Sampler"] | None = None, number: int = 0
+) -> Survey | Path:
+    """Sample a data set, or download one that is not read in parts. Raises ConfigError or ManifestError.
+
+    For `number`, see `HubSet`.
+    """
+    return _sample_or_download(address, reader, kind or Sampler, number, swarm_files.current().folder)  # type: ignore[arg-type]
 
 
-@lru_cache(maxsize=1)
-def _sample_or_download(address: str, reader: Reader, kind: type["Sampler"], _store: Path) -> Survey | Path:
+@lru_cache(maxsize=SOURCES_MAX)
+def _sample_or_download(
+    address: str, reader: Reader, kind: type["Sampler"], number: int, _store: Path
+) -> Survey | Path:
     splits = hub_files.data_files(address, layout.TEXT_KINDS, reader.subset)
     if not reader.subset:
         hub_files.check_one_set(address, splits["train"])
     if not reader.splits:
         splits = {"train": [one for some in splits.values() for one in some], "validation": [], "test": []}
-    survey = _sample(address, splits, partial(HubRecords, reader=reader), kind)
+    survey = _sample(address, splits, partial(HubRecords, reader=reader), partial(kind, number=number))
     return survey or hub_files._download_splits(address, splits)
 
 
 def _sample(
-    address: str, splits: dict[str, list[HubFile]], open_set: Callable[..., HubRecords], kind: type["Sampler"]
+    address: str,
+    splits: dict[str, list[HubFile]],
+    open_set: Callable[..., HubRecords],
+    kind: Callable[..., "Sampler"],
 ) -> Survey | None:
     chosen = [one for some in splits.values() for one in some]
     if not all(one.path.lower().endswith((*PARQUET, *LINES, *PLAIN)) for one in chosen):
@@ -77,9 +87,13 @@ class Sampler:
     """Reads the founder's sample from the hub, and notes the hash of every range."""
 
     def __init__(
-        self, address: str, splits: dict[str, list[HubFile]], open_set: Callable[..., HubRecords]
+        self,
+        address: str,
+        splits: dict[str, list[HubFile]],
+        open_set: Callable[..., HubRecords],
+        number: int = 0,
     ) -> None:
-        self._listed = hub_files.listing(address).hub
+        self._listed = replace(hub_files.listing(address).hub, number=number)
         self._splits = splits
         self._open_set = open_set
         self._pinned: dict[str, Blob] = {}
@@ -107,7 +121,7 @@ class Sampler:
         held, withheld, texts = self._hold_out(hub, own, dict(zip(opening, texts, strict=True)), records)
         opening = tuple(one for one in opening if one not in withheld)
         hub = replace(hub, withheld=withheld, opening=opening, pinned=self._pinned)
-        return Survey(_as_corpus(texts), text_bytes, hub, held, contents.form, records)
+        return Survey(as_corpus(texts), text_bytes, hub, held, contents.form, records)
 
     def _opening(self, hub: HubSet, wanted: int) -> tuple[int, ...]:
         return _spread(hub, wanted)
@@ -155,7 +169,7 @@ def _spread(hub: HubSet, least: int) -> tuple[int, ...]:
     return tuple((2 * at + 1) * count // (2 * wanted) for at in range(wanted))
 
 
-def _as_corpus(texts: list[bytes]) -> Corpus:
+def as_corpus(texts: list[bytes]) -> Corpus:
     text = b"".join(one.removesuffix(END) + END for one in texts)
     digest = hashlib.sha256(text).hexdigest()[:32]
     file = files.cache() / "text" / f"sample-{digest}"

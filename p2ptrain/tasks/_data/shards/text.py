@@ -3,7 +3,7 @@
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import BinaryIO
+from typing import BinaryIO, NamedTuple
 
 import torch
 from msgspec.structs import replace
@@ -119,6 +119,7 @@ class Survey:
     hub: the data set, if members read it from the hub.
     held_out: the validation and test text, if `sample` does not contain them.
     form, records: see `Contents.form`, and about how many records have that form.
+    parts: the sources, if there are several.
     """
 
     sample: Corpus
@@ -127,6 +128,19 @@ class Survey:
     held_out: tuple[bytes, ...] = ()
     form: str = ""
     records: int = 0
+    parts: "tuple[Part, ...]" = ()
+
+    @property
+    def sources(self) -> "tuple[Part, ...]":
+        return self.parts or (Part("", 1.0, self),)
+
+
+class Part(NamedTuple):
+    """One source of a mix, and its share of the tokens."""
+
+    name: str
+    share: float
+    survey: Survey
 
 
 def excerpt(corpus: Corpus) -> bytes:

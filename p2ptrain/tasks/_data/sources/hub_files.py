@@ -19,7 +19,7 @@ from p2ptrain.protocol.limits import MIB
 from p2ptrain.protocol.manifest import Settings
 from p2ptrain.tasks._data.sources import layout, packed
 from p2ptrain.tasks._data.storage import hub
-from p2ptrain.tasks._data.storage.index import HubFile, HubRange, HubSet
+from p2ptrain.tasks._data.storage.index import SOURCES_MAX, HubFile, HubRange, HubSet
 from p2ptrain.tasks.loaders import files, images
 from p2ptrain.tasks.loaders.download import StderrProgress
 from p2ptrain.tasks.own_files import listed, notify
@@ -55,7 +55,7 @@ def patiently(request: Callable[[], T]) -> T:
     return request()
 
 
-@lru_cache(maxsize=1)
+@lru_cache(maxsize=SOURCES_MAX)
 def listing(address: str) -> hub.Listing:
     return patiently(partial(hub.list_files, address))
 

@@ -24,6 +24,9 @@ FILLERS = ("set", "data", "dataset", "images", "split", "of", "")
 
 LEAKED = "your validation or test data has the same"
 REPEATED = "duplicates, which stay in one split"
+DUPLICATE = "exact duplicates"
+
+KEYS_AT_ONCE = 1 << 20
 
 Numbers = npt.NDArray[np.int64]
 
@@ -80,6 +83,23 @@ def assign(keys: Numbers, given: Any, share: float = 0.1, classes: Any = None) -
         highest[group[some]] = drawn * np.isin(drawn, lacking)
     is_repeated = (first[group] != everyone) & ~is_leaked & ~is_leaked[first[group]]
     return np.where(is_leaked, LEFT_OUT, highest[group]), np.flatnonzero(is_repeated)
+
+
+def duplicates(keys: Numbers, given: Numbers, seen: Numbers) -> npt.NDArray[np.bool_]:
+    """Mark the examples whose key is in `seen`, or came earlier in the same `given` split.
+
+    The keys are sorted in groups of about `KEYS_AT_ONCE`, which leaves three bytes for each example.
+    """
+    found = np.zeros(len(keys), np.bool_)
+    mask = min(255, (1 << ((len(keys) + len(seen)) // KEYS_AT_ONCE).bit_length()) - 1)
+    groups = keys.astype(np.uint8) & mask
+    seen_groups = seen.astype(np.uint8) & mask
+    for group in range(mask + 1):
+        places = np.flatnonzero(groups == group)
+        found[places] = True
+        firsts = places[np.unique(keys[places] ^ given[places], return_index=True)[1]]
+        found[firsts] = np.isin(keys[firsts], seen[seen_groups == group])
+    return found
 
 
 def _spread(count: int, share: float = 0.1) -> Numbers:

@@ -6,6 +6,7 @@ torch.
 """
 
 import re
+from contextlib import suppress
 from typing import Annotated, NamedTuple
 
 import msgspec
@@ -25,6 +26,14 @@ SHARDS_MAX = 1 << 22
 
 EXAMPLES_MAX = 1 << 22
 """In one shard."""
+
+SOURCES_MAX = 16
+
+WEIGHTS = 100_000
+"""The weights of a swarm's sources add up to about this."""
+
+SET_FILES = 10**7
+"""In a reference, each data set's file numbers begin at a multiple of this."""
 
 REPOSITORY = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,95}/[A-Za-z0-9][A-Za-z0-9_.-]{0,95}"
 
@@ -84,6 +93,7 @@ class HubSet(Struct, frozen=True):
     withheld: shards that hold the validation and test data.
     opening: shards that the founder read.
     pinned: the hashes of their ranges, with which anyone can check what another member sends.
+    number: its place among the swarm's sources.
     """
 
     repository: Annotated[str, Meta(pattern=rf"^{REPOSITORY}\Z")]
@@ -92,19 +102,24 @@ class HubSet(Struct, frozen=True):
     withheld: tuple[int, ...] = ()
     opening: tuple[int, ...] = ()
     pinned: dict[str, Blob] = {}
+    number: Annotated[int, Meta(ge=0, lt=SOURCES_MAX)] = 0
 
     def __post_init__(self) -> None:
         shards = sum(one.shards for one in self.files)
         if shards > SHARDS_MAX or not all(0 <= one < shards for one in (*self.withheld, *self.opening)):
             raise ValueError("its shard numbers are out of range")
 
+    def reference_of(self, part: HubRange) -> str:
+        return part._replace(file=self.number * SET_FILES + part.file).reference
+
     def range_of(self, reference: str) -> HubRange:
         """Parse a reference. Raises ManifestError unless it is a part of one of these files."""
-        found = re.fullmatch(r"hub:([0-9]{1,7}):([0-9]{1,15}):([0-9]{1,15})", reference)
+        found = re.fullmatch(r"hub:([0-9]{1,9}):([0-9]{1,15}):([0-9]{1,15})", reference)
         part = HubRange(*map(int, found.groups())) if found else HubRange(len(self.files), 0, 0)
+        part = part._replace(file=part.file % SET_FILES)
         size_bytes = self.files[part.file].size_bytes if part.file < len(self.files) else 0
         is_inside = part.start < part.stop <= min(size_bytes, part.start + SHARD_BYTES_MAX)
-        if not is_inside or part.reference != reference:
+        if not is_inside or self.reference_of(part) != reference:
             raise ManifestError("this is not a part of the swarm's data")
         return part
 
@@ -113,6 +128,8 @@ class ShardIndex(Struct, frozen=True):
     """The held-out data, which is the same for everybody, and either `shards` or `hub` to train on.
 
     mix: the number of shards whose examples are shuffled together.
+    others: the swarm's further sources. All other fields are of this one alone.
+    name, weight: if there are several, what it is called, and its turns among their examples.
     """
 
     validation: Blob
@@ -120,10 +137,25 @@ class ShardIndex(Struct, frozen=True):
     shards: tuple[Blob, ...] = ()
     hub: HubSet | None = None
     mix: Annotated[int, Meta(ge=1, le=16)] = 1
+    name: Annotated[str, Meta(max_length=200)] = ""
+    weight: Annotated[int, Meta(ge=1, le=WEIGHTS)] = 1
+    others: "Annotated[tuple[ShardIndex, ...], Meta(max_length=SOURCES_MAX - 1)]" = ()
 
     def __post_init__(self) -> None:
         if bool(self.shards) == (self.hub is not None):
             raise ValueError("it needs exactly one source of shards")
+
+    @property
+    def sources(self) -> "tuple[ShardIndex, ...]":
+        return (self, *self.others)
+
+    def hub_of(self, reference: str) -> HubSet:
+        """Return the data set that a reference is a part of. Raises ManifestError."""
+        for hub in (one.hub for one in self.sources if one.hub):
+            with suppress(ManifestError):
+                hub.range_of(reference)
+                return hub
+        raise ManifestError("this is not a part of the swarm's data")
 
     def counts(self) -> list[int]:
         """Return the number of training examples in each shard."""
@@ -151,5 +183,5 @@ def load_index(reference: str, store: swarm_files.SwarmFileStore | None = None) 
     file = (store or swarm_files.current()).get(reference, "the list of the swarm's data")
     try:
         return msgspec.msgpack.decode(file.read_bytes(), type=ShardIndex)
-    except (msgspec.DecodeError, UnicodeError) as error:
+    except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
         raise ManifestError(f"the list of the swarm's data is invalid: {error}", "update p2ptrain") from None

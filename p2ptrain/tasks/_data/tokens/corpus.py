@@ -75,6 +75,11 @@ class Corpus:
             _boundary(raw, 0) if number else 0 : _boundary(raw, step) if number < len(self) - 1 else None
         ].decode()
 
+    def spread(self, size_bytes: int) -> list[str]:
+        """Return blocks from all over the text that have about this size together, or all."""
+        count = min(len(self), max(1, size_bytes // self.block_bytes))
+        return [self.block(at * len(self) // count) for at in range(count)]
+
 
 def _boundary(raw: bytes, at: int) -> int:
     blank = raw.find(b" ", at, at + BOUNDARY_BYTES)

@@ -87,8 +87,9 @@ def divide(collection: Collection) -> Documents:
                 shutil.rmtree(folder, ignore_errors=True)  # the records are of no use undivided
                 raise
             _system.move(mark.with_suffix(".new"), mark)
-            with suppress(OSError):
-                collection.file.unlink()
+            if not collection.reader.keeps_records:
+                with suppress(OSError):
+                    collection.file.unlink()
     digest = collection.contents.digest
     texts = {one: Text(folder / one, (folder / one).stat().st_size, digest) for one in splits.SPLITS}
     return Documents(texts, msgspec.json.decode(mark.read_bytes(), type=Account))
@@ -99,26 +100,54 @@ def _write_splits(collection: Collection) -> Account:
     size = collection.file.stat().st_size
     with collection.file.open("rb") as stream, doing("holding out text", size) as activity:
         ends, keys, given, records = _units(stream, collection.index(), size).T
-        found, repeated = splits.assign(keys, given, min(HELD_SHARE, HELD_BYTES_MAX / size))
+        noun = "passage" if len(records) > records[-1] + 1 else "record"
+        is_kept = _without_duplicates(collection, keys, given, records, account)
+        kept_bytes = np.diff(ends, prepend=0).sum(where=is_kept)
+        found = np.full(len(keys), splits.LEFT_OUT, np.int8)
+        share = min(HELD_SHARE, HELD_BYTES_MAX / kept_bytes)
+        found[is_kept], repeated = splits.assign(keys[is_kept], given[is_kept], share)
+        repeated = records[is_kept][repeated]
         if len(set(np.unique(found)) - {splits.LEFT_OUT}) < len(splits.SPLITS):
             raise ConfigError(
                 "too little of the text differs from the held-out files", "use `--set splits=false`"
             )
-        noun = "passage" if len(records) > records[-1] + 1 else "record"
-        leaked = records[found == splits.LEFT_OUT]
+        leaked = records[is_kept & (found == splits.LEFT_OUT)]
         account.leave_out(noun, splits.LEAKED, *collection.places(leaked), count=len(leaked))
-        account.note(noun, splits.REPEATED, *collection.places(records[repeated]), count=len(repeated))
+        account.note(noun, splits.REPEATED, *collection.places(repeated), count=len(repeated))
         lasts = np.flatnonzero(np.diff(found, append=-1))  # of each run in one split
         runs = np.stack([np.append(0, ends[lasts[:-1]]), ends[lasts]], 1)
         for number, name in enumerate(splits.SPLITS):
             with (collection.folder / name).open("wb") as out:
-                for start, stop in runs[found[lasts] == number].tolist():
+                for start, stop in map(np.ndarray.tolist, runs[found[lasts] == number]):
                     stream.seek(start)
                     for at in range(start, stop, MIB):
                         activity.done += out.write(piece := stream.read(min(MIB, stop - at)))
                     if not piece.endswith(END):
                         out.write(END)  # what follows does not belong to it
     return account
+
+
+def _without_duplicates(collection: Collection, keys: Any, given: Any, records: Any, account: Account) -> Any:
+    """Return which units stay. Raises ConfigError if earlier sources have them all."""
+    everything = np.ones(len(keys), np.bool_)
+    if not collection.reader.drops_duplicates:
+        return everything
+    index = collection.index()
+    earlier = collection.earlier_keys()
+    is_copy = splits.duplicates(index[:, 1], index[:, 2], earlier)
+    if is_copy.all():
+        raise ConfigError("an earlier --data has all the documents of a later one", "name each text once")
+    is_kept = ~is_copy[records]
+    repeats = records[:0]
+    if len(records) > len(index):  # long documents were cut into passages
+        is_repeat = is_kept & splits.duplicates(keys, given, earlier[:0])
+        repeats = records[is_repeat]
+        is_kept &= ~is_repeat
+    if is_kept.sum() < len(splits.SPLITS):  # `assign` divides the copies, and says so
+        return everything
+    for noun, dropped in (("document", np.flatnonzero(is_copy)), ("passage", repeats)):
+        account.leave_out(noun, splits.DUPLICATE, *collection.places(dropped), count=len(dropped))
+    return is_kept
 
 
 def _units(stream: IO[bytes], index: Any, size: int) -> Any:
@@ -131,8 +160,10 @@ def _units(stream: IO[bytes], index: Any, size: int) -> Any:
         stream.seek(end := index[record, 0] - lengths[record])
         for passage in passages(stream, lengths[record], step):
             units.extend((end := end + len(passage), splits.key_of(passage), index[record, 2], record))
-    short = np.column_stack([index, np.arange(len(index))])[~is_long]
-    both = np.concatenate([short, np.array(units, np.int64).reshape(-1, 4)])
+    numbered = np.column_stack([index, np.arange(len(index))])
+    if not units:
+        return numbered
+    both = np.concatenate([numbered[~is_long], np.array(units, np.int64).reshape(-1, 4)])
     return both[both[:, 0].argsort()]
 
 
