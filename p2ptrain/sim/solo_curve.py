@@ -3,6 +3,8 @@
 The learning rate decays over a planned number of steps, so each point is a run of its own. The points are a
 factor of 2 apart, and each is the best of a few learning rates. Muon has the settings that `diloco` gives it,
 because those help one computer too.
+
+A language model also gets its best batch and schedule. Its steps are always counted in the task's batches.
 """
 
 import hashlib
@@ -10,6 +12,7 @@ import inspect
 import math
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 from filelock import FileLock
@@ -43,13 +46,34 @@ CLOSE = 0.005
 REPORT_STEPS = 250
 
 
+SCHEDULES: tuple[dict[str, float], ...] = (
+    {},
+    {"lr_final": 0.0, "warmup": 0.1},
+    {"lr_final": 0.0, "warmup": 0.3},
+)
+"""Changes to a language model's own schedule. The warm-up is a share of the run."""
+
+
+class Trial(NamedTuple):
+    """A step takes so many of the task's `batches`. `schedule` is an index of `SCHEDULES`."""
+
+    rate: float
+    batches: int = 1
+    schedule: int = 0
+
+
 class Point(Struct, frozen=True):
-    """The lowest test loss after `steps`, and its learning rate. `rates` has the loss of each rate tried."""
+    """The lowest test loss after `steps`, and its learning rate. `rates` has the loss of each rate tried.
+
+    batches, schedule: see `Trial`.
+    """
 
     steps: int
     loss: float
     rate: float
     rates: dict[float, float]
+    batches: int = 1
+    schedule: int = 0
 
 
 class SoloCurve:
@@ -102,10 +126,24 @@ class SoloCurve:
         """Return the point at `FIRST_STEPS * 2 ** level`, measuring what the cache lacks."""
         if level not in self._points:
             steps = _steps_at(level)
-            rates = self._rates(steps, self.point(level - 1) if level > 0 else None)
-            rate = min(rates, key=rates.__getitem__)
-            self._points[level] = Point(steps, rates[rate], rate, rates)
+            before = self.point(level - 1) if level > 0 else None
+            if self._manifest.step_tokens:
+                self._points[level] = self._tuned(steps, before)
+            else:
+                rates = self._rates(steps, before)
+                rate = min(rates, key=rates.__getitem__)
+                self._points[level] = Point(steps, rates[rate], rate, rates)
         return self._points[level]
+
+    def _tuned(self, steps: int, before: Point | None) -> Point:
+        """Go from the shorter run's settings to a better neighbour, until there is none."""
+        best = Trial(before.rate, before.batches, before.schedule) if before else Trial(self._usual)
+        losses = {best: self._loss(steps, *best)}
+        while untried := [one for one in _neighbours(best, steps) if one not in losses]:
+            losses[untried[0]] = self._loss(steps, *untried[0])
+            best = min(losses, key=losses.__getitem__)
+        rates = {one.rate: loss for one, loss in sorted(losses.items()) if one[1:] == best[1:]}
+        return Point(steps, losses[best], best.rate, rates, best.batches, best.schedule)
 
     def _rates(self, steps: int, before: Point | None) -> dict[float, float]:
         rate = before.rate if before else self._usual
@@ -116,9 +154,12 @@ class SoloCurve:
             tried.append(rate / 2)
         return {one: self._loss(steps, one) for one in sorted(tried)}
 
-    def _loss(self, steps: int, rate: float) -> float:
-        """Return a run's test loss. If another process is measuring it, wait for that."""
-        file = self.folder / f"{steps}-{rate:g}"
+    def _loss(self, steps: int, rate: float, *rest: int) -> float:
+        """Return a run's test loss. If another process is measuring it, wait for that.
+
+        `rest` are the other fields of a `Trial`.
+        """
+        file = self.folder / "-".join(map(str, (steps, f"{rate:g}", *rest)))
         self._progress(f"one computer at the rate {rate:g}, {steps} steps")
         with ExitStack() as locked:
             with suppress(OSError):  # without a cache, the next benchmark only takes longer
@@ -126,14 +167,20 @@ class SoloCurve:
                 locked.enter_context(FileLock(f"{file}.lock"))
             with suppress(OSError, ValueError):
                 return float(file.read_text(encoding="ascii"))
-            loss = self._train(steps, rate)
+            loss = self._train(steps, rate, *rest)
             with suppress(OSError):
                 file.write_text(f"{loss!r}\n", encoding="ascii")
         return loss
 
-    def _train(self, steps: int, rate: float) -> float:
+    def _train(self, steps: int, rate: float, batches: int = 1, schedule: int = 0) -> float:
         swarm = self._manifest
         settings = swarm.task_config | ({"lr": rate} if self._has_rate else {})
+        steps = round(steps / batches)
+        settings |= SCHEDULES[schedule]
+        if share := SCHEDULES[schedule].get("warmup"):
+            settings["warmup"] = round(share * steps)
+        if batches > 1:
+            settings["batch_size"] = batches * int(settings["batch_size"] or 0)
         alone = Manifest(name=swarm.name, task=swarm.task, task_config=settings, seed=SEED, steps=steps)
         learner = TorchLearner(alone, 0)
         for done in range(0, steps, REPORT_STEPS):
@@ -141,6 +188,14 @@ class SoloCurve:
             learner.perform(Train(min(REPORT_STEPS, steps - done), members=1))
         loss = learner.score()[0]
         return loss if math.isfinite(loss) else math.inf
+
+
+def _neighbours(trial: Trial, steps: int) -> list[Trial]:
+    """The best batch only grows with the run. Long runs keep the schedule of the shorter ones."""
+    found = [trial._replace(batches=2 * trial.batches)] if 2 * trial.batches <= steps else []
+    if steps <= SEARCHED_STEPS:
+        found += [trial._replace(schedule=at) for at in range(len(SCHEDULES))]
+    return [*found, trial._replace(rate=2 * trial.rate), trial._replace(rate=trial.rate / 2)]
 
 
 def _steps_at(level: int) -> int:

@@ -18,7 +18,7 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import SHARED, Settings
 from p2ptrain.protocol.types import TURN
 from p2ptrain.tasks._data import reader, vocabulary
-from p2ptrain.tasks._data.config import EDITION
+from p2ptrain.tasks._data.config import EDITION as EDITION
 from p2ptrain.tasks._data.config import Config as Config
 from p2ptrain.tasks._data.records.kinds import Conversation
 from p2ptrain.tasks._data.records.plain import as_document
@@ -102,7 +102,7 @@ def _from_scratch(cfg: Config) -> dict[str, Any]:
         "size": name,
         "context": cfg.context or size.context,
         "lr": cfg.lr or (rate if cfg.optimizer == "muon" else 0.0),
-    } | ({"edition": EDITION} if cfg.has_quick_muon else {})
+    } | ({"edition": cfg.chosen_edition} if cfg.has_quick_muon else {})
 
 
 def compare(cfg: Config) -> None:
@@ -138,7 +138,10 @@ def model(cfg: Config) -> nn.Module:
 
 def _gpt(cfg: Config) -> nn.Module:
     tokens = vocabulary.text_encoder(cfg).tokenizer.get_vocab_size()
-    return Llama(cfg.size_named(cfg.size)._replace(vocabulary=tokens, context=cfg.context), tied=cfg.tied)
+    net = Llama(cfg.size_named(cfg.size)._replace(vocabulary=tokens, context=cfg.context), tied=cfg.tied)
+    if cfg.has_third_recipe and cfg.tied:
+        net.alternate_signs()
+    return net
 
 
 def _pretrained(cfg: Config) -> nn.Module:

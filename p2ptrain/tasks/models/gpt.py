@@ -263,6 +263,16 @@ class Llama(nn.Module):
         scores: Tensor = self.lm_head(self.model(tokens))
         return scores
 
+    @torch.no_grad()
+    def alternate_signs(self) -> None:
+        """Start every other gain of the last norm at -1.
+
+        A token's embedding reaches the output layer directly. If that is the same matrix, it votes for the
+        same token again, and the layers must spend weights on cancelling it. With both signs, it cancels
+        itself. This has a part of the gain of untied embeddings, without their memory and traffic.
+        """
+        self.model.get_parameter("norm.weight")[::2] = -1
+
     def next_logits(self, tokens: list[int], cache: KvCache) -> Tensor:
         """Return the logits after a text. `cache` is empty, or from the call with one token less."""
         if len(tokens) > self.size.context:  # the window moves

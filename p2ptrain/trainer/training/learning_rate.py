@@ -20,6 +20,12 @@ from p2ptrain.trainer.training.optimizer import Muon
 FINAL_MAX = 0.5
 """Members do not raise the last learning rate above this share of the first."""
 
+GROUP_POWER = 0.25
+GROUP_FACTOR_MAX = 2.0
+GROUP_WARM_UP = 100
+GROUP_WARM_UP_SHARE = 0.1
+"""See `group_factor`. They were tuned for twelve members of the scale model."""
+
 STAGES = (0.5, 0.75)
 """Where the schedule `step` lowers the rate (He 2016, ResNets on CIFAR-10)."""
 
@@ -114,6 +120,19 @@ def schedule_factor(recipe: Recipe, step: int, steps: int, ahead: int = 0, membe
     final = max(recipe.lr_final, min(recipe.lr_final * sqrt(members), FINAL_MAX))
     progress = min(1.0, (step + ahead) / steps) if steps else 0.0
     return _warmup_factor(step, recipe.warmup) * _decay_factor(recipe.schedule, final, progress)
+
+
+def group_factor(step: int, steps: int, ahead: int, members: int) -> float:
+    """Return what multiplies one computer's schedule from edition 3 on. See `schedule_factor`.
+
+    The mean of several members has less noise, so it bears a higher learning rate all along, which still
+    decays to the end. That needs a longer warm-up: so many steps, or in a short run that share of it.
+    """
+    if members < 2:
+        return 1.0
+    progress = (step + ahead) / steps if steps else 0.0
+    warmed = min(1.0, max((step + 1) / GROUP_WARM_UP, progress / GROUP_WARM_UP_SHARE))
+    return warmed * min(float(members**GROUP_POWER), GROUP_FACTOR_MAX)
 
 
 def _warmup_factor(step: int, warmup: int) -> float:

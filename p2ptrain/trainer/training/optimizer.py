@@ -21,6 +21,10 @@ from p2ptrain.trainer.weights.vector import Vector
 ADAMW_DECAY = 0.01
 """As in torch and Loshchilov 2019. Without decay, AdamW is Adam."""
 
+HIDDEN_DECAY = 0.05
+"""Of the hidden matrices of our GPT, from edition 3 on. Times the learning rate and the steps, it is 1 to 4
+from the scale model up to `350m`. The tuned Muon of modded-nanogpt has 4."""
+
 _ELEMENTWISE: set[type[optim.Optimizer]] = {
     optim.SGD,
     optim.Adam,
@@ -94,6 +98,9 @@ def per_tensor(task: Task, cfg: Any, net: nn.Module) -> optim.Optimizer:
     )
     if type(optimizer) is Muon:
         optimizer.is_quick = getattr(cfg, "has_quick_muon", False)
+        if getattr(cfg, "has_third_recipe", False) and not cfg.weight_decay:
+            for group in (one for one in optimizer.param_groups if one["orthogonal"]):
+                group["weight_decay"] = HIDDEN_DECAY
     return optimizer
 
 

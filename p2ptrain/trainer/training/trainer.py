@@ -308,13 +308,18 @@ class Trainer:
             self.signal.see(self.vector.gradient)
         if self._recipe.clip:
             gradients.clip(self.vector.gradient, self._recipe.clip)
-        request, steps = self.request, self._setup.steps
-        factor = learning_rate.schedule_factor(self._recipe, self.step, steps, request.ahead, request.members)
         with quickened(self.net):
-            step(self.lr_scale * factor)
+            step(self.lr_scale * self._rate_factor())
         self._surplus += self._size - self.batch_size
         self.step += 1
         self._prefetch()
+
+    def _rate_factor(self) -> float:
+        when = self.step, self._setup.steps, self.request.ahead
+        members = self.request.members
+        if not getattr(self._cfg, "has_third_recipe", False):
+            return learning_rate.schedule_factor(self._recipe, *when, members)
+        return learning_rate.schedule_factor(self._recipe, *when) * learning_rate.group_factor(*when, members)
 
     # -- steps driven by a pipeline stage ------------------------------------------------------------
 
