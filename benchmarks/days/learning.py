@@ -25,7 +25,7 @@ from p2ptrain.cli.options import parse_settings
 from p2ptrain.planning._group import CYCLES, with_cycles
 from p2ptrain.planning.costs import TOGETHER_OVERHEAD, UPLINK
 from p2ptrain.planning.rounds import sending_s
-from p2ptrain.protocol.effects import Effect, Evaluate, Split
+from p2ptrain.protocol.effects import Effect, Evaluate
 from p2ptrain.protocol.inputs import Input, TrainerReady
 from p2ptrain.protocol.manifest import Manifest, Plan
 from p2ptrain.sim.torch_learner import SCORE, TorchLearner
@@ -39,7 +39,7 @@ TASK = {"data": "shared", "size": "140k", "batch_size": 4, "edition": EDITION, "
 
 
 class Learner(TorchLearner):
-    """It leaves out what costs much and changes no weights: spot checks, and each member's last test."""
+    """It makes no spot checks, and a member's own evaluations are short, to save a third of the time."""
 
     visit: schedules.Visit
 
@@ -47,7 +47,7 @@ class Learner(TorchLearner):
         return replace(super().ready(), can_check=False)
 
     def perform(self, effect: Effect) -> Input | None:
-        if isinstance(effect, Evaluate) and effect.tag != SCORE and effect.split is Split.TEST:
+        if isinstance(effect, Evaluate) and effect.tag != SCORE:
             effect = replace(effect, examples_max=16)
         return super().perform(effect)
 
