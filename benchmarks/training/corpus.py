@@ -44,7 +44,9 @@ def main() -> None:
 @main.command()
 @click.argument("text", type=EXISTING)
 @click.option("--megabytes", "sizes", multiple=True, default=(100, 1000))
-def reading(text: Path, sizes: tuple[int, ...]) -> None:
+@click.option("--copies", default=0, help="Every so many documents, one repeats the last.")
+@click.option("--python", default=sys.executable, help="Of an environment with another version.")
+def reading(text: Path, sizes: tuple[int, ...], copies: int, python: str) -> None:
     """The time from gzipped JSON Lines of these sizes, through shards, to the end of the first step."""
     content, rows = text.read_text("utf-8"), {}
     records = [json.dumps(content[at : at + 2000])[1:] for at in range(0, len(content), 2000)]
@@ -53,11 +55,14 @@ def reading(text: Path, sizes: tuple[int, ...]) -> None:
             file, count = Path(folder, "corpus.jsonl.gz"), 0
             with file.open("wb") as stored, gzip.open(stored, "wt", 1) as stream:
                 while stored.tell() < megabytes * 10**6:
-                    stream.write(f'{{"text": "{count} {records[count % len(records)]}}}\n')
+                    number = count - bool(copies and count % copies == 1)
+                    stream.write(f'{{"text": "{number} {records[number % len(records)]}}}\n')
                     count += 1
             words = "task", "run", "text", f"--data={file}", "--steps=1", "--set=data=shared"
             started = time.monotonic()
-            process = subprocess.Popen([*P2PTRAIN, *words], env=os.environ | {"XDG_CACHE_HOME": folder})
+            process = subprocess.Popen(
+                [python, "-m", "p2ptrain", *words], cwd=folder, env=os.environ | {"XDG_CACHE_HOME": folder}
+            )
             _, status, used = os.wait4(process.pid, 0)
             assert status == 0
             rows[megabytes] = {

@@ -8,7 +8,7 @@ import torch
 
 from p2ptrain.protocol.effects import Train
 from p2ptrain.tasks import text
-from p2ptrain.tasks.models import pretrained
+from p2ptrain.tasks.models import _new_tokens, pretrained
 from p2ptrain.tasks.models.gpt import SIZES, Llama
 from p2ptrain.trainer import room
 from p2ptrain.trainer.libraries import require
@@ -27,6 +27,7 @@ class Config(Recipe):
     shape: str = "350m"
     context: int = 1024
     lora: int = 0
+    new_tokens: int = 0
     has_quick_muon = True
     evaluated_at_once = 16
 
@@ -38,8 +39,11 @@ def model(cfg):
         else:
             transformers = require("transformers")
             config = transformers.AutoConfig.for_model(**config_json(cfg.shape))
+            new = _new_tokens.NewTokens(config.vocab_size, [[0]] * cfg.new_tokens)
+            config.vocab_size += cfg.new_tokens
             net = transformers.AutoModelForCausalLM.from_config(config)
             net.has_plain_head = True
+            net.new_tokens = new if cfg.new_tokens else None
     if cfg.lora and 2 * net.num_parameters() > pretrained.F32_BYTES_MAX:
         net.to(room.current().dtype)
     net.to_empty(device="cpu")

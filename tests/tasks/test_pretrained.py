@@ -103,7 +103,7 @@ def test_bits_need_adapters():
         text.Config(model="any", bits=4)
 
 
-def test_new_swarms_get_the_second_edition_and_older_ones_keep_their_model(tmp_path):
+def test_new_swarms_get_the_newest_edition_and_older_ones_keep_their_model(tmp_path):
     folders.set_user_data(str(write_story(tmp_path / "story.txt")))
     new = text.task.configure({})
     old = replace(new, edition=0)

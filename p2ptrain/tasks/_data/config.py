@@ -114,8 +114,9 @@ class Config(PretrainedConfig, DialectConfig):
     @property
     def chosen_edition(self) -> int:
         """A swarm that names none is older, and the scale model stays as it is."""
-        is_new = not (self.schema or self.model or self.size == SCALE)
-        return self.edition or (EDITION if is_new else 1)
+        if self.edition or self.schema or self.model or self.size == SCALE:
+            return self.edition or 1
+        return EDITION if self.has_fourth_reader else 2  # an older reader is asked for to admit older members
 
     @property
     def has_quick_muon(self) -> bool:

@@ -1,0 +1,31 @@
+"""Each edition of the GPT keeps its recipe."""
+
+import pytest
+
+from p2ptrain.protocol.effects import Train
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.sim.torch_learner import TorchLearner
+from p2ptrain.tasks import text
+from p2ptrain.trainer.data import folders
+from tests.own_files import own_cache, write_story  # noqa: F401
+
+
+@pytest.mark.parametrize(
+    ("edition", "decay", "signs", "rates"),
+    [(2, 0.01, 64, [1, 0.7, 0.4, 0.1]), (3, 0.05, 0, [0.02, 1.01, 0.02, 0.01])],
+)
+def test_sixteen_members_get_their_editions_rates_decay_and_weights(tmp_path, edition, decay, signs, rates):
+    folders.set_user_data(str(write_story(tmp_path / "a.txt")))
+    settings = text.task.completed({"size": "140k", "edition": edition, "batch_size": 1, "warmup": 0})
+    learner = TorchLearner(Manifest(name="t", task="text", task_config=settings, steps=1000), 0)
+    trainer = learner._engine._trainer
+    assert trainer.net.model.norm.weight.sum() == signs
+    outer, hidden = trainer._optimizer.param_groups
+    assert (outer["weight_decay"], hidden["weight_decay"]) == (0.01, decay)
+    for (at, members), rate in zip([(0, 16), (500, 16), (1000, 16), (1000, 1)], rates, strict=True):
+        learner.perform(Train(1, ahead=at - learner.step, members=members))
+        assert hidden["lr"] == pytest.approx(rate * settings["lr"])
+
+
+def test_an_older_reader_gets_the_edition_that_older_members_know():
+    assert [text.Config(reader=one).chosen_edition for one in (0, 2, 3, 4)] == [3, 2, 2, 3]
