@@ -5,7 +5,7 @@ import json
 import pytest
 import torch
 
-from p2ptrain.planning import _footprint
+from p2ptrain.planning import _bases, _continuing, _footprint
 from p2ptrain.planning.hardware import named_card
 from p2ptrain.protocol import effects, inputs
 from p2ptrain.protocol.effects import OptimizerState
@@ -24,12 +24,12 @@ EXAMPLES = 16
 thorough = pytest.mark.thorough
 
 
-def footprint(shape, lora, folder):
+def footprint(shape, lora, folder, new_tokens=0):
     if shape in SIZES:
         return _footprint.of_gpt(SIZES[shape]._replace(context=1024, qk_norm=True))
     (folder / "config.json").write_text(json.dumps(config_json(shape)))
     (folder / "tokenizer.json").touch()
-    cfg = text.Config(model=str(folder), context=1024, lora=lora, optimizer="adamw")
+    cfg = text.Config(model=str(folder), context=1024, lora=lora, optimizer="adamw", new_tokens=new_tokens)
     return _footprint.of_pretrained(folder, cfg)
 
 
@@ -42,13 +42,15 @@ def footprint(shape, lora, folder):
         pytest.param("SmolLM2-135M", 0, marks=thorough),
         pytest.param("Qwen3-0.6B", 16, marks=thorough),
         pytest.param("SmolLM2-1.7B", 16, marks=thorough),
+        pytest.param("Qwen3-1.7B", _bases.RANK, marks=thorough),
     ],
 )
 def test_the_plans_memory_is_the_allocators_peak(shape, lora, tmp_path):
     gpu = named_card("RTX 4060")
-    model = gpu.holding(footprint(shape, lora, tmp_path))
+    new_tokens = _continuing.NEW_TOKENS if lora == _bases.RANK else 0  # as the plan recommends it
+    model = gpu.holding(footprint(shape, lora, tmp_path, new_tokens))
     layout = gpu.layout(model, EXAMPLES)
-    engine = models.settled(models.engine(shape, lora=lora, batch_size=EXAMPLES))
+    engine = models.settled(models.engine(shape, lora=lora, new_tokens=new_tokens, batch_size=EXAMPLES))
     way, trainer = str(engine.tuner), engine.trainer
     engine.tuner = None  # a trial that fails fills the card
     torch.cuda.reset_peak_memory_stats()
