@@ -23,18 +23,14 @@ def the_last(_context: click.Context, _option: click.Parameter, given: tuple[str
 
 
 def mixed(_context: click.Context, _option: click.Parameter, given: tuple[str, ...]) -> str | None:
-    """Return one source as it was typed, or several as a mix. Raises ConfigError."""
+    """Return one source, or several as a mix, for `resolve_data_path`. Raises ConfigError."""
     if len(given) < 2:
         return given[0] if given else None
-    from p2ptrain.cli.own_data import resolve_data_path
     from p2ptrain.tasks._data.storage.index import SOURCES_MAX
 
     if len(given) > SOURCES_MAX:
         raise ConfigError(f"a swarm has at most {SOURCES_MAX} sources", "put files into folders")
-    typed, weights = zip(*map(_with_weight, given), strict=True)
-    places = list(map(resolve_data_path, typed))
-    if not all(places) or len(set(places)) < len(places):
-        raise ConfigError("a --data is empty, or is given twice", HINT)
+    places, weights = zip(*map(_with_weight, given), strict=True)
     total = sum(weights)
     has_percent = any(
         weight and one.rstrip().endswith("%") for one, weight in zip(given, weights, strict=True)

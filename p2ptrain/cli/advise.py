@@ -15,11 +15,11 @@ from p2ptrain.cli.options import (
     codec_option,
     device_option,
     make_manifest,
+    mixed_data_option,
     parse_settings,
     planned_strategy_option,
     set_option,
     share_data_option,
-    swarm_data_option,
     tokens_option,
 )
 from p2ptrain.cli.output import json_option, print_result, say, table, warn
@@ -104,7 +104,9 @@ class GptEstimate(Struct, frozen=True):
 @planned_strategy_option
 @click.option("--strategies", is_flag=True, help="For `text`: rank the strategies too.")
 @share_data_option
-@swarm_data_option
+@mixed_data_option(
+    metavar="DIR", help="Data file or folder, or hf://datasets/OWNER/NAME. Repeat it to mix texts."
+)
 @device_option
 @json_option
 @pass_home
@@ -112,7 +114,6 @@ def advise(home: Home, /, task: str, json_file: str | None, **options: Any) -> N
     """Plan a run of the task `text`, or recommend strategies for any other TASK and explain why."""
     allow_local_import(task)
     allow_local_import(options["strategy"] or "")
-    use_data(options["data"])
     config, is_text = settings_or_defaults(home), task == "text" and is_file_task(task)
     if not is_text and (options["gpu"] or options["tokens"]):
         raise click.UsageError("--gpu and --tokens need the task `text`; use --step-time.")
@@ -121,9 +122,11 @@ def advise(home: Home, /, task: str, json_file: str | None, **options: Any) -> N
     if _mix.is_mix(options["data"] or ""):
         if not is_text:
             raise click.UsageError("several --data need the task `text`.")
+        options["data"] = resolve_data_path(options["data"])
         options["share_data"] = not _mix.is_on_hub(options["data"])  # only shared data is mixed
     if not is_text and options["strategy"]:
         raise click.UsageError("--strategy needs the task `text`; for other tasks, all are ranked.")
+    use_data(options["data"])
     result, text = _plan_text(home, config, options) if is_text else _rank(task, config, options)
     print_result(result, text, json_file, is_costly=True)
 
@@ -218,7 +221,6 @@ def _plan_text(home: Home, config: Config, options: dict[str, Any]) -> tuple[dic
     for base in bases:
         result["base"] = asdict(base) | {"next": _alternatives.base_command(base, manifest, options)}
         blocks.append("\n".join(_alternatives.base_lines(base, manifest, options)))
-        title = "the plan from scratch:"
     return result, "\n\n".join([*blocks, "\n".join([title, *lines, f"next: {command}"])])
 
 

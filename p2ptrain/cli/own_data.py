@@ -53,7 +53,10 @@ SENT = {
 def resolve_data_path(data: str | None) -> str:
     """Return the absolute path, hub address or mix of `--data`, or "". Raise ConfigError if it is missing."""
     if data and _mix.is_mix(data):
-        return _mix.encode([one._replace(place=resolve_data_path(one.place)) for one in _mix.choices(data)])
+        choices = [one._replace(place=resolve_data_path(one.place)) for one in _mix.choices(data)]
+        if len({one.place for one in choices if one.place}) < len(choices):
+            raise ConfigError("a --data is empty, or is given twice", "name each text once")
+        return _mix.encode(choices)
     data = _sample_text.resolved(data)
     if data and (address := hub.address_of(data)):
         return address

@@ -10,6 +10,7 @@ A language model also gets its best batch and schedule. Its steps are always cou
 import hashlib
 import inspect
 import math
+from collections.abc import Collection
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -20,6 +21,7 @@ from msgspec import Struct
 
 from p2ptrain.protocol.effects import Train
 from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.sim import speedup
 from p2ptrain.sim.scenario import OnProgress, silent
 from p2ptrain.sim.speedup import best_rate
 from p2ptrain.sim.torch_learner import TorchLearner
@@ -139,7 +141,7 @@ class SoloCurve:
         """Go from the shorter run's settings to a better neighbour, until there is none."""
         best = Trial(before.rate, before.batches, before.schedule) if before else Trial(self._usual)
         losses = {best: self._loss(steps, *best)}
-        while untried := [one for one in _neighbours(best, steps) if one not in losses]:
+        while untried := _neighbours(best, steps, losses):
             losses[untried[0]] = self._loss(steps, *untried[0])
             best = min(losses, key=losses.__getitem__)
         rates = {one.rate: loss for one, loss in sorted(losses.items()) if one[1:] == best[1:]}
@@ -190,12 +192,14 @@ class SoloCurve:
         return loss if math.isfinite(loss) else math.inf
 
 
-def _neighbours(trial: Trial, steps: int) -> list[Trial]:
+def _neighbours(trial: Trial, steps: int, tried: Collection[Trial]) -> list[Trial]:
     """The best batch only grows with the run. Long runs keep the schedule of the shorter ones."""
     found = [trial._replace(batches=2 * trial.batches)] if 2 * trial.batches <= steps else []
     if steps <= SEARCHED_STEPS:
         found += [trial._replace(schedule=at) for at in range(len(SCHEDULES))]
-    return [*found, trial._replace(rate=2 * trial.rate), trial._replace(rate=trial.rate / 2)]
+    if len({one.rate for one in tried}) < speedup.RATES_MAX:
+        found += [trial._replace(rate=2 * trial.rate), trial._replace(rate=trial.rate / 2)]
+    return [one for one in found if one not in tried]
 
 
 def _steps_at(level: int) -> int:

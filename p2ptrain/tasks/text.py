@@ -43,6 +43,9 @@ from p2ptrain.trainer.task import Task
 SHORT_BYTES = 5 * 10**6
 TUNING_CONTEXT = 128
 
+_LAST_RATE = 0.01
+"""From edition 3 on. A learning rate that decays almost to nothing removes the most noise."""
+
 _LATER_RATE = 0.5
 """A GPT of ours goes on at this share of its first learning rate. The rate for tuning barely moves it."""
 
@@ -96,13 +99,18 @@ def _from_scratch(cfg: Config) -> dict[str, Any]:
     size = cfg.size_named(name)._replace(vocabulary=tokenizer.get_vocab_size())
     origin = "from its last stage" if cfg.start else "from scratch"
     rate = size.lr * (_LATER_RATE if cfg.start else 1)
-    return {
+    found: dict[str, Any] = {
         "schema": swarm_files.current().put([tokenizer.to_str().encode()]),
         "about": f"a GPT of {size.parameters:,} parameters {origin}, with {size.vocabulary:,} tokens",
         "size": name,
         "context": cfg.context or size.context,
         "lr": cfg.lr or (rate if cfg.optimizer == "muon" else 0.0),
-    } | ({"edition": cfg.chosen_edition} if cfg.has_quick_muon else {})
+    }
+    if cfg.has_quick_muon:
+        found["edition"] = cfg.chosen_edition
+    if cfg.has_third_recipe:
+        found["lr_final"] = _LAST_RATE
+    return found
 
 
 def compare(cfg: Config) -> None:

@@ -136,7 +136,10 @@ class Task:
             () if settings.get("source") else (Choice(str(folders.user_data())),)
         )
         changed = tuple(os.stat(one.place).st_mtime_ns for one in own if not one.is_on_hub)
-        return settings | _inspected(self.inspect, cfg, own, changed, swarm_files.current())
+        found = settings | _inspected(self.inspect, cfg, own, changed, swarm_files.current())
+        if "lr_final" in settings:  # no value of it means "choose", so `inspect` cannot know of it
+            found["lr_final"] = settings["lr_final"]
+        return found
 
     def prepared(self, cfg: Any, batch: Any, training: bool) -> Any:
         """Apply `prepare`, if the task has one."""

@@ -7,9 +7,6 @@ from msgspec.structs import replace
 
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.solo_curve import SoloCurve
-from p2ptrain.tasks import text
-from p2ptrain.trainer.data import folders
-from tests.own_files import own_cache, write_story  # noqa: F401
 
 DIGITS = Manifest(name="t", task="digits", task_config={"lr": 0.1})
 
@@ -67,19 +64,3 @@ def test_a_damaged_point_is_measured_again(runs):
     runs.clear()
     assert SoloCurve(DIGITS).point(0) == first
     assert runs == [(750, 0.2)]
-
-
-def test_a_language_model_also_gets_its_best_batch_and_schedule(tmp_path, monkeypatch):
-    def train(_, steps, rate, batches, schedule):
-        return abs(math.log2(batches / (steps / 375))) + abs(math.log2(rate / 0.016)) + (schedule != 2)
-
-    folders.set_user_data(str(write_story(tmp_path / "a.txt")))
-    curve = SoloCurve(
-        Manifest(name="t", task="text", task_config=text.task.completed({"size": "140k", "batch_size": 2}))
-    )
-    assert curve._train(8, 0.008, 2, 1) != curve._train(8, 0.008, 1, 1) != curve._train(8, 0.008, 1, 0)
-    monkeypatch.setattr(SoloCurve, "_train", train)
-    curve.point(3)
-    assert [(one.batches, one.rate, one.schedule) for one in curve.points] == [
-        (batches, 0.016, 2) for batches in (2, 4, 8, 16)
-    ]

@@ -191,8 +191,7 @@ def test_held_out_text_comes_from_all_sources_and_is_never_trained_on(hub, tmp_p
     cfg = found(hub.add("us/set", tmp_path / "set"))
     held = [set(one.decode().replace("\0", "\n").splitlines()) - {""} for one in reader.held_out(cfg)]
     assert all({line[0] for line in one} == set(sources) for one in held)
-    monkeypatch.setattr(reader.datasets, "dataset", lambda *arguments: arguments[-1])
-    shards = map(text.data(cfg, "train"), range(len(load_index(cfg.shards).counts())))
+    shards = map(text.data(cfg, "train").read, range(len(load_index(cfg.shards).counts())))
     trained = b"".join(shards).decode().replace("\0", "\n").splitlines()
     assert sorted([*filter(None, trained), *held[0], *held[1]]) == sorted(chain(*sources.values()))
 

@@ -105,7 +105,7 @@ def test_without_the_hub_all_the_cache_is_repeated_three_times(hub, address, mon
     stream = ShardStream(text.data(found(address), "train"), 1, 0, notices.append)
     stream._cached_max = 10
     *seen, missing = [
-        one for one in stream._order._shards.tolist() if one not in stream.data._index.hub.opening
+        one for one in stream._order.shards(0, len(stream), 0) if one not in stream.data.hubs[0].opening
     ][:7]
     for shard in seen:
         stream._load(shard)

@@ -8,6 +8,7 @@ import torch
 from torch.nn.functional import cross_entropy
 
 from p2ptrain.cli._data_option import mixed
+from p2ptrain.cli.own_data import resolve_data_path
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.tasks import text
 from p2ptrain.tasks._data import vocabulary
@@ -27,7 +28,7 @@ TINY = {"size": "140k", "reader": 4, "context": 32, "data": "shared"}
 
 
 def mix(*given):
-    return mixed(None, None, tuple(map(str, given)))
+    return resolve_data_path(mixed(None, None, tuple(map(str, given))))
 
 
 def marked(mark, count=1500):

@@ -9,7 +9,6 @@ from p2ptrain.tasks._data.tokens.examples import HELD_MAX
 from p2ptrain.tasks.models.gpt import SCALE, SIZES, LlamaSize, size_named
 from p2ptrain.tasks.own_files import DialectConfig, PretrainedConfig, check_choice, check_range
 from p2ptrain.trainer.data.folders import HUB_PREFIX
-from p2ptrain.trainer.recipe import Recipe
 from p2ptrain.trainer.task import added_setting
 
 VALIDATION_BATCHES = 4
@@ -23,12 +22,6 @@ EVALUATED_MAX = 16
 """Examples that are evaluated at once."""
 
 EDITION = 3
-
-USUAL = -1.0
-"""Stands for a default that depends on other settings, where 0 is a value of its own."""
-
-LAST_RATE = 0.01
-"""Of edition 3. A learning rate that decays almost to nothing removes the most noise."""
 
 NEW_TOKENS_MAX = 65_536
 
@@ -50,7 +43,6 @@ class Config(PretrainedConfig, DialectConfig):
     bits: 4 quantises the base model of `lora`, and 16 forbids it; by default members do if memory is short.
     edition: of a GPT from scratch: 1 is a Llama; 2 normalises queries and keys as Qwen3 does, and has a
         quicker Muon; 3, the default, has better initial weights, learning rates and weight decay.
-    lr_final: final learning rate, as a fraction of `lr`; -1 uses 0.01 from scratch, and 0.1 for a `model`.
     recipe: for a `model`: `continue` for a long run on plain text, or `tune`; by default the plan chooses.
     new_tokens: the most by which a `model`'s tokeniser is extended, if that saves a quarter of the tokens.
     sources, founders_bytes: derived from several `--data`.
@@ -68,7 +60,6 @@ class Config(PretrainedConfig, DialectConfig):
     batch_size: int = 0
     clip: float = 1.0
     warmup: int = 10
-    lr_final: float = USUAL
     bits: int = added_setting(0)
     edition: int = added_setting(0)
     fields: str = added_setting("")
@@ -87,8 +78,6 @@ class Config(PretrainedConfig, DialectConfig):
         object.__setattr__(self, "optimizer", self.optimizer or ("adamw" if self.model else "muon"))
         object.__setattr__(self, "size", self.size.lower())
         object.__setattr__(self, "batch_size", self.batch_size or self._usual_batch())
-        if self.lr_final == USUAL:
-            object.__setattr__(self, "lr_final", LAST_RATE if self.has_third_recipe else Recipe.lr_final)
         super().__post_init__()
         if self.size != SCALE:
             check_choice("size", self.size, ("", *SIZES))

@@ -101,7 +101,7 @@ def _write_splits(collection: Collection) -> Account:
     with collection.file.open("rb") as stream, doing("holding out text", size) as activity:
         ends, keys, given, records = _units(stream, collection.index(), size).T
         noun = "passage" if len(records) > records[-1] + 1 else "record"
-        is_kept = _without_duplicates(collection, keys, given, records, account)
+        is_kept = _without_duplicates(collection, records, account)
         kept_bytes = np.diff(ends, prepend=0).sum(where=is_kept)
         found = np.full(len(keys), splits.LEFT_OUT, np.int8)
         share = min(HELD_SHARE, HELD_BYTES_MAX / kept_bytes)
@@ -127,26 +127,20 @@ def _write_splits(collection: Collection) -> Account:
     return account
 
 
-def _without_duplicates(collection: Collection, keys: Any, given: Any, records: Any, account: Account) -> Any:
-    """Return which units stay. Raises ConfigError if earlier sources have them all."""
-    everything = np.ones(len(keys), np.bool_)
+def _without_duplicates(collection: Collection, records: Any, account: Account) -> Any:
+    """Return which units stay, given the record of each. Raises ConfigError if none does."""
+    everything = np.ones(len(records), np.bool_)
     if not collection.reader.drops_duplicates:
         return everything
-    index = collection.index()
-    earlier = collection.earlier_keys()
-    is_copy = splits.duplicates(index[:, 1], index[:, 2], earlier)
+    _, keys, given = collection.index().T
+    is_copy = splits.duplicates(keys, given, collection.earlier_keys())
     if is_copy.all():
         raise ConfigError("an earlier --data has all the documents of a later one", "name each text once")
     is_kept = ~is_copy[records]
-    repeats = records[:0]
-    if len(records) > len(index):  # long documents were cut into passages
-        is_repeat = is_kept & splits.duplicates(keys, given, earlier[:0])
-        repeats = records[is_repeat]
-        is_kept &= ~is_repeat
-    if is_kept.sum() < len(splits.SPLITS):  # `assign` divides the copies, and says so
+    if is_kept.sum() < len(splits.SPLITS):  # too few to divide without their copies
         return everything
-    for noun, dropped in (("document", np.flatnonzero(is_copy)), ("passage", repeats)):
-        account.leave_out(noun, splits.DUPLICATE, *collection.places(dropped), count=len(dropped))
+    copies = np.flatnonzero(is_copy)
+    account.leave_out("document", splits.DUPLICATE, *collection.places(copies), count=len(copies))
     return is_kept
 
 
