@@ -95,6 +95,8 @@ def edge_of(type_: Any, rng: Random, peers: Sequence[bytes]) -> Any:
             return edge_of(rng.choice(type_.types), rng, peers)
         case inspect.VarTupleType():
             return tuple(edge_of(type_.item_type, rng, peers) for _ in range(rng.randrange(4)))
+        case inspect.TupleType():
+            return tuple(edge_of(one, rng, peers) for one in type_.item_types)
         case inspect.StructType():
             return type_.cls(
                 *[() if one.name == "carried" else edge_of(one.type, rng, peers) for one in type_.fields]

@@ -197,7 +197,7 @@ def _neighbours(trial: Trial, steps: int, tried: Collection[Trial]) -> list[Tria
     found = [trial._replace(batches=2 * trial.batches)] if 2 * trial.batches <= steps else []
     if steps <= SEARCHED_STEPS:
         found += [trial._replace(schedule=at) for at in range(len(SCHEDULES))]
-    if len({one.rate for one in tried}) < speedup.RATES_MAX:
+    if len(dict.fromkeys(one.rate for one in tried)) < speedup.RATES_MAX:
         found += [trial._replace(rate=2 * trial.rate), trial._replace(rate=trial.rate / 2)]
     return [one for one in found if one not in tried]
 
