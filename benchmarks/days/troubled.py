@@ -41,6 +41,7 @@ def day(seed: int, count: int = 3, hours: float = HOURS) -> Run:
         tokens=TOKENS,
         ending="any",
         plan="alone",
+        fragments=8,
         seed=seed,
     )
     return Run(settings)

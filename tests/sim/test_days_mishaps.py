@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from benchmarks.days import mishaps, schedules, troubled
+from benchmarks.days import books, mishaps, schedules, troubled
 from benchmarks.days.learner import RUINED_AT
 from benchmarks.days.mishaps import Mishap
 from p2ptrain.protocol import effects
@@ -125,6 +125,20 @@ def test_a_gpu_whose_steps_keep_spoiling_the_weights_stops_with_good_ones(server
     run.world.run(run.world.now + 10)
     assert "keep spoiling good weights" in host.node.warnings()[0]
     assert damage(host) < 0.05
+
+
+def test_a_gpu_that_has_stopped_is_tried_outside_the_rounds_also_after_a_restart():
+    run = late("0:0-0.9,1:0.02-0.35,1:0.37-0.9", "harm=1:1:0.1-0.55").until(0.2)
+    host = run.members[1]
+    assert (count(host, "diverged"), count(host, "gpu_stopped")) == (1, 1)
+    before_the_stop = run.tainted
+    run.until(0.55)
+    assert (count(host, "trial_failed") >= 3, count(host, "gpu_passed")) == (True, 0)
+    assert "keep spoiling good weights" in host.node.warnings()[0]
+    run.until(0.85)
+    assert (count(host, "gpu_passed"), host.node.warnings()) == (1, ())
+    assert host.peer in engine_of(run.server).record.members
+    assert books.count(run.model, run.tainted & ~before_the_stop) == count(run.server, "rolled_back") == 0
 
 
 @pytest.mark.parametrize("next_member", [2, 3], ids=["returning", "newcomer"])

@@ -48,6 +48,7 @@ class LossWatch:
 
 class FirstRecovery:
     is_examining = False
+    is_on_trial = False
     setbacks = None
 
     def __init__(self, own: Progress, rounds: FirstRounds, first_loss: float | None) -> None:

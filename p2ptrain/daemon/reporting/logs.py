@@ -216,6 +216,7 @@ SENTENCES: Mapping[str, tuple[str, ...]] = {
     ),
     "kept_snapshot": ("kept a snapshot of round {round}, with a loss of {loss}",),
     "gpu_stopped": ("stopped training: {reason}",),
+    "trial_failed": ("the GPU's trial steps have spoilt good weights again, so it stays out",),
     "gpu_passed": ("the GPU has passed its test, so training goes on",),
     "rate_raised": ("raised the learning rate to {lr_scale} times the swarm's",),
     "lost_work": ("{steps} steps that were in this computer's weights are not in the model",),

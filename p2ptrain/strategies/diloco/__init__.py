@@ -39,6 +39,7 @@ Use it when the model is too large for `gossip` to exchange often.
 #
 #     _strategy.py                 steps and rates
 #     _recovery.py                 a member finds that its training has gone wrong, and why
+#     _trial.py                    a GPU that has stopped shows that it is sound again
 #     _config.py                   the settings, and the outer rate and momentum
 #     _evaluation.py               evaluations, and the best weights
 #     _result.py                   which weights a member ends with

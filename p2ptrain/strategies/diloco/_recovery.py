@@ -8,8 +8,9 @@ spoilt, the member *examines* them beside the shared weights and its best ones:
     only the local weights are spoilt                 go back to the shared ones
 
 It also examines them when another member objects to them, and agrees if it finds the same.
-Each of the last two halves the learning rate, which later recovers. The third in a row stops the member.
-In rounds with others, whose work its failures cost, already the second does, and for longer.
+Each of the last two halves the learning rate, which later recovers. The third in a row stops the member,
+until it passes a trial (`_trial.py`). In rounds with others, whose work its failures cost, the second does.
+So does the first, if only its own weights are spoilt: then nobody else can be the cause.
 """
 
 import math
@@ -17,6 +18,7 @@ from collections.abc import Callable
 from functools import partial
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from p2ptrain.coordination._decline import CLEARLY
 from p2ptrain.coordination.progress import Progress
@@ -25,6 +27,7 @@ from p2ptrain.protocol.inputs import Combined, Evaluated, Trained
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.shared_effects import ReadShared
 from p2ptrain.protocol.types import OWN, SNAPSHOT, Seconds
+from p2ptrain.strategies.diloco import _trial
 from p2ptrain.strategies.diloco._evaluation import Evaluation
 from p2ptrain.strategies.diloco._history.engine import Engine
 from p2ptrain.strategies.diloco._history.soundness import MISCOMPUTES, Measured, is_spoilt
@@ -43,28 +46,30 @@ OBJECTIONS_APART_S: Seconds = 300.0
 FAILURES_MAX = 3
 FAILURES_IN_COMPANY_MAX = 2
 
-REST_IN_COMPANY_S: Seconds = 3600.0
-
 RECOVERY_STEPS = 250
 """After so many sound steps, the learning rate doubles again. Each failure in a row doubles the wait."""
 
 FORGIVEN_STEPS = 5000
 """Failures count as in a row until so many sound steps have followed."""
 
-KEEPS_FAILING = "its steps keep spoiling good weights, even at a lower learning rate"
+KEEPS_FAILING = "its steps keep spoiling good weights"
 
 
 class Setbacks(Struct, frozen=True):
-    """The failures in a row, the step of the last, and the step at which the learning rate last changed."""
+    """The failures in a row, the step of the last, and the step at which the learning rate last changed.
+
+    stops: how many of these failures have stopped the member.
+    owes_trial: it has stopped, and a restart must not let it into the rounds untested.
+    """
 
     count: int = 0
     failed_at: int = 0
     changed_at: int = 0
+    stops: int = 0
+    owes_trial: bool = False
 
 
 class Recovery:
-    """is_examining: the member takes no steps until it knows from which weights to go on."""
-
     def __init__(self, own: Progress, rounds: Engine, evaluation: Evaluation, saved: Setbacks | None) -> None:
         self._own = own
         self._rounds = rounds
@@ -77,10 +82,22 @@ class Recovery:
         self._compared = b""
         self._changes = member.ctx._board.changes
         self.setbacks = saved or Setbacks()
-        self.is_examining = False
+        self._is_examining = False
+        self._trial: _trial.Trial | None = None
         self._objected_at: Seconds = -math.inf
         rounds.own.gpu.best = lambda: own.keep.offer
         rounds.own.on_objection = self._on_objection
+        if self.setbacks.owes_trial:
+            rounds.own.gpu.stop(KEEPS_FAILING, self._begin_trial, wait_s=0.0)
+
+    @property
+    def is_examining(self) -> bool:
+        """Whether the member takes no steps, until it knows from which weights to go on."""
+        return self._is_examining or (self._trial is not None and self._trial.is_evaluating)
+
+    @property
+    def is_on_trial(self) -> bool:
+        return self._trial is not None
 
     @property
     def _best(self) -> Measured | None:
@@ -104,19 +121,33 @@ class Recovery:
         if self._changes != ctx._board.changes:  # these steps may have begun on other weights
             self._changes = ctx._board.changes
             self._smoothed = math.nan
-        if self._manifest.is_attached:  # a script reports no training loss
-            return self._recover_rate()
-        if not math.isfinite(event.loss):
+        # A script reports no training loss.
+        is_broken = not (self._manifest.is_attached or math.isfinite(event.loss))
+        has_risen = not (self._manifest.is_attached or is_broken) and self._follow(event.loss, steps)
+        if self._trial is not None:
+            if has_risen:  # if the trial goes on, only a further rise interrupts it again
+                self._usual = self._smoothed
+            self._trial.on_trained(event.step, is_alarmed=is_broken or has_risen)
+            return []
+        if is_broken:
             self._examine()
             return []
-        share = 1.0 if math.isnan(self._smoothed) else min(1.0, steps / SMOOTHED_STEPS)
-        self._smoothed = event.loss if share == 1 else self._smoothed + share * (event.loss - self._smoothed)
-        if math.isinf(self._usual):
-            self._usual = self._smoothed
-        if self._smoothed > self._usual + ALARM * abs(self._usual) and ctx.now >= self._alarm_from:
+        if has_risen and ctx.now >= self._alarm_from:
             self._alarm_from = math.inf
             return self._evaluation.start("own")
         return self._recover_rate()
+
+    def _follow(self, loss: float, steps: int) -> bool:
+        """Smooth the training loss, and return whether it has risen since the last evaluation."""
+        share = 1.0 if math.isnan(self._smoothed) else min(1.0, steps / SMOOTHED_STEPS)
+        self._smoothed = loss if share == 1 else self._smoothed + share * (loss - self._smoothed)
+        if math.isinf(self._usual):
+            self._usual = self._smoothed
+        return self._smoothed > self._usual + ALARM * abs(self._usual)
+
+    def _forget_training_loss(self) -> None:
+        self._smoothed = math.nan
+        self._usual = math.inf
 
     def on_evaluated(self, event: Evaluated) -> None:
         loss = event.losses[0]
@@ -157,16 +188,16 @@ class Recovery:
         if own.lr_scale >= 1 or own.step - setbacks.changed_at < RECOVERY_STEPS << setbacks.count:
             return []
         own.lr_scale = min(1.0, 2 * own.lr_scale)
-        self.setbacks = Setbacks(self.setbacks.count, self.setbacks.failed_at, own.step)
+        self.setbacks = replace(self.setbacks, changed_at=own.step)
         return [Note("rate_raised", {"lr_scale": own.lr_scale}), Adopt("rate", OWN, lr_scale=own.lr_scale)]
 
     # -- examining -------------------------------------------------------------------------------------
 
     def _examine(self) -> None:
         member = self._member
-        if self.is_examining or self._rounds.own.gpu.fault:
+        if self._is_examining or self._rounds.own.gpu.fault:
             return
-        self.is_examining = True
+        self._is_examining = True
         best = self._own.keep.offer
         member.has_borrowed_slot = True
         member.out.ask(ReadShared("", SNAPSHOT), Combined, lambda _: None)
@@ -183,9 +214,8 @@ class Recovery:
         if reply is None and best is not None:  # the file of the best weights is gone
             self._evaluation.forget_best()
             return self._evaluate(None)
-        self.is_examining = False
-        self._smoothed = math.nan
-        self._usual = math.inf
+        self._is_examining = False
+        self._forget_training_loss()
         if reply is None or changes != member.ctx._board.changes:  # the weights have been replaced anyway
             return None
         own, shared = reply.losses[:2]
@@ -202,7 +232,7 @@ class Recovery:
                 return self._fail(partial(self._back_to_best, best, shared))
             if best is not None and member.long_work and best.loss < shared:
                 return self._fail(partial(self._back_to_best, best, None))
-            return self._fail(self._back_to_shared)
+            return self._fail(self._back_to_shared, is_own_fault=True)
         if is_history_bad and member.ctx.now - self._objected_at < OBJECTIONS_APART_S:
             return self._rounds.second_objection(shared)
         if (kept := self._kept()) is not None:
@@ -219,18 +249,35 @@ class Recovery:
 
     # -- going back ------------------------------------------------------------------------------------
 
-    def _fail(self, go_back: Callable[[], None]) -> None:
+    def _fail(self, go_back: Callable[[], None], *, is_own_fault: bool = False) -> None:
         own = self._own
         self._objected_at = self._member.ctx.now  # others may now repeat its objection
-        self.setbacks = Setbacks(min(self.setbacks.count + 1, FAILURES_MAX), own.step, own.step)
+        count = min(self.setbacks.count + 1, FAILURES_MAX)
+        self.setbacks = replace(self.setbacks, count=count, failed_at=own.step, changed_at=own.step)
         self._member.out.add(own.diverge())
         record = self._rounds.record
         has_company = record is not None and len(record.members) > 1
         go_back()
-        if has_company and self.setbacks.count >= FAILURES_IN_COMPANY_MAX:
-            self._rounds.own.gpu.stop(KEEPS_FAILING, REST_IN_COMPANY_S)
-        elif self.setbacks.count == FAILURES_MAX:
-            self._rounds.own.gpu.stop(KEEPS_FAILING)
+        if count == FAILURES_MAX or (has_company and (is_own_fault or count >= FAILURES_IN_COMPANY_MAX)):
+            self.setbacks = replace(self.setbacks, stops=self.setbacks.stops + 1, owes_trial=True)
+            self._rounds.own.gpu.stop(KEEPS_FAILING, self._begin_trial)
+
+    def _begin_trial(self, then: Callable[[bool], None]) -> None:
+        last_step = self._own.step + _trial.steps_after(self.setbacks.stops)
+        self._trial = _trial.Trial(self._member, last_step, partial(self._end_trial, then))
+
+    def _end_trial(self, then: Callable[[bool], None], has_passed: bool) -> None:
+        """The steps of a passed trial stay, like any work that was done alone."""
+        own = self._own
+        self._trial = None
+        self._forget_training_loss()
+        self.setbacks = replace(
+            self.setbacks, failed_at=own.step, changed_at=own.step, owes_trial=not has_passed
+        )
+        if not has_passed:
+            self._member.out.add(Note("trial_failed", own.diverge().fields))
+            self._back_to_shared()
+        then(has_passed)
 
     def _back_to_shared(self) -> None:
         reset = Adopt("back", OWN, OptimizerState.RESET, self._own.lr_scale)

@@ -144,7 +144,7 @@ class _Run:
         if steps <= 0 or self._result.phase is not Phase.TRAINING:
             return []
         effects = self._recovery.on_trained(event, steps)
-        if self._recovery.is_examining:
+        if self._recovery.is_examining or self._recovery.is_on_trial:
             return self._rounds.handle(None)
         return effects or self._evaluation.start_if_due() or self._gauges.report_if_due(self._own)
 

@@ -188,7 +188,9 @@ class Engine:
 
     @property
     def is_catching_up(self) -> bool:
-        """Whether steps would be lost now."""
+        """Whether steps would be lost now. Those of a GPU on trial are wanted even so."""
+        if self.own.gpu.is_on_trial:
+            return self.own.state is not State.RESTING or self._ctx._board.is_leaving
         record = self.record
         has_no_place = record and len(record.members) == MEMBERS_MAX and self._ctx.me not in record.members
         return self.own.is_outdated or bool(has_no_place) or self._ctx._board.is_leaving

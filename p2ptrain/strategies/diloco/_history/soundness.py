@@ -14,15 +14,19 @@ from p2ptrain.protocol.effects import Evaluate, Note
 from p2ptrain.protocol.inputs import Evaluated
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import Offer
-from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.types import OWN, Seconds
 from p2ptrain.strategies.diloco._rounds.member import Member
 
-RETEST_FIRST_S: Seconds = 300.0
-RETEST_MAX_S: Seconds = 4 * 3600.0
-"""A GPU that has stopped is tested again after this long. It may only have been too hot."""
+RETEST_MIN_S: Seconds = 300.0
+RETEST_MAX_S: Seconds = 3600.0
+RETEST_SHARE = 0.1
+"""A GPU may only have been too hot, so it is tested again after this share of the time since it stopped."""
 
 MISCOMPUTES = "its GPU gives a wrong loss for weights that are known to be good"
+
+
+Test = Callable[[Callable[[bool], None]], None]
+"""Begins a test, and later calls its argument with whether the GPU has passed."""
 
 
 class Measured(NamedTuple):
@@ -60,13 +64,16 @@ class Gpu:
 
     best: returns the member's best weights, whose loss this GPU has measured before.
     fault: why it has stopped; empty if it has not.
+    is_on_trial: it takes steps for a test, though it still rests.
     """
 
     def __init__(self, member: Member) -> None:
         self._member = member
-        self._stops = 0
+        self._stopped_at: Seconds = 0.0
+        self._trial: Test | None = None
         self.best: Callable[[], Offer | None] = lambda: None
         self.fault = ""
+        self.is_on_trial = False
 
     def test(self, then: Callable[[bool], None]) -> None:
         """Evaluate the best weights again. Without any, the local ones must at least have a finite loss."""
@@ -84,19 +91,29 @@ class Gpu:
             return math.isfinite(loss)
         return not is_spoilt(self._member.ctx.manifest, Measured(loss, 0), Measured(best.loss, 0))
 
-    def stop(self, reason: str, first_wait_s: Seconds = RETEST_FIRST_S) -> None:
+    def stop(self, reason: str, trial: Test | None = None, wait_s: Seconds = RETEST_MIN_S) -> None:
+        """Rest until `test` is passed, and then the `trial` of its steps, if there is one."""
         self._member.out.add(Note("gpu_stopped", {"reason": reason}))
         self.fault = reason
-        self._retest_later(first_wait_s)
+        self._stopped_at = self._member.ctx.now
+        self._trial = trial
+        self._retest_after(wait_s)
 
-    def _retest_later(self, first_wait_s: Seconds = RETEST_FIRST_S) -> None:
-        wait_s = backoff(self._stops, first_wait_s, RETEST_MAX_S)
-        self._stops += 1
-        self._member.out.after("retest", wait_s, lambda: self.test(self._on_retested))
+    def _retest_after(self, wait_s: Seconds) -> None:
+        self._member.out.after("retest", wait_s, lambda: self.test(self._on_tested))
 
-    def _on_retested(self, has_passed: bool) -> None:
+    def _on_tested(self, has_passed: bool) -> None:
+        if has_passed and self._trial is not None:
+            self.is_on_trial = True
+            self._trial(self._on_result)
+        else:
+            self._on_result(has_passed)
+
+    def _on_result(self, has_passed: bool) -> None:
+        self.is_on_trial = False
         if has_passed:
             self.fault = ""
             self._member.out.add(Note("gpu_passed"))
         else:
-            self._retest_later()
+            wait_s = RETEST_SHARE * (self._member.ctx.now - self._stopped_at)
+            self._retest_after(min(max(RETEST_MIN_S, wait_s), RETEST_MAX_S))

@@ -1,0 +1,60 @@
+"""Lets a GPU whose steps have spoilt good weights show that they are sound again, at no risk to others.
+
+An evaluation cannot show that, because the fault may lie in the backward pass. So the member stays out of the
+rounds, and trains alone from the shared weights. It passes if these steps have not spoilt them.
+"""
+
+import math
+from collections.abc import Callable
+
+from p2ptrain.protocol.effects import Evaluate
+from p2ptrain.protocol.inputs import Combined, Evaluated
+from p2ptrain.protocol.shared_effects import ReadShared
+from p2ptrain.protocol.types import OWN, SNAPSHOT
+from p2ptrain.strategies.diloco._history.participant import Participant
+from p2ptrain.strategies.diloco._history.soundness import Measured, is_spoilt
+
+FIRST_STEPS = 250
+STEPS_MAX = 4000
+
+
+def steps_after(stops: int) -> int:
+    """Return a trial's length. It doubles with each stop in a row, since the last one was too short."""
+    return min(FIRST_STEPS << stops - 1, STEPS_MAX)
+
+
+class Trial:
+    """One trial. `then` learns whether it was passed.
+
+    is_evaluating: the member takes no steps meanwhile.
+    """
+
+    def __init__(self, member: Participant, last_step: int, then: Callable[[bool], None]) -> None:
+        self._member = member
+        self._last_step = last_step
+        self._then = then
+        self.is_evaluating = False
+
+    def on_trained(self, step: int, *, is_alarmed: bool) -> None:
+        """`is_alarmed` says that the training loss has risen, which may end the trial early."""
+        member = self._member
+        is_over = step >= self._last_step
+        if self.is_evaluating or not (is_over or is_alarmed):
+            return
+        self.is_evaluating = True
+        member.has_borrowed_slot = True
+        member.out.ask(ReadShared("", SNAPSHOT), Combined, lambda _: None)
+        member.out.ask(
+            Evaluate("", (OWN, SNAPSHOT)), Evaluated, lambda reply: self._judge(reply, is_over=is_over)
+        )
+
+    def _judge(self, reply: Evaluated | None, *, is_over: bool) -> None:
+        member = self._member
+        self.is_evaluating = False
+        own, shared = reply.losses if reply else (math.nan, math.nan)
+        work = member.history.applied.work
+        found = Measured(own, work + member.local_work)
+        if is_spoilt(member.ctx.manifest, found, Measured(shared, work), is_suspected=True):
+            self._then(False)
+        elif is_over:
+            self._then(True)
