@@ -10,7 +10,7 @@ spoilt, the member *examines* them beside the shared weights and its best ones:
 It also examines them when another member objects to them, and agrees if it finds the same.
 Each of the last two halves the learning rate, which later recovers. The third in a row stops the member,
 until it passes a trial (`_trial.py`). In rounds with others, whose work its failures cost, the second does.
-So does the first, if only its own weights are spoilt: then nobody else can be the cause.
+So does the first, if its own weights are the first to be spoilt: then it is the likely cause.
 """
 
 import math
@@ -30,6 +30,7 @@ from p2ptrain.protocol.types import OWN, SNAPSHOT, Seconds
 from p2ptrain.strategies.diloco import _trial
 from p2ptrain.strategies.diloco._evaluation import Evaluation
 from p2ptrain.strategies.diloco._history.engine import Engine
+from p2ptrain.strategies.diloco._history.register import CLOSE
 from p2ptrain.strategies.diloco._history.soundness import MISCOMPUTES, Measured, is_spoilt
 
 SMOOTHED_STEPS = 16
@@ -58,14 +59,14 @@ KEEPS_FAILING = "its steps keep spoiling good weights"
 class Setbacks(Struct, frozen=True):
     """The failures in a row, the step of the last, and the step at which the learning rate last changed.
 
-    stops: how many of these failures have stopped the member.
-    owes_trial: it has stopped, and a restart must not let it into the rounds untested.
+    trial_steps: the length of the last trial after one of these failures.
+    owes_trial: the member has stopped, and a restart must not let it into the rounds untested.
     """
 
     count: int = 0
     failed_at: int = 0
     changed_at: int = 0
-    stops: int = 0
+    trial_steps: int = 0
     owes_trial: bool = False
 
 
@@ -79,6 +80,7 @@ class Recovery:
         self._smoothed = math.nan
         self._usual = math.inf
         self._alarm_from: Seconds = -math.inf
+        self._good_at = own.step
         self._compared = b""
         self._changes = member.ctx._board.changes
         self.setbacks = saved or Setbacks()
@@ -151,13 +153,12 @@ class Recovery:
 
     def on_evaluated(self, event: Evaluated) -> None:
         loss = event.losses[0]
+        best = self._best
+        if best is None or loss <= best.loss + CLOSE * abs(best.loss):
+            self._good_at = self._own.step
         if math.isinf(self._alarm_from):
             self._alarm_from = self._member.ctx.now + event.seconds / ALARMS_SHARE
-        if (
-            not math.isfinite(loss)
-            or self._has_risen(loss, self._best)
-            or self._has_risen(loss, self._kept())
-        ):
+        if not math.isfinite(loss) or self._has_risen(loss, best) or self._has_risen(loss, self._kept()):
             self._examine()
         elif math.isfinite(self._smoothed):
             self._usual = self._smoothed
@@ -229,7 +230,8 @@ class Recovery:
         )
         if self._is_spoilt(own, self._best):
             if best is not None and is_history_bad:
-                return self._fail(partial(self._back_to_best, best, shared))
+                is_own_fault = not self._is_spoilt(shared, self._best)
+                return self._fail(partial(self._back_to_best, best, shared), is_own_fault=is_own_fault)
             if best is not None and member.long_work and best.loss < shared:
                 return self._fail(partial(self._back_to_best, best, None))
             return self._fail(self._back_to_shared, is_own_fault=True)
@@ -259,11 +261,13 @@ class Recovery:
         has_company = record is not None and len(record.members) > 1
         go_back()
         if count == FAILURES_MAX or (has_company and (is_own_fault or count >= FAILURES_IN_COMPANY_MAX)):
-            self.setbacks = replace(self.setbacks, stops=self.setbacks.stops + 1, owes_trial=True)
+            steps = _trial.length(own.step - self._good_at, self.setbacks.trial_steps)
+            self.setbacks = replace(self.setbacks, trial_steps=steps, owes_trial=True)
             self._rounds.own.gpu.stop(KEEPS_FAILING, self._begin_trial)
 
     def _begin_trial(self, then: Callable[[bool], None]) -> None:
-        last_step = self._own.step + _trial.steps_after(self.setbacks.stops)
+        self._back_to_shared()  # a restart may have interrupted the last trial
+        last_step = self._own.step + self.setbacks.trial_steps
         self._trial = _trial.Trial(self._member, last_step, partial(self._end_trial, then))
 
     def _end_trial(self, then: Callable[[bool], None], has_passed: bool) -> None:

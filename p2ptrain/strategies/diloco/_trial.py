@@ -14,13 +14,13 @@ from p2ptrain.protocol.types import OWN, SNAPSHOT
 from p2ptrain.strategies.diloco._history.participant import Participant
 from p2ptrain.strategies.diloco._history.soundness import Measured, is_spoilt
 
-FIRST_STEPS = 250
+STEPS_MIN = 250
 STEPS_MAX = 4000
 
 
-def steps_after(stops: int) -> int:
-    """Return a trial's length. It doubles with each stop in a row, since the last one was too short."""
-    return min(FIRST_STEPS << stops - 1, STEPS_MAX)
+def length(rise_steps: int, last_trial: int) -> int:
+    """Return a trial's steps: as many as the fault took to show, or twice a trial that missed it."""
+    return min(max(STEPS_MIN, rise_steps, 2 * last_trial), STEPS_MAX)
 
 
 class Trial:
