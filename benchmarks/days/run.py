@@ -82,7 +82,7 @@ class Run:
             line.line = MBIT * (settings.server if host is self.server else _of(settings.uplink, host.number))
             line.throttle(0.0)
             host.step_s = _of(settings.step_s, host.number)
-            host.settings = [inputs._Briefed(trusted), inputs.Budgeted(self.budget(host), 0.0, line.line)]
+            host.settings = [inputs.Briefed(trusted), inputs.Budgeted(self.budget(host), 0.0, line.line)]
         InvariantChecker(self.world)
         self.world.handlers[effects.Note] = self._on_note
         if self.server:
@@ -193,7 +193,7 @@ class Run:
 
     def budget_used(self) -> float:
         """Return the largest share of its budget that any member has sent on any day."""
-        sent = self.world._meters.sent_by_day
+        sent = self.world.meters.sent_by_day
         return max(max(sent[host].values()) / (self.budget(host) or inf) for host in self.members)
 
     def totals(self) -> dict[str, list[float]]:

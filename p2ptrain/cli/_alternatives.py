@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 from p2ptrain.cli import _data_option, _group
 from p2ptrain.cli.options import parse_settings
 from p2ptrain.cli.own_data import resolve_data_path
-from p2ptrain.cli.plan import _hours, _indented
+from p2ptrain.cli.plan import in_hours, indented
 from p2ptrain.control.progress import rounded
 from p2ptrain.installation import shell_line
 from p2ptrain.planning._crowd import Crowd, crowd_of
@@ -33,7 +33,7 @@ def base_command(base: "Recommendation", manifest: Manifest, options: dict[str, 
 
 
 def base_lines(base: "Recommendation", manifest: Manifest, options: dict[str, Any]) -> list[str]:
-    filled = f"{_hours(base.scratch_seconds)} of {_hours(base.available_seconds)}"
+    filled = f"{in_hours(base.scratch_seconds)} of {in_hours(base.available_seconds)}"
     trained = f"adapters of rank {base.lora}" if base.lora else "all weights"
     rows = [
         (
@@ -41,10 +41,10 @@ def base_lines(base: "Recommendation", manifest: Manifest, options: dict[str, An
             f"from scratch, this text fills only {filled} of computing",
         ),
         ("base", f"{base.model}: {rounded(base.parameters)} parameters, licence {base.licence}"),
-        ("trains", f"{trained}, in about {_hours(base.seconds)} of computing; all need the extra `models`"),
+        ("trains", f"{trained}, in about {in_hours(base.seconds)} of computing; all need the extra `models`"),
         ("command", base_command(base, manifest, options)),
     ]
-    return ["recommended: continue an open model, rather than train from scratch", *_indented(rows)]
+    return ["recommended: continue an open model, rather than train from scratch", *indented(rows)]
 
 
 def crowd(manifest: Manifest, options: dict[str, Any]) -> Crowd | None:
@@ -67,4 +67,4 @@ def crowd_lines(manifest: Manifest, options: dict[str, Any]) -> list[str]:
         ("", "if they come anyway, the planned tokens are used up sooner and buy less"),
         ("", f"beyond {MEMBERS_MAX} at once, they wait for a place"),
     ]
-    return _indented(rows)
+    return indented(rows)

@@ -20,10 +20,10 @@ from p2ptrain.protocol.manifest import decode_manifest
 
 def unagreed(folder: SwarmFolder) -> list[str]:
     """Return the costs that have risen since the user last agreed."""
-    if folder._stage() == 1 or folder.root() is not None:
+    if folder.stage() == 1 or folder.root() is not None:
         return []
     file = folder.path / "agreed"
-    current = folder._stage_manifest()
+    current = folder.stage_manifest()
     agreed = _system.patiently(file.read_bytes) if file.exists() else folder.record().manifest
     return [] if agreed == current else _stage.rising(decode_manifest(agreed), decode_manifest(current))
 
@@ -35,7 +35,7 @@ def agree(folder: SwarmFolder, manifest: bytes) -> None:
 def objection(folder: SwarmFolder) -> str:
     """Return why the daemon must pause, or ""."""
     rising = ", ".join(unagreed(folder))
-    return rising and f"stage {folder._stage()} needs more {rising} than you agreed to"
+    return rising and f"stage {folder.stage()} needs more {rising} than you agreed to"
 
 
 def ask_if_costs_rose(home: Home, swarm: str | None, yes: bool) -> None:
@@ -43,11 +43,11 @@ def ask_if_costs_rose(home: Home, swarm: str | None, yes: bool) -> None:
     folder = find_swarm(home, swarm)
     if not (rising := unagreed(folder)):
         return
-    shown = folder._stage_manifest()
+    shown = folder.stage_manifest()
     manifest = folder.manifest()
     config = settings_or_defaults(home)
     budget = plan.budget_for(home, manifest)
-    warn(f"`{folder.title}` has moved on to stage {folder._stage()}, which needs more {', '.join(rising)}:")
+    warn(f"`{folder.title}` has moved on to stage {folder.stage()}, which needs more {', '.join(rising)}:")
     warn(
         "\n".join(
             [*plan.member_lines(manifest, config), f"  traffic      {plan.traffic(manifest, config, budget)}"]

@@ -65,7 +65,7 @@ def finish(home: Home, by: str | None, name: str | None, yes: bool) -> None:
     warn(f"it will cool down and end at {rounded(tokens)}{when}")
     if more < COOLING_MIN * progress.steps and tokens < manifest.tokens:
         warn("that is a short cooling; a later date gives a better model")
-    if ends is not None and not manifest._has_history:
+    if ends is not None and not manifest.has_history:
         warn("the date holds only if members keep their pace")
     confirm("Finish the run?", yes)
     _goal.change(home, folder, {"tokens": tokens, "ends_at": round(ends.timestamp()) if ends else 0})

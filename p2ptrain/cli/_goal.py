@@ -72,7 +72,7 @@ def _steps_done(home: Home, folder: "SwarmFolder") -> int:
     status = daemon_status(home, folder)
     if status is not None and status.progress is not None:
         return status.progress.steps
-    steps = progress._load(folder.path / progress.FILE, "all").steps
+    steps = progress.load_record(folder.path / progress.FILE, "all").steps
     if folder.has_others() and steps < folder.manifest().swarm_steps:
         warn("p2ptrain is not running here: if others have trained since it stopped, their rate will jump")
     return steps

@@ -30,7 +30,7 @@ from p2ptrain.daemon.storage.home import AlreadyRunningError, Home, lock_home
 from p2ptrain.planning.costs import UPLINK
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import SHARED, Manifest, Settings
-from p2ptrain.protocol.signed_envelope import _STAGES_MAX
+from p2ptrain.protocol.signed_envelope import STAGES_MAX
 from p2ptrain.trainer.data import _mix, folders
 
 if TYPE_CHECKING:
@@ -85,16 +85,16 @@ def next_stage(home: Home, /, name: str | None, yes: bool, **options: Any) -> No
     folder = find_swarm(home, name)
     _check(folder)
     own = folder.own_data()
-    stage = folder._stage() + 1
+    stage = folder.stage() + 1
     path = own_data.resolve_data_path(options["data"] or own.path)
     settings = _settings(folder.manifest(), options, path)
     if options["share_data"] or (settings.get("data") == SHARED and not _mix.is_on_hub(path)):
         own_data.confirm_sharing("text", path, yes)
-    if folder.manifest()._has_history and folder.has_others():
+    if folder.manifest().has_history and folder.has_others():
         _catch_up(home, folder, yes)
     _warn_unless_finished(home, folder)
     result = results.trained_result(home, folder, "cpu")
-    warn(f"stage {stage} begins with {results._choose_weights(result)}")
+    warn(f"stage {stage} begins with {results.choose_weights(result)}")
     with (
         _full_disk.filling(home.path, "--home"),
         TemporaryDirectory(prefix="founding-", dir=home.path) as new,
@@ -122,8 +122,8 @@ def _check(folder: "SwarmFolder") -> None:
             "stages need the task `text`, and the strategy `gossip` or `diloco`",
             "export the model, and create a swarm with `--set model=FOLDER`",
         )
-    if folder._stage() >= _STAGES_MAX:
-        raise ConfigError(f"a swarm has at most {_STAGES_MAX} stages", "export the model, and create another")
+    if folder.stage() >= STAGES_MAX:
+        raise ConfigError(f"a swarm has at most {STAGES_MAX} stages", "export the model, and create another")
 
 
 def _settings(before: Manifest, options: dict[str, Any], path: str) -> Settings:
@@ -250,6 +250,6 @@ def _add_files(new: Path, files: Path) -> None:
     from p2ptrain.tasks._data.storage.cache import ShardCache
     from p2ptrain.trainer import swarm_files
 
-    ShardCache(new)._forget_places()  # a running daemon would take them for parts of the old data
+    ShardCache(new).forget_places()  # a running daemon would take them for parts of the old data
     for file in new.glob("?" * 64):
         swarm_files.link(file, files / file.name)

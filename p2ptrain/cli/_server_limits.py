@@ -2,24 +2,24 @@
 
 from p2ptrain.cli.output import say, warn
 from p2ptrain.daemon.public.owners import set_rules
-from p2ptrain.daemon.public.unpaired import _capacity_of
+from p2ptrain.daemon.public.unpaired import capacity_of
 from p2ptrain.daemon.storage import settings
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.daemon.storage.swarms import SwarmFolder
-from p2ptrain.net.members.server_pairing import _Capacity
+from p2ptrain.net.members.server_pairing import Capacity
 from p2ptrain.planning import _server
 from p2ptrain.protocol.validation import Rate, Size
 
 
 def set_limits(home: Home, folder: SwarmFolder) -> None:
     """On the server, once it has been paired."""
-    capacity = _capacity_of(home)
+    capacity = capacity_of(home)
     for name, value in _server.fit(folder.manifest(), capacity).limits.items():
         settings.write(home.config, name, _written(name, value))
     report(folder, capacity)
 
 
-def report(folder: SwarmFolder, capacity: _Capacity | None) -> None:
+def report(folder: SwarmFolder, capacity: Capacity | None) -> None:
     """`capacity` is None for a server of an earlier version, which sets nothing."""
     if capacity is None:
         return

@@ -54,7 +54,7 @@ class PastRollback(Struct, frozen=True):
 def _register(folder: "SwarmFolder") -> "Register":
     from p2ptrain.daemon.storage import _snapshots
 
-    if not folder.manifest()._has_history:
+    if not folder.manifest().has_history:
         raise ConfigError(
             f"`{folder.title}` keeps no snapshots, since they need the strategy `diloco` of 0.3.0 or later",
             "`p2ptrain export` takes this computer's best weights",

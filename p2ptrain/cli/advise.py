@@ -24,7 +24,7 @@ from p2ptrain.cli.options import (
 )
 from p2ptrain.cli.output import json_option, print_result, say, table, warn
 from p2ptrain.cli.own_data import resolve_data_path
-from p2ptrain.cli.plan import _shortfall, budget_for, budget_note, founder_lines
+from p2ptrain.cli.plan import budget_for, budget_note, founder_lines, shortfall
 from p2ptrain.cli.progress import waiting
 from p2ptrain.control.formatting import human_bytes, lasting, percent
 from p2ptrain.coordination.averaging_rule import USUAL_STEPS
@@ -214,7 +214,7 @@ def _plan_text(home: Home, config: Config, options: dict[str, Any]) -> tuple[dic
     budget = budget_for(home, manifest)
     lines = [
         *founder_lines(manifest, config, options["peers"], uplink),
-        *_shortfall(manifest, options),
+        *shortfall(manifest, options),
         *_alternatives.crowd_lines(manifest, options),
         *budget_note(manifest, config, is_set=bool(budget)),
     ]
@@ -244,7 +244,7 @@ def _summary(manifest: Manifest, options: dict[str, Any]) -> dict[str, Any]:
         "tokens": manifest.tokens,
         "steps": manifest.steps,
         "strategy": manifest.strategy,
-        "seconds": {str(count): costs._same_loss_s(count) for count in counts},
+        "seconds": {str(count): costs.same_loss_s(count) for count in counts},
         "goal_seconds": {str(count): costs.seconds(count) for count in counts},
         "sent": {str(count): costs.sent(count) for count in counts},
         "group": vars(GroupCosts(manifest)) if manifest.plan.people else None,
@@ -252,7 +252,7 @@ def _summary(manifest: Manifest, options: dict[str, Any]) -> dict[str, Any]:
         "sent_in_pair": costs.sent(2),
         "budget": costs.budget,
         "disk_bytes": costs.disk(CAP_BYTES),
-        "written_per_day": costs._written_max,
+        "written_per_day": costs.written_max,
     }
 
 

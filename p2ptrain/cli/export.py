@@ -18,8 +18,8 @@ from p2ptrain.cli.output import say
 from p2ptrain.cli.progress import waiting
 from p2ptrain.cli.push import check_can_push, push
 from p2ptrain.cli.results import (
-    _choose_weights,
     attached_result,
+    choose_weights,
     personal_suffix,
     shared_result,
     spare_device,
@@ -169,7 +169,7 @@ def _weights(
         work = Label.decode(label).position.work
         return shared_result(home, folder, device, work, count, parts), "the server's last weights"
     result = trained_result(home, folder, device)
-    return result, "the last weights" if last else _choose_weights(result)
+    return result, "the last weights" if last else choose_weights(result)
 
 
 def _figure(result: "TrainedModel", measured: "Evaluation | None") -> str:
@@ -183,15 +183,15 @@ def _at_stage(folder: "SwarmFolder", stage: int | None) -> tuple["SwarmFolder", 
     """Also return what the card says about the stages before, whose data has terms too."""
     from p2ptrain.daemon.storage._stages import PastStage
 
-    stage, history = stage or folder._stage(), {}
-    for earlier in range(1, min(stage, folder._stage())):
+    stage, history = stage or folder.stage(), {}
+    for earlier in range(1, min(stage, folder.stage())):
         history[f"data of stage {earlier}"] = "not known on this computer"
         with suppress(ConfigError):
             settings = PastStage(folder, earlier).manifest().task_config
             source = settings.get("source") or settings.get("sources") or "members' files"
             licence = settings.get("data_licence")
             history[f"data of stage {earlier}"] = f"{source}, licence {licence or 'not stated'}"
-    return folder if stage == folder._stage() else PastStage(folder, stage), history
+    return folder if stage == folder.stage() else PastStage(folder, stage), history
 
 
 def _samples(folder: "SwarmFolder", step: int) -> int | None:

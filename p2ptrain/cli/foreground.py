@@ -23,7 +23,7 @@ from p2ptrain.cli.context import (
 )
 from p2ptrain.cli.output import is_live, is_quiet, warn
 from p2ptrain.cli.own_data import require_data
-from p2ptrain.cli.plan import _AWAKE
+from p2ptrain.cli.plan import AWAKE
 from p2ptrain.cli.progress import Activity, status_line_hidden, waiting
 from p2ptrain.control import formatting
 from p2ptrain.control.api import Status
@@ -38,7 +38,7 @@ from p2ptrain.daemon.public.unpaired import (
     with_overrides,
 )
 from p2ptrain.daemon.reporting.logs import logging_to
-from p2ptrain.daemon.storage.config import Config, _stays_awake, checked, load_config
+from p2ptrain.daemon.storage.config import Config, checked, load_config, stays_awake
 from p2ptrain.daemon.storage.home import AlreadyRunningError, Home, lock_home
 from p2ptrain.daemon.storage.settings import replace_file
 from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms, new_seed, own_identity
@@ -104,8 +104,8 @@ def run_trainer_node(home: Home, swarm: str | None, options: StartOptions) -> No
         if config.training.device != "cpu":
             warn_if_gpu_idles()
             _cards.offer_new_plan(folder)
-        if _stays_awake(config, folder.manifest()):
-            warn(f"this computer {_AWAKE}")
+        if stays_awake(config, folder.manifest()):
+            warn(f"this computer {AWAKE}")
         (home.path / BOOTSTRAP_FILE).unlink(missing_ok=True)
         save_unpaired(home, None)
         return folder

@@ -39,7 +39,7 @@ from p2ptrain.net.members.web import resolve
 from p2ptrain.net.trust.certificates import Role, wall_clock
 from p2ptrain.net.trust.identity import Identity, nickname
 from p2ptrain.protocol.errors import ConfigError, InviteError, UnreachableError
-from p2ptrain.protocol.manifest import _of_stage, decode_manifest
+from p2ptrain.protocol.manifest import decode_manifest, of_stage
 from p2ptrain.protocol.types import clean
 from p2ptrain.trainer.task import check_known
 
@@ -156,7 +156,7 @@ def find_invitation(home: Home, text: str) -> Invitation:
 
 def _current(welcome: Welcome) -> bytes:
     """Return the manifest of the stage that the swarm is in."""
-    return _of_stage(welcome.manifest, read_state(welcome.membership.root_key, welcome.state).manifest)
+    return of_stage(welcome.manifest, read_state(welcome.membership.root_key, welcome.state).manifest)
 
 
 def _is_listed_id(text: str) -> bool:
@@ -414,7 +414,7 @@ def save_membership(
             warn(f"  runs here    `{clean(module)}`: whichever module has that name on this computer")
             click.confirm("Do you know this module and want to run it?", default=False, abort=True, err=True)
     folder = Swarms(home.swarms).add(welcome, new_seed())
-    if folder._stage() > 1:
+    if folder.stage() > 1:
         _consent.agree(folder, _current(welcome))
     if invite is not None and invite.role is Role.ISSUER:
         folder.save_claim(invite)

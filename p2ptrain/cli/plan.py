@@ -8,7 +8,7 @@ from p2ptrain.cli.output import warn
 from p2ptrain.control.formatting import human_bytes, human_seconds, lasting
 from p2ptrain.control.progress import rounded
 from p2ptrain.daemon.storage import settings
-from p2ptrain.daemon.storage.config import Config, _stays_awake
+from p2ptrain.daemon.storage.config import Config, stays_awake
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.planning import _server, rounds
 from p2ptrain.planning._group import AT_ONCE_MAX, GroupCosts, with_cycles
@@ -22,7 +22,7 @@ from p2ptrain.trainer.data.folders import HUB_PREFIX
 
 BUDGET = "limits.budget"
 
-_AWAKE = "stays awake while it trains on mains; to let it sleep: p2ptrain config set when.keep_awake false"
+AWAKE = "stays awake while it trains on mains; to let it sleep: p2ptrain config set when.keep_awake false"
 
 _Rows = list[tuple[str, str]]
 
@@ -51,7 +51,7 @@ def founder_lines(
     else:
         rows += _time_rows(manifest, computers) + _traffic_rows(manifest, config, computers)
     rows += [*_memory_rows(manifest), ("disk", _disk(costs, config))]
-    return _indented(rows)
+    return indented(rows)
 
 
 def _continuing_rows(manifest: Manifest) -> _Rows:
@@ -79,15 +79,15 @@ def _memory_rows(manifest: Manifest) -> _Rows:
 
 def _disk(costs: Costs, config: Config) -> str:
     space = human_bytes(costs.disk(config.limits.data))
-    return f"{space}; writes about {human_bytes(costs._written_max)} a day"
+    return f"{space}; writes about {human_bytes(costs.written_max)} a day"
 
 
 def _time_rows(manifest: Manifest, computers: int) -> _Rows:
     costs = Costs(manifest)
-    alone = f"{_hours(costs.seconds(1))} alone"
+    alone = f"{in_hours(costs.seconds(1))} alone"
     if not manifest.tokens:
-        return [("time", f"{alone}; {_hours(costs.seconds(2))} together")] if manifest.steps else []
-    times = (f"{_hours(costs._same_loss_s(count))} with {count}" for count in sorted({2, computers}))
+        return [("time", f"{alone}; {in_hours(costs.seconds(2))} together")] if manifest.steps else []
+    times = (f"{in_hours(costs.same_loss_s(count))} with {count}" for count in sorted({2, computers}))
     return [
         ("time", f"{alone}; the same loss takes {' and '.join(times)} such computers"),
         ("", "together they need more tokens for it: --people and --days plan for a group"),
@@ -99,7 +99,7 @@ def _traffic_rows(manifest: Manifest, config: Config, computers: int) -> _Rows:
     costs = Costs(manifest)
     if costs.sent_per_day:
         whole = f"{human_bytes(sent)} in a pair's whole run, " if (sent := costs.sent(2)) else ""
-        alone = "none alone without a server" if manifest._has_history else "none alone"
+        alone = "none alone without a server" if manifest.has_history else "none alone"
         rows = [
             ("traffic", f"{alone}; each way {whole}at most {human_bytes(costs.sent_per_day)} a day"),
             ("exchanges", _exchanges(costs, computers)),
@@ -118,11 +118,11 @@ def _group_rows(manifest: Manifest) -> _Rows:
     group = GroupCosts(manifest)
     last = date.today() + timedelta(days=group.whole_days - 1)
     who = f"{plan.people} people" if plan.people > 1 else "one person"
-    took = plural(group.whole_days, "day") if group.days > 1 else _hours(3600 * group.days * plan.hours)
+    took = plural(group.whole_days, "day") if group.days > 1 else in_hours(3600 * group.days * plan.hours)
     costs = Costs(manifest)
     sends_data = costs.founders_bytes > 0
     together = min(plan.people, AT_ONCE_MAX)
-    speedup = costs._speedup(together)
+    speedup = costs.speedup(together)
     who_meets = "all" if together == plan.people else together
     gain = f"{speedup:.1f} times as fast as one of them, to the same loss, if {who_meets} train at once"
     sends = f"sends {human_bytes(group.sent)}, {human_bytes(group.sent_a_day)} a day"
@@ -141,12 +141,12 @@ def _group_rows(manifest: Manifest) -> _Rows:
     ]
 
 
-def _shortfall(manifest: Manifest, options: dict[str, Any]) -> list[str]:
+def shortfall(manifest: Manifest, options: dict[str, Any]) -> list[str]:
     """Say so if the text ends a group's run well before the days that `options` give it."""
     group = _group.wishes(options)["group"]
     if group is None or options["tokens"] or GroupCosts(manifest).days > 0.85 * group.days:
         return []
-    return _indented(
+    return indented(
         [("note", f"the text is used up before {group.days:g} days; more text gives a better model")]
     )
 
@@ -174,7 +174,7 @@ def _trade_rows(manifest: Manifest, computers: int) -> _Rows:
     for cycles in sorted({max(25, chosen // 4), max(25, chosen // 2), chosen, 2 * chosen}):
         other = with_cycles(manifest, cycles)
         sent = GroupCosts(other).sent if manifest.plan.people else Costs(other).sent(computers) or 0.0
-        speedup = Costs(other)._speedup(computers)
+        speedup = Costs(other).speedup(computers)
         trade = f"{human_bytes(sent):>7} each, and {computers} are {speedup:.1f} times as fast"
         if cycles == chosen or trade not in lines:
             lines[trade] = f"{cycles:<5} {trade}{' (chosen)' * (cycles == chosen)}"
@@ -230,7 +230,7 @@ def member_lines(manifest: Manifest, config: Config) -> list[str]:
     else:
         rows.append(("data", "the founder's, sent by members; you need none"))
     if manifest.plan is None:
-        return _indented([*rows, *(("downloads", one) for one in downloads)])
+        return indented([*rows, *(("downloads", one) for one in downloads)])
     costs, plan = Costs(manifest), manifest.plan
     has_rounds = manifest.strategy == "diloco"
     downloads.append(f"{'up to ' * has_rounds}{human_bytes(costs.joining_bytes)} of weights")
@@ -239,17 +239,17 @@ def member_lines(manifest: Manifest, config: Config) -> list[str]:
         downloads.append(f"up to {data} of data, piece by piece as you train")
     rows += [("" if at else "downloads", one) for at, one in enumerate(downloads)]
     rows.append(("disk", f"about {_disk(costs, config)}"))
-    if _stays_awake(config, manifest):
-        rows.append(("sleep", _AWAKE))
+    if stays_awake(config, manifest):
+        rows.append(("sleep", AWAKE))
     rows += _memory_rows(manifest)
     if plan.people and manifest.tokens:
         days = plural(GroupCosts(manifest).whole_days, "day")
         planned = f"planned as {days} of {plan.hours:g} h for {plural(plan.people, 'member')}"
         rows.append(("time", f"{_length(manifest)}, {planned}; leave at any time"))
-        return _indented(rows + _limited_rows(manifest, config))
-    took = f"; the founder's {plan.device} needs {_hours(costs.seconds(1))}" if costs.seconds(1) else ""
+        return indented(rows + _limited_rows(manifest, config))
+    took = f"; the founder's {plan.device} needs {in_hours(costs.seconds(1))}" if costs.seconds(1) else ""
     shorter = " alone, and every member shortens that" if manifest.tokens else ""
-    return _indented([*rows, ("time", f"{_length(manifest)}{took}{shorter}; leave at any time")])
+    return indented([*rows, ("time", f"{_length(manifest)}{took}{shorter}; leave at any time")])
 
 
 def traffic(manifest: Manifest, config: Config, budget: int) -> str:
@@ -290,11 +290,11 @@ def set_budget(home: Home, budget: int) -> None:
 def budget_note(manifest: Manifest, config: Config, *, is_set: bool = False) -> list[str]:
     """Return a line if the plan needs more than the current budget. `is_set`: starting it raises that."""
     if manifest.plan and manifest.plan.people and manifest.tokens:
-        return _indented(_limited_rows(manifest, config))
+        return indented(_limited_rows(manifest, config))
     needed, own = Costs(manifest).budget, config.limits.budget
     outcome = "starting or joining sets it" if is_set else "members exchange less, and gain little"
     lacks = f"the plan needs {BUDGET} = {Size(needed)} a day, but it is {own}: {outcome}"
-    return _indented([("budget", lacks)] if 0 < own < needed else [])
+    return indented([("budget", lacks)] if 0 < own < needed else [])
 
 
 def _limited_rows(manifest: Manifest, config: Config) -> _Rows:
@@ -325,7 +325,7 @@ def _length(manifest: Manifest) -> str:
     )
 
 
-def _hours(seconds: float | None) -> str:
+def in_hours(seconds: float | None) -> str:
     """Round a duration to what an estimate can tell."""
     seconds = seconds or 0.0
     if seconds >= 2 * 3600:
@@ -337,5 +337,5 @@ def _limit(budget: int) -> str:
     return f"{Size(budget)} a day each way ({BUDGET})" if budget else "what the line allows"
 
 
-def _indented(rows: _Rows) -> list[str]:
+def indented(rows: _Rows) -> list[str]:
     return [f"  {name:<12} {text}" for name, text in rows]

@@ -371,7 +371,7 @@ def _build(setup: Setup) -> "TrainedModel":
 
 def _best_result(home: Home, folder: "SwarmFolder", device: str, *, saves: bool = True) -> "TrainedModel":
     result = trained_result(home, folder, device, saves=saves)
-    if _has_declined(folder) and (chosen := _choose_weights(result)) != _LAST:
+    if _has_declined(folder) and (chosen := choose_weights(result)) != _LAST:
         warn(f"using {chosen}")
     return result
 
@@ -414,7 +414,7 @@ def _has_declined(folder: "SwarmFolder") -> bool:
     return bool(losses) and is_clearly_worse(losses[-1], min(losses))
 
 
-def _choose_weights(result: "TrainedModel") -> str:
+def choose_weights(result: "TrainedModel") -> str:
     """Load the run's best weights if its last are clearly worse, and say which the result has."""
     from p2ptrain.daemon.storage.history import read
     from p2ptrain.trainer._best import prefer_best
@@ -429,7 +429,7 @@ def _choose_weights(result: "TrainedModel") -> str:
     points = read(Path(result.setup.checkpoint_folder).parent, or_empty=True)
     steps = [(abs(one.loss - losses.best), one.measured_step or 0) for one in points if one.loss is not None]
     result.step = min(steps)[1] if steps else result.step
-    result._memory = b""  # they are no longer those of the checkpoint
+    result.memory = b""  # they are no longer those of the checkpoint
     return (
         f"the best weights, with validation loss {number(losses.best)}; the last have {number(losses.last)}"
     )

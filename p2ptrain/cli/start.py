@@ -173,10 +173,10 @@ def _is_new_goal(folder: "SwarmFolder", steps: int, tokens: int) -> bool:
     if (manifest.steps, manifest.tokens) == (steps, tokens):
         return False
     # In a swarm that a released version can have, `--tokens` always sets the goal, unless it has a date.
-    is_kept = manifest.corners and (manifest._has_history or manifest.ends_at)
+    is_kept = manifest.corners and (manifest.has_history or manifest.ends_at)
     first = decode_manifest(folder.record().manifest)
     if (is_kept and 0 < tokens == first.tokens) or (
-        folder._stage() > 1 and (steps, tokens) == (first.steps, first.tokens)
+        folder.stage() > 1 and (steps, tokens) == (first.steps, first.tokens)
     ):
         say("the goal has been changed since, and stays; `p2ptrain swarm set tokens=…` changes it again")
         return False
@@ -221,7 +221,7 @@ def stop(home: Home, now: bool, timeout_s: float) -> None:
     client = connect(home)
     pid = client.endpoint.pid
     home.unsaved.unlink(missing_ok=True)
-    home._unsent.unlink(missing_ok=True)
+    home.unsent.unlink(missing_ok=True)
     try:
         client.stop(now=now)
     except NoAnswerError:
@@ -244,8 +244,8 @@ def stop(home: Home, now: bool, timeout_s: float) -> None:
             "stopped, but the last checkpoint was not saved: the steps since the one before are lost",
             f"{cause}; `p2ptrain logs` has more",
         )
-    if home._unsent.exists():
-        home._unsent.unlink()
+    if home.unsent.exists():
+        home.unsent.unlink()
         say("the latest work has not reached another computer; it is lost if others train before you return")
     say("stopped")
 

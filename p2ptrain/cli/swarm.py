@@ -149,7 +149,7 @@ def create(home: Home, /, task: str, name: str | None, **options: Any) -> None:
         lines = plan.founder_lines(
             folder.manifest(), settings_or_defaults(home), uplink=options["up"] or UPLINK
         )
-        lines += plan._shortfall(folder.manifest(), options)
+        lines += plan.shortfall(folder.manifest(), options)
         lines += _alternatives.crowd_lines(folder.manifest(), options)
         warn("\n".join(["the plan:", *lines]))
         strategy = folder.manifest().strategy

@@ -69,7 +69,7 @@ class Client:
         return self._call(routes.RESUME)
 
     def save(self) -> api.Done:
-        return self._call(routes._SAVE, None, _SAVE_S)
+        return self._call(routes.SAVE, None, _SAVE_S)
 
     def reload(self) -> api.Done:
         """Make the daemon reread its swarm folder."""

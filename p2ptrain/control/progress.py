@@ -113,7 +113,7 @@ def perplexity(loss: float | None) -> str:
     return f"{value:,.0f}" if value >= 1000 else f"{value:.1f}"
 
 
-def _bits_per_byte(loss: float | None, token_bytes: float) -> str:
+def shown_bits_per_byte(loss: float | None, token_bytes: float) -> str:
     is_known = loss is not None and math.isfinite(loss) and token_bytes > 0
     return f"{(loss or 0) / math.log(2) / token_bytes:.3f}" if is_known else "—"
 
@@ -121,7 +121,7 @@ def _bits_per_byte(loss: float | None, token_bytes: float) -> str:
 def quality(loss: float | None, accuracy: float | None, *, is_text: bool, token_bytes: float = 0.0) -> str:
     """Describe a loss, followed by the perplexity of a language model or any other model's accuracy."""
     name, value = ("perplexity", perplexity(loss)) if is_text else ("accuracy", percent(accuracy))
-    others = f", {name} {value}", f", {_bits_per_byte(loss, token_bytes)} bits per byte"
+    others = f", {name} {value}", f", {shown_bits_per_byte(loss, token_bytes)} bits per byte"
     return f"loss {number(loss)}" + "".join(one for one in others if "—" not in one)
 
 

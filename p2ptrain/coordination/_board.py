@@ -7,7 +7,7 @@ from statistics import median_low
 from msgspec import Struct
 
 from p2ptrain.protocol.effects import Effect, Send, SetTimer
-from p2ptrain.protocol.inputs import _Briefed, _Metered
+from p2ptrain.protocol.inputs import Briefed, Metered
 from p2ptrain.protocol.messages import TAG_BYTES, Steps
 from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.swarm.membership import Membership
@@ -43,8 +43,8 @@ class Board:
     rollbacks, rolled_back_steps: the sums in it.
     """
 
-    brief: _Briefed = field(default_factory=_Briefed)
-    meter: _Metered = field(default_factory=_Metered)
+    brief: Briefed = field(default_factory=Briefed)
+    meter: Metered = field(default_factory=Metered)
     is_leaving: bool = False
     owes: bool = False
     is_stranded: bool = False

@@ -119,9 +119,9 @@ class Context:
         self.membership = membership
         self.pacing = Pacing(manifest)
         self.count = StepCount(me, manifest.swarm_steps, ledger, membership, manifest.strategy == "diloco")
-        self._board = Board()
-        if manifest._has_history:
-            self.count = ModelCount(me, manifest.swarm_steps, ledger, membership, self._board)
+        self.board = Board()
+        if manifest.has_history:
+            self.count = ModelCount(me, manifest.swarm_steps, ledger, membership, self.board)
         self._reputation = conduct
         self._blobs = blobs
 

@@ -105,7 +105,7 @@ class Progress:
         if isinstance(event, Trained):
             self._training_loss = event.loss
 
-    def _has_diverged(self, ctx: Context) -> bool:
+    def has_diverged(self, ctx: Context) -> bool:
         """Return whether a language model is ruined though its loss is finite, and not merely overfitted."""
         best = self.keep.offer
         if best is None or ctx.manifest.task != "text":
@@ -113,7 +113,7 @@ class Progress:
         return is_ruined(self.loss, best.loss) and is_ruined(self._training_loss, best.loss)
 
     @property
-    def _setbacks(self) -> str:
+    def setbacks_note(self) -> str:
         """What to add to the reason for finishing."""
         if not math.isfinite(self.loss) and self.keep.offer is not None:
             return "; it diverged at the end, so `export` takes the best weights"
@@ -222,7 +222,7 @@ class Progress:
         if count.goal and manifest.corners:
             cooled = cooling(manifest.corners, manifest.tokens, count.total * manifest.step_tokens)
             return round(cooled * count.goal) - self.step
-        if count.goal and manifest._has_history:
+        if count.goal and manifest.has_history:
             return count.total - self.step  # below 0 if its steps were small, or were lost
         return max(0, count.total - self.step)
 

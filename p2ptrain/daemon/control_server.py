@@ -108,7 +108,7 @@ class DaemonCommands:
         return api.Done("resumed" if was_paused else f"not paused: {state}")
 
     async def save(self) -> api.Done:
-        if self._driver._saving is None:
+        if self._driver.saving is None:
             self._driver.feed(SAVE_NOW)
         if not await self._driver.saved(HANGS_S):
             raise P2PTrainError(self._driver.save_failure or "the trainer did not answer in time")

@@ -32,7 +32,7 @@ from p2ptrain.daemon.reporting.status import Components, StatusReporter
 from p2ptrain.daemon.resources.enforcer import ResourceEnforcer, Sensors
 from p2ptrain.daemon.resources.sensors import SystemSensors
 from p2ptrain.daemon.storage import _snapshots, _stages
-from p2ptrain.daemon.storage.config import Config, _stays_awake, without_training_rules
+from p2ptrain.daemon.storage.config import Config, stays_awake, without_training_rules
 from p2ptrain.daemon.storage.history import History
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.daemon.storage.journal import Header, Journal
@@ -113,7 +113,7 @@ class Daemon:
         self._sensors = sensors or SystemSensors(home.path)
         self._identity = Identity.load(home.identity)
         self._manifest = folder.manifest()
-        self._stage = folder._stage()
+        self._stage = folder.stage()
         self._notes = NoteLog()
         self._book = PeerBook(home.peers)
         self._background = Background()
@@ -140,10 +140,10 @@ class Daemon:
             self._page.listen(self._config)
             await self._control.start()
             logger.info("started as %s in the swarm %s", self.name, self._manifest.name)
-            if self._manifest._has_history:
-                self._driver.feed(inputs._Recalled(_snapshots.stored(self._folder)))
+            if self._manifest.has_history:
+                self._driver.feed(inputs.Recalled(_snapshots.stored(self._folder)))
             self._driver.feed(inputs.Started(self._network.known(), self._folder.held_blobs()))
-            if self._manifest._has_history:
+            if self._manifest.has_history:
                 briefing = Briefing(self._network, self._driver.feed)
                 briefing.update()
                 self._background.start(briefing.run())
@@ -181,14 +181,14 @@ class Daemon:
         contacts = self._network.contacts
         connected = list(self._network.transport.connected)
         trainers = [peer for peer in connected if (one := contacts.of(peer)) and one.trains]
-        return trainers or (connected if self._manifest._has_history else [])
+        return trainers or (connected if self._manifest.has_history else [])
 
     async def _restart_on_new_goal(self) -> None:
         changed = self._network.manager.changed
         follows_goal = (
-            self._mode is not StartMode.SERVE or self._manifest._has_history
+            self._mode is not StartMode.SERVE or self._manifest.has_history
         )  # a leader must know it
-        while self._folder._stage() == self._stage and not (
+        while self._folder.stage() == self._stage and not (
             follows_goal and self._folder.manifest() != self._manifest
         ):
             await changed.wait()
@@ -214,7 +214,7 @@ class Daemon:
         seed = secrets.randbits(62)
         setup = node_setup(self._manifest, peer, seed, contact)
         codec = MessageCodec(setup.rules.messages, self._stage)
-        header = Header(membership.swarm, peer, folder._stage_manifest(), seed, contact, self._stage)
+        header = Header(membership.swarm, peer, folder.stage_manifest(), seed, contact, self._stage)
         caps, book = self._config.limits, self._book
         self._network = SwarmNetwork(network, caps, folder, self._identity, contact, codec, book)
         self._journal = Journal(folder.journal, header)
@@ -260,7 +260,7 @@ class Daemon:
         feed = self._network.keeper.feed
         if self._mode is not StartMode.SERVE:
             return self._make_trainer(options, feed, logger.info)
-        if not self._manifest._has_history:
+        if not self._manifest.has_history:
             return NoTrainer(options, feed, logger.info)
         from p2ptrain.daemon.training._server import ServerTrainer  # numpy would slow every daemon's start
 
@@ -300,7 +300,7 @@ class Daemon:
         self._enforcer._is_handing_over = self._is_handing_over
         if self._mode is not StartMode.SERVE:
             self._enforcer._objection = self._objection
-        self._enforcer._meters = self._manifest._has_history and self._mode is not StartMode.SERVE
+        self._enforcer.meters_traffic = self._manifest.has_history and self._mode is not StartMode.SERVE
 
     def _build_roles(self) -> None:
         manifest, driver, trainer, enforcer = self._manifest, self._driver, self._trainer, self._enforcer
@@ -364,7 +364,7 @@ class Daemon:
         """Return the settings to enforce. A bootstrap node only has network rules."""
         if self._mode is StartMode.SERVE:
             return without_training_rules(config)
-        return replace(config, when=replace(config.when, keep_awake=_stays_awake(config, self._manifest)))
+        return replace(config, when=replace(config.when, keep_awake=stays_awake(config, self._manifest)))
 
     async def _listen(self) -> None:
         try:
@@ -405,9 +405,9 @@ class Daemon:
             if self._skip_checkpoint or self.has_new_goal or loop_time() >= began + self._hand_over_s:
                 self._driver.feed(inputs.Leaving())
             await asyncio.sleep(0.1)
-        if self._driver.node._context._board.is_stranded:
+        if self._driver.node.context.board.is_stranded:
             with contextlib.suppress(OSError):
-                self._home._unsent.touch()
+                self._home.unsent.touch()
 
     async def _wait_until_saved(self) -> None:
         """Wait for the final checkpoint. If there is none, leave the cause for `p2ptrain stop`."""

@@ -37,14 +37,14 @@ from p2ptrain.protocol.effects import (
     SetTimer,
     Sign,
     Stage,
+    StoreRegister,
     Throttle,
-    _StoreRegister,
 )
 from p2ptrain.protocol.errors import Offence, P2PTrainError, RemoteProtocolError, WeightsError
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.messages import Contact, Message
 from p2ptrain.protocol.rate_limit import Buckets
-from p2ptrain.protocol.signed_envelope import _STAGES_MAX, VERSION, Opener, Sealer, version_of
+from p2ptrain.protocol.signed_envelope import STAGES_MAX, VERSION, Opener, Sealer, version_of
 from p2ptrain.protocol.spot_check import SpotCheck, Vouch
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds, plural, short
 
@@ -103,7 +103,7 @@ class Driver:
         self._other_versions: dict[PeerId, int] = {}
         self._halts = 0
         self._error: Exception | None = None
-        self._saving: asyncio.Future[bool] | None = None
+        self.saving: asyncio.Future[bool] | None = None
         self._saving_since: Seconds = 0.0
         self._saves_pending = 0
         self.save_failure = ""
@@ -121,7 +121,7 @@ class Driver:
             Halt: self._halt,
             Drop: self._drop,
             Remember: self._store_contact,
-            _StoreRegister: lambda effect: self.store_register(effect.register),
+            StoreRegister: lambda effect: self.store_register(effect.register),
             SetTimer: self._set_timer,
             Note: self._note,
             SpotCheck: lambda effect: self._to_trainer(effect.with_slots(self.slot_of)),
@@ -155,8 +155,8 @@ class Driver:
             raise errors[0] if len(errors) == 1 else ExceptionGroup("several errors", errors)
 
     def _handle(self, event: Input) -> list[Effect]:
-        if self._saving is not None and _ends_saving(event):
-            self._on_save_ended(self._saving, event)
+        if self.saving is not None and _ends_saving(event):
+            self._on_save_ended(self.saving, event)
         if isinstance(event, inputs.TrainerReady | inputs.Trained | inputs.Staged):
             self._error = None  # training continues despite the error
         at = loop_time()
@@ -178,7 +178,7 @@ class Driver:
                 self.feed(inputs.Received(peer, message))
             else:
                 self.feed(inputs.Offended(peer, Offence.FLOODING, "too many signatures"))
-        elif VERSION != (version := version_of(frame)) <= _STAGES_MAX and peer not in self._other_versions:
+        elif VERSION != (version := version_of(frame)) <= STAGES_MAX and peer not in self._other_versions:
             self._other_versions[peer] = version
             self._note(Note("other_version", {"peer": short(peer), "speaks": version, "here": VERSION}))
 
@@ -208,7 +208,7 @@ class Driver:
     @property
     def hang_warning(self) -> str:
         """A warning if the trainer has not replied to the periodic checkpoint request; usually empty."""
-        waited_s = loop_time() - self._saving_since if self._saving else 0.0
+        waited_s = loop_time() - self._saving_since if self.saving else 0.0
         if waited_s < SILENT_S:
             return ""
         return (
@@ -240,9 +240,9 @@ class Driver:
 
     async def saved(self, timeout_s: Seconds) -> bool:
         """Wait for the pending checkpoint, if any, and return whether it was saved."""
-        if self._saving is None:
+        if self.saving is None:
             return True
-        done, _ = await asyncio.wait([self._saving], timeout=timeout_s)
+        done, _ = await asyncio.wait([self.saving], timeout=timeout_s)
         return any(one.result() for one in done)
 
     async def close(self) -> None:
@@ -379,8 +379,8 @@ class Driver:
     def _to_trainer(self, effect: Any) -> None:
         if isinstance(effect, Checkpoint):
             self._saves_pending += 1
-            if self._saving is None:
-                self._saving, self._saving_since = asyncio.get_running_loop().create_future(), loop_time()
+            if self.saving is None:
+                self.saving, self._saving_since = asyncio.get_running_loop().create_future(), loop_time()
         self.trainer.send(effect)
 
     def _on_save_ended(self, saving: asyncio.Future[bool], event: Input) -> None:
@@ -390,7 +390,7 @@ class Driver:
         if not self._saves_pending:
             self.save_failure = getattr(event, "reason", "")
             saving.set_result(isinstance(event, inputs.Saved))
-            self._saving = None
+            self.saving = None
 
 
 def _ends_saving(event: Input) -> bool:

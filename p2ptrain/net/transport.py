@@ -137,7 +137,7 @@ class Transport:
         self._pool = LinkPool(events, self.traffic)
         self._pending = PendingFrames()
         rng = random.Random(identity.peer)
-        self._upgrades = RelayUpgrader(self._relayed, self._upgrade, rng)
+        self._upgrades = RelayUpgrader(self.relayed_peers, self._upgrade, rng)
         self.observer = AddressObserver(
             self._book, self._context, self._sockets.add, self._listen_address, self._observers
         )
@@ -248,7 +248,7 @@ class Transport:
         for cap in (self.bandwidth.up, self.bandwidth.down, *([relay.cap] if relay else [])):
             cap.is_blocked = is_blocked
 
-    def _block_uploads(self) -> None:
+    def block_uploads(self) -> None:
         """Serve and relay nothing until the next `bound`."""
         self.bandwidth.up.is_blocked = True
         if relay := self.rendezvous.relay:
@@ -380,7 +380,7 @@ class Transport:
             for listener in self._listeners:
                 listener.cut_off(peer)
 
-    def _relayed(self) -> list[PeerId]:
+    def relayed_peers(self) -> list[PeerId]:
         return [link.peer for link in self._pool.links() if link.is_relayed]
 
     async def _redial(self, peer: PeerId) -> None:

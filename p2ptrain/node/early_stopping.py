@@ -57,7 +57,7 @@ def _is_on_its_way(ctx: Context) -> bool:
     """Return whether shared weights have yet to reach their tokens. One member cannot judge them."""
     if not ctx.count.goal or ctx.manifest.strategy != "diloco":
         return False
-    return ctx.manifest._has_history or ctx.count.claimed < ctx.count.goal
+    return ctx.manifest.has_history or ctx.count.claimed < ctx.count.goal
 
 
 class EarlyStopping:

@@ -49,7 +49,7 @@ class Node(StrategyRunner):
 
     def handle(self, now: Seconds, event: Input) -> list[Effect]:
         """Return the effects of one input, in order. Never blocks, and never raises because of a peer."""
-        self._context.now = now
+        self.context.now = now
         if self.state is State.LEFT:
             return []
         effects = ROUTES[type(event)](self, event)
@@ -101,13 +101,13 @@ class Node(StrategyRunner):
         """Return a status snapshot. `with_peers=False` skips listing and counting peers, which is slow."""
         last, tested, me = self._last_report, self._tested, self._setup.me
         others = (peer for peer in self.members if peer != me) if with_peers else ()
-        is_idle = self._context.paused or self._stopping.has_stopped
+        is_idle = self.context.paused or self._stopping.has_stopped
         is_plain = with_peers and not self._reason and self.state is State.TRAINING
         return NodeView(
             state=str(self.state),
             reason=self._reason_now(now) if with_peers else self._reason,
             until=self._until,
-            activity=self._strategy.activity() if self._strategy and not is_idle else "",
+            activity=self.strategy.activity() if self.strategy and not is_idle else "",
             step=self._position[0],
             samples=self._position[1],
             steps=self._setup.manifest.steps,
@@ -121,29 +121,29 @@ class Node(StrategyRunner):
             peers=tuple(self._view_peer(peer, now) for peer in others),
             is_personal=self._tested_on is Split.ALIKE,
             measured_step=self._measured_step if last else None,
-            together=self._context.pacing.view(),
+            together=self.context.pacing.view(),
             trained_alone=self._trained_alone,
             partners=len(self._membership.partners(now)) if is_plain else None,
-            swarm_step=self._context.count.claimed,
-            lost_steps=self._context._board.lost_steps,
-            download=self._context._board.transfer if self._strategy else None,
+            swarm_step=self.context.count.claimed,
+            lost_steps=self.context.board.lost_steps,
+            download=self.context.board.transfer if self.strategy else None,
             is_handing_over=self._departure is not None,
-            is_current=self._context._board.is_current and self._strategy is not None,
-            gpu_fault=self._context._board.gpu_fault if self._strategy else "",
-            rollbacks=self._context._board.rollbacks,
-            rolled_back_steps=self._context._board.rolled_back_steps,
+            is_current=self.context.board.is_current and self.strategy is not None,
+            gpu_fault=self.context.board.gpu_fault if self.strategy else "",
+            rollbacks=self.context.board.rollbacks,
+            rolled_back_steps=self.context.board.rolled_back_steps,
         )
 
     def warnings(self) -> tuple[str, ...]:
         """Describe the problems with exchanges while this node trains with others."""
-        context = self._context
+        context = self.context
         if self.state is State.SERVING:
-            return context._board.warnings
+            return context.board.warnings
         if self.state is not State.TRAINING or not self._trains:
             return ()
         problems = () if context.is_alone() else context.pacing.outcomes.problems()
-        if context.manifest._has_history:
-            return context._board.warnings or problems
+        if context.manifest.has_history:
+            return context.board.warnings or problems
         is_doubted = context.count.goal and context.count.claimed >= context.count.goal > context.count.total
         return (*problems, step_count.DOUBTED) if is_doubted else problems
 
@@ -175,7 +175,7 @@ class Node(StrategyRunner):
     # -- network -----------------------------------------------------------------------------------
 
     def _on_started(self, event: inputs.Started) -> list[Effect]:
-        now = self._context.now
+        now = self.context.now
         self._blobs.held.update(dict.fromkeys(event.held))
         effects = self._membership.start(event.contacts, now)
         contact = self._setup.contact
@@ -184,23 +184,23 @@ class Node(StrategyRunner):
             if not contact.trains:
                 self._transition(Trigger.SERVE)
                 effects += self._start_server()
-        return [*effects, *self._gossip.start(now), *self._context.count.on_timer(now)]
+        return [*effects, *self._gossip.start(now), *self.context.count.on_timer(now)]
 
     @property
     def _is_server(self) -> bool:
         contact = self._setup.contact
-        return contact is not None and not contact.trains and self._setup.manifest._has_history
+        return contact is not None and not contact.trains and self._setup.manifest.has_history
 
     def _start_server(self) -> list[Effect]:
         """What stands in for a server's trainer builds no model, so it is ready at once."""
-        if not self._setup.manifest._has_history:
+        if not self._setup.manifest.has_history:
             return []
         self._has_trainer = True
-        self._strategy = server = cast("Any", self._setup.settings)._server()
-        return self._grant(server.start(self._context, inputs.TrainerReady(0, 0, 0, 0)))
+        self.strategy = server = cast("Any", self._setup.settings).server()
+        return self._grant(server.start(self.context, inputs.TrainerReady(0, 0, 0, 0)))
 
     def _on_received(self, event: inputs.Received) -> list[Effect]:
-        now, via, message = self._context.now, event.via, event.message
+        now, via, message = self.context.now, event.via, event.message
         if not self._reputation.admits(via, now):
             return []
         kind = type(message.message)
@@ -210,11 +210,11 @@ class Node(StrategyRunner):
         if kind is News:
             return self._on_news(via, message)
         if isinstance(message.message, Steps):
-            return self._context.count.on_steps(now, via, message.message)
+            return self.context.count.on_steps(now, via, message.message)
         if kind in membership.MESSAGES:
             return self._membership.on_message(via, message, now)
         self._membership.on_used(via, now)
-        if self._context.paused:
+        if self.context.paused:
             return []  # the user needs the computer; peers know about the pause and ask elsewhere
         raw = message.raw if kind.is_forwarded else b""
         return self._to_strategy(PeerMessage(via, message.message, raw, message.carried))
@@ -226,7 +226,7 @@ class Node(StrategyRunner):
         return [*gone, *self._to_strategy(inputs.PeerDown(via, reason))]
 
     def _on_news(self, via: PeerId, news: Verified[Any]) -> list[Effect]:
-        improved, effects = self._gossip.on_news(self._context.now, via, news, self._blobs.held)
+        improved, effects = self._gossip.on_news(self.context.now, via, news, self._blobs.held)
         for report in compress(news.carried, news.message.held):
             if report.sender != via and (offer := report.message.offer) is not None:
                 self._blobs.add_holder(offer.blob, via)  # the author is always tried, so it needs no entry
@@ -234,31 +234,31 @@ class Node(StrategyRunner):
 
     def _on_signed(self, event: inputs.Signed) -> list[Effect]:
         if isinstance(event.message.message, Contact):
-            return self._membership.on_own_contact(cast("SignedContact", event.message), self._context.now)
+            return self._membership.on_own_contact(cast("SignedContact", event.message), self.context.now)
         signed = cast("SignedReport", event.message)
         before = self._reports.best_rank
-        self._reports.learn(signed, self._context.now)
+        self._reports.learn(signed, self.context.now)
         must_announce, self._must_announce = self._must_announce, False
         if must_announce:
             return self._announce()
         improved = WORST > before > self._reports.best_rank
-        return self._gossip.pass_on(self._context.now, self._blobs.held) if improved else []
+        return self._gossip.pass_on(self.context.now, self._blobs.held) if improved else []
 
     def _announce(self) -> list[Effect]:
         """Notify some peers immediately that this node ran out of steps, finished, paused or resumed."""
-        partners = self._membership.neighbours or self._membership.partners(self._context.now)
+        partners = self._membership.neighbours or self._membership.partners(self.context.now)
         some = self._rng.sample(partners, min(len(partners), limits.MESH_PEERS_MAX - 1))
-        return self._gossip.announce(self._context.now, some, self._blobs.held)
+        return self._gossip.announce(self.context.now, some, self._blobs.held)
 
     def _on_peer_up(self, event: inputs.PeerUp) -> list[Effect]:
-        now = self._context.now
+        now = self.context.now
         news = self._gossip.announce(now, [event.peer], self._blobs.held)
-        news += self._context.count.send([event.peer])
+        news += self.context.count.send([event.peer])
         return [*self._membership.on_up(event.peer, now), *news, *self._to_strategy(event)]
 
     def _on_peer_down(self, event: inputs.PeerDown) -> list[Effect]:
         self._blobs.take_back(event.peer)
-        effects = self._membership.on_down(event.peer, event.reason, self._context.now)
+        effects = self._membership.on_down(event.peer, event.reason, self.context.now)
         return [*effects, *self._to_strategy(event)]
 
     def _on_banned(self, event: inputs.Banned) -> list[Effect]:
@@ -269,12 +269,12 @@ class Node(StrategyRunner):
 
     def _on_fetched(self, event: inputs.Fetched) -> list[Effect]:
         awaited = self._blobs.end_fetch(event.blob)
-        self._context.pacing.outcomes.on_downloaded()
+        self.context.pacing.outcomes.on_downloaded()
         return [*self._blobs.hold(event.blob), *self._to_strategy(event)] if awaited else []
 
     def _on_fetch_failed(self, event: inputs.FetchFailed) -> list[Effect]:
         note = Note("fetch_failed", {"blob": event.blob[:12], "reason": event.reason[:200]})
-        self._context.pacing.outcomes.on_failed(event.reason)
+        self.context.pacing.outcomes.on_failed(event.reason)
         return [note, *(self._to_strategy(event) if self._blobs.end_fetch(event.blob) else [])]
 
     # -- training ------------------------------------------------------------------------------------
@@ -291,22 +291,22 @@ class Node(StrategyRunner):
             # A new strategy would restart training and change the result.
             return [note, *([Evaluate(TEST_TAG, (OWN,), self._tested_on)] if self._tested is None else [])]
         self._has_trainer = True
-        self._context.pacing.begin(event)
-        self._strategy = self._setup.rules.build(self._setup.settings) if self._trains else OfferEvaluator()
+        self.context.pacing.begin(event)
+        self.strategy = self._setup.rules.build(self._setup.settings) if self._trains else OfferEvaluator()
         self._transition(Trigger.TRAINER_READY)
-        memory = self._context.count.resume(event.memory)
-        self._context.count.batch = event.batch
-        counted = self._context.count.on_step(self._context.now, event.step, event.samples)
+        memory = self.context.count.resume(event.memory)
+        self.context.count.batch = event.batch
+        counted = self.context.count.on_step(self.context.now, event.step, event.samples)
         event = self._stopping.resume(replace(event, memory=memory))
-        initial = self._strategy.start(self._context, event)  # even after a stop, to load its memory
-        requested = self._stopping.conclude(self._context) if self._stopping.has_stopped else initial
-        timer = self._saves.on_ready(self._context.now, event)
+        initial = self.strategy.start(self.context, event)  # even after a stop, to load its memory
+        requested = self._stopping.conclude(self.context) if self._stopping.has_stopped else initial
+        timer = self._saves.on_ready(self.context.now, event)
         return [note, timer, *counted, *self._grant(requested)]
 
     def _on_trainer_lost(self, event: inputs.TrainerLost) -> list[Effect]:
         self._has_trainer, self._postponed = False, None
         self.trainer_lifetime.must_save = False
-        self._strategy = self._strategy if self.state is State.FINISHED else None  # to serve late peers
+        self.strategy = self.strategy if self.state is State.FINISHED else None  # to serve late peers
         if event.is_final:
             self._transition(Trigger.TRAINER_LOST, event.reason, "`p2ptrain stop`, then `p2ptrain start`")
             return [Note("trainer_stopped", {"reason": event.reason[:500]})]
@@ -315,11 +315,11 @@ class Node(StrategyRunner):
 
     def _on_trained(self, event: inputs.Trained | inputs.Staged) -> list[Effect]:
         self._position = (event.step, event.samples)
-        counted = self._context.count.on_step(self._context.now, event.step, event.samples)
+        counted = self.context.count.on_step(self.context.now, event.step, event.samples)
         if isinstance(event, inputs.Trained):
-            self._context.pacing.on_trained(self._context, event)
+            self.context.pacing.on_trained(self.context, event)
         else:
-            self._context.pacing.gauges.step = event.step
+            self.context.pacing.gauges.step = event.step
         return [*counted, *self._to_strategy(event)]
 
     def _on_evaluated(self, event: inputs.Evaluated) -> list[Effect]:
@@ -342,24 +342,22 @@ class Node(StrategyRunner):
         if self._is_server:  # it has no steps, and saves by itself
             return []
         self._saved_step, self.trainer_lifetime.must_save = event.step, False
-        return [Note("saved", {"step": event.step}), self._saves.on_saved(self._context.now, event)]
+        return [Note("saved", {"step": event.step}), self._saves.on_saved(self.context.now, event)]
 
     # -- the node itself ---------------------------------------------------------------------------
 
     def _on_timer(self, event: inputs.TimerFired) -> list[Effect]:
-        now = self._context.now
+        now = self.context.now
         if event.key == report_gossip.TIMER:
             return self._gossip.on_timer(now, self._blobs.held)
         if event.key in membership.TIMERS:
             return self._membership.on_timer(event.key, now)
         if event.key == step_count.TIMER:
-            return self._context.count.on_timer(now)
+            return self.context.count.on_timer(now)
         if event.key == _DEPARTURE_TIMER:
             return self._depart()
         if event == SAVE_NOW:
-            is_unsaved = (
-                self._position[0] != self._saved_step or self._context._board.steps != self._saved_work
-            )
+            is_unsaved = self._position[0] != self._saved_step or self.context.board.steps != self._saved_work
             return self._checkpoint() if is_unsaved else []
         if event.key == CHECKPOINT_TIMER:
             return self._on_checkpoint_timer()
@@ -378,7 +376,7 @@ class Node(StrategyRunner):
     def _on_resumed(self, _: inputs.Resumed) -> list[Effect]:
         if isinstance(self._departure, inputs.Paused):
             self._departure = None
-            self._context._board.is_leaving = False
+            self.context.board.is_leaving = False
         self._transition(Trigger.RESUME)
         if not self._has_trainer or self.state is not State.STARTING:
             return []
@@ -389,7 +387,7 @@ class Node(StrategyRunner):
     def _on_assigned(self, event: inputs.Assigned) -> list[Effect]:
         """Tell peers whether to count on this node. To them, one that does not train is paused."""
         has_changed, self._trains = event.trains != self._trains, event.trains
-        self._context.pacing.share = event.share
+        self.context.pacing.share = event.share
         effects = [Halt(), *self._checkpoint(), *self._repeat_report()] if has_changed else []
         needs_report = self._last_report is None and (has_changed or not event.trains)
         if needs_report and (best := self._reports.best()) is not None:
@@ -398,20 +396,20 @@ class Node(StrategyRunner):
         return effects
 
     def _on_budgeted(self, event: inputs.Budgeted) -> list[Effect]:
-        budget = self._context.pacing.budget
+        budget = self.context.pacing.budget
         budget.per_day, budget.upload, budget.line = event.per_day, event.upload, event.line
         return []
 
-    def _on_briefed(self, event: inputs._Briefed) -> list[Effect]:
-        self._context._board.brief = event
+    def _on_briefed(self, event: inputs.Briefed) -> list[Effect]:
+        self.context.board.brief = event
         return []
 
-    def _on_recalled(self, event: inputs._Recalled) -> list[Effect]:
-        self._context._board.register = event.register
+    def _on_recalled(self, event: inputs.Recalled) -> list[Effect]:
+        self.context.board.register = event.register
         return []
 
-    def _on_metered(self, event: inputs._Metered) -> list[Effect]:
-        self._context._board.meter = event
+    def _on_metered(self, event: inputs.Metered) -> list[Effect]:
+        self.context.board.meter = event
         return []
 
     def _on_leaving(self, event: inputs.Leaving) -> list[Effect]:
@@ -422,17 +420,17 @@ class Node(StrategyRunner):
     @property
     def _owes(self) -> bool:
         """Whether work that only this member has is on its way to another."""
-        return self._context._board.owes and self._strategy is not None and not self._stopping.has_stopped
+        return self.context.board.owes and self.strategy is not None and not self._stopping.has_stopped
 
     def _begin_departure(self, event: inputs.Paused | inputs.Leaving, most_s: Seconds) -> list[Effect]:
         """Training stops at once. To its peers, the member stays until it owes nothing."""
-        context = self._context
+        context = self.context
         self._departure = event
-        if not context.manifest._has_history:
+        if not context.manifest.has_history:
             return []
         if isinstance(event, inputs.Paused):
             context.paused = False
-        context._board.is_leaving = True
+        context.board.is_leaving = True
         effects = self._to_strategy(_NUDGE)
         self._hands_over = self._owes
         if self._hands_over:
@@ -440,17 +438,17 @@ class Node(StrategyRunner):
         return effects
 
     def _depart(self) -> list[Effect]:
-        context, event = self._context, self._departure
+        context, event = self.context, self._departure
         if event is None:
             return []
         effects: list[Effect] = []
         if self._hands_over:
             effects += [
-                Note("not_handed_over" if context._board.is_stranded else "handed_over"),
+                Note("not_handed_over" if context.board.is_stranded else "handed_over"),
                 *self._checkpoint(),
             ]
         self._departure = None
-        self._hands_over = context._board.is_leaving = context._board.owes = False
+        self._hands_over = context.board.is_leaving = context.board.owes = False
         if isinstance(event, inputs.Paused):
             context.paused = self.state is State.PAUSED
             return [*effects, *self._repeat_report()]
@@ -460,7 +458,7 @@ class Node(StrategyRunner):
 
     def _on_checkpoint_timer(self) -> list[Effect]:
         """Save a checkpoint if anything may have changed."""
-        later = self._saves.postponed(self._context.now, is_shared=self._context._board.is_shared)
+        later = self._saves.postponed(self.context.now, is_shared=self.context.board.is_shared)
         if later is not None and self.state is State.TRAINING:
             return [later]
         is_unsaved = self.trainer_lifetime.must_save or self._position[0] != self._saved_step
@@ -495,12 +493,12 @@ ROUTES: dict[type[Input], Callable[[Node, Any], list[Effect]]] = {
     inputs.TimerFired: Node._on_timer,
     inputs.Paused: Node._on_paused,
     inputs.Resumed: Node._on_resumed,
-    inputs.Crowded: lambda node, _: node._blobs.make_room(now=node._strategy is not None),
+    inputs.Crowded: lambda node, _: node._blobs.make_room(now=node.strategy is not None),
     inputs.Assigned: Node._on_assigned,
     inputs.Budgeted: Node._on_budgeted,
-    inputs._Briefed: Node._on_briefed,
-    inputs._Recalled: Node._on_recalled,
-    inputs._Metered: Node._on_metered,
+    inputs.Briefed: Node._on_briefed,
+    inputs.Recalled: Node._on_recalled,
+    inputs.Metered: Node._on_metered,
     inputs.Leaving: Node._on_leaving,
 }
 """Inputs without a handler of their own go straight to the strategy."""

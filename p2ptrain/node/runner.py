@@ -73,7 +73,7 @@ class StrategyRunner:
         self._membership = Membership(setup.me, self._rng, self._reputation, members or Members([setup.me]))
         self._reports = ReportStore()
         self._blobs = BlobIndex()
-        self._context = Context(
+        self.context = Context(
             setup.me,
             setup.manifest,
             self._rng,
@@ -82,7 +82,7 @@ class StrategyRunner:
             self._reputation,
             self._blobs,
         )
-        self._strategy: Strategy | None = None
+        self.strategy: Strategy | None = None
         self.trainer_lifetime = TrainerLifetime()
         self._has_trainer, self._parameters = False, 0
         self.state = State.STARTING
@@ -98,38 +98,38 @@ class StrategyRunner:
         self._saved_step = self._measured_step = 0
         self._saved_work: int | None = None  # others' work changes the weights too
         self._has_evaluated = False
-        self._trains, self.roles = True, RoleChooser(self._context)
+        self._trains, self.roles = True, RoleChooser(self.context)
         self._trained_alone = False
         self._departure: inputs.Paused | inputs.Leaving | None = None
 
     def _on_offended(self, event: inputs.Offended) -> list[Effect]:
         if event.offence in DISTRUSTS:
             self._reports.forget(event.peer)
-        return self._reputation.charge(event.peer, event.offence, event.detail, self._context.now)
+        return self._reputation.charge(event.peer, event.offence, event.detail, self.context.now)
 
     def _checkpoint(self) -> list[Effect]:
-        if self._strategy is None or not self._has_trainer:
+        if self.strategy is None or not self._has_trainer:
             return []
-        self._saved_work = self._context._board.steps
-        memory = self._context.count.memory(self._stopping.memory(self._strategy.memory()))
+        self._saved_work = self.context.board.steps
+        memory = self.context.count.memory(self._stopping.memory(self.strategy.memory()))
         return [Checkpoint(memory if len(memory) <= limits.MEMORY_BYTES_MAX else b"")]
 
     def _transition(self, trigger: Trigger, reason: str = "", until: str = "") -> None:
         after = next_state(self.state, trigger)
         if after is not self.state or (trigger is Trigger.PAUSE and after is State.PAUSED):
             self.state, self._reason, self._until = after, reason, until
-            self._context.paused = after is State.PAUSED and self._departure is None
-            self._context.pacing.speedup.interrupt()
+            self.context.paused = after is State.PAUSED and self._departure is None
+            self.context.pacing.speedup.interrupt()
 
     # -- the strategy ------------------------------------------------------------------------------
 
     def _to_strategy(self, event: Event) -> list[Effect]:
-        context, stopping = self._context, self._stopping
+        context, stopping = self.context, self._stopping
         if type(event) in TRANSFERRED:
             context.pacing.gauges.on_transferred(context.now, cast("Transferred", event))
-        if self._strategy is None or stopping.has_stopped:
+        if self.strategy is None or stopping.has_stopped:
             return []
-        requested = self._strategy.handle(context, event)
+        requested = self.strategy.handle(context, event)
         effects = self._grant(requested) if requested else []
         if context.manifest.target_loss is not None and self.state is not State.FINISHED:
             effects += self._grant(stopping.handle(context, event))
@@ -150,7 +150,7 @@ class StrategyRunner:
         if self.state is State.PAUSED:
             self._postponed = effect
             return []
-        self._context.pacing.gauges.on_train(self._context.now)
+        self.context.pacing.gauges.on_train(self.context.now)
         self.roles.on_train(effect.steps)
         return [effect] if self.state is State.TRAINING else []
 
@@ -161,7 +161,7 @@ class StrategyRunner:
     def _ask_trainer(self, effect: TrainerRequest | SharedRequest | SpotCheck) -> list[Effect]:
         if not self._has_trainer:
             return self._to_strategy(inputs.LearnFailed(effect.tag, TRAINER_STOPPED))
-        self.trainer_lifetime.used_at = self._context.now
+        self.trainer_lifetime.used_at = self.context.now
         if isinstance(effect, Evaluate):
             self._blobs.use(effect.refs)
         elif isinstance(effect, Combine) and self._setup.rules.combines_quietly:
@@ -177,22 +177,22 @@ class StrategyRunner:
             lie = [Accuse(effect.sources[0], Offence.BAD_WEIGHTS, refusal)] if refusal is TOO_LARGE else []
             charged = self._grant(cast("list[Effect]", lie))
             return [*charged, *self._to_strategy(inputs.FetchFailed(effect.blob, refusal))]
-        self._context.pacing.gauges.on_transfer(self._context.now, effect.blob, effect.size_bytes)
+        self.context.pacing.gauges.on_transfer(self.context.now, effect.blob, effect.size_bytes)
         return [effect]
 
     def _reduce(self, effect: Reduce) -> list[Effect]:
-        self._context.pacing.gauges.on_transfer(self._context.now, effect.tag)
+        self.context.pacing.gauges.on_transfer(self.context.now, effect.tag)
         return [effect]
 
     def _report(self, effect: SendReport) -> list[Effect]:
         last = self._sign_report(effect.report)
         if self.state is State.FINISHED or self._stopping.has_stopped:
             return last
-        return [*last, *self._grant(self._stopping.on_report(self._context, effect.report))]
+        return [*last, *self._grant(self._stopping.on_report(self.context, effect.report))]
 
     def _sign_report(self, report: Report) -> list[Effect]:
         state = self.state
-        is_idle = self._context.paused or self._stopping.has_stopped  # peers should ask elsewhere
+        is_idle = self.context.paused or self._stopping.has_stopped  # peers should ask elsewhere
         report = replace(
             report,
             finished=state is State.FINISHED,
@@ -224,7 +224,7 @@ class StrategyRunner:
             )
         self._transition(Trigger.FINISH, effect.reason)
         self._trained_alone = effect.alone
-        self.trainer_lifetime.on_finished(self._context.now)
+        self.trainer_lifetime.on_finished(self.context.now)
         effects = [Note("finished", {"reason": effect.reason}), Halt(), *self._repeat_report()]
         return [*effects, *self._checkpoint(), Evaluate(TEST_TAG, (OWN,), self._tested_on)]
 

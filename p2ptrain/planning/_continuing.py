@@ -37,7 +37,7 @@ def applies(cfg: Config, *, has_group: bool) -> bool:
     if cfg.recipe or cfg.start:  # a stage keeps the swarm's recipe
         return cfg.recipe == "continue"
     is_long = has_group or (not cfg.lora and survey(cfg).text_bytes >= TEXT_BYTES_MIN)
-    return is_long and cfg.has_fourth_reader and not pretrained._own_size(hub._config_folder(cfg))
+    return is_long and cfg.has_fourth_reader and not pretrained.own_size(hub.config_folder(cfg))
 
 
 def settings(cfg: Config, member_tokens: float) -> Settings:

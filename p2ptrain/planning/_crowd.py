@@ -26,7 +26,7 @@ class Crowd(Struct, frozen=True):
 
 def crowd_of(manifest: Manifest, group: Group) -> Crowd | None:
     """Return None if all members are of use, or if the run takes less than a visit anyway."""
-    speedup = Costs(manifest)._speedup
+    speedup = Costs(manifest).speedup
     saturated = (count for count in range(1, AT_ONCE_MAX) if speedup(2 * count) < GAIN_MIN * speedup(count))
     useful = next(saturated, AT_ONCE_MAX)
     if group.online <= useful or (group.online <= AT_ONCE_MAX and GroupCosts(manifest).days < 1):

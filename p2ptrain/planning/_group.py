@@ -65,7 +65,7 @@ class Group(Struct, frozen=True):
 def with_cycles(manifest: Manifest, cycles: int = 0) -> Manifest:
     """Give a run of `diloco` towards a goal in tokens so many cycles; with 0, the usual number."""
     plan = manifest.plan
-    if plan is None or not (manifest._has_history and manifest.tokens):
+    if plan is None or not (manifest.has_history and manifest.tokens):
         return manifest
     member_s = manifest.swarm_steps * plan.step_s / max(1, plan.people)
     longest_s = min(3600 * plan.hours / VISIT_CYCLES or CYCLE_MAX_S, 3 * CYCLE_MAX_S)
@@ -123,7 +123,7 @@ class GroupCosts:
         for_server = self.sent * _server_share(self.people, self.hours, self.apart)
         self.received = self.sent - for_server + arriving + data
 
-        fragments = int(manifest.strategy_config.get("fragments") or rounds._FRAGMENTS)
+        fragments = int(manifest.strategy_config.get("fragments") or rounds.FRAGMENTS)
         records = self.cycles * fragments * RECORD_BYTES * self.people
         self.server_sent = self.people * (records + min(data, costs.founders_bytes))
         # If all meet, the last to leave may be the first to return, and still has the weights.

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from p2ptrain.control.formatting import human_bytes
 from p2ptrain.daemon.storage.config import LimitSettings
-from p2ptrain.net.members.server_pairing import _Capacity
+from p2ptrain.net.members.server_pairing import Capacity
 from p2ptrain.planning._group import GroupCosts
 from p2ptrain.planning.costs import UPLINK, Costs
 from p2ptrain.protocol.manifest import Manifest
@@ -32,7 +32,7 @@ class Fit(NamedTuple):
 def kept_bytes(manifest: Manifest) -> int:
     """Return the size of the weights that a server must be allowed to keep."""
     parameters = manifest.plan.parameters if manifest.plan else 0
-    return ceil(parameters * (SNAPSHOT_BYTES if manifest._has_history else 4)) + MB
+    return ceil(parameters * (SNAPSHOT_BYTES if manifest.has_history else 4)) + MB
 
 
 def disk_bytes(manifest: Manifest) -> int:
@@ -40,7 +40,7 @@ def disk_bytes(manifest: Manifest) -> int:
     return DISK_BYTES * manifest.plan.parameters if manifest.plan else 0
 
 
-def fit(manifest: Manifest, capacity: _Capacity) -> Fit:
+def fit(manifest: Manifest, capacity: Capacity) -> Fit:
     """Limits that the server's owner has chosen stay as they are."""
     found = Fit({}, [])
     if manifest.plan is not None:
@@ -51,7 +51,7 @@ def fit(manifest: Manifest, capacity: _Capacity) -> Fit:
     )
 
 
-def _fit_relay(manifest: Manifest, capacity: _Capacity, found: Fit) -> None:
+def _fit_relay(manifest: Manifest, capacity: Capacity, found: Fit) -> None:
     group, usual = GroupCosts(manifest), LimitSettings()
     allowance = capacity.per_month or ALLOWANCE
     days = min(group.whole_days, MONTH_DAYS) if group.days else MONTH_DAYS
@@ -76,7 +76,7 @@ def _fit_relay(manifest: Manifest, capacity: _Capacity, found: Fit) -> None:
         )
 
 
-def _fit_disk(manifest: Manifest, capacity: _Capacity, found: Fit) -> None:
+def _fit_disk(manifest: Manifest, capacity: Capacity, found: Fit) -> None:
     costs = Costs(manifest)
     # Members get data on the hub from there, but the founder's must be at hand while it is away.
     data = costs.founders_bytes

@@ -76,7 +76,7 @@ class Costs:
     @property
     def joining_bytes(self) -> int:
         """The most that a newcomer downloads to get the weights."""
-        if self._manifest._has_history:  # a finished model, or a snapshot and the means of eight cycles
+        if self._manifest.has_history:  # a finished model, or a snapshot and the means of eight cycles
             return 4 * self._plan.parameters
         return self._plan.parameters * (rounds.CATCH_UP_BYTES if self._has_rounds else 4)
 
@@ -91,14 +91,14 @@ class Costs:
             return None
         return START_S + training_s + self._pauses_s(computers, training_s) + self._final_s(computers)
 
-    def _same_loss_s(self, computers: int) -> Seconds | None:
+    def same_loss_s(self, computers: int) -> Seconds | None:
         """The time to the loss that one computer has at a goal in tokens. Several need more tokens for it."""
         alone_s = self.seconds(1)
         if alone_s is None or not self._manifest.tokens:
             return self.seconds(computers)
-        return max(alone_s / self._speedup(computers), self.seconds(computers) or 0.0)
+        return max(alone_s / self.speedup(computers), self.seconds(computers) or 0.0)
 
-    def _speedup(self, computers: int) -> float:
+    def speedup(self, computers: int) -> float:
         plan, signal = self._plan, _USUAL_SIGNAL
         if plan.critical_tokens:
             signal = _gain.signal_share(self._manifest.step_tokens, plan.critical_tokens)
@@ -219,7 +219,7 @@ class Costs:
         return total if steps is None else min(total, max(FIRST_DATA_BYTES, steps * self._plan.step_bytes))
 
     @property
-    def _written_max(self) -> float:
+    def written_max(self) -> float:
         return max(map(self._written_per_day, [self._plan.people] if self._plan.people else [1, 2]))
 
     def _written_per_day(self, computers: int) -> float:
@@ -227,9 +227,9 @@ class Costs:
         plan = self._plan
         day_s = min(3600 * plan.hours or DAY_S, self.seconds(computers) or inf)
         parameters = max(1, plan.parameters)
-        rate = _wear.bytes_per_s(parameters, is_shared=self._manifest._has_history and computers > 1)
+        rate = _wear.bytes_per_s(parameters, is_shared=self._manifest.has_history and computers > 1)
         rate += plan.step_bytes / plan.step_s
-        if self._manifest._has_history:  # members take turns at measuring a snapshot
+        if self._manifest.has_history:  # members take turns at measuring a snapshot
             rate += _wear.SNAPSHOT_BYTES * parameters / _wear.snapshots_apart_s(parameters) / computers
         if computers > 1 and (interval_s := self.interval_s(computers)):
             rate += _STORED_PER_SENT * self.exchanged(computers) / interval_s

@@ -114,7 +114,7 @@ def with_plan(manifest: Manifest, hardware: Hardware, local: Setup, wishes: Wish
     token_bytes = plan.token_bytes or text_plan.BYTES_PER_TOKEN
     if (group := wishes.group) is not None:
         plan = replace(plan, people=group.people, hours=group.hours, apart=group.apart)
-        tokens = tokens or text_plan._tokens_for_group(cfg, text_bytes / token_bytes, plan.step_s, group)
+        tokens = tokens or text_plan.tokens_for_group(cfg, text_bytes / token_bytes, plan.step_s, group)
     if tokens is None:
         tokens = text_plan.choose_tokens(cfg, hardware, text_bytes, plan.parameters, plan.step_s, token_bytes)
     if cfg.data == SHARED:
@@ -245,13 +245,13 @@ def _size_and_amount(
         if wishes.group is None:
             return text_plan.choose_size(cfg, hardware, text_bytes, sample, wishes.tokens or 0, token_bytes)
         available = wishes.tokens or text_plan.EPOCHS_MAX * text_bytes / token_bytes
-        return text_plan._size_for_group(cfg, hardware, available, sample, wishes.group)
+        return text_plan.size_for_group(cfg, hardware, available, sample, wishes.group)
 
     if survey is None:
         return size_for(AMPLE_BYTES, text_plan.BYTES_PER_TOKEN), Amount(AMPLE_BYTES, 0.0)
 
     def measured(name: str) -> Amount:
-        return text_plan.amount(survey, text._tokenizer_for(cfg, survey.sample, name))
+        return text_plan.amount(survey, text.tokenizer_for(cfg, survey.sample, name))
 
     name = size_for(*measured(size_for(survey.text_bytes, text_plan.BYTES_PER_TOKEN)))
     return name, measured(name)
@@ -294,9 +294,9 @@ def _pretrained_context(cfg: text.Config, hardware: Hardware, wishes: Wishes, *,
     if cfg.context or not hardware.is_gpu or (not cfg.has_first_reader and text.survey(cfg).form):
         return cfg.context
     wanted = text_plan.GROUP_CONTEXT if wishes.group or continues else text_plan.tuning_context(cfg, hardware)
-    folder = hub._config_folder(cfg)
+    folder = hub.config_folder(cfg)
     limit = pretrained.context_max(folder) or wanted
-    return limit if pretrained._own_size(folder) else min(wanted, limit)
+    return limit if pretrained.own_size(folder) else min(wanted, limit)
 
 
 def _member_tokens(text_tokens: float, model: Footprint | None, hardware: Hardware, wishes: Wishes) -> float:
@@ -309,7 +309,7 @@ def _member_tokens(text_tokens: float, model: Footprint | None, hardware: Hardwa
 
 def _counted(cfg: text.Config, hardware: Hardware) -> Footprint | None:
     """Count a pretrained model from its config. Raises ConfigError if it does not fit the GPU."""
-    model = _footprint.of_pretrained(hub._config_folder(cfg), cfg)
+    model = _footprint.of_pretrained(hub.config_folder(cfg), cfg)
     if model is None:
         return None
     remedy = "choose a smaller model or `--set context=`"

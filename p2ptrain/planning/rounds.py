@@ -13,7 +13,7 @@ members need not all reach each other."""
 OVERHEAD = 1.03
 """What scales and messages add to the encoded values."""
 
-_FRAGMENTS = 32
+FRAGMENTS = 32
 
 CYCLE_STEPS_MIN = 16
 CYCLE_MIN_S = 8.0

@@ -72,7 +72,7 @@ def choose_size(
     return cfg.size or next((name for name in reversed(SIZES) if suits(name)), next(iter(SIZES)))
 
 
-def _size_for_group(
+def size_for_group(
     cfg: Config, hardware: Hardware, available: float, sample: Corpus | None, group: Group
 ) -> str:
     """Return the largest size that a group can fill, with at most `available` tokens."""
@@ -90,7 +90,7 @@ def _size_for_group(
     return cfg.size or next((name for name in reversed(SIZES) if suits(name)), next(iter(SIZES)))
 
 
-def _tokens_for_group(cfg: Config, text_tokens: float, step_s: Seconds, group: Group) -> int:
+def tokens_for_group(cfg: Config, text_tokens: float, step_s: Seconds, group: Group) -> int:
     """Return the length that fills a group's days, if the text allows. It is rounded down to two digits."""
     step_tokens = cfg.batch_size * (cfg.example_tokens or cfg.context)
     wanted = min(

@@ -103,7 +103,7 @@ class Throttle(Effect, frozen=True):
     bytes_per_s: float
 
 
-class _StoreRegister(Effect, frozen=True):
+class StoreRegister(Effect, frozen=True, tag="_StoreRegister"):
     """Store the list of kept snapshots and rollbacks, for commands and for the next start."""
 
     register: bytes

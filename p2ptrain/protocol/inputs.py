@@ -13,7 +13,7 @@ from p2ptrain.protocol.types import BlobId, PeerId, Ranges, Seconds
 
 
 class Input(Struct, frozen=True, tag=True, gc=False):
-    """Base of all inputs."""
+    """Base of all inputs. Journals store the tag, so a class that was renamed keeps its old one."""
 
 
 # -- network ---------------------------------------------------------------------------------------
@@ -355,7 +355,7 @@ class Budgeted(Input, frozen=True):
     line: float = 0.0
 
 
-class _Briefed(Input, frozen=True):
+class Briefed(Input, frozen=True, tag="_Briefed"):
     """What the rounds of `diloco` must know of the world outside. It is repeated when it changes.
 
     trusted: the founder, and those whom it trusts.
@@ -372,13 +372,13 @@ class _Briefed(Input, frozen=True):
     restore: tuple[int, bytes] = (0, b"")
 
 
-class _Recalled(Input, frozen=True):
-    """What the last `_StoreRegister` has stored. It comes before `Started`."""
+class Recalled(Input, frozen=True, tag="_Recalled"):
+    """What the last `StoreRegister` has stored. It comes before `Started`."""
 
     register: bytes
 
 
-class _Metered(Input, frozen=True):
+class Metered(Input, frozen=True, tag="_Metered"):
     """What the user's limits let this node send today, and what is left of that.
 
     ends_at: the end of the day, in Unix time; 0 if there is no limit.
@@ -392,7 +392,7 @@ class _Metered(Input, frozen=True):
     def is_spent(self) -> bool:
         return bool(self.ends_at) and not self.left_bytes
 
-    def differs_from(self, told: "_Metered") -> bool:
+    def differs_from(self, told: "Metered") -> bool:
         """Return whether this is worth an input, each of which goes into the journal."""
         if (self.day_bytes, self.ends_at, self.is_spent) != (told.day_bytes, told.ends_at, told.is_spent):
             return True

@@ -130,7 +130,7 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     ends_at: Natural = 0
 
     @property
-    def _has_history(self) -> bool:
+    def has_history(self) -> bool:
         """Whether the swarm keeps one history of its weights; see `strategies/diloco`."""
         return self.strategy == "diloco" and self.rounds == 2
 
@@ -179,7 +179,7 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     def divides_data(self) -> bool:
         """Whether members tell each other what they have read of the shared text, and jump over that."""
         reader = self.task_config.get("reader")
-        return self._has_history and self.shares_data and isinstance(reader, int) and reader >= 4
+        return self.has_history and self.shares_data and isinstance(reader, int) and reader >= 4
 
     @property
     def needs_files(self) -> bool:
@@ -234,7 +234,7 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         for name, unused in (("format", 1), ("tokens", 0), ("plan", None), ("corners", ()), ("ends_at", 0)):
             if fields[name] == unused:
                 del fields[name]
-        if not self._has_history:
+        if not self.has_history:
             del fields["rounds"]
         if self.plan is not None:
             plan = msgspec.structs.asdict(self.plan)
@@ -298,7 +298,7 @@ def decode_manifest(data: bytes) -> Manifest:
     return manifest
 
 
-def _of_stage(first: bytes, later: bytes) -> bytes:
+def of_stage(first: bytes, later: bytes) -> bytes:
     """Return a later stage's manifest, if there is one. Raises ManifestError if it would run other code."""
     if later:
         before, after = decode_manifest(first), decode_manifest(later)

@@ -38,7 +38,7 @@ M = TypeVar("M", bound=Message, covariant=True)
 
 _WINDOW_MASK = (1 << limits.REPLAY_WINDOW) - 1
 
-_STAGES_MAX = 127
+STAGES_MAX = 127
 _OF_EVERY_STAGE = range(3, 14)
 """The kinds of the messages about membership."""
 

@@ -32,7 +32,7 @@ from p2ptrain.trainer.sampling import sample_reply
 from p2ptrain.trainer.training.learning_rate import LoopGain
 from p2ptrain.trainer.weights import packing
 from p2ptrain.trainer.weights.blobs import FolderBlobs
-from p2ptrain.trainer.weights.checkpoint import CheckpointState, FolderCheckpoints, _newest_first, peek
+from p2ptrain.trainer.weights.checkpoint import CheckpointState, FolderCheckpoints, newest_first, peek
 from p2ptrain.trainer.weights.store import transfer_file
 
 RETRY_FIRST_S: Seconds = 1.0
@@ -64,7 +64,7 @@ class _Superseded(FolderCheckpoints):
             saved = peek(self._folder, fingerprint, ("samples",))
             self._trainer.samples = int(saved.tensors["samples"]) * step // max(1, saved.facts.step)
             if saved.facts.step and not step:
-                newest, *older = filter(Path.exists, _newest_first(self._folder))
+                newest, *older = filter(Path.exists, newest_first(self._folder))
                 _system.move(newest, self._folder / BEFORE)
                 for path in older:
                     _system.discard(path)

@@ -40,16 +40,13 @@ class Seen:
 
 
 def engine_of(host: Host) -> Engine | None:
-    strategy = host.node._strategy
-    if isinstance(strategy, Server):
-        return strategy._rounds
-    if isinstance(strategy, Strategy) and strategy._run and isinstance(strategy._run._rounds, Engine):
-        return strategy._run._rounds
-    return None
+    strategy = host.node.strategy
+    rounds = strategy.rounds if isinstance(strategy, Server | Strategy) else None
+    return rounds if isinstance(rounds, Engine) else None
 
 
 def _is_cause(event: inputs.Input) -> bool:
-    return isinstance(event, inputs._Briefed) and event.restore[0] > 0
+    return isinstance(event, inputs.Briefed) and event.restore[0] > 0
 
 
 def was_ordered_back(host: Host) -> bool:

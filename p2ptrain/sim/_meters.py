@@ -1,7 +1,7 @@
 """Holds simulated members to their daily budgets, as `daemon/resources` does. Days begin at time 0."""
 
 from p2ptrain.coordination.budget import DAY_S
-from p2ptrain.protocol.inputs import _Metered
+from p2ptrain.protocol.inputs import Metered
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.transfers import SimTransfers
@@ -20,9 +20,9 @@ class Meters:
         sent = self.sent_by_day.setdefault(host, {})
         sent[day] = sent.get(day, 0) + host.bytes_sent - self._counted.get(host, 0)
         self._counted[host] = host.bytes_sent
-        context = host.node._context
+        context = host.node.context
         budget = context.pacing.budget.per_day if context.membership.trains(host.peer) else 0
-        meter = _Metered(budget, max(0, budget - sent[day]), (day + 1) * DAY_S) if budget else _Metered()
-        self._transfers._is_blocked[host] = meter.is_spent
-        if meter.differs_from(context._board.meter) and not host._inbox:
+        meter = Metered(budget, max(0, budget - sent[day]), (day + 1) * DAY_S) if budget else Metered()
+        self._transfers.is_blocked[host] = meter.is_spent
+        if meter.differs_from(context.board.meter) and not host.inbox:
             host.feed(meter)

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from p2ptrain.node.node import Node, NodeSetup
 from p2ptrain.protocol import inputs
-from p2ptrain.protocol.effects import Drop, Effect, Fetch, Note, Remember, SetTimer, Sign, _StoreRegister
+from p2ptrain.protocol.effects import Drop, Effect, Fetch, Note, Remember, SetTimer, Sign, StoreRegister
 from p2ptrain.protocol.errors import Offence, RemoteProtocolError
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.messages import Message, Report
@@ -94,7 +94,7 @@ class Host:
 
     # Slots on the classes that handle every message speed up large simulations (measured).
     __slots__ = (
-        "_contacts", "_feeding", "_inbox", "_members", "_replays", "_sealer", "_timers", "ahead_s", "alive",
+        "_contacts", "_feeding", "inbox", "_members", "_replays", "_sealer", "_timers", "ahead_s", "alive",
         "blobs", "boot", "bytes_sent", "downloads", "effects", "event", "frames_received", "learner", "lies",
         "messages_sent", "node", "note_counts", "notes", "number", "opener", "peer", "register", "scale",
         "setup", "step_s", "trainer", "world",
@@ -134,7 +134,7 @@ class Host:
         """How far this host's clock has jumped ahead."""
         self._timers: dict[str, inputs.TimerFired] = {}
         self._contacts: dict[PeerId, Verified[Message]] = {}
-        self._inbox: deque[Input] = deque()
+        self.inbox: deque[Input] = deque()
         self._feeding = False
 
     @property
@@ -155,7 +155,7 @@ class Host:
         self._replays = ReplayGuard() if world.has_duplicates else None
         ready = self._start_trainer()
         if self.register:
-            self.feed(inputs._Recalled(self.register))
+            self.feed(inputs.Recalled(self.register))
         self.feed(inputs.Started(tuple(self._contacts.values()), tuple(self.blobs)))
         if world.budgeted is not None:
             self.feed(world.budgeted)
@@ -172,7 +172,7 @@ class Host:
     def crash(self) -> None:
         """Lose everything that is not on disk."""
         self.alive = False
-        self._inbox.clear()
+        self.inbox.clear()
         self._timers = {}
         self.world.end_transfers(self)
         self.world.on_crash(self)
@@ -184,10 +184,10 @@ class Host:
         if not self.alive:
             return
         if self._feeding:
-            self._inbox.append(event)
+            self.inbox.append(event)
             return
         self._feeding = True
-        world, inbox, handlers = self.world, self._inbox, self.world.handlers
+        world, inbox, handlers = self.world, self.inbox, self.world.handlers
         while True:
             self.event = event
             self.effects = self.node.handle(world.now + self.ahead_s, event)
@@ -270,7 +270,7 @@ class Host:
         if type(event) is inputs.Published:
             self.blobs[event.blob] = None
         if delay == 0.0 and self._feeding:
-            self._inbox.append(event)
+            self.inbox.append(event)
         else:
             self.world.after(delay, self._later, self.boot, event)
 
@@ -293,13 +293,13 @@ class Host:
         self.world.trace(sealed.raw)
         if isinstance(statement, Report) and not self.lies:
             remember(self.world.opened, sealed)  # saves the receivers from decoding it
-        self._inbox.append(inputs.Signed(sealed))
+        self.inbox.append(inputs.Signed(sealed))
 
     def seal(self, message: Message) -> Verified[Message]:
         """Sign a message that its receiver may forward. It is numbered like the unsigned ones."""
         return replace(self._sealer.seal(message), sequence=self.messages_sent)
 
-    def _store_register(self, effect: _StoreRegister) -> None:
+    def _store_register(self, effect: StoreRegister) -> None:
         self.register = effect.register
 
     def _drop(self, effect: Drop) -> None:
@@ -328,7 +328,7 @@ LOCAL_HANDLERS: Handlers = {
     Note: Host._note,
     Sign: Host._sign,
     Drop: Host._drop,
-    _StoreRegister: Host._store_register,
+    StoreRegister: Host._store_register,
     Vouch: lambda *_: None,
     Remember: Host._remember,
 }

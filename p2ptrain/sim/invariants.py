@@ -73,7 +73,7 @@ class InvariantChecker:
             Fetch: self._check_fetch,
         }
         world.observers.append(self.observe)
-        if any(host.setup.manifest._has_history for host in world.hosts.values()):
+        if any(host.setup.manifest.has_history for host in world.hosts.values()):
             world.observers.append(HistoryChecks(self._fail).observe)
 
     def observe(self, host: Host, now: Seconds) -> None:

@@ -71,7 +71,7 @@ class SimTransfers:
         self._world = world
         self._uplinks: dict[Host, Uplink] = {}
         self._downloads: dict[Download, None] = {}
-        self._is_blocked: dict[Host, bool] = {}
+        self.is_blocked: dict[Host, bool] = {}
         self._partial: dict[Host, dict[BlobId, int]] = {}
 
     def uplink(self, host: Host) -> Uplink:
@@ -116,7 +116,7 @@ class SimTransfers:
         """Keep the sources busy, ask further ones, or end the download."""
         sources, world = download.sources, self._world
         for source in [one for one, flow in sources.items() if flow is None]:
-            if not download.is_held_by(source) or self._is_blocked.get(source):
+            if not download.is_held_by(source) or self.is_blocked.get(source):
                 del sources[source]
             elif size_bytes := min(download.unassigned, download.portion):
                 download.unassigned -= size_bytes

@@ -110,9 +110,9 @@ class World(Timeline):
         self.stages = SimPipelines(self)
         self.rings = SimRings(self)
         self.transfers = SimTransfers(self)
-        self._meters = Meters(self.transfers)
-        if setups[0].manifest._has_history:
-            self.observers.append(self._meters.observe)
+        self.meters = Meters(self.transfers)
+        if setups[0].manifest.has_history:
+            self.observers.append(self.meters.observe)
         self.handlers: Handlers = {
             **LOCAL_HANDLERS,
             Send: self._on_send,

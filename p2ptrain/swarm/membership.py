@@ -193,9 +193,9 @@ class Membership:
         """Keep a connection open because the strategy is using it."""
         self._links.on_used(peer, now)
 
-    def _allow_busy(self, count: int) -> None:
+    def allow_busy(self, count: int) -> None:
         """Keep this many more connections open while the strategy uses them."""
-        self._links._busy_max = count
+        self._links.busy_max = count
 
     def on_own_contact(self, contact: SignedContact, now: Seconds) -> list[Effect]:
         """Broadcast this node's new or renewed contact."""

@@ -139,7 +139,7 @@ class NeighbourSelection:
         self._dialled: dict[PeerId, None] = {}
         self._accepted: dict[PeerId, None] = {}
         self._requested: dict[PeerId, Seconds] = {}
-        self._busy_max = 0  # further spare connections, for a strategy in which all talk to all
+        self.busy_max = 0  # further spare connections, for a strategy in which all talk to all
         self._spare: dict[PeerId, Seconds] = {}
         self._closing: dict[PeerId, Seconds] = {}
         self._attempts: dict[PeerId, DialAttempt] = {}
@@ -374,7 +374,7 @@ class NeighbourSelection:
         if len(self._directory) <= SPARE_MAX:
             return []  # a peer that knows fewer members wants a full mesh and would redial
         order = sorted(self._spare, key=lambda peer: self._spare[peer])
-        many = order[: max(0, len(order) - SPARE_MAX - self._busy_max)]
+        many = order[: max(0, len(order) - SPARE_MAX - self.busy_max)]
         closing = [peer for peer in order if peer in many or now - self._spare[peer] >= IDLE_S]
         for peer in closing:
             self._closing[peer] = self._spare.pop(peer)

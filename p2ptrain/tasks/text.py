@@ -50,10 +50,10 @@ _LATER_RATE = 0.5
 """A GPT of ours goes on at this share of its first learning rate. The rate for tuning barely moves it."""
 
 
-def _tokenizer_for(cfg: Config, sample: Corpus, size: str) -> Tokenizer:
+def tokenizer_for(cfg: Config, sample: Corpus, size: str) -> Tokenizer:
     if cfg.start:
         return read_tokenizer(swarm_files.current().path(_start.read(cfg.start).schema))
-    train = new_tokenizer.train if cfg._has_third_reader else train_tokenizer
+    train = new_tokenizer.train if cfg.has_third_reader else train_tokenizer
     return train(sample, size_named(size).vocabulary)
 
 
@@ -71,7 +71,7 @@ def inspect(cfg: Config) -> Settings:
         _check_libraries(cfg)
         found |= {} if cfg.start else hub.pin(cfg, pretrained.check_supported)
         cfg = replace(cfg, **found)
-        own = pretrained._own_size(hub.folder_of(cfg))
+        own = pretrained.own_size(hub.folder_of(cfg))
         if own is None:  # ours has rotary positions, which training extends
             context_max = min(pretrained.context_max(hub.folder_of(cfg)) or context_max, context_max)
         usual_context = own.context if own else min(TUNING_CONTEXT, context_max)
@@ -95,7 +95,7 @@ def inspect(cfg: Config) -> Settings:
 def _from_scratch(cfg: Config) -> dict[str, Any]:
     surveyed = survey(cfg)
     name = cfg.size or ("1m" if surveyed.text_bytes < SHORT_BYTES else "5m")
-    tokenizer = _tokenizer_for(cfg, surveyed.sample, name)
+    tokenizer = tokenizer_for(cfg, surveyed.sample, name)
     size = cfg.size_named(name)._replace(vocabulary=tokenizer.get_vocab_size())
     origin = "from its last stage" if cfg.start else "from scratch"
     rate = size.lr * (_LATER_RATE if cfg.start else 1)
@@ -156,9 +156,9 @@ def _pretrained(cfg: Config) -> nn.Module:
     net = pretrained.load(cfg, cfg.lora, cfg.bits, vocabulary.new_tokens(cfg))
     if net.new_tokens and not cfg.start:
         _new_tokens.quicken(net, net.new_tokens, cfg.rate)
-    if pretrained._own_size(hub.folder_of(cfg)):
+    if pretrained.own_size(hub.folder_of(cfg)):
         net.config.max_position_embeddings = max(net.config.max_position_embeddings, cfg.context)
-    if (end := vocabulary._end_of_turn(cfg)) is not None:  # a base model knows only the end of a text
+    if (end := vocabulary.end_of_turn(cfg)) is not None:  # a base model knows only the end of a text
         net.generation_config.eos_token_id = sampling.stop_tokens(net, end)
     return cast("nn.Module", net)
 

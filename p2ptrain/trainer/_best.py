@@ -24,17 +24,17 @@ def prefer_best(result: TrainedModel) -> Losses | None:
     """`result` has loaded a checkpoint. Return None if its weights stay. May raise P2PTrainError."""
     # Each strategy has its own form of memory, but all name their best weights in it.
     blobs = Path(result.setup.blob_folder).glob("?" * 64)
-    kept = [one for one in blobs if one.name.encode() in result._memory]
+    kept = [one for one in blobs if one.name.encode() in result.memory]
     if not kept:
         return None
-    last = chosen = result._score("validation", is_brief=True)[0]
+    last = chosen = result.score("validation", is_brief=True)[0]
     weights = result.vector.flat.to("cpu", copy=True)
     for file in kept:
         with suppress(OSError, P2PTrainError):  # it is gone, or is only a part of the weights
             other = packing.decode(file.read_bytes(), result.vector.spec, AUTO)
             result.vector.load(other)
             if _is_better(
-                score := result._score("validation", is_brief=True)[0],
+                score := result.score("validation", is_brief=True)[0],
                 chosen,
                 is_text=result.task.text is not None,
             ):

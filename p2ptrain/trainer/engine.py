@@ -205,10 +205,10 @@ class Engine:
         if isinstance(self._trainer, Trainer):
             self._trainer.is_halting = is_halting
 
-    def _rest_with(self, rest: Callable[[], None]) -> None:
+    def rest_with(self, rest: Callable[[], None]) -> None:
         """Call `rest` after each micro-batch of a step that has several. `clock` must leave it out."""
         if isinstance(self._trainer, Trainer):
-            self._trainer._after_micro_batch = rest
+            self._trainer.after_micro_batch = rest
 
     def guide(self, guide: effects.Guide | None) -> None:
         """Set the step rule. Raises WeightsError if it is unsupported or its weights are gone."""

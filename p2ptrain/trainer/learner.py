@@ -107,8 +107,8 @@ class _TextEvaluator:
 
     def score(self, examples: Selection) -> Score:
         for name, whole in list(self._unmeasured.items()):
-            if examples._source is whole._source:
-                _token_bytes.write(self._folder, name, self._inner._token_bytes(whole))
+            if examples.source is whole.source:
+                _token_bytes.write(self._folder, name, self._inner.token_bytes(whole))
                 del self._unmeasured[name]
         return self._inner.score(examples)
 

@@ -112,7 +112,7 @@ class TrainedModel:
     vector: Vector
     step: int | None = None
     is_personal: bool = False
-    _memory = b""
+    memory = b""
 
     @property
     def parameters(self) -> int:
@@ -129,7 +129,7 @@ class TrainedModel:
         state = peek(folder, digest, ("weights", "counter/"))
         self.vector.restore(state.tensors)
         self.step = state.facts.step
-        self._memory = state.facts.memory
+        self.memory = state.facts.memory
 
     def load_fragments(self, count: int, parts: Iterable[Values]) -> None:
         """Load shared weights of `diloco`, which have no buffers. Raises WeightsError if they do not fit."""
@@ -138,14 +138,14 @@ class TrainedModel:
             if len(values) != fragments.size(at):
                 raise WeightsError("that is not a snapshot of this model")
             fragments.write(self.vector.flat, at, torch.from_numpy(values.copy()).to(self.device), adds=False)
-        self._memory = b""
+        self.memory = b""
 
     def measure(self, split: Literal["test", "validation"] = "test", *, is_brief: bool = False) -> Evaluation:
         """Evaluate on a split. Raises ConfigError or ManifestError if the data is missing.
 
         With `is_brief`, a large language model on the CPU gets only the first examples.
         """
-        return self._score(split, is_brief=is_brief)[1]
+        return self.score(split, is_brief=is_brief)[1]
 
     def _brief_count(self) -> int:
         """Return the examples of a brief evaluation, or 0 for all."""
@@ -155,7 +155,7 @@ class TrainedModel:
         flops = 2 * tokens * sum(one.numel() for one in self.net.parameters())
         return max(_BRIEF_EXAMPLES_MIN, int(_BRIEF_FLOPS / flops))
 
-    def _score(self, split: str, *, is_brief: bool = False) -> tuple[Score, Evaluation]:
+    def score(self, split: str, *, is_brief: bool = False) -> tuple[Score, Evaluation]:
         randomness = Randomness(self.device)
         with randomness.borrowed(), user_code("evaluation fails"):
             examples = self._examples(split).first(self._brief_count() if is_brief else 0)
@@ -164,7 +164,7 @@ class TrainedModel:
             evaluator = Evaluator(self.net, self.task, self.cfg, examples.take(slice(2)), exact)
             randomness.reseed(derive_seed("evaluate", self.setup.seed))
             score = evaluator.score(examples)
-            token_bytes = evaluator._token_bytes(examples)
+            token_bytes = evaluator.token_bytes(examples)
         accuracy, error = score.accuracy, score.accuracy_error
         seconds, is_personal = time.perf_counter() - started, self.is_personal and split == "test"
         measured = Evaluation(score.loss, score.error, accuracy, error, len(examples), seconds, is_personal)

@@ -17,7 +17,7 @@ from p2ptrain.control.api import Progress
 from p2ptrain.daemon.reporting import _daily_pace
 from p2ptrain.daemon.storage.config import Config, LimitSettings, load_config
 from p2ptrain.daemon.storage.home import Home
-from p2ptrain.net.members.server_pairing import _Capacity
+from p2ptrain.net.members.server_pairing import Capacity
 from p2ptrain.planning import _server
 from p2ptrain.planning import text as text_plan
 from p2ptrain.planning._group import GroupCosts, with_cycles
@@ -128,7 +128,7 @@ def test_whoever_joins_is_told_how_far_its_limits_go(limit, size):
 
 
 def test_a_servers_limits_carry_the_plan_within_its_allowance():
-    fit, group = _server.fit(DOZEN, _Capacity(1000 * GB, 500 * GB, {})), GroupCosts(DOZEN)
+    fit, group = _server.fit(DOZEN, Capacity(1000 * GB, 500 * GB, {})), GroupCosts(DOZEN)
     quota = fit.limits["limits.relay_per_day"]
     assert not fit.problems
     assert quota > 12 * group.sent_a_day
@@ -139,11 +139,11 @@ def test_a_servers_limits_carry_the_plan_within_its_allowance():
 @pytest.mark.parametrize(
     ("capacity", "remedy"),
     [
-        (_Capacity(100 * GB, 500 * GB, {}), "limits.per_month"),
-        (_Capacity(500 * GB, 500 * GB, {}), "limits.relay_per_day"),
-        (_Capacity(0, 500 * GB, {"limits.relay_per_day": GB}), "limits.relay_per_day"),
-        (_Capacity(0, 500 * GB, {"limits.data": GB}), "limits.data"),
-        (_Capacity(0, 20 * GB, {}), "server's disk"),
+        (Capacity(100 * GB, 500 * GB, {}), "limits.per_month"),
+        (Capacity(500 * GB, 500 * GB, {}), "limits.relay_per_day"),
+        (Capacity(0, 500 * GB, {"limits.relay_per_day": GB}), "limits.relay_per_day"),
+        (Capacity(0, 500 * GB, {"limits.data": GB}), "limits.data"),
+        (Capacity(0, 20 * GB, {}), "server's disk"),
     ],
 )
 def test_what_does_not_fit_a_server_is_named(capacity, remedy):

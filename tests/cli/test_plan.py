@@ -174,7 +174,7 @@ def test_a_named_strategy_or_its_setting_overrides_the_plans_choice(home, tmp_pa
 def test_the_plan_knows_the_shortest_cycle_of_diloco():
     config = diloco.Config()
     assert config.interval == rounds.CYCLE_STEPS_MIN
-    assert config.fragments == rounds._FRAGMENTS
+    assert config.fragments == rounds.FRAGMENTS
     assert rounds.shortest_s(2) == config.fragments * schedule.ROUND_MIN_S
     assert rounds.shortest_s(64) == 64 * schedule.CYCLE_S_PER_MEMBER
 

@@ -13,7 +13,7 @@ from safetensors.torch import load_file
 from p2ptrain.cli import _data_stamp
 from p2ptrain.planning._stage import rising
 from p2ptrain.protocol.errors import ManifestError
-from p2ptrain.protocol.manifest import _of_stage
+from p2ptrain.protocol.manifest import of_stage
 from p2ptrain.protocol.messages import Leave, News
 from p2ptrain.protocol.signed_envelope import MessageCodec, Opener, Sealer
 from p2ptrain.sim.host import SWARM, SimSigner, SimVerifier
@@ -194,7 +194,7 @@ def test_only_costs_that_rise_need_consent():
 
 def test_a_stage_cannot_bring_other_code():
     with pytest.raises(ManifestError, match="another task"):
-        _of_stage(DOZEN.encode(), replace(DOZEN, task="their_module:task", tokens=0).encode())
+        of_stage(DOZEN.encode(), replace(DOZEN, task="their_module:task", tokens=0).encode())
 
 
 @pytest.mark.parametrize(("sent", "received"), [(1, 2), (2, 1), (2, 3), (2, 2)])

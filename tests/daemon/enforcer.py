@@ -63,7 +63,7 @@ class Harness:
     def bound(self, up: float, down: float, *, is_blocked: bool) -> None:
         self.caps = up, down, is_blocked
 
-    def _block_uploads(self) -> None:
+    def block_uploads(self) -> None:
         self.caps = *self.caps[:2], True
 
     def wait(self, seconds: float, readings: Readings = FREE) -> None:

@@ -460,10 +460,10 @@ def test_a_months_traffic_pauses_until_the_next_month(harness: Build) -> None:
 def test_the_rounds_learn_what_is_left_to_send_also_after_a_restart(harness: Build, limit: str) -> None:
     node, left = harness(f"[limits]\n{limit}", hour=12), []
     for moved in (3 * GB, GB):
-        node.enforcer._meters = True
+        node.enforcer.meters_traffic = True
         node.moved = (moved, moved)
         node.wait(1)
-        meter = [one for one in node.inputs if isinstance(one, inputs._Metered)][-1]
+        meter = [one for one in node.inputs if isinstance(one, inputs.Metered)][-1]
         left.append((meter.day_bytes, meter.left_bytes, node.caps[2]))
         run(node.enforcer.close())
         node.start()

@@ -44,7 +44,7 @@ def alter(host, kind, change):
 
 def overlooks_faults(host):
     """Until its next start, it neither goes back nor objects."""
-    host.node._strategy._run._recovery._examine = lambda: None
+    host.node.strategy._run._recovery._examine = lambda: None
     return host
 
 
@@ -164,7 +164,7 @@ def test_the_founder_brings_the_server_back_from_weights_that_a_stranger_has_rui
 def test_the_founder_leads_when_it_returns(yields):
     run = days(STRANGERS + ",0:0.1-0.5", server=0).until(0.09)
     if not yields:
-        make_liar(leader(run)).feed(inputs._Briefed())
+        make_liar(leader(run)).feed(inputs.Briefed())
     run.until(0.3)
     assert {engine_of(host).record.author for host in honest(run)} == {run.members[0].peer}
     assert max(view(host).lost_steps for host in honest(run)) < 50

@@ -55,7 +55,7 @@ class Swarm(SimSwarm):
     def _observe(self, host, now):
         for effect in host.effects:
             sent = effect.message if isinstance(effect, effects.Send) else None
-            is_new = isinstance(sent, Record) and sent._leader == host.peer
+            is_new = isinstance(sent, Record) and sent.leader == host.peer
             if is_new and all(sent is not known for _, known in self.records[-200:]):
                 self.records.append((now, sent))
 
@@ -65,7 +65,7 @@ class Swarm(SimSwarm):
 
     @property
     def leader(self):
-        return self.world.hosts[self.records[-1][1]._leader]
+        return self.world.hosts[self.records[-1][1].leader]
 
     @property
     def followers(self):
@@ -135,7 +135,7 @@ def test_a_lone_member_sends_and_encodes_nothing():
 def spend(them, size_bytes):
     """The first protocol counts by itself, and the second goes by what its computer has sent."""
     for host in them.hosts:
-        host.node._context.pacing.budget.spend(1, size_bytes)
+        host.node.context.pacing.budget.spend(1, size_bytes)
         host.bytes_sent += round(size_bytes)
 
 
@@ -523,7 +523,7 @@ def test_status_names_the_step_of_the_last_evaluation_and_not_of_the_last_report
 def test_status_claims_no_speedup_in_a_run_of_few_cycles(steps, is_shown):
     them = Swarm(3, steps, like=3 * LIKE).until(1)
     for host in them.hosts:
-        host.node._context.pacing.gauges.signal = 0.1  # this learner has no gradients to measure
+        host.node.context.pacing.gauges.signal = 0.1  # this learner has no gradients to measure
     them.until(400)
     assert (steps / them.cycle_s(100, 400) > 16) == is_shown
     assert [bool(host.node.view(400).together.speedup) for host in them.hosts] == [is_shown] * 3

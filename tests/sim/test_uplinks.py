@@ -163,7 +163,7 @@ def test_a_node_learns_its_budget_and_line_at_every_boot(budget, per_day):
     host = world.honest[0]
     host.crash()
     host.start()
-    known = host.node._context.pacing.budget
+    known = host.node.context.pacing.budget
     assert (known.per_day, known.upload, known.line) == (per_day, 0.0, 1e6)
 
 

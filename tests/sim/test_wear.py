@@ -43,5 +43,5 @@ def test_an_export_gets_a_checkpoint_at_once():
 def test_a_language_models_best_weights_are_never_clearly_behind_its_lowest_loss():
     run = ReadingRun("0:0-1", server=0)
     for hours in (0.1, 0.3):
-        own = run.until(hours).members[0].node._strategy._run._own
+        own = run.until(hours).members[0].node.strategy._run._own
         assert own.keep.offer.loss <= 1.05 * own.loss

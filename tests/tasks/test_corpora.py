@@ -159,7 +159,7 @@ def test_the_files_are_those_that_datasets_chooses(hub, tmp_path, name):
     address = hub.add("us/set", folder)
     on_hub = hub_files.data_files(address, layout.TEXT_KINDS)
     assert {one.path: split for split, some in on_hub.items() for one in some} == theirs
-    for local in (folder, hub_files._download_splits(address, on_hub)):
+    for local in (folder, hub_files.download_splits(address, on_hub)):
         read = zip(documents(local), collect(local, Reader()).index()[:, 2], strict=True)
         assert {one.split()[0]: layout.SPLITS[split] for one, split in read} == theirs
 

@@ -195,7 +195,7 @@ def test_a_gpu_that_disagrees_with_itself_stops(gpt):
 
 
 def test_a_member_on_windows_says_that_triton_is_missing(gpt, monkeypatch):
-    monkeypatch.setattr("p2ptrain.trainer.training.tuner._has_compiler", lambda _: False)
+    monkeypatch.setattr("p2ptrain.trainer.training.tuner.has_compiler", lambda _: False)
     with plugged_in(Gpu()):
         one = gpt(task_config={"batch_size": 1}, precision="auto")
         one.tune(Setup(task="toys:gpt", compile="auto"))

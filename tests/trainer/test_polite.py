@@ -41,12 +41,12 @@ def test_an_amd_card_gets_a_precision_that_it_has(monkeypatch, architecture, pre
 def test_a_card_that_must_rest_takes_small_micro_batches_meanwhile(gpt):  # noqa: F811
     with plugged_in(Gpu()):
         one, rests = tuned(gpt(task_config={"context": 64}), lambda trainer: 0.35), []
-        one._rest_with(lambda: rests.append(0))
+        one.rest_with(lambda: rests.append(0))
         while not one.tuner.is_settled:
             one.perform(Train(1))
         for burst_s, count in ((0.1, 4), (float("inf"), 2)):
             rests.clear()
-            one.tuner._burst_s = burst_s
+            one.tuner.burst_s = burst_s
             one.perform(Train(1))
             assert len(rests) == count
 
@@ -55,7 +55,7 @@ def test_windows_compiles_only_with_triton(monkeypatch):
     monkeypatch.setattr(decoder, "sys", SimpleNamespace(platform="win32"))
     for spec in (None, "triton-windows"):
         monkeypatch.setattr(decoder, "find_spec", {"triton": spec}.get)
-        assert decoder._has_compiler(torch.device("cuda")) == bool(spec)
+        assert decoder.has_compiler(torch.device("cuda")) == bool(spec)
 
 
 def test_a_second_card_is_named_unless_the_user_chose(monkeypatch):

@@ -21,7 +21,7 @@ def test_a_stranger_goes_on_from_the_founders_weights_after_the_server_has_resta
         await founder.stop()
         assert member(server).label.position == first.label.position
         assert abs(first.label.position.work - first.work.samples) <= first.fragments
-        assert not founder.home._unsent.exists()
+        assert not founder.home.unsent.exists()
         await server.stop()
         shutil.copy(server.folder.journal, tmp_path / "journal")
         server.start()

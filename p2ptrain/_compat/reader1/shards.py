@@ -16,7 +16,7 @@ from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.tasks._data.records.cache import encoded
 from p2ptrain.tasks._data.records.collection import Reader
 from p2ptrain.tasks._data.records.hub_text import LINES, PARQUET, PLAIN, HubRecords
-from p2ptrain.tasks._data.shards.hub_survey import Division, Sampler, _sample
+from p2ptrain.tasks._data.shards.hub_survey import Division, Sampler, sample_of
 from p2ptrain.tasks._data.shards.text import END, EXCERPT_BYTES, HELD_BLOCKS, Blocks, ShardWindows, Survey
 from p2ptrain.tasks._data.sources import hub_files
 from p2ptrain.tasks._data.storage.index import HubSet
@@ -72,7 +72,7 @@ _surveys: dict[tuple[str, str, str, Path], Survey] = {}
 def _survey_hub(address: str, field: str, chat: Chat | None, chat_name: str) -> Survey:
     splits = hub_files.data_files(address, (PARQUET, LINES, PLAIN))
     hub_files.check_one_set(address, splits["train"])
-    if survey := _sample(address, splits, partial(HubText, field=field, chat=chat), LastShardSampler):
+    if survey := sample_of(address, splits, partial(HubText, field=field, chat=chat), LastShardSampler):
         return survey
     if splits["validation"] or splits["test"]:
         notify("validation and test data are held out from the training files; the hub's own are left out")

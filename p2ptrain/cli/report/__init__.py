@@ -33,7 +33,7 @@ from p2ptrain.cli.report.data import (
 from p2ptrain.control import claims, svg
 from p2ptrain.control.api import PeerTraffic, Status
 from p2ptrain.control.formatting import human_bytes, human_seconds, lasting, number, percent
-from p2ptrain.control.progress import TEXT_TASKS, _bits_per_byte, perplexity
+from p2ptrain.control.progress import TEXT_TASKS, perplexity, shown_bits_per_byte
 from p2ptrain.control.svg import STYLE
 from p2ptrain.daemon.storage.history import read, read_sightings
 from p2ptrain.daemon.storage.home import Home
@@ -185,7 +185,7 @@ def _key_figures(data: ReportData, metadata: ReportMetadata) -> list[tuple[str, 
     return [
         (f"loss, {where}", number(loss)),
         (f"perplexity, {where}", perplexity(loss)) if is_text else (f"accuracy, {where}", percent(accuracy)),
-        *([(f"bits per byte, {where}", _bits_per_byte(loss, token_bytes))] if token_bytes else []),
+        *([(f"bits per byte, {where}", shown_bits_per_byte(loss, token_bytes))] if token_bytes else []),
         ("samples trained here", f"{moments[-1].samples:,}"),
         ("sent and received", human_bytes(moments[-1].bytes)),
         ("exchanges with peers", f"{data.rounds:,}"),
@@ -272,7 +272,7 @@ def collect_metadata(folder: SwarmFolder, status: Status | None, own: PeerActivi
     environment = {
         "parameters": f"{status.node.parameters:,}" if status and status.node.parameters else "",
         "swarm": folder.swarm.hex(),
-        "manifest, SHA-256": sha256(folder._stage_manifest()).hexdigest(),
+        "manifest, SHA-256": sha256(folder.stage_manifest()).hexdigest(),
         "this computer": f"{own.name} ({own.peer})",
         "programs": f"p2ptrain {__version__}, torch {package_version('torch') or 'missing'}, "
         f"Python {platform.python_version()}, {platform.system()} {platform.machine()}",

@@ -174,7 +174,7 @@ class SwarmPage:
         self._parts, self._identity, self._network = parts, identity, network
         self._manifest = folder.manifest()
         self._store = SummaryStore(
-            folder.path / FILE, network.membership, network.manager.revokes, folder._stage()
+            folder.path / FILE, network.membership, network.manager.revokes, folder.stage()
         )
         self._gossip = SummaryGossip(self._store, lambda: network.manager.state.profile is not None)
         self._writer = SummaryWriter(parts, identity, self._store)
@@ -248,7 +248,7 @@ class SwarmPage:
         profile, credit = state.profile or Profile(), self._parts.credit.table()
         training, run = self._parts.progress.computers(), self._parts.progress.view()
         progress = self._progress(profile, training)
-        if progress.is_finished and not (manifest._has_history and manifest.tokens and run.steps < run.goal):
+        if progress.is_finished and not (manifest.has_history and manifest.tokens and run.steps < run.goal):
             run = replace(run, is_finished=True, ends=None)
         senders = (one.author.peer for one in self._store.held if one.summary.sample is progress.sample)
         facts = content.PageFacts(

@@ -156,7 +156,7 @@ def _template() -> jinja2.Template:
         checked=formatting.checked,
         rounded=progress.rounded,
         perplexity=progress.perplexity,
-        bits_per_byte=progress._bits_per_byte,
+        bits_per_byte=progress.shown_bits_per_byte,
         image_url=_image_url,
         milestone=sentence_of,
         date=lambda time: f"{datetime.fromtimestamp(time, UTC):%d %b %Y, %H:%M} UTC",

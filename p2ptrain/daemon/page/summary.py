@@ -134,7 +134,7 @@ class SummaryStore:
         self._path = path
         self._root = membership.root
         # The curve of another stage is about other data, so its signature does not hold here.
-        self._swarm = SwarmId(membership.swarm + bytes([stage] if stage > 1 else []))
+        self.swarm = SwarmId(membership.swarm + bytes([stage] if stage > 1 else []))
         self._revokes = revokes
         self._held: list[SignedSummary] = []
         self._load()
@@ -187,7 +187,7 @@ class SummaryStore:
             return None
         times = [self.founded, *(point.time for point in summary.curve), summary.time, now + CLOCK_AHEAD_S]
         is_valid = len(raw) <= SUMMARY_BYTES_MAX and times == sorted(times) and self._trusts(author)
-        if is_valid and verify(author.peer, signature, SUMMARY_DOMAIN + self._swarm + data):
+        if is_valid and verify(author.peer, signature, SUMMARY_DOMAIN + self.swarm + data):
             return SignedSummary(author, summary, raw)
         return None
 

@@ -116,7 +116,7 @@ class SummaryWriter:
             token_bytes=self._parts.progress.view().token_bytes,
         )
         if may_sign:
-            self._store.merge([sign_summary(self._identity, self._store._swarm, self.latest)], now)
+            self._store.merge([sign_summary(self._identity, self._store.swarm, self.latest)], now)
 
     def _may_sample(self) -> bool:
         profile = self._parts.network.manager.state.profile

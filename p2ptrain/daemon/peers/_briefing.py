@@ -6,7 +6,7 @@ from collections.abc import Callable
 from p2ptrain.daemon.peers.network import SwarmNetwork
 from p2ptrain.net.event_loop import loop_time
 from p2ptrain.net.trust.certificates import Role, read_chain, wall_clock
-from p2ptrain.protocol.inputs import Input, _Briefed
+from p2ptrain.protocol.inputs import Briefed, Input
 from p2ptrain.protocol.types import PeerId, Seconds
 
 EVERY_S: Seconds = 2.0
@@ -19,7 +19,7 @@ class Briefing:
     def __init__(self, network: SwarmNetwork, feed: Callable[[Input], None]) -> None:
         self._network = network
         self._feed = feed
-        self._last = _Briefed()
+        self._last = Briefed()
         self._roles: dict[bytes, Role] = {}
 
     async def run(self) -> None:
@@ -32,9 +32,9 @@ class Briefing:
         clock_s = wall_clock().timestamp() - loop_time()
         if abs(clock_s - self._last.clock_s) < DRIFT_S:
             clock_s = self._last.clock_s
-        keep_bytes = rules.weights_bytes if rules else _Briefed().keep_bytes
-        relayed = tuple(sorted(self._network.transport._relayed()))
-        brief = _Briefed(self._trusted(), clock_s, keep_bytes, relayed, self._network.manager.state.restore)
+        keep_bytes = rules.weights_bytes if rules else Briefed().keep_bytes
+        relayed = tuple(sorted(self._network.transport.relayed_peers()))
+        brief = Briefed(self._trusted(), clock_s, keep_bytes, relayed, self._network.manager.state.restore)
         if brief != self._last:
             self._last = brief
             self._feed(brief)

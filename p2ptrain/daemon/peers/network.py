@@ -376,7 +376,7 @@ class SwarmNetwork:
             one.finished for one in node.peers if one.connected and one.step is not None and not one.paused
         ]
         ended += [] if node.state in ("serving", "paused") else [node.state == "finished"]
-        return self._driver.node._context._board.has_ended or (bool(ended) and all(ended))
+        return self._driver.node.context.board.has_ended or (bool(ended) and all(ended))
 
     def _introductions(self) -> list[bytes]:
         node = self._driver.node

@@ -167,7 +167,7 @@ class CreditService:
         self._store = CreditStore(bytes_max, folder.record().boots, self._files.records(), tokens)
         self._collector = CreditCollector(self._files.book(), self._store, setup.settings, _unix_s)
         if tokens:
-            self._collector._meter._example_worth = setup.manifest.example_tokens / tokens
+            self._collector.meter.example_worth = setup.manifest.example_tokens / tokens
         self._refresh()
         self._background = Background()
         self._requests = Buckets(2.0, 32, limits.PEERS_MAX)

@@ -21,7 +21,7 @@ from p2ptrain.net.event_loop import wait_for_event
 from p2ptrain.net.members.admission import JoinRefusedError, Refusal
 from p2ptrain.net.members.invite import EntryPoint, decode_invite
 from p2ptrain.net.members.join import JoinServer, resolve_entry
-from p2ptrain.net.members.server_pairing import Handover, PairingCode, _Capacity, call_server
+from p2ptrain.net.members.server_pairing import Capacity, Handover, PairingCode, call_server
 from p2ptrain.net.reach.client import explain
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.certificates import Membership, Role, wall_clock
@@ -67,7 +67,7 @@ class Server(Struct, frozen=True):
     page: str = ""
     peer: bytes = b""
     problem: str = ""
-    capacity: _Capacity | None = None
+    capacity: Capacity | None = None
 
     @property
     def address(self) -> str:

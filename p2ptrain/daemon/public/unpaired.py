@@ -24,11 +24,11 @@ from p2ptrain.net.event_loop import cancel_all
 from p2ptrain.net.members.join import check_welcome
 from p2ptrain.net.members.server_pairing import (
     DEFAULT_PORT,
+    Capacity,
     Handover,
     PairingCode,
     PairingServer,
     ServerDetails,
-    _Capacity,
 )
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import read_private, write_private
@@ -101,13 +101,13 @@ def paired_swarm(home: Home, key: bytes | None) -> SwarmFolder | None:
     return max(found, key=lambda folder: folder.record().joined_at, default=None)
 
 
-def _capacity_of(home: Home) -> _Capacity:
+def capacity_of(home: Home) -> Capacity:
     config = load_config(home.config)
     written = [one.name for one in settings.show(home.config).settings if one.origin != "default"]
     fitted = ("limits.relay", "limits.relay_per_day", "limits.data")
     chosen = {name: int(get(config, name)) for name in fitted if name in written}
     free = shutil.disk_usage(home.path).free
-    return _Capacity(int(config.limits.per_month), int(min(free, config.limits.disk or free)), chosen)
+    return Capacity(int(config.limits.per_month), int(min(free, config.limits.disk or free)), chosen)
 
 
 def _read(path: Path) -> ServerOptions | None:
@@ -171,7 +171,7 @@ async def _listen(
     config = options.config(home)
     page_host = config.page.listen  # on loopback it is behind a web server, whose address is not known here
     is_hidden = is_only_here((str(Address(page_host, 0)),)) and page_host != config.network.listen
-    details = ServerDetails(own_identity(home).peer, 0 if is_hidden else config.page.port, _capacity_of(home))
+    details = ServerDetails(own_identity(home).peer, 0 if is_hidden else config.page.port, capacity_of(home))
     server = PairingServer(options.code, details, lambda handover: _accept(home, options, config, handover))
     waits = [asyncio.create_task(one) for one in (server.paired.wait(), interrupted.wait(), control.lost())]
     try:

@@ -99,7 +99,7 @@ class WeightKeeper:
         self._rest_until: Seconds = 0.0
         self._rates = Buckets(EXCHANGES_PER_S, EXCHANGES_BURST, limits.PEERS_MAX)
         self._background = Background()
-        self._path = KEPT_PATH if folder._stage() == 1 else f"{KEPT_PATH}/{folder._stage()}"
+        self._path = KEPT_PATH if folder.stage() == 1 else f"{KEPT_PATH}/{folder.stage()}"
 
     @property
     def offers(self) -> tuple[Offer, ...]:
@@ -149,7 +149,7 @@ class WeightKeeper:
     @property
     def _bytes_max(self) -> int:
         """The largest weights to keep; 0 where the history carries them."""
-        return 0 if self._manifest._has_history else self._file_bytes_max
+        return 0 if self._manifest.has_history else self._file_bytes_max
 
     @property
     def _file_bytes_max(self) -> int:

@@ -125,7 +125,7 @@ class ProgressTracker:
         self.sample: RecentSample | None = None
         self._file, self._node, self._trainer = folder / FILE, node, trainer
         self._manifest = node.setup.manifest
-        self._record = _load(self._file, "all" if self._manifest.swarm_steps else "each")
+        self._record = load_record(self._file, "all" if self._manifest.swarm_steps else "each")
         self._written = msgspec.json.encode(self._record)
         self._pace = Pace()
         self._samples: deque[tuple[Seconds, int]] = deque(maxlen=int(WINDOW_S / EVERY_S))
@@ -137,12 +137,12 @@ class ProgressTracker:
         goal, is_joint = manifest.swarm_steps or manifest.steps, bool(manifest.swarm_steps)
         reports = [] if self._trains else self._reports()
         is_finished = node.state == State.FINISHED or (bool(reports) and all(one.finished for one in reports))
-        if manifest._has_history and is_joint and not self._trains:
-            is_finished = self._node._context._board.has_ended or (is_finished and record.steps >= goal)
+        if manifest.has_history and is_joint and not self._trains:
+            is_finished = self._node.context.board.has_ended or (is_finished and record.steps >= goal)
         is_halted = is_finished or (node.state == State.PAUSED and not is_joint)
         daily = _daily_pace.steps_per_day(record.marks, now, record.steps, manifest) if is_joint else None
         ends = _daily_pace.ends(self._pace.reaches(goal, now), daily, goal - record.steps, now)
-        if manifest._has_history and manifest.ends_at > now:
+        if manifest.has_history and manifest.ends_at > now:
             ends = min(ends or math.inf, manifest.ends_at)
         token_bytes = _token_bytes.read(self._file.with_name("checkpoint")) if manifest.task == "text" else {}
         return Progress(
@@ -217,8 +217,8 @@ class ProgressTracker:
 
     def _count(self, node: NodeView) -> tuple[int, int]:
         """Return the steps that count towards the goal, and a number that changes when they may jump."""
-        if self._manifest.swarm_steps and self._manifest._has_history:
-            board = self._node._context._board
+        if self._manifest.swarm_steps and self._manifest.has_history:
+            board = self._node.context.board
             return node.swarm_step, board.changes if board.is_current else -len(board.heard)
         if self._manifest.swarm_steps:
             return node.swarm_step, sum(1 for _ in self._node.reports.entries())
@@ -269,7 +269,7 @@ class ProgressTracker:
                 self._written = data
 
 
-def _load(file: Path, counts: str) -> ProgressRecord:
+def load_record(file: Path, counts: str) -> ProgressRecord:
     try:
         record = msgspec.json.decode(_system.patiently(file.read_bytes), type=ProgressRecord)
     except FileNotFoundError:

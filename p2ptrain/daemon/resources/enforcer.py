@@ -75,7 +75,7 @@ class TrafficTotals(Struct, frozen=True):
         return TrafficTotals(day, today + count, month + count, sent)
 
 
-def _metered(traffic: TrafficTotals, limits: LimitSettings, time: datetime) -> inputs._Metered:
+def _metered(traffic: TrafficTotals, limits: LimitSettings, time: datetime) -> inputs.Metered:
     """Return what the tightest limit leaves to send today. A member receives about as much as it sends."""
     traffic = traffic.plus(0, time)
     found = []
@@ -85,10 +85,10 @@ def _metered(traffic: TrafficTotals, limits: LimitSettings, time: datetime) -> i
         if limit:
             found.append(((limit - used) // 2, (limit - used + traffic.today) // 2))
     if not found:
-        return inputs._Metered()
+        return inputs.Metered()
     left, whole = min(found)
     midnight = datetime(time.year, time.month, time.day) + timedelta(days=1)
-    return inputs._Metered(max(0, whole), max(0, left), midnight.timestamp())
+    return inputs.Metered(max(0, whole), max(0, left), midnight.timestamp())
 
 
 class EnforcerState(Struct, frozen=True):
@@ -160,8 +160,8 @@ class ResourceEnforcer:
         self._trends = Trends()
         self._readings = Readings()
         self._moved = self._sent = 0
-        self._meters = False  # only the rounds of `diloco` can keep to a count of all traffic
-        self._meter = inputs._Metered()
+        self.meters_traffic = False  # only the rounds of `diloco` can keep to a count of all traffic
+        self._meter = inputs.Metered()
         self._counts: deque[tuple[Seconds, int, int]] = deque()
         self._sent_limits: tuple[int | None, messages.SetLimits] | None = None
         self._budget = inputs.Budgeted(PER_DAY, 0.0)
@@ -349,7 +349,7 @@ class ResourceEnforcer:
         self._transport.bound(
             float(decision.upload), float(decision.download), is_blocked=not decision.may_transfer
         )
-        if self._meters:
+        if self.meters_traffic:
             self._apply_meter()
         budget = inputs.Budgeted(int(self._config.limits.budget), float(decision.upload), self._uplink)
         if budget != self._budget:
@@ -367,7 +367,7 @@ class ResourceEnforcer:
     def _apply_meter(self) -> None:
         meter = _metered(self._state.traffic, self._config.limits, _local(wall_clock()))
         if meter.is_spent:
-            self._transport._block_uploads()
+            self._transport.block_uploads()
         if meter.differs_from(self._meter):
             self._meter = meter
             self._feed(meter)

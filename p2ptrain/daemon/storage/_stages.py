@@ -50,7 +50,7 @@ class PastStage(SwarmFolder):
 
 def enter(folder: SwarmFolder) -> None:
     """Put the last stage's files aside, if a new one has begun. May raise OSError."""
-    stage = folder._stage()
+    stage = folder.stage()
     if stage == 1:
         return
     if (held := _held(folder)) < stage:
@@ -59,12 +59,12 @@ def enter(folder: SwarmFolder) -> None:
         for path in [one for name in RUN_FILES for one in folder.path.glob(name)]:
             if not (archive / path.name).exists():
                 _system.move(path, archive / path.name)
-        ShardCache(folder.files)._forget_places()
+        ShardCache(folder.files).forget_places()
         if held == 1:
             write_private(archive / "manifest", folder.record().manifest)
     folder.prepare()
     _archive(folder, stage).mkdir(parents=True, exist_ok=True)
-    write_private(_archive(folder, stage) / "manifest", folder._stage_manifest())
+    write_private(_archive(folder, stage) / "manifest", folder.stage_manifest())
     for earlier in range(1, stage):
         _prune(_archive(folder, earlier))
 

@@ -245,7 +245,7 @@ def _checked_training(training: TrainingSettings) -> TrainingSettings:
         raise ValueError(f"training.device: {error}; {CHOICES}") from None
 
 
-def _stays_awake(config: Config, manifest: Manifest) -> bool:
+def stays_awake(config: Config, manifest: Manifest) -> bool:
     if config.when.keep_awake == "auto":
         return manifest.plan is not None or bool(manifest.tokens or manifest.steps)
     return config.when.keep_awake

@@ -40,7 +40,7 @@ class Home:
         self.manners = path / "manners.json"
         self.lock = path / "daemon.lock"
         self.unsaved = path / "unsaved"  # why the last checkpoint failed; empty if the disk is full
-        self._unsent = path / "unsent"  # exists if the last stop could not hand its work over
+        self.unsent = path / "unsent"  # exists if the last stop could not hand its work over
         self.log = path / "daemon.log"
         self.swarms = path / "swarms"
 

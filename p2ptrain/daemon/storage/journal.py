@@ -148,7 +148,7 @@ def replay(path: Path, trusted: Collection[str] = ()) -> tuple[int, list[Diverge
             entry = msgspec.msgpack.decode(frame, type=JournalEntry)
             effects = node.handle(entry.now, _unpack(entry.event, opener))
             if effects_digest(effects) != entry.effects:
-                divergences.append(Divergence(count, entry.now, type(entry.event).__name__.lstrip("_")))
+                divergences.append(Divergence(count, entry.now, type(entry.event).__name__))
             count += 1
     except (StopIteration, msgspec.DecodeError):
         raise ConfigError(f"{path} is not a journal, or is from another version") from None

@@ -55,7 +55,7 @@ from p2ptrain.net.trust.authority import Issuer, Root, decode_issuer, decode_roo
 from p2ptrain.net.trust.certificates import Clock, Membership, Role, decode_membership, wall_clock
 from p2ptrain.net.trust.identity import Identity, read_private, write_private
 from p2ptrain.protocol.errors import ConfigError, InviteError, P2PTrainError, RemoteProtocolError, reading
-from p2ptrain.protocol.manifest import Manifest, _of_stage, decode_manifest
+from p2ptrain.protocol.manifest import Manifest, decode_manifest, of_stage
 from p2ptrain.protocol.signed_envelope import sender_of
 from p2ptrain.protocol.types import BlobId, PeerId, Ref, SwarmId, clean, peer_from_text, peer_text, short
 
@@ -126,7 +126,7 @@ class SwarmFolder:
 
     def manifest(self) -> Manifest:
         """Read the manifest, with the latest training goal and a sanitised name."""
-        manifest = decode_manifest(self._stage_manifest())
+        manifest = decode_manifest(self.stage_manifest())
         if aim := self.aim():
             state = self.swarm_state()
             manifest = msgspec.structs.replace(
@@ -139,13 +139,13 @@ class SwarmFolder:
             )
         return msgspec.structs.replace(manifest, name=clean(manifest.name))
 
-    def _stage(self) -> int:
+    def stage(self) -> int:
         return self._readable_state().stage
 
-    def _stage_manifest(self) -> bytes:
+    def stage_manifest(self) -> bytes:
         """Read the manifest with which the current stage began."""
         first, later = self.record().manifest, self._readable_state().manifest
-        return _of_stage(first, later)
+        return of_stage(first, later)
 
     def aim(self) -> tuple[int, float | None] | None:
         """Read the steps and the target loss that the founder set later; None if there are none."""
@@ -370,7 +370,7 @@ class SwarmFolder:
                 "create another swarm: `p2ptrain swarm create`",
             )
         encoded = manifest.encode()
-        if self._stage() > 1:
+        if self.stage() > 1:
             self.decide(lambda state: msgspec.structs.replace(state, aim=None, manifest=encoded))
             return
         signed = root.sign_manifest(encoded)

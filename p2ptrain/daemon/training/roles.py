@@ -166,7 +166,7 @@ class RoleManager:
             return f"thank you for training; no peer has used this work for {lasted}: {self._remedy()}"
         tips, limits = [], self._config.limits
         if self._name == "keeper" and not self._network.keeper.is_enabled and self._chooser.partners:
-            tips.append(_UNNEEDED_IN_HISTORY if self._manifest._has_history else UNNEEDED)
+            tips.append(_UNNEEDED_IN_HISTORY if self._manifest.has_history else UNNEEDED)
         if self.is_keeper and self._config.role == "auto":
             limit = "memory" if limits.memory else "gpu_memory" if limits.gpu_memory else ""
             how = f"raise `limits.{limit}`" if limit else "close other programs or change `training.device`"

@@ -81,7 +81,7 @@ class ShardService:
     ) -> None:
         manifest = folder.manifest()
         self.cap_bytes = CAP_BYTES
-        stage = folder._stage()
+        stage = folder.stage()
         self._path = PATH if stage == 1 else f"{PATH}{stage}/"  # a range is one of this stage's files
         self._settings = manifest.task_config if manifest.shares_data else {}
         self._network, self._driver, self._mirrors = network, driver, mirrors

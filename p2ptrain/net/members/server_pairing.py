@@ -107,7 +107,7 @@ class PairingRequest(Struct, frozen=True, array_like=True):
     handover: Handover | None = None
 
 
-class _Capacity(Struct, frozen=True, array_like=True):
+class Capacity(Struct, frozen=True, array_like=True):
     """A server's `limits.per_month` and free disk space in bytes, and the limits that its owner has set."""
 
     per_month: Natural
@@ -120,7 +120,7 @@ class ServerDetails(Struct, frozen=True, array_like=True):
 
     peer: Key
     page_port: Annotated[int, Meta(ge=0, le=65535)]
-    capacity: _Capacity | None = None
+    capacity: Capacity | None = None
 
 
 class PairingServer:

@@ -21,7 +21,7 @@ from p2ptrain.protocol import limits
 from p2ptrain.protocol._schedule import Corners
 from p2ptrain.protocol.errors import ConfigError, InviteError, Offence, RemoteProtocolError
 from p2ptrain.protocol.messages import Key, Natural, Number, decode
-from p2ptrain.protocol.signed_envelope import _STAGES_MAX
+from p2ptrain.protocol.signed_envelope import STAGES_MAX
 from p2ptrain.protocol.types import PeerId, short
 
 STATE_DOMAIN = b"p2ptrain-state-v1\0"
@@ -139,7 +139,7 @@ class SwarmState(Struct, frozen=True, array_like=True):
     tokens: Natural = 0
     corners: Corners = ()
     ends_at: Natural = 0
-    stage: Annotated[int, Meta(ge=1, le=_STAGES_MAX)] = 1
+    stage: Annotated[int, Meta(ge=1, le=STAGES_MAX)] = 1
     manifest: bytes = b""
     servers: Annotated[tuple[_ServerPlace, ...], Meta(max_length=_SERVERS_MAX)] = ()
     decided_at: Natural = 0

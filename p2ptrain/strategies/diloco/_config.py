@@ -31,7 +31,7 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True):
     scale_lr: bool = True
     scale_batch: bool = True
 
-    def _server(self) -> Server:
+    def server(self) -> Server:
         """Return what a node without a trainer runs in place of the strategy."""
         return Server(self)
 

@@ -27,7 +27,7 @@ class Evaluation:
         self._own = own
         self._rounds = rounds
         self._member = rounds.member
-        self._changes = ctx._board.changes
+        self._changes = ctx.board.changes
         self._has_copy = True
         self._may_keep_at: Seconds = -math.inf
         self.tag = "own"
@@ -36,7 +36,7 @@ class Evaluation:
     def start_if_due(self) -> list[Effect]:
         ctx = self._ctx
         is_due = self._own.is_due_in(ctx, REPORT_S)
-        changes = ctx._board.changes - self._member.kept_branches
+        changes = ctx.board.changes - self._member.kept_branches
         if self._changes != changes:
             # The weights have been replaced, so the last loss and the best weights are out of date.
             self._changes = changes

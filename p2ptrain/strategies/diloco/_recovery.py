@@ -82,7 +82,7 @@ class Recovery:
         self._alarm_from: Seconds = -math.inf
         self._good_at = own.step
         self._compared = b""
-        self._changes = member.ctx._board.changes
+        self._changes = member.ctx.board.changes
         self.setbacks = saved or Setbacks()
         self._is_examining = False
         self._trial: _trial.Trial | None = None
@@ -120,8 +120,8 @@ class Recovery:
         ctx = self._member.ctx
         if self._rounds.forget_ordered_best():
             self._evaluation.forget_best()
-        if self._changes != ctx._board.changes:  # these steps may have begun on other weights
-            self._changes = ctx._board.changes
+        if self._changes != ctx.board.changes:  # these steps may have begun on other weights
+            self._changes = ctx.board.changes
             self._smoothed = math.nan
         # A script reports no training loss.
         is_broken = not (self._manifest.is_attached or math.isfinite(event.loss))
@@ -206,7 +206,7 @@ class Recovery:
 
     def _evaluate(self, best: Offer | None) -> None:
         refs = (OWN, SNAPSHOT, best.blob) if best else (OWN, SNAPSHOT)
-        then = partial(self._on_examined, best, self._member.ctx._board.changes)
+        then = partial(self._on_examined, best, self._member.ctx.board.changes)
         self._member.out.ask(Evaluate("", refs), Evaluated, then)
 
     def _on_examined(self, best: Offer | None, changes: int, reply: Evaluated | None) -> None:
@@ -217,7 +217,7 @@ class Recovery:
             return self._evaluate(None)
         self._is_examining = False
         self._forget_training_loss()
-        if reply is None or changes != member.ctx._board.changes:  # the weights have been replaced anyway
+        if reply is None or changes != member.ctx.board.changes:  # the weights have been replaced anyway
             return None
         own, shared = reply.losses[:2]
         if not gpu.reproduces(reply.losses[-1], best):

@@ -53,6 +53,11 @@ class Strategy:
         self._config = config
         self._run: _Run | None = None
 
+    @property
+    def rounds(self) -> Engine | FirstRounds | None:
+        """For the simulator's checks; None until the trainer is ready."""
+        return self._run.rounds if self._run else None
+
     def start(self, ctx: Context, ready: TrainerReady) -> list[Effect]:
         self._run = _Run(ctx, self._config, ready)
         return self._run.start()
@@ -81,41 +86,41 @@ class _Run:
         if not memory.progress:  # a trainer that had no checkpoint yet may have offered weights
             self._own.restore(ctx, None, 1.0)
 
-        build = Engine if ctx.manifest._has_history else FirstRounds
-        self._rounds = build(ctx, config, ready, self._on_applied)
-        self._gauges = build.GAUGES(self._rounds.member, ready, scales_batch=config.scale_batch)
-        self._rounds.start(getattr(memory, build.MEMORY_FIELD))
-        self._evaluation = Evaluation(ctx, self._own, self._rounds)
-        self._result = Result(ctx, self._own, self._rounds, self._evaluation)
+        build = Engine if ctx.manifest.has_history else FirstRounds
+        self.rounds = build(ctx, config, ready, self._on_applied)
+        self._gauges = build.GAUGES(self.rounds.member, ready, scales_batch=config.scale_batch)
+        self.rounds.start(getattr(memory, build.MEMORY_FIELD))
+        self._evaluation = Evaluation(ctx, self._own, self.rounds)
+        self._result = Result(ctx, self._own, self.rounds, self._evaluation)
         self._recovery: Recovery | FirstRecovery
-        if isinstance(self._rounds, Engine):
-            self._recovery = Recovery(self._own, self._rounds, self._evaluation, memory.setbacks)
+        if isinstance(self.rounds, Engine):
+            self._recovery = Recovery(self._own, self.rounds, self._evaluation, memory.setbacks)
         else:
-            self._recovery = FirstRecovery(self._own, self._rounds, memory.first_loss)
+            self._recovery = FirstRecovery(self._own, self.rounds, memory.first_loss)
 
         # A script cannot be told to take no steps, and the statistics of batch norm come only from steps.
         self._may_skip_steps = not ctx.manifest.is_attached and ready.numbers <= ready.parameters
         self._awaits_steps = False
 
     def start(self) -> list[Effect]:
-        return self._rounds.handle(None) + self._evaluation.start_if_due() + self._go_on()
+        return self.rounds.handle(None) + self._evaluation.start_if_due() + self._go_on()
 
     def memory(self) -> Memory:
         recovery = self._recovery
         first_loss = recovery.watch.first if isinstance(recovery, FirstRecovery) else None
         memory = Memory(self._own.memory(), first_loss=first_loss, setbacks=recovery.setbacks)
-        return replace(memory, **{self._rounds.MEMORY_FIELD: self._rounds.memory()})
+        return replace(memory, **{self.rounds.MEMORY_FIELD: self.rounds.memory()})
 
     def activity(self) -> str:
         if self._result.phase is Phase.CHOOSING:
             return "choosing the best result"
-        return self._rounds.describe()
+        return self.rounds.describe()
 
     # -- events ----------------------------------------------------------------------------------------
 
     def handle(self, event: Event) -> list[Effect]:
         result = self._result
-        effects = self._rounds.handle(event)
+        effects = self.rounds.handle(event)
         if isinstance(event, Evaluated):
             result.refuse_if_poor(event)
         if result.phase in (Phase.CHOOSING, Phase.FINISHED):
@@ -139,26 +144,26 @@ class _Run:
         steps = event.step - self._own.step
         self._awaits_steps = False
         self._own.update(event)
-        self._gauges.on_trained(event, self._rounds.record)
-        self._rounds.count()
+        self._gauges.on_trained(event, self.rounds.record)
+        self.rounds.count()
         if steps <= 0 or self._result.phase is not Phase.TRAINING:
             return []
         effects = self._recovery.on_trained(event, steps)
         if self._recovery.is_examining or self._recovery.is_on_trial:
-            return self._rounds.handle(None)
+            return self.rounds.handle(None)
         return effects or self._evaluation.start_if_due() or self._gauges.report_if_due(self._own)
 
     def _on_evaluated(self, event: Evaluated) -> list[Effect]:
         effects = self._evaluation.on_evaluated(event)
         if self._result.phase is Phase.TRAINING:
             self._recovery.on_evaluated(event)
-        return effects + self._rounds.handle(None) if self._recovery.is_examining else effects
+        return effects + self.rounds.handle(None) if self._recovery.is_examining else effects
 
     # -- steps -----------------------------------------------------------------------------------------
 
     def _go_on(self) -> list[Effect]:
         """Take more steps, or end the run."""
-        rounds = self._rounds
+        rounds = self.rounds
         work = rounds.member.work
         work.expect_end(self._ctx.now, self._left_s() - rounds.last_cycle_s)
         work.is_done |= self._own.is_done(self._ctx)
@@ -175,7 +180,7 @@ class _Run:
 
     def _left_s(self) -> Seconds:
         """Return how long this member will go on training with others; inf if that is not known."""
-        member = self._rounds.member
+        member = self.rounds.member
         record = member.history.latest  # also between two leaders
         if record is None or not record.step_s or not member.goal:
             return math.inf
@@ -186,7 +191,7 @@ class _Run:
 
     def _train(self) -> Train:
         own = self._own
-        record = self._rounds.record
+        record = self.rounds.record
         self._awaits_steps = True
         batch, step_s = self._gauges.begin(record)
         steps = max(1, min(round(TRAIN_S / step_s), 1000)) if step_s else 2
@@ -198,5 +203,5 @@ class _Run:
         if lag > ROUND_STEPS and not self._ctx.count.goal:
             train = replace(train, ahead=max(train.ahead, lag))
         if self._config.scale_lr:
-            train = replace(train, members=self._rounds.voices(record))
+            train = replace(train, members=self.rounds.voices(record))
         return replace(train, gain=1.0)

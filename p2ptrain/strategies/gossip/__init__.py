@@ -217,13 +217,13 @@ class Strategy:
         return self._own.step + AHEAD_ROUNDS * self._config.round_steps
 
     def _on_own_loss(self, ctx: Context, event: inputs.Evaluated) -> list[Effect]:
-        if not self._own.measure(event) or (self._phase is Phase.RUN and self._own._has_diverged(ctx)):
+        if not self._own.measure(event) or (self._phase is Phase.RUN and self._own.has_diverged(ctx)):
             return [*self._recover(ctx), *self._finish()]
         return self._own.propose() or [*self._own.report(), *self._finish()]
 
     def _finish(self) -> list[Effect]:
         how = "averaged with the others" if self._has_averaged else "trained alone"
-        how += self._own._setbacks
+        how += self._own.setbacks_note
         return (
             [Finish(f"all steps done; {how}", alone=not self._has_averaged)]
             if self._phase is Phase.DONE

@@ -193,10 +193,8 @@ class CreditCollector:
         self.certificate, self.name, self.enabled = b"", "", True
         self.notices: dict[PeerId, bool] = {}
         is_search = bool(getattr(settings, "is_search", False))
-        self._meter = WorkMeter(
-            book.codec.me, is_search, lambda n: book.count(clock(), examples=n), self._owe
-        )
-        self._witness = Witness(self._meter)
+        self.meter = WorkMeter(book.codec.me, is_search, lambda n: book.count(clock(), examples=n), self._owe)
+        self._witness = Witness(self.meter)
         self._asked: dict[PeerId, bool] = {}
         """Whether each peer that has stayed connected gave a receipt when it was last asked."""
         self._debtors: dict[PeerId, None] = {}
@@ -204,11 +202,11 @@ class CreditCollector:
         self._taken_in, self._taken_by, self._taken_at = 0, "", 0.0
 
     def observe(self, now: Seconds, event: Input, effects: list[Effect]) -> None:
-        self._meter.observe(now, event, effects)
+        self.meter.observe(now, event, effects)
         if type(event) is PeerDown:
             self._witness.forget(event.peer)
             self._asked.pop(event.peer, None)
-        if self._meter.finished_at == now:
+        if self.meter.finished_at == now:
             self._full_at, self._wait_s = -math.inf, FIRST_S
 
     def view(self, now: Seconds) -> OwnCredit:
@@ -244,8 +242,8 @@ class CreditCollector:
         )
 
     def _owe(self, peer: PeerId, debt: Debt) -> None:
-        if self._meter.now - debt.told_at >= ROUND_S:
-            debt.told_at = self._meter.now
+        if self.meter.now - debt.told_at >= ROUND_S:
+            debt.told_at = self.meter.now
             remember(self.notices, peer, debt.is_taken_in, TRACKED_MAX)
 
     # -- as a member ---------------------------------------------------------------------------------

@@ -85,7 +85,7 @@ class WorkMeter:
         self.now: Seconds = 0.0
         self.me, self._trained, self._owes = me, trained, owes
         self._blob_bytes = self._samples = 0
-        self._example_worth = 1.0  # credit counts examples of the first stage's length
+        self.example_worth = 1.0  # credit counts examples of the first stage's length
         self._requests: dict[str, Request] = {}
         self._seen: dict[Ref, None] = {}
         self._authors: dict[Ref, tuple[PeerId, ...]] = {}
@@ -164,9 +164,9 @@ class WorkMeter:
 
     def _on_vouch(self, effect: Vouch) -> None:
         for work in effect.work:
-            remember(self.waiting, work.peer, round(work.waiting * self._example_worth), TRACKED_MAX)
+            remember(self.waiting, work.peer, round(work.waiting * self.example_worth), TRACKED_MAX)
             if work.passed:
-                self._owe(work.peer, checked=round(work.passed * self._example_worth))
+                self._owe(work.peer, checked=round(work.passed * self.example_worth))
 
     def _on_reduced(self, event: inputs.Reduced) -> None:
         ring = self._requests.pop(event.tag, None)

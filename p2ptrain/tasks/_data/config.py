@@ -127,7 +127,7 @@ class Config(PretrainedConfig, DialectConfig):
         return Reader(
             *usual,
             subset=str(self.subset),
-            by_content=self._has_third_reader,
+            by_content=self.has_third_reader,
             drops_duplicates=self.has_fourth_reader,
         )
 
@@ -154,10 +154,10 @@ class Config(PretrainedConfig, DialectConfig):
     @property
     def has_fourth_reader(self) -> bool:
         """It drops duplicates and mixes sources; see also `knows_answers` and `Manifest.divides_data`."""
-        return self._has_third_reader and self.reader != 3
+        return self.has_third_reader and self.reader != 3
 
     @property
-    def _has_third_reader(self) -> bool:
+    def has_third_reader(self) -> bool:
         """It knows files by their content, holds out text from all over a hub data set, and keeps marks."""
         return not self.has_first_reader and self.reader != 2
 

@@ -58,7 +58,7 @@ def _sources(cfg: Config) -> list[Source]:
 
 
 def _on_hub(cfg: Config, address: str, reader: Reader, number: int) -> Source:
-    sampler = hub_survey.Sampler if cfg._has_third_reader else LastShardSampler
+    sampler = hub_survey.Sampler if cfg.has_third_reader else LastShardSampler
     found = hub_survey.sample_or_download(address, reader, sampler, number)
     # Only the subset has been downloaded.
     return _collection(found, replace(reader, subset="")) if isinstance(found, Path) else found

@@ -69,7 +69,7 @@ def chat_encoder(cfg: Config) -> ChatEncoder:
     )
 
 
-def _end_of_turn(cfg: Config) -> int | None:
+def end_of_turn(cfg: Config) -> int | None:
     """Return the added token with which the chat template ends an answer, if it has one."""
     special = settings(cfg)
     answer = "p2ptrainAnswer"

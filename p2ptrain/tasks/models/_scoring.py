@@ -88,7 +88,7 @@ def load(name: str, context: int, device: torch.device) -> Model:
         raise ConfigError(f"the model {name} cannot be loaded: {clean(str(error), 300)}", hint) from None
     encoder.tokenizer.no_truncation()
     encoder.tokenizer.no_padding()
-    net.has_plain_head = pretrained._has_plain_head(net)
+    net.has_plain_head = pretrained.has_plain_head(net)
     limit = getattr(net.config.get_text_config(), "max_position_embeddings", 0) or context or USUAL_CONTEXT
     _check_context(name, context, limit)
     first = encoder.end if tokenizer.bos_token_id is None else tokenizer.bos_token_id

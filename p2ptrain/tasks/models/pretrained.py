@@ -66,7 +66,7 @@ def context_max(folder: Path) -> int:
     return int(config.get("max_position_embeddings") or config.get("n_positions") or 0)
 
 
-def _own_size(folder: Path) -> LlamaSize | None:
+def own_size(folder: Path) -> LlamaSize | None:
     """Recognise a GPT that p2ptrain has exported, by its dimensions."""
     config = config_of(folder)
     shape = tuple(map(config.get, ("hidden_size", "num_hidden_layers", "intermediate_size", "bos_token_id")))
@@ -105,7 +105,7 @@ def load(cfg: PretrainedConfig, rank: int, bits: int, new: NewTokens | None = No
         net = _base(cfg, dtype, here if bits == 4 else None, new)
     if is_large:
         _restore_buffer_types(net, _stored_dtype(cfg))
-    net.has_plain_head = _has_plain_head(net)
+    net.has_plain_head = has_plain_head(net)
     net.separates_examples = bool(getattr(cfg, "form", "")) and _separates_examples(net)
     return _with_adapters(net, cfg, rank) if rank else net
 
@@ -198,7 +198,7 @@ def _probe(net: Any, tokens: list[int]) -> dict[str, Any]:
 
 
 @torch.no_grad()
-def _has_plain_head(net: Any) -> bool:
+def has_plain_head(net: Any) -> bool:
     """Return whether the logits are the output layer's matrix product, without a bias, scale or cap."""
     given, head = _probe(net, [3, 4]), net.get_output_embeddings()
     if type(head) is not nn.Linear or head.bias is not None:

@@ -70,7 +70,7 @@ def pin(cfg: PretrainedConfig, check: Callable[[dict[str, Any]], None] | None = 
     }
 
 
-def _config_folder(cfg: PretrainedConfig) -> Path:
+def config_folder(cfg: PretrainedConfig) -> Path:
     """Return a folder with the model's config and tokeniser, without downloading its weights."""
     if cfg.base:
         return folder_of(cfg)

@@ -34,7 +34,7 @@ class AssignedData(Protocol):
         """Return None while downloads are running. Ask again for the same examples."""
 
 
-class _StreamedSelection(Selection, ABC):
+class StreamedSelection(Selection, ABC):
     @abstractmethod
     def _assigned(self, seed: int) -> AssignedData:
         """Streamed data orders itself, so only it can find another member's examples."""
@@ -42,7 +42,7 @@ class _StreamedSelection(Selection, ABC):
 
 def assigned_data(examples: Selection, seed: int, batch_size: int) -> AssignedData | None:
     """Return the way from this member's training examples to the others', if there is one."""
-    if isinstance(examples, _StreamedSelection):
+    if isinstance(examples, StreamedSelection):
         return examples._assigned(seed)
     if isinstance(examples, TrainingSelection) and examples.part_of is not None:
         return AssignedParts(examples.source, examples.part_of, seed, batch_size)

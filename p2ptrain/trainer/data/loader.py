@@ -219,7 +219,7 @@ class Selection:
     round = 0
 
     def __init__(self, source: BatchLoader, indices: Tensor) -> None:
-        self._source = source
+        self.source = source
         self._indices = indices.to(source.index_device)
         self.index_device, self.prefetches = source.index_device, source.prefetches
 
@@ -228,20 +228,20 @@ class Selection:
 
     def take(self, positions: Tensor | slice) -> Any:
         """Return the examples at these positions as one batch on the device."""
-        return self._source.take(self._indices[positions])
+        return self.source.take(self._indices[positions])
 
     def prefetch(self, positions: Tensor) -> None:
-        self._source.prefetch(self._indices[positions])
+        self.source.prefetch(self._indices[positions])
 
     @property
     def groups(self) -> Tensor | None:
         """Each example's group, if the dataset has groups."""
-        groups = self._source.groups
+        groups = self.source.groups
         return None if groups is None else groups[self._indices.cpu()]
 
     def first(self, count: int) -> "Selection":
         """Return the first `count` examples, or all if it is 0."""
-        return Selection(self._source, self._indices[:count]) if count else self
+        return Selection(self.source, self._indices[:count]) if count else self
 
     def on_skip(self, skip: int) -> None:
         """Hear of a `Train.skip`. Only data that is fetched ahead needs to know."""
@@ -280,7 +280,7 @@ class TrainingSelection(Selection):
             self.round, self._indices = round_, self._partition.training(round_).to(self.index_device)
 
 
-class _Streamed(Dataset[Any], ABC):
+class Streamed(Dataset[Any], ABC):
     """Training data that no member has whole, so it divides and orders itself. See `tasks/_data/batches/`."""
 
     @abstractmethod
@@ -314,7 +314,7 @@ def split(
         return Selection(held, permutation(len(held), name, setup.seed))
 
     examples = load(task, cfg, "train")
-    if isinstance(examples, _Streamed):
+    if isinstance(examples, Streamed):
         whole = shuffled("test")
         end = setup.steps * getattr(cfg, "batch_size", 0) or math.inf
         own = examples._select(setup, end, device, task.collate, notify)

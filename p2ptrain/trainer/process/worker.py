@@ -145,7 +145,7 @@ class TrainerWorker:
         engine = self._engine
         engine.tune(self._setup)
         engine.halt_when(lambda: self._halts_read > self._halts_done)
-        engine._rest_with(self._rest_within_step)
+        engine.rest_with(self._rest_within_step)
         self._threads = torch.get_num_threads()
         engine.notices.append(f"training on {describe(engine.device)}{engine.compute_mode}")
         self._send_notices()
@@ -231,7 +231,7 @@ class TrainerWorker:
         if self._engine.part is not None:
             return self._run_stage()
         if self._engine.tuner is not None:
-            self._engine.tuner._burst_s = TICK_S if self._duty.rests else math.inf
+            self._engine.tuner.burst_s = TICK_S if self._duty.rests else math.inf
         if _clock() - self._limited_at > _MEMORY_EVERY_S:
             self._limit_memory()
         _pulse.beat()

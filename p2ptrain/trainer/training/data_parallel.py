@@ -75,14 +75,14 @@ class ReplicaStep(Struct, frozen=True, tag=True):
     recomputes: bool = False
 
 
-class _Patch(Struct, frozen=True, tag=True):
+class Patch(Struct, frozen=True, tag=True):
     """Announces a broadcast of one fragment of the weights, which a round of `diloco` has moved."""
 
     fragments: int
     fragment: int
 
 
-ReplicaCommand = SyncState | ReplicaStep | _Patch
+ReplicaCommand = SyncState | ReplicaStep | Patch
 
 decode_replica_setup = msgspec.msgpack.Decoder(ReplicaSetup).decode
 decode_replica_command: Callable[[bytes], ReplicaCommand] = msgspec.msgpack.Decoder(ReplicaCommand).decode
@@ -109,7 +109,7 @@ class DeviceGroup:
     def begin(self, step: ReplicaStep, state: Callable[[], TrainingState] | None) -> None:
         """Start a step on the other devices, first sending them `state()` if it is given."""
 
-    def _patch(self, patch: _Patch, weights: Tensor) -> None:
+    def patch(self, patch: Patch, weights: Tensor) -> None:
         """Give all devices the first one's values for a fragment of the trained weights."""
 
     def share(self, positions: Tensor) -> Tensor:
@@ -154,7 +154,7 @@ class Replica(DeviceGroup):
         self._wait(dist.broadcast(tensor, 0, async_op=True))
         return tensor
 
-    def _patch(self, patch: _Patch, weights: Tensor) -> None:
+    def patch(self, patch: Patch, weights: Tensor) -> None:
         for view in Fragments(len(weights), patch.fragments).views(weights, patch.fragment):
             if view.numel():
                 view.copy_(self.broadcast(view))
@@ -204,11 +204,11 @@ class PrimaryReplica(Replica):
             self._continue_alone(error)
             return False
 
-    def _patch(self, patch: _Patch, weights: Tensor) -> None:
+    def patch(self, patch: Patch, weights: Tensor) -> None:
         try:
             if self.size > 1:
                 self._send(patch)
-                super()._patch(patch, weights)
+                super().patch(patch, weights)
         except (RuntimeError, OSError) as error:
             self._continue_alone(error)
 

@@ -20,12 +20,12 @@ from p2ptrain.trainer.process.messages import ignore_signals, take_pipes
 from p2ptrain.trainer.training._self_test import faulty, prove
 from p2ptrain.trainer.training._step_check import StepCheck
 from p2ptrain.trainer.training.data_parallel import (
+    Patch,
     Replica,
     ReplicaCommand,
     ReplicaSetup,
     ReplicaStep,
     SyncState,
-    _Patch,
     decode_replica_command,
     decode_replica_setup,
 )
@@ -60,9 +60,9 @@ class ReplicaWorker:
                 command = self._queue.get()
                 if isinstance(command, SyncState):
                     self._sync(command)
-                elif isinstance(command, _Patch):
+                elif isinstance(command, Patch):
                     vector = self._trainer.vector
-                    self._group._patch(command, vector.flat[: vector.spec.trainable])
+                    self._group.patch(command, vector.flat[: vector.spec.trainable])
                 else:
                     self._step(command)
 

@@ -34,7 +34,7 @@ def decoder_layers(net: nn.Module) -> list[nn.Module]:
     return [module for module in net.modules() if type(module).__name__ in names]
 
 
-def _has_compiler(device: torch.device) -> bool:
+def has_compiler(device: torch.device) -> bool:
     """Torch's wheels for Windows bring no Triton, and few of its users have Microsoft's C++ compiler."""
     if sys.platform != "win32":
         return True

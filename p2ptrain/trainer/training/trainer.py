@@ -28,7 +28,7 @@ from p2ptrain.trainer.training import optimizer as optimizers
 from p2ptrain.trainer.training._lean import LeanWeights
 from p2ptrain.trainer.training._quick_rows import quickened
 from p2ptrain.trainer.training.auxiliary_heads import PREFIX, LayerwiseState, strip_prefix
-from p2ptrain.trainer.training.data_parallel import DeviceGroup, ReplicaStep, _Patch
+from p2ptrain.trainer.training.data_parallel import DeviceGroup, Patch, ReplicaStep
 from p2ptrain.trainer.training.decoder import Decoder
 from p2ptrain.trainer.training.micro_batches import (
     EXAMPLES_MIN,
@@ -124,7 +124,7 @@ class Trainer:
         self.accumulation.start_small(self.context)
         self.group = DeviceGroup()
         self.is_halting: Callable[[], bool] = lambda: False
-        self._after_micro_batch: Callable[[], None] = lambda: None
+        self.after_micro_batch: Callable[[], None] = lambda: None
         self.step = self._surplus = 0
         self.lr_scale = 1.0
         self.request = Train(0)
@@ -250,7 +250,7 @@ class Trainer:
         self._use_gradient(rule.step if isinstance(rule, LayerRule) else self.use_optimizer)
         rule.add_shift()
         self._version = self.vector.flat._version
-        self.vector._patched.clear()
+        self.vector.patched.clear()
         return loss
 
     def recompute(self) -> bool:
@@ -285,11 +285,11 @@ class Trainer:
         self.notify(f"the model is not compiled: {reason}")
 
     def _start_replicas(self) -> None:
-        mode, patched = self.compute_mode, self.vector._patched
+        mode, patched = self.compute_mode, self.vector.patched
         has_changed = self.vector.flat._version != self._version + sum(patched.values())
         if not has_changed:
             for count, fragment in patched:
-                self.group._patch(_Patch(count, fragment), self.vector.flat[: self.vector.spec.trainable])
+                self.group.patch(Patch(count, fragment), self.vector.flat[: self.vector.spec.trainable])
         step = ReplicaStep(
             self.step,
             self.lr_scale,
@@ -484,7 +484,7 @@ class Trainer:
                     self._examples.prefetch(parts[activity.done + _PREFETCHED])
                 weight = len(piece) / len(positions)
                 losses.append(self.add_gradient(self._prepared(piece), weight, self._rule.net))
-                self._after_micro_batch()
+                self.after_micro_batch()
         return torch.stack(losses).sum()
 
     def _replay(self, parts: tuple[Tensor, ...], weight: float) -> Tensor:

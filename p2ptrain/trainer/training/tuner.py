@@ -27,7 +27,7 @@ from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import first_line
 from p2ptrain.trainer.training import memory
 from p2ptrain.trainer.training._step_check import StepCheck
-from p2ptrain.trainer.training.decoder import _has_compiler, keep_compiled_code
+from p2ptrain.trainer.training.decoder import has_compiler, keep_compiled_code
 from p2ptrain.trainer.training.precision import cpu_has_bf16
 from p2ptrain.trainer.training.trainer import Trainer
 
@@ -79,7 +79,7 @@ class Tuner:
         self._example_s = self._step_s = self._trained_s = 0.0
         self._compiles: bool | None = None
         self._idle_bytes = 0
-        self._burst_s: Seconds = inf  # the longest work between two rests
+        self.burst_s: Seconds = inf  # the longest work between two rests
         self._check = StepCheck(trainer, self._clock)
         if not self._on_cpu:
             trainer.check = self._check
@@ -117,7 +117,7 @@ class Tuner:
         if self._is_timing or self._on_cpu:
             return 1
         batch_s = self._example_s * self._trainer.batch_size
-        return 1 << ceil(log2(max(1.0, batch_s / self._burst_s)))
+        return 1 << ceil(log2(max(1.0, batch_s / self.burst_s)))
 
     def _step(self) -> Tensor:
         trainer = self._trainer
@@ -261,7 +261,7 @@ class Tuner:
             return "it trains on several devices"
         if self._device.type not in SAVED:
             return "this device has no compiler"
-        if not _has_compiler(self._device):
+        if not has_compiler(self._device):
             return f"Triton is missing; {extra_hint('gpu')}"
         if not self._has_room():
             return "the compiler needs a third of a gigabyte"

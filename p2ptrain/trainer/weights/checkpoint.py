@@ -149,7 +149,7 @@ class FolderCheckpoints:
     def load(self, fingerprint: str) -> tuple[CheckpointState | None, list[str]]:
         """Read the latest checkpoint, or else the previous one. Unusable files are renamed, not deleted."""
         notices: list[str] = []
-        for path in _newest_first(self._folder):
+        for path in newest_first(self._folder):
             aside = REFUSED_PREVIOUS if path.name == PREVIOUS else REFUSED
             if not path.exists():
                 continue
@@ -167,7 +167,7 @@ def _waiting(folder: Path) -> dict[int, Path]:
     return {int(number): path for number, path in numbered.items() if number.isdecimal()}
 
 
-def _newest_first(folder: Path) -> list[Path]:
+def newest_first(folder: Path) -> list[Path]:
     waiting = sorted(_waiting(folder).items(), reverse=True)
     return [*(path for _, path in waiting), folder / LATEST, folder / PREVIOUS]
 
@@ -178,7 +178,7 @@ def peek(folder: Path, fingerprint: str, prefixes: tuple[str, ...] = ("",)) -> C
     Only the tensors whose names begin with one of `prefixes` are returned.
     """
     failure = WeightsError("no checkpoint has been saved yet", "run `p2ptrain start` to train")
-    for path in (one for _ in range(2) for one in _newest_first(folder)):  # a save may move it meanwhile
+    for path in (one for _ in range(2) for one in newest_first(folder)):  # a save may move it meanwhile
         try:
             before, state = path.stat(), _read(path, fingerprint)
             tensors = {name: state.tensors[name] for name in state.tensors if name.startswith(prefixes)}

@@ -101,7 +101,7 @@ class Evaluator:
         accuracy, accuracy_error = mean_and_error(*_concatenate(accuracies, examples.groups))
         return Score(*mean_and_error(loss, weights), accuracy, loss, weights, accuracy_error)
 
-    def _token_bytes(self, examples: Selection) -> float:
+    def token_bytes(self, examples: Selection) -> float:
         """See `Task.token_bytes`; 0 for a task without."""
         batches = (examples.take(slice(at, at + BATCH_SMALL)) for at in range(0, len(examples), BATCH_SMALL))
         return self._task.token_bytes(self._cfg, batches) if self._task.token_bytes else 0.0

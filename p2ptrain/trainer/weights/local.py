@@ -30,7 +30,7 @@ class ModelWeights:
         flat = self._vector.flat
         before = flat._version
         fragments.write(flat, fragment, torch.from_numpy(values).to(flat.device), adds=adds)
-        patched, key = self._vector._patched, (fragments.count, fragment)
+        patched, key = self._vector.patched, (fragments.count, fragment)
         patched[key] = patched.get(key, 0) + flat._version - before
 
     def fill(self, slot: Slot, fragments: Fragments, parts: list[Values]) -> None:

@@ -83,7 +83,7 @@ class Vector:
         device = next(iter(floats.values())).device
         self.flat = allocate(self.spec.count) if allocate else torch.empty(self.spec.count, device=device)
         # The fragments written since the last step, as (count, number), and what they added to `_version`.
-        self._patched: dict[tuple[int, int], int] = {}
+        self.patched: dict[tuple[int, int], int] = {}
         self._bind(net, floats)
         # Only now that the model has let go of its own tensors, or a GPU would hold three copies.
         self.gradient = torch.zeros(self.spec.trainable if gradients else 0, device=device)

@@ -132,7 +132,7 @@ def headline(model: ViewModel, width: int) -> Text:
             shown.append(f" ({age})", DIM)
         second = ("perplexity", progress.perplexity(loss)) if run.is_text else ("accuracy", percent(accuracy))
         if token_bytes := run.test_token_bytes if tested else run.token_bytes:
-            second = "bits per byte", progress._bits_per_byte(loss, token_bytes)
+            second = "bits per byte", progress.shown_bits_per_byte(loss, token_bytes)
         pieces += [
             (4, _named("step", count(node.step) + of)),
             (1, shown),

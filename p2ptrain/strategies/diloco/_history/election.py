@@ -138,7 +138,7 @@ class Election:
     def begin_seeking(self) -> None:
         self._sought_at = self._ctx.now
         self._answered: dict[PeerId, None] = {}
-        known = [*self._ctx._board.brief.trusted, *self._ctx.membership.members]
+        known = [*self._ctx.board.brief.trusted, *self._ctx.membership.members]
         self.unmet = [peer for peer in known if peer != self._ctx.me]
         self.update_members()
 
@@ -156,7 +156,7 @@ class Election:
         speed = limits.planned_speed(member)
         if not (speed and member.goal_work):
             return 0.0
-        heard = {peer: steps * member.work.batch for peer, steps in self._ctx._board.heard.items()}
+        heard = {peer: steps * member.work.batch for peer, steps in self._ctx.board.heard.items()}
         longest_s = 0.0
         for peer, work in (self._claimed | heard).items():
             missed_s = (work - member.history.tip.work - member.local_work) / speed

@@ -88,9 +88,9 @@ class Engine:
     ) -> None:
         member = self.member = cast("Participant", Participant.of(ctx, rule, ready))
         member.serves = serves
-        member.register = Register.decode(ctx._board.register)
+        member.register = Register.decode(ctx.board.register)
         member.has_buffers = ready.numbers > ready.parameters and not ctx.count.goal
-        ctx.membership._allow_busy(CONNECTIONS)
+        ctx.membership.allow_busy(CONNECTIONS)
         self._ctx = ctx
         self._out = member.out
         self._reading = Reading(member, ready)
@@ -171,7 +171,7 @@ class Engine:
         self._resting.enforce()
         # Messages to itself are queued, so that no handler runs inside another.
         while True:
-            self._ctx._board.owes = self._hand_over.owes()
+            self._ctx.board.owes = self._hand_over.owes()
             if not self._out.own:
                 break
             self._on_peer_message(self._out.own.popleft())
@@ -190,10 +190,10 @@ class Engine:
     def is_catching_up(self) -> bool:
         """Whether steps would be lost now. Those of a GPU on trial are wanted even so."""
         if self.own.gpu.is_on_trial:
-            return self.own.state is not State.RESTING or self._ctx._board.is_leaving
+            return self.own.state is not State.RESTING or self._ctx.board.is_leaving
         record = self.record
         has_no_place = record and len(record.members) == MEMBERS_MAX and self._ctx.me not in record.members
-        return self.own.is_outdated or bool(has_no_place) or self._ctx._board.is_leaving
+        return self.own.is_outdated or bool(has_no_place) or self._ctx.board.is_leaving
 
     @property
     def has_ended(self) -> bool:
@@ -330,7 +330,7 @@ class Engine:
         """Tell the node what is in the weights. In a group, work counts once it is in a record."""
         own = self.own
         member = self.member
-        board = self._ctx._board
+        board = self._ctx.board
         record = own.record
         work = member.history.applied.work
         is_in_group = record is not None and len(record.members) > 1
@@ -373,9 +373,9 @@ class Engine:
         if not status.is_apart(own):
             self._apart_since = self._ctx.now
         if member.serves:
-            self._ctx._board.warnings = status.server_warnings(member, is_too_large=self._offers.is_too_large)
+            self._ctx.board.warnings = status.server_warnings(member, is_too_large=self._offers.is_too_large)
         else:
-            self._ctx._board.warnings = status.warnings(own, self._sender, self._ctx.now - self._apart_since)
+            self._ctx.board.warnings = status.warnings(own, self._sender, self._ctx.now - self._apart_since)
 
     def _on_peer_message(self, incoming: PeerMessage) -> None:
         own = self.own

@@ -120,7 +120,7 @@ class Following:
         """Have the replica set up other shared weights. `then` must enter the next state."""
         self.leader.resign()
         self._enter(State.OPENING)
-        self._ctx._board.changes += 1
+        self._ctx.board.changes += 1
         request(then)
 
     def seek(self) -> None:
@@ -402,13 +402,13 @@ class Following:
             is_done=member.is_done,
             line=min(self._sender.line, 1e12),
             trains=self.wants_place,
-            is_leaving=self._ctx._board.is_leaving,
+            is_leaving=self._ctx.board.is_leaving,
             left_s=min(max(work.done_at - self._ctx.now, 0.0), WAIT_MAX_S),
             wants_snapshot=tie is not None and tie.wants_snapshot,
             work=tie.own_work if tie else 0,
             snapshot=snapshot,
             parts=parts,
-            relayed=sum(peer in members for peer in self._ctx._board.brief.relayed),
+            relayed=sum(peer in members for peer in self._ctx.board.brief.relayed),
             kept=tie.kept if tie else b"",
         )
 

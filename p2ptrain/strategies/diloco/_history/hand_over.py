@@ -40,7 +40,7 @@ class HandOver:
         own = self._own
         member = self._member
         ctx = self._member.ctx
-        if member.serves or not ctx._board.is_leaving:
+        if member.serves or not ctx.board.is_leaving:
             self._stage = Stage.STAYING
             own.wants_place = not member.serves
             return False
@@ -57,7 +57,7 @@ class HandOver:
                 self._stage = Stage.DONE
         if self._stage is Stage.SERVING and self._is_fetched():
             self._stage = Stage.DONE
-            ctx._board.is_stranded &= not self._is_in_touch()
+            ctx.board.is_stranded &= not self._is_in_touch()
         own.wants_place = self._stage is Stage.SENDING
         return self._stage is not Stage.DONE
 
@@ -66,15 +66,15 @@ class HandOver:
         ctx = self._member.ctx
         members = own.record.members if own.record else ()
         has_company = any(peer != ctx.me and ctx.can_take_part(peer) for peer in members)
-        ctx._board.is_stranded = False
+        ctx.board.is_stranded = False
         if own.state is State.FINISHED:
             self._stage = Stage.SERVING
-            ctx._board.is_stranded = not self._is_fetched()
+            ctx.board.is_stranded = not self._is_fetched()
         elif has_company or own.is_outdated:
             self._stage = Stage.DONE
         else:
             self._stage = Stage.SENDING
-            ctx._board.is_stranded = self._is_in_touch() or bool(own.election.servers)
+            ctx.board.is_stranded = self._is_in_touch() or bool(own.election.servers)
             self._sender.settled = 0
             own.ask()  # the leader hurries once it knows
 

@@ -121,7 +121,7 @@ class Keeper:
             self.tell(peer)
 
     def _with(self, register: Register, kept: Kept) -> Register:
-        return register.with_kept(kept, _wear.SNAPSHOTS_ROOM * self._ctx._board.brief.keep_bytes)
+        return register.with_kept(kept, _wear.SNAPSHOTS_ROOM * self._ctx.board.brief.keep_bytes)
 
     # -- keeping snapshots -----------------------------------------------------------------------------
 
@@ -143,7 +143,7 @@ class Keeper:
             drawn = self._ctx.rng.sample(record.members, len(record.members))
             self._out.send(max(drawn, key=member.rank), Appraise())
             own.leader.wants_keyframe = True
-        elif record is None and member.long_work and not self._ctx._board.is_leaving:
+        elif record is None and member.long_work and not self._ctx.board.is_leaving:
             own.appraiser.is_asked = True
             member.kept_branches += 1
             own.branch()
@@ -211,7 +211,7 @@ class Keeper:
         return is_spoilt(self._ctx.manifest, found, Measured(good.loss, good.work), is_suspected=True)
 
     def _obey_the_founder(self) -> None:
-        number, digest = self._ctx._board.brief.restore
+        number, digest = self._ctx.board.brief.restore
         register = self._register
         if number <= register.order:
             return

@@ -81,7 +81,7 @@ class Entry(Record, frozen=True):
     servers: Annotated[int, Meta(ge=0, le=MEMBERS_MAX)] = 0
 
     @property
-    def _leader(self) -> PeerId:
+    def leader(self) -> PeerId:
         return self.author
 
     @property

@@ -71,7 +71,7 @@ class Offers:
             return
         tie.heard = self._ctx.now
         self.is_too_large = (
-            member.serves and SNAPSHOT_BYTES * offer.parameters > self._ctx._board.brief.keep_bytes
+            member.serves and SNAPSHOT_BYTES * offer.parameters > self._ctx.board.brief.keep_bytes
         )
         if self.is_too_large:
             own.give_up(shuns=True)

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import cast
 
-from p2ptrain.protocol.effects import _StoreRegister
+from p2ptrain.protocol.effects import StoreRegister
 from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.strategies.diloco._history.ancestry import LONG_AGO, Label
 from p2ptrain.strategies.diloco._history.messages import Entry
@@ -67,11 +67,11 @@ class Participant(Member):
         return self.register.abandons(self.label)
 
     def set_register(self, register: Register) -> None:
-        board = self.ctx._board
+        board = self.ctx.board
         self.register = register
         if (data := register.encode()) != board.register:
             board.register = data
-            self.out.add(_StoreRegister(data))
+            self.out.add(StoreRegister(data))
 
     @property
     def has_weights(self) -> bool:
@@ -79,7 +79,7 @@ class Participant(Member):
 
     @property
     def unix_time(self) -> Seconds:
-        return self.ctx.now + self.ctx._board.brief.clock_s
+        return self.ctx.now + self.ctx.board.brief.clock_s
 
     def entry(self, round_: int) -> Entry | None:
         return cast("Entry | None", self.history.record(round_))
@@ -161,7 +161,7 @@ class Participant(Member):
         return not self.ctx.membership.trains(peer)
 
     def rank(self, peer: PeerId) -> Rank:
-        if peer not in self.ctx._board.brief.trusted:
+        if peer not in self.ctx.board.brief.trusted:
             return Rank.STRANGER
         return Rank.TRUSTED_SERVER if self.is_server(peer) else Rank.TRUSTED
 

@@ -103,7 +103,7 @@ class Records:
         tie.takes_part = keeps_up if member.serves else is_current and self._ctx.me in entry.members
         if (tie.takes_part and not member.is_stalled) or behind > member.fragments:
             tie.began = now
-        outranks = member.rank(self._ctx.me) > member.rank(tie.peer) and not self._ctx._board.is_leaving
+        outranks = member.rank(self._ctx.me) > member.rank(tie.peer) and not self._ctx.board.is_leaving
         # An honest leader finishes the last cycle first.
         is_ending = 0 < entry.final <= LONE_CYCLES * member.fragments and member.is_near_end
         is_due = outranks and behind <= 2 * member.overlap and not is_ending

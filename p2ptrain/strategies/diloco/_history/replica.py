@@ -126,7 +126,7 @@ class LabelledReplica(Replica):
         able = [one.aggregator for one in latest.slices] if latest else []
         others = [*member.servers()[:1], *ctx.rng.sample(able, min(SOURCES, len(able)))]
         # Requests pile up at a source whose line is full, so the next ones go elsewhere.
-        asked = member.pieces._asked_first()
+        asked = member.pieces.asked_first()
         others.sort(key=lambda peer: (asked[peer] + 1) / (SERVER_LINES if member.is_server(peer) else 1))
         return [*others, mean.slice.aggregator, self.leader]
 

@@ -60,7 +60,7 @@ class Resting:
                 self._member.out.add(Note("resting", {"reason": "its traffic for today is used up"}))
             own.rest()
         elif own.state is State.RESTING and not must_rest:
-            ctx._board.warnings = ()
+            ctx.board.warnings = ()
             own.seek()
 
     def _rest(self, seconds: Seconds, reason: str) -> None:

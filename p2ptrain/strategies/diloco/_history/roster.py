@@ -77,7 +77,7 @@ class Roster(Followers):
     def heir(self) -> PeerId | None:
         """Return the follower that should lead in place of this member, if any."""
         rank = self._member.rank
-        if not self._ctx._board.brief.trusted:
+        if not self._ctx.board.brief.trusted:
             return None
         staying = [peer for peer in self.current() if not self.said(peer).is_leaving]
         best = max(staying, key=rank, default=self._ctx.me)

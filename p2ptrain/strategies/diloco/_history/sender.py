@@ -123,7 +123,7 @@ class Sender(Contributor):
         claim = WorkClaim(record.round, digest, record.work, examples)
         if reply is not None:
             self._updates[fragment] = Update(claim, samples, sent)
-            self._out.send(record._leader, claim)
+            self._out.send(record.leader, claim)
         self._offered.pop(fragment, None)
         if len(sent) == len(record.slices):
             self._offered[fragment] = digest, examples

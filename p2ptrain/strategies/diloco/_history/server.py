@@ -24,14 +24,14 @@ class Server:
 
     def start(self, ctx: Context, ready: TrainerReady) -> list[Effect]:
         manifest = ctx.manifest
-        self._rounds = Engine(ctx, self._rule, ready, lambda _: None, serves=True)
+        self.rounds = Engine(ctx, self._rule, ready, lambda _: None, serves=True)
         if manifest.example_tokens:
-            self._rounds.member.work.batch = manifest.step_tokens // manifest.example_tokens
-        self._rounds.start(None)
-        return self._rounds.handle(None)
+            self.rounds.member.work.batch = manifest.step_tokens // manifest.example_tokens
+        self.rounds.start(None)
+        return self.rounds.handle(None)
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
-        rounds = self._rounds
+        rounds = self.rounds
         effects = rounds.handle(event)
         position = rounds.member.history.applied
         is_quiet = rounds.record is None or rounds.member.has_ended
@@ -45,4 +45,4 @@ class Server:
         return b""
 
     def activity(self) -> str:
-        return self._rounds.describe() or "waiting for the first weights"
+        return self.rounds.describe() or "waiting for the first weights"

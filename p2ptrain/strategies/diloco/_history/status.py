@@ -48,7 +48,7 @@ def activity(own: Following) -> str:
     """Return an empty string for a member that trains alone."""
     member = own.member
     round_, digest = own.replica.check
-    if member.ctx._board.owes:
+    if member.ctx.board.owes:
         return "handing over its work"
     if own.arrival is not None:
         return (

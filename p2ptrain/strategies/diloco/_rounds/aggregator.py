@@ -207,7 +207,7 @@ class Aggregator:
                 self._out.add(Accuse(senders[at], Offence.BAD_WEIGHTS, "an update that is not valid"))
         if mean is not None:
             member.pieces.keep(mean.blob, member.proof_rounds)
-            remember(member._own_means, mean.blob, None, member.proof_rounds)
+            remember(member.own_means, mean.blob, None, member.proof_rounds)
         self._agreement.add({senders[at]: score for at, score in (reply.agreements if reply else ())})
         # The signed envelopes let anyone check that the mean was made of what members sent.
         counted = {peer: duty.parts[peer] for at, peer in enumerate(senders) if at not in doubted}
@@ -223,4 +223,4 @@ class Aggregator:
         answer = Aggregated(record.round, mean, holds, examples, late)
         # A new leader asks for it again if this one is lost.
         remember(self._told, duty.digest, answer, member.proof_rounds)
-        self._out.send(record._leader, answer)
+        self._out.send(record.leader, answer)

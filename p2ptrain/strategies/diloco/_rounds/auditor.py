@@ -67,7 +67,7 @@ class Auditor:
         harmless passes, and that is called in place of the audit.
         """
         # The name alone is not enough: a leader could put it on any mean.
-        if mean.slice.aggregator == self._ctx.me and mean.piece.blob in self._member._own_means:
+        if mean.slice.aggregator == self._ctx.me and mean.piece.blob in self._member.own_means:
             return then(Verdict.RIGHT)
 
         def on_screened(reply: Checked | None) -> None:

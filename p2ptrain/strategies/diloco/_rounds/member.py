@@ -96,7 +96,7 @@ class Member:
     has_borrowed_slot: bool = False
     can_check: bool = False
     bits: float = 2.0
-    _own_means: dict[BlobId, None] = field(default_factory=dict)
+    own_means: dict[BlobId, None] = field(default_factory=dict)
     kept_branches: int = field(default=0, kw_only=True)
     pass_examples: int = field(default=0, kw_only=True)
 

@@ -99,7 +99,7 @@ class Record(Message, frozen=True):
     final: Natural = 0
 
     @property
-    def _leader(self) -> PeerId:
+    def leader(self) -> PeerId:
         return self.members[0]
 
     @property

@@ -71,11 +71,11 @@ class Outbox:
             kind, then = waiting
             then(event if isinstance(event, kind) else None)
 
-    def _discard(self, blobs: Iterable[BlobId]) -> None:
+    def discard(self, blobs: Iterable[BlobId]) -> None:
         """Delete pieces once no request needs them. The trainer deletes at once, but reads between steps."""
         self._unwanted |= dict.fromkeys(blobs)
 
-    def _spare(self, blob: BlobId) -> None:
+    def spare(self, blob: BlobId) -> None:
         """Do not delete a piece after all."""
         self._unwanted.pop(blob, None)
 

@@ -41,13 +41,13 @@ class Pieces:
 
     def drop_found(self) -> None:
         """Delete those of them that were not needed."""
-        self._out._discard(self._found)
+        self._out.discard(self._found)
         self._found = {}
 
     def keep(self, blob: BlobId, rounds: int) -> None:
         """Keep a piece that is here for at least this many more rounds."""
         self._found.pop(blob, None)
-        self._out._spare(blob)
+        self._out.spare(blob)
         self._expiry[blob] = max(self._expiry.get(blob, 0), self._now + rounds)
 
     def pull(
@@ -70,12 +70,12 @@ class Pieces:
         usable = [peer for peer in sources if peer != ctx.me and ctx.membership.reachable(peer, ctx.now)]
         if not usable:
             return then(False)
-        self._out._spare(blob)  # the download may find it still there
+        self._out.spare(blob)  # the download may find it still there
         effect = Pull(blob, piece.size_bytes, tuple(dict.fromkeys(usable)), timeout_s)
         self._downloads[blob] = Download(effect, ctx.now + timeout_s, rounds, [then])
         return self._out.add(effect)
 
-    def _asked_first(self) -> Counter[PeerId]:
+    def asked_first(self) -> Counter[PeerId]:
         """Count the running downloads by their first source."""
         return Counter(one.effect.sources[0] for one in self._downloads.values())
 
@@ -97,7 +97,7 @@ class Pieces:
 
     def drop(self, blob: BlobId) -> None:
         if self._expiry.pop(blob, None) is not None:
-            self._out._discard([blob])
+            self._out.discard([blob])
 
     def advance(self) -> None:
         """Count a round."""
@@ -106,4 +106,4 @@ class Pieces:
         expired = tuple(blob for blob, expiry in self._expiry.items() if expiry < self._now)
         for blob in expired:
             del self._expiry[blob]
-        self._out._discard(expired)
+        self._out.discard(expired)

@@ -167,7 +167,7 @@ class Replica:
         is_new = member.history.tip.round - record.round <= member.overlap
         known = [peer for peer in self._ctx.trusted_partners() if peer != self.leader]
         others = self._ctx.rng.sample(known, min(SOURCES * count, len(known)))
-        return [*([mean.slice.aggregator, record._leader] if is_new else []), *others, self.leader]
+        return [*([mean.slice.aggregator, record.leader] if is_new else []), *others, self.leader]
 
     def _on_pulled(self, download: Download, mean: Mean, count: int, has_arrived: bool) -> None:
         record = download.record
@@ -179,7 +179,7 @@ class Replica:
             self._out.after(f"pull:{record.round}:{mean.slice.begin}", count * PULL_AGAIN_S, again)
         elif not has_arrived:
             self._listener.on_lost("nobody sends the mean of a round")
-        elif record._leader != self._ctx.me and self.offered(round_):
+        elif record.leader != self._ctx.me and self.offered(round_):
             suspect = partial(self._listener.on_suspicious, record, mean)
             self._auditor.screen(
                 round_, mean, self.offered(round_), partial(self._on_verdict, download), suspect

@@ -16,7 +16,7 @@ from p2ptrain.tasks._data.storage import supply
 from p2ptrain.tasks._data.storage.index import Blob, load_index
 from p2ptrain.tasks.own_files import OwnFilesConfig
 from p2ptrain.trainer import swarm_files
-from p2ptrain.trainer.data.loader import Collate, Selection, _Streamed
+from p2ptrain.trainer.data.loader import Collate, Selection, Streamed
 from p2ptrain.trainer.process.messages import Setup
 
 
@@ -60,7 +60,7 @@ class HeldOutMixture(Dataset[Any]):
         return part[self._turns.before(source, index) * len(part) // self._turns.before(source, len(self))]
 
 
-class ShardedData(ShardSet, _Streamed):
+class ShardedData(ShardSet, Streamed):
     """Training data from which each member takes its own `ShardStream`."""
 
     def _select(
@@ -72,7 +72,7 @@ class ShardedData(ShardSet, _Streamed):
         notify: Callable[[str], None],
     ) -> Selection:
         stream = ShardStream(self, setup.seed, setup.slot, notify, is_divided=setup.divides_data)
-        stream._use_cache(setup.data_cap, end)
+        stream.use_cache(setup.data_cap, end)
         return StreamSelection(stream, device, collate)
 
 

@@ -9,11 +9,11 @@ from torch import Tensor
 
 from p2ptrain.tasks._data.batches.assigned import AssignedShards
 from p2ptrain.tasks._data.batches.stream import ShardStream
-from p2ptrain.trainer.data.assigned import _StreamedSelection
+from p2ptrain.trainer.data.assigned import StreamedSelection
 from p2ptrain.trainer.data.loader import BatchLoader, BatchOrder, Collate
 
 
-class StreamSelection(_StreamedSelection):
+class StreamSelection(StreamedSelection):
     """A member's training examples from the swarm's shards. No index lists them: there may be billions."""
 
     def __init__(self, stream: ShardStream, device: torch.device, collate: Collate | None) -> None:
@@ -41,11 +41,11 @@ class StreamSelection(_StreamedSelection):
         else:
             self._position = int(positions[0])
         self._stream.move_to(int(positions[0]), int(positions[-1]), None)
-        return self._source.take(positions)
+        return self.source.take(positions)
 
     def prefetch(self, positions: Tensor) -> None:
         if len(positions) and self._stream.holds(int(positions[0]), int(positions[-1])):
-            self._source.prefetch(positions)
+            self.source.prefetch(positions)
 
     def on_skip(self, skip: int) -> None:
         self._stream.on_skip(skip)

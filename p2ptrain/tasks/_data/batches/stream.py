@@ -48,7 +48,7 @@ class ShardStream:
         self._cached_max = 0
         self._absent: set[int] = set()
 
-    def _use_cache(self, cap_bytes: int, end: float) -> None:
+    def use_cache(self, cap_bytes: int, end: float) -> None:
         """Fetch a daemon's data from the hub well ahead, but not past the position `end`."""
         files = [one for hub in self.data.hubs for one in hub.files]
         if files and _shard_link.daemon is not None:
@@ -140,14 +140,14 @@ class ShardStream:
         usual = dict.fromkeys(self.data.spares(shard))
         cached = [one for one in self._order.before(shard, self._cached_max) if one not in self._absent]
         for other in self._repeats.allowed([*usual, *cached]) if is_missing else usual:
-            before = supply._fetches.set(other in usual)
+            before = supply.may_fetch.set(other in usual)
             try:
                 rows = self.data.open(other)
             except (supply.UnavailableError, ManifestError):
                 self._absent.add(other)
                 continue
             finally:
-                supply._fetches.reset(before)
+                supply.may_fetch.reset(before)
             self._notify(f"training on shard {other} in place of shard {shard}: {cause.message}")
             self._is_replacing = is_missing
             if is_missing:

@@ -7,7 +7,7 @@ from p2ptrain.tasks._data.records import record_files
 from p2ptrain.tasks._data.records.cache import PLAIN
 from p2ptrain.tasks._data.sources import layout, packed, splits
 from p2ptrain.tasks._data.sources.account import Account
-from p2ptrain.tasks._data.sources.encoding import _why_not_text, suffix_of
+from p2ptrain.tasks._data.sources.encoding import suffix_of, why_not_text
 
 KNOWN = (*PLAIN, *record_files.SUFFIXES)
 
@@ -45,7 +45,7 @@ def select(source: Path, present: list[Path], subset: str, account: Account) -> 
             texts.append(file)
         elif suffix_of(file) in BESIDE_DATA or BESIDE_DATA_NAMES.fullmatch(file.name):
             account.leave_out("file", "not a known kind of text", file.name)
-        elif why := _why_not_text(file):
+        elif why := why_not_text(file):
             account.leave_out("file", why, file.name)
         else:
             account.note("file", "recognised as text by its content", file.name)
@@ -61,7 +61,7 @@ def _of_repository(source: Path, present: list[Path], subset: str, account: Acco
             card = layout.read_card(stream.read(layout.CARD_BYTES_MAX))
     stored: dict[str, list[Path]] = {}
     for file in present:  # a card names an archive, not the files in it
-        outer = packed._archive_of(file) if source.is_dir() else None
+        outer = packed.archive_of(file) if source.is_dir() else None
         stored.setdefault((outer or file).relative_to(source).as_posix(), []).append(file)
     if not (card or subset or any(map(layout.SHARD.fullmatch, stored))):
         return {}

@@ -61,11 +61,11 @@ def _sample_or_download(
         hub_files.check_one_set(address, splits["train"])
     if not reader.splits:
         splits = {"train": [one for some in splits.values() for one in some], "validation": [], "test": []}
-    survey = _sample(address, splits, partial(HubRecords, reader=reader), partial(kind, number=number))
-    return survey or hub_files._download_splits(address, splits)
+    survey = sample_of(address, splits, partial(HubRecords, reader=reader), partial(kind, number=number))
+    return survey or hub_files.download_splits(address, splits)
 
 
-def _sample(
+def sample_of(
     address: str,
     splits: dict[str, list[HubFile]],
     open_set: Callable[..., HubRecords],

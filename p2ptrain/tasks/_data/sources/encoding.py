@@ -90,7 +90,7 @@ def open_text(file: Path, encoding: str, account: Account) -> Iterator[IO[str]]:
         raise unreadable(file, error.strerror or error, "check the file and its permissions") from None
 
 
-def _why_not_text(file: Path) -> str:
+def why_not_text(file: Path) -> str:
     """Judge a file by its beginning; "" if it is text."""
     with reading(file), open_bytes(file) as stream:
         return _refusal(stream.read(SAMPLE_BYTES))[0]

@@ -47,7 +47,7 @@ def patiently(request: Callable[[], T]) -> T:
         try:
             return request()
         except hub.HubError as error:
-            if not (error.wait_s or isinstance(error, hub._PassingError)):
+            if not (error.wait_s or isinstance(error, hub.PassingError)):
                 raise
             wait_s = error.wait_s or _RETRY_FIRST_S * 2**attempt
             notify(f"{error.message}: waiting {wait_s:.0f} s")
@@ -85,7 +85,7 @@ def data_files(address: str, kinds: Sequence[Collection[str]], subset: str = "")
         ConfigError: there are none, or the user must choose.
     """
     listed_files = listing(address).hub.files
-    inner = hub._path_of(address)
+    inner = hub.path_of(address)
     is_one_file = [one.path for one in listed_files] == [inner]
     present = {one.path.removeprefix(f"{inner}/"): one for one in listed_files}
     sizes = {path: one.size_bytes for path, one in present.items()}
@@ -164,7 +164,7 @@ def download(address: str, wanted: list[HubFile]) -> Path:
     return folder
 
 
-def _download_splits(address: str, splits: dict[str, list[HubFile]]) -> Path:
+def download_splits(address: str, splits: dict[str, list[HubFile]]) -> Path:
     """Download files, with a card that gives their splits: their names may say otherwise."""
     folder = download(address, [one for some in splits.values() for one in some])
     entries = [

@@ -107,7 +107,7 @@ def open_bytes(file: Path) -> Iterator[io.BufferedReader]:
         def unpacked(source: Any) -> io.BufferedReader:
             return io.BufferedReader(_Unpacked(file, stack.enter_context(source)))
 
-        stream = unpacked(_open_member(file)) if _archive_of(file) else stack.enter_context(file.open("rb"))
+        stream = unpacked(_open_member(file)) if archive_of(file) else stack.enter_context(file.open("rb"))
         for start, open_format in FORMATS.items():
             if re.match(start, stream.peek(16)):
                 stream = unpacked(open_format(stream))
@@ -116,7 +116,7 @@ def open_bytes(file: Path) -> Iterator[io.BufferedReader]:
 
 
 def stored_bytes(file: Path) -> int:
-    archive = _archive_of(file)
+    archive = archive_of(file)
     return _listing(archive)[1][file].compress_size if archive else file.stat().st_size
 
 
@@ -139,7 +139,7 @@ def _members(file: Path) -> list[Path]:
     return list(members) if members and OFFICE_PARTS.isdisjoint(archive.namelist()) else [file]
 
 
-def _archive_of(file: Path) -> Path | None:
+def archive_of(file: Path) -> Path | None:
     return None if file.exists() else next((one for one in file.parents if one.is_file()), None)
 
 
@@ -162,7 +162,7 @@ def _listing(file: Path) -> tuple[ZipFile, dict[Path, ZipInfo]]:
 
 
 def _open_member(file: Path) -> IO[bytes]:
-    archive, members = _listing(_archive_of(file))
+    archive, members = _listing(archive_of(file))
     try:
         return archive.open(members[file])
     except NotImplementedError:

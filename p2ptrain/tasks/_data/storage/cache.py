@@ -75,7 +75,7 @@ class ShardCache:
                 marker.unlink()
         return total
 
-    def _forget_places(self) -> None:
+    def forget_places(self) -> None:
         """Delete what is known by its place in the data, which means something else in another stage."""
         for marker in list(self._markers.glob("hub-*")):
             with suppress(UnicodeError, ManifestError):

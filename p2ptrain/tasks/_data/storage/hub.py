@@ -53,7 +53,7 @@ class HubError(ConfigError):
     wait_s: Seconds = 0.0
 
 
-class _PassingError(HubError):
+class PassingError(HubError):
     """The hub or the connection has a fault, so the same request may work later."""
 
 
@@ -89,10 +89,10 @@ def address_of(text: str) -> str:
 
 def at_revision(address: str, pinned: HubSet) -> str:
     """Return an address with the commit to which it was pinned."""
-    return f"{HUB_PREFIX}{pinned.repository}@{pinned.revision}/{_path_of(address)}".rstrip("/")
+    return f"{HUB_PREFIX}{pinned.repository}@{pinned.revision}/{path_of(address)}".rstrip("/")
 
 
-def _path_of(address: str) -> str:
+def path_of(address: str) -> str:
     found = _ADDRESS.fullmatch(address)
     return found[3] or "" if found else ""
 
@@ -159,7 +159,7 @@ def read_range(hub: HubSet, part: HubRange) -> bytes:
                 if len(content) > wanted:
                     break
     if len(content) < wanted:
-        raise _PassingError("a download from the Hugging Face hub broke off", _proxies.hint())
+        raise PassingError("a download from the Hugging Face hub broke off", _proxies.hint())
     if len(content) > wanted:
         raise changed(hub, file)
     return bytes(content)
@@ -201,14 +201,14 @@ def _explained(repository: str) -> Iterator[None]:
         raise _refusal(error.response.status_code, error.response.headers.get("RateLimit", "")) from None
     except Exception as error:  # the HTTP client differs between versions, and so do its errors
         is_misconfigured = isinstance(error, ValueError | ImportError)
-        raise (HubError if is_misconfigured else _PassingError)(
+        raise (HubError if is_misconfigured else PassingError)(
             f"the Hugging Face hub cannot be reached ({type(error).__name__})", _proxies.hint()
         ) from error
 
 
 def _refusal(status: int, rate_limit: str) -> HubError:
     if status != 429:
-        kind = _PassingError if status >= 500 or status == 408 else HubError
+        kind = PassingError if status >= 500 or status == 408 else HubError
         return kind(f"the Hugging Face hub replied with HTTP {status}", "try again later")
     error = HubError("the Hugging Face hub limits requests from this address", "try again in five minutes")
     reset = re.search(r"\bt=([0-9]{1,6})", rate_limit)

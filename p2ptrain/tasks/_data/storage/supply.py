@@ -15,7 +15,7 @@ class UnavailableError(ConfigError):
     """Nobody sent a shard. A later attempt may succeed."""
 
 
-_fetches = ContextVar("fetches", default=True)
+may_fetch = ContextVar("fetches", default=True)
 """False while a thread looks only for what is on disk."""
 
 
@@ -33,7 +33,7 @@ def read(reference: str, source: HubSet | None = None) -> bytes:
     reason = "no member has sent this data yet"
     if (content := shards.read(reference)) is not None:
         return content
-    if not _fetches.get():
+    if not may_fetch.get():
         raise UnavailableError(reason)
     if _shard_link.daemon is not None:
         reason = _shard_link.daemon.fetch(reference) or reason
