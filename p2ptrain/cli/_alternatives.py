@@ -10,7 +10,7 @@ from p2ptrain.control.progress import rounded
 from p2ptrain.installation import shell_line
 from p2ptrain.planning._crowd import Crowd, crowd_of
 from p2ptrain.protocol.manifest import SHARED, Manifest
-from p2ptrain.strategies.diloco._rounds.messages import MEMBERS_MAX
+from p2ptrain.strategies.diloco._messages import MEMBERS_MAX
 from p2ptrain.trainer.data import _mix
 
 if TYPE_CHECKING:

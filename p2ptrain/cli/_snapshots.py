@@ -23,7 +23,7 @@ from p2ptrain.protocol.types import hash_blob, short
 if TYPE_CHECKING:
     from p2ptrain.daemon.storage.swarms import SwarmFolder
     from p2ptrain.net.members.swarm_state import SwarmState
-    from p2ptrain.strategies.diloco._history.register import Kept, Register
+    from p2ptrain.strategies.diloco._state.register import Kept, Register
     from p2ptrain.trainer._diloco.rule import Values
 
 RESTORE_S = 20.0

@@ -163,7 +163,7 @@ def _weights(
         return shared_result(home, folder, device, kept.work, len(kept.offer.parts), parts), name
     if isinstance(folder, PastStage) and folder.kept.exists() and not any(folder.checkpoint.glob("*")):
         from p2ptrain.daemon.training._kept_weights import KeptWeights
-        from p2ptrain.strategies.diloco._history.ancestry import Label
+        from p2ptrain.strategies.diloco._state.ancestry import Label
 
         label, count, parts = KeptWeights(folder.blobs, folder.kept, 0).saved()
         work = Label.decode(label).position.work

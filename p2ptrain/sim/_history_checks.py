@@ -10,12 +10,12 @@ from p2ptrain.protocol.shared_effects import Apply, Discard, OpenShared
 from p2ptrain.protocol.types import BlobId, Seconds, remember
 from p2ptrain.sim.host import Host
 from p2ptrain.strategies.diloco import Strategy
-from p2ptrain.strategies.diloco._history.ancestry import Label
 from p2ptrain.strategies.diloco._history.engine import Engine
-from p2ptrain.strategies.diloco._history.messages import Entry
 from p2ptrain.strategies.diloco._history.offers import UNDO_MAX
 from p2ptrain.strategies.diloco._history.server import Server
 from p2ptrain.strategies.diloco._history.states import State
+from p2ptrain.strategies.diloco._messages import Record
+from p2ptrain.strategies.diloco._state.ancestry import Label
 
 POSITIONS_MAX = 4096
 
@@ -112,8 +112,8 @@ class HistoryChecks:
 
     def _check_signed(self, host: Host, engine: Engine, label: Label) -> None:
         member = engine.member
-        entry: Entry | None = member.entry(label.position.round)
-        before = member.entry(label.position.round - 1)
+        entry: Record | None = member.history.record(label.position.round)
+        before = member.history.record(label.position.round - 1)
         if entry is None or before is None:
             return
         signed = entry.own + sum(one.message.examples for one in host.opener.open_carried(entry))

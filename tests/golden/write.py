@@ -5,6 +5,7 @@
 
 from pathlib import Path
 
+from p2ptrain._compat.rounds1 import messages as first
 from p2ptrain.protocol.messages import (
     Compare,
     Contact,
@@ -29,10 +30,9 @@ from p2ptrain.protocol.types import BlobId, PeerId, Ref
 from p2ptrain.sim.host import SWARM, SimSigner
 from p2ptrain.strategies import load
 from p2ptrain.strategies.allreduce import protocol as words
-from p2ptrain.strategies.diloco._history import messages as history
-from p2ptrain.strategies.diloco._history import register
+from p2ptrain.strategies.diloco import _messages as rounds
 from p2ptrain.strategies.diloco._history.reading import DataRead
-from p2ptrain.strategies.diloco._rounds import messages as rounds
+from p2ptrain.strategies.diloco._state import register
 from p2ptrain.strategies.federated.protocol import Columns, Known, Task, Update
 from p2ptrain.strategies.gossip import Answer, Busy, Give, Receipt, Swap, Took
 from p2ptrain.strategies.layerwise.protocol import Assign, Here, Lead, Result
@@ -88,7 +88,7 @@ PIECE = Piece(BLOB, 248_000)
 
 STRATEGIES: dict[str, dict[str, Message]] = {
     "diloco": {
-        "diloco-record": rounds.Record(
+        "diloco-record": first.FirstRecord(
             round=9,
             parent=bytes(32),
             means=(rounds.Mean(rounds.Slice(AUTHOR, 0, 4096), PIECE, b"\x03", 224),),
@@ -106,17 +106,17 @@ STRATEGIES: dict[str, dict[str, Message]] = {
             check=bytes(32),
             wants_snapshot=False,
         ),
-        "diloco-bid": rounds.Bid(1280, 9, 1, False),
+        "diloco-bid": first.FirstBid(1280, 9, 1, False),
         "diloco-redirect": rounds.Redirect(AUTHOR),
-        "diloco-ready": rounds.Ready(9, bytes(32), 8, True, False, 2.1e6, 1.0, 40, False),
-        "diloco-snapshot": rounds.Snapshot(PIECE, rounds.Position(9, bytes(32), 1280, 0), (AUTHOR,)),
+        "diloco-ready": first.FirstReady(9, bytes(32), 8, True, False, 2.1e6, 1.0, 40, False),
+        "diloco-snapshot": first.Snapshot(PIECE, rounds.Position(9, bytes(32), 1280, 0), (AUTHOR,)),
         "diloco-contribution": rounds.Contribution(9, bytes(32), 1, PIECE, 112, 640),
         "diloco-aggregated": rounds.Aggregated(9, PIECE, b"\x03", 224, 0),
         "diloco-recall": rounds.Recall(9, bytes(32)),
         "diloco-challenge": rounds.Challenge(9),
         "diloco-proof": rounds.Proof(9, PIECE, None, 0, ()),
         "diloco-complaint": rounds.Complaint(9, AUTHOR),
-        "diloco-entry": history.Entry(
+        "diloco-entry": rounds.Record(
             round=9,
             parent=bytes(32),
             means=(rounds.Mean(rounds.Slice(AUTHOR, 0, 4096), PIECE, b"\x01", 112),),
@@ -142,27 +142,27 @@ STRATEGIES: dict[str, dict[str, Message]] = {
             round_s=3.5,
             servers=1,
         ),
-        "diloco-work-claim": history.WorkClaim(9, bytes(32), 1280, 112),
-        "diloco-candidacy": history.Candidacy(True, 1280, 9, False, False, 1, True),
-        "diloco-attendance": history.Attendance(
+        "diloco-work-claim": rounds.WorkClaim(9, bytes(32), 1280, 112),
+        "diloco-candidacy": rounds.Bid(True, 1280, 9, False, False, 1, True),
+        "diloco-attendance": rounds.Ready(
             *(9, bytes(32), 8, True, False, 2e6, 1.0, 40, False),
             *(2.1e6, True, False, 60.0, True, 1280, bytes(32), b"\x05"),
         ),
-        "diloco-snapshot-offer": history.SnapshotOffer(
-            rounds.Position(9, bytes(32), 1280, 0), (history.Term(bytes(8), 1, 0),), 160_000, (PIECE,), ()
+        "diloco-snapshot-offer": rounds.SnapshotOffer(
+            rounds.Position(9, bytes(32), 1280, 0), (rounds.Term(bytes(8), 1, 0),), 160_000, (PIECE,), ()
         ),
-        "diloco-holders": history.Holders(bytes(32), (history.Holder(AUTHOR, b"\x05"),)),
-        "diloco-referral": history.Referral(AUTHOR),
-        "diloco-ruling": history.Ruling(AUTHOR, True, 1280),
-        "diloco-objection": history.Ruling(AUTHOR, False, 1280, history.Objection(bytes(8), 9, 7.5)),
+        "diloco-holders": rounds.Holders(bytes(32), (rounds.Holder(AUTHOR, b"\x05"),)),
+        "diloco-referral": rounds.Referral(AUTHOR),
+        "diloco-ruling": rounds.Ruling(AUTHOR, True, 1280),
+        "diloco-objection": rounds.Ruling(AUTHOR, False, 1280, rounds.Objection(bytes(8), 9, 7.5)),
         "diloco-data-read": DataRead(((0, 640), (5000, 5128)), False),
-        "diloco-appraise": history.Appraise(),
-        "diloco-appraisal": history.Appraisal(bytes(32), 3.25),
+        "diloco-appraise": rounds.Appraise(),
+        "diloco-appraisal": rounds.Appraisal(bytes(32), 3.25),
         "diloco-register": register.Register(
             AUTHOR,
             (
                 register.Kept(
-                    history.SnapshotOffer(rounds.Position(9, bytes(32), 1280, 0), (), 160_000, (PIECE,), ()),
+                    rounds.SnapshotOffer(rounds.Position(9, bytes(32), 1280, 0), (), 160_000, (PIECE,), ()),
                     1.8e9,
                     (register.Report(AUTHOR, 3.25, True),),
                 ),

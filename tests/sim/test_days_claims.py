@@ -11,9 +11,8 @@ from p2ptrain.sim._history_checks import engine_of
 from p2ptrain.sim.faults import Poison
 from p2ptrain.sim.invariants import BrokenInvariantError
 from p2ptrain.strategies.diloco._history import limits
-from p2ptrain.strategies.diloco._history.ancestry import Label
-from p2ptrain.strategies.diloco._history.messages import Candidacy, Entry, WorkClaim
-from p2ptrain.strategies.diloco._rounds.messages import Position
+from p2ptrain.strategies.diloco._messages import Bid, Position, Record, WorkClaim
+from p2ptrain.strategies.diloco._state.ancestry import Label
 from tests.sim.test_days import days, leader, view
 
 pytestmark = pytest.mark.byzantine
@@ -103,7 +102,7 @@ def test_a_server_that_leads_finds_a_false_mean(poison):
 
 def test_a_bid_that_no_records_bear_out_does_not_win_an_election():
     run = days("0:0-0.1,1..3:0.01-0.3", server=0).until(0.09)
-    alter(run.members[3], Candidacy, lambda bid: {"work": bid.work + 10**6})
+    alter(run.members[3], Bid, lambda bid: {"work": bid.work + 10**6})
     run.until(0.25)
     authors = {engine_of(host).record.author for host in honest(run)}
     assert len(authors) == 1
@@ -125,7 +124,7 @@ def test_a_bid_that_no_records_bear_out_does_not_win_an_election():
 )
 def test_members_leave_a_leader_that_breaks_the_manifest(change, reason):
     run = days(STRANGERS, server=0).until(0.09)
-    alter(liar := leader(run), Entry, lambda it: change(it) if it.counted else {})
+    alter(liar := leader(run), Record, lambda it: change(it) if it.counted else {})
     run.until(0.12)
     for host in honest(run):
         assert reason in next(

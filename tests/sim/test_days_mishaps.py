@@ -9,7 +9,7 @@ from benchmarks.days.mishaps import Mishap
 from p2ptrain.protocol import effects
 from p2ptrain.sim._history_checks import engine_of
 from p2ptrain.sim.invariants import BrokenInvariantError
-from p2ptrain.strategies.diloco._history.messages import Appraisal, Objection, Ruling
+from p2ptrain.strategies.diloco._messages import Appraisal, Objection, Ruling
 from tests.helpers import first_of
 from tests.sim.test_days import days, requests, view
 from tests.sim.test_days_claims import claim, make_liar, overlooks_faults

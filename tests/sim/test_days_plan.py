@@ -15,7 +15,7 @@ from p2ptrain.planning._group import GroupCosts
 from p2ptrain.protocol import effects
 from p2ptrain.protocol._schedule import redirected
 from p2ptrain.strategies.diloco._history import status
-from p2ptrain.strategies.diloco._history.messages import Entry
+from p2ptrain.strategies.diloco._messages import Record
 from p2ptrain.tasks.models.gpt import SCALE_SIZE
 from tests.sim.test_days import days, requests, view
 
@@ -25,7 +25,7 @@ def group(visits, **settings):
 
 
 def aggregators(sent):
-    return {one.aggregator for it in sent if isinstance(it.message, Entry) for one in it.message.slices}
+    return {one.aggregator for it in sent if isinstance(it.message, Record) for one in it.message.slices}
 
 
 def change_goal(run, **changes):

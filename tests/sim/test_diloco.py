@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from p2ptrain._compat.rounds1.following import Following
 from p2ptrain._compat.rounds1.leader import Leader
+from p2ptrain._compat.rounds1.messages import FirstRecord
 from p2ptrain.coordination import _wear
 from p2ptrain.protocol import effects, inputs, shared_effects
 from p2ptrain.protocol.errors import Offence
@@ -25,8 +26,8 @@ from p2ptrain.sim.faults import Faults, Poison
 from p2ptrain.strategies.diloco import Config
 from p2ptrain.strategies.diloco._history.ending import Ending
 from p2ptrain.strategies.diloco._history.following import Following as HistoryFollowing
-from p2ptrain.strategies.diloco._rounds import member
-from p2ptrain.strategies.diloco._rounds.messages import Record
+from p2ptrain.strategies.diloco._messages import Record
+from p2ptrain.strategies.diloco._state import member
 from p2ptrain.trainer._diloco.weights import SharedWeights
 from tests.anything import edge_message
 from tests.helpers import first_of
@@ -55,7 +56,7 @@ class Swarm(SimSwarm):
     def _observe(self, host, now):
         for effect in host.effects:
             sent = effect.message if isinstance(effect, effects.Send) else None
-            is_new = isinstance(sent, Record) and sent.leader == host.peer
+            is_new = isinstance(sent, Record | FirstRecord) and sent.leader == host.peer
             if is_new and all(sent is not known for _, known in self.records[-200:]):
                 self.records.append((now, sent))
 
@@ -253,7 +254,7 @@ def test_a_new_leader_does_not_believe_in_a_last_cycle_long_before_the_end(monke
     them = Swarm(4, 400).until(60)
     lost, friend = them.leader, them.records[-1][1].members[-1]
     counting = (Leader, "_final_rounds") if rounds == 1 else (Ending, "rounds_so_far")
-    saying = (Following, "_ready") if rounds == 1 else (HistoryFollowing, "attendance")
+    saying = (Following, "_ready") if rounds == 1 else (HistoryFollowing, "ready")
     count, say = getattr(*counting), getattr(*saying)
     monkeypatch.setattr(
         *counting, lambda it, claims: int(it._member.ctx.me == lost.peer) or count(it, claims)

@@ -6,9 +6,8 @@ from msgspec.structs import replace
 
 from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.types import PeerId, hash_blob
-from p2ptrain.strategies.diloco._history.messages import SnapshotOffer
-from p2ptrain.strategies.diloco._history.register import KEPT_MAX, Kept, Register, Report
-from p2ptrain.strategies.diloco._rounds.messages import Position
+from p2ptrain.strategies.diloco._messages import Position, SnapshotOffer
+from p2ptrain.strategies.diloco._state.register import KEPT_MAX, Kept, Register, Report
 
 HALF_HOUR_S = 1800
 SIZE = 100

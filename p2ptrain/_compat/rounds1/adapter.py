@@ -1,13 +1,26 @@
 """Lets the strategy drive the first protocol as it drives today's `Engine`. All differences are here."""
 
+from typing import cast
+
 from p2ptrain._compat.rounds1.engine import Rounds
+from p2ptrain.protocol.inputs import TrainerReady
+from p2ptrain.strategies.diloco._gauges import Gauges
 from p2ptrain.strategies.diloco._history.engine import Engine
-from p2ptrain.strategies.diloco._rounds.gauges import RoundGauges
-from p2ptrain.strategies.diloco._rounds.messages import Record
+from p2ptrain.strategies.diloco._messages import Record
+from p2ptrain.strategies.diloco._rounds.schedule import UNLIKE_MAX
+from p2ptrain.strategies.diloco._state.member import Member
+
+
+class FirstGauges(Gauges):
+    """A fast member's batch grows, and the plan's critical batch is not used."""
+
+    def __init__(self, member: Member, ready: TrainerReady, *, scales_batch: bool) -> None:
+        super().__init__(member, ready, scales_batch=scales_batch)
+        self._batch_factor_max = UNLIKE_MAX
+        self._critical_tokens = 0
 
 
 class FirstRounds(Rounds):
-    GAUGES = RoundGauges
     MEMORY_FIELD = "rounds"
 
     is_overdue = False
@@ -32,5 +45,6 @@ class FirstRounds(Rounds):
     def on_best(self) -> None:
         """Its weights carry no count of work."""
 
-
-AnyRounds = Engine | FirstRounds
+    def as_engine(self) -> Engine:
+        """It has all that the strategy's evaluations and its result ask of an engine."""
+        return cast("Engine", self)

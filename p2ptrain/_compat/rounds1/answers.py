@@ -1,16 +1,19 @@
 """Answers the members that report to this one with the records they lack, a snapshot, or another leader."""
 
+from typing import cast
+
 from p2ptrain._compat.rounds1.following import RECORDS_AT_ONCE, Following
+from p2ptrain._compat.rounds1.messages import FirstReady
 from p2ptrain.protocol.types import PeerId
-from p2ptrain.strategies.diloco._rounds.messages import Ready, Redirect
+from p2ptrain.strategies.diloco._messages import Ready, Redirect
 
 
-def answer(own: Following, sender: PeerId, ready: Ready) -> None:
+def answer(own: Following, sender: PeerId, ready: FirstReady) -> None:
     member, leader, history, other = own.member, own.leader, own.member.history, own.election.other
     if other is not None and not leader.is_active:
         return member.out.send(sender, Redirect(other))
     is_linked = history.digest(ready.round) == ready.digest
-    if not leader.followers.on_ready(sender, ready, is_linked=is_linked):
+    if not leader.followers.on_ready(sender, cast("Ready", ready), is_linked=is_linked):
         return None
     if is_linked:
         resend(own, sender, ready)
@@ -21,7 +24,7 @@ def answer(own: Following, sender: PeerId, ready: Ready) -> None:
     return _offer_snapshot(own, sender) if ready.wants else None
 
 
-def resend(own: Following, peer: PeerId, ready: Ready) -> None:
+def resend(own: Following, peer: PeerId, ready: FirstReady) -> None:
     history = own.member.history
     if ready.wants and history.digest(ready.round) == ready.digest:
         for round_ in range(ready.round + 1, ready.round + 1 + RECORDS_AT_ONCE):

@@ -7,11 +7,12 @@ rule starts a swarm, admits a newcomer, replaces a lost leader and heals a parti
 
 from collections.abc import Callable
 
+from p2ptrain._compat.rounds1.messages import FirstBid
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.types import PeerId, Seconds, remember
-from p2ptrain.strategies.diloco._rounds.member import Member
-from p2ptrain.strategies.diloco._rounds.messages import MEMBERS_MAX, Bid, Redirect
+from p2ptrain.strategies.diloco._messages import MEMBERS_MAX, Redirect
+from p2ptrain.strategies.diloco._state.member import Member
 
 BIDS, BID_AGAIN_S = 6, 1.0
 
@@ -72,7 +73,7 @@ class Election:
         self._seniors = members if len(members) > 1 else self._seniors
 
     def send_bids(self, followers: list[PeerId], *, is_active: bool) -> None:
-        """Bid to a random outsider. Before a first round, bid to many, so that no two histories begin."""
+        """FirstBid to a random outsider. Before a first round, bid to many, so that no two histories begin."""
         ctx = self._ctx
         outsiders = [peer for peer in ctx.active_partners() if peer not in followers and self.accepts(peer)]
         if outsiders:
@@ -81,7 +82,7 @@ class Election:
             for peer in dict.fromkeys([*([] if is_active else obvious[:2]), *drawn]):
                 self.bid_to(peer)
 
-    def on_bid(self, sender: PeerId, bid: Bid, *, is_active: bool) -> None:
+    def on_bid(self, sender: PeerId, bid: FirstBid, *, is_active: bool) -> None:
         other, own = self.other, self._bid(is_reply=True)
         if other is not None and not is_active:
             if not bid.is_reply and sender != other:
@@ -94,7 +95,7 @@ class Election:
             self._out.send(sender, own)
 
     def on_redirect(self, message: Redirect) -> None:
-        """Bid even to a leader that seems to be away: after a partition, its next dial can be minutes off."""
+        """FirstBid even to a leader that seems to be away: after a partition, its next dial can be minutes off."""
         ctx, leader = self._ctx, message.leader
         if self.other is None and leader != ctx.me and ctx.trusts(leader) and not self._is_shunned(leader):
             self.bid_to(leader)
@@ -106,11 +107,11 @@ class Election:
             remember(self._bid_at, peer, self._ctx.now, MEMBERS_MAX)
             self._out.send(peer, self._bid(is_reply=False))
 
-    def _bid(self, *, is_reply: bool) -> Bid:
+    def _bid(self, *, is_reply: bool) -> FirstBid:
         me, tip = self._ctx.me, self._member.history.tip
         rank = self._seniors.index(me) if me in self._seniors else MEMBERS_MAX
-        return Bid(min(tip.work + self._unsent(), 2**53), tip.round, rank, is_reply)
+        return FirstBid(min(tip.work + self._unsent(), 2**53), tip.round, rank, is_reply)
 
 
-def _strength(bid: Bid, peer: PeerId) -> tuple[int, int, int, int]:
+def _strength(bid: FirstBid, peer: PeerId) -> tuple[int, int, int, int]:
     return bid.work, bid.round, -bid.rank, -int.from_bytes(peer)

@@ -3,23 +3,26 @@
 import math
 from collections.abc import Callable
 from itertools import accumulate
+from typing import cast
 
 from msgspec import Struct
 
 from p2ptrain._compat.rounds1 import answers
+from p2ptrain._compat.rounds1.contributor import FirstContributor
 from p2ptrain._compat.rounds1.following import Following
+from p2ptrain._compat.rounds1.messages import FirstBid, FirstReady, FirstRecord, Snapshot
 from p2ptrain._compat.rounds1.snapshots import WRITERS
 from p2ptrain.coordination.contract import Context, Event, PeerMessage
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.effects import Effect
 from p2ptrain.protocol.inputs import PeerDown, Pulled, PullFailed, TrainerReady
 from p2ptrain.protocol.types import PeerId, Seconds, remember
-from p2ptrain.strategies.diloco._rounds import messages, schedule
+from p2ptrain.strategies.diloco import _messages as messages
+from p2ptrain.strategies.diloco._messages import Complaint, Record
+from p2ptrain.strategies.diloco._rounds import schedule
 from p2ptrain.strategies.diloco._rounds.aggregator import Aggregator
 from p2ptrain.strategies.diloco._rounds.auditor import Auditor
-from p2ptrain.strategies.diloco._rounds.contributor import Contributor
-from p2ptrain.strategies.diloco._rounds.member import Member, Rule
-from p2ptrain.strategies.diloco._rounds.messages import Complaint, Ready, Record
+from p2ptrain.strategies.diloco._state.member import Member, Rule
 
 TICK_S: Seconds = 1.5
 
@@ -40,7 +43,7 @@ class RoundsMemory(Struct, frozen=True):
 
     since: list[int]
     followed: int
-    records: list[Record]
+    records: list[FirstRecord]
     moved: dict[int, bytes] = {}
 
 
@@ -52,7 +55,7 @@ class Rounds:
     ) -> None:
         member = self.member = Member.of(ctx, rule, ready)
         self._ctx, self._out, self._history, self._notify = ctx, member.out, member.history, on_applied
-        self._contributor, self._aggregator = Contributor(member), Aggregator(member)
+        self._contributor, self._aggregator = FirstContributor(member), Aggregator(member)
         self._auditor = Auditor(member)
         own = self._own = Following(
             member, self._contributor, self._auditor, self._take_part, self._on_applied
@@ -69,11 +72,11 @@ class Rounds:
             member = self.member
             member.since, member.followed = memory.since, memory.followed
             member.moved = memory.moved
-            self._own.resume(memory.records)
+            self._own.resume([one.as_record() for one in memory.records])
         self._out.after("tick", TICK_S, self._on_tick)
 
     def memory(self) -> RoundsMemory:
-        records = self._history.records[::-1]
+        records = cast("list[FirstRecord]", self._history.records[::-1])
         sizes = accumulate(
             120 * len(one.means) + 45 * len(one.slices) + 35 * len(one.members) + 150 for one in records
         )
@@ -87,7 +90,7 @@ class Rounds:
     def handle(self, event: Event | None) -> list[Effect]:
         """Handle an event, if any, and return the effects since the last call."""
         if self._has_stopped:  # members that have missed the last records still get them
-            if isinstance(event, PeerMessage) and isinstance(event.message, Ready):
+            if isinstance(event, PeerMessage) and isinstance(event.message, FirstReady):
                 answers.resend(self._own, event.sender, event.message)
             return self._out.drain()
         match event:
@@ -177,15 +180,15 @@ class Rounds:
         if not self._replica.is_open or not (sender == self._ctx.me or self._ctx.trusts(sender)):
             return
         match message:
-            case Record():
-                own.on_record(sender, message)
-            case Ready():
+            case FirstRecord():
+                own.on_record(sender, message.as_record())
+            case FirstReady():
                 answers.answer(own, sender, message)
-            case messages.Bid():
+            case FirstBid():
                 own.on_bid(sender, message)
             case messages.Redirect():
                 own.on_redirect(sender, message)
-            case messages.Snapshot():
+            case Snapshot():
                 own.on_snapshot(sender, message)
             case messages.Contribution():
                 self._aggregator.on_contribution(incoming, message)

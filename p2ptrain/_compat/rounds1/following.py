@@ -3,26 +3,18 @@
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from p2ptrain._compat.rounds1.contributor import FirstContributor
 from p2ptrain._compat.rounds1.election import Election
 from p2ptrain._compat.rounds1.leader import Leader
+from p2ptrain._compat.rounds1.messages import FirstBid, FirstReady, Snapshot
+from p2ptrain._compat.rounds1.replica import FirstReplica
 from p2ptrain._compat.rounds1.snapshots import ROUND_MAX, Snapshots
 from p2ptrain.protocol.effects import Note
 from p2ptrain.protocol.types import PeerId, Seconds, remember, short
-from p2ptrain.strategies.diloco._rounds import messages
+from p2ptrain.strategies.diloco import _messages as messages
+from p2ptrain.strategies.diloco._messages import Complaint, Mean, Position, Record, Redirect
 from p2ptrain.strategies.diloco._rounds.auditor import Auditor, Verdict
-from p2ptrain.strategies.diloco._rounds.contributor import Contributor
-from p2ptrain.strategies.diloco._rounds.member import Member
-from p2ptrain.strategies.diloco._rounds.messages import (
-    Bid,
-    Complaint,
-    Mean,
-    Position,
-    Ready,
-    Record,
-    Redirect,
-    Snapshot,
-)
-from p2ptrain.strategies.diloco._rounds.replica import Replica
+from p2ptrain.strategies.diloco._state.member import Member
 
 SILENT_S: Seconds = 15.0
 """A leader is given up this long after its round must have closed. Coming back costs nothing."""
@@ -43,7 +35,7 @@ class Following:
     def __init__(
         self,
         member: Member,
-        contributor: Contributor,
+        contributor: FirstContributor,
         auditor: Auditor,
         take_part: Callable[[Record], None],
         on_applied: Callable[[Record], None],
@@ -52,7 +44,7 @@ class Following:
         self._contributor, self._auditor = contributor, auditor
         self._take_part, self._on_applied = take_part, on_applied
         self.snapshots = Snapshots(member)
-        self.replica = Replica(member, contributor, auditor, self)
+        self.replica = FirstReplica(member, contributor, auditor, self)
         self.leader = Leader(member, self.replica, auditor, self._ready)
         self.election = Election(member, lambda: self.leader.long_work, self._ask)
         self.testing: Snapshot | None = None
@@ -106,7 +98,7 @@ class Following:
             self._ask()
         return None
 
-    def on_bid(self, sender: PeerId, bid: Bid) -> None:
+    def on_bid(self, sender: PeerId, bid: FirstBid) -> None:
         self.leader.on_left(sender)
         if sender == self.election.leader:  # it has restarted, or lost this member
             self._leave()
@@ -146,10 +138,10 @@ class Following:
 
     # -- records ---------------------------------------------------------------------------------------
 
-    def _ready(self, *, wants: bool = False) -> Ready:
+    def _ready(self, *, wants: bool = False) -> FirstReady:
         tip, work = self._history.tip, self.member.work
         rate, step_s = min(self._contributor.rate, 1e12), min(work.step_s, messages.WAIT_MAX_S)
-        return Ready(
+        return FirstReady(
             tip.round,
             tip.digest,
             self._history.applied.round,

@@ -3,8 +3,8 @@
 from dataclasses import dataclass, field
 
 from p2ptrain.protocol.types import PeerId, Seconds
+from p2ptrain.strategies.diloco._messages import Mean, Record, Slice
 from p2ptrain.strategies.diloco._rounds.aggregator import Part
-from p2ptrain.strategies.diloco._rounds.messages import Mean, Record, Slice
 
 
 @dataclass

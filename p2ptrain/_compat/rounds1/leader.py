@@ -4,7 +4,11 @@ import math
 from collections.abc import Callable
 from statistics import median_low
 
+from p2ptrain._compat.rounds1.followers import FirstFollowers
+from p2ptrain._compat.rounds1.messages import FirstReady, FirstRecord
+from p2ptrain._compat.rounds1.replica import FirstReplica
 from p2ptrain.protocol.types import PeerId, Seconds
+from p2ptrain.strategies.diloco._messages import WAIT_MAX_S
 from p2ptrain.strategies.diloco._rounds import schedule
 from p2ptrain.strategies.diloco._rounds.auditor import Auditor
 from p2ptrain.strategies.diloco._rounds.collector import AHEAD_MAX as AHEAD_MAX
@@ -12,10 +16,7 @@ from p2ptrain.strategies.diloco._rounds.collector import HOLD_MAX_S as HOLD_MAX_
 from p2ptrain.strategies.diloco._rounds.collector import INHERIT_S as INHERIT_S
 from p2ptrain.strategies.diloco._rounds.collector import PATIENCE_MAX as PATIENCE_MAX
 from p2ptrain.strategies.diloco._rounds.collector import Collector, OpenRound
-from p2ptrain.strategies.diloco._rounds.followers import Followers
-from p2ptrain.strategies.diloco._rounds.member import Member
-from p2ptrain.strategies.diloco._rounds.messages import WAIT_MAX_S, Ready, Record
-from p2ptrain.strategies.diloco._rounds.replica import Replica
+from p2ptrain.strategies.diloco._state.member import Member
 
 GATHER_S: Seconds = 2.5
 """A new leader waits this long for a better one, since two that both close a round split the history."""
@@ -39,19 +40,29 @@ class Leader(Collector):
     """Args: `ready` describes this member as its followers describe themselves."""
 
     def __init__(
-        self, member: Member, replica: Replica, auditor: Auditor, ready: Callable[[], Ready]
+        self, member: Member, replica: FirstReplica, auditor: Auditor, ready: Callable[[], FirstReady]
     ) -> None:
-        super().__init__(member, auditor, replica.offered)
+        self.followers = FirstFollowers(member)
+        super().__init__(member, auditor, self.followers, replica.offered, self._publish)
         self._replica, self._ready = replica, ready
         self._done_at = math.inf
         self.resign()
 
     def resign(self) -> None:
-        super().resign()
-        self.followers = Followers(self._member)
+        self.clear()
+        self.followers.clear()
         self.wants_snapshot = False
         self._gathers_until: Seconds = math.inf
         self._solo_rounds = 0
+
+    @property
+    def is_active(self) -> bool:
+        return bool(self.open)
+
+    def on_peer_down(self, peer: PeerId) -> None:
+        # A connection can be replaced while its member stays.
+        if not self._ctx.is_available(peer):
+            self.on_left(peer)
 
     @property
     def long_work(self) -> int:
@@ -64,7 +75,7 @@ class Leader(Collector):
         now, history = self._ctx.now, self._member.history
         claims = self._claims()
         has_ended = 0 < self._member.goal == history.tip.ended and any(one.is_done for one in claims.values())
-        if self._open or has_ended or history.applied != history.tip or len(claims) == 1:
+        if self.open or has_ended or history.applied != history.tip or len(claims) == 1:
             self._gathers_until = math.inf
         elif self._gathers_until == math.inf:
             self._gathers_until = now + GATHER_S
@@ -73,8 +84,8 @@ class Leader(Collector):
                 cycles = 1 + math.ceil(math.log2(self._member.unsent / self._member.cycle_examples))
                 self._solo_rounds = min(cycles, SOLO_CYCLES_MAX) * self._member.fragments
             else:
-                self._inherit(claims)
-            if history.tip.round + 1 - self._member.overlap not in self._open:
+                self.inherit(claims)
+            if history.tip.round + 1 - self._member.overlap not in self.open:
                 self._publish()
 
     def _misses_members(self) -> bool:
@@ -84,15 +95,15 @@ class Leader(Collector):
 
     # -- the next record -----------------------------------------------------------------------------
 
-    def _claims(self) -> dict[PeerId, Ready]:
+    def _claims(self) -> dict[PeerId, FirstReady]:
         """Return what each member that can take part says of itself, in the order of the roster."""
         return {peer: self.followers.ready(peer) or self._ready() for peer in self.followers.roster()}
 
     def _publish(self) -> None:
         member, tip, now = self._member, self._member.history.tip, self._ctx.now
-        before = self._open.get(tip.round)
+        before = self.open.get(tip.round)
         before = None if before and before.is_inherited else before
-        closed = self._open.pop(tip.round + 1 - member.overlap, None)
+        closed = self.open.pop(tip.round + 1 - member.overlap, None)
         claims = self._claims()
         roster = list(claims)
         final = self._final_rounds(claims)
@@ -113,14 +124,14 @@ class Leader(Collector):
         means = [closed.means[one] for one in closed.record.slices if one in closed.means] if closed else []
         examples = median_low([mean.examples for mean in means] or [0])
         (checked, check), (rate, momentum) = self._replica.check, self._outer(closed, step_s)
-        record = Record(
+        record = FirstRecord(
             round=tip.round + 1,
             parent=tip.digest,
             means=tuple(means),
             rate=rate,
             momentum=momentum,
             work=min(tip.work + examples // member.fragments, 2**53),
-            ended=member.goal if is_last and not self._open else 0,
+            ended=member.goal if is_last and not self.open else 0,
             members=tuple(roster),
             slices=slices,
             wait_s=wait_s,
@@ -132,14 +143,20 @@ class Leader(Collector):
             wants_snapshot=self.wants_snapshot,
             final=final + bool(slices and is_final),
         )
-        self.wants_snapshot, self._published, self._held_at = False, record.round, math.inf
+        self.wants_snapshot = False
+        self.on_published(record.round)
         if slices:
-            self._begin(record, before, is_final=is_final)
+            self.begin(record.as_record(), before, is_final=is_final)
         for peer in (self._ctx.me, *self.followers.audience()):
             self._out.send(peer, record)
 
     def _times(
-        self, claims: dict[PeerId, Ready], roster: list[PeerId], slices: int, step_s: Seconds, is_final: bool
+        self,
+        claims: dict[PeerId, FirstReady],
+        roster: list[PeerId],
+        slices: int,
+        step_s: Seconds,
+        is_final: bool,
     ) -> tuple[Seconds, Seconds]:
         """Return the least time from the last round's start to the next one's, and the latter's deadline."""
         member, plan = self._member, self._ctx.manifest.plan
@@ -156,7 +173,7 @@ class Leader(Collector):
         # A rate may be that of a budget, which delays rounds but does not slow their transfers.
         sending_s = member.overlap * size_bytes / max(rate, schedule.USUAL_RATE)
         return max(round_s, schedule.ROUND_MIN_S), min(
-            2 * (sending_s + step_s + 1) * self._patience, WAIT_MAX_S
+            2 * (sending_s + step_s + 1) * self.patience, WAIT_MAX_S
         )
 
     def _outer(self, closed: OpenRound | None, step_s: Seconds) -> tuple[float, float]:
@@ -169,7 +186,7 @@ class Leader(Collector):
         steps = manifest.steps or manifest.swarm_steps / members or math.inf
         return member.rule.outer(members, interval, steps)
 
-    def _final_rounds(self, claims: dict[PeerId, Ready]) -> int:
+    def _final_rounds(self, claims: dict[PeerId, FirstReady]) -> int:
         """A last cycle goes on whoever comes or goes, unless the goal was raised or all had parted."""
         latest = self._member.history.latest
         if latest is None or latest.ended or self._solo_rounds:
@@ -179,7 +196,7 @@ class Leader(Collector):
         is_believed = latest.members[0] == self._ctx.me or self._member.is_near_end or 2 * done > len(claims)
         return latest.final if done and is_believed else 0
 
-    def _is_over(self, claims: dict[PeerId, Ready]) -> bool:
+    def _is_over(self, claims: dict[PeerId, FirstReady]) -> bool:
         """End once most members are done: the few that are left would pull the result towards their own."""
         now, is_done = self._ctx.now, self._member.work.is_done
         if is_done and self._ctx.count.goal:

@@ -4,6 +4,7 @@ import math
 from collections.abc import Callable
 from functools import partial
 
+from p2ptrain._compat.rounds1.messages import Snapshot
 from p2ptrain.coordination.claims import claim_limit
 from p2ptrain.coordination.progress import SNAPSHOT
 from p2ptrain.protocol import limits
@@ -12,8 +13,8 @@ from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.inputs import Combined, Encoded, Evaluated
 from p2ptrain.protocol.shared_effects import ReadShared, WriteSnapshot
 from p2ptrain.protocol.types import OWN, PeerId
-from p2ptrain.strategies.diloco._rounds.member import Member
-from p2ptrain.strategies.diloco._rounds.messages import Position, Snapshot
+from p2ptrain.strategies.diloco._messages import Position
+from p2ptrain.strategies.diloco._state.member import Member
 
 WRITERS = 8
 """The most senior members write a snapshot. It is the same on all, so a newcomer takes parts from each."""

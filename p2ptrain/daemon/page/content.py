@@ -19,7 +19,7 @@ from p2ptrain.control.milestones import sentence_of
 from p2ptrain.daemon.page.server import WebResource
 from p2ptrain.daemon.page.summary import AgreedProgress, CurvePoint, measurements
 from p2ptrain.protocol.types import clean
-from p2ptrain.strategies.diloco._history.register import Register
+from p2ptrain.strategies.diloco._state.register import Register
 from p2ptrain.swarm.credit import CreditTable
 from p2ptrain.trainer.process.messages import IMAGE_SIDE_MAX
 

@@ -10,7 +10,7 @@ from p2ptrain.net.trust.identity import write_private
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.types import clean
-from p2ptrain.strategies.diloco._history.register import Kept, Register
+from p2ptrain.strategies.diloco._state.register import Kept, Register
 
 ID_CHARS = 8
 

@@ -11,7 +11,7 @@ from p2ptrain.net.transport import Transport
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.limits import UPLOAD_MIN
 from p2ptrain.protocol.types import PeerId
-from p2ptrain.strategies.diloco._history.register import Kept
+from p2ptrain.strategies.diloco._state.register import Kept
 
 
 class SnapshotDownloads:

@@ -42,19 +42,24 @@ Use it when the model is too large for `gossip` to exchange often.
 #     _trial.py                    a GPU that has stopped shows that it is sound again
 #     _config.py                   the settings, and the outer rate and momentum
 #     _evaluation.py               evaluations, and the best weights
+#     _gauges.py                   a member's speed, its batch and its gain
 #     _result.py                   which weights a member ends with
 #     _history/                    the protocol, which knows nothing of learning
 #       who leads                          election.py
 #       a member's states                  following.py
-#       what a leader does                 leader.py, pace.py, roster.py, tally.py, ending.py
+#       what a leader does                 leader.py, pace.py, tally.py, ending.py
 #       what members check in a record     checks.py, limits.py
-#       when another history is believed   evidence.py, ancestry.py
+#       when another history is believed   evidence.py
 #       when weights are spoilt            soundness.py
-#       dated snapshots and rollbacks      keeper.py, register.py, appraiser.py
+#       dated snapshots and rollbacks      keeper.py, appraiser.py
 #       a member returns                   records.py, or offers.py and arrival.py; answers.py, snapshots.py
 #       who reads which examples           reading.py
-#       a member sends, and leaves         sender.py, allowance.py, hand_over.py, resting.py
+#       a member leaves, or rests          hand_over.py, resting.py
 #     _rounds/                     one round: contribute, average, test, apply
+#     _state/                      what a member knows: its records, their ancestry, the keeper's register
+#     _messages.py                 what members say to each other
+#
+# Imports point down this list. The first protocol, in `_compat/rounds1/`, adapts these parts to older swarms.
 #
 # This folder is pure. Its effects are carried out elsewhere:
 #

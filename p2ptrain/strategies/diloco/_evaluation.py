@@ -2,7 +2,6 @@
 
 import math
 
-from p2ptrain._compat.rounds1.adapter import AnyRounds
 from p2ptrain.coordination import _wear
 from p2ptrain.coordination._decline import is_clearly_worse
 from p2ptrain.coordination.contract import Context
@@ -10,6 +9,7 @@ from p2ptrain.coordination.progress import BestCheckpoint, Progress
 from p2ptrain.protocol.effects import Drop, Effect, Evaluate
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published
 from p2ptrain.protocol.types import OWN, Seconds
+from p2ptrain.strategies.diloco._history.engine import Engine
 
 REPORT_S: Seconds = 5.0
 
@@ -22,7 +22,7 @@ class Evaluation:
     tag: of the evaluation whose result counts; "" if none does.
     """
 
-    def __init__(self, ctx: Context, own: Progress, rounds: AnyRounds) -> None:
+    def __init__(self, ctx: Context, own: Progress, rounds: Engine) -> None:
         self._ctx = ctx
         self._own = own
         self._rounds = rounds

@@ -30,8 +30,8 @@ from p2ptrain.protocol.types import OWN, SNAPSHOT, Seconds
 from p2ptrain.strategies.diloco import _trial
 from p2ptrain.strategies.diloco._evaluation import Evaluation
 from p2ptrain.strategies.diloco._history.engine import Engine
-from p2ptrain.strategies.diloco._history.register import CLOSE
 from p2ptrain.strategies.diloco._history.soundness import MISCOMPUTES, Measured, is_spoilt
+from p2ptrain.strategies.diloco._state.register import CLOSE
 
 SMOOTHED_STEPS = 16
 

@@ -12,7 +12,6 @@ The usual way is the top line:
 import math
 from enum import Enum, auto
 
-from p2ptrain._compat.rounds1.adapter import AnyRounds
 from p2ptrain.coordination import progress
 from p2ptrain.coordination.claims import claim_limit
 from p2ptrain.coordination.contract import Context, Event
@@ -25,7 +24,7 @@ from p2ptrain.protocol.types import OWN
 from p2ptrain.strategies.diloco._evaluation import Evaluation
 from p2ptrain.strategies.diloco._history.engine import Engine
 from p2ptrain.strategies.diloco._history.soundness import Measured, is_spoilt
-from p2ptrain.strategies.diloco._rounds.messages import Record
+from p2ptrain.strategies.diloco._messages import Record
 
 TOLERANCE = 0.1
 """A claimed loss may be off by this share. Without a goal in tokens, so may a result from the best."""
@@ -48,7 +47,7 @@ class Phase(Enum):
 
 
 class Result:
-    def __init__(self, ctx: Context, own: Progress, rounds: AnyRounds, evaluation: Evaluation) -> None:
+    def __init__(self, ctx: Context, own: Progress, rounds: Engine, evaluation: Evaluation) -> None:
         self._ctx = ctx
         self._own = own
         self._rounds = rounds

@@ -6,7 +6,8 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from p2ptrain._compat.rounds1.adapter import FirstRounds
+from p2ptrain._compat.rounds1 import messages as first_messages
+from p2ptrain._compat.rounds1.adapter import FirstGauges, FirstRounds
 from p2ptrain._compat.rounds1.engine import RoundsMemory
 from p2ptrain._compat.rounds1.recovery import FirstRecovery
 from p2ptrain.coordination import progress
@@ -15,19 +16,34 @@ from p2ptrain.coordination.progress import Progress
 from p2ptrain.protocol.effects import Effect, Train
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published, Trained, TrainerReady
 from p2ptrain.protocol.types import Seconds
+from p2ptrain.strategies.diloco import _messages as messages
 from p2ptrain.strategies.diloco._config import Config
 from p2ptrain.strategies.diloco._evaluation import Evaluation
-from p2ptrain.strategies.diloco._history import messages as history_messages
+from p2ptrain.strategies.diloco._gauges import Gauges
 from p2ptrain.strategies.diloco._history.engine import Engine, HistoryMemory
-from p2ptrain.strategies.diloco._history.messages import Appraisal, Appraise
 from p2ptrain.strategies.diloco._history.reading import DataRead
-from p2ptrain.strategies.diloco._history.register import Register
+from p2ptrain.strategies.diloco._messages import Record
 from p2ptrain.strategies.diloco._recovery import Recovery, Setbacks
 from p2ptrain.strategies.diloco._result import Phase, Result
-from p2ptrain.strategies.diloco._rounds import messages
-from p2ptrain.strategies.diloco._rounds.messages import Record
+from p2ptrain.strategies.diloco._state.register import Register
 
-MESSAGES = (*messages.MESSAGES, *history_messages.MESSAGES, Appraise, Appraisal, Register, DataRead)
+MESSAGES = (
+    *first_messages.MESSAGES,
+    messages.Record,
+    messages.WorkClaim,
+    messages.Bid,
+    messages.Ready,
+    messages.SnapshotOffer,
+    messages.Holders,
+    messages.Referral,
+    messages.Ruling,
+    messages.Appraise,
+    messages.Appraisal,
+    Register,
+    DataRead,
+)
+"""A message's place is its kind on the wire, so new ones go at the end. The first list also has those
+that both protocols send."""
 
 TRAIN_S: Seconds = 2.0
 """Steps are requested for this long at a time."""
@@ -86,17 +102,22 @@ class _Run:
         if not memory.progress:  # a trainer that had no checkpoint yet may have offered weights
             self._own.restore(ctx, None, 1.0)
 
-        build = Engine if ctx.manifest.has_history else FirstRounds
-        self.rounds = build(ctx, config, ready, self._on_applied)
-        self._gauges = build.GAUGES(self.rounds.member, ready, scales_batch=config.scale_batch)
-        self.rounds.start(getattr(memory, build.MEMORY_FIELD))
-        self._evaluation = Evaluation(ctx, self._own, self.rounds)
-        self._result = Result(ctx, self._own, self.rounds, self._evaluation)
+        self.rounds: Engine | FirstRounds
         self._recovery: Recovery | FirstRecovery
-        if isinstance(self.rounds, Engine):
-            self._recovery = Recovery(self._own, self.rounds, self._evaluation, memory.setbacks)
+        if ctx.manifest.has_history:
+            self.rounds = engine = Engine(ctx, config, ready, self._on_applied)
+            self._gauges = Gauges(engine.member, ready, scales_batch=config.scale_batch)
+            engine.start(memory.history)
+            self._evaluation = Evaluation(ctx, self._own, engine)
+            self._recovery = Recovery(self._own, engine, self._evaluation, memory.setbacks)
         else:
-            self._recovery = FirstRecovery(self._own, self.rounds, memory.first_loss)
+            self.rounds = first = FirstRounds(ctx, config, ready, self._on_applied)
+            engine = first.as_engine()
+            self._gauges = FirstGauges(first.member, ready, scales_batch=config.scale_batch)
+            first.start(memory.rounds)
+            self._evaluation = Evaluation(ctx, self._own, engine)
+            self._recovery = FirstRecovery(self._own, first, memory.first_loss)
+        self._result = Result(ctx, self._own, engine, self._evaluation)
 
         # A script cannot be told to take no steps, and the statistics of batch norm come only from steps.
         self._may_skip_steps = not ctx.manifest.is_attached and ready.numbers <= ready.parameters

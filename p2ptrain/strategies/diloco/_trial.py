@@ -11,8 +11,8 @@ from p2ptrain.protocol.effects import Evaluate
 from p2ptrain.protocol.inputs import Combined, Evaluated
 from p2ptrain.protocol.shared_effects import ReadShared
 from p2ptrain.protocol.types import OWN, SNAPSHOT
-from p2ptrain.strategies.diloco._history.participant import Participant
 from p2ptrain.strategies.diloco._history.soundness import Measured, is_spoilt
+from p2ptrain.strategies.diloco._state.member import Member
 
 STEPS_MIN = 250
 STEPS_MAX = 4000
@@ -29,7 +29,7 @@ class Trial:
     is_evaluating: the member takes no steps meanwhile.
     """
 
-    def __init__(self, member: Participant, last_step: int, then: Callable[[bool], None]) -> None:
+    def __init__(self, member: Member, last_step: int, then: Callable[[bool], None]) -> None:
         self._member = member
         self._last_step = last_step
         self._then = then

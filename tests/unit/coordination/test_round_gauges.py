@@ -2,14 +2,16 @@
 
 from types import SimpleNamespace
 
+from p2ptrain._compat.rounds1.adapter import FirstGauges
 from p2ptrain.protocol.inputs import Trained, TrainerReady
-from p2ptrain.strategies.diloco._rounds.gauges import RoundGauges
-from p2ptrain.strategies.diloco._rounds.member import Work
+from p2ptrain.strategies.diloco._state.member import Work
 
 
 def test_a_partner_that_compiles_moves_no_batch_but_a_slow_one_does():
-    member = SimpleNamespace(ctx=SimpleNamespace(now=0.0), work=Work(), fragments=4)
-    gauges = RoundGauges(member, TrainerReady(0, 0, 1, 1, batch=16), scales_batch=True)
+    member = SimpleNamespace(
+        ctx=SimpleNamespace(now=0.0, manifest=SimpleNamespace(plan=None)), work=Work(), fragments=4
+    )
+    gauges = FirstGauges(member, TrainerReady(0, 0, 1, 1, batch=16), scales_batch=True)
 
     def batches(*common_s):
         for seconds in common_s:

@@ -4,18 +4,19 @@ from msgspec.structs import replace
 
 from p2ptrain.protocol.types import PeerId, remember
 from p2ptrain.strategies.diloco._history.following import RECORDS_AT_ONCE, Following
-from p2ptrain.strategies.diloco._history.messages import (
+from p2ptrain.strategies.diloco._history.states import State
+from p2ptrain.strategies.diloco._messages import (
     HOLDERS_MAX,
-    Attendance,
     Holder,
     Holders,
+    Ready,
+    Redirect,
     SnapshotOffer,
+    bits_of,
 )
-from p2ptrain.strategies.diloco._history.participant import SNAPSHOT_CYCLES
-from p2ptrain.strategies.diloco._history.states import State
 from p2ptrain.strategies.diloco._rounds.followers import FOLLOWERS_MAX
-from p2ptrain.strategies.diloco._rounds.messages import Redirect, bits_of
 from p2ptrain.strategies.diloco._rounds.schedule import USUAL_RATE
+from p2ptrain.strategies.diloco._state.member import SNAPSHOT_CYCLES
 
 FRESH_CYCLES = 2
 """A newcomer gets a snapshot up to this age. Each cycle since then adds a sixth to its download."""
@@ -32,7 +33,7 @@ class Answers:
         self._snapshots = own.snapshots
         self._begun: dict[PeerId, bytes] = {}
 
-    def answer(self, peer: PeerId, said: Attendance) -> None:
+    def answer(self, peer: PeerId, said: Ready) -> None:
         own = self._own
         member = self._member
         leader = self._leader
@@ -46,7 +47,7 @@ class Answers:
         if member.long_work and not leader.is_active and own.state is not State.FINISHED:
             return own.branch()  # the peer asks again
         is_linked = self._can_replay(said)
-        if not leader.followers.admit(peer, said, is_linked=is_linked):
+        if not leader.followers.on_ready(peer, said, is_linked=is_linked):
             return None
         if is_linked:
             self._resend(peer, said)
@@ -57,7 +58,7 @@ class Answers:
             self._offer(peer, said)
         return own.lead_on()
 
-    def _can_replay(self, said: Attendance) -> bool:
+    def _can_replay(self, said: Ready) -> bool:
         history = self._member.history
         if said.wants_snapshot or history.digest(said.round) != said.digest:
             return False
@@ -66,14 +67,14 @@ class Answers:
         missed = history.tip.round - said.round
         return missed <= SNAPSHOT_CYCLES * self._member.fragments  # or a snapshot is quicker
 
-    def _resend(self, peer: PeerId, said: Attendance) -> None:
+    def _resend(self, peer: PeerId, said: Ready) -> None:
         if not said.wants:
             return
         for round_ in range(said.round + 1, said.round + 1 + RECORDS_AT_ONCE):
-            if entry := self._member.entry(round_):
-                self._member.out.send(peer, entry)
+            if record := self._member.history.record(round_):
+                self._member.out.send(peer, record)
 
-    def _offer(self, peer: PeerId, said: Attendance) -> None:
+    def _offer(self, peer: PeerId, said: Ready) -> None:
         member = self._member
         for offer in self._snapshots.usable():
             if said.wants_snapshot and offer.position.digest == said.snapshot:
@@ -88,7 +89,7 @@ class Answers:
         label = member.label
         return member.out.send(peer, SnapshotOffer(label.position, label.terms, member.parameters, (), ()))
 
-    def _choose(self, peer: PeerId, said: Attendance) -> SnapshotOffer | None:
+    def _choose(self, peer: PeerId, said: Ready) -> SnapshotOffer | None:
         """Prefer a snapshot that this peer has begun, or that others download: they can share its parts."""
         followers = self._leader.followers
         loading = [one.snapshot for one in map(followers.said, followers.audience()) if one.wants_snapshot]
@@ -114,12 +115,12 @@ class Answers:
         # Each keyframe rounds the weights, so no peer can ask for more than one in a cycle.
         first = history.tip.round - member.fragments if self._leader.is_active else history.tip.round
         first = min(first, self._own.replica.check[0])
-        recent = map(member.entry, range(first + 1, history.tip.round + 1))
+        recent = map(history.record, range(first + 1, history.tip.round + 1))
         self._leader.wants_keyframe = not any(one and one.is_keyframe for one in recent)
 
     def _witnesses(self) -> tuple[bytes, ...]:
         member = self._member
-        recent = (member.entry(member.history.tip.round - age) for age in range(2 * member.overlap))
+        recent = (member.history.record(member.history.tip.round - age) for age in range(2 * member.overlap))
         return max((one.carried for one in recent if one), key=len, default=())
 
     def _holders(self, peer: PeerId, offer: SnapshotOffer) -> Holders:
@@ -134,7 +135,7 @@ class Answers:
                 held[other] = said.parts
         servers = [one for one, parts in held.items() if member.is_server(one) and parts == everything]
         # Members of the rounds need their lines, so they serve only if no server can.
-        spared = member.latest.members if servers and member.latest else ()
+        spared = member.history.latest.members if servers and member.history.latest else ()
         others = [one for one, parts in held.items() if parts and one not in (*servers, *spared)]
         member.ctx.rng.shuffle(others)
         return Holders(digest, tuple(Holder(one, held[one]) for one in [*servers, *others][:HOLDERS_MAX]))

@@ -6,14 +6,14 @@ from p2ptrain.protocol.effects import Evaluate
 from p2ptrain.protocol.inputs import Combined, Evaluated
 from p2ptrain.protocol.shared_effects import ReadShared
 from p2ptrain.protocol.types import SNAPSHOT, PeerId
-from p2ptrain.strategies.diloco._history.messages import Appraisal
-from p2ptrain.strategies.diloco._history.participant import Participant
+from p2ptrain.strategies.diloco._messages import Appraisal
+from p2ptrain.strategies.diloco._state.member import Member
 
 
 class Appraiser:
     """is_asked: the keeper wants the loss of the next keyframe."""
 
-    def __init__(self, member: Participant) -> None:
+    def __init__(self, member: Member) -> None:
         self._member = member
         self.is_asked = False
 

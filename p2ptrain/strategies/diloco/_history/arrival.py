@@ -18,10 +18,9 @@ from p2ptrain.protocol.shared_effects import ReadShared
 from p2ptrain.protocol.types import OWN, SNAPSHOT, BlobId, PeerId
 from p2ptrain.strategies.diloco._history import evidence
 from p2ptrain.strategies.diloco._history.evidence import Ground
-from p2ptrain.strategies.diloco._history.messages import Holders, SnapshotOffer
-from p2ptrain.strategies.diloco._history.participant import Participant
 from p2ptrain.strategies.diloco._history.soundness import Gpu, Measured, is_spoilt
-from p2ptrain.strategies.diloco._rounds.messages import bits_of, has_bit
+from p2ptrain.strategies.diloco._messages import Holders, SnapshotOffer, bits_of, has_bit
+from p2ptrain.strategies.diloco._state.member import Member
 
 PULLS_MAX = 4
 """Each source sends one part at a time, so a faster one sends more. A server sends two."""
@@ -53,7 +52,7 @@ class Arrival:
 
     def __init__(
         self,
-        member: Participant,
+        member: Member,
         gpu: Gpu,
         leader: PeerId,
         offer: SnapshotOffer,

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from p2ptrain.protocol.signed_envelope import Verified
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.strategies.diloco._history import limits
-from p2ptrain.strategies.diloco._history.messages import Entry, WorkClaim
-from p2ptrain.strategies.diloco._history.participant import Participant
+from p2ptrain.strategies.diloco._messages import Record, WorkClaim
+from p2ptrain.strategies.diloco._state.member import Member
 
 SignedClaim = Verified[WorkClaim]
 
@@ -18,12 +18,12 @@ CLOCKS_S: Seconds = 600.0
 """A leader's clock may reach the founder's date this much sooner."""
 
 
-def added_work(member: Participant, round_: int, examples: int) -> int:
+def added_work(member: Member, round_: int, examples: int) -> int:
     """Return what examples add that have reached one fragment. The rounding evens out over a cycle."""
     return (examples + round_ % member.fragments) // member.fragments
 
 
-def outer_step(member: Participant, voices: int, interval: float) -> tuple[float, float]:
+def outer_step(member: Member, voices: int, interval: float) -> tuple[float, float]:
     """Return the outer rate and momentum that the manifest gives.
 
     `interval` is a share of the run, so a record stays right when the founder changes the goal.
@@ -31,59 +31,59 @@ def outer_step(member: Participant, voices: int, interval: float) -> tuple[float
     return member.rule.outer(voices, interval, 1.0)
 
 
-def used_s(member: Participant, entry: Entry, claims: Sequence[SignedClaim]) -> Seconds:
+def used_s(member: Member, record: Record, claims: Sequence[SignedClaim]) -> Seconds:
     """Return the time that a record uses up under the speed limit."""
     ctx = member.ctx
-    if entry.author == ctx.me and not claims:
-        return max((entry.own, *entry.counted)) / member.fragments / limits.speed_limit(member)
-    own = entry.own
-    for claim, count in zip(claims, entry.counted, strict=False):
+    if record.author == ctx.me and not claims:
+        return max((record.own, *record.counted)) / member.fragments / limits.speed_limit(member)
+    own = record.own
+    for claim, count in zip(claims, record.counted, strict=False):
         # Anybody can make keys, so what no member has signed is the leader's own word.
         if not ctx.membership.allowed(claim.sender, ctx.now):
             own += count
-    return max((own, *entry.counted)) / member.fragments / limits.speed_limit(member) / LENIENCE
+    return max((own, *record.counted)) / member.fragments / limits.speed_limit(member) / LENIENCE
 
 
-def fault(member: Participant, entry: Entry, claims: Sequence[SignedClaim], *, is_trusted: bool) -> str:
+def fault(member: Member, record: Record, claims: Sequence[SignedClaim], *, is_trusted: bool) -> str:
     """Return what is wrong with the record that follows the member's last, or an empty string."""
-    if not _is_signed_for(member, entry, claims):
+    if not _is_signed_for(member, record, claims):
         return "work that no member has signed for"
-    if not is_trusted and used_s(member, entry, claims) > limits.unused_s(member) + limits.SLACK_S:
+    if not is_trusted and used_s(member, record, claims) > limits.unused_s(member) + limits.SLACK_S:
         return "more work than time allows"
-    if not _has_planned_rates(member, entry):
+    if not _has_planned_rates(member, record):
         return "rates that the manifest does not give"
-    if entry.wait_s > limits.longest_wait_s(member) or entry.deadline_s > limits.longest_deadline_s(member):
+    if record.wait_s > limits.longest_wait_s(member) or record.deadline_s > limits.longest_deadline_s(member):
         return "a round that is too long"
-    if ends_early(member, entry.ended, entry.work):
+    if ends_early(member, record.ended, record.work):
         return "an end before the goal"
     return ""
 
 
-def ends_early(member: Participant, ended: int, work: int) -> bool:
+def ends_early(member: Member, ended: int, work: int) -> bool:
     """Another goal than today's may have ended the history once, and means nothing now."""
     return 0 < member.ctx.count.goal == ended and work < member.goal_work and not member.is_overdue(CLOCKS_S)
 
 
-def _is_signed_for(member: Participant, entry: Entry, claims: Sequence[SignedClaim]) -> bool:
+def _is_signed_for(member: Member, record: Record, claims: Sequence[SignedClaim]) -> bool:
     signers = dict.fromkeys(claim.sender for claim in claims)
-    if not len(signers) == len(claims) == len(entry.counted) or entry.author in signers:
+    if not len(signers) == len(claims) == len(record.counted) or record.author in signers:
         return False
-    closed = member.closed_by(entry)
+    closed = member.closed_by(record)
     digest = member.history.digest(closed)  # not known just after a snapshot
-    covered = entry.covered
-    for signed, count in zip(claims, entry.counted, strict=True):
+    covered = record.covered
+    for signed, count in zip(claims, record.counted, strict=True):
         claim = signed.message
         if claim.round != closed or digest not in (None, claim.digest):
             return False
         if count > math.ceil(covered * claim.examples):
             return False
-    if entry.own and not covered:
+    if record.own and not covered:
         return False
-    added = added_work(member, entry.round, entry.own + sum(entry.counted))
-    return entry.work == member.history.tip.work + added
+    added = added_work(member, record.round, record.own + sum(record.counted))
+    return record.work == member.history.tip.work + added
 
 
-def _has_planned_rates(member: Participant, entry: Entry) -> bool:
-    rate, momentum = outer_step(member, entry.voices, entry.interval)
-    is_given = math.isclose(entry.rate, rate) and math.isclose(entry.momentum, momentum, abs_tol=1e-9)
-    return is_given and entry.voices <= len(entry.counted) + 1
+def _has_planned_rates(member: Member, record: Record) -> bool:
+    rate, momentum = outer_step(member, record.voices, record.interval)
+    is_given = math.isclose(record.rate, rate) and math.isclose(record.momentum, momentum, abs_tol=1e-9)
+    return is_given and record.voices <= len(record.counted) + 1

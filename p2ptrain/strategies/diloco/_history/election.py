@@ -13,9 +13,8 @@ from p2ptrain.protocol.limits import PEERS_MAX
 from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.types import PeerId, Seconds, remember
 from p2ptrain.strategies.diloco._history import limits
-from p2ptrain.strategies.diloco._history.messages import Candidacy
-from p2ptrain.strategies.diloco._history.participant import Participant, Rank
-from p2ptrain.strategies.diloco._rounds.messages import MEMBERS_MAX
+from p2ptrain.strategies.diloco._messages import MEMBERS_MAX, Bid
+from p2ptrain.strategies.diloco._state.member import Member, Rank
 
 BIDS = 6
 """A member bids to this many random members in a tick, and to as many servers."""
@@ -47,7 +46,7 @@ class Election:
     unmet: the members that have not been in touch since this one came, and so may have newer weights.
     """
 
-    def __init__(self, member: Participant, own_bid: Callable[[bool], Candidacy]) -> None:
+    def __init__(self, member: Member, own_bid: Callable[[bool], Bid]) -> None:
         self._member = member
         self._ctx = member.ctx
         self._own_bid = own_bid
@@ -62,7 +61,7 @@ class Election:
     def seniority(self) -> int:
         return self.seniors.index(self._ctx.me) if self._ctx.me in self.seniors else MEMBERS_MAX
 
-    def is_stronger(self, peer: PeerId, bid: Candidacy) -> bool:
+    def is_stronger(self, peer: PeerId, bid: Bid) -> bool:
         own = self._own_bid(True)
         if not bid.has_weights or limits.is_invented(bid.round, bid.work, 2):
             return False
@@ -70,7 +69,7 @@ class Election:
             return (bid.work, bid.round) > (own.work, own.round)
         return self._strength(peer, bid) > self._strength(self._ctx.me, own)
 
-    def _strength(self, peer: PeerId, bid: Candidacy) -> tuple[int, ...]:
+    def _strength(self, peer: PeerId, bid: Bid) -> tuple[int, ...]:
         """Return what is compared, in order. Both sides compute the same, so only one of them yields."""
         return (
             bid.has_weights,  # a new server has none
@@ -110,7 +109,7 @@ class Election:
             remember(self._bid_at, peer, self._ctx.now, MEMBERS_MAX)
             self._member.out.send(peer, self._own_bid(False))
 
-    def on_bid(self, peer: PeerId, bid: Candidacy) -> None:
+    def on_bid(self, peer: PeerId, bid: Bid) -> None:
         self.on_answer(peer)
         remember(self._claimed, peer, bid.work, MEMBERS_MAX)
 
@@ -181,5 +180,9 @@ class Election:
         gone = [peer for peer in self.servers if peer not in self._ctx.membership.members]
         known = [*member.servers(), *gone]
         self.servers = sorted(known, key=lambda peer: not member.rank(peer))[:BIDS]
-        in_rounds = member.latest.members if member.latest and member.added_at >= self._sought_at else ()
+        in_rounds = (
+            member.history.latest.members
+            if member.history.latest and member.added_at >= self._sought_at
+            else ()
+        )
         self.unmet = [peer for peer in self.unmet if peer not in self._answered and peer not in in_rounds]

@@ -3,8 +3,8 @@
 import math
 
 from p2ptrain.protocol.types import PeerId, Seconds
-from p2ptrain.strategies.diloco._history.messages import Attendance
-from p2ptrain.strategies.diloco._history.participant import Participant
+from p2ptrain.strategies.diloco._messages import Ready
+from p2ptrain.strategies.diloco._state.member import Member
 
 LONE_CYCLES = 6
 """A lone member's result is its local weights. Each cycle at least halves what 2 bits have left unsent."""
@@ -12,18 +12,18 @@ LONE_CYCLES = 6
 SETTLE_S: Seconds = 120.0
 """With a goal in steps, the end waits this long at most for members that catch up or have steps left."""
 
-Members = dict[PeerId, Attendance]
+Members = dict[PeerId, Ready]
 
 
 class Ending:
-    def __init__(self, member: Participant) -> None:
+    def __init__(self, member: Member) -> None:
         self._member = member
         self._done_at = math.inf
 
     def rounds_so_far(self, members: Members) -> int:
         """Count the last cycle's rounds. It goes on whoever comes or goes, unless the goal was raised."""
         member = self._member
-        latest = member.latest
+        latest = member.history.latest
         if latest is None or latest.ended:
             return 0
         if member.goal_work:
@@ -58,7 +58,7 @@ class Ending:
             return True
         if len(members) == 1:
             return all(one.is_done for one in members.values())
-        recent = (member.entry(member.history.tip.round - age) for age in range(member.overlap + 1))
+        recent = (member.history.record(member.history.tip.round - age) for age in range(member.overlap + 1))
         cycle = max((one.own + sum(one.counted) for one in recent if one), default=0)
         is_most = 2 * sum(one.is_done for one in members.values()) > len(members)
         return is_most or member.history.tip.work + cycles * cycle >= member.goal_work

@@ -14,30 +14,27 @@ from p2ptrain.protocol.effects import Effect, Note, Train
 from p2ptrain.protocol.inputs import PeerDown, Pulled, PullFailed, TrainerReady
 from p2ptrain.protocol.limits import MEMORY_BYTES_MAX
 from p2ptrain.protocol.types import Seconds
-from p2ptrain.strategies.diloco._history import messages, status
-from p2ptrain.strategies.diloco._history.ancestry import Label
+from p2ptrain.strategies.diloco import _messages as messages
+from p2ptrain.strategies.diloco._history import status
 from p2ptrain.strategies.diloco._history.answers import Answers
 from p2ptrain.strategies.diloco._history.checks import CLOCKS_S
 from p2ptrain.strategies.diloco._history.following import Following
-from p2ptrain.strategies.diloco._history.gauges import Gauges
 from p2ptrain.strategies.diloco._history.hand_over import HandOver
 from p2ptrain.strategies.diloco._history.keeper import Keeper
-from p2ptrain.strategies.diloco._history.messages import Entry
 from p2ptrain.strategies.diloco._history.offers import Offers
-from p2ptrain.strategies.diloco._history.participant import Participant
 from p2ptrain.strategies.diloco._history.reading import DataRead, Reading, ReadingMemory
 from p2ptrain.strategies.diloco._history.records import Records
-from p2ptrain.strategies.diloco._history.register import Register
 from p2ptrain.strategies.diloco._history.resting import Resting
-from p2ptrain.strategies.diloco._history.sender import Sender
 from p2ptrain.strategies.diloco._history.states import State
 from p2ptrain.strategies.diloco._history.watch import Watch
-from p2ptrain.strategies.diloco._rounds import messages as in_round
+from p2ptrain.strategies.diloco._messages import MEMBERS_MAX, Record
 from p2ptrain.strategies.diloco._rounds import schedule
 from p2ptrain.strategies.diloco._rounds.aggregator import Aggregator
 from p2ptrain.strategies.diloco._rounds.auditor import Auditor
-from p2ptrain.strategies.diloco._rounds.member import Rule
-from p2ptrain.strategies.diloco._rounds.messages import MEMBERS_MAX, Record
+from p2ptrain.strategies.diloco._rounds.contributor import Contributor
+from p2ptrain.strategies.diloco._state.ancestry import Label
+from p2ptrain.strategies.diloco._state.member import Member, Rule
+from p2ptrain.strategies.diloco._state.register import Register
 
 TICK_S: Seconds = 1.5
 
@@ -59,13 +56,13 @@ class Best(Struct, frozen=True):
 
 
 class HistoryMemory(Struct, frozen=True):
-    """State that survives a restart, beside the shared weights and their label. See `Participant`."""
+    """State that survives a restart, beside the shared weights and their label. See `Member`."""
 
     since: list[int]
     followed: int
     moved: dict[int, bytes]
     lost: float
-    records: list[Entry]
+    records: list[Record]
     best: Best
     reading: ReadingMemory | None = None
 
@@ -73,7 +70,6 @@ class HistoryMemory(Struct, frozen=True):
 class Engine:
     """One member's history. `on_applied` is called with each record once it is in the weights."""
 
-    GAUGES = Gauges
     MEMORY_FIELD = "history"
     """Where the strategy's `Memory` keeps what `memory` returns."""
 
@@ -86,7 +82,7 @@ class Engine:
         *,
         serves: bool = False,
     ) -> None:
-        member = self.member = cast("Participant", Participant.of(ctx, rule, ready))
+        member = self.member = Member.of(ctx, rule, ready)
         member.serves = serves
         member.register = Register.decode(ctx.board.register)
         member.has_buffers = ready.numbers > ready.parameters and not ctx.count.goal
@@ -94,21 +90,21 @@ class Engine:
         self._ctx = ctx
         self._out = member.out
         self._reading = Reading(member, ready)
-        self._sender = Sender(member, self._reading)
+        self._contributor = Contributor(member, self._reading.stretch)
         self._aggregator = Aggregator(member)
         self._auditor = Auditor(member)
-        self._watch = Watch(member, self._sender, self._auditor, on_applied)
-        self.own = self._watch.own = Following(member, self._sender, self._auditor, self._watch)
+        self._watch = Watch(member, self._contributor, self._auditor, on_applied)
+        self.own = self._watch.own = Following(member, self._contributor, self._auditor, self._watch)
         self._records = Records(self.own, self._take_part)
         self._keeper = Keeper(self.own)
         self._offers = Offers(self.own, self._keeper)
         self._answers = Answers(self.own)
-        self._hand_over = HandOver(self.own, self._sender)
+        self._hand_over = HandOver(self.own, self._contributor)
         self._best = Best()
         self._ticked_at = member.unix_time
         self._alone_at = math.inf
         self._apart_since = ctx.now
-        self._resting = Resting(self.own, self._sender)
+        self._resting = Resting(self.own, self._contributor)
 
     def start(self, memory: HistoryMemory | None) -> None:
         member = self.member
@@ -124,7 +120,7 @@ class Engine:
         self._resume(memory.records if memory else [])
         self._out.after("tick", TICK_S, self._on_tick)
 
-    def _resume(self, records: list[Entry]) -> None:
+    def _resume(self, records: list[Record]) -> None:
         def on_opened(has_worked: bool) -> None:
             if has_worked:
                 self._keeper.resume()
@@ -138,12 +134,12 @@ class Engine:
         """The last records go along, so that the member can redo them and others can replay them."""
         member = self.member
         room = MEMORY_BYTES_MAX * 3 // 4
-        records: list[Entry] = []
-        while entry := member.entry(member.history.applied.round - len(records)):
-            room -= len(msgspec.msgpack.encode(entry))
+        records: list[Record] = []
+        while record := member.history.record(member.history.applied.round - len(records)):
+            room -= len(msgspec.msgpack.encode(record))
             if room < 0:
                 break
-            records.append(entry)
+            records.append(record)
         return HistoryMemory(
             member.since,
             member.followed,
@@ -164,7 +160,7 @@ class Engine:
             case PeerDown():
                 self._aggregator.on_peer_down(event.peer)
                 if not self.member.is_present(event.peer):
-                    self.own.leader.on_left(event.peer)
+                    self.own.leader.collector.on_left(event.peer)
                 self.own.watch_leader()
             case _ if event is not None:
                 self._out.deliver(event)
@@ -181,7 +177,7 @@ class Engine:
     # -- for the strategy ------------------------------------------------------------------------------
 
     @property
-    def record(self) -> Entry | None:
+    def record(self) -> Record | None:
         """The current round's record; None if this member is in no rounds."""
         record = self.own.record
         return record if record and record.members else None
@@ -216,11 +212,11 @@ class Engine:
     def last_cycle_s(self) -> Seconds:
         """The least time of a group's last cycle. It begins that early, or all would idle through it."""
         member = self.member
-        members = len(member.latest.members) if member.latest else 1
+        members = len(member.history.latest.members) if member.history.latest else 1
         if members <= 1:
             return 0.0
         size_bytes = member.fragments * schedule.sent_bytes(member.fragment_bytes, members, members)
-        rate = max(self._sender.rate, schedule.USUAL_RATE)
+        rate = max(self._contributor.rate, schedule.USUAL_RATE)
         return max(size_bytes / rate, schedule.CYCLE_S_PER_MEMBER * members)
 
     @property
@@ -293,7 +289,7 @@ class Engine:
 
     def drop_local_work(self) -> None:
         """Book that the strategy has put the shared weights in place of the local ones."""
-        self._sender.drop_all()
+        self._contributor.drop_all()
 
     def second_objection(self, loss: float) -> None:
         """Agree with a member that has found the shared weights spoilt, and leave the rest to the keeper."""
@@ -361,7 +357,7 @@ class Engine:
         if own.state not in (State.OPENING, State.RESTING):
             if has_slept:
                 own.seek()
-            self._sender.spare_the_line()
+            self._contributor.spare_the_line()
             self._offers.leave_abandoned()
             own.on_tick()
             self._keeper.on_tick()
@@ -369,13 +365,15 @@ class Engine:
             member.followed = member.work.samples  # the steps during an election fit into the next update
         self._resting.review()
         if member.is_done:
-            self._sender.hurry()
+            self._contributor.hurry()
         if not status.is_apart(own):
             self._apart_since = self._ctx.now
         if member.serves:
             self._ctx.board.warnings = status.server_warnings(member, is_too_large=self._offers.is_too_large)
         else:
-            self._ctx.board.warnings = status.warnings(own, self._sender, self._ctx.now - self._apart_since)
+            self._ctx.board.warnings = status.warnings(
+                own, self._contributor, self._ctx.now - self._apart_since
+            )
 
     def _on_peer_message(self, incoming: PeerMessage) -> None:
         own = self.own
@@ -392,27 +390,27 @@ class Engine:
                 self._keeper.on_appraisal(peer, message)
             case _ if own.state in (State.OPENING, State.RESTING):
                 pass
-            case messages.Attendance() if message.kept:
+            case messages.Ready() if message.kept:
                 self._keeper.offer(peer, message)
-            case messages.Attendance():
+            case messages.Ready():
                 if message.is_trying:
                     self._keeper.tell(peer)
-                self._offers.on_attendance(peer)
+                self._offers.on_ready(peer)
                 self._answers.answer(peer, message)
-            case messages.Candidacy():
+            case messages.Bid():
                 self._keeper.tell(peer)
                 own.on_bid(peer, message)
             case _ if own.state is State.FINISHED:
                 pass
-            case in_round.Contribution():
+            case messages.Contribution():
                 self._aggregator.on_contribution(incoming, message)
-            case Entry():
-                self._records.on_entry(incoming, message)
+            case Record():
+                self._records.on_record(incoming, message)
             case messages.WorkClaim():
                 own.leader.tally.on_claim(incoming, message)
-            case in_round.Aggregated():
-                own.leader.on_aggregated(peer, message)
-            case in_round.Redirect():
+            case messages.Aggregated():
+                own.leader.collector.on_aggregated(peer, message)
+            case messages.Redirect():
                 own.on_redirect(peer, message)
             case messages.SnapshotOffer():
                 self._offers.on_offer(incoming, message)
@@ -424,16 +422,16 @@ class Engine:
                 self._offers.on_ruling(peer, message)
             case messages.Appraise():
                 own.appraiser.is_asked |= peer in (own.other, self._ctx.me) and bool(self.member.rank(peer))
-            case in_round.Recall():
+            case messages.Recall():
                 self._aggregator.on_recall(peer, message)
-            case in_round.Challenge():
+            case messages.Challenge():
                 self._aggregator.on_challenge(peer, message)
-            case in_round.Proof():
+            case messages.Proof():
                 self._auditor.on_proof(incoming, message)
-            case in_round.Complaint():
+            case messages.Complaint():
                 self._watch.on_complaint(peer, message)
 
-    def _take_part(self, entry: Entry) -> None:
+    def _take_part(self, record: Record) -> None:
         if not self.member.serves:
-            self._aggregator.on_record(entry)
-            self._sender.on_record(entry)
+            self._aggregator.on_record(record)
+            self._contributor.on_record(record)

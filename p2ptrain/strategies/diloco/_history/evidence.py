@@ -12,9 +12,9 @@ from enum import Enum, auto
 from p2ptrain.coordination.claims import claim_limit
 from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.strategies.diloco._history import checks, limits
-from p2ptrain.strategies.diloco._history.ancestry import Label
-from p2ptrain.strategies.diloco._history.messages import SnapshotOffer
-from p2ptrain.strategies.diloco._history.participant import Participant
+from p2ptrain.strategies.diloco._messages import SnapshotOffer
+from p2ptrain.strategies.diloco._state.ancestry import Label
+from p2ptrain.strategies.diloco._state.member import Member
 
 TOLERANCE = 0.02
 """An untrusted snapshot's loss may be above the member's by this share, and by the evaluation's noise."""
@@ -55,7 +55,7 @@ def label_of(offer: SnapshotOffer) -> Label:
     return Label(offer.position, offer.terms, offer.parameters)
 
 
-def is_possible(member: Participant, offer: SnapshotOffer) -> bool:
+def is_possible(member: Member, offer: SnapshotOffer) -> bool:
     """Return whether an offer could be of this swarm's model at all."""
     position = offer.position
     plan = member.ctx.manifest.plan
@@ -73,7 +73,7 @@ def is_possible(member: Participant, offer: SnapshotOffer) -> bool:
 
 
 def witnesses(
-    member: Participant, sender: PeerId, offer: SnapshotOffer, claims: Sequence[checks.SignedClaim], own: int
+    member: Member, sender: PeerId, offer: SnapshotOffer, claims: Sequence[checks.SignedClaim], own: int
 ) -> int:
     """Count the members that have signed for about the work of an offer, and for more than `own`."""
     ctx = member.ctx
@@ -85,12 +85,12 @@ def witnesses(
     return len(signers)
 
 
-def needed_s(member: Participant, offer: SnapshotOffer, signers: int) -> Seconds:
+def needed_s(member: Member, offer: SnapshotOffer, signers: int) -> Seconds:
     """Return the time that the further work of an offer takes at the speed limit."""
     return max(0, offer.position.work - member.history.tip.work) / signers / limits.speed_limit(member)
 
 
-def had_time_apart(member: Participant, sender: PeerId, offer: SnapshotOffer, signers: int) -> bool:
+def had_time_apart(member: Member, sender: PeerId, offer: SnapshotOffer, signers: int) -> bool:
     """Return whether an offer is of another branch that had time for its further work while they were apart.
 
     Time that one branch has been believed for is used up, so repeating the claim gains nothing.
@@ -102,7 +102,7 @@ def had_time_apart(member: Participant, sender: PeerId, offer: SnapshotOffer, si
     return needed_s(member, offer, signers) <= min(apart_s, unused_s, APART_MAX_S)
 
 
-def use_time(member: Participant, sender: PeerId, offer: SnapshotOffer, signers: int) -> None:
+def use_time(member: Member, sender: PeerId, offer: SnapshotOffer, signers: int) -> None:
     """Account for the work of a snapshot that is being taken."""
     seconds = needed_s(member, offer, signers)
     if seconds <= limits.unused_s(member) + limits.SLACK_S:
@@ -112,7 +112,7 @@ def use_time(member: Participant, sender: PeerId, offer: SnapshotOffer, signers:
 
 
 def ground_of(
-    member: Participant, sender: PeerId, offer: SnapshotOffer, signers: int, company: int, *, is_at_tip: bool
+    member: Member, sender: PeerId, offer: SnapshotOffer, signers: int, company: int, *, is_at_tip: bool
 ) -> Ground:
     """Judge a stranger's offer. `company` counts those that have lately been in rounds here.
 

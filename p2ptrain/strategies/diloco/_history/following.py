@@ -17,22 +17,30 @@ from functools import partial
 from p2ptrain.protocol.effects import Note
 from p2ptrain.protocol.types import PeerId, Seconds, remember, short
 from p2ptrain.strategies.diloco._history import limits
-from p2ptrain.strategies.diloco._history.ancestry import Label
 from p2ptrain.strategies.diloco._history.appraiser import Appraiser
 from p2ptrain.strategies.diloco._history.arrival import Arrival
 from p2ptrain.strategies.diloco._history.election import Election
 from p2ptrain.strategies.diloco._history.evidence import Ground
 from p2ptrain.strategies.diloco._history.leader import Leader
-from p2ptrain.strategies.diloco._history.messages import Attendance, Candidacy, Entry, Objection, Ruling
-from p2ptrain.strategies.diloco._history.participant import Participant
-from p2ptrain.strategies.diloco._history.replica import LabelledReplica, Then
-from p2ptrain.strategies.diloco._history.sender import Sender
 from p2ptrain.strategies.diloco._history.snapshots import Snapshots
 from p2ptrain.strategies.diloco._history.soundness import Gpu
 from p2ptrain.strategies.diloco._history.states import FREE, NEXT, State, Tie
+from p2ptrain.strategies.diloco._messages import (
+    MEMBERS_MAX,
+    WAIT_MAX_S,
+    Bid,
+    Objection,
+    Ready,
+    Record,
+    Redirect,
+    Ruling,
+    bits_of,
+)
 from p2ptrain.strategies.diloco._rounds.auditor import Auditor
-from p2ptrain.strategies.diloco._rounds.messages import MEMBERS_MAX, WAIT_MAX_S, Redirect, bits_of
-from p2ptrain.strategies.diloco._rounds.replica import Listener
+from p2ptrain.strategies.diloco._rounds.contributor import Contributor
+from p2ptrain.strategies.diloco._rounds.replica import Listener, Replica, Then
+from p2ptrain.strategies.diloco._state.ancestry import Label
+from p2ptrain.strategies.diloco._state.member import Member
 
 RECORDS_AT_ONCE = 8
 
@@ -59,16 +67,18 @@ class Following:
     wants_place: false for a server, and for a member that has handed over all its work.
     """
 
-    def __init__(self, member: Participant, sender: Sender, auditor: Auditor, listener: Listener) -> None:
+    def __init__(
+        self, member: Member, contributor: Contributor, auditor: Auditor, listener: Listener
+    ) -> None:
         self.member = member
         self._ctx = member.ctx
         self._out = member.out
-        self._sender = sender
+        self._contributor = contributor
         self.snapshots = Snapshots(member)
         self.gpu = Gpu(member)
         self.appraiser = Appraiser(member)
-        self.replica = LabelledReplica(member, sender, auditor, listener)
-        self.leader = Leader(member, self.replica, auditor, self.attendance)
+        self.replica = Replica(member, contributor, auditor, listener)
+        self.leader = Leader(member, self.replica, auditor, self.ready)
         self.election = Election(member, self._bid)
         self.state = State.OPENING
         self.tie: Tie | None = None
@@ -83,9 +93,9 @@ class Following:
         return self.tie.peer if self.tie else None
 
     @property
-    def record(self) -> Entry | None:
+    def record(self) -> Record | None:
         """The current round's record; None if there are no rounds."""
-        return self.member.latest if self.leader.is_active or self.state is State.FOLLOWING else None
+        return self.member.history.latest if self.leader.is_active or self.state is State.FOLLOWING else None
 
     @property
     def is_outdated(self) -> bool:
@@ -140,7 +150,7 @@ class Following:
         self._enter(State.TRYING, tie)
         self.replica.newest = tie.round
         self.ask()
-        self._sender.repeat_claims(tie.peer)
+        self._contributor.repeat_claims(tie.peer)
 
     def load(self, tie: Tie, arrival: Arrival) -> None:
         self._enter(State.LOADING, tie)
@@ -260,7 +270,7 @@ class Following:
         leader = self.leader
         if self.state is State.SEEKING and (self.member.serves or self.election.has_sought()):
             self.lead()
-        leader.go_on()
+        leader.collector.go_on()
         if self.state is not State.LEADING or leader.is_active:
             return
         heir = leader.followers.heir()
@@ -317,12 +327,12 @@ class Following:
         elif now - tie.outranks_since > YIELD_S + 2 * allowed_s:
             self.refuse("refused_round", "it does not hand over to a trusted member")
 
-    def on_bid(self, peer: PeerId, bid: Candidacy) -> None:
+    def on_bid(self, peer: PeerId, bid: Bid) -> None:
         election = self.election
         election.on_bid(peer, bid)
         # Only those who follow nobody begin an exchange of bids, so no round should wait for this one.
         if not bid.is_reply:
-            self.leader.on_left(peer)
+            self.leader.collector.on_left(peer)
         if self.tie is not None and peer == self.tie.peer and self._has_lost_its_claim(self.tie, bid):
             self.give_up()
         if self.tie is not None and not self.leader.is_active:
@@ -335,7 +345,7 @@ class Following:
             self._out.send(peer, self._bid(True))
         self.lead_on()
 
-    def _has_lost_its_claim(self, tie: Tie, bid: Candidacy) -> bool:
+    def _has_lost_its_claim(self, tie: Tie, bid: Bid) -> bool:
         if self.state is State.FOLLOWING:
             return not bid.is_reply  # it has restarted, or lost this member
         return bid.work < tie.own_work
@@ -351,7 +361,7 @@ class Following:
     def on_redirect(self, peer: PeerId, redirect: Redirect) -> None:
         """Bid even to a leader that seems to be away: after a partition, its next dial can be minutes off."""
         if redirect.leader != self._ctx.me:
-            self.leader.on_left(peer)
+            self.leader.collector.on_left(peer)
         if peer == self.other:
             self.give_up()
         self.election.on_answer(peer)
@@ -365,10 +375,10 @@ class Following:
         if self.state in FREE and not self._ctx.paused:
             self.election.send_bids(self.leader.followers.audience(), is_settled=self.leader.is_active)
 
-    def _bid(self, is_reply: bool) -> Candidacy:
+    def _bid(self, is_reply: bool) -> Bid:
         member = self.member
         is_finished = self.state is State.FINISHED
-        return Candidacy(
+        return Bid(
             has_weights=member.has_ended if is_finished else member.has_weights,
             work=member.history.tip.work if is_finished else member.standing,
             round=member.history.tip.round,
@@ -382,25 +392,25 @@ class Following:
         """Ask the leader or the candidate for the next records, or for what stands in for them."""
         if self.tie is not None:
             self.tie.expected = self.member.history.tip.round + RECORDS_AT_ONCE
-            self._out.send(self.tie.peer, self.attendance(wants=True))
+            self._out.send(self.tie.peer, self.ready(wants=True))
 
-    def attendance(self, *, wants: bool = False) -> Attendance:
+    def ready(self, *, wants: bool = False) -> Ready:
         member = self.member
         work = self.member.work
         tie = self.tie
         snapshot, parts = self._held_parts()
-        members = member.latest.members if member.latest else ()
-        return Attendance(
+        members = member.history.latest.members if member.history.latest else ()
+        return Ready(
             round=member.history.tip.round,
             digest=member.history.tip.digest,
             applied=member.history.applied.round,
             wants=wants,
             is_trying=self.state is not State.FOLLOWING,
-            rate=min(self._sender.rate, 1e12),
+            rate=min(self._contributor.rate, 1e12),
             step_s=min(work.step_s, WAIT_MAX_S),
             step=work.step,
             is_done=member.is_done,
-            line=min(self._sender.line, 1e12),
+            line=min(self._contributor.line, 1e12),
             trains=self.wants_place,
             is_leaving=self._ctx.board.is_leaving,
             left_s=min(max(work.done_at - self._ctx.now, 0.0), WAIT_MAX_S),

@@ -8,8 +8,8 @@ from enum import Enum, auto
 
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.strategies.diloco._history.following import Following
-from p2ptrain.strategies.diloco._history.sender import Sender
 from p2ptrain.strategies.diloco._history.states import State
+from p2ptrain.strategies.diloco._rounds.contributor import Contributor
 
 CYCLES = 2
 """The first sends the last steps, and the second most of what 2 bits have left of them."""
@@ -28,10 +28,10 @@ class Stage(Enum):
 
 
 class HandOver:
-    def __init__(self, own: Following, sender: Sender) -> None:
+    def __init__(self, own: Following, contributor: Contributor) -> None:
         self._own = own
         self._member = own.member
-        self._sender = sender
+        self._contributor = contributor
         self._stage = Stage.STAYING
         self._in_touch_at = -math.inf
 
@@ -49,9 +49,9 @@ class HandOver:
         if self._stage is Stage.STAYING:
             self._begin()
         if self._stage is Stage.SENDING:
-            self._sender.hurry()
+            self._contributor.hurry()
             is_ending = member.is_done and member.goal > 0  # the last cycle takes in everything
-            if member.has_ended or (self._sender.settled >= CYCLES * member.fragments and not is_ending):
+            if member.has_ended or (self._contributor.settled >= CYCLES * member.fragments and not is_ending):
                 self._stage = Stage.SERVING
             elif ctx.now - self._in_touch_at > GRACE_S or own.state is State.LOADING:
                 self._stage = Stage.DONE
@@ -75,7 +75,7 @@ class HandOver:
         else:
             self._stage = Stage.SENDING
             ctx.board.is_stranded = self._is_in_touch() or bool(own.election.servers)
-            self._sender.settled = 0
+            self._contributor.settled = 0
             own.ask()  # the leader hurries once it knows
 
     def _is_in_touch(self) -> bool:

@@ -16,24 +16,26 @@ from p2ptrain.coordination import _wear
 from p2ptrain.protocol.effects import Note
 from p2ptrain.protocol.types import PeerId, Seconds, remember, short
 from p2ptrain.strategies.diloco._history import evidence
-from p2ptrain.strategies.diloco._history.ancestry import Label
 from p2ptrain.strategies.diloco._history.following import Following
-from p2ptrain.strategies.diloco._history.messages import (
+from p2ptrain.strategies.diloco._history.soundness import Measured, is_spoilt
+from p2ptrain.strategies.diloco._history.states import State
+from p2ptrain.strategies.diloco._messages import (
+    MEMBERS_MAX,
     Appraisal,
     Appraise,
-    Attendance,
     Holder,
     Holders,
     Objection,
+    Position,
+    Ready,
     Ruling,
     SnapshotOffer,
+    bits_of,
 )
-from p2ptrain.strategies.diloco._history.participant import Rank
-from p2ptrain.strategies.diloco._history.register import Kept, Mark, Register, Report, Rollback
-from p2ptrain.strategies.diloco._history.replica import Then
-from p2ptrain.strategies.diloco._history.soundness import Measured, is_spoilt
-from p2ptrain.strategies.diloco._history.states import State
-from p2ptrain.strategies.diloco._rounds.messages import MEMBERS_MAX, Position, bits_of
+from p2ptrain.strategies.diloco._rounds.replica import Then
+from p2ptrain.strategies.diloco._state.ancestry import Label
+from p2ptrain.strategies.diloco._state.member import Rank
+from p2ptrain.strategies.diloco._state.register import Kept, Mark, Register, Report, Rollback
 
 OBJECTION_S: Seconds = 900.0
 """An objection counts this long, while the keeper waits for others."""
@@ -167,9 +169,9 @@ class Keeper:
                 self._out.add(Note("kept_snapshot", {"round": offer.position.round, "loss": report.loss}))
                 self._publish(self._with(self._register, Kept(offer, self._member.unix_time, (report,))))
 
-    def offer(self, peer: PeerId, said: Attendance) -> None:
+    def offer(self, peer: PeerId, said: Ready) -> None:
         """Answer a member that wants to compare its weights with a kept snapshot."""
-        self._own.leader.on_left(peer)
+        self._own.leader.collector.on_left(peer)
         if kept := self._register.find(said.kept):
             everything = bits_of(list(range(len(kept.offer.parts))))
             self._out.send(peer, kept.offer)

@@ -7,15 +7,14 @@ from statistics import median_low
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.strategies.diloco._history import checks, limits
 from p2ptrain.strategies.diloco._history.ending import Ending, Members
-from p2ptrain.strategies.diloco._history.messages import EXAMPLES_MAX, Attendance, Entry
 from p2ptrain.strategies.diloco._history.pace import Pace, pace_of, slice_rates
-from p2ptrain.strategies.diloco._history.participant import Participant
-from p2ptrain.strategies.diloco._history.replica import LabelledReplica
-from p2ptrain.strategies.diloco._history.roster import Roster
 from p2ptrain.strategies.diloco._history.tally import Count, Tally
+from p2ptrain.strategies.diloco._messages import EXAMPLES_MAX, WAIT_MAX_S, Mean, Ready, Record
 from p2ptrain.strategies.diloco._rounds.auditor import Auditor
 from p2ptrain.strategies.diloco._rounds.collector import Collector, OpenRound
-from p2ptrain.strategies.diloco._rounds.messages import WAIT_MAX_S, Mean, Record
+from p2ptrain.strategies.diloco._rounds.followers import Followers
+from p2ptrain.strategies.diloco._rounds.replica import Replica
+from p2ptrain.strategies.diloco._state.member import Member
 
 GATHER_S: Seconds = 2.5
 """A new leader waits this long for a better one, since two that both write a record split the history."""
@@ -28,35 +27,41 @@ BEHIND_MAX = 16
 could come faster than a crowd gets the old ones. A server's line is enough for one."""
 
 
-class Leader(Collector):
-    """Args: `attendance` describes this member as its followers describe themselves.
+class Leader:
+    """Args: `ready` describes this member as its followers describe themselves.
 
     wants_keyframe: the next record is to be one, because somebody needs a snapshot.
     """
 
-    _member: Participant
-    followers: Roster
-
     def __init__(
         self,
-        member: Participant,
-        replica: LabelledReplica,
+        member: Member,
+        replica: Replica,
         auditor: Auditor,
-        attendance: Callable[[], Attendance],
+        ready: Callable[[], Ready],
     ) -> None:
-        super().__init__(member, auditor, replica.offered)
+        self._member = member
+        self._ctx = member.ctx
+        self._out = member.out
+        self.followers = Followers(member)
+        self.collector = Collector(member, auditor, self.followers, replica.offered, self._publish)
         self.tally = Tally(member)
         self._replica = replica
-        self._attendance = attendance
+        self._ready = ready
         self._ending = Ending(member)
         self.resign()
 
     def resign(self) -> None:
-        super().resign()
-        self.followers = Roster(self._member)
+        self.collector.clear()
+        self.followers.clear()
         self.wants_keyframe = False
         self._term = b""
         self._gathers_until: Seconds = math.inf
+
+    @property
+    def is_active(self) -> bool:
+        """Whether it runs rounds."""
+        return bool(self.collector.open)
 
     def start_if_due(self) -> None:
         """Write a first record, once there has been a reason to for a while."""
@@ -70,9 +75,9 @@ class Leader(Collector):
         if now < self._gathers_until + extra_s:
             return
         self._gathers_until = math.inf
-        self._inherit(self._members())
+        self.collector.inherit(self._members())
         # If the next record closes an inherited round, it follows once that round is complete.
-        if member.history.tip.round + 1 - member.overlap not in self._open:
+        if member.history.tip.round + 1 - member.overlap not in self.collector.open:
             self._publish()
 
     def _has_reason(self) -> bool:
@@ -87,18 +92,14 @@ class Leader(Collector):
         return bool(members) or self.wants_keyframe
 
     def _misses_members(self) -> bool:
-        latest = self._member.latest
+        latest = self._member.history.latest
         if latest is None:
             return False
         here = [self._ctx.me, latest.author, *self.followers.audience()]
         return any(peer not in here and self._ctx.can_take_part(peer) for peer in latest.members)
 
-    def _can_test(self, record: Record) -> bool:
-        """A server never has an update to compare with. It goes by length, and by its members' complaints."""
-        return self._member.serves or super()._can_test(record)
-
     def _members(self) -> Members:
-        return self.followers.members(self._attendance())
+        return self.followers.members(self._ready())
 
     # -- the next record -------------------------------------------------------------------------------
 
@@ -106,7 +107,7 @@ class Leader(Collector):
         member = self._member
         followers = self.followers
         tip = member.history.tip
-        before = self._open.get(tip.round)
+        before = self.collector.open.get(tip.round)
         if before is not None and before.is_inherited:
             before = None
         means, count = self._close(tip.round + 1 - member.overlap)
@@ -128,10 +129,10 @@ class Leader(Collector):
             member.round_s = member.round_s or pace.round_s
         interval = self._interval(pace, count.voices)
         rate, momentum = checks.outer_step(member, count.voices, interval)
-        has_ended = is_complete and not self._open
+        has_ended = is_complete and not self.collector.open
         is_keyframe = self.wants_keyframe and not is_final  # the result is not rounded
         self._term = self._term or member.unique_digest()[:8]
-        entry = Entry(
+        record = Record(
             round=tip.round + 1,
             parent=tip.digest,
             means=means,
@@ -142,7 +143,7 @@ class Leader(Collector):
             members=tuple(members),
             slices=slices,
             wait_s=self._wait_s(before, members, pace, is_final=is_final),
-            deadline_s=min(pace.deadline_s * self._patience, limits.longest_deadline_s(member)),
+            deadline_s=min(pace.deadline_s * self.collector.patience, limits.longest_deadline_s(member)),
             step_s=pace.step_s,
             step=median_low([one.step for one in members.values()] or [0]),
             checked=self._replica.check[0],
@@ -158,20 +159,19 @@ class Leader(Collector):
             servers=servers,
             **count._asdict(),
         )
-        self._send(entry, before, is_final=is_final)
+        self._send(record, before, is_final=is_final)
 
-    def _send(self, entry: Entry, before: OpenRound | None, *, is_final: bool) -> None:
+    def _send(self, record: Record, before: OpenRound | None, *, is_final: bool) -> None:
         self.wants_keyframe = False
-        self._published = entry.round
-        self._held_at = math.inf
-        if entry.slices:
+        self.collector.on_published(record.round)
+        if record.slices:
             is_steady = before is not None and len(before.record.members) > 1
-            self._begin(entry, before if is_steady else None, is_final=is_final)
+            self.collector.begin(record, before if is_steady else None, is_final=is_final)
         for peer in (self._ctx.me, *self.followers.audience()):
-            self._out.send(peer, entry)
+            self._out.send(peer, record)
 
     def _close(self, round_: int) -> tuple[tuple[Mean, ...], Count]:
-        closed = self._open.pop(round_, None)
+        closed = self.collector.open.pop(round_, None)
         if closed is None:
             return (), Count()
         means = tuple(closed.means[one] for one in closed.record.slices if one in closed.means)

@@ -8,8 +8,8 @@ import math
 
 from p2ptrain.protocol.limits import UPLOAD_MIN
 from p2ptrain.protocol.types import Seconds
-from p2ptrain.strategies.diloco._history.participant import Participant
-from p2ptrain.strategies.diloco._rounds.messages import WAIT_MAX_S
+from p2ptrain.strategies.diloco._messages import WAIT_MAX_S
+from p2ptrain.strategies.diloco._state.member import Member
 
 FASTER_MAX = 10.0
 FLOPS_MAX = 100e12
@@ -38,13 +38,13 @@ def is_invented(round_: int, work: int, factor: int = 1) -> bool:
     return round_ > factor * ROUND_MAX or work > factor * WORK_MAX
 
 
-def planned_speed(member: Participant) -> float:
+def planned_speed(member: Member) -> float:
     """Return the examples a second that the plan expects of a member; 0 without a plan."""
     manifest = member.ctx.manifest
     return member.work.batch / manifest.plan.step_s if manifest.plan and manifest.step_tokens else 0.0
 
 
-def speed_limit(member: Participant) -> float:
+def speed_limit(member: Member) -> float:
     """It is inf unless the goal is in tokens, since only then does work set the rate and end the run."""
     if not member.goal_work:
         return math.inf
@@ -52,21 +52,21 @@ def speed_limit(member: Participant) -> float:
     return max(FASTER_MAX * planned_speed(member), FLOPS_MAX / flops)
 
 
-def unused_s(member: Participant) -> Seconds:
+def unused_s(member: Member) -> Seconds:
     """Return the time that the history has not used up. It is negative if it has drawn on `SLACK_S`."""
     if member.accounted > member.unix_time + 2 * SLACK_S:  # the clock was put back
         member.accounted = member.unix_time
     return member.unix_time - member.accounted
 
 
-def use_time(member: Participant, seconds: Seconds, *, is_current: bool) -> None:
+def use_time(member: Member, seconds: Seconds, *, is_current: bool) -> None:
     """Account for new work. A member that catches up still needs the time for which it was away."""
     member.accounted = min(member.accounted + seconds, member.unix_time + SLACK_S)
     if is_current:
         member.accounted = max(member.accounted, member.unix_time - SAVED_MAX_S)
 
 
-def longest_round_s(member: Participant) -> Seconds:
+def longest_round_s(member: Member) -> Seconds:
     plan = member.ctx.manifest.plan
     cycle_s = max(CYCLE_MAX_S, 4 * member.rule.interval * _step_s(member))
     if plan is not None:
@@ -74,19 +74,19 @@ def longest_round_s(member: Participant) -> Seconds:
     return max(cycle_s / member.fragments, _slowest_s(member))
 
 
-def longest_wait_s(member: Participant) -> Seconds:
+def longest_wait_s(member: Member) -> Seconds:
     return min(member.overlap * longest_round_s(member), WAIT_MAX_S)
 
 
-def longest_deadline_s(member: Participant) -> Seconds:
+def longest_deadline_s(member: Member) -> Seconds:
     return min(DEADLINE_MAX_S + 16 * _step_s(member) + member.overlap * _slowest_s(member), WAIT_MAX_S)
 
 
-def _step_s(member: Participant) -> Seconds:
+def _step_s(member: Member) -> Seconds:
     plan = member.ctx.manifest.plan
     return plan.step_s if plan else UNPLANNED_STEP_S
 
 
-def _slowest_s(member: Participant) -> Seconds:
+def _slowest_s(member: Member) -> Seconds:
     """Return the time of a round on the slowest line."""
     return 2 * member.fragment_bytes / UPLOAD_MIN

@@ -12,10 +12,10 @@ from p2ptrain.strategies.diloco._history.arrival import Arrival, Outcome
 from p2ptrain.strategies.diloco._history.evidence import Ground
 from p2ptrain.strategies.diloco._history.following import Following
 from p2ptrain.strategies.diloco._history.keeper import Keeper
-from p2ptrain.strategies.diloco._history.messages import Holders, Objection, Referral, Ruling, SnapshotOffer
-from p2ptrain.strategies.diloco._history.participant import Rank
 from p2ptrain.strategies.diloco._history.soundness import MISCOMPUTES
 from p2ptrain.strategies.diloco._history.states import State, Tie
+from p2ptrain.strategies.diloco._messages import Holders, Objection, Referral, Ruling, SnapshotOffer
+from p2ptrain.strategies.diloco._state.member import Rank
 
 UNDO_MAX = 6
 """Records that the trainer can undo."""
@@ -142,7 +142,7 @@ class Offers:
             is_as_tested = case.is_good and offer.position.work <= case.work + grown
             return Ground.PLAUSIBLE if is_as_tested else Ground.NONE
         is_recent = self._ctx.now - member.added_at < COMPANY_S
-        members = member.latest.members if member.latest and is_recent else ()
+        members = member.history.latest.members if member.history.latest and is_recent else ()
         company = list(filter(self._ctx.is_available, members))
         if member.serves and company == [tie.peer]:  # nobody else could test it, or has anything to lose
             company = []
@@ -233,7 +233,7 @@ class Offers:
             )
         self._own.give_up(shuns=True)
 
-    def on_attendance(self, peer: PeerId) -> None:
+    def on_ready(self, peer: PeerId) -> None:
         """A referee that is back without a ruling has found nobody to test, so another can be asked about."""
         case = self._case
         if case and case.referee == peer and not case.is_ruled and self._ctx.now - case.asked_at > LEAVING_S:

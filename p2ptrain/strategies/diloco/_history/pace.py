@@ -8,10 +8,9 @@ from p2ptrain.protocol._full_members import full_members
 from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.strategies.diloco._history import limits
 from p2ptrain.strategies.diloco._history.ending import Members
-from p2ptrain.strategies.diloco._history.messages import Attendance
-from p2ptrain.strategies.diloco._history.participant import Participant
+from p2ptrain.strategies.diloco._messages import Ready
 from p2ptrain.strategies.diloco._rounds import schedule
-from p2ptrain.strategies.diloco._rounds.gauges import DRIFT_STEPS
+from p2ptrain.strategies.diloco._state.member import Member
 
 LONE_CYCLES = 4
 """A lone member's cycle is this many times as long, since it mixes with nobody. A power cut costs half of
@@ -39,7 +38,7 @@ class Pace(NamedTuple):
     deadline_s: Seconds
 
 
-def planned_round_s(member: Participant, members: Collection[Attendance], servers: int) -> Seconds:
+def planned_round_s(member: Member, members: Collection[Ready], servers: int) -> Seconds:
     """Return the time between rounds that gives the run its planned traffic; 0 if the line decides.
 
     While some of the plan's people are away, the others keep its pace, so an hour always costs the same.
@@ -61,7 +60,7 @@ def _share(members: int, listeners: int) -> float:
     return (members - 1 + listeners / 2) / max(1, members)
 
 
-def slice_rates(member: Participant, members: Members, servers: int) -> dict[PeerId, float]:
+def slice_rates(member: Member, members: Members, servers: int) -> dict[PeerId, float]:
     """Return the members that should get a slice, and the rates by which to divide the fragment."""
     # A slice travels to and from every member. At least half have one, or each would cost too much.
     relayed = median_low(one.relayed for one in members.values())
@@ -77,15 +76,13 @@ def slice_rates(member: Participant, members: Members, servers: int) -> dict[Pee
     return {peer: min(filter(None, (needed, one.rate, one.line / burst))) for peer, one in able.items()}
 
 
-def pace_of(
-    member: Participant, members: Collection[Attendance], servers: int, served: int, slices: int
-) -> Pace:
+def pace_of(member: Member, members: Collection[Ready], servers: int, served: int, slices: int) -> Pace:
     """`servers` download the means beside the round's `members`, and `served` others twice as many."""
     listeners = servers + 2 * served
     chosen_s = planned_round_s(member, members, servers)
     step_s = min((one.step_s for one in members if one.step_s > 1e-9), default=0.0)
     size_bytes = schedule.sent_bytes(member.fragment_bytes, len(members) + listeners, slices)
-    slowest_s = max(DRIFT_STEPS * step_s / member.fragments, 2 * chosen_s)
+    slowest_s = max(schedule.DRIFT_STEPS * step_s / member.fragments, 2 * chosen_s)
     setters = _pace_setters(member, members, size_bytes, slowest_s)
     rate = schedule.usual([one.rate for one in setters])
     line = schedule.usual([one.line for one in setters]) or schedule.USUAL_RATE
@@ -110,14 +107,14 @@ def pace_of(
     return Pace(step_s, min(round_s, limits.longest_round_s(member)), least_s, deadline_s)
 
 
-def _usual_step_s(members: Collection[Attendance], common_s: Seconds) -> Seconds:
+def _usual_step_s(members: Collection[Ready], common_s: Seconds) -> Seconds:
     """An update waits for the end of a step, and a batch cannot always shrink until that is as asked."""
     return max(common_s, schedule.usual([one.step_s for one in members]))
 
 
 def _pace_setters(
-    member: Participant, members: Collection[Attendance], size_bytes: float, slowest_s: Seconds
-) -> list[Attendance]:
+    member: Member, members: Collection[Ready], size_bytes: float, slowest_s: Seconds
+) -> list[Ready]:
     """Return those whose median line sets the pace: no laptops beside cards, and no far slower half."""
     plan = member.ctx.manifest.plan
     setters = list(members)

@@ -24,8 +24,8 @@ from p2ptrain.protocol.inputs import TrainerReady
 from p2ptrain.protocol.messages import Message, Natural
 from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.strategies.diloco._rounds import ranges
-from p2ptrain.strategies.diloco._rounds.member import Member
 from p2ptrain.strategies.diloco._rounds.ranges import RANGES_MAX, Range, Ranges
+from p2ptrain.strategies.diloco._state.member import Member
 
 LEFT_OVER = 1 / 64
 """Each jump takes a download, so nobody jumps for the last of a pass. Those who are there finish it."""

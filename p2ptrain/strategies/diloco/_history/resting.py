@@ -6,10 +6,10 @@ from statistics import fmean
 from p2ptrain.protocol.effects import Note
 from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.types import Seconds
-from p2ptrain.strategies.diloco._history import allowance
 from p2ptrain.strategies.diloco._history.following import Following
-from p2ptrain.strategies.diloco._history.sender import Sender
 from p2ptrain.strategies.diloco._history.states import State
+from p2ptrain.strategies.diloco._rounds import allowance
+from p2ptrain.strategies.diloco._rounds.contributor import Contributor
 
 USELESS = 0.1
 REVIEWS = 6
@@ -24,10 +24,10 @@ SERVER_REST_S: Seconds = 120.0
 
 
 class Resting:
-    def __init__(self, own: Following, sender: Sender) -> None:
+    def __init__(self, own: Following, contributor: Contributor) -> None:
         self._own = own
         self._member = own.member
-        self._sender = sender
+        self._contributor = contributor
         self._rests = 0
         self._until = -math.inf
 
@@ -36,12 +36,12 @@ class Resting:
         own = self._own
         member = self._member
         ctx = self._member.ctx
-        delivered = self._sender.delivered[-REVIEWS:]
+        delivered = self._contributor.delivered[-REVIEWS:]
         # With a goal in steps, the member has to take them anyway.
         if len(delivered) == REVIEWS and fmean(delivered) < USELESS and member.goal_work:
             self._rest(backoff(self._rests, REST_FIRST_S, REST_MAX_S), "its updates do not arrive in time")
             self._rests += 1
-            self._sender.forget_delivery()
+            self._contributor.forget_delivery()
         elif member.serves and member.is_stalled and own.leader.is_active:  # its disk may be full
             self._rest(SERVER_REST_S, "it gets none of the members' work")
             member.empty_rounds = 0

@@ -7,8 +7,8 @@ from p2ptrain.protocol.effects import Checkpoint, Effect
 from p2ptrain.protocol.inputs import TrainerReady
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.strategies.diloco._history.engine import Engine
-from p2ptrain.strategies.diloco._rounds.member import Rule
-from p2ptrain.strategies.diloco._rounds.messages import Position
+from p2ptrain.strategies.diloco._messages import Position
+from p2ptrain.strategies.diloco._state.member import Rule
 
 SAVE_S: Seconds = 30.0
 """During rounds, the members have all that a power cut could cost. Once they end, it saves at once."""

@@ -6,8 +6,8 @@ from functools import partial
 from p2ptrain.protocol.inputs import Encoded
 from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.shared_effects import WriteSnapshot
-from p2ptrain.strategies.diloco._history.messages import SnapshotOffer
-from p2ptrain.strategies.diloco._history.participant import Participant
+from p2ptrain.strategies.diloco._messages import SnapshotOffer
+from p2ptrain.strategies.diloco._state.member import Member
 
 KEPT_MAX = 2
 """The one before the last may still be downloading."""
@@ -17,7 +17,7 @@ FOR_EVER = 2**40
 
 
 class Snapshots:
-    def __init__(self, member: Participant) -> None:
+    def __init__(self, member: Member) -> None:
         self._member = member
         self._kept: list[SnapshotOffer] = []
         self._archived: list[SnapshotOffer] = []

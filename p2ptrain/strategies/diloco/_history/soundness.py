@@ -15,7 +15,7 @@ from p2ptrain.protocol.inputs import Evaluated
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, Seconds
-from p2ptrain.strategies.diloco._rounds.member import Member
+from p2ptrain.strategies.diloco._state.member import Member
 
 RETEST_MIN_S: Seconds = 300.0
 RETEST_MAX_S: Seconds = 3600.0

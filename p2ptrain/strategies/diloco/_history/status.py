@@ -3,11 +3,11 @@
 from statistics import fmean
 
 from p2ptrain.protocol.types import Seconds, plural, short
-from p2ptrain.strategies.diloco._history import allowance
 from p2ptrain.strategies.diloco._history.following import Following
-from p2ptrain.strategies.diloco._history.participant import Participant
-from p2ptrain.strategies.diloco._history.sender import Sender
 from p2ptrain.strategies.diloco._history.states import State
+from p2ptrain.strategies.diloco._rounds import allowance
+from p2ptrain.strategies.diloco._rounds.contributor import Contributor
+from p2ptrain.strategies.diloco._state.member import Member
 
 DELIVERED_LOW = 0.75
 
@@ -67,7 +67,7 @@ def activity(own: Following) -> str:
     return ""
 
 
-def server_warnings(member: Participant, *, is_too_large: bool) -> tuple[str, ...]:
+def server_warnings(member: Member, *, is_too_large: bool) -> tuple[str, ...]:
     return (TOO_LARGE,) if is_too_large else tuple(_recent_rollback(member))
 
 
@@ -84,7 +84,7 @@ def is_apart(own: Following) -> bool:
     return bool(servers or own.refused.keys() & member.present())
 
 
-def warnings(own: Following, sender: Sender, apart_s: Seconds) -> tuple[str, ...]:
+def warnings(own: Following, contributor: Contributor, apart_s: Seconds) -> tuple[str, ...]:
     """`apart_s` is the time for which `is_apart` has held."""
     if own.gpu.fault:
         return (FAULTY.format(own.gpu.fault),)
@@ -95,9 +95,9 @@ def warnings(own: Following, sender: Sender, apart_s: Seconds) -> tuple[str, ...
     found = [*_shortage(own), *_recent_rollback(own.member)]
     if apart_s > APART_S:
         found.insert(0, REFUSES.format(list(own.refused.values())[-1]) if own.refused else NOT_TAKEN)
-    if own.record is not None and sender.delivered[3:] and fmean(sender.delivered) < DELIVERED_LOW:
+    if own.record is not None and contributor.delivered[3:] and fmean(contributor.delivered) < DELIVERED_LOW:
         found.append(
-            f"about {round(100 * fmean(sender.delivered), -1):.0f} % of this computer's work reaches the "
+            f"about {round(100 * fmean(contributor.delivered), -1):.0f} % of this computer's work reaches the "
             "model, probably because its upload is below the others'"
         )
     if own.record is not None and own.member.is_stalled:
@@ -111,7 +111,7 @@ def warnings(own: Following, sender: Sender, apart_s: Seconds) -> tuple[str, ...
     return tuple(found)
 
 
-def _recent_rollback(member: Participant) -> list[str]:
+def _recent_rollback(member: Member) -> list[str]:
     recent = [one for one in member.register.rollbacks if 0 <= member.unix_time - one.at < RECENT_S]
     if not recent:
         return []

@@ -6,16 +6,14 @@ from typing import NamedTuple
 
 from p2ptrain.coordination.contract import PeerMessage
 from p2ptrain.protocol._full_members import full_members
-from p2ptrain.protocol.shared_effects import WHOLE
 from p2ptrain.protocol.types import PeerId
 from p2ptrain.strategies.diloco._history import limits
-from p2ptrain.strategies.diloco._history.messages import CLAIM_BYTES_MAX, WorkClaim
-from p2ptrain.strategies.diloco._history.participant import Participant
-from p2ptrain.strategies.diloco._rounds.messages import Mean, Record, has_bit
+from p2ptrain.strategies.diloco._messages import CLAIM_BYTES_MAX, Mean, Record, WorkClaim, held_share
+from p2ptrain.strategies.diloco._state.member import Member
 
 
 class Count(NamedTuple):
-    """The fields of an `Entry` with these names."""
+    """The fields of an `Record` with these names."""
 
     carried: tuple[bytes, ...] = ()
     counted: tuple[int, ...] = ()
@@ -27,13 +25,8 @@ class Count(NamedTuple):
         return self.own + sum(self.counted)
 
 
-def held_share(means: Sequence[Mean], index: int) -> float:
-    """Return the share of a fragment whose means hold the update of a round's member."""
-    return sum(one.slice.end - one.slice.begin for one in means if has_bit(one.holds, index)) / WHOLE
-
-
 class Tally:
-    def __init__(self, member: Participant) -> None:
+    def __init__(self, member: Member) -> None:
         self._member = member
         self._claims: dict[bytes, dict[PeerId, tuple[int, bytes]]] = {}
 
@@ -58,7 +51,7 @@ class Tally:
             claimed, _ = claims.get(peer, (0, b""))
             if count := round(held_share(means, index) * min(claimed, most)):
                 counts[peer] = count
-        voices = _voices([claims[peer][0] for peer in counts], opening._planned)
+        voices = _voices([claims[peer][0] for peer in counts], opening.planned_examples)
         own = counts.pop(member.ctx.me, 0)
         return Count(tuple(claims[peer][1] for peer in counts), tuple(counts.values()), own, voices)
 

@@ -1,17 +1,15 @@
 """Reacts to what the replica finds while it applies records, and has some means recomputed."""
 
 from collections.abc import Callable
-from typing import cast
 
 from p2ptrain.protocol.effects import Note
 from p2ptrain.protocol.types import PeerId, remember
 from p2ptrain.strategies.diloco._history.following import Following
-from p2ptrain.strategies.diloco._history.messages import Entry
-from p2ptrain.strategies.diloco._history.participant import Participant
-from p2ptrain.strategies.diloco._history.sender import Sender
 from p2ptrain.strategies.diloco._history.states import State
+from p2ptrain.strategies.diloco._messages import MEMBERS_MAX, Complaint, Mean, Record
 from p2ptrain.strategies.diloco._rounds.auditor import Auditor, Verdict
-from p2ptrain.strategies.diloco._rounds.messages import MEMBERS_MAX, Complaint, Mean, Record
+from p2ptrain.strategies.diloco._rounds.contributor import Contributor
+from p2ptrain.strategies.diloco._state.member import Member
 
 WRITERS = 8
 """Without a server, the most senior members write a snapshot too. It is the same on all."""
@@ -26,11 +24,11 @@ class Watch:
     own: Following
 
     def __init__(
-        self, member: Participant, sender: Sender, auditor: Auditor, notify: Callable[[Record], None]
+        self, member: Member, contributor: Contributor, auditor: Auditor, notify: Callable[[Record], None]
     ) -> None:
         self._member = member
         self._ctx = member.ctx
-        self._sender = sender
+        self._contributor = contributor
         self._auditor = auditor
         self._notify = notify
         self._audited: dict[PeerId, int] = {}
@@ -42,25 +40,24 @@ class Watch:
     def on_applying(self) -> None:
         member = self._member
         if self._leader and member.history.tip.round - member.history.applied.round <= member.fragments:
-            member.out.send(self._leader, self.own.attendance())
+            member.out.send(self._leader, self.own.ready())
 
     def on_applied(self, record: Record) -> None:
         member = self._member
-        entry = cast("Entry", record)
-        is_current = member.history.tip.round - entry.round <= 2 * member.overlap
-        is_asked = entry.wants_snapshot and is_current and self._ctx.me in entry.members[:WRITERS]
-        if entry.is_keyframe and (member.serves or entry.author == self._ctx.me or is_asked):
+        is_current = member.history.tip.round - record.round <= 2 * member.overlap
+        is_asked = record.wants_snapshot and is_current and self._ctx.me in record.members[:WRITERS]
+        if record.is_keyframe and (member.serves or record.author == self._ctx.me or is_asked):
             self.own.snapshots.write()
-        if entry.is_keyframe and is_current:
-            self.own.appraiser.on_keyframe(entry.author)
-        if is_current and len(entry.members) > 1:
-            self._audit_at_random(entry)
+        if record.is_keyframe and is_current:
+            self.own.appraiser.on_keyframe(record.author)
+        if is_current and len(record.members) > 1:
+            self._audit_at_random(record)
         if member.serves and is_current:
             member.pieces.drop_found()
-        self._notify(entry)
+        self._notify(record)
 
     def on_refused(self, verdict: Verdict) -> None:
-        self._sender.forget()  # if most members went on, their history can still be replayed later
+        self._contributor.forget()  # if most members went on, their history can still be replayed later
         self.own.replica.drop_unapplied()
         if self._leader:
             self.own.refuse("refused_round", f"a mean that is {verdict.name.lower()}")
@@ -86,17 +83,17 @@ class Watch:
         self._audit(record, mean.slice.aggregator)
 
     def on_complaint(self, peer: PeerId, complaint: Complaint) -> None:
-        closing = self._member.entry(complaint.round + self._member.overlap)
-        if closing is not None and self.own.leader.is_active and self.own.leader.followers.ready(peer):
+        closing = self._member.history.record(complaint.round + self._member.overlap)
+        if closing is not None and self.own.leader.is_active and peer in self.own.leader.followers:
             self._audit(closing, complaint.aggregator)
 
-    def _audit_at_random(self, entry: Entry) -> None:
+    def _audit_at_random(self, record: Record) -> None:
         rng = self._ctx.rng
-        others = [mean.slice.aggregator for mean in entry.means if mean.slice.aggregator != self._ctx.me]
+        others = [mean.slice.aggregator for mean in record.means if mean.slice.aggregator != self._ctx.me]
         if others and rng.random() * AUDIT_CYCLES * max(self._member.fragments, 8) < 1:
             chosen = min(others, key=lambda peer: (self._audited.get(peer, 0), rng.random()))
-            remember(self._audited, chosen, entry.round, MEMBERS_MAX)
-            self._audit(entry, chosen)
+            remember(self._audited, chosen, record.round, MEMBERS_MAX)
+            self._audit(record, chosen)
 
     def _audit(self, closing: Record, aggregator: PeerId) -> None:
         """Recompute one mean of a recent record, and tell the leader if it is wrong."""

@@ -11,10 +11,7 @@ from p2ptrain.protocol.inputs import Encoded
 from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.shared_effects import Aggregate
 from p2ptrain.protocol.types import PeerId, Seconds, remember
-from p2ptrain.strategies.diloco._rounds.agreement import Agreement
-from p2ptrain.strategies.diloco._rounds.judge import Delivery, Judge
-from p2ptrain.strategies.diloco._rounds.member import Member
-from p2ptrain.strategies.diloco._rounds.messages import (
+from p2ptrain.strategies.diloco._messages import (
     CONTRIBUTION_BYTES_MAX,
     MEMBERS_MAX,
     Aggregated,
@@ -25,8 +22,11 @@ from p2ptrain.strategies.diloco._rounds.messages import (
     Record,
     bits_of,
 )
+from p2ptrain.strategies.diloco._rounds.agreement import Agreement
+from p2ptrain.strategies.diloco._rounds.judge import Delivery, Judge
 from p2ptrain.strategies.diloco._rounds.ranges import Range
 from p2ptrain.strategies.diloco._rounds.schedule import cut_off_s
+from p2ptrain.strategies.diloco._state.member import Member
 
 
 @dataclass
@@ -191,7 +191,7 @@ class Aggregator:
         doubted = tuple(map(senders.index, self._agreement.doubted(senders)))
         fragment = record.round % self._member.fragments
         span = record.slices[duty.index].span
-        effect = Aggregate("", fragment, span, parts, doubted=doubted, planned=record._planned)
+        effect = Aggregate("", fragment, span, parts, doubted=doubted, planned=record.planned_examples)
         self._out.ask(effect, Encoded, partial(self._on_aggregated, duty, senders, doubted))
 
     def _on_aggregated(

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from statistics import median_high, median_low
 
 from p2ptrain.protocol.types import PeerId, remember
-from p2ptrain.strategies.diloco._rounds.messages import MEMBERS_MAX
+from p2ptrain.strategies.diloco._messages import MEMBERS_MAX
 
 ROUNDS = 48
 """The length of the memory."""

@@ -12,9 +12,9 @@ from p2ptrain.protocol.inputs import Checked
 from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.shared_effects import Aggregate, Screen
 from p2ptrain.protocol.types import PeerId, Seconds, short
-from p2ptrain.strategies.diloco._rounds.member import Member
-from p2ptrain.strategies.diloco._rounds.messages import Challenge, Contribution, Mean, Proof, Record, has_bit
+from p2ptrain.strategies.diloco._messages import Challenge, Contribution, Mean, Proof, Record, has_bit
 from p2ptrain.strategies.diloco._rounds.schedule import UNLIKE_MAX
+from p2ptrain.strategies.diloco._state.member import Member
 
 ASK_AGAIN_S: Seconds = 2.0
 ASKS = 5
@@ -166,7 +166,7 @@ class Auditor:
             fragment = audit.opening.round % self._member.fragments
             mean = audit.mean
             effect = Aggregate(
-                "", fragment, mean.slice.span, parts, mean.piece.blob, planned=audit.opening._planned
+                "", fragment, mean.slice.span, parts, mean.piece.blob, planned=audit.opening.planned_examples
             )
             self._out.ask(effect, Checked, partial(self._on_recomputed, audit))
 

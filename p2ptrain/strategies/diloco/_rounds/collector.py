@@ -1,18 +1,17 @@
-"""The half of a leader that collects and tests the means of its open rounds. Both protocols share it."""
+"""Collects and tests the means of a leader's open rounds, and tells it when the next record is due."""
 
 import math
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import partial
 
 from p2ptrain.protocol.types import PeerId, Seconds
+from p2ptrain.strategies.diloco._messages import Aggregated, Mean, Recall, Record, Slice
 from p2ptrain.strategies.diloco._rounds import schedule
 from p2ptrain.strategies.diloco._rounds.auditor import Auditor, Verdict
 from p2ptrain.strategies.diloco._rounds.followers import Followers
-from p2ptrain.strategies.diloco._rounds.member import Member
-from p2ptrain.strategies.diloco._rounds.messages import Aggregated, Mean, Recall, Record, Slice
+from p2ptrain.strategies.diloco._state.member import Member
 
 INHERIT_S: Seconds = 3.0
 """A new leader waits this long for the means of open rounds. They exist already, and all await it."""
@@ -62,50 +61,60 @@ class OpenRound:
     late: int = 0
 
 
-class Collector(ABC):
-    """Args: `offered` returns the examples behind this member's own update for a round."""
+class Collector:
+    """`offered` returns the examples behind this member's update for a round. `publish` sends a record.
 
-    followers: Followers
+    open: the rounds that no record has closed, by their number.
+    patience: the factor on deadlines.
+    """
 
-    def __init__(self, member: Member, auditor: Auditor, offered: Callable[[int], int]) -> None:
+    def __init__(
+        self,
+        member: Member,
+        auditor: Auditor,
+        followers: Followers,
+        offered: Callable[[int], int],
+        publish: Callable[[], None],
+    ) -> None:
         self._member = member
         self._ctx = member.ctx
         self._out = member.out
         self._auditor = auditor
+        self._followers = followers
         self._offered = offered
-        self._patience = 1.0
+        self._publish_next = publish
+        self.patience = 1.0
+        self.clear()
 
-    def resign(self) -> None:
-        self._open: dict[int, OpenRound] = {}
-        self._published = 0
+    def clear(self) -> None:
+        self.open: dict[int, OpenRound] = {}
+        self.on_published(0)
+
+    def on_published(self, round_: int) -> None:
+        self._published = round_
         self._held_at: Seconds = math.inf
 
-    @property
-    def is_active(self) -> bool:
-        return bool(self._open)
-
-    @abstractmethod
-    def _publish(self) -> None:
-        """Send the next record."""
-
     def _can_test(self, record: Record) -> bool:
-        """Return whether this member can test the means of a round that another leader opened."""
-        return self._offered(record.round) > 0
+        """Return whether this member can test the means of a round that another leader opened.
+
+        A server never has an update to compare with. It goes by length, and by its members' complaints.
+        """
+        return self._member.serves or self._offered(record.round) > 0
 
     def go_on(self) -> None:
         """Publish the next record if the round that it closes is complete."""
         tip = self._member.history.tip.round
-        due = self._open.get(tip + 1 - self._member.overlap)
+        due = self.open.get(tip + 1 - self._member.overlap)
         # Rounds close in order, and each record names the one before as its parent.
-        if not self._open or self._published != tip:
+        if not self.open or self._published != tip:
             return
         if due is not None and due.state is not RoundState.COMPLETE:
             return
         self._held_at = min(self._held_at, self._ctx.now)
-        if tip - self.followers.furthest < AHEAD_MAX or self._ctx.now - self._held_at > HOLD_MAX_S:
-            self._publish()
+        if tip - self._followers.furthest < AHEAD_MAX or self._ctx.now - self._held_at > HOLD_MAX_S:
+            self._publish_next()
 
-    def _inherit(self, present: Collection[PeerId]) -> None:
+    def inherit(self, present: Collection[PeerId]) -> None:
         """Collect the means of the last leader's open rounds, or their fragments would miss a whole cycle."""
         member = self._member
         history = self._member.history
@@ -116,15 +125,15 @@ class Collector(ABC):
                 continue
             open_ = OpenRound(record, self._ctx.now, awaited, record.final > 0, is_inherited=True)
             open_.state = RoundState.CLOSING
-            self._open[record.round] = open_
+            self.open[record.round] = open_
             self._complete_in(open_, INHERIT_S)
             for one in awaited:
                 self._out.send(one.aggregator, Recall(record.round, history.digest(record.round) or b""))
 
-    def _begin(self, record: Record, before: OpenRound | None, *, is_final: bool) -> None:
+    def begin(self, record: Record, before: OpenRound | None, *, is_final: bool) -> None:
         pending = dict.fromkeys(record.slices, MeanState.AWAITED)
         open_ = OpenRound(record, self._ctx.now + record.wait_s, pending, is_final)
-        self._open[record.round] = open_
+        self.open[record.round] = open_
         # Aggregators may use up the deadline, and their means still have to travel.
         self._complete_in(open_, record.wait_s + 1.5 * record.deadline_s)
         if before is not None and len(record.members) > 1:
@@ -134,7 +143,7 @@ class Collector(ABC):
 
     def on_aggregated(self, sender: PeerId, message: Aggregated) -> None:
         member = self._member
-        open_ = self._open.get(message.round)
+        open_ = self.open.get(message.round)
         if open_ is None or open_.state is RoundState.COMPLETE:
             return None
         slice_ = next((one for one in open_.pending if one.aggregator == sender), None)
@@ -159,21 +168,16 @@ class Collector(ABC):
         timeout_s = open_.record.deadline_s + 1
         return member.pieces.pull(mean.piece, [sender], timeout_s, member.proof_rounds, on_pulled)
 
-    def on_peer_down(self, peer: PeerId) -> None:
-        # A connection can be replaced while its member stays.
-        if not self._ctx.is_available(peer):
-            self.on_left(peer)
-
     def on_left(self, peer: PeerId) -> None:
         """Wait no longer for a member that is gone, or that follows nobody now."""
-        self.followers.forget(peer)
-        for open_ in list(self._open.values()):
+        self._followers.forget(peer)
+        for open_ in list(self.open.values()):
             for slice_ in [one for one in open_.pending if one.aggregator == peer]:
                 open_.excused.append(slice_)
                 self._on_verdict(open_, slice_, None, Verdict.UNPROVEN)
 
     def _is_waiting(self, open_: OpenRound) -> bool:
-        return self._open.get(open_.record.round) is open_ and open_.state is not RoundState.COMPLETE
+        return self.open.get(open_.record.round) is open_ and open_.state is not RoundState.COMPLETE
 
     def _on_verdict(self, open_: OpenRound, slice_: Slice, mean: Mean | None, verdict: Verdict) -> None:
         if not self._is_waiting(open_) or open_.pending.pop(slice_, None) is None:
@@ -202,8 +206,8 @@ class Collector(ABC):
             # If half are late, the deadline is at fault and not the members.
             late = open_.late + sum(one is MeanState.TESTING for one in open_.pending.values())
             if 2 * late >= len(slices) or not open_.means:
-                self._patience = min(1.3 * self._patience, PATIENCE_MAX)
+                self.patience = min(1.3 * self.patience, PATIENCE_MAX)
             else:
-                self._patience = max(0.8 * self._patience, 1.0)
-            self.followers.judge([one for one in slices if one not in open_.excused], open_.means)
+                self.patience = max(0.8 * self.patience, 1.0)
+            self._followers.judge([one for one in slices if one not in open_.excused], open_.means)
         self.go_on()

@@ -1,42 +1,89 @@
-"""Sends a member's update to the aggregators, as far as its line and its budget allow."""
+"""Sends a member's update as far as its line delivers it in time, and books what has become of it."""
 
 import math
+from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 
+from p2ptrain.coordination.budget import UPLOAD_SHARE
 from p2ptrain.protocol.effects import Throttle
 from p2ptrain.protocol.inputs import Encoded
+from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.shared_effects import WHOLE, Encode
-from p2ptrain.protocol.types import Seconds
-from p2ptrain.strategies.diloco._rounds.member import Member
-from p2ptrain.strategies.diloco._rounds.messages import Contribution, Record
+from p2ptrain.protocol.types import PeerId, Seconds
+from p2ptrain.strategies.diloco._messages import (
+    EXAMPLES_MAX,
+    Contribution,
+    Record,
+    Slice,
+    WorkClaim,
+    held_share,
+)
+from p2ptrain.strategies.diloco._rounds import allowance
+from p2ptrain.strategies.diloco._rounds.ranges import Range
+from p2ptrain.strategies.diloco._state.member import Member
 
 LINE_SHARE = 0.85
 """Uploads stay below this share of the measured line, so the router's queue stays empty for a video call."""
 
-SAVED_ROUNDS = 4
-"""The allowance that a member may save up, in rounds at their largest size."""
+REVIEW_ROUNDS = 16
+"""A member looks at what has arrived after this many rounds with others."""
+
+EFFORT_MIN = 1 / 16
+
+
+@dataclass
+class Update:
+    """A fragment's last update. `sent` are the slices whose aggregators were offered it."""
+
+    claim: WorkClaim
+    samples: int
+    sent: list[Slice]
+
+
+@dataclass
+class Review:
+    """Sums over rounds of the share of a fragment that had a mean, was also sent, and was in that mean."""
+
+    rounds: int = 0
+    covered: float = 0.0
+    sent: float = 0.0
+    held: float = 0.0
 
 
 class Contributor:
-    """A member that cannot send everything leaves slices out, so that nobody waits for it."""
+    """delivered: the share of its work that got into the means, at each of the last few reviews.
 
-    def __init__(self, member: Member) -> None:
+    settled: the rounds in a row that have taken in all that the member had trained.
+    """
+
+    def __init__(self, member: Member, stretch: Callable[[int], Range | None]) -> None:
+        """`stretch` gives the positions in the data that it has read, up to a count of its examples."""
         self._member = member
         self._ctx = member.ctx
         self._out = member.out
+        self._stretch = stretch
         self._sent: dict[int, bytes] = {}
         self._offered: dict[int, tuple[bytes, int]] = {}
-        self._upto: dict[int, int] = {}
         self._due: list[Record] = []
         self._throttle = 0.0
-        self._allowance = self._allowance_max = SAVED_ROUNDS * 2.1 * member.fragment_bytes
-        self._allowed_at: Seconds = member.ctx.now
+        self.settled = 0
+        self._updates: dict[int, Update] = {}
+        self._waiting: list[Record] = []
+        self._line_free_at: Seconds = 0.0
+        self.forget_delivery()
+
+    @property
+    def line(self) -> float:
+        """The bytes a second at which it sends; 0 if that is not known."""
+        budget = self._ctx.pacing.budget
+        return min(filter(None, (LINE_SHARE * budget.line, budget.upload)), default=0.0)
 
     @property
     def rate(self) -> float:
-        """The bytes a second that this member can send in the long run; 0 if it knows no limit."""
         budget = self._ctx.pacing.budget
-        return min(filter(None, (LINE_SHARE * budget.line, budget.rate)), default=0.0)
+        limits = self.line, UPLOAD_SHARE * budget.upload, allowance.rate(self._member)
+        return min(filter(None, limits), default=0.0)
 
     def has_sent(self, round_: int, digest: bytes | None) -> bool:
         """Return whether the last update of a round's fragment was for the record with this digest."""
@@ -47,25 +94,47 @@ class Contributor:
         sent, examples = self._offered.get(round_ % self._member.fragments, (None, 0))
         return examples if self.has_sent(round_, digest) and sent == digest else 0
 
-    def on_averaged(self, fragment: int) -> None:
-        """Count the last update's examples as sent. Those of a lost round are in the next update again."""
-        self._member.since[fragment] = self._upto.pop(fragment, self._member.since[fragment])
-
     def forget(self) -> None:
         self._sent = {}
-        self._upto = {}
         self._due = []
 
+    def forget_delivery(self) -> None:
+        self.delivered: list[float] = []
+        self._review = Review()
+        self._effort = 1.0
+
+    def spare_the_line(self) -> None:
+        """A newcomer serves parts of a snapshot before its first round."""
+        throttle = LINE_SHARE * self._ctx.pacing.budget.line
+        if throttle != self._throttle and not self._member.serves:
+            self._throttle = throttle
+            self._out.add(Throttle(throttle))
+
     def on_record(self, record: Record) -> None:
+        self._waiting = list(filter(self._member.is_open, self._waiting))
         if record.slices and self._ctx.me in record.members:
+            self._waiting.append(record)
             key = f"contribute:{record.round % self._member.overlap}"
             self._out.after(key, record.wait_s, partial(self._on_due, record))
         if (throttle := LINE_SHARE * self._ctx.pacing.budget.line) != self._throttle:
             self._throttle = throttle
             self._out.add(Throttle(throttle))
 
+    def hurry(self) -> None:
+        """Send now what is not due yet, in rounds that nobody else is in."""
+        for record in [one for one in self._waiting if len(one.members) == 1 and one.wait_s > 1]:
+            self._on_due(record)
+
+    def repeat_claims(self, leader: PeerId) -> None:
+        """A new leader closes the open rounds of the last, so it must count them."""
+        for update in self._updates.values():
+            if update.claim.round > self._member.history.tip.round - self._member.overlap:
+                self._out.send(leader, update.claim)
+
     def _on_due(self, record: Record) -> None:
-        self._due.append(record)
+        """Rounds close in order, so a round that is due makes the earlier ones due."""
+        self._due += [one for one in self._waiting if one.round <= record.round]
+        self._waiting = [one for one in self._waiting if one.round > record.round]
         self.contribute()
 
     def contribute(self) -> None:
@@ -89,40 +158,107 @@ class Contributor:
 
     def _on_encoded(self, record: Record, digest: bytes, reply: Encoded | None) -> None:
         member = self._member
-        ctx = self._ctx
-        fragment = record.round % self._member.fragments
-        pieces = reply.pieces if reply else ()
+        fragment = record.round % member.fragments
         samples = reply.samples if reply else member.since[fragment]
-        examples = max(0, samples - member.since[fragment])
-        self._upto[fragment] = samples
-        own = sum(one.end - one.begin for one in record.slices if one.aggregator == ctx.me) / WHOLE
-        # Its own mean comes first, because everybody waits for that.
-        spent = own * member.fragment_bytes * (len(record.members) - 1)
-        allowance = self._refilled()
-        self._offered[fragment] = (digest, examples)
-        in_time = self._throttle * record.deadline_s / (1 + member.overlap) or math.inf
-        for index, one in enumerate(record.slices):
-            update = pieces[index] if index < len(pieces) else None
-            if update is not None:
-                member.pieces.keep(update.blob, member.proof_rounds)
-                size_bytes = 0 if one.aggregator == ctx.me else update.size_bytes
-                # At the end there is no later round to save for.
-                most = in_time if member.work.is_done else min(in_time, allowance)
-                is_affordable = not size_bytes or spent + size_bytes <= most
-                if is_affordable and (examples or len(record.members) == 1):
-                    spent += size_bytes
-                else:
-                    update = None
-            if update is None:
-                self._offered.pop(fragment, None)
-            # Even without an update, so that the aggregator does not wait for one.
-            contribution = Contribution(record.round, digest, index, update, examples, samples)
-            self._out.send(one.aggregator, contribution)
-        self._allowance = max(allowance - spent, -self._allowance_max)
-        ctx.pacing.budget.spend(ctx.now, spent)
+        examples = min(max(0, samples - member.since[fragment]), EXAMPLES_MAX)
+        pieces = dict(zip(record.slices, reply.pieces if reply else (), strict=False))
+        for piece in pieces.values():
+            member.pieces.keep(piece.blob, member.proof_rounds)
+        # Without new examples, an update is only what 2 bits have left over. It would dilute the others'.
+        has_news = examples > 0 or len(record.members) == 1
+        sends = has_news and not allowance.is_spent(member)
+        sent = self._affordable(record, pieces if sends else {})
 
-    def _refilled(self) -> float:
-        elapsed_s = self._ctx.now - self._allowed_at
-        self._allowed_at = self._ctx.now
-        gained = self.rate * elapsed_s if self.rate else 2 * self._allowance_max
-        return min(self._allowance + gained, self._allowance_max)
+        claim = WorkClaim(record.round, digest, record.work, examples)
+        if reply is not None:
+            self._updates[fragment] = Update(claim, samples, sent)
+            self._out.send(record.leader, claim)
+        self._offered.pop(fragment, None)
+        if len(sent) == len(record.slices):
+            self._offered[fragment] = digest, examples
+        stretch = self._stretch(samples)
+        for index, one in enumerate(record.slices):
+            update = pieces[one] if one in sent else None
+            self._out.send(
+                one.aggregator, Contribution(record.round, digest, index, update, examples, samples, stretch)
+            )
+
+    def _affordable(self, record: Record, pieces: dict[Slice, Piece]) -> list[Slice]:
+        """Choose the slices that the line delivers in time."""
+        member = self._member
+        ctx = self._ctx
+        own = sum(one.end - one.begin for one in record.slices if one.aggregator == ctx.me) / WHOLE
+        spent = own * member.fragment_bytes * (len(record.members) - 1 + record.servers)
+        most = self._in_time(record, has_slice=own > 0)
+        chosen = []
+        for one in ctx.rng.sample(list(pieces), len(pieces)):  # or the same values would always be left out
+            if one.aggregator == ctx.me:
+                chosen.append(one)
+            elif spent + pieces[one].size_bytes <= most and ctx.rng.random() < self._effort:
+                chosen.append(one)
+                spent += pieces[one].size_bytes
+        if self.line and not own:
+            self._line_free_at = max(self._line_free_at, ctx.now) + spent / self.line
+        return chosen
+
+    def _in_time(self, record: Record, *, has_slice: bool) -> float:
+        """Return the bytes that the line can send for a round.
+
+        A line that cannot keep up sends only what arrives as soon as the others' pieces, so nobody waits.
+        """
+        if not self.line:
+            return math.inf
+        if has_slice or self._member.fragment_bytes <= self.line * record.round_s:
+            return self.line * record.deadline_s / (1 + self._member.overlap)
+        queued_s = max(0.0, self._line_free_at - self._ctx.now)
+        return self.line * (min(record.round_s, record.deadline_s / 3) - queued_s)
+
+    # -- the books -------------------------------------------------------------------------------------
+
+    def on_closed(self, record: Record) -> None:
+        """Book a round for which the member has encoded. Where a slice has no mean, the work stays unsent."""
+        member = self._member
+        opening = member.history.record(member.closed_by(record))
+        fragment = member.closed_by(record) % member.fragments
+        update = self._updates.pop(fragment, None)
+        if opening is None or update is None or update.claim.round != opening.round:
+            return self.on_dropped(fragment)  # the round was closed before the update was ready
+        examples = update.claim.examples
+        held = held_share(record.means, opening.members.index(self._ctx.me))
+        member.since[fragment] += round(record.covered * examples)
+        member.lost += (record.covered - held) * examples / member.fragments
+        self.settled = self.settled + 1 if member.since[fragment] >= member.work.samples else 0
+        if len(opening.members) == 1:
+            self.forget_delivery()
+        elif examples:
+            sent = sum(one.slice.end - one.slice.begin for one in record.means if one.slice in update.sent)
+            self._add_to_review(record.covered, sent / WHOLE, held)
+        return None
+
+    def on_dropped(self, fragment: int) -> None:
+        """Book a round that has gone on without this member's work."""
+        member = self._member
+        member.lost += max(0, member.work.samples - member.since[fragment]) / member.fragments
+        member.since[fragment] = member.work.samples
+
+    def drop_all(self) -> None:
+        """Book that the local weights have gone back to the shared ones."""
+        self._updates = {}
+        for fragment in range(self._member.fragments):
+            self.on_dropped(fragment)
+
+    def _add_to_review(self, covered: float, sent: float, held: float) -> None:
+        """A line can be slower than measured. If most pieces come too late, fewer of them may be in time."""
+        review = self._review
+        review.rounds += 1
+        review.covered += covered
+        review.sent += sent
+        review.held += held
+        if review.rounds < REVIEW_ROUNDS or not review.covered:
+            return
+        if review.held < review.sent / 2:
+            self._effort = max(self._effort / 2, EFFORT_MIN)
+        else:
+            self._effort = min(self._effort * 1.25, 1.0)
+        self.delivered = [*self.delivered[-7:], review.held / review.covered]
+        self._review = Review()

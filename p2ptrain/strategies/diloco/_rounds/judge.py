@@ -17,10 +17,10 @@ from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.shared_effects import Span
 from p2ptrain.protocol.spot_check import Claim, SpotCheck, Vouch, Work
 from p2ptrain.protocol.types import PeerId, Seconds, remember, short
+from p2ptrain.strategies.diloco._messages import MEMBERS_MAX, Record
 from p2ptrain.strategies.diloco._rounds import ranges
-from p2ptrain.strategies.diloco._rounds.member import Member
-from p2ptrain.strategies.diloco._rounds.messages import MEMBERS_MAX, Record
 from p2ptrain.strategies.diloco._rounds.ranges import Range, Ranges
+from p2ptrain.strategies.diloco._state.member import Member
 from p2ptrain.swarm.credit.standing import Standing
 
 SHARE = 0.02

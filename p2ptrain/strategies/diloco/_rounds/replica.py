@@ -6,22 +6,28 @@ from functools import partial
 from typing import Protocol
 
 import msgspec
+from msgspec.structs import replace
 
 from p2ptrain.protocol.effects import Note
 from p2ptrain.protocol.inputs import Shared
-from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.shared_effects import Apply, LocalChange, OpenShared
 from p2ptrain.protocol.types import PeerId, Seconds, remember
+from p2ptrain.strategies.diloco._messages import Mean, Position, Record, SnapshotOffer, Term
 from p2ptrain.strategies.diloco._rounds.auditor import Auditor, Verdict
 from p2ptrain.strategies.diloco._rounds.contributor import Contributor
-from p2ptrain.strategies.diloco._rounds.member import Member
-from p2ptrain.strategies.diloco._rounds.messages import Mean, Position, Record
+from p2ptrain.strategies.diloco._state.ancestry import Label
+from p2ptrain.strategies.diloco._state.member import Member
+
+Then = Callable[[bool], None]
 
 AHEAD = 6
 """Records whose means are downloaded at once. With fewer, a member that returns hardly gains on the rest."""
 
 SOURCES = 5
 """Members that are asked for an old mean before the leader is. Those that catch up have many of them too."""
+
+SERVER_LINES = 4
+"""A server gets this many times as many requests as a member of the rounds (guess)."""
 
 PULLS_MAX = 4
 PULL_AGAIN_S = 1.0
@@ -52,10 +58,11 @@ class Download:
 
 
 class Replica:
-    """Applies records in order.
+    """Applies records in order. Each way to set up the weights calls `then` with whether it has worked.
 
     leader: the member that this one last followed.
     check: the last applied round, and the hash of the shared weights after it.
+    newest: the latest round that the leader is known to have reached.
     """
 
     def __init__(
@@ -74,27 +81,73 @@ class Replica:
         self._hashes: dict[int, bytes] = {}
         self._downloads: dict[int, Download] = {}
         self._applying: Record | None = None
+        self.newest = 0
+        self._undone: Sequence[Record] = ()
 
-    def resume(self, records: Sequence[Record], then: Callable[[bool], None]) -> None:
-        """Continue the checkpoint's history. Its last records and their means stay, for others to replay."""
-        effect = OpenShared("", self._member.fragments, label=_label(Position()), sweeps=True)
-        self._open(effect, records, then)
+    def resume(self, records: Sequence[Record], then: Then) -> None:
+        """Go on from the checkpoint. Without one, a trainer begins a history and a server has no weights."""
+        member = self._member
+        first = Label(Position(work=member.work.samples), (), member.parameters)
+        fragments = member.rule.fragments if member.serves else member.fragments
+        self._undone = records
 
-    def rewind(self, then: Callable[[bool], None]) -> None:
+        def on_opened(has_worked: bool) -> None:
+            if member.goal_work and member.history.applied.ended and not member.long_work:
+                for fragment in range(member.fragments):  # the result has replaced the local weights
+                    self._contributor.on_dropped(fragment)
+            then(has_worked)
+
+        self._open(OpenShared("", fragments, label=first.encode(), sweeps=True), records, on_opened)
+
+    def rewind(self, then: Then) -> None:
         """Undo the last few records."""
+        self._undone = self._member.history.records
         self._open(OpenShared("", self._member.fragments, rewinds=True), self._member.history.records, then)
 
-    def restart(self, position: Position, snapshot: Piece | None, then: Callable[[bool], None]) -> None:
-        """Start at a position, from a snapshot or else from the local weights."""
-        member = self._member
-        member.since = [member.work.samples] * member.fragments
-        member.moved = {}
-        blob = snapshot.blob if snapshot else None
-        is_first = not self.check[1]
-        effect = OpenShared("", member.fragments, True, blob, _label(position), sweeps=is_first)
-        self._open(effect, (), then)
+    def reopen(self, then: Then) -> None:
+        """Ask the trainer where the weights are, since a record could not be applied."""
+        self._open(OpenShared("", self._member.fragments), self._member.history.records, then)
 
-    def _open(self, effect: OpenShared, records: Sequence[Record], then: Callable[[bool], None]) -> None:
+    def redo(self) -> None:
+        """Take back the records that a checkpoint or `rewind` has undone. Nobody else may have them."""
+        member = self._member
+        for record in self._undone:
+            has_means = all(member.pieces.holds(mean.piece) for mean in record.means)
+            if member.history.is_extended_by(record) and has_means:
+                member.history.add(record)
+        self._undone = ()
+        self.advance()
+
+    def branch(self, parent: Label, work: int, ended: int, then: Then) -> None:
+        """Make the local weights the shared ones. No record leads there, so others need a snapshot."""
+        member = self._member
+        digest = member.unique_digest()
+        position = Position(parent.position.round + 1, digest, work, ended)
+        label = Label(position, parent.terms_with(digest[:8]), member.parameters, member.unix_time)
+        effect = OpenShared("", member.fragments, True, label=label.encode(), is_keyframe=not ended)
+        self._replace(effect, then)
+
+    def take(self, offer: SnapshotOffer, then: Then) -> None:
+        """Replace the shared and the local weights by a snapshot that is stored here."""
+        label = Label(offer.position, offer.terms, offer.parameters, self._member.accounted)
+        parts = tuple(one.blob for one in offer.parts)
+        self._replace(OpenShared("", len(parts), True, parts[0], label.encode(), snapshot_parts=parts), then)
+
+    def _replace(self, effect: OpenShared, then: Then) -> None:
+        member = self._member
+        samples = member.work.samples
+
+        def on_opened(has_worked: bool) -> None:
+            if has_worked:
+                member.since = [samples] * member.fragments
+                member.moved = {}
+                self._undone = ()
+            self.is_open = True  # a failure leaves the weights as they were
+            then(has_worked)
+
+        self._open(effect, (), on_opened)
+
+    def _open(self, effect: OpenShared, records: Sequence[Record], then: Then) -> None:
         member = self._member
         self.is_open = False
         self._downloads = {}
@@ -122,8 +175,16 @@ class Replica:
         self._out.ask(effect, Shared, on_opened)
 
     def _read_label(self, reply: Shared) -> Position:
-        found = msgspec.msgpack.decode(reply.label, type=Position)
-        return found if found.digest else Position(0, reply.digest, found.work)
+        member = self._member
+        label = Label.decode(reply.label)
+        if member.serves:
+            member.resize(label.parameters)
+        elif not label.terms:  # members whose first weights are the same begin the same history
+            position = replace(label.position, digest=reply.digest)
+            label = replace(label, position=position, terms=(Term(reply.digest[:8], 0, 0),))
+        member.label = label
+        member.accounted = label.accounted
+        return label.position
 
     def drop_unapplied(self) -> None:
         self._member.history.drop_unapplied()
@@ -162,6 +223,25 @@ class Replica:
         )
 
     def _sources(self, record: Record, mean: Mean, count: int) -> list[PeerId]:
+        """A round's aggregators serve its members. Latecomers ask a server, or those with a line to spare."""
+        member = self._member
+        ctx = self._ctx
+        if count > 1:  # ask widely: a crowd may have filled those lines
+            return self._many_sources(record, mean, count)
+        opening = member.history.record(member.closed_by(record))
+        latest = member.history.latest
+        is_new = max(self.newest, member.history.tip.round) - record.round <= member.overlap
+        was_counted_on = member.serves or (opening is not None and ctx.me in opening.members)
+        if is_new and was_counted_on:
+            return [mean.slice.aggregator, self.leader]
+        able = [one.aggregator for one in latest.slices] if latest else []
+        others = [*member.servers()[:1], *ctx.rng.sample(able, min(SOURCES, len(able)))]
+        # Requests pile up at a source whose line is full, so the next ones go elsewhere.
+        asked = member.pieces.asked_first()
+        others.sort(key=lambda peer: (asked[peer] + 1) / (SERVER_LINES if member.is_server(peer) else 1))
+        return [*others, mean.slice.aggregator, self.leader]
+
+    def _many_sources(self, record: Record, mean: Mean, count: int) -> list[PeerId]:
         member = self._member
         # Most members have an old mean by now, and its aggregator's line is needed for new ones.
         is_new = member.history.tip.round - record.round <= member.overlap
@@ -190,28 +270,39 @@ class Replica:
     def _on_verdict(self, download: Download, verdict: Verdict) -> None:
         if not self._is_wanted(download):
             return
-        if verdict is not Verdict.RIGHT:
+        if verdict is not Verdict.RIGHT and not self._trusts_leader():
             return self._listener.on_refused(verdict)
         download.missing -= 1
         if download.missing == 0:
             self.advance()
 
+    def _trusts_leader(self) -> bool:
+        """A trusted leader has bounded the mean itself. Leaving it would only split the history."""
+        return bool(self._member.rank(self.leader))
+
     def _apply(self, record: Record) -> None:
         member = self._member
-        round_ = self._member.closed_by(record)
-        fragment = round_ % member.fragments
-        change = self._change(record, round_)
-        if record.means and change is LocalChange.DROP:
-            member.since[fragment] = member.work.samples
-        elif record.means and change is LocalChange.SENT:
-            self._contributor.on_averaged(fragment)
-        # The label is stored with the weights, so a checkpoint never has one without the other.
-        position = member.history.advance()
         self._applying = record
-        label = _label(position)
-        member.moved[fragment] = position.digest
-        means = tuple((mean.slice.span, mean.piece.blob) for mean in record.means)
-        effect = Apply("", fragment, means, record.rate, record.momentum, change, label, bool(record.ended))
+        fragment = member.closed_by(record) % member.fragments
+        change = self._change(record, member.closed_by(record))
+        if record.means and change is LocalChange.SENT:
+            self._contributor.on_closed(record)
+        elif record.means and change is LocalChange.DROP:
+            self._contributor.on_dropped(fragment)
+        terms = member.label.terms_with(record.term)
+        member.label = Label(member.history.advance(), terms, member.parameters, member.accounted)
+        member.moved[fragment] = member.label.position.digest
+        effect = Apply(
+            tag="",
+            fragment=fragment,
+            means=tuple((mean.slice.span, mean.piece.blob) for mean in record.means),
+            rate=record.rate,
+            momentum=record.momentum,
+            change=change,
+            label=member.label.encode(),
+            is_last=bool(record.ended),
+            is_keyframe=record.is_keyframe,
+        )
         self._out.ask(effect, Shared, partial(self._on_applied, record))
         self._listener.on_applying()
         self._contributor.contribute()
@@ -228,7 +319,9 @@ class Replica:
         return LocalChange.DROP
 
     def _differs(self, record: Record) -> bool:
-        return self._hashes.get(record.checked, record.check) != record.check
+        """A server of a large model knows its hash only after a keyframe."""
+        own = self._hashes.get(record.checked)
+        return bool(record.check and own) and own != record.check
 
     def _on_applied(self, record: Record, reply: Shared | None) -> None:
         member = self._member
@@ -251,7 +344,3 @@ class Replica:
             self._out.add(Note("shared", {"round": record.round, "hash": reply.digest.hex()}))
         self._listener.on_applied(record)
         return self.advance()
-
-
-def _label(position: Position) -> bytes:
-    return msgspec.msgpack.encode(position)

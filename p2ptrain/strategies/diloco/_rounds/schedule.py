@@ -7,16 +7,17 @@ from statistics import harmonic_mean, median_low
 
 from p2ptrain.protocol.shared_effects import WHOLE
 from p2ptrain.protocol.types import PeerId, Seconds
-from p2ptrain.strategies.diloco._rounds.messages import SLICES_MAX, Slice
-
-USUAL_RATE = 0.85 * 20e6 / 8
-"""Bytes a second that a deadline assumes of members that do not know their line."""
+from p2ptrain.strategies.diloco._messages import SLICES_MAX, Slice
+from p2ptrain.strategies.diloco._state.member import USUAL_RATE as USUAL_RATE
 
 OVERHEAD = 1.04
 """For magnitudes, audits and headers. Rounds that come faster than the line carries them only queue up."""
 
 SHARE_MAX = 8.0
 """Rates are claims, so no slice is larger than this many usual ones."""
+
+DRIFT_STEPS = 150
+"""With this many steps in a cycle, averaging removes half of the noise (fitted to the scale model)."""
 
 UNLIKE_MAX = 8.0
 """Step times are claims too, and batches differ from the task's by at most this factor."""

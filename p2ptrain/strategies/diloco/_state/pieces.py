@@ -9,7 +9,7 @@ from p2ptrain.protocol.effects import Pull
 from p2ptrain.protocol.inputs import Pulled, PullFailed
 from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds
-from p2ptrain.strategies.diloco._rounds.outbox import Outbox
+from p2ptrain.strategies.diloco._state.outbox import Outbox
 
 TRIES = 3
 

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from p2ptrain.protocol.messages import Message, Natural, Number, PeerName
 from p2ptrain.protocol.types import PeerId, Seconds
-from p2ptrain.strategies.diloco._history.ancestry import Label
-from p2ptrain.strategies.diloco._history.messages import SnapshotOffer, TermId
+from p2ptrain.strategies.diloco._messages import SnapshotOffer, TermId
+from p2ptrain.strategies.diloco._state.ancestry import Label
 
 KEPT_MAX = 8
 ROLLBACKS_MAX = 32

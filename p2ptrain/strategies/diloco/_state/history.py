@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from p2ptrain.strategies.diloco._rounds.messages import Position, Record
+from p2ptrain.strategies.diloco._messages import Position, Record
 
 
 class History:

@@ -8,7 +8,7 @@ import math
 
 from p2ptrain.coordination.budget import BURST
 from p2ptrain.protocol.types import Seconds
-from p2ptrain.strategies.diloco._history.participant import Participant
+from p2ptrain.strategies.diloco._state.member import Member
 
 RESERVE = 0.03
 """For the rounds that are open when a member begins to rest, and for its messages while it does."""
@@ -19,7 +19,7 @@ USED = 0.8
 HORIZON_MIN_S: Seconds = 60.0
 
 
-def left_bytes(member: Participant) -> float:
+def left_bytes(member: Member) -> float:
     meter = member.ctx.board.meter
     if not meter.ends_at or member.serves:
         return math.inf
@@ -28,11 +28,11 @@ def left_bytes(member: Participant) -> float:
     return meter.left_bytes - RESERVE * meter.day_bytes
 
 
-def is_spent(member: Participant) -> bool:
+def is_spent(member: Member) -> bool:
     return left_bytes(member) < 2 * member.fragment_bytes
 
 
-def rate(member: Participant) -> float:
+def rate(member: Member) -> float:
     """Return the bytes a second that the member can afford; 0 if it need not save."""
     meter = member.ctx.board.meter
     if not meter.ends_at or member.serves:

@@ -10,17 +10,14 @@ from p2ptrain.coordination.progress import Progress
 from p2ptrain.protocol.effects import Effect
 from p2ptrain.protocol.inputs import Trained, TrainerReady
 from p2ptrain.protocol.types import Seconds
-from p2ptrain.strategies.diloco._rounds.member import Member
-from p2ptrain.strategies.diloco._rounds.messages import Record, has_bit
-from p2ptrain.strategies.diloco._rounds.schedule import UNLIKE_MAX
+from p2ptrain.strategies.diloco._messages import Record, has_bit
+from p2ptrain.strategies.diloco._rounds.schedule import DRIFT_STEPS, UNLIKE_MAX
+from p2ptrain.strategies.diloco._state.member import Member
 
 RESIZE = 1.2
 RESIZE_AFTER = 6
 """The batch changes only if it is off by more than this factor this many times in a row. Members that are
 still compiling would move it otherwise, and each new size can cost another compilation."""
-
-DRIFT_STEPS = 150
-"""With this many steps in a cycle, averaging removes half of the noise (fitted to the scale model)."""
 
 CYCLES_MIN = 16
 """A run with fewer cycles gets no estimate. It has hardly any outer momentum, and can be slower than one
@@ -29,11 +26,11 @@ computer. On the scale model, the estimate was right with 20 cycles and twice to
 REPORT_S: Seconds = 30.0
 """Progress is reported this often, also when an evaluation is not due."""
 
+WHOLE_BELOW = 1.5
+"""Less than `HALVES_FROM`, so that one member who comes and goes does not switch all batches."""
 
-class RoundGauges:
-    _batch_factor_max = UNLIKE_MAX
-    _batch_share = 1.0
 
+class Gauges:
     def __init__(self, member: Member, ready: TrainerReady, *, scales_batch: bool) -> None:
         self._member = member
         self._ctx = member.ctx
@@ -43,6 +40,10 @@ class RoundGauges:
         self._work.batch = ready.batch or 1
         self._scales = scales_batch and ready.batch > 0
         self._batch = self._work.batch
+        self._batch_share = 1.0
+        self._batch_factor_max = 1.0  # nobody can slow its steps
+        plan = member.ctx.manifest.plan
+        self._critical_tokens = plan.critical_tokens if plan else 0
         self._times: deque[Seconds] = deque(maxlen=5)
         self._wanted: deque[float] = deque(maxlen=RESIZE_AFTER)
         self._began = self._reported = member.ctx.now
@@ -53,6 +54,8 @@ class RoundGauges:
         """Return the batch of the next steps, or 0 for the task's, and their expected time, or 0."""
         work = self._work
         self._began = self._ctx.now
+        if self._critical_tokens and self._scales:
+            self._halve_in_large_group()
         if record is None or not self._scales or len(record.members) == 1:
             self._batch = work.batch
         elif record.step_s and work.step_s and len(self._times) > 1:
@@ -67,6 +70,13 @@ class RoundGauges:
                 self._batch = max(round(wanted), min(work.batch, 2))  # batch norm needs two examples
         batch = 0 if self._batch == work.batch else self._batch
         return batch, work.step_s * self._batch / work.batch
+
+    def _halve_in_large_group(self) -> None:
+        total = self._member.voices * self._ctx.manifest.step_tokens / self._critical_tokens
+        if total >= _gain.HALVES_FROM:
+            self._batch_share = 0.5
+        elif total < WHOLE_BELOW:
+            self._batch_share = 1.0
 
     def on_trained(self, event: Trained, record: Record | None) -> None:
         ctx = self._ctx
@@ -110,6 +120,9 @@ class RoundGauges:
 
     def _factor(self, batches: float, pace: float, cycles: float) -> float | None:
         """The group takes `pace` steps on `batches` batches while this member alone would take one on one."""
+        if self._critical_tokens:
+            planned = _gain.signal_share(self._ctx.manifest.step_tokens, self._critical_tokens)
+            return pace * _gain.speedup(batches / pace, planned, cycles or math.inf)
         gauges = self._ctx.pacing.gauges
         if (signal := gauges.signal) is None:
             return None

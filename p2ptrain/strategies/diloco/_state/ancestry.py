@@ -6,8 +6,7 @@ import msgspec
 from msgspec import Struct
 
 from p2ptrain.protocol.types import Seconds
-from p2ptrain.strategies.diloco._history.messages import TERMS_MAX, Term
-from p2ptrain.strategies.diloco._rounds.messages import Position
+from p2ptrain.strategies.diloco._messages import TERMS_MAX, Position, Term
 
 LONG_AGO: Seconds = -1e10
 
