@@ -73,7 +73,7 @@ class Election:
         self._seniors = members if len(members) > 1 else self._seniors
 
     def send_bids(self, followers: list[PeerId], *, is_active: bool) -> None:
-        """FirstBid to a random outsider. Before a first round, bid to many, so that no two histories begin."""
+        """Bid to a random outsider. Before a first round, bid to many, so that no two histories begin."""
         ctx = self._ctx
         outsiders = [peer for peer in ctx.active_partners() if peer not in followers and self.accepts(peer)]
         if outsiders:
@@ -95,7 +95,7 @@ class Election:
             self._out.send(sender, own)
 
     def on_redirect(self, message: Redirect) -> None:
-        """FirstBid even to a leader that seems to be away: after a partition, its next dial can be minutes off."""
+        """Bid even to a leader that seems to be away: after a partition, its next dial can be minutes off."""
         ctx, leader = self._ctx, message.leader
         if self.other is None and leader != ctx.me and ctx.trusts(leader) and not self._is_shunned(leader):
             self.bid_to(leader)

@@ -96,9 +96,10 @@ def warnings(own: Following, contributor: Contributor, apart_s: Seconds) -> tupl
     if apart_s > APART_S:
         found.insert(0, REFUSES.format(list(own.refused.values())[-1]) if own.refused else NOT_TAKEN)
     if own.record is not None and contributor.delivered[3:] and fmean(contributor.delivered) < DELIVERED_LOW:
+        percent = round(100 * fmean(contributor.delivered), -1)
         found.append(
-            f"about {round(100 * fmean(contributor.delivered), -1):.0f} % of this computer's work reaches the "
-            "model, probably because its upload is below the others'"
+            f"about {percent:.0f} % of this computer's work reaches the model, probably because its upload "
+            "is below the others'"
         )
     if own.record is not None and own.member.is_stalled:
         found.append(STALLED)
