@@ -91,6 +91,7 @@ def one_run(words: list[object], *, has_mishaps: bool) -> dict[str, object]:
         ]
         figures: dict[str, object] = {
             "loss": round(ends[0].node.test_loss, 4),
+            "steps": [one.node.step for one in ends],
             "hashes": len({last_hash(one) for one in (ann, cid, server)}),
             "rollbacks": rollbacks + ends[0].node.rollbacks * (not has_mishaps),
             "setbacks": sum(one.notes.get("diverged", 0) for one in ends),
