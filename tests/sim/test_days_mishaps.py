@@ -127,13 +127,22 @@ def test_a_gpu_whose_steps_keep_spoiling_the_weights_stops_with_good_ones(server
     assert damage(host) < 0.05
 
 
-def test_a_gpu_that_has_stopped_is_tried_outside_the_rounds_also_after_a_restart():
-    run = late("0:0-0.9,1:0.02-0.35,1:0.37-0.9", "harm=1:1:0.1-0.55").until(0.2)
+@pytest.mark.parametrize(("mishap", "stops"), [("harm=0.08:1:0.1-9", 1), ("harm=1:1:0.1-9", 0)])
+def test_a_first_failure_in_company_stops_a_member_only_if_it_is_spreading(mishap, stops):
+    run = late("0:0-1,1:0.02-1", mishap)
     host = run.members[1]
-    assert (count(host, "diverged"), count(host, "gpu_stopped")) == (1, 1)
+    assert run.world.run_until(lambda: count(host, "diverged"), 3600)
+    run.world.run(run.world.now + 10)
+    assert count(host, "gpu_stopped") == stops
+
+
+def test_a_gpu_that_has_stopped_is_tried_outside_the_rounds_also_after_a_restart():
+    run = late("0:0-0.9,1:0.02-0.35,1:0.37-0.9", "harm=1:1:0.1-0.55").until(0.25)
+    host = run.members[1]
+    assert count(host, "gpu_stopped") == 1
     before_the_stop = run.tainted
     run.until(0.55)
-    assert (count(host, "trial_failed") >= 3, count(host, "gpu_passed")) == (True, 0)
+    assert (count(host, "trial_failed") >= 2, count(host, "gpu_passed")) == (True, 0)
     assert "keep spoiling good weights" in host.node.warnings()[0]
     run.until(0.85)
     assert (count(host, "gpu_passed"), host.node.warnings()) == (1, ())

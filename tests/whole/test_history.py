@@ -33,8 +33,8 @@ def test_a_stranger_goes_on_from_the_founders_weights_after_the_server_has_resta
         reached = member(server).label
         founder.start()
         await asyncio.sleep(60)
-        assert member(stranger).latest.members == (founder.peer, stranger.peer)
-        assert member(stranger).latest.author == founder.peer
+        assert member(stranger).history.latest.members == (founder.peer, stranger.peer)
+        assert member(stranger).history.latest.author == founder.peer
         assert member(founder).label.descends_from(reached)
 
     check(story)

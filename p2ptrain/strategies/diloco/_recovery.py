@@ -10,7 +10,7 @@ spoilt, the member *examines* them beside the shared weights and its best ones:
 It also examines them when another member objects to them, and agrees if it finds the same.
 Each of the last two halves the learning rate, which later recovers. The third in a row stops the member,
 until it passes a trial (`_trial.py`). In rounds with others, whose work its failures cost, the second does.
-So does the first, if its own weights are the first to be spoilt: then it is the likely cause.
+So does the first, if the shared weights have begun to follow its own: then it is the likely cause.
 """
 
 import math
@@ -30,7 +30,7 @@ from p2ptrain.protocol.types import OWN, SNAPSHOT, Seconds
 from p2ptrain.strategies.diloco import _trial
 from p2ptrain.strategies.diloco._evaluation import Evaluation
 from p2ptrain.strategies.diloco._history.engine import Engine
-from p2ptrain.strategies.diloco._history.soundness import MISCOMPUTES, Measured, is_spoilt
+from p2ptrain.strategies.diloco._history.soundness import MISCOMPUTES, Measured, is_slipping, is_spoilt
 from p2ptrain.strategies.diloco._state.register import CLOSE
 
 SMOOTHED_STEPS = 16
@@ -107,11 +107,16 @@ class Recovery:
         return None if best is None else Measured(best.loss, self._rounds.best_work)
 
     def _is_spoilt(self, loss: float, good: Measured | None, *, is_suspected: bool = False) -> bool:
-        member = self._member
         if good is None:
             return not math.isfinite(loss)
-        found = Measured(loss, member.history.applied.work + member.local_work)
-        return is_spoilt(self._manifest, found, good, is_suspected=is_suspected)
+        return is_spoilt(self._manifest, self._measured(loss), good, is_suspected=is_suspected)
+
+    def _is_slipping(self, loss: float) -> bool:
+        best = self._best
+        return best is not None and is_slipping(self._manifest, self._measured(loss), best)
+
+    def _measured(self, loss: float) -> Measured:
+        return Measured(loss, self._member.history.applied.work + self._member.local_work)
 
     # -- watching --------------------------------------------------------------------------------------
 
@@ -229,12 +234,12 @@ class Recovery:
             best and not member.long_work and self._is_spoilt(shared, self._best, is_suspected=True)
         )
         if self._is_spoilt(own, self._best):
+            go_back: Callable[[], None] = self._back_to_shared
             if best is not None and is_history_bad:
-                is_own_fault = not self._is_spoilt(shared, self._best)
-                return self._fail(partial(self._back_to_best, best, shared), is_own_fault=is_own_fault)
-            if best is not None and member.long_work and best.loss < shared:
-                return self._fail(partial(self._back_to_best, best, None))
-            return self._fail(self._back_to_shared, is_own_fault=True)
+                go_back = partial(self._back_to_best, best, shared)
+            elif best is not None and member.long_work and best.loss < shared:
+                go_back = partial(self._back_to_best, best, None)
+            return self._fail(go_back, is_spreading=self._is_slipping(shared))
         if is_history_bad and member.ctx.now - self._objected_at < OBJECTIONS_APART_S:
             return self._rounds.second_objection(shared)
         if (kept := self._kept()) is not None:
@@ -251,7 +256,7 @@ class Recovery:
 
     # -- going back ------------------------------------------------------------------------------------
 
-    def _fail(self, go_back: Callable[[], None], *, is_own_fault: bool = False) -> None:
+    def _fail(self, go_back: Callable[[], None], *, is_spreading: bool) -> None:
         own = self._own
         self._objected_at = self._member.ctx.now  # others may now repeat its objection
         count = min(self.setbacks.count + 1, FAILURES_MAX)
@@ -260,7 +265,7 @@ class Recovery:
         record = self._rounds.record
         has_company = record is not None and len(record.members) > 1
         go_back()
-        if count == FAILURES_MAX or (has_company and (is_own_fault or count >= FAILURES_IN_COMPANY_MAX)):
+        if count == FAILURES_MAX or (has_company and (is_spreading or count >= FAILURES_IN_COMPANY_MAX)):
             steps = _trial.length(own.step - self._good_at, self.setbacks.trial_steps)
             self.setbacks = replace(self.setbacks, trial_steps=steps, owes_trial=True)
             self._rounds.own.gpu.stop(KEEPS_FAILING, self._begin_trial)

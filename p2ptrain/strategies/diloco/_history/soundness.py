@@ -16,6 +16,7 @@ from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, Seconds
 from p2ptrain.strategies.diloco._state.member import Member
+from p2ptrain.strategies.diloco._state.register import CLOSE
 
 RETEST_MIN_S: Seconds = 300.0
 RETEST_MAX_S: Seconds = 3600.0
@@ -45,11 +46,22 @@ def is_spoilt(manifest: Manifest, found: Measured, good: Measured, *, is_suspect
     `is_suspected` says that a member of their rounds has failed, and halves the 5 %. Otherwise a bad GPU
     would leave the weights just below the limit, and noise would roll hours back much later.
     """
-    is_smooth = manifest.tokens and manifest.has_comparable_losses
-    if is_smooth and not _is_reheated(manifest, good.work, found.work):
+    if _falls_smoothly(manifest, good.work, found.work):
         tolerance = CLEARLY / 2 if is_suspected else CLEARLY
         return not found.loss <= good.loss + tolerance * abs(good.loss)
     return is_ruined(found.loss, good.loss)
+
+
+def is_slipping(manifest: Manifest, found: Measured, good: Measured) -> bool:
+    """Return whether a loss has begun to rise, though the weights are not spoilt yet."""
+    has_risen = found.loss > good.loss + CLOSE * abs(good.loss)
+    is_smooth = _falls_smoothly(manifest, good.work, found.work)
+    return is_smooth and has_risen and not is_spoilt(manifest, found, good)
+
+
+def _falls_smoothly(manifest: Manifest, earlier_work: int, later_work: int) -> bool:
+    is_comparable = bool(manifest.tokens) and manifest.has_comparable_losses
+    return is_comparable and not _is_reheated(manifest, earlier_work, later_work)
 
 
 def _is_reheated(manifest: Manifest, earlier_work: int, later_work: int) -> bool:
@@ -100,7 +112,7 @@ class Gpu:
         self._retest_after(wait_s)
 
     def _retest_after(self, wait_s: Seconds) -> None:
-        self._member.out.after("retest", wait_s, lambda: self.test(self._on_tested))
+        self._member.out.after("retest", min(wait_s, RETEST_MAX_S), lambda: self.test(self._on_tested))
 
     def _on_tested(self, has_passed: bool) -> None:
         if has_passed and self._trial is not None:
@@ -116,4 +128,4 @@ class Gpu:
             self._member.out.add(Note("gpu_passed"))
         else:
             wait_s = RETEST_SHARE * (self._member.ctx.now - self._stopped_at)
-            self._retest_after(min(max(RETEST_MIN_S, wait_s), RETEST_MAX_S))
+            self._retest_after(max(RETEST_MIN_S, wait_s))
