@@ -7,9 +7,8 @@ import re
 import sys
 from pathlib import Path
 
-from benchmarks.scale import SIZES
 from benchmarks.tables import TABLES
-from benchmarks.tables.scale import middle
+from benchmarks.tables.learning import speedups
 from p2ptrain.cli.bench import SPEEDUP_AXIS
 from p2ptrain.cli.plots import draw_scaling
 
@@ -26,9 +25,10 @@ def filled(page: str) -> str:
 
 
 def draw(out: Path) -> None:
-    peers, speedups = [1, *SIZES], [1, *(middle(f"{count}x{steps}") for count, steps in SIZES.items())]
-    title = "a stand-in of 140,000 parameters, with the traffic of 125M"
-    draw_scaling(out, title, SPEEDUP_AXIS, peers, {"ideal": peers, "diloco": speedups})
+    measured = {1: 1.0} | speedups()
+    peers = list(measured)
+    title = "a fortnight of evenings, with a scale model of 140,000 parameters"
+    draw_scaling(out, title, SPEEDUP_AXIS, peers, {"ideal": peers, "diloco": list(measured.values())})
 
 
 if __name__ == "__main__" and sys.argv[1:]:

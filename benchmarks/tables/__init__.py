@@ -1,6 +1,17 @@
 """The docs' tables. Each is a function that yields a header and rows from the stored figures."""
 
-from benchmarks.tables import corpus, daemons, days, plan, public, scale, simulated, training
+from benchmarks.tables import corpus, daemons, days, learning, plan, public, scale, simulated, training
 from benchmarks.tables.rows import TABLES
 
-__all__ = ["TABLES", "corpus", "daemons", "days", "plan", "public", "scale", "simulated", "training"]
+__all__ = [
+    "TABLES",
+    "corpus",
+    "daemons",
+    "days",
+    "learning",
+    "plan",
+    "public",
+    "scale",
+    "simulated",
+    "training",
+]

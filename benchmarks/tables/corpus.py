@@ -13,9 +13,11 @@ def disk() -> Rows:
 
 @table
 def reading() -> Rows:
-    yield "MB", "unpacked", "seconds to the first step", "peak memory, MB"
-    for size, one in latest("training.corpus", "reading")[-1]["sizes"].items():
-        yield size, one["text_mb"], one["seconds"], one["peak_mb"]
+    yield "version", "MB", "unpacked", "seconds to the first step", "of the processor", "peak memory, MB"
+    for run in latest("training.corpus", "reading"):
+        version = "14b9c057" if "--python" in run["arguments"] else "today's"
+        for size, one in run["sizes"].items():
+            yield version, size, one["text_mb"], one["seconds"], one["cpu_seconds"], one["peak_mb"]
 
 
 @table

@@ -2,11 +2,8 @@
 
 from statistics import median
 
-from benchmarks.scale import SIZES, runs_of
-from benchmarks.tables.rows import Rows, listed, table
-from p2ptrain.coordination import _gain
-from p2ptrain.planning import rounds
-from p2ptrain.planning.costs import UPLINK
+from benchmarks.scale import runs_of
+from benchmarks.tables.rows import Rows, table
 
 TROUBLES = {
     "eight": "eight equal members",
@@ -30,40 +27,6 @@ TROUBLES = {
 
 def middle(case: str, figure: str = "speedup") -> float:
     return median(one[figure] for one in runs_of(case) if figure in one)
-
-
-def by_formula(peers: int, steps: int) -> float:
-    cycle_s = max(rounds.CYCLE_STEPS_MIN, rounds.sending_s(125e6, UPLINK, peers))
-    return _gain.speedup(peers, _gain.signal_share(256, _gain.SCALE_CRITICAL_TOKENS), steps / cycle_s)
-
-
-@table
-def sizes() -> Rows:
-    yield "members × steps", "test loss", "speedup, by seed", "by the formula"
-    for peers, steps in SIZES.items():
-        case = f"{peers}x{steps}"
-        speedups = listed([one["speedup"] for one in runs_of(case)])
-        yield (
-            f"{peers} × {steps:,}",
-            f"{middle(case, 'loss'):.3f}",
-            speedups,
-            f"{by_formula(peers, steps):.2f}",
-        )
-
-
-@table
-def second_text() -> Rows:
-    yield "members × steps", "speedup, by seed"
-    for peers, steps in SIZES.items():
-        runs = runs_of(f"{peers}x{steps}", "linux.txt")
-        yield f"{peers} × {steps:,}", listed([one["speedup"] for one in runs])
-
-
-@table
-def curve() -> Rows:
-    losses = max((one.get("alone", {}) for one in runs_of("8x1500") + runs_of("4x3000")), key=len)
-    yield "one computer, steps", *(f"{int(steps):,}" for steps in losses)
-    yield "test loss", *(f"{loss:.3f}" for loss in losses.values())
 
 
 @table

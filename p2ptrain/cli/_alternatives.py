@@ -59,6 +59,7 @@ def crowd_lines(manifest: Manifest, options: dict[str, Any]) -> list[str]:
     rows = [
         ("at once", f"{found.useful} can usefully train at once, of about {found.online} who are online"),
         ("", f"they are {found.speedup:.1f} times as fast as one; the plan counts on {found.counted} people"),
+        ("", "these are estimates: the largest group that was measured for them had 12 members"),
         (
             "the others",
             f"should take other hours: around the clock (--apart 24), {found.in_shifts} are useful",

@@ -6,15 +6,17 @@ MEASUREMENTS.md compares the formula with what was measured.
 """
 
 SCALE_PARAMETERS = 140_000
-SCALE_CRITICAL_TOKENS = 3000
-"""Fitted to the scale model."""
+SCALE_CRITICAL_TOKENS = 8000
+"""Fitted, with `DRIFT`, to 2, 4 and 12 members of the scale model. Larger groups are an extrapolation."""
 
 CRITICAL_POWER = 0.68
-"""This gives 125 million parameters about the best batch of Bergsma 2025 (arXiv 2505.13738), and so the scale
-model's gains. Nobody has measured them at that size."""
+"""This gives the usual batches of `125m` and `350m` about the scale model's gains. It is an assumption."""
+
+DRIFT = 0.35
+"""However often they exchange, members need up to this share more tokens than one computer."""
 
 HALF_CYCLES = 12.0
-"""A large group with this many cycles has half of its gain (fitted to the prototype)."""
+"""With so few cycles, a large group needs as many tokens again (fitted to the prototype)."""
 
 HALVES_FROM, HALVED_GAIN = 2.0, 1.1
 """Members halve their batches once the whole ones add up to so many critical batches, and gain this by it.
@@ -40,6 +42,7 @@ def speedup(members: float, signal: float, cycles: float) -> float:
     """Return the same under `diloco`. `cycles` is of the whole run, and may be inf."""
     if members <= 1:
         return members
-    found = synchronous(members, signal) / (1 + (1 - 1 / members) * HALF_CYCLES / max(cycles, 1.0))
+    waste = (1 - 1 / members) * (DRIFT + HALF_CYCLES / max(cycles, 1.0))
+    found = synchronous(members, signal) / (1 + waste)
     is_halved = members * signal >= HALVES_FROM * (1 - signal)
     return found * HALVED_GAIN if is_halved else found

@@ -10,6 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from benchmarks import scale
+from benchmarks.tables import learning
 from p2ptrain.cli import _finish, _server_limits, own_data
 from p2ptrain.cli import plan as shown
 from p2ptrain.cli.start import _is_new_goal
@@ -69,13 +70,16 @@ def test_fewer_cycles_save_traffic_and_cost_time(home):
     assert many["seconds"]["8"] < 0.9 * few["seconds"]["8"]
 
 
+LARGE_BATCHES = median(one["speedup"] for one in scale.runs_of("batch"))
+
+
 @pytest.mark.parametrize(
-    ("case", "peers", "batch"), [("2x3000", 2, 32), ("8x1500", 8, 32), ("16x1500", 16, 32), ("batch", 8, 128)]
+    ("peers", "batch", "measured"),
+    [*((peers, 32, one) for peers, one in learning.speedups().items()), (8, 128, LARGE_BATCHES)],
 )
-def test_the_plan_promises_the_measured_speedup(home, case, peers, batch):
+def test_the_plan_promises_the_measured_speedup(home, peers, batch, measured):
     words = "--gpu", "RTX 3060", "--peers", str(peers), "--set", f"batch_size={batch}"
     seconds = planned(home, *words)["seconds"]
-    measured = median(one["speedup"] for one in scale.runs_of(case))
     assert seconds["1"] / seconds[str(peers)] == pytest.approx(measured, rel=0.25)
 
 

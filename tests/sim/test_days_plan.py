@@ -1,15 +1,14 @@
 """A run keeps to its plan and to each member's budget, and its founder can end it early or let it go on."""
 
 from itertools import pairwise
-from statistics import median
 
 import pytest
 from msgspec.structs import replace
 
-from benchmarks import scale
 from benchmarks.days.learner import BATCH, STEP_TOKENS
 from benchmarks.days.run import Run, Settings
 from benchmarks.days.schedules import HOUR
+from benchmarks.tables import learning
 from p2ptrain.coordination._gain import critical_tokens
 from p2ptrain.planning._group import GroupCosts
 from p2ptrain.protocol import effects
@@ -123,17 +122,24 @@ def test_a_finished_run_goes_on_without_a_jump_in_the_rate():
     assert max(abs(one - other) for one, other in pairwise(cooled)) < 0.1
 
 
-@pytest.mark.parametrize(
-    ("case", "members", "steps", "step_tokens"),
-    [("2x3000", 2, 3000, 256), ("8x1500", 8, 1500, 256), ("16x1500", 16, 1500, 256), ("batch", 8, 750, 1024)],
-)
-def test_status_shows_the_measured_speedup_and_large_batches_are_halved(case, members, steps, step_tokens):
-    """The benchmark's cases, with a stand-in for their trainer whose batch is as near the critical one."""
+def like_the_scale_model(members, steps, step_tokens):
+    """Return a member and its steps, in a run whose batch is as near the critical one as the benchmark's."""
     visits = ",".join(f"{one}:0-1" for one in range(members))
     run = days(visits, tokens=members * steps * STEP_TOKENS, step_s=(1.0,), server=0)
     critical = critical_tokens(SCALE_SIZE.parameters) * STEP_TOKENS // step_tokens
     change_goal(run, plan=replace(run.manifest.plan, critical_tokens=critical))
     asked = requests(run.members[0], effects.Train)
-    shown = view(run.until(0.1).members[0]).together.speedup
-    assert asked[-1].batch == (BATCH // 2 if case == "batch" else 0)
-    assert shown == pytest.approx(median(one["speedup"] for one in scale.runs_of(case)), rel=0.25)
+    return run.until(0.1).members[0], asked
+
+
+@pytest.mark.parametrize(("members", "measured"), learning.speedups().items())
+def test_status_shows_the_measured_speedup(members, measured):
+    """With cycles as short as the lines allow, 6,000 steps have about the benchmark's 250."""
+    host, asked = like_the_scale_model(members, 6000, learning.STEP_TOKENS)
+    assert asked[-1].batch == 0
+    assert view(host).together.speedup == pytest.approx(measured, rel=0.25)
+
+
+def test_batches_that_add_up_to_twice_the_critical_one_are_halved():
+    _, asked = like_the_scale_model(4, 750, 4096)
+    assert asked[-1].batch == BATCH // 2

@@ -23,11 +23,8 @@ def test_every_table_is_shown_or_listed():
 
 def test_the_readme_states_the_stored_speedups():
     readme = " ".join((pages.DOCS.parent / "README.md").read_text("utf-8").split())
-    speedups = [pages.middle(f"{peers}x{steps}") for peers, steps in pages.SIZES.items()]
-    claim = (
-        "{:.1f} times as fast with two computers, {:.1f} with four, {:.1f} with eight and {:.1f} with sixteen"
-    )
-    assert claim.format(*speedups) in readme
+    claim = "{:.1f} times as fast with two members, {:.1f} with four and {:.1f} with twelve"
+    assert claim.format(*pages.speedups().values()) in readme
 
 
 @pytest.mark.parametrize(("loss", "speedup"), [(4.5, 2.0), (3.9, float("nan"))])

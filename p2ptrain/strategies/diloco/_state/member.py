@@ -4,6 +4,7 @@ import hashlib
 import math
 from dataclasses import KW_ONLY, dataclass, field
 from enum import IntEnum
+from functools import cached_property
 from typing import Protocol
 
 from p2ptrain.coordination.contract import Context
@@ -181,9 +182,9 @@ class Member:
         """Return the round whose means a record lists."""
         return record.round - self.overlap
 
-    @property
+    @cached_property
     def goal(self) -> int:
-        """The planned steps, of each member or of all; 0 if there is no plan."""
+        """The planned steps, of each member or of all; 0 without a plan. A new goal restarts the node."""
         return self.ctx.manifest.steps or self.ctx.manifest.swarm_steps
 
     @property

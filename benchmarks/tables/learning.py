@@ -1,0 +1,101 @@
+"""Tables of what the hours buy: the fortnight that learns, its yardstick, the recipe, and continuing."""
+
+from math import exp, log
+from statistics import fmean
+from typing import Any
+
+import numpy as np
+
+from benchmarks.store import stored
+from benchmarks.tables.rows import Rows, latest, listed, table
+from p2ptrain.coordination import _gain
+from p2ptrain.planning._group import CYCLES
+from p2ptrain.tasks.models.gpt import SIZES
+
+STEP_TOKENS = 256
+STEPS = {2: 2000, 4: 2000, 12: 1500}
+"""Of each member in the headline's runs, by the number of members."""
+
+RECIPES = {"": "3, the default", "edition=2 reader=3": "2"}
+SCHEDULES = "the recipe's", "warm-up of 10 %, decay to 0", "warm-up of 30 %, decay to 0"
+
+
+def fortnights(members: int, steps: int, changes: str = "") -> list[dict[str, Any]]:
+    """Return the newest run of each seed."""
+    wanted = members, steps, changes
+    runs = (one for one in stored("days.learning") if (one["members"], one["steps"], one["set"]) == wanted)
+    return list({one["seed"]: one for one in runs}.values())
+
+
+def speedup(run: dict[str, Any]) -> float:
+    """Return the tuned computer's steps for a run's loss, over the steps that each member took."""
+    points = latest("days.alone", by="text")
+    (curve,) = (one["points"][::-1] for one in points if one["text"] == run["text"])
+    losses, steps = [one["loss"] for one in curve], [log(one["steps"]) for one in curve]
+    alone = exp(np.interp(run["loss"], losses, steps, np.nan, np.nan))
+    return alone / (run["trained"] / STEP_TOKENS / run["members"])
+
+
+def speedups() -> dict[int, float]:
+    """Return the mean speedup of the default recipe, by the number of members."""
+    return {members: fmean(map(speedup, fortnights(members, steps))) for members, steps in STEPS.items()}
+
+
+@table
+def fortnight() -> Rows:
+    yield "members", "steps of each", "test loss, by seed", "speedup, by seed", "by the plan's formula"
+    signal = _gain.signal_share(STEP_TOKENS, _gain.SCALE_CRITICAL_TOKENS)
+    for members, steps in STEPS.items():
+        runs = fortnights(members, steps)
+        losses = listed([one["loss"] for one in runs], 3)
+        planned = _gain.speedup(members, signal, CYCLES)
+        yield members, f"{steps:,}", losses, listed(map(speedup, runs), 1), f"{planned:.1f}"
+
+
+@table
+def recipes() -> Rows:
+    yield "members", "edition", "tokens", "test loss, by seed", "speedup, by seed", "GB sent by each, by seed"
+    cases = {(one["members"], one["steps"], one["set"]) for one in stored("days.learning")}
+    for members, steps, changes in sorted(cases, key=lambda one: (one[0], one[2] == "", -one[1])):
+        if fortnights(members, 2000, "edition=2 reader=3"):
+            runs = fortnights(members, steps, changes)
+            yield (
+                members,
+                RECIPES[changes],
+                f"{members * steps * STEP_TOKENS / 1e6:.2f} million",
+                listed([one["loss"] for one in runs], 3),
+                listed(map(speedup, runs), 1),
+                listed([one["sent_gb"] for one in runs], 1),
+            )
+
+
+@table
+def yardstick() -> Rows:
+    yield "tokens", "test loss", "best batch, in tokens", "best learning rate", "best schedule"
+    for one in latest("days.alone")[-1]["points"]:
+        tokens = f"{one['steps'] * STEP_TOKENS:,}"
+        batch = f"{one['batches'] * STEP_TOKENS:,}"
+        yield tokens, f"{one['loss']:.3f}", batch, one["rate"], SCHEDULES[one["schedule"]]
+
+
+@table
+def editions() -> Rows:
+    yield "members", "tokens", "edition", "test loss", "RUN"
+    runs = latest("prototype.editions", by="run")
+    for one in sorted(runs, key=lambda one: (one["members"], -one["steps"], one["edition"], one["level"])):
+        tokens = one["members"] * one["steps"] * one["batch"] * SIZES[one["size"]].context
+        edition = f"{one['edition']}{', with levelled means' * one['level']}"
+        yield one["members"], f"{tokens / 1e6:.2f} million", edition, f"{one['loss']:.3f}", f"`{one['run']}`"
+
+
+@table
+def continuing() -> Rows:
+    run = latest("daemons.continuing")[-1]
+    titles = {
+        "untouched": "SmolLM2-135M, untouched",
+        "scratch": "`1m` from scratch",
+        "continued": "SmolLM2-135M, continued as recommended",
+    }
+    yield "model", "bits per byte of unseen Georgian", "of unseen English"
+    for name, title in titles.items():
+        yield title, f"{run[name]['own']:.3f}", f"{run[name]['general']:.3f}"
