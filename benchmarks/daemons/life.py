@@ -86,16 +86,17 @@ class Life:
 
     def join(self, link: str) -> None:
         self.member.run("join", link, answers="y\n")
-        self.until(self.member, lambda it: it.notes.get("caught_up") and it.node.step)
+        # A member that comes within the first rounds replays them, and logs no `caught_up`.
+        self.until(self.member, lambda it: it.notes.get("shared") and it.node.step)
 
     def roll_back(self) -> None:
         """A hollow card has no values that could go bad, so the founder orders it."""
         self.until(self.server, lambda it: it.notes.get("kept_snapshot"))
         self.founder.run("swarm", "snapshots", "--json", "snapshots.json")
         kept = json.loads((self.founder.folder / "snapshots.json").read_text())["snapshots"]
-        caught_up = self.until(self.member, bool).notes["caught_up"]
+        caught_up = self.until(self.member, bool).notes.get("caught_up", 0)
         self.founder.run("swarm", "restore", kept[-1]["id"], "--yes")
-        self.until(self.member, lambda it: it.node.rollbacks and it.notes["caught_up"] > caught_up)
+        self.until(self.member, lambda it: it.node.rollbacks and it.notes.get("caught_up", 0) > caught_up)
 
     def use_the_model(self, text: Path) -> None:
         member = self.member
