@@ -3,6 +3,7 @@
 from msgspec import Struct
 
 from p2ptrain.planning import cost_model
+from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.scenario import Scenario
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import find
@@ -36,15 +37,24 @@ def throughput(scenario: Scenario, peers: list[int], step_s: float | None) -> Im
     settings, faults = scenario.manifest.task_config, scenario.faults
     cfg = find(SYNTHETIC).configure(settings)
     profile = measure(Setup(task=SYNTHETIC, task_config=settings), STEP_S if step_s else MEASURE_S)
-    step_s, bandwidth, size = step_s or profile.step_s, faults.upload or float("inf"), profile.weights_bytes
+    step_s, size = step_s or profile.step_s, profile.weights_bytes
+    rates = images_per_s(step_s, size, cfg.batch_size, peers, faults)
+    return ImageThroughput(cfg.model, profile.device, step_s, cfg.batch_size, size, peers, rates)
+
+
+def images_per_s(
+    step_s: float, weights_bytes: int, batch_size: int, peers: list[int], network: Faults
+) -> dict[str, list[float]]:
+    """Return the images per second of each method, for each swarm size."""
+    bandwidth = network.upload or float("inf")
     rates: dict[str, list[float]] = {}
     for count in peers:
         swarm = cost_model.SwarmSpec(
-            weights_bytes=size,
+            weights_bytes=weights_bytes,
             peers=count,
             up=bandwidth,
             down=bandwidth,
-            latency_s=faults.latency_s,
+            latency_s=network.latency_s,
             step_s=step_s,
         )
         rounds = {
@@ -54,5 +64,5 @@ def throughput(scenario: Scenario, peers: list[int], step_s: float | None) -> Im
             "server, asynchronous": cost_model.parameter_server(swarm, waits=False).round_s,
         }
         for name, round_s in rounds.items():
-            rates.setdefault(name, []).append(count * cfg.batch_size / round_s)
-    return ImageThroughput(cfg.model, profile.device, step_s, cfg.batch_size, size, peers, rates)
+            rates.setdefault(name, []).append(count * batch_size / round_s)
+    return rates

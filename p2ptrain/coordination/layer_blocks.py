@@ -2,8 +2,8 @@
 
 Each parameter becomes the mean over the peers that trained it, weighted by their steps; the rest stay as they
 are. If the merged model is worse than the base, each update is evaluated alone, which finds bad updates even
-when there are several. Those are dropped and false claims are reported. A line search then decides how far to
-move from the base towards the merged weights.
+when there are several. Those are dropped and false claims are reported. A line search then moves from the base
+towards the merged weights, by the longest step that is no worse than the base within one standard error.
 """
 
 import math
@@ -83,6 +83,19 @@ def balanced(costs: tuple[float, ...], count: int, lead: float = 0.0) -> tuple[B
         blocks.append((row[last], last))
         last = row[last]
     return ((0, last), *reversed(blocks))
+
+
+def step_share(costs: tuple[float, ...], block: Block, *, is_local: bool) -> float:
+    """Return the cost of a step on one block, as a share of a step on the whole model.
+
+    A layer's forward pass, input gradient and weight gradient each cost a third. Layers before the block need
+    only the forward pass. Layers after it also need the input gradient, but are skipped if the loss is local.
+    A local loss thus saves two thirds at most, and the global loss one third.
+    """
+    first, last = block
+    before, trained, after = sum(costs[:first]), sum(costs[first:last]), sum(costs[last:])
+    whole = before + trained + after
+    return (before / 3 + trained + (0.0 if is_local else after * 2 / 3)) / whole if whole > 0 else 1.0
 
 
 def is_block(block: Block, layers: tuple[Layer, ...]) -> bool:
@@ -216,6 +229,10 @@ class BlockMerge:
             self._before, _ = found.pop(0)
         if len(found) != len(self._shares):
             return []
+        # The lowest loss is nearly always at a short step, which sheds noise but also most of the progress.
+        for (loss, error), share in zip(found, self._shares, strict=True):
+            if math.isfinite(loss) and loss <= self._before + error:
+                return self._decide(share, loss)
         tried = [(loss, share) for (loss, _), share in zip(found, self._shares, strict=True)]
         loss, share = min((one for one in tried if math.isfinite(one[0])), default=(math.inf, 0.0))
         base_is_broken = not math.isfinite(self._before) and loss < math.inf

@@ -35,10 +35,10 @@ SCORE = "score"
 """The tag of evaluations requested by the simulator rather than the node."""
 
 
-def setup_of(manifest: Manifest, number: int) -> Setup:
+def setup_of(manifest: Manifest, number: int, device: str = "cpu") -> Setup:
     """Return the trainer setup for the n-th member. Its work is too small to gain from more threads."""
     costs = weighs_layers(settings(load(manifest.strategy), manifest))
-    return Setup.of(manifest, peer_seed=number, slot=number, device="cpu", threads=1, costs=costs)
+    return Setup.of(manifest, peer_seed=number, slot=number, device=device, threads=1, costs=costs)
 
 
 class PoisonedBlobs(MemoryBlobs):
@@ -113,11 +113,11 @@ def _loss(part: PipelineStage, before: float) -> float:
 class TorchLearner:
     """A `Learner` backed by a real engine. Its checkpoints and blobs survive a crash, as files would."""
 
-    def __init__(self, manifest: Manifest, number: int) -> None:
+    def __init__(self, manifest: Manifest, number: int, device: str = "cpu") -> None:
         self.blobs = PoisonedBlobs()
         self.pieces: dict[BlobId, bytes] = {}
         self.lies_as = "both"
-        self._setup = setup_of(manifest, number)
+        self._setup = setup_of(manifest, number, device)
         self._checkpoints = MemoryCheckpoints()
         self._engine = self._build()
         self.blobs.trained = self._engine.ready().parameters

@@ -6,6 +6,7 @@ from typing import Any, Protocol
 
 from msgspec.structs import replace
 
+from p2ptrain.coordination.layer_blocks import step_share
 from p2ptrain.protocol.effects import (
     Combine,
     Drop,
@@ -97,20 +98,10 @@ class Learner(Protocol):
 
 
 def share_of(guide: Guide, layers: tuple[Layer, ...]) -> float:
-    """Return the cost of a guided step as a fraction of a full step.
-
-    A layer's forward pass, input gradient and weight gradient each cost a third. Layers before the trained
-    ones need only the forward pass. Layers after them also need the input gradient, but are skipped if the
-    loss is local. A local loss thus divides the work, while the global loss saves a third at most.
-    """
-    if guide.layers is None or not layers:
+    """Return the cost of a guided step as a fraction of a full step."""
+    if guide.layers is None:
         return 1.0
-    first, last = guide.layers
-    before, trained, after = (
-        sum(layer.cost for layer in some) for some in (layers[:first], layers[first:last], layers[last:])
-    )
-    whole = before + trained + after
-    return (before / 3 + trained + (0.0 if guide.local else after * 2 / 3)) / whole if whole > 0 else 1.0
+    return step_share(tuple(layer.cost for layer in layers), guide.layers, is_local=guide.local)
 
 
 def touches_own(effect: Effect) -> bool:

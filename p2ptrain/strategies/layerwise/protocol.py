@@ -29,7 +29,8 @@ class Config(BlockConfig, frozen=True, kw_only=True):
     mode: `local`: each block minimises its own loss; `global`: it minimises the whole model's loss.
     round_steps: optimiser steps per round; 0 picks 16 to 64, so that training takes at least as long as the
         overhead. Slow peers take fewer.
-    group: layers per block, if there are enough peers for all blocks.
+    group: layers per block, if there are enough peers for all blocks. 0 makes blocks only as thin as saves
+        time, because thin blocks learn worse. The other peers then train the same blocks, and are averaged.
     turns: peers rotate to the next block after this many rounds, so that it sees all the data. 0 means 4 if
         the data are partitioned, and otherwise never, because rotating then only hurts (measured).
     quorum: the share of layers that must be back at the deadline.
@@ -41,7 +42,7 @@ class Config(BlockConfig, frozen=True, kw_only=True):
 
     mode: LossMode = LossMode.LOCAL
     round_steps: Annotated[int, Meta(ge=0)] = 0
-    group: PositiveInt = 2
+    group: Annotated[int, Meta(ge=0)] = 0
     turns: Annotated[int, Meta(ge=0)] = 0
     quorum: Share = 0.75
     replicas: PositiveInt = 4

@@ -15,7 +15,15 @@ from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.coordination.deadlines import LONGEST_S, AdaptiveDeadline
 from p2ptrain.coordination.download_queue import DownloadQueue
 from p2ptrain.coordination.global_weights import RoundWeights
-from p2ptrain.coordination.layer_blocks import JOINT, Block, BlockMerge, BlockUpdate, MergeVerdict, balanced
+from p2ptrain.coordination.layer_blocks import (
+    JOINT,
+    Block,
+    BlockMerge,
+    BlockUpdate,
+    MergeVerdict,
+    balanced,
+    step_share,
+)
 from p2ptrain.coordination.leader_election import LeaderElection
 from p2ptrain.coordination.terms.barrier import Barrier
 from p2ptrain.protocol.effects import Effect, Note, Publish, Send
@@ -36,6 +44,10 @@ SLOWER = 1.5
 BLOCKS_MIN = 2
 """The minimum number of blocks, given enough layers and peers."""
 
+SAVING_MIN = 0.1
+"""One more block must shorten a step by this share. Equal layers then form at most four blocks, which have
+four fifths of the speed that any number could reach."""
+
 FEW = 4
 """With fewer replies than this, the deadline is at least twice their median (guess)."""
 
@@ -49,13 +61,14 @@ class BlockScheduler:
     def __init__(self, config: Config, layers: tuple[Layer, ...], parts: int) -> None:
         self._costs = tuple(layer.cost for layer in layers)
         self._group, self._steps = config.group, config.round_steps
-        self._lead = 1 / 3 if config.mode is LossMode.LOCAL else 0.0
+        self._is_local = config.mode is LossMode.LOCAL
         self._turns = config.turns or (TURNS if parts > 1 else NEVER)
         times = AdaptiveDeadline(config.ask_again_s, LONGEST_S, first_s=config.deadline_s)
         self.barrier = Barrier(times, config.quorum, misses_max=1, few=FEW)
         self.barrier.plan(STEPS_MIN)
         self._overheads: deque[Seconds] = deque(maxlen=REMEMBERED)
         self._paces: dict[PeerId, Seconds] = {}
+        self._whole_paces: dict[PeerId, Seconds] = {}
         self._number = 0
         self._workers = 0
         self._blocks: tuple[Block, ...] = ()
@@ -93,19 +106,48 @@ class BlockScheduler:
         self.barrier.open(now, ())
         self.barrier.plan(self.steps)
         in_time = sum(not self.was_late(peer) for peer in workers) or len(workers)
-        most = len(self._costs)
-        count = max(1, min(in_time, max(most // self._group, min(BLOCKS_MIN, most))))
-        self._blocks = balanced(self._costs, count, self._lead)
+        self._blocks = self._split(max(1, min(in_time, self._most_blocks())))
+
+    def _most_blocks(self) -> int:
+        layers = len(self._costs)
+        count = min(BLOCKS_MIN, layers)
+        if self._group:
+            return max(count, layers // self._group)
+        while count < layers and self._slowest(count + 1) <= (1 - SAVING_MIN) * self._slowest(count):
+            count += 1
+        return count
+
+    def _split(self, count: int) -> tuple[Block, ...]:
+        return balanced(self._costs, count, 1 / 3 if self._is_local else 0.0)
+
+    def _share(self, block: Block) -> float:
+        return step_share(self._costs, block, is_local=self._is_local)
+
+    def _slowest(self, count: int) -> float:
+        """Return the cost of the dearest of so many blocks."""
+        return max(map(self._share, self._split(count)))
 
     def assign(self, peer: PeerId, now: Seconds, left: int) -> tuple[Block, int]:
         """Return a worker's block for this round and its steps, at most `left`."""
         if peer not in self._assigned:
             self._assigned[peer] = (self._emptiest_block(), now)
             self.barrier.ask(now, peer, is_awaited=True)
-        steps, pace, usual = self.barrier.steps, self._paces.get(peer, 0.0), self._pace()
-        if pace > SLOWER * usual > 0:
-            steps = max(1, int(steps * usual / pace))
+        steps, slowness = self.barrier.steps, self._slowness(peer)
+        if slowness > SLOWER:
+            steps = max(1, int(steps / slowness))
         return self._blocks[self._assigned[peer][0]], min(steps, left)
+
+    def _slowness(self, peer: PeerId) -> float:
+        """Return a peer's time per step over the usual one, as far as its block does not explain that.
+
+        A peer with a dear block is not slow. With fewer steps its layers would lag, and the others would end
+        without them. Small layers take longer than their cost says, so a peer must be slow by both measures.
+        """
+        ratios = []
+        for paces in (self._paces, self._whole_paces):
+            usual = median(paces.values()) if paces else 0.0
+            ratios.append(paces.get(peer, 0.0) / usual if usual > 0 else 0.0)
+        return min(ratios)
 
     def on_result(self, peer: PeerId, now: Seconds, steps: int, seconds: Seconds) -> None:
         """Record a result of this round and its training time."""
@@ -117,7 +159,10 @@ class BlockScheduler:
 
     def record_pace(self, peer: PeerId, steps: int, seconds: Seconds) -> None:
         """Record a worker's time per step."""
-        remember(self._paces, peer, max(0.0, seconds) / max(1, steps), REMEMBERED)
+        pace = max(0.0, seconds) / max(1, steps)
+        share = self._share(self._blocks[self._assigned[peer][0]]) if peer in self._assigned else 0.0
+        remember(self._paces, peer, pace, REMEMBERED)
+        remember(self._whole_paces, peer, pace / (share or 1.0), REMEMBERED)
 
     def forgive(self, peer: PeerId) -> None:
         """Wait for a peer again because it only just missed its round."""

@@ -112,8 +112,9 @@ def test_overlapping_blocks_are_averaged_by_steps() -> None:
     assert bench.judge()[1] == pytest.approx((0.0,) * 2 + (0.1,) * 2 + (0.4,) * 2 + (0.5,) * 2)
 
 
-def test_the_line_search_finds_the_best_step() -> None:
-    for value, share in ((0.0, 1.0), (-0.5, 0.5), (-1.4, 0.25)):
+def test_the_line_search_takes_the_longest_step_that_is_no_worse() -> None:
+    """The toy loss is even, so -0.5 is as good as the base, although half the step would be better."""
+    for value, share in ((0.0, 1.0), (-0.5, 1.0), (-1.0, 0.5), (-2.5, 0.25)):
         bench = Bench(search=True)
         bench.add(bench.part(1, (0, 4), value))
         found, joint = bench.judge()

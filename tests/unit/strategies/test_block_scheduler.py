@@ -34,6 +34,26 @@ def test_workers_are_spread_evenly_over_all_blocks(count: int, group: int) -> No
     assert len(cut) == min(count, max(2, 6 // group))
 
 
+@pytest.mark.parametrize(
+    ("costs", "count"), [((1.0,) * 16, 4), ((1.0,) * 60, 4), ((9.0, 1.0, 1.0, 1.0), 2), ((1.0,), 1)]
+)
+def test_by_default_blocks_are_only_as_thin_as_saves_time(costs: tuple[float, ...], count: int) -> None:
+    layers = tuple(Layer(((at, at + 1),), cost) for at, cost in enumerate(costs))
+    blocks = given(BlockScheduler(Config(), layers, 1), [peer(number) for number in range(16)])
+    assert [blocks.count(block) for block in set(blocks)] == [16 // count] * count
+
+
+@pytest.mark.parametrize("paces", [(0.9, 0.1, 0.1), (0.1, 0.1, 0.1)], ids=["as counted", "all overhead"])
+def test_equal_workers_take_equal_steps_on_unequal_blocks(paces: tuple[float, ...]) -> None:
+    layers = tuple(Layer(((at, at + 1),), cost) for at, cost in enumerate((1.0, 1.0, 30.0)))
+    one = BlockScheduler(Config(group=1, round_steps=16), layers, 1)
+    given(one, FOUR[:3])
+    for worker, pace in zip(FOUR[:3], reversed(paces), strict=True):
+        one.on_result(worker, 20.0, 16, 16 * pace)
+    one.begin(20.0, 1, FOUR[:3])
+    assert [one.assign(worker, 20.0, 99)[1] for worker in FOUR[:3]] == [16, 16, 16]
+
+
 def test_workers_rotate_through_the_blocks() -> None:
     one = scheduler(group=2, turns=2)
     seen = [given(one, FOUR[:3], number)[0] for number in range(6)]
