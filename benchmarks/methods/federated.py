@@ -13,7 +13,7 @@ from matplotlib.figure import Figure
 
 from benchmarks.methods.common import Form, Row, Run, seeds_of, select, values_of
 from benchmarks.methods.plots import mean_curve
-from benchmarks.methods.swarms import LAN, TASKS, result, swarm
+from benchmarks.methods.swarms import LAN, TASKS, finish, result, swarm
 from p2ptrain.cli.plots import COLOURS, DASHES
 from p2ptrain.protocol.manifest import Settings
 from p2ptrain.sim.scenario import recorded_rounds
@@ -102,7 +102,7 @@ def train(setting: Setting, seed: int, device: str) -> Row:
         seed=seed,
         **(federation if setting.nodes > 1 else {}),
     )
-    found = result(world)
+    found = result(finish(world))
     rounds = recorded_rounds(list(world.hosts.values()))
     return {"nodes": setting.nodes, **found, "curve": [round(one["accuracy"], 3) for one in rounds]}
 

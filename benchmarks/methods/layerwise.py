@@ -10,21 +10,18 @@ from functools import partial
 
 from matplotlib.figure import Figure
 
-from benchmarks.methods import one_computer
 from benchmarks.methods.common import Form, Row, Run, seeds_of, select, values_of
+from benchmarks.methods.one_computer import OneComputer
 from benchmarks.methods.plots import accuracy_by_time
-from benchmarks.methods.swarms import LAN, TASKS, result, swarm
+from benchmarks.methods.swarms import TASKS
 from p2ptrain.protocol.manifest import Settings
-
-LR = 0.05
-"""The swarms' learning rate, which was the best for one computer on Fashion-MNIST."""
 
 METHODS: dict[str, tuple[str, Settings, float]] = {
     "layerwise": ("layerwise", {}, 1.0),
     "layerwise, one layer each": ("layerwise", {"group": 1}, 1.0),
-    "gossip": ("gossip", {}, 0.5),
+    "gossip": ("gossip", {}, 0.25),
 }
-"""The strategy, its settings, and its share of the steps. `gossip` gets about the same time as the others."""
+"""The strategy, its settings, and its share of the steps. `gossip` needs fewer for the same accuracy."""
 
 
 @dataclass(frozen=True)
@@ -37,7 +34,7 @@ class Net:
 
 NETS = {
     Form.QUICK: [Net("mnist", layers, 300) for layers in (4, 9, 16)],
-    Form.CPU: [*(Net("mnist", layers, 1000) for layers in (4, 9, 16)), Net("cifar10", 9, 1000)],
+    Form.CPU: [*(Net("mnist", layers, 800) for layers in (4, 9, 16)), Net("cifar10", 9, 800)],
     Form.FULL: [Net(data, layers, 20_000, 128) for data in ("mnist", "cifar10") for layers in (4, 9, 16)],
 }
 
@@ -45,37 +42,16 @@ NETS = {
 def runs(form: Form, device: str) -> Iterator[Run]:
     for net in NETS[form]:
         names = {"data": net.data, "layers": net.layers}
-        task = f"{TASKS}:deep_{net.data}"
         settings: Settings = {"layers": net.layers, "width": net.width}
-        lengths = [
-            net.steps // 4,
-            net.steps // 2,
-            net.steps,
-            *([] if form is Form.QUICK else [2 * net.steps]),
-        ]
-        yield from one_computer.runs(names, task, settings, lengths, seeds_of(form), device)
+        alone = OneComputer(f"{TASKS}:deep_{net.data}", settings, net.steps, device)
+        shares = (0.25, 0.5, 1) if form is Form.QUICK else (0.125, 0.25, 0.5, 1, 2)
+        yield from alone.runs(names, [round(share * net.steps) for share in shares], seeds_of(form))
         for seed in seeds_of(form):
             for method in ["layerwise"] if form is Form.QUICK else METHODS:
-                measure = partial(_train, net, task, settings, method, seed, device)
+                strategy, strategy_settings, share = METHODS[method]
+                steps = round(share * net.steps)
+                measure = partial(alone.together, net.layers, strategy, strategy_settings, steps, seed)
                 yield Run(names | {"method": method, "seed": seed}, measure)
-
-
-def _train(net: Net, task: str, settings: Settings, method: str, seed: int, device: str) -> Row:
-    strategy, strategy_settings, share = METHODS[method]
-    steps = round(share * net.steps)
-    world = swarm(
-        net.layers,
-        LAN,
-        device,
-        task=task,
-        task_config=settings | {"lr": LR},
-        strategy=strategy,
-        strategy_config=strategy_settings,
-        steps=steps,
-        pool=one_computer.POOL,
-        seed=seed,
-    )
-    return {"steps": steps, **result(world)}
 
 
 def nets_of(rows: list[Row]) -> Iterator[tuple[str, int, list[Row]]]:

@@ -1,44 +1,85 @@
 """The baseline of `layerwise` and `parallelism`: the time that one computer needs for an accuracy.
 
 The learning rate decays, so a run is only good at its end. The computer therefore runs once for each of
-several lengths, each time with the best of three learning rates.
+several lengths.
 """
 
 import math
 from collections.abc import Iterator, Sequence
-from functools import cache, partial
+from functools import cached_property, partial
 from itertools import pairwise
 
 from benchmarks.methods.common import Row, Run, mean_of, select, values_of
-from benchmarks.methods.swarms import LAN, finish, result, swarm
+from benchmarks.methods.swarms import LAN, finish, result, swarm, train
 from p2ptrain.protocol.effects import Split
 from p2ptrain.protocol.manifest import Settings
-from p2ptrain.sim.world import World
+from p2ptrain.sim.host import Host
+from p2ptrain.sim.speedup import best_rate
 
 METHOD = "one computer"
-RATES = (0.02, 0.05, 0.12)
 POOL = 500
 """The validation examples, which are the same for all members."""
 
+TUNING_POOL = 3000
+FIRST_RATE = 0.025
 
-def runs(
-    names: Row, task: str, settings: Settings, lengths: Sequence[int], seeds: range, device: str
-) -> Iterator[Run]:
-    def world(steps: int, lr: float, seed: int) -> World:
-        config = settings | {"lr": lr}
-        return swarm(1, LAN, device, task=task, task_config=config, steps=steps, pool=POOL, seed=seed)
 
-    @cache
-    def best_rate(steps: int) -> float:
-        """Chosen by the validation loss, with a seed of its own."""
-        return min(RATES, key=lambda lr: finish(world(steps, lr, 0)).learner.score(Split.VALIDATION)[0])
+class OneComputer:
+    """Trains a task by backpropagation. Its learning rate is tuned for `steps`, and swarms use it too."""
 
-    def measure(steps: int, seed: int) -> Row:
-        return {"lr": best_rate(steps), **result(world(steps, best_rate(steps), seed))}
+    def __init__(self, task: str, settings: Settings, steps: int, device: str) -> None:
+        self.task, self.steps, self.device = task, steps, device
+        self._settings = settings
 
-    for seed in seeds:
-        for steps in lengths:
-            yield Run(names | {"method": METHOD, "steps": steps, "seed": seed}, partial(measure, steps, seed))
+    @cached_property
+    def tuned(self) -> Settings:
+        """The task's settings with the rate that gives the lowest validation loss, for a seed of its own."""
+
+        def loss_at(lr: float) -> float:
+            host = self._train(self._settings | {"lr": lr}, self.steps, 0, TUNING_POOL)
+            return host.learner.score(Split.VALIDATION)[0]
+
+        return self._settings | {"lr": best_rate(loss_at, FIRST_RATE)[0]}
+
+    def runs(self, names: Row, lengths: Sequence[int], seeds: range) -> Iterator[Run]:
+        def measure(steps: int, seed: int) -> Row:
+            return {"lr": self.tuned["lr"], **result(self._train(self.tuned, steps, seed, POOL))}
+
+        for seed in seeds:
+            for steps in lengths:
+                own = {"method": METHOD, "steps": steps, "seed": seed}
+                yield Run(names | own, partial(measure, steps, seed))
+
+    def together(
+        self,
+        peers: int,
+        strategy: str,
+        settings: Settings,
+        steps: int,
+        seed: int,
+        speeds: tuple[float, ...] = (),
+    ) -> Row:
+        """Train the same task with a swarm on a LAN, for so many steps of each member."""
+        world = swarm(
+            peers,
+            LAN,
+            self.device,
+            speeds,
+            task=self.task,
+            task_config=self.tuned,
+            strategy=strategy,
+            strategy_config=settings,
+            steps=steps,
+            pool=POOL,
+            seed=seed,
+        )
+        return {"steps": steps, **result(train(world, steps))}
+
+    def _train(self, settings: Settings, steps: int, seed: int, pool: int) -> Host:
+        world = swarm(
+            1, LAN, self.device, task=self.task, task_config=settings, steps=steps, pool=pool, seed=seed
+        )
+        return finish(world)
 
 
 def curve(rows: list[Row]) -> list[tuple[float, float]]:

@@ -11,8 +11,9 @@ from matplotlib.figure import Figure
 
 from benchmarks.methods import one_computer
 from benchmarks.methods.common import Form, Row, Run, seeds_of, select, values_of
+from benchmarks.methods.one_computer import OneComputer
 from benchmarks.methods.plots import accuracy_by_time
-from benchmarks.methods.swarms import LAN, TASKS, result, swarm
+from benchmarks.methods.swarms import TASKS
 from p2ptrain.protocol.manifest import Settings
 
 PEERS = 4
@@ -27,40 +28,21 @@ METHODS: dict[str, tuple[str, Settings]] = {
 
 COMPUTERS = {"equal": (), "one at a third of the speed": (1.0, 1.0, 1.0, 1 / 3)}
 
-SMALL: tuple[str, Settings, int] = (f"{TASKS}:deep_mnist", {"layers": 6, "lr": 0.05}, 250)
-LARGE: tuple[str, Settings, int] = ("cifar10", {"model": "resnet20", "augment": True, "lr": 0.05}, 20_000)
+SMALL: tuple[str, Settings, int] = (f"{TASKS}:deep_mnist", {"layers": 6}, 250)
+LARGE: tuple[str, Settings, int] = ("cifar10", {"model": "resnet20", "augment": True}, 20_000)
 """The task, its settings, and each member's steps."""
 
 
 def runs(form: Form, device: str) -> Iterator[Run]:
     task, settings, steps = LARGE if form is Form.FULL else SMALL
-    lengths = [steps // 2, steps, 2 * steps, 4 * steps]
-    yield from one_computer.runs({}, task, settings, lengths, seeds_of(form), device)
+    alone = OneComputer(task, settings, 2 * steps, device)
+    yield from alone.runs({}, [steps // 2, steps, 2 * steps, 4 * steps], seeds_of(form))
     for seed in seeds_of(form):
         for computers, speeds in COMPUTERS.items():
-            for method in METHODS:
-                measure = partial(_train, task, settings, steps, method, speeds, seed, device)
+            for method, (strategy, strategy_settings) in METHODS.items():
+                own_steps = 2 * steps if strategy == "pipeline" else steps  # its members share one batch
+                measure = partial(alone.together, PEERS, strategy, strategy_settings, own_steps, seed, speeds)
                 yield Run({"computers": computers, "method": method, "seed": seed}, measure)
-
-
-def _train(
-    task: str, settings: Settings, steps: int, method: str, speeds: tuple[float, ...], seed: int, device: str
-) -> Row:
-    strategy, strategy_settings = METHODS[method]
-    world = swarm(
-        PEERS,
-        LAN,
-        device,
-        speeds,
-        task=task,
-        task_config=settings,
-        strategy=strategy,
-        strategy_config=strategy_settings,
-        steps=2 * steps if strategy == "pipeline" else steps,  # all its members work on one batch
-        pool=one_computer.POOL,
-        seed=seed,
-    )
-    return result(world)
 
 
 def draw(rows: list[Row], figure: Figure) -> None:

@@ -24,6 +24,7 @@ LAN = Faults(latency_s=0.001, upload=1e9 / 8)
 INTERNET = Faults(latency_s=0.05, upload=20e6 / 8)
 
 LONGEST_S = 1e7
+ENDING_SHARE, ENDING_S = 0.1, 3.0
 
 
 class _Learner(TorchLearner):
@@ -70,8 +71,21 @@ def finish(world: World) -> Host:
     return finished(world)[0]
 
 
-def result(world: World) -> dict[str, float]:
-    """Run until a member has its result. Return the virtual time, and that result's score on test data."""
-    loss, accuracy = finish(world).learner.score()
+def train(world: World, steps: int) -> Host:
+    """Run until a member has taken its steps and its result is chosen, and return that member.
+
+    The choice waits for slower members. That may add `ENDING_SHARE` to the time, and is then cut short.
+    """
+    hosts = list(world.hosts.values())
+    world.run_until(lambda: any(host.learner.step >= steps for host in hosts), LONGEST_S, STEP_S)
+    first = max(hosts, key=lambda host: host.learner.step)
+    latest_s = world.now + max(ENDING_S, ENDING_SHARE * world.now)
+    world.run_until(lambda: first in finished(world), latest_s, STEP_S)
+    return first
+
+
+def result(host: Host) -> dict[str, float]:
+    """Return the virtual time so far, and the score of a member's weights on test data."""
+    loss, accuracy = host.learner.score()
     assert accuracy is not None
-    return {"seconds": round(world.now, 1), "loss": round(loss, 4), "accuracy": round(accuracy, 4)}
+    return {"seconds": round(host.world.now, 1), "loss": round(loss, 4), "accuracy": round(accuracy, 4)}

@@ -2,8 +2,8 @@
 
 Each parameter becomes the mean over the peers that trained it, weighted by their steps; the rest stay as they
 are. If the merged model is worse than the base, each update is evaluated alone, which finds bad updates even
-when there are several. Those are dropped and false claims are reported. A line search then moves from the base
-towards the merged weights, by the longest step that is no worse than the base within one standard error.
+when there are several. Those are dropped and false claims are reported. A line search then moves towards
+the merged weights, by the longest step that is no worse than the base within one standard error.
 """
 
 import math
