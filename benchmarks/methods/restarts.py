@@ -13,7 +13,7 @@ from statistics import median
 from matplotlib.figure import Figure
 
 from benchmarks.methods.common import Form, Row, Run, seeds_of, select, values_of
-from benchmarks.methods.swarms import INTERNET, finish, swarm
+from benchmarks.methods.swarms import INTERNET, LONGEST_S, STEP_S, finished, swarm
 from p2ptrain.cli.plots import COLOURS
 from p2ptrain.protocol.manifest import Settings
 
@@ -84,9 +84,13 @@ def _search(problem: Problem, peers: int, method: str, seed: int, device: str) -
         pool=problem.pool,
         seed=seed,
     )
-    first = finish(world)
-    (reason,) = (note.fields["reason"] for _, note in first.notes if note.event == "finished")
-    return {"seconds": round(world.now, 1) if reason.startswith("target reached") else None}
+    hosts = list(world.hosts.values())
+
+    def is_reached() -> bool:
+        return any(host.note_counts.get("target_reached") for host in hosts)
+
+    world.run_until(lambda: is_reached() or bool(finished(world)), LONGEST_S, STEP_S)
+    return {"seconds": round(world.now, 1) if is_reached() else None}
 
 
 def times(rows: list[Row], problem: str, peers: int, method: str) -> list[float]:

@@ -1,6 +1,9 @@
 """Early stopping for every strategy: stop at the target loss, or when the loss stops improving.
 
 Only local evaluations count. If a peer claims the target, its weights are fetched and evaluated first.
+
+Several members can reach the target at about the same time. So a member that has stopped there first waits
+until the others have stopped too. No further claims can follow then, and all take the lowest that is true.
 """
 
 import math
@@ -19,7 +22,7 @@ from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Finish, Halt, Not
 from p2ptrain.protocol.inputs import Evaluated, TimerFired, TrainerReady
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import Offer, Report
-from p2ptrain.protocol.types import PeerId, Seconds, short
+from p2ptrain.protocol.types import BlobId, PeerId, Seconds, short
 
 TAG = "node:target"
 MARK = b"\xc1stopping"
@@ -27,6 +30,12 @@ MARK = b"\xc1stopping"
 
 TOLERANCE = 0.1
 """The fraction by which a peer's weights may miss the target here, since validation data differs."""
+
+AGREEING_S, POLL_S = 30.0, 0.5
+"""The longest wait for the others to stop at the target (guess), and the interval for looking."""
+
+RIVALS_MAX = 4
+"""Lower claims to evaluate after stopping, since some may be lies (guess)."""
 
 IMPROVEMENT = 0.002
 """The smallest relative decrease in the loss that counts as an improvement (guess)."""
@@ -60,6 +69,12 @@ def _is_on_its_way(ctx: Context) -> bool:
     return ctx.manifest.has_history or ctx.count.claimed < ctx.count.goal
 
 
+def _have_others_stopped(ctx: Context) -> bool:
+    """Members that are out of reach count too: after a change of the goal, all daemons are restarting."""
+    others = (peer for peer in ctx.membership.trainers if peer != ctx.me and ctx.trusts(peer))
+    return all(entry is not None and entry.report.message.paused for entry in map(ctx.reports.of, others))
+
+
 class EarlyStopping:
     """Watches local and peer reports. Once `has_stopped` is set, the strategy gets no more events."""
 
@@ -76,6 +91,8 @@ class EarlyStopping:
         self._check = OfferCheck()
         self._backoff = OfferBackoff()
         self.has_stopped = False
+        self._agrees_until: Seconds | None = None
+        self._rivals: set[BlobId] = set()
 
     # -- restarts ----------------------------------------------------------------------------------
 
@@ -89,7 +106,7 @@ class EarlyStopping:
     def resume(self, ready: TrainerReady) -> TrainerReady:
         """Restore the saved state unless the goal changed. Return `ready` with the strategy's memory."""
         self._check, self._record = OfferCheck(), StoppingState(self._record.aim, step=ready.step)
-        self.has_stopped = False
+        self.has_stopped, self._agrees_until = False, None
         if not ready.memory.startswith(MARK):
             return ready
         record, rest = msgspec.msgpack.decode(ready.memory[len(MARK) :], type=tuple[StoppingState, bytes])
@@ -99,10 +116,14 @@ class EarlyStopping:
 
     def conclude(self, ctx: Context) -> list[Effect]:
         """Report the result of a stopped run, and finish."""
+        self._agrees_until = None
+        return [self._report_result(ctx), Finish(self._record.reason)]
+
+    def _report_result(self, ctx: Context) -> SendReport:
         result = self._record.result
         assert result is not None
         offer = result.offer if result.offer and ctx.holds(result.offer.blob) else None
-        return [SendReport(replace(result, offer=offer)), Finish(self._record.reason)]
+        return SendReport(replace(result, offer=offer))
 
     # -- the local loss ------------------------------------------------------------------------------
 
@@ -112,7 +133,8 @@ class EarlyStopping:
         best = report.offer if self._has_whole_offers else None
         loss = report.loss if best is None else best.loss
         if self._target is not None and loss <= self._target:
-            return self._stop(ctx, report, best, f"target reached here: loss {loss:.4g}")
+            stopped = self._stop(report, best, f"target reached here: loss {loss:.4g}")
+            return [Note("target_reached", {"loss": loss}), *stopped, *self._await_others(ctx, best)]
         if (
             self._stops_on_plateau
             and not _is_on_its_way(ctx)
@@ -122,7 +144,8 @@ class EarlyStopping:
             waited = f"the loss has not improved for {report.step - self._record.step:,} steps"
             goal = "tokens" if ctx.count.goal else "steps"
             aim = f"to continue, the founder can run `p2ptrain swarm set {goal}=N`"
-            return self._stop(ctx, report, best, f"{waited}; kept the result, loss {loss:.4g}; {aim}")
+            stopped = self._stop(report, best, f"{waited}; kept the result, loss {loss:.4g}; {aim}")
+            return [*stopped, *self.conclude(ctx)]
         return self._fetch_claim(ctx)
 
     def _has_plateaued(self, ctx: Context, report: Report) -> bool:
@@ -141,17 +164,19 @@ class EarlyStopping:
         pacing.on_stall(stall)
         return stall == 1
 
-    def _stop(self, ctx: Context, report: Report, best: Offer | None, reason: str) -> list[Effect]:
+    def _stop(self, report: Report, best: Offer | None, reason: str) -> list[Effect]:
         if best is not None and best.loss != report.loss:
             report = replace(report, loss=best.loss, accuracy=None)
         self._record.result, self._record.reason = report, reason
         self.has_stopped = True
-        return [Halt(), *([Adopt("back", best.blob)] if best else []), *self.conclude(ctx)]
+        return [Halt(), *([Adopt("back", best.blob)] if best else [])]
 
     # -- a peer that claims the target ---------------------------------------------------------------
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
-        """Handle an event that the strategy also receives. Only needed if there is a target loss."""
+        """Handle an event that is meant for the strategy. Only needed if there is a target loss."""
+        if self.has_stopped:
+            return self._on_event_after_stop(ctx, event)
         if isinstance(event, Learned) or event == TimerFired(TAG):
             return self._fetch_claim(ctx)
         return self._check.handle(event) or []
@@ -178,16 +203,77 @@ class EarlyStopping:
     ) -> list[Effect]:
         if event is None:
             return [SetTimer(TAG, self._backoff.on_lost(offer.blob, ctx.now))]
+        if not self._is_at_target(event):
+            return [*self._reject(ctx, author, offer, event), *self._fetch_claim(ctx)]
+        taken = self._take(ctx, author, offer, event)
+        return [*taken, *self._await_others(ctx, offer)]
+
+    def _is_at_target(self, event: Evaluated) -> bool:
         assert self._target is not None
+        return event.losses[0] <= self._target + self._tolerance * abs(self._target)
+
+    def _is_true(self, offer: Offer, event: Evaluated) -> bool:
+        return event.losses[0] <= claim_limit(offer.loss, self._tolerance, event.errors[0])
+
+    def _reject(self, ctx: Context, author: PeerId, offer: Offer, event: Evaluated) -> list[Effect]:
+        self._backoff.on_lie(offer.blob)
+        return [] if self._is_true(offer, event) else ctx.refute(author, offer, event.losses[0])
+
+    def _take(self, ctx: Context, author: PeerId, offer: Offer, event: Evaluated) -> list[Effect]:
+        """Stop with a peer's weights, which have the target's loss here."""
         loss = event.losses[0]
-        if not loss <= self._target + self._tolerance * abs(self._target):
-            is_lie = not loss <= claim_limit(offer.loss, self._tolerance, event.errors[0])
-            self._backoff.on_lie(offer.blob)
-            return [*(ctx.refute(author, offer, loss) if is_lie else []), *self._fetch_claim(ctx)]
-        last, best = self._last_report or Report(0, 0, loss), replace(offer, loss=loss)
+        last, best = self._record.result or self._last_report or Report(0, 0, loss), replace(offer, loss=loss)
         notes: list[Effect] = [Note("adopted", {"from": short(author), "loss": loss, "step": last.step})]
-        if last.offer is not None and last.offer.loss < loss:
+        own = last.offer.loss if last.offer else math.inf
+        if ctx.manifest.has_comparable_losses:
+            # A lower figure than the author's would change the order of the claims for others.
+            best = replace(offer, loss=min(max(loss, offer.loss), own))
+        elif last.offer is not None and own < loss:
             best, notes = last.offer, []
         accuracy = event.accuracies[0] if math.isfinite(event.accuracies[0]) else None
-        report = replace(last, loss=loss, accuracy=accuracy, offer=best)
-        return [*notes, *self._stop(ctx, report, best, f"target reached by {short(author)}: loss {loss:.4g}")]
+        report = replace(last, loss=best.loss if notes else loss, accuracy=accuracy, offer=best)
+        return [*notes, *self._stop(report, best, f"target reached by {short(author)}: loss {loss:.4g}")]
+
+    # -- one winner --------------------------------------------------------------------------------
+
+    def _await_others(self, ctx: Context, best: Offer | None) -> list[Effect]:
+        """Where members' losses mean different things, each keeps what it has."""
+        if best is None or not ctx.manifest.has_comparable_losses:
+            return self.conclude(ctx)
+        self._check.cancel()
+        self._agrees_until, self._rivals = ctx.now + AGREEING_S, set()
+        return [self._report_result(ctx), SetTimer(TAG, 0.0)]
+
+    def _on_event_after_stop(self, ctx: Context, event: Event) -> list[Effect]:
+        if self._agrees_until is None:
+            return []
+        if event != TimerFired(TAG) or self._check.is_busy:
+            return self._check.handle(event) or []
+        if ctx.now < self._agrees_until and not _have_others_stopped(ctx):
+            return [SetTimer(TAG, POLL_S)]
+        return self._check_rival(ctx)
+
+    def _check_rival(self, ctx: Context) -> list[Effect]:
+        """Evaluate the lowest claim if it is for other weights than these, and otherwise finish."""
+        own = self._record.result.offer if self._record.result else None
+        assert own is not None
+        claims = [
+            (signed.sender, offer)
+            for signed, offer in ctx.reports.ranked(ctx.now, math.inf, ctx.me)
+            if ctx.trusts(signed.sender)
+            and offer.blob not in self._rivals
+            and self._backoff.may_try(offer.blob, ctx.now)
+        ]
+        author, offer = min([(ctx.me, own), *claims], key=lambda claim: (claim[1].loss, claim[1].blob))
+        if offer.blob == own.blob or len(self._rivals) == RIVALS_MAX:
+            return self.conclude(ctx)
+        self._rivals.add(offer.blob)
+        evaluate = Evaluate(TAG + offer.blob, (offer.blob,))
+        return self._check.begin(ctx, author, offer, evaluate, partial(self._on_rival, ctx, author, offer))
+
+    def _on_rival(self, ctx: Context, author: PeerId, offer: Offer, event: Evaluated | None) -> list[Effect]:
+        if event is None:
+            return self._check_rival(ctx)
+        if not (self._is_at_target(event) and self._is_true(offer, event)):
+            return [*self._reject(ctx, author, offer, event), *self._check_rival(ctx)]
+        return [*self._take(ctx, author, offer, event), *self.conclude(ctx)]

@@ -111,7 +111,10 @@ class TrainerLifetime:
 
 
 class PeerView(Struct, frozen=True):
-    """What this node knows about a member. `age_s` is the age of its report; for `data`, see `Contact`."""
+    """What this node knows about a member. `age_s` is the age of its report; for `data`, see `Contact`.
+
+    last_move: as in `NodeView`.
+    """
 
     peer: str
     short: str
@@ -130,6 +133,7 @@ class PeerView(Struct, frozen=True):
     banned: bool = False
     data: str = ""
     paused: bool = False
+    last_move: str = ""
 
 
 class NodeView(Struct, frozen=True):
@@ -147,6 +151,7 @@ class NodeView(Struct, frozen=True):
     is_current: under `diloco`, whether it has the newest weights that it knows of.
     gpu_fault: why it has stopped training until its GPU passes a test; usually empty.
     rollbacks, rolled_back_steps: how often the swarm went back to a snapshot, and the steps that it gave up.
+    last_move: the last jump to other weights, such as "restarted at step 350"; empty if there was none.
     """
 
     state: str
@@ -177,3 +182,4 @@ class NodeView(Struct, frozen=True):
     gpu_fault: str = ""
     rollbacks: int = 0
     rolled_back_steps: int = 0
+    last_move: str = ""

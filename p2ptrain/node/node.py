@@ -21,7 +21,7 @@ from p2ptrain.node.runner import STRATEGY_TIMER, NodeSetup, StrategyRunner
 from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.effects import Effect, Evaluate, Halt, Note, Send, SetTimer, Sign, Split
 from p2ptrain.protocol.inputs import Input
-from p2ptrain.protocol.messages import Contact, Leave, News, Report, Steps
+from p2ptrain.protocol.messages import MOVES, Contact, Leave, Move, News, Report, Steps
 from p2ptrain.protocol.signed_envelope import Verified
 from p2ptrain.protocol.types import OWN, PeerId, Seconds, clean, peer_text, short
 from p2ptrain.swarm import membership, report_gossip, step_count
@@ -132,6 +132,7 @@ class Node(StrategyRunner):
             gpu_fault=self.context.board.gpu_fault if self.strategy else "",
             rollbacks=self.context.board.rollbacks,
             rolled_back_steps=self.context.board.rolled_back_steps,
+            last_move=_describe(self._last_move),
         )
 
     def warnings(self) -> tuple[str, ...]:
@@ -170,6 +171,7 @@ class Node(StrategyRunner):
             paused=report is not None and report.paused,
             banned=record.is_banned,
             data=clean(contact.data, limits.SUMMARY_CHARS_MAX) if contact else "",
+            last_move=_describe(report.last_move if report else None),
         )
 
     # -- network -----------------------------------------------------------------------------------
@@ -502,3 +504,7 @@ ROUTES: dict[type[Input], Callable[[Node, Any], list[Effect]]] = {
     inputs.Leaving: Node._on_leaving,
 }
 """Inputs without a handler of their own go straight to the strategy."""
+
+
+def _describe(move: Move | None) -> str:
+    return f"{move.kind} at step {move.step}" if move and move.kind in MOVES else ""

@@ -35,7 +35,7 @@ from p2ptrain.protocol.effects import (
 )
 from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.protocol.messages import Contact, Report
+from p2ptrain.protocol.messages import MOVES, Contact, Move, Report
 from p2ptrain.protocol.shared_effects import SharedRequest
 from p2ptrain.protocol.spot_check import SpotCheck
 from p2ptrain.protocol.types import OWN, PeerId
@@ -90,6 +90,7 @@ class StrategyRunner:
         self._until = ""
         self._postponed: Train | None = None
         self._last_report: Report | None = None
+        self._last_move: Move | None = None
         self._must_announce = False
         self._position = (0, 0)
         self._tested: inputs.Evaluated | None = None
@@ -127,9 +128,9 @@ class StrategyRunner:
         context, stopping = self.context, self._stopping
         if type(event) in TRANSFERRED:
             context.pacing.gauges.on_transferred(context.now, cast("Transferred", event))
-        if self.strategy is None or stopping.has_stopped:
+        if self.strategy is None:
             return []
-        requested = self.strategy.handle(context, event)
+        requested = [] if stopping.has_stopped else self.strategy.handle(context, event)
         effects = self._grant(requested) if requested else []
         if context.manifest.target_loss is not None and self.state is not State.FINISHED:
             effects += self._grant(stopping.handle(context, event))
@@ -190,6 +191,11 @@ class StrategyRunner:
             return last
         return [*last, *self._grant(self._stopping.on_report(self.context, effect.report))]
 
+    def _note(self, effect: Note) -> list[Effect]:
+        if effect.event in MOVES:
+            self._last_move = Move(effect.event, self._position[0])
+        return [effect]
+
     def _sign_report(self, report: Report) -> list[Effect]:
         state = self.state
         is_idle = self.context.paused or self._stopping.has_stopped  # peers should ask elsewhere
@@ -198,6 +204,7 @@ class StrategyRunner:
             finished=state is State.FINISHED,
             paused=is_idle or not self._trains,
             step_us=self.roles.step_us,
+            last_move=self._last_move,
         )
         if self._last_report is not None:
             self._must_announce |= self._flags(report) != self._flags(self._last_report)
@@ -241,6 +248,7 @@ GRANTS: dict[type[Effect], Callable[[StrategyRunner, Any], list[Effect]]] = {
     Drop: lambda node, effect: node._blobs.drop(effect.blob),
     Reduce: StrategyRunner._reduce,
     SendReport: StrategyRunner._report,
+    Note: StrategyRunner._note,
     Accuse: lambda node, it: node._on_offended(inputs.Offended(it.peer, it.offence, it.detail)),
     Finish: StrategyRunner._finish,
     SetTimer: lambda _, effect: [SetTimer(STRATEGY_TIMER + effect.key, effect.after_s)],

@@ -77,6 +77,17 @@ class Piece(Struct, frozen=True, array_like=True, gc=False):
     size_bytes: BlobBytes
 
 
+MOVES = ("restarted", "adopted", "moved")
+"""The events by which a member's weights jump: to a new start, to a peer's, or through a chain's mean."""
+
+
+class Move(Struct, frozen=True, array_like=True, gc=False):
+    """One of `MOVES`, and the step at which it happened. Later versions may add kinds."""
+
+    kind: Annotated[str, Meta(max_length=16)]
+    step: Natural
+
+
 class Report(Message, frozen=True):
     """A peer's statement of its progress. Other peers forward it unchanged.
 
@@ -84,6 +95,7 @@ class Report(Message, frozen=True):
     offer: its best weights so far. The loss is only a claim until the receiver has evaluated them.
     finished, paused: the author has stopped training, for good or for now. Its offer remains valid.
     step_us: microseconds per step, without waiting for peers; 0 if not known, or if its strategy never waits.
+    last_move: only for display.
     """
 
     step: Natural
@@ -94,6 +106,7 @@ class Report(Message, frozen=True):
     finished: bool = False
     paused: bool = False
     step_us: Natural = 0
+    last_move: Move | None = None
 
 
 class News(Message, frozen=True):

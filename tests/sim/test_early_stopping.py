@@ -20,6 +20,10 @@ def reasons(them):
     return [host.node.view(them.world.now).reason for host in them.honest]
 
 
+def notes(host, event):
+    return [note.fields for _, note in host.notes if note.event == event]
+
+
 def restart(them, **aim):
     for host in them.hosts:
         host.crash()
@@ -37,6 +41,35 @@ def test_a_target_ends_the_run_for_all(strategy):
     assert all(reason.startswith("target reached") for reason in reasons(them))
     assert max(them.losses()) <= 1.1 * 0.45
     assert max(host.learner.step for host in them.hosts) < 1000
+
+
+@pytest.mark.parametrize("strategy", ["restart", "polytope"])
+@pytest.mark.parametrize("seed", range(1, 6))
+def test_members_that_reach_the_target_together_end_with_the_best_of_them(strategy, seed):
+    """All start below this target, so each stops before it has heard of another."""
+    described = scenario(strategy, peers=4)
+    own_starts = {"ladder": "simplex"} if strategy == "polytope" else {}
+    manifest = replace(described.manifest, target_loss=1e3, strategy_config=own_starts, seed=seed)
+    them = SimSwarm(replace(described, manifest=manifest, seed=seed))
+    assert them.finish()
+    claims = [(fields["loss"], host) for host in them.hosts for fields in notes(host, "target_reached")]
+    assert len(claims) == 4
+    winner = min(claims, key=lambda claim: claim[0])[1]
+    assert [host for host in them.hosts if not notes(host, "adopted")] == [winner]
+    assert len(set(them.losses())) == 1
+
+
+@pytest.mark.parametrize(("strategy", "move"), [("restart", "restarted"), ("polytope", "moved")])
+def test_members_learn_of_each_others_moves(strategy, move):
+    them = swarm(strategy, 4, steps=5000)
+    them.world.run(1)
+    seen = set()
+
+    def look():
+        seen.update(peer.last_move for peer in them.hosts[0].node.view(them.world.now).peers)
+        return any(text.startswith(f"{move} at step ") for text in seen)
+
+    assert them.world.run_until(look, 200), seen
 
 
 @every_strategy

@@ -226,6 +226,7 @@ SENTENCES: Mapping[str, tuple[str, ...]] = {
     "not_handed_over": ("the latest work has not reached another computer",),
     "wrong_mean": ("{peer} sent a wrong mean in round {round}",),
     "checked": ("checked {peer}'s weights: loss {loss}, claimed {claimed}",),
+    "target_reached": ("reached the target: loss {loss}",),
     "restarted": ("restarted ({how}) at step {step}",),
     "adopted": ("adopted the weights of {from}: loss {loss}",),
     "moved": ("moved through the mean of {from}'s chain: loss {loss}, was {before}",),

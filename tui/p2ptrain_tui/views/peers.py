@@ -23,6 +23,9 @@ QUIET_S = 60.0
 ORDER = ("you", "training", "relayed", "done", "helping", "standby", "quiet", "away", "refused")
 """Peer states in sort order."""
 
+SEARCHES = ("restart", "polytope")
+"""Under these strategies members compete, so the leaderboard says who leads and what the others did."""
+
 GAP = "  "
 NAME_WIDTH = 18
 SHOWN_MAX = 50
@@ -48,6 +51,7 @@ class PeerRow(NamedTuple):
     age_s: float | None
     error: str
     trains: bool = True
+    last_move: str = ""
 
     @property
     def order(self) -> tuple[int, str]:
@@ -59,7 +63,7 @@ def rows(model: ViewModel) -> list[PeerRow]:
     node = model.status.node
     own = PeerRow(
         model.status.peer, model.status.name, True, "●", "you", GOOD, node.accuracy, node.loss, node.step,
-        "", None, model.rates[-1].up, model.rates[-1].down, None, "", node.state != "serving",
+        "", None, model.rates[-1].up, model.rates[-1].down, None, "", node.state != "serving", node.last_move,
     )  # fmt: skip
     own = own if own.trains else own._replace(step=None)
     return [own, *(_row(peer, model.traffic.get(peer.peer)) for peer in node.peers)]
@@ -74,7 +78,10 @@ def leaderboard(model: ViewModel, width: int, height: int) -> Text:
     own = next((row for row in known if row.you), None)
     if own is not None and own not in shown:
         shown[-1] = own
-    written = [_leaderboard_row(row, width, is_text=progress_of(model.status).is_text) for row in shown]
+    if model.status.swarm.strategy in SEARCHES:
+        written = [_search_row(row, leads=row is known[0]) for row in shown]
+    else:
+        written = [_leaderboard_row(row, width, is_text=progress_of(model.status).is_text) for row in shown]
     if len(shown) < len(known):
         written.append(Text(f"and {len(known) - len(shown)} more; press 2", DIM))
     return lines(*written, width=width)
@@ -93,6 +100,8 @@ def details(row: PeerRow, model: ViewModel) -> list[Text]:
         labelled("traffic", exchanged),
         labelled("result", quality(row.loss, row.accuracy, is_text=progress_of(model.status).is_text)),
     ]
+    if row.last_move:
+        found.append(labelled("weights", safe_text(row.last_move)))
     if row.error:
         found.append(labelled("error", safe_text(row.error, WARN)))
     return found
@@ -103,9 +112,9 @@ def age(seconds: float | None) -> str:
     return "—" if seconds is None else " ".join(human_seconds(seconds).split(" ")[:2])
 
 
-def _quality(row: PeerRow) -> tuple[bool, float]:
-    """Sort by loss. Peers that report none come last."""
-    return row.loss is None, row.loss or 0.0
+def _quality(row: PeerRow) -> tuple[bool, float, bool]:
+    """Sort by loss, with the author of weights before those who adopted them. Peers with none come last."""
+    return row.loss is None, row.loss or 0.0, row.last_move.startswith("adopted")
 
 
 def _row(peer: PeerView, traffic: PeerTraffic | None) -> PeerRow:
@@ -114,7 +123,7 @@ def _row(peer: PeerView, traffic: PeerTraffic | None) -> PeerRow:
     return PeerRow(
         peer.peer, peer.name or peer.short, False, symbol, label, style, peer.accuracy, peer.loss, peer.step,
         path, traffic.rtt_s if traffic else None, traffic.up if traffic else 0.0,
-        traffic.down if traffic else 0.0, peer.age_s, peer.trouble, peer.trains,
+        traffic.down if traffic else 0.0, peer.age_s, peer.trouble, peer.trains, peer.last_move,
     )  # fmt: skip
 
 
@@ -146,6 +155,14 @@ def _leaderboard_row(row: PeerRow, width: int, *, is_text: bool) -> Text:
         if not piece.endswith("—") and width - text.cell_len > len(piece):
             text.append(f" {piece} ", DIM)
     return text
+
+
+def _search_row(row: PeerRow, *, leads: bool) -> Text:
+    text = Text().append(f"{row.symbol} ", row.style).append_text(_name(row, 14))
+    if row.loss is None:
+        return text.append(row.label, DIM)
+    text.append("loss ", DIM).append(f"{number(row.loss):<7} ")
+    return text.append("leads", f"bold {GOOD}") if leads else text.append_text(safe_text(row.last_move, DIM))
 
 
 def _name(row: PeerRow, width: int) -> Text:
