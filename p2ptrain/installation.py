@@ -100,7 +100,7 @@ def install_note(source: str = "", ask: str = "the swarm's founder", *, as_libra
         where = f"in a clone of {source} (its folder)."
     else:
         where = f"in a copy of its repository. It is not on PyPI: ask {ask} where to get it."
-    older = "" if as_library else " For a GTX 10xx or older card, write cu126 in place of auto."
+    older = "" if as_library else " For a GTX 10xx or older GPU, write cu126 in place of auto."
     return f"Install p2ptrain {tool}, {where}{older}"
 
 
@@ -143,7 +143,7 @@ def find_source(record: dict[str, Any], root: Path) -> str:
 
 
 def public_url(remote: str) -> str:
-    """Turn a Git remote into an HTTPS URL without credentials; empty unless strangers could reach it."""
+    """Turn a Git remote into an HTTPS URL without credentials; empty unless newcomers could reach it."""
     if "://" not in remote:
         remote = re.sub(r"^([^/:]+):/?", r"ssh://\1/", remote)  # as in git@example.org:owner/name
     try:

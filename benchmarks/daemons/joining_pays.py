@@ -12,7 +12,7 @@ from pathlib import Path
 import click
 
 from benchmarks.store import store
-from p2ptrain.cli.local_swarm import CONFIG, LocalDaemon
+from p2ptrain._bench.local_swarm import CONFIG, LocalDaemon
 from p2ptrain.control import formatting
 from p2ptrain.daemon.storage.journal import events
 from p2ptrain.protocol.inputs import Trained, TrainerReady

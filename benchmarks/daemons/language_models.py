@@ -12,7 +12,7 @@ import psutil
 
 from benchmarks.daemons.joining_pays import LOOSE, wait
 from benchmarks.store import store
-from p2ptrain.cli.local_swarm import CONFIG, LocalDaemon
+from p2ptrain._bench.local_swarm import CONFIG, LocalDaemon
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.daemon.storage.swarms import Swarms
 

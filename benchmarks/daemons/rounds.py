@@ -24,7 +24,7 @@ import psutil
 
 from benchmarks.daemons.joining import laboratory, size_of
 from benchmarks.store import store
-from p2ptrain.cli.local_swarm import CONFIG, LocalDaemon
+from p2ptrain._bench.local_swarm import CONFIG, LocalDaemon
 from p2ptrain.control.api import Status
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.daemon.storage.journal import events

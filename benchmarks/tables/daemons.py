@@ -16,7 +16,7 @@ def line() -> Rows:
     yield "time spent in steps", f"{100 * min(shares):.1f} to {100 * max(shares):.1f} %"
     yield "upload per parameter and cycle", f"{steady['bytes_per_parameter_and_cycle']:.2f} bytes"
     yield "a cycle", f"{steady['cycle_s']:.0f} s"
-    yield "ping through a member's line: median, 95th percentile", f"{ping['median']} ms, {ping['p95']} ms"
+    yield "ping through a member's uplink: median, 95th percentile", f"{ping['median']} ms, {ping['p95']} ms"
     yield "from its restart until the killed member is back in the rounds", f"{run['back_in_rounds_s']} s"
     yield "all end with the same hash", "yes" if run["same_hash"] else "no"
     yield "the largest home folder at the end", f"{max(run['disk_mb']) / 1000:.1f} GB"

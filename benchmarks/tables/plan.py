@@ -22,7 +22,7 @@ IDEAS = {
     "members=8 batch=2 steps=1500": "half the batch",
     "members=8 growth=1.4": "short cycles early, long ones late",
     "members=8 averaged=0.05": "averaged weights",
-    "members=8 rates=0:1,0.7:1,1:0.28": "a constant rate, then cooling",
+    "members=8 rates=0:1,0.7:1,1:0.28": "a constant rate, then decay",
     "members=8 batch=16 lr=0.012": "four times the batch",
     "members=8 batch=8 steps=1500": "half of that batch",
     "members=16": "sixteen members",
@@ -32,7 +32,7 @@ IDEAS = {
     f"{SHORT} rates=0:1,0.8:0.8,1:0.2": "planned for 4,800, and told to finish after 1,200",
     LONG: "planned for 3,000",
     f"{LONG} rates=0:1,0.5:0.2,0.55:0.56,1:0.2": "finished after 1,500, and lengthened to 3,000",
-    "members=4 steps=2700 cycles=112 rates=0:1,0.78:1,1:0.2": "the same, dropping 300 steps of cooling",
+    "members=4 steps=2700 cycles=112 rates=0:1,0.78:1,1:0.2": "the same, dropping 300 steps of decay",
 }
 
 

@@ -18,7 +18,7 @@ def roles() -> Rows:
 
 @table
 def joining() -> Rows:
-    yield "COMMAND", "each stranger's first step", "data fetched by then"
+    yield "COMMAND", "each newcomer's first step", "data fetched by then"
     for one in latest("daemons.joining", "public"):
         _, *strangers = one["results"].values()
         seconds = listed((each["seconds"] for each in strangers), 0)
@@ -28,7 +28,7 @@ def joining() -> Rows:
 
 @table
 def corpus_size() -> Rows:
-    yield "`corpus-size`, a stranger", "first step", "memory", "disk"
+    yield "`corpus-size`, a newcomer", "first step", "memory", "disk"
     for size, users in latest("daemons.joining", "corpus-size")[-1]["results"].items():
         one = users["stranger"]
         yield size, f"{one['seconds']} s", f"{one['memory_mb']:,} MB", f"{one['disk_mb']} MB"
@@ -47,7 +47,7 @@ def page() -> Rows:
 
 @table
 def generations() -> Rows:
-    yield "peers", "options", "strangers that got in", "departures that left the kept weights offline"
+    yield "peers", "options", "newcomers that got in", "departures that left the kept weights offline"
     for program, peers in {"generations": "16 daemons", "generations_model": "100 modelled"}.items():
         for one in latest(f"simulated.{program}"):
             joined = f"{one['joined']:,} of {one['joined'] + one['refused']:,}"

@@ -20,7 +20,7 @@ import numpy as np
 import psutil
 
 from benchmarks.store import store
-from p2ptrain.cli.local_swarm import LocalDaemon
+from p2ptrain._bench.local_swarm import LocalDaemon
 from p2ptrain.cli.progress import poll
 
 

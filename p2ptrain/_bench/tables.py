@@ -4,8 +4,7 @@ from statistics import median
 from typing import TYPE_CHECKING
 
 from p2ptrain._bench.throughput import ImageThroughput
-from p2ptrain.cli.output import table
-from p2ptrain.control.formatting import human_bytes, number, percent
+from p2ptrain.control.formatting import human_bytes, number, percent, table
 
 if TYPE_CHECKING:
     from p2ptrain._bench.codecs import CodecSpeed

@@ -21,19 +21,18 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from p2ptrain import _machine
+from p2ptrain._bench.local_swarm import CONFIG, LocalDaemon, folder_of, sigterm_as_interrupt
 from p2ptrain._bench.pipe import BaselinePipe
 from p2ptrain._bench.text_loops import TextProfile, TextTurn
 from p2ptrain._bench.time_slices import alternating
-from p2ptrain.cli.local_swarm import CONFIG, LocalDaemon, sigterm_as_interrupt
-from p2ptrain.cli.output import table
-from p2ptrain.cli.progress import poll, waiting
-from p2ptrain.control.formatting import human_bytes, percent
+from p2ptrain._polling import poll
+from p2ptrain.control.formatting import human_bytes, percent, table
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.daemon.storage.journal import events
-from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.types import Seconds
+from p2ptrain.sim.scenario import OnProgress, silent
 from p2ptrain.trainer.device import choose
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.training.tuner import TUNED
@@ -105,27 +104,29 @@ class TextBenchmark(Struct, frozen=True, kw_only=True):
     agrees_with_cpu: bool
 
 
-def measure(folder: Path, workload: TextWorkload) -> TextBenchmark:
+def measure(folder: Path, workload: TextWorkload, progress: OnProgress = silent) -> TextBenchmark:
     """Raises P2PTrainError if training fails."""
     cores = _machine.cores()
     threads = max(1, min(psutil.cpu_count(logical=False) or cores, cores) // workload.members)
     with sigterm_as_interrupt(), contextlib.ExitStack() as stack:
         config = _config(workload, threads)
         members = [LocalDaemon(folder / f"peer{slot}", config) for slot in range(workload.members)]
+        progress("preparing the text")
         setup, about = _create_swarm(members[0], workload, folder, threads)
         with contextlib.ExitStack() as loops:
-            with waiting("tuning p2ptrain's loop, which can take some minutes"):
-                ours, our_profile = start_loops(loops, "ours", setup, workload.members)
-            with waiting("tuning and compiling the plain loop, which can take some minutes"):
-                plain, profile = start_loops(stack, "plain", setup, workload.members)
-            with waiting(f"{workload.rounds} turns of each loop"):
-                turns = [_turns(plain, ours, workload) for _ in range(workload.rounds)]
+            progress("tuning p2ptrain's loop, which can take some minutes")
+            ours, our_profile = start_loops(loops, "ours", setup, workload.members)
+            progress("tuning and compiling the plain loop, which can take some minutes")
+            plain, profile = start_loops(stack, "plain", setup, workload.members)
+            progress(f"{workload.rounds} turns of each loop")
+            turns = [_turns(plain, ours, workload) for _ in range(workload.rounds)]
         ratio = median(_rate(own) / _rate(theirs) for theirs, own in turns)
         daemon, home_bytes = None, 0
         if workload.steps:
-            own, theirs, choices, home_bytes = _train_daemons(members, plain, workload, setup)
+            own, theirs, choices, home_bytes = _train_daemons(members, plain, workload, setup, progress)
             daemon = _speed([own], _rate(own) / _rate(theirs), profile, choices)
-    with contextlib.ExitStack() as stack, waiting("checking the results against the CPU's"):
+    progress("checking the results against the CPU's")
+    with contextlib.ExitStack() as stack:
         is_compiled = "compiled" in our_profile.choices.partition(";")[0]
         checked = start_loops(stack, "check", replace(setup, compile=is_compiled), 1)[1]
     return TextBenchmark(
@@ -148,10 +149,6 @@ def _config(workload: TextWorkload, threads: int) -> str:
     return f"{others}[training]\n{training}" + "compile = false\n" * workload.no_compile
 
 
-def _folder_of(member: LocalDaemon) -> SwarmFolder:
-    return Swarms(Home(member.home).swarms).find(None)
-
-
 def _create_swarm(
     founder: LocalDaemon, workload: TextWorkload, folder: Path, threads: int
 ) -> tuple[Setup, str]:
@@ -160,9 +157,8 @@ def _create_swarm(
     words = ["--task", "text", "--data", data, "--share-data", "--yes", "--seed", "1", "--tokens", "1000G"]
     words += [f"--set={one}" for one in workload.settings]
     words += ["--strategy", workload.strategy] if workload.strategy else []
-    with waiting("preparing the text"):
-        founder.command("swarm", "create", *words, timeout_s=TIMEOUT_S)
-    manifest = (swarm := _folder_of(founder)).manifest()
+    founder.command("swarm", "create", *words, timeout_s=TIMEOUT_S)
+    manifest = (swarm := folder_of(founder)).manifest()
     local = {"device": workload.device, "precision": workload.precision, "threads": threads}
     local["compile"] = False if workload.no_compile else "auto"
     setup = Setup.of(manifest, **local, file_folder=str(swarm.files), costs=False)
@@ -226,7 +222,7 @@ def _speed(turns: list[TextTurn], ratio: float, profile: TextProfile, choices: s
 
 
 def _train_daemons(
-    members: list[LocalDaemon], plain: Loops, workload: TextWorkload, setup: Setup
+    members: list[LocalDaemon], plain: Loops, workload: TextWorkload, setup: Setup, progress: OnProgress
 ) -> tuple[TextTurn, TextTurn, str, int]:
     """Time tuned daemons and the plain loop. Also return the daemons' choices and disk space."""
     steps, theirs = workload.steps, list[TextTurn]()
@@ -244,14 +240,15 @@ def _train_daemons(
                 home_bytes = max(home_bytes, sum(one.stat().st_size for one in member.home.rglob("*")))
         return all(_choices(one) and one.step >= first for one in members)
 
-    with contextlib.ExitStack() as stack, waiting("training with daemons") as activity:
+    progress("training with daemons")
+    with contextlib.ExitStack() as stack:
         for member in members:
             stack.callback(member.stop)
             if member is not members[0]:
                 member.command("join", members[0].invite(), "--yes", "--trust", "text")
             member.start()
         is_tuned = poll(lambda: watch(0), TIMEOUT_S)
-        activity.what = f"timing {steps} steps of the daemons"
+        progress(f"timing {steps} steps of the daemons")
         with (
             _beside(plain, members, workload.seconds, theirs)
             if workload.is_sliced
@@ -274,8 +271,8 @@ def _train_daemons(
     choices = f"{_choices(members[0])}; {in_steps_s / turn.seconds:.1%} of the time in steps"
     if workload.is_sliced:
         return _halved(turn), _halved(_mean(theirs)), choices, home_bytes
-    with waiting("a last turn of the plain loop"):
-        return turn, take_turn(plain, workload.seconds), choices, home_bytes
+    progress("a last turn of the plain loop")
+    return turn, take_turn(plain, workload.seconds), choices, home_bytes
 
 
 @contextlib.contextmanager
@@ -315,7 +312,7 @@ def _choices(member: LocalDaemon) -> str:
 
 
 def _steps(member: LocalDaemon) -> list[tuple[Seconds, inputs.Trained]]:
-    found = events(_folder_of(member).journal)
+    found = events(folder_of(member).journal)
     return [(now, one) for now, one in found if isinstance(one, inputs.Trained)]
 
 

@@ -15,15 +15,15 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from p2ptrain import _machine
+from p2ptrain._bench.local_swarm import CONFIG, LocalDaemon, folder_of, sigterm_as_interrupt, start_swarm
 from p2ptrain._bench.pipe import BaselinePipe
 from p2ptrain._bench.plain_loop import LoopProfile, LoopTurn
-from p2ptrain.cli.local_swarm import CONFIG, LocalDaemon, sigterm_as_interrupt, start_swarm
-from p2ptrain.cli.options import parse_settings
-from p2ptrain.cli.progress import poll
+from p2ptrain._polling import poll
 from p2ptrain.daemon.storage.journal import events
 from p2ptrain.daemon.storage.swarms import Swarms
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.errors import P2PTrainError
+from p2ptrain.protocol.manifest import Settings
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.trainer.device import choose
 from p2ptrain.trainer.process.messages import Setup
@@ -149,7 +149,8 @@ def measure(folder: Path, workload: Workload) -> TrainingSpeed:
         members = [LocalDaemon(folder / f"peer{slot}", _config(workload, threads)) for slot in range(MEMBERS)]
         _start_swarm(stack, members, workload)
         _pause(members)
-        loops = [_start_loop(stack, workload, threads, part) for part in range(MEMBERS)]
+        settings = folder_of(members[0]).manifest().task_config
+        loops = [_start_loop(stack, workload, settings, threads, part) for part in range(MEMBERS)]
         profiles = [loop.receive(LoopProfile) for loop in loops]
         rounds_s = ROUNDS_MIN * workload.steps * max(item.step_s for item in profiles)
         turn_s = max(workload.seconds, min(TURN_MAX_S, rounds_s))
@@ -253,10 +254,12 @@ def read_turns(member: LocalDaemon) -> list[DaemonTurn]:
     return turns
 
 
-def _start_loop(stack: contextlib.ExitStack, workload: Workload, threads: int, part: int) -> BaselinePipe:
+def _start_loop(
+    stack: contextlib.ExitStack, workload: Workload, settings: Settings, threads: int, part: int
+) -> BaselinePipe:
     setup = Setup(
         task=TASK,
-        task_config=parse_settings(workload.settings),
+        task_config=settings,
         device=workload.device,
         precision=workload.precision,
         threads=threads,

@@ -1,8 +1,8 @@
 """What is added to today's modules as they are imported. All paths are relative to `p2ptrain`."""
 
 SPLIT: dict[str, list[str]] = {
+    "_bench.local_swarm": ["_bench.pipe"],
     "cli.bench": ["_bench.throughput", "_bench.tables"],
-    "cli.local_swarm": ["_bench.pipe"],
     "cli.simulate": ["cli.simulated"],
     "cli.task_train": ["cli.task_compare"],
     "cli.update": ["installation"],
@@ -67,7 +67,7 @@ SPLIT: dict[str, list[str]] = {
 """Modules that took released names along when they were split off."""
 
 METHODS = {
-    "cli.local_swarm": {"LocalDaemon": {"look": "refresh"}},
+    "_bench.local_swarm": {"LocalDaemon": {"look": "refresh"}},
     "coordination.catch_up": {"CatchUp": {"look": "fetch_furthest"}},
     "coordination.contract": {"Context": {"ledger": "reports"}},
     "coordination.deadlines": {"FailureDetector": {"hear": "record"}},

@@ -1,4 +1,4 @@
-"""Keeps a founder from planning for the CPU while a graphics card idles. A swarm's size is final."""
+"""Keeps a founder from planning for the CPU while a GPU idles. A swarm's size is final."""
 
 from p2ptrain.cli.output import warn
 from p2ptrain.daemon.doctor import gpu
@@ -7,7 +7,7 @@ from p2ptrain.protocol.errors import ConfigError
 
 
 def idle_card(device: str) -> ConfigError | None:
-    """Explain why there is a card although torch has chosen the CPU, unless the user asked for that."""
+    """Explain why there is a GPU although torch has chosen the CPU, unless the user asked for that."""
     cards = gpu.find_cards() if device == "auto" else gpu.GraphicsCards()
     if cards.nvidia:
         repair = gpu.reinstall(cards=cards) if gpu.is_left_idle(cards) else "`p2ptrain doctor` says why"
@@ -21,7 +21,7 @@ def idle_card(device: str) -> ConfigError | None:
 
 
 def offer_new_plan(folder: SwarmFolder) -> None:
-    """Tell a founder whose card works now that its swarm was sized without it."""
+    """Tell a founder whose GPU works now that its swarm was sized without it."""
     manifest = folder.manifest()
     is_for_cpu = manifest.plan is not None and manifest.plan.device.startswith("CPU")
     if not (is_for_cpu and manifest.task_config.get("size") and folder.root() is not None):

@@ -1,4 +1,4 @@
-"""`swarm finish`: cool the run down, and end it by a date."""
+"""`swarm finish`: decay the learning rate, and end the run by a date."""
 
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
@@ -17,13 +17,13 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import Seconds, clean
 from p2ptrain.protocol.validation import Count, Duration
 
-COOLING = 0.25
-"""Without a date, cooling adds this share of what has been trained (measured)."""
+DECAY = 0.25
+"""Without a date, the decay adds this share of what has been trained (measured)."""
 
-COOLING_MIN = 0.1
+DECAY_MIN = 0.1
 
 SURE = 0.9
-"""Only this share of the expected work is planned, so that the date seldom cuts the cooling short."""
+"""Only this share of the expected work is planned, so that the date seldom cuts the decay short."""
 
 WEEKDAYS = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday")
 
@@ -37,7 +37,7 @@ WEEKDAYS = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", 
 @yes_option
 @pass_home
 def finish(home: Home, by: str | None, name: str | None, yes: bool) -> None:
-    """Cool the learning rate down and end the run early. `swarm set tokens=…` lets it go on later."""
+    """Decay the learning rate and end the run early. `swarm set tokens=…` lets it go on later."""
     now = datetime.now()
     ends = read_date(by, now) if by else None
     folder = find_swarm(home, name)
@@ -53,18 +53,18 @@ def finish(home: Home, by: str | None, name: str | None, yes: bool) -> None:
     if progress.is_finished:
         return say("the run has ended; `p2ptrain swarm set tokens=…` lets it go on")
 
-    more = COOLING * progress.steps
+    more = DECAY * progress.steps
     if ends is not None:
         more = SURE * steps_within(progress, ends.timestamp() - now.timestamp())
     done = progress.steps * manifest.step_tokens
     tokens = min(manifest.tokens, done + max(1, round(more)) * manifest.step_tokens)
     if tokens == manifest.tokens and ends is None:
-        return say("the run is near its end, and is cooling down already")
+        return say("the run is near its end, and its learning rate is decaying already")
     when = f", by {ends:%A} {ends.day} {ends:%B %H:%M}" if ends else ""
     warn(f"the run has {rounded(done)} of {rounded(manifest.tokens)} tokens")
-    warn(f"it will cool down and end at {rounded(tokens)}{when}")
-    if more < COOLING_MIN * progress.steps and tokens < manifest.tokens:
-        warn("that is a short cooling; a later date gives a better model")
+    warn(f"it will decay its learning rate and end at {rounded(tokens)}{when}")
+    if more < DECAY_MIN * progress.steps and tokens < manifest.tokens:
+        warn("that is a short decay; a later date gives a better model")
     if ends is not None and not manifest.has_history:
         warn("the date holds only if members keep their pace")
     confirm("Finish the run?", yes)

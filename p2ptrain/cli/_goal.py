@@ -74,5 +74,5 @@ def _steps_done(home: Home, folder: "SwarmFolder") -> int:
         return status.progress.steps
     steps = progress.load_record(folder.path / progress.FILE, "all").steps
     if folder.has_others() and steps < folder.manifest().swarm_steps:
-        warn("p2ptrain is not running here: if others have trained since it stopped, their rate will jump")
+        warn("p2ptrain is not running here: if others have trained since, their learning rate will jump")
     return steps

@@ -49,7 +49,7 @@ OPTIONS = (
     click.option(
         "--gpu",
         metavar="NAME",
-        help=f"Card to plan `text` for.  [default: `{HERE}`; with several --people, one with 8 GB]",
+        help=f"GPU to plan `text` for.  [default: `{HERE}`; with several --people, one with 8 GB]",
     ),
     click.option(
         "--cycles",
@@ -86,7 +86,7 @@ def wishes(options: dict[str, Any]) -> dict[str, Any]:
 
 
 def card(options: dict[str, Any]) -> str:
-    """Return the name of the card to plan for; empty for this computer."""
+    """Return the name of the GPU to plan for; empty for this computer."""
     from p2ptrain.planning._group import CARD
 
     name: str = options.get("gpu") or (CARD if (options.get("people") or 1) > 1 else HERE)

@@ -101,7 +101,8 @@ def next_stage(home: Home, /, name: str | None, yes: bool, **options: Any) -> No
     ):
         folders.set_user_data(path)
         manifest = _planned(home, folder, result, settings, options, Path(new))
-        warn("\n".join(["the plan:", *plan.founder_lines(manifest, settings_or_defaults(home))]))
+        lines = plan.founder_lines(manifest, settings_or_defaults(home), is_brief=True)
+        warn("\n".join(["the plan:", *lines]))
         confirm(f"Begin stage {stage}?", yes)
         _add_files(Path(new), folder.files)
     folder.save_own_data(replace(own, path=path, earlier=(*own.earlier, own.path)))

@@ -18,9 +18,7 @@ from p2ptrain.protocol.errors import ConfigError, UnreachableError
 from p2ptrain.protocol.types import short
 from p2ptrain.protocol.validation import Size
 
-PAIR_HINT = (
-    "run `p2ptrain bootstrap --pair -d` here, and the `p2ptrain publish --server` line that it prints at home"
-)
+PAIR_HINT = "run `p2ptrain bootstrap --pair -d` here, and then at home the command that it prints"
 
 
 @click.command(
@@ -117,7 +115,7 @@ def _already_paired(home: Home, code: PairingCode | None) -> SwarmFolder | None:
         return paired_swarm(home, code.identity.peer)
     folder = None if unpaired_options(home) else paired_swarm(home, None)
     if folder is not None:
-        say(f"already paired for `{folder.title}`; for another swarm, use its founder's line with a code")
+        say(f"already paired for `{folder.title}`; for another swarm, use its founder's command with a code")
     return folder
 
 

@@ -33,7 +33,7 @@ swarm_option = click.option("--swarm", metavar="NAME", help="The swarm; by defau
 )
 @swarm_option
 @click.option("--week", is_flag=True, help="Rank by this week instead of the total.")
-@click.option("--card", type=click.Choice(CARDS), help="List only this card class.")
+@click.option("--card", type=click.Choice(CARDS), help="List only this GPU class.")
 @click.option("--all", "show_all", is_flag=True, help=f"List more than the first {ROWS_SHOWN} members.")
 @json_option
 @pass_home
@@ -72,7 +72,7 @@ def credit(
         if show_all or place <= ROWS_SHOWN or row == own.row
     ]
     title = f"members in {everyone.week}" if week else "members in total"
-    heading = ["", title, "id", "card", *["checked"] * is_checked, *COLUMNS]
+    heading = ["", title, "id", "GPU", *["checked"] * is_checked, *COLUMNS]
     click.echo(
         "\n" + (table([heading, *lines], "r   rrrr" + "r" * is_checked) if rows else "no members to list")
     )

@@ -17,13 +17,13 @@ import click
 from markupsafe import Markup
 from msgspec import Struct
 
-from p2ptrain._bench.pipe import BaselinePipe
-from p2ptrain.cli.local_swarm import (
+from p2ptrain._bench.local_swarm import (
     AccuracyPoint,
     LocalDaemon,
     sigterm_as_interrupt,
     start_swarm,
 )
+from p2ptrain._bench.pipe import BaselinePipe
 from p2ptrain.cli.options import (
     NATURAL,
     POSITIVE,
@@ -175,7 +175,8 @@ def _start_swarm(folder: Path, stack: contextlib.ExitStack, options: dict[str, A
     ]
     args += [f"--set={pair}" for pair in options["task_set"]]
     args += [f"--strategy-set={pair}" for pair in SETTINGS.get(strategy, ())]
-    start_swarm(stack, members, task, strategy, args)
+    with waiting("starting the daemons"):
+        start_swarm(stack, members, task, strategy, args, say)
     return members
 
 

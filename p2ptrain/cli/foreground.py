@@ -3,7 +3,7 @@
 import asyncio
 import logging
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from datetime import datetime
 from functools import partial
 from typing import Any
@@ -13,6 +13,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from p2ptrain.cli import _cards, _consent, _server_limits
+from p2ptrain.cli._ending import told_when_finished
 from p2ptrain.cli.context import (
     allow_local_import,
     daemon_status,
@@ -84,7 +85,7 @@ class BootstrapOptions(Struct, frozen=True):
 
 
 def run_trainer_node(home: Home, swarm: str | None, options: StartOptions) -> None:
-    """Train until stopped. A service runs a bootstrap instead, if that is what the user ran last."""
+    """Train until stopped. A service runs a server instead, if that is what the user ran last."""
     if options.started_by in SERVICE_MANAGERS and unpaired_options(home):
         run_unpaired_server(home, options.started_by)
         return
@@ -166,7 +167,7 @@ def run_unpaired_server(home: Home, started_by: str = "") -> None:
 
 
 def _last_bootstrap(home: Home) -> BootstrapOptions | None:
-    """Return the options of this home's last run, if that was a bootstrap of a swarm that it still has."""
+    """Return the options of this home's last run, if that was a server of a swarm that it still has."""
     path = home.path / BOOTSTRAP_FILE
     try:
         options = msgspec.json.decode(path.read_bytes(), type=BootstrapOptions)
@@ -209,7 +210,8 @@ async def _run(
     daemon = make(config, mode)
     if options.for_s is not None:
         asyncio.get_running_loop().call_later(options.for_s, lambda: daemon.stop(now=False))
-    with _live_status(home):
+    is_watched = not (is_quiet() or options.started_by)
+    with _live_status(home), told_when_finished(home) if is_watched else nullcontext():
         await daemon.run()
         while daemon.has_new_goal:  # a pause persists on disk, and the settings may have changed
             if mode is StartMode.SERVE:

@@ -190,7 +190,7 @@ def _reach(invite: Invite, status: Status | None) -> str:
             if status.outside.endswith(f" {place}"):
                 return f"It works over the internet, through {place}."
             if peer in bootstraps:
-                return f"It should work over the internet: the bootstrap at {place} is online."
+                return f"It should work over the internet: the server at {place} is online."
     return f"It works over the internet only if {next(iter(public))} can be reached, which is not confirmed."
 
 
@@ -206,7 +206,7 @@ def reachability(home: Home, folder: SwarmFolder) -> tuple[tuple[str, ...], list
 
 
 def _await_bootstraps(folder: SwarmFolder, status: Status) -> None:
-    """Wait until the daemon has saved a bootstrap that has just connected: the invite would lack it."""
+    """Wait until the daemon has saved a server that has just connected: the invite would lack it."""
     wanted = {peer_from_text(peer.peer) for peer in status.node.peers if peer.connected and not peer.trains}
     poll(lambda: not wanted or wanted <= set(map(sender_of, folder.contacts())), SAVE_EVERY_S + 1)
 

@@ -188,7 +188,7 @@ def _is_settled(home: Home, invitation: Invitation, running: Status | None) -> b
 
 
 def _may_stop(running: Status) -> bool:
-    """Others rely on a bootstrap, and a service or a user's own loop is not this command's to end."""
+    """Others rely on a server, and a service or a user's own loop is not this command's to end."""
     return running.started_by in ("terminal", "program") and running.node.state != "serving"
 
 

@@ -19,7 +19,7 @@ import msgspec
 from p2ptrain import __version__
 from p2ptrain.cli import _streams
 from p2ptrain.control.api import SCHEMA
-from p2ptrain.control.formatting import display_width
+from p2ptrain.control.formatting import table as table
 from p2ptrain.protocol.errors import (
     ConfigError,
     InviteError,
@@ -185,20 +185,6 @@ def wrap(text: str, prefix: str, width: int) -> list[str]:
         break_long_words=False,
         break_on_hyphens=False,
     )
-
-
-def table(rows: list[list[str]], right: str = "") -> str:
-    """Format rows as a table. `right` has an `r` at the position of each right-aligned column."""
-    rows = [[clean(cell, LINE_CHARS_MAX) for cell in row] for row in rows]
-    widths = [max(map(display_width, column)) for column in zip(*rows, strict=True)]
-    lines = []
-    for row in rows:
-        cells = []
-        for index, (cell, width) in enumerate(zip(row, widths, strict=True)):
-            space = " " * (width - display_width(cell))
-            cells.append(space + cell if right[index : index + 1] == "r" else cell + space)
-        lines.append("  ".join(cells).rstrip())
-    return "\n".join(lines)
 
 
 def report_error(error: BaseException) -> int:

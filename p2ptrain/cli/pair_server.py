@@ -88,7 +88,7 @@ def _show_line_for_home(config: Config, code: PairingCode) -> None:
     is_named = bool(config.network.address)
     best = addresses[0] if is_named else min(addresses, key=lambda one: not is_public_address(one))
     place = best.removesuffix(f":{DEFAULT_PORT}")
-    say("on the computer that created the swarm, run this line; its code is secret:")
+    say("on the computer that created the swarm, run this command; its code is secret:")
     line = f"{code.encode()}@{place}"
     click.echo(
         f'  p2ptrain publish --server "{line}"' if "[" in line else f"  p2ptrain publish --server {line}"

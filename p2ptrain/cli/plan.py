@@ -24,33 +24,48 @@ BUDGET = "limits.budget"
 
 AWAKE = "stays awake while it trains on mains; to let it sleep: p2ptrain config set when.keep_awake false"
 
+NEEDS_SERVER = "without a server (--server), the work of members who are not online together is lost"
+
 _Rows = list[tuple[str, str]]
 
 
 def founder_lines(
-    manifest: Manifest, config: Config, computers: int = 4, uplink: float = UPLINK
+    manifest: Manifest, config: Config, computers: int = 4, uplink: float = UPLINK, *, is_brief: bool = False
 ) -> list[str]:
-    """Describe a manifest's plan, for one computer, for two and for `computers`."""
+    """Describe a manifest's plan, for one computer, for two and for `computers`.
+
+    What a person decides by comes first: the model, the time, the traffic and what a computer needs.
+    How the run works comes last. `is_brief` leaves most of that to `advise`.
+    """
     assert manifest.plan is not None
     plan, costs, task = manifest.plan, Costs(manifest), manifest.task_config
     shape = [f"size {task['size']}"] if manifest.step_tokens and task.get("size") else []
     shape += [f"{plan.parameters:,} trained parameters"]
     shape += [f"context {task['context']}"] if manifest.step_tokens else []
-    rows = [
-        ("model", ", ".join(shape)),
-        *[("sources", str(task.get("sources")))] * bool(task.get("sources")),
-        ("length", _length(manifest)),
-        ("step", f"{lasting(plan.step_s)} on {plan.device}"),
-    ]
+    is_group = bool(plan.people and manifest.tokens)
+    rows = [("model", ", ".join(shape))]
     if task.get("recipe") == "continue" and not task.get("form"):
         rows += _continuing_rows(manifest)
-    if manifest.task == "text":
-        rows += [("strategy", manifest.strategy + _reason(manifest, uplink))]
-    if plan.people and manifest.tokens:
+    if is_group:
         rows += _group_rows(manifest)
     else:
-        rows += _time_rows(manifest, computers) + _traffic_rows(manifest, config, computers)
+        rows += _time_rows(manifest, computers) + _traffic_rows(manifest, config)
     rows += [*_memory_rows(manifest), ("disk", _disk(costs, config))]
+    rows += [
+        *[("sources", str(task.get("sources")))] * bool(task.get("sources")),
+        ("length", _length(manifest)),
+    ]
+    if is_group:
+        rows.append(("text", _text_needed(manifest)))
+    rows.append(("step", f"{lasting(plan.step_s)} on {plan.device}"))
+    if manifest.task == "text":
+        rows.append(("strategy", manifest.strategy + _reason(manifest, uplink, is_brief=is_brief)))
+    if is_brief:
+        return indented(rows)
+    if is_group:
+        return indented(rows + _trade_rows(manifest, min(plan.people, AT_ONCE_MAX)))
+    if costs.sent_per_day:
+        rows += [("exchanges", _exchanges(costs, computers)), *_trade_rows(manifest, computers)]
     return indented(rows)
 
 
@@ -94,17 +109,13 @@ def _time_rows(manifest: Manifest, computers: int) -> _Rows:
     ]
 
 
-def _traffic_rows(manifest: Manifest, config: Config, computers: int) -> _Rows:
+def _traffic_rows(manifest: Manifest, config: Config) -> _Rows:
     assert manifest.plan is not None
     costs = Costs(manifest)
     if costs.sent_per_day:
         whole = f"{human_bytes(sent)} in a pair's whole run, " if (sent := costs.sent(2)) else ""
         alone = "none alone without a server" if manifest.has_history else "none alone"
-        rows = [
-            ("traffic", f"{alone}; each way {whole}at most {human_bytes(costs.sent_per_day)} a day"),
-            ("exchanges", _exchanges(costs, computers)),
-            *_trade_rows(manifest, computers),
-        ]
+        rows = [("traffic", f"{alone}; each way {whole}at most {human_bytes(costs.sent_per_day)} a day")]
     else:
         rows = [("traffic", f"none alone; with partners, up to {_limit(config.limits.budget)}")]
     if manifest.plan.step_bytes:
@@ -130,14 +141,13 @@ def _group_rows(manifest: Manifest) -> _Rows:
     if plan.people > 1:
         serves += f", or up to {human_bytes(group.server_received_max)} if members never meet"
     return [
-        ("text", _text_needed(manifest)),
         ("end", f"{last:%A} {last.day} {last:%B %Y}: {took} for {who} with {plan.hours:g} h a day"),
         *[("", f"they begin up to {group.apart:g} h apart (--apart)"), ("gain", gain)] * (plan.people > 1),
         ("each member", f"{sends}; receives {human_bytes(group.received)}, with its data"),
         *[("", f"you also send the data once: {human_bytes(costs.founders_bytes)}")] * sends_data,
         ("the server", serves),
         ("", f"{human_bytes(_server.disk_bytes(manifest))} of disk for the model"),
-        *_trade_rows(manifest, together),
+        *[("", NEEDS_SERVER)] * (plan.people > 1),
     ]
 
 
@@ -181,7 +191,7 @@ def _trade_rows(manifest: Manifest, computers: int) -> _Rows:
     return [("" if at else "--cycles", line) for at, line in enumerate(lines.values()) if len(lines) > 1]
 
 
-def _reason(manifest: Manifest, uplink: float) -> str:
+def _reason(manifest: Manifest, uplink: float, *, is_brief: bool) -> str:
     """Explain the strategy if it is the one that a plan would choose."""
     assert manifest.plan is not None
     if manifest.plan.people:
@@ -197,6 +207,8 @@ def _reason(manifest: Manifest, uplink: float) -> str:
     needed = rounds.DILOCO_BELOW_BITS
     if is_large and bits >= needed:
         return ", as a GPT of this size learns faster with it than with gossip"
+    if is_brief:
+        return ", as the uplink is too slow for gossip" if is_large else ""
     return f", as the uplink carries {carried} bits per parameter and step; gossip needs {needed:g}"
 
 
@@ -334,7 +346,7 @@ def in_hours(seconds: float | None) -> str:
 
 
 def _limit(budget: int) -> str:
-    return f"{Size(budget)} a day each way ({BUDGET})" if budget else "what the line allows"
+    return f"{Size(budget)} a day each way ({BUDGET})" if budget else "what the uplink allows"
 
 
 def indented(rows: _Rows) -> list[str]:

@@ -15,6 +15,8 @@ from typing import Any, TextIO, TypeVar, cast
 import click
 from msgspec import Struct
 
+from p2ptrain._polling import POLL_INTERVAL_S as POLL_INTERVAL_S
+from p2ptrain._polling import poll as poll
 from p2ptrain.cli.output import LINE_CHARS_MAX, QUIET
 from p2ptrain.control.formatting import human_seconds
 from p2ptrain.protocol.types import clean
@@ -27,7 +29,6 @@ LOG_INTERVAL_S = 10.0
 """The time between status lines in a file or pipe."""
 
 REDRAW_INTERVAL_S = 0.25
-POLL_INTERVAL_S = 0.1
 
 STATUS_LINE = "p2ptrain.status_line"
 """The key of the `StatusLine` in click's `Context.meta`."""
@@ -227,11 +228,3 @@ def waiting(what: str, *, at_once: bool = False) -> Iterator[Activity]:
 def status_line_hidden() -> AbstractContextManager[Activity]:
     """Leave the terminal to another program or a full-screen UI."""
     return waiting("")
-
-
-def poll(condition: Callable[[], T], timeout_s: float) -> T:
-    """Call `condition` until its result is true or the time is up, and return the last result."""
-    deadline = time.monotonic() + timeout_s
-    while not (result := condition()) and time.monotonic() < deadline:
-        time.sleep(POLL_INTERVAL_S)
-    return result

@@ -1,4 +1,4 @@
-"""`publish` and `unpublish`: open a swarm to strangers, and close it again."""
+"""`publish` and `unpublish`: open a swarm to the public, and close it again."""
 
 from typing import Any
 
@@ -53,7 +53,7 @@ WATCH_S = 900.0
 @click.option("--server", metavar="[CODE@]HOST", help="Pair with the server at this name or IP address.")
 @click.option("--about", metavar="TEXT", help="What is trained and why, in up to 600 characters.")
 @click.option("--licence", "--license", metavar="NAME", help="Licence of the result, such as Apache-2.0.")
-@click.option("--page", "pages", multiple=True, metavar="URL", help="Address of a bootstrap's page; up to 4.")
+@click.option("--page", "pages", multiple=True, metavar="URL", help="Address of a server's page; up to 4.")
 @click.option("--source", metavar="URL", help="Repository that p2ptrain comes from.  [default: this copy's]")
 @click.option("--list/--no-list", "listed", default=None, help="Ask to be in lists of swarms.  [default: no]")
 @click.option(
@@ -70,9 +70,9 @@ def publish(home: Home, /, name: str | None, **options: Any) -> None:
 
     This says what becomes public and asks first. `p2ptrain unpublish` undoes it.
 
-    With --server, a computer that is always on admits strangers, relays and serves the page. This computer
+    With --server, a computer that is always on admits newcomers, relays and serves the page. This computer
     dials it, so your router needs no open port. Run this first or `p2ptrain bootstrap --pair -d` there first:
-    each prints the line for the other.
+    each prints the command for the other.
     """
     publish_swarm(home, find_swarm(home, name), **options)
 
@@ -132,7 +132,7 @@ def _pair(home: Home, folder: SwarmFolder, server: Server, *, is_waiting: bool, 
     """Tell the user what is left to do, and wait for a server that is waiting or that the user sees to."""
     is_running = daemon_status(home, folder) is not None
     if server.code and not is_waiting:
-        warn(f"on {server.host}, install p2ptrain and run this line; its code is secret:")
+        warn(f"on {server.host}, install p2ptrain and run this command; its code is secret:")
         warn(f"  {server_command(folder, server)}")
     if server.code and is_running and (is_waiting or is_watched):
         server = await_server(folder, server, PAIRING_S if is_waiting else WATCH_S)
@@ -161,9 +161,9 @@ def _report(home: Home, folder: SwarmFolder, unpaired: Server | None, json_file:
     profile = folder.swarm_state().profile or Profile()
     invite = decode_invite(profile.invite) if profile.invite else None
     if not profile.pages:
-        say("for a page and links, add --server HOST, or --page URL if a bootstrap already serves one")
+        say("for a page and links, add --server HOST, or --page URL if a server already serves one")
     if not profile.source:
-        say("to tell strangers where to get p2ptrain, add --source URL")
+        say("to tell newcomers where to get p2ptrain, add --source URL")
     if profile.listed:
         lists = f"{profile.pages[0]}/swarms.json" if profile.pages else "`p2ptrain swarms --write FILE`"
         say(f"list maintainers can get its entry from {lists}")
@@ -205,7 +205,7 @@ def unpublish(home: Home, name: str | None, yes: bool) -> None:
             end_succession(folder)
         outcome = "stays on, since you named owners" if rules.owners else "is off"
         say(f"succession {outcome}: see `p2ptrain swarm succession --help`")
-    say("members and private invites stay; bootstraps stop showing the page once they hear of this")
+    say("members and private invites stay; servers stop showing the page once they hear of this")
     notify_daemon(home, folder)
 
 
@@ -257,7 +257,7 @@ def _consequences(folder: SwarmFolder, profile: Profile, *, is_open: bool) -> li
     if folder.manifest().shares_data:
         lines.append("  the data     anyone who joins gets all of it, and can keep it and pass it on")
     elif folder.manifest().needs_files:
-        lines.append("  the data     stays here: strangers have to bring files of their own")
+        lines.append("  the data     stays here: newcomers have to bring files of their own")
         lines.append("               members get what is derived from it: the tokeniser, classes or columns")
     lines.append(
         f"  lists        {'anyone may list this swarm' if profile.listed else 'none, without --list'}"

@@ -147,7 +147,7 @@ def create(home: Home, /, task: str, name: str | None, **options: Any) -> None:
     folder.show(options["visible"])
     if planner is not None:  # shown even with `-q`, which `start` uses
         lines = plan.founder_lines(
-            folder.manifest(), settings_or_defaults(home), uplink=options["up"] or UPLINK
+            folder.manifest(), settings_or_defaults(home), uplink=options["up"] or UPLINK, is_brief=True
         )
         lines += plan.shortfall(folder.manifest(), options)
         lines += _alternatives.crowd_lines(folder.manifest(), options)

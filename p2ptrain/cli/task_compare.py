@@ -103,7 +103,7 @@ def compare(
     """Train TASK with each combination of settings, and compare the results.
 
     All runs with the same seed share their initial weights and data. `lr=tuned` picks a learning rate that
-    suits each optimiser, since any single rate would favour one of them.
+    suits each optimiser, since any single one would favour one of them.
 
     Choose by the results shown, which are on held-out training data. Test results are only in the --json
     output: look at them after you have chosen.

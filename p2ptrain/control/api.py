@@ -148,7 +148,7 @@ class PeerTraffic(Struct, frozen=True):
 class RoleView(Struct, frozen=True):
     """How this computer helps the swarm.
 
-    name: `trainer`, `light`, `evaluator`, `keeper` or `relay`; empty for a bootstrap or an attached loop.
+    name: `trainer`, `light`, `evaluator`, `keeper` or `relay`; empty for a server or an attached loop.
     why: what it does in that role, and the measurement or setting behind it.
     advice: what would help, if its work is not reaching the swarm; usually empty.
     """
@@ -448,7 +448,7 @@ class Sighting(Struct, frozen=True, kw_only=True):
 
     peer, name: its id and its sanitised name.
     samples: the total number of samples that it claims to have trained on.
-    trains: false for a bootstrap.
+    trains: false for a server.
     """
 
     time: float

@@ -13,9 +13,12 @@ from p2ptrain.control.claims import limit as limit
 from p2ptrain.control.claims import speed as speed
 from p2ptrain.control.claims import times_as_fast as times_as_fast
 from p2ptrain.node.lifecycle import NodeView
+from p2ptrain.protocol.types import clean
 from p2ptrain.swarm.credit import CreditRow, Figures, OwnCredit
 
 T = TypeVar("T")
+
+CELL_CHARS_MAX = 2000
 
 
 def evenly_spaced(rows: Sequence[T], count: int) -> tuple[T, ...]:
@@ -28,6 +31,20 @@ def evenly_spaced(rows: Sequence[T], count: int) -> tuple[T, ...]:
 def display_width(text: str) -> int:
     """Return the width in terminal cells. East Asian characters and emoji take two."""
     return sum(2 if east_asian_width(char) in "WF" else 1 for char in text)
+
+
+def table(rows: list[list[str]], right: str = "") -> str:
+    """Format rows as a table. `right` has an `r` at the position of each right-aligned column."""
+    rows = [[clean(cell, CELL_CHARS_MAX) for cell in row] for row in rows]
+    widths = [max(map(display_width, column)) for column in zip(*rows, strict=True)]
+    lines = []
+    for row in rows:
+        cells = []
+        for index, (cell, width) in enumerate(zip(row, widths, strict=True)):
+            space = " " * (width - display_width(cell))
+            cells.append(space + cell if right[index : index + 1] == "r" else cell + space)
+        lines.append("  ".join(cells).rstrip())
+    return "\n".join(lines)
 
 
 def human_bytes(count: float) -> str:
@@ -151,7 +168,7 @@ def rounded(count: int) -> str:
 
 
 def is_helper(row: CreditRow) -> bool:
-    """Return whether a member has only ever helped without training, as a bootstrap does."""
+    """Return whether a member has only ever helped without training, as a server does."""
     return row.card == "none" and not (row.total.training_s or row.total.examples)
 
 

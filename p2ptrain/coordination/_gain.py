@@ -20,7 +20,7 @@ HALF_CYCLES = 12.0
 
 HALVES_FROM, HALVED_GAIN = 2.0, 1.1
 """Members halve their batches once the whole ones add up to so many critical batches, and gain this by it.
-With fewer, the optimiser's extra steps would cost a card as much as they gain (measured)."""
+With fewer, the optimiser's extra steps would cost a GPU as much as they gain (measured)."""
 
 
 def critical_tokens(parameters: int) -> int:

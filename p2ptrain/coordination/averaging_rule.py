@@ -77,7 +77,7 @@ USUAL_STEPS = 50
 """The interval of `gossip` where the cost of an exchange does not decide."""
 
 TEXT_APART = 16
-"""The interval for a language model, if the line allows. At 50 steps, members of a young model drift so far
+"""The interval for a language model, if the uplink allows. At 50 steps, members of a young model drift so far
 apart that their mean is worse than either, and they refuse each other (measured)."""
 
 LATE_INTERVALS, LATE_FRAGMENTS = 2, 4

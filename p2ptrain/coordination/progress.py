@@ -8,7 +8,7 @@ from msgspec import Struct
 from p2ptrain.coordination._decline import is_ruined
 from p2ptrain.coordination.bookkeeping import copy_to
 from p2ptrain.coordination.contract import Context
-from p2ptrain.protocol._schedule import cooling
+from p2ptrain.protocol._schedule import decay
 from p2ptrain.protocol.effects import (
     Adopt,
     Effect,
@@ -117,7 +117,7 @@ class Progress:
         """What to add to the reason for finishing."""
         if not math.isfinite(self.loss) and self.keep.offer is not None:
             return "; it diverged at the end, so `export` takes the best weights"
-        return "; it diverged on the way, and went back to good weights" if self.lr_scale < 1 else ""
+        return "; it diverged on the way, and was rolled back to good weights" if self.lr_scale < 1 else ""
 
     def is_due(self, now: Seconds, every_s: Seconds, share: float = MEASURING_SHARE) -> bool:
         """Return whether to evaluate again: every `every_s`, as long as that takes under `share` of the time.
@@ -220,8 +220,8 @@ class Progress:
         """Return how far the schedule is from this member's own steps."""
         manifest, count = ctx.manifest, ctx.count
         if count.goal and manifest.corners:
-            cooled = cooling(manifest.corners, manifest.tokens, count.total * manifest.step_tokens)
-            return round(cooled * count.goal) - self.step
+            decayed = decay(manifest.corners, manifest.tokens, count.total * manifest.step_tokens)
+            return round(decayed * count.goal) - self.step
         if count.goal and manifest.has_history:
             return count.total - self.step  # below 0 if its steps were small, or were lost
         return max(0, count.total - self.step)

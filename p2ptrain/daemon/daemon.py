@@ -361,7 +361,7 @@ class Daemon:
         self._highlights.configure(notifies=config.notify)
 
     def _enforced_config(self, config: Config) -> Config:
-        """Return the settings to enforce. A bootstrap node only has network rules."""
+        """Return the settings to enforce. A server only has network rules."""
         if self._mode is StartMode.SERVE:
             return without_training_rules(config)
         return replace(config, when=replace(config.when, keep_awake=stays_awake(config, self._manifest)))

@@ -144,10 +144,10 @@ async def connect(requester: Requester, peer: PeerId) -> None:
 async def uplink(
     requester: Requester, peer: PeerId, cap: BandwidthCap, traffic: TrafficMeter, sent: Callable[[], int]
 ) -> float:
-    """Return the bytes a second that the line carries while a member receives. Raises as `measure` does.
+    """Return the bytes a second that the uplink carries while a member receives. Raises as `measure` does.
 
-    `sent` counts all that this node uploads, since that shares the line. `cap` delays and shortens the test,
-    but is not measured.
+    `sent` counts all that this node uploads, since that shares the uplink. `cap` delays and shortens the
+    test, but is not measured.
     """
     trip_s, rate, took_s = await round_trip(requester, peer), 0.0, 0.0
     for size in PIECES_BYTES:

@@ -70,7 +70,7 @@ TRANSITIONS: dict[State, dict[Trigger, State]] = {
     State.FINISHED: {Trigger.LEAVE: State.LEFT},
     State.LEFT: {},
 }
-"""A bootstrap node serves until it leaves. A finished node cannot pause, and stays finished if its trainer
+"""A server serves until it leaves. A finished node cannot pause, and stays finished if its trainer
 stops or dies."""
 
 

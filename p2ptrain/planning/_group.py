@@ -21,7 +21,7 @@ APART = 3.0
 """Hours between the first and the last start on a day, for evenings in one time zone."""
 
 CARD = "RTX 4060"
-"""A common card with 8 GB."""
+"""A common GPU with 8 GB."""
 
 CYCLES = 250
 """The knee: twice as many gain little, and half as many begin to cost (measured; see MEASUREMENTS.md)."""

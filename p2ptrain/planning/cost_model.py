@@ -120,7 +120,7 @@ def gossip(swarm: SwarmSpec, exchanges: int = 1) -> RoundCost:
 
 
 def diloco(swarm: SwarmSpec, parameters: float) -> RoundCost:
-    """Model a cycle of sharded means in 2 bits. It lasts as long as the line needs, and training goes on."""
+    """Model a cycle of sharded means in 2 bits. It lasts as long as the uplink needs, beside training."""
     sending_s = rounds.sending_s(parameters, swarm.slower, swarm.peers)
     cycle_s = max(rounds.CYCLE_STEPS_MIN * swarm.step_s, sending_s, rounds.shortest_s(swarm.peers))
     return RoundCost(cycle_s, sending_s, rounds.cycle_bytes(parameters, swarm.peers), overlaps=True)
@@ -278,7 +278,7 @@ def _diloco(inputs: AdviceInputs) -> Advice:
     if inputs.prefers_diloco:
         return replace(advice, why=f"{advice.why}; the best choice for a model this large")
     if cost.exchange_s > STEPS_MAX * inputs.swarm.step_s:
-        return replace(advice, fit=Fit.POOR, why=f"the line allows less than a cycle in {STEPS_MAX} steps")
+        return replace(advice, fit=Fit.POOR, why=f"the uplink allows less than a cycle in {STEPS_MAX} steps")
     return replace(advice, fit=Fit.POSSIBLE, why=f"{advice.why}; made for large language models on one text")
 
 
@@ -355,7 +355,7 @@ def _restart(inputs: AdviceInputs) -> Advice:
 
 def _polytope(inputs: AdviceInputs) -> Advice:
     cost = gossip(replace(inputs.swarm, round_steps=50))
-    why = "peers with worse results move along a line through the others' mean, which weeds out bad rates"
+    why = "worse peers move along a line through the others' mean, which weeds out bad learning rates"
     return _search(inputs, "polytope", cost, why)
 
 

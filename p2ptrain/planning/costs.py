@@ -12,7 +12,7 @@ from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import Seconds
 
 UPLINK = 20e6 / 8
-"""Bytes a second of the home line that a plan assumes."""
+"""Bytes a second of the home uplink that a plan assumes."""
 
 START_S: Seconds = 10.0
 """Loading before the first step, and saving after the last (measured)."""

@@ -1,4 +1,4 @@
-"""How long a step of a GPT takes: counted for a named graphics card, or timed on this computer."""
+"""How long a step of a GPT takes: counted for a named GPU, or timed on this computer."""
 
 import re
 
@@ -129,7 +129,7 @@ def flops_per_token(size: LlamaSize) -> float:
 
 
 def named_card(text: str) -> Hardware:
-    """Look up a card such as `rtx3060` or `GeForce RTX 4070 Ti`. Raises ConfigError."""
+    """Look up a GPU such as `rtx3060` or `GeForce RTX 4070 Ti`. Raises ConfigError."""
 
     def key(name: str) -> str:
         return re.sub(r"nvidia|geforce|[rg]tx|[\W_]", "", name.lower())
@@ -137,7 +137,7 @@ def named_card(text: str) -> Hardware:
     name = next((one for one in CARDS if key(one) == key(text)), None)
     if name is None:
         hint = f"give --step-time, or choose from: {', '.join(CARDS)}"
-        raise ConfigError(f"the card `{clean(text)}` is not known", hint)
+        raise ConfigError(f"the GPU `{clean(text)}` is not known", hint)
     tflops, gb_per_s, gib = CARDS[name]
     series = int(key(name)[:2])
     has_bf16 = series >= 30

@@ -68,7 +68,7 @@ FILLED_SHARE = 0.85
 """A text fills the hours if it lasts for this share of them."""
 
 TUNING_SHARE = 0.4
-"""The share of a card's peak that a model reaches whose step cannot be counted (guess)."""
+"""The share of a GPU's peak that a model reaches whose step cannot be counted (guess)."""
 
 
 class Wishes(Struct, frozen=True, kw_only=True):

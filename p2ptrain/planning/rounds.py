@@ -58,7 +58,7 @@ def cycle_bytes(parameters: float, computers: int | None = None) -> float:
 
 
 def shortest_s(computers: int) -> Seconds:
-    """Return the length of a cycle if neither the line nor the steps hold it up."""
+    """Return the length of a cycle if neither the uplink nor the steps hold it up."""
     return max(CYCLE_MIN_S, computers * CYCLE_S_PER_MEMBER)
 
 

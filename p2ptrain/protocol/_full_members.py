@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 SLOW = 0.25
-"""A member is slow below this share of the planned examples. A card at half duty is not (guess)."""
+"""A member is slow below this share of the planned examples. A GPU at half duty is not (guess)."""
 
 
 def full_members(examples: Sequence[int], planned: int) -> list[int]:

@@ -1,6 +1,6 @@
 """Where a run is in the schedule of its learning rate, also after its founder has changed its length.
 
-The *cooling* goes from 0, the full rate, to 1, the last. It is linear in the tokens between *corners*, of
+The *decay* goes from 0, the full rate, to 1, the last. It is linear in the tokens between *corners*, of
 which the start and the goal are two. A new goal adds a corner where the run is, so the rate never jumps.
 """
 
@@ -20,7 +20,7 @@ WARMING = 0.1
 """A longer run takes this share of what is left of it to get back to a higher rate."""
 
 
-def cooling(corners: Corners, goal: int, tokens: float) -> float:
+def decay(corners: Corners, goal: int, tokens: float) -> float:
     for (begin, first), (end, last) in pairwise([(0, 0.0), *corners, (goal, 1.0)]):
         if begin <= tokens < end:
             return first + (last - first) * (tokens - begin) / (end - begin)
@@ -30,12 +30,12 @@ def cooling(corners: Corners, goal: int, tokens: float) -> float:
 def redirected(corners: Corners, goal: int, tokens: int, new_goal: int) -> Corners:
     """Return the corners of a run that gets a new goal after `tokens`.
 
-    A shorter run cools from the rate that it has. A longer one first returns to the rate that it would have
+    A shorter run decays from the rate that it has. A longer one first returns to the rate that it would have
     if it had been planned that long.
     """
     if not 0 < tokens < new_goal:
         return ()
-    now = cooling(corners, goal, tokens)
+    now = decay(corners, goal, tokens)
     found = [one for one in corners if one[0] < tokens]
     found.append((tokens, now))
     warm_at = tokens + round(WARMING * (new_goal - tokens))

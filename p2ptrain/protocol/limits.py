@@ -1,4 +1,4 @@
-"""Limits on everything that a stranger, a peer or a long run could make grow, each with its reason."""
+"""Limits on everything that an outsider, a peer or a long run could make grow, each with its reason."""
 
 KIB = 1024
 MIB = 1024 * KIB

@@ -45,12 +45,12 @@ class Plan(Struct, frozen=True, kw_only=True):
 
     parameters: the number of values that members exchange.
     device, step_s: the founder's hardware, and the time of one step there.
-    exchange_s, exchange_steps: a member's exchanges are this far apart in time, which spares its line, and in
-        steps, which spares its trainer. With 0, each member chooses.
+    exchange_s, exchange_steps: a member's exchanges are this far apart in time, which spares its uplink, and
+        in steps, which spares its trainer. With 0, each member chooses.
     step_bytes: the swarm's data that one step uses up.
     people, hours: the members that it counts on, and each one's hours a day; 0 if the founder did not say.
     apart: the hours between the first and the last member's start on a day; 0 if the founder did not say.
-    cycle_steps: under `diloco`, the steps of all members together in a cycle; with 0, the line decides.
+    cycle_steps: under `diloco`, the steps of all members together in a cycle; with 0, the uplink decides.
     token_bytes: the text in a token; 0 if it was not measured.
     critical_tokens: the batch beyond which more examples help little; 0 if it is not known.
     micro_batch, gpu_bytes: the examples that the planned GPU takes at once, and its memory for them; or 0.

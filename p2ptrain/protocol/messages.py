@@ -127,7 +127,7 @@ class News(Message, frozen=True):
 class Contact(Message, frozen=True):
     """A member's statement of its addresses, with its membership certificate.
 
-    trains: false for a bootstrap node, which only introduces and relays.
+    trains: false for a server, which only introduces and relays.
     data: a digest and a short description of its training data; empty if not known yet.
     """
 

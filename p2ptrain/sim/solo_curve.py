@@ -162,7 +162,7 @@ class SoloCurve:
         `rest` are the other fields of a `Trial`.
         """
         file = self.folder / "-".join(map(str, (steps, f"{rate:g}", *rest)))
-        self._progress(f"one computer at the rate {rate:g}, {steps} steps")
+        self._progress(f"one computer at the learning rate {rate:g}, {steps} steps")
         with ExitStack() as locked:
             with suppress(OSError):  # without a cache, the next benchmark only takes longer
                 self.folder.mkdir(parents=True, exist_ok=True)
@@ -186,7 +186,7 @@ class SoloCurve:
         alone = Manifest(name=swarm.name, task=swarm.task, task_config=settings, seed=SEED, steps=steps)
         learner = TorchLearner(alone, 0)
         for done in range(0, steps, REPORT_STEPS):
-            self._progress(f"one computer at the rate {rate:g}, step {done} of {steps}")
+            self._progress(f"one computer at the learning rate {rate:g}, step {done} of {steps}")
             learner.perform(Train(min(REPORT_STEPS, steps - done), members=1))
         loss = learner.score()[0]
         return loss if math.isfinite(loss) else math.inf

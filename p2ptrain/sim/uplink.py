@@ -8,7 +8,7 @@ from itertools import count
 from p2ptrain.sim.host import Environment, Host
 
 UNLIMITED = 1e15
-"""Bytes per second of a line without a limit. Infinity would make the arithmetic undefined."""
+"""Bytes per second of an uplink without a limit. Infinity would make the arithmetic undefined."""
 
 
 @dataclass(slots=True)
@@ -37,7 +37,7 @@ class Uplink:
         return self._rate < UNLIMITED
 
     def throttle(self, bytes_per_s: float) -> None:
-        """Cap the total rate; 0 leaves only the speed of the line."""
+        """Cap the total rate; 0 leaves only the speed of the uplink."""
         self._advance()
         self._rate = min(self.line, bytes_per_s or UNLIMITED)
         self._schedule()

@@ -83,7 +83,7 @@ class Membership:
         return self._trainers[1]
 
     def trains(self, peer: PeerId) -> bool:
-        """Return True unless the member is known to be a bootstrap node."""
+        """Return True unless the member is known to be a server."""
         return peer not in self._bootstraps
 
     def reachable(self, peer: PeerId, now: Seconds) -> bool:

@@ -130,7 +130,7 @@ class StepCount:
         return self.send(peers) if is_news else []
 
     def _asked(self, now: Seconds, peers: list[PeerId], claims: Table) -> list[PeerId]:
-        """Return the peers whose tables decide: those that have trained, or else the bootstraps."""
+        """Return the peers whose tables decide: those that have trained, or else the servers."""
         trains = self._membership.trains
         if trains(self._me) and not self._has_resumed:
             return []  # without the saved table, the first peer to connect would seem to be the only one
@@ -149,7 +149,7 @@ class StepCount:
         return _merged(_merged(reported, stated), self._table)
 
     def _steps(self, step: int, samples: int) -> int:
-        """Return what a position counts. A bootstrap never learns the batch, so it goes by tables alone."""
+        """Return what a position counts. A server never learns the batch, so it goes by tables alone."""
         if not self._by_examples or self.batch == 0:
             return step
         return samples // self.batch if self.batch else 0

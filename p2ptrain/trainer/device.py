@@ -62,9 +62,9 @@ def unused_gpu(name: str, chosen: torch.device) -> str:
     found = [one for one in gpus() if one != chosen] if _torch_names(name) == "auto" else []
     if not found:
         return ""
-    if chosen.type != "cpu":  # each takes an equal share of a step, so a slow card would hold up a fast one
+    if chosen.type != "cpu":  # each takes an equal share of a step, so a slow GPU would hold up a fast one
         idle = " and ".join(f"{one} ({describe(one)})" for one in found)
-        return f"{idle} is idle; if the cards are alike: p2ptrain config set training.device cuda:all"
+        return f"{idle} is idle; if the GPUs are alike: p2ptrain config set training.device cuda:all"
     return f"training on the CPU, because the GPU does not work ({device_error(found[0])}); {DOCTOR}"
 
 

@@ -8,9 +8,9 @@ import pytest
 import torch
 
 from p2ptrain._bench import codecs, transfer
+from p2ptrain._bench.local_swarm import LocalDaemon
 from p2ptrain._bench.plain_loop import LoopProfile, LoopTurn, PlainLoop
 from p2ptrain._bench.training import MODELS, TASK, DaemonTurn, Workload, read_turns, summarise
-from p2ptrain.cli.local_swarm import LocalDaemon
 from p2ptrain.cli.options import parse_settings
 from p2ptrain.daemon.storage.journal import Header, Journal, events
 from p2ptrain.daemon.storage.swarms import Swarms

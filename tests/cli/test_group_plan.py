@@ -23,7 +23,7 @@ from p2ptrain.planning import _server
 from p2ptrain.planning import text as text_plan
 from p2ptrain.planning._group import GroupCosts, with_cycles
 from p2ptrain.planning.hardware import named_card
-from p2ptrain.protocol._schedule import cooling, redirected
+from p2ptrain.protocol._schedule import decay, redirected
 from p2ptrain.tasks import text
 from tests.cli.test_plan import LARGE
 from tests.own_files import own_cache, write_story  # noqa: F401
@@ -176,10 +176,10 @@ def test_no_change_of_the_goal_makes_the_rate_jump(seed):
     rng, corners, goal, tokens = random.Random(seed), (), 10**9, 1
     for _ in range(30):
         tokens = rng.choice([goal, rng.randint(tokens, goal)])
-        before, new_goal = cooling(corners, goal, tokens), tokens + rng.randint(10**6, 10**9)
+        before, new_goal = decay(corners, goal, tokens), tokens + rng.randint(10**6, 10**9)
         corners, goal = redirected(corners, goal, tokens, new_goal), new_goal
-        assert cooling(corners, goal, tokens + 1) == pytest.approx(before, abs=1e-4)
-        assert cooling(corners, goal, goal - 1) == pytest.approx(1, abs=1e-4)
+        assert decay(corners, goal, tokens + 1) == pytest.approx(before, abs=1e-4)
+        assert decay(corners, goal, goal - 1) == pytest.approx(1, abs=1e-4)
 
 
 def test_a_lone_founder_lengthens_its_finished_run_from_the_last_rate(home):
@@ -187,7 +187,7 @@ def test_a_lone_founder_lengthens_its_finished_run_from_the_last_rate(home):
     home.folder.change(LARGE)
     (home.folder.path / "progress.json").write_text(f'{{"counts": "all", "steps": {LARGE.swarm_steps}}}')
     assert home.call("swarm", "set", "tokens=5B").code == 0
-    assert [cooled for _, cooled in home.folder.manifest().corners] == pytest.approx([1, 0.55], abs=0.01)
+    assert [decayed for _, decayed in home.folder.manifest().corners] == pytest.approx([1, 0.55], abs=0.01)
     assert b"corners" not in home.folder.record().manifest
     assert "p2ptrain start" in home.call("swarm", "finish").err
 

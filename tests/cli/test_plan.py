@@ -126,9 +126,21 @@ def test_advise_plans_a_large_model_without_building_it(home, monkeypatch):
 def test_the_readme_states_the_plan_of_its_real_run(home):
     readme = " ".join((Path(__file__).parents[2] / "README.md").read_text("utf-8").split())
     advised = home.call("advise", "text", "--people", "12")
-    assert "p2ptrain start -d --task text --data fineweb-edu --people 12" in readme
+    assert "p2ptrain start -d --task text --data fineweb-edu --people 12 --server CODE@HOST" in readme
     assert all(words in advised.out for words in ("such as fineweb-edu", "size 350m", "diloco"))
     assert f"350 million parameters, and each member {re.search(r'sends .+? GB', advised.out)[0]}" in readme
+
+
+def test_a_new_swarms_plan_leads_with_what_a_person_decides_by(home, tmp_path):
+    data = "--data", write_story(tmp_path / "a.txt"), "--share-data", "--yes", "--set=size=1m"
+
+    def rows(*words):
+        printed = home.call("swarm", "create", "--task", "text", *data, *words).err.partition("the plan:")[2]
+        assert "bits per parameter" not in printed
+        return re.findall(r"^  (\w+(?: \w+)?)  ", printed, re.MULTILINE)
+
+    assert rows("--gpu", "RTX 3060")[:3] == ["model", "time", "traffic"]
+    assert rows("--people", "4")[:4] == ["model", "end", "gain", "each member"]
 
 
 def test_the_readmes_first_run_needs_no_download(home):

@@ -7,8 +7,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from p2ptrain._bench.local_swarm import AccuracyPoint
 from p2ptrain.cli.demo import DemoPeer, DemoResult, comparison_chart, mean_curve
-from p2ptrain.cli.local_swarm import AccuracyPoint
 from p2ptrain.cli.report import ReportMetadata, links, render
 from p2ptrain.cli.report.charts import ReportLink, shares
 from p2ptrain.cli.report.data import ReportData, TimeSpent, build_report_data, with_totals

@@ -2,11 +2,11 @@
 
 import asyncio
 import re
-import time
 
 import pytest
 
 from p2ptrain.control.api import Frame
+from p2ptrain.net.trust.certificates import wall_clock
 from tests.tui.showing import opened, seen
 
 pytestmark = [pytest.mark.usefixtures("forked_trainers"), pytest.mark.thorough]
@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.usefixtures("forked_trainers"), pytest.mark.thorough]
 
 def screen(home):
     async def show():
-        async with opened([Frame(time.time(), home.now())], (120, 36)) as pilot:
+        async with opened([Frame(wall_clock().timestamp(), home.now())], (120, 36)) as pilot:
             return seen(pilot)
 
     return asyncio.run(show())

@@ -1,5 +1,6 @@
 """Real daemons train together: their results, `status`, `peers` and `replay`."""
 
+import re
 import struct
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,7 +14,7 @@ from p2ptrain.daemon.storage import journal
 from p2ptrain.daemon.storage.journal import Header, Journal
 from p2ptrain.protocol import inputs, limits
 from tests.daemon.conftest import MakeHome, homes_in
-from tests.daemon.helpers import Home, end_in_order, p2ptrain
+from tests.daemon.helpers import Home, end_in_order, p2ptrain, until
 from tests.systems import only_linux_has
 
 pytestmark = pytest.mark.usefixtures("forked_trainers")
@@ -91,6 +92,14 @@ def test_status_shows_the_result(run: Run) -> None:
 
 
 # -- peers -----------------------------------------------------------------------------------------
+
+
+def test_the_terminal_ends_with_the_result_and_the_next_step(run: Run) -> None:
+    log = run.homes[0].home / "start.log"
+    until(lambda: "press Ctrl+C to quit" in log.read_text("utf-8"), "it says nothing")
+    assert re.search(
+        r"the run has finished: .*accuracy.* on test data\nnext: `p2ptrain try`", log.read_text("utf-8")
+    )
 
 
 def test_everyone_knows_the_others_by_name(run: Run) -> None:

@@ -23,7 +23,7 @@ import msgspec
 import psutil
 from filelock import FileLock
 
-from p2ptrain.cli.local_swarm import CONFIG, LocalDaemon
+from p2ptrain._bench.local_swarm import CONFIG, LocalDaemon
 from p2ptrain.cli.main import main
 from p2ptrain.cli.output import INTERNAL_ERROR
 from p2ptrain.control.api import Status

@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from p2ptrain.cli.local_swarm import CONFIG
+from p2ptrain._bench.local_swarm import CONFIG
 from p2ptrain.control.api import Finding
 from p2ptrain.control.client import Client
 from p2ptrain.daemon.doctor import network, reachability

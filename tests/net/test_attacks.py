@@ -248,7 +248,8 @@ async def test_case_18_recorded_bytes_are_worthless(swarm, attacks, victim, unti
         assert await guest.transport.dial(victim.peer, [wire.address])
         await until(lambda: guest.events.frames)
         recorded = wire.upstream
-        assert MARKER not in wire.upstream + wire.downstream
+        for secret in (MARKER, victim.peer, guest.peer):
+            assert secret not in wire.upstream + wire.downstream
     victim.events.ups.clear()
     answer = await attacks.exchange(victim.transport.port, None, victim.peer, recorded)
     assert victim.events.ups == []

@@ -9,7 +9,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from p2ptrain.cli.local_swarm import CONFIG, LocalDaemon
+from p2ptrain._bench.local_swarm import CONFIG, LocalDaemon
 from p2ptrain.daemon.storage.swarms import Swarms
 
 

@@ -1,4 +1,4 @@
-"""A stranger that claims work, or leads badly. SECURITY.md says what must hold."""
+"""An untrusted member that claims work, or leads badly. UNTRUSTED.md says what must hold."""
 
 import pytest
 from msgspec.structs import replace

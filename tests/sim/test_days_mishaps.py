@@ -1,4 +1,4 @@
-"""Bad GPUs, outages and rollbacks, late in a run, when the loss hardly falls. See SECURITY.md."""
+"""Bad GPUs, outages and rollbacks, late in a run, when the loss hardly falls. See UNTRUSTED.md."""
 
 import pytest
 from msgspec.structs import replace
@@ -199,6 +199,15 @@ def test_one_objector_among_three_rolls_nothing_back():
     run = late("0:0-0.05,1..3:0.01-0.4").until(0.3)
     tell_server(run, make_liar(run.members[3]), objection_to(run.server))
     assert count(run.until(0.35).server, "rolled_back") == 0
+
+
+@pytest.mark.byzantine
+@pytest.mark.parametrize(("tokens", "rollbacks"), [(10e9, 1), (6.03e9, 0)], ids=["running", "finished"])
+def test_a_lone_liar_cannot_roll_back_a_finished_run(tokens, rollbacks):
+    run = late("0:0-0.6,1:0.65-0.8", tokens=tokens).until(0.7)
+    assert engine_of(run.server).member.has_ended == (not rollbacks)
+    tell_server(run, make_liar(run.members[1]), objection_to(run.server))
+    assert count(run.until(0.72).server, "rolled_back") == rollbacks
 
 
 @pytest.mark.byzantine

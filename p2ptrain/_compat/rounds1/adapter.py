@@ -29,7 +29,7 @@ class FirstRounds(Rounds):
     is_backed_up = False
     """Its servers keep the members' best weights, so those must stay recent."""
 
-    def voices(self, record: Record) -> int:
+    def effective_members(self, record: Record) -> int:
         return len(record.members)
 
     def precedes_last_cycle(self, record: Record) -> bool:

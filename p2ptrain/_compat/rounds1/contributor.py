@@ -1,4 +1,4 @@
-"""Sends a member's update as far as its line and an allowance for each round permit."""
+"""Sends a member's update as far as its uplink and an allowance for each round permit."""
 
 import math
 

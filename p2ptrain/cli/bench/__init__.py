@@ -106,8 +106,8 @@ def together(task: str, peers: list[int], plot: Path | None, json_file: str | No
     """Measure the speedup for several swarm sizes, as the virtual time to reach a target loss.
 
     The baseline is one computer with all the data and the best of several learning rates. Swarms use the
-    task's own rate. For imagenet_synthetic, this compares the images per second of a parameter server and a
-    ring instead.
+    task's own learning rate. For imagenet_synthetic, this compares the images per second of a parameter
+    server and a ring instead.
 
     With --like, each swarm runs once per seed, and its speedup is read off one computer's curve of test
     losses, which is measured once and cached.
@@ -125,7 +125,7 @@ def together(task: str, peers: list[int], plot: Path | None, json_file: str | No
             activity.what = f"measuring: {words}"
 
         if options["like"]:
-            from p2ptrain._bench import scale
+            from p2ptrain.cli.bench import scale
 
             figures = scale.measure(scenario, peers, options, on_progress)
             text, axis = scale.describe(figures), SPEEDUP_AXIS
@@ -287,8 +287,9 @@ def _train_text(json_file: str | None, settings: tuple[str, ...], **options: Any
         settings = (f"size={'125m' if on_gpu else '5m'}", *settings)
     usual = {"members": 1 if on_gpu else 2, "precision": "auto", "steps": STEPS, "no_compile": False}
     options |= {name: value for name, value in usual.items() if options[name] is None}
-    with tempfile.TemporaryDirectory(prefix="p2ptrain-bench-") as folder:
-        figures = measure(Path(folder), TextWorkload(settings=settings, **options))
+    workload = TextWorkload(settings=settings, **options)
+    with waiting("measuring") as activity, tempfile.TemporaryDirectory(prefix="p2ptrain-bench-") as folder:
+        figures = measure(Path(folder), workload, lambda what: setattr(activity, "what", what))
     print_result(figures, format_result(figures), json_file, is_costly=True)
 
 

@@ -52,7 +52,7 @@ class PeerActivity(Struct, frozen=True):
     samples: its self-reported lifetime total.
     there: (start, end) of each online period, in seconds since the first point.
     came, went: how often this node saw it connect and disconnect.
-    trains: false for a bootstrap.
+    trains: false for a server.
     """
 
     peer: str

@@ -46,13 +46,13 @@ ERROR_CHARS_MAX = 300
 
 
 class GraphicsCards(Struct, frozen=True):
-    """The installed graphics cards, regardless of what torch sees.
+    """The installed GPUs, regardless of what torch sees.
 
     Attributes:
-        amd: whether there is an AMD card with a compute driver.
+        amd: whether there is an AMD GPU with a compute driver.
         driver: the NVIDIA driver's version, or empty if none responds.
         cuda: the newest CUDA version that the driver supports.
-        is_old: whether the best card is older than Turing. Its driver may support a CUDA that it does not.
+        is_old: whether the best GPU is older than Turing. Its driver may support a CUDA that it does not.
     """
 
     nvidia: bool = False
@@ -72,7 +72,7 @@ def find_cards(pci: Path = PCI, kfd: Path = KFD) -> GraphicsCards:
 
 
 def is_left_idle(cards: GraphicsCards, torch: Path | None = None) -> bool:
-    """Return whether there is an NVIDIA card that torch was built without support for.
+    """Return whether there is an NVIDIA GPU that torch was built without support for.
 
     This does not import torch. `torch` is its folder, by default the installed one.
     """
@@ -111,7 +111,7 @@ def gpu(cards: GraphicsCards, found: ProbeResult, wanted: str = "auto") -> Findi
             return failure("gpu", f"{one.name} does not work: {one.trouble}", repair)
     if len(found.gpus) > 1 and wanted == "auto":
         idle = " and ".join(one.name for one in found.gpus[1:])
-        together = "if the cards are alike: `p2ptrain config set training.device cuda:all`"
+        together = "if the GPUs are alike: `p2ptrain config set training.device cuda:all`"
         return warning("gpu", f"{_check_memory(found).seen}; {idle} is idle", together)
     if found.gpus:
         return _check_memory(found)
@@ -120,8 +120,8 @@ def gpu(cards: GraphicsCards, found: ProbeResult, wanted: str = "auto") -> Findi
 
 def _repair(cards: GraphicsCards, capability: tuple[int, int] | None) -> str:
     if capability is not None and capability < MAXWELL:
-        return "no current torch supports this card: `p2ptrain config set training.device cpu`"
-    if capability is not None and capability < TURING:  # `auto` goes by the driver, not by the card
+        return "no current torch supports this GPU: `p2ptrain config set training.device cpu`"
+    if capability is not None and capability < TURING:  # `auto` goes by the driver, not by the GPU
         return reinstall(backend=CUDA_12)
     return f"{reinstall(cards=cards)}; if that does not help, update the driver"
 
@@ -168,25 +168,25 @@ def _unused(cards: GraphicsCards, found: ProbeResult) -> Finding:
     seen = f"training on the {found.chosen}"
     if cards.nvidia and not cards.driver:
         return failure(
-            "gpu", f"an NVIDIA card without its driver; {seen}", "install NVIDIA's driver, and restart"
+            "gpu", f"an NVIDIA GPU without its driver; {seen}", "install NVIDIA's driver, and restart"
         )
     if cards.nvidia and not found.cuda:
         return failure(
-            "gpu", f"an NVIDIA card, but this torch is for CPUs only; {seen}", reinstall(cards=cards)
+            "gpu", f"an NVIDIA GPU, but this torch is for CPUs only; {seen}", reinstall(cards=cards)
         )
     if cards.nvidia and _major(cards.cuda) < _major(found.cuda):
         old = f"NVIDIA driver {cards.driver} supports CUDA {cards.cuda}, but torch needs {found.cuda}; {seen}"
         return failure("gpu", old, f"update the driver; or {reinstall(cards=cards)}")
     if cards.nvidia:
-        why = found.trouble or "torch sees no card"
+        why = found.trouble or "torch sees no GPU"
         return failure(
             "gpu",
-            f"the NVIDIA card cannot be used: {why}; {seen}",
+            f"the NVIDIA GPU cannot be used: {why}; {seen}",
             "restart the computer, then check `nvidia-smi`",
         )
     if cards.amd and not found.hip:
-        repair = f"if ROCm supports this card: {reinstall(cards=cards)}"
-        return warning("gpu", f"an AMD card, but this torch lacks ROCm; {seen}", repair)
+        repair = f"if ROCm supports this GPU: {reinstall(cards=cards)}"
+        return warning("gpu", f"an AMD GPU, but this torch lacks ROCm; {seen}", repair)
     return ok("gpu", f"none found; {seen}")
 
 

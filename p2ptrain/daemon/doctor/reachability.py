@@ -183,7 +183,7 @@ def relay(names: Sequence[str], results: DialBackResults) -> Finding:
         return ok("relay", "none is needed")
     if not results.external:
         return skipped("relay", "none; whether one is needed is not known: see outside")
-    repair = "run a publicly reachable member (`p2ptrain bootstrap`), or open a port: see outside"
+    repair = "run a server with a public address (`p2ptrain bootstrap`), or open a port: see outside"
     return warning("relay", "none: this node can only connect to peers that it can dial", repair)
 
 

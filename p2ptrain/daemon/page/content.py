@@ -65,7 +65,7 @@ class PageFacts(Struct, frozen=True, kw_only=True):
     invite: the public invite, if there is one. `invite_mark` is part of every invite to this swarm.
     url: where the swarm's links lead, if its profile names a page.
     extras: those that the install command needs.
-    online: all known members. `training` counts those that train now, which no bootstrap does.
+    online: all known members. `training` counts those that train now, which no server does.
     run: how far the run has come, as the member that serves the page sees it at the Unix `time`.
     credit: the leading members of the `credited` ones.
     sample_by: the short id of the member that sent the sample, so that an owner can revoke it.

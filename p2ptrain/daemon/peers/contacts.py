@@ -19,7 +19,7 @@ SAVE_EVERY_S: Seconds = 5.0
 """Contacts lost in a power cut are simply received again."""
 
 FORMER_MAX = 64
-"""Contacts of departed members that are kept in a swarm where strangers come and go (guess)."""
+"""Contacts of departed members that are kept in a swarm where newcomers come and go (guess)."""
 
 
 class _FormerMemberVerifier(SwarmVerifier):
@@ -70,7 +70,7 @@ class ContactBook:
             self._changed.set()
 
     def forget_departed(self, current: Collection[PeerId]) -> None:
-        """Keep only `FORMER_MAX` contacts besides the current ones: bootstraps first, then the newest."""
+        """Keep only `FORMER_MAX` contacts besides the current ones: servers first, then the newest."""
         departed = [peer for peer in self._raw if peer not in current]
         departed.sort(key=lambda peer: (contact := self.of(peer)) is not None and not contact.trains)
         for peer in departed[:-FORMER_MAX]:

@@ -163,7 +163,7 @@ class Invites:
 def entry_points(
     folder: SwarmFolder, here: PeerId, addresses: Sequence[str], absent: Collection[PeerId] = ()
 ) -> tuple[EntryPoint, ...]:
-    """Return up to eight addresses at which new members can join, bootstrap nodes first.
+    """Return up to eight addresses at which new members can join, servers first.
 
     Every issuer gets one address before any gets a second, so the invite survives the loss of any issuer.
     `here` and `addresses` describe this node. Issuers in `absent` are known to be offline and come last.
@@ -178,7 +178,7 @@ def choose_entry_points(
     others: Iterable[tuple[PeerId, Contact]],
     absent: Collection[PeerId] = (),
 ) -> tuple[EntryPoint, ...]:
-    """Choose among the members that admit or forward: issuers, bootstraps and, under succession, all."""
+    """Choose among the members that admit or forward: issuers, servers and, under succession, all."""
     named = {*state.delegates, *(state.succession.owners if state.succession else ())}
     me, contacts = own[0], dict([own])
     contacts |= {
@@ -191,7 +191,7 @@ def choose_entry_points(
         """Return whether it is offline, and whether it needs a relay, which non-members cannot use."""
         return peer in absent, any(text.startswith(VIA) for text in contacts[peer].addresses)
 
-    # Any member can claim to be a bootstrap, which must not crowd out this node and those the founder named.
+    # Any member can claim to be a server, which must not crowd out this node and those the founder named.
     peers = sorted(
         contacts, key=lambda one: (one != me, obstacles(one), one not in named, contacts[one].trains)
     )

@@ -398,7 +398,7 @@ class MembershipManager:
         return self.admission or (self._issuer_role.admission_by(standby) if standby else None)
 
     async def _forward(self, request: bytes) -> Membership:
-        """Get a certificate for a stranger. Issuers are asked only if its invite is genuine."""
+        """Get a certificate for a newcomer. Issuers are asked only if its invite is genuine."""
         asked, issuers = self._check_request(request, self._me), list(self._issuers())
         named = [*self.state.delegates, *self.stewardship.tally.owners, *self._founders()]
         trusted = named if asked.uses is None else issuers  # asking others would multiply the invite's uses

@@ -47,7 +47,7 @@ CLOCK_CHECK_EVERY_S: Seconds = 10.0
 """How often to recheck a wrong clock, and then to retry known members (guess)."""
 
 CANDIDATES_MAX = 256
-"""Members among which to look for eight that strangers can reach (guess)."""
+"""Members among which to look for eight that newcomers can reach (guess)."""
 
 INTRODUCTIONS_MIN = 4
 """Under succession, departed members fill a welcome only up to this: a newcomer would dial them in vain."""
@@ -183,7 +183,7 @@ class SwarmNetwork:
         self._background.start(self.keeper.run())
         if self.manager.state.succession is not None:
             self._background.start(self._dial_former())
-            # Many members may have left, but the one that admitted this node and the bootstraps rarely have.
+            # Many members may have left, but the one that admitted this node and the servers rarely have.
             for peer, _ in (*self.contacts.some(bool, 1), *self.contacts.some(lambda one: not one.trains, 2)):
                 self._background.start(self.transport.dial(peer))
         self._background.start(connect_when_clock_is_set(self.membership.begins, self._dial_known))
@@ -270,7 +270,7 @@ class SwarmNetwork:
         return [one for one in (copies, clock, server) if one is not None]
 
     def entry_points(self) -> tuple[EntryPoint, ...]:
-        """Return up to eight addresses at which a stranger can join now."""
+        """Return up to eight addresses at which a newcomer can join now."""
         oldest = sorted(self._online(), key=lambda one: (one.trains, one.expires))[:CANDIDATES_MAX]
         others = ((one.peer, contact) for one in oldest if (contact := self.contacts.of(one.peer)))
         return choose_entry_points(self.manager.state, (self._identity.peer, self._contact), others)
@@ -296,7 +296,7 @@ class SwarmNetwork:
         return self.name_of(short(peer))
 
     def _relay_bounds(self) -> RelayLimits | None:
-        """Return the relay limits, or None if the user disabled relaying. Bootstrap nodes always relay."""
+        """Return the relay limits, or None if the user disabled relaying. Servers always relay."""
         wanted = self._config.relay or not self._contact.trains
         return RelayLimits(self._caps.relay, self._caps.relay_per_day) if wanted else None
 

@@ -365,7 +365,7 @@ class NatTraversal:
         return [] if _has_ipv4(addresses) else list(filter(self._serves_ipv4, self._relay_candidates()))
 
     def _relay_candidates(self) -> list[PeerId]:
-        """Return directly reachable members, preferring connected ones and then bootstrap nodes."""
+        """Return directly reachable members, preferring connected ones and then servers."""
         connected = dict.fromkeys(self._transport.connected)
         found = dict(self._contacts.some(_accepts_connections, RELAY_CANDIDATES_MAX))
         found |= {
@@ -402,7 +402,7 @@ class NatTraversal:
 
 
 def _accepts_connections(contact: Contact) -> bool:
-    """Return whether a member claims to be dialable. A bootstrap node may be on a private network."""
+    """Return whether a member claims to be dialable. A server may be on a private network."""
     if any(text.startswith(VIA) for text in contact.addresses):
         return False
     return not contact.trains or any(map(is_public_address, contact.addresses))

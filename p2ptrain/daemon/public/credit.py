@@ -56,12 +56,12 @@ BATCH = 32
 """Records in one reply. One batch is requested per tick."""
 
 PUBLISH_S_PER_MEMBER: Seconds = 5.0
-"""Bootstraps then receive about 17,000 records a day, whatever the size of the swarm."""
+"""Servers then receive about 17,000 records a day, whatever the size of the swarm."""
 
 BOOTSTRAP_PULL_S: Seconds = 30.0
 MEMBER_PULL_S: Seconds = 3600.0
 SMALL_PEERS_MAX = 128
-"""In larger swarms, only bootstraps fetch the whole table."""
+"""In larger swarms, only servers fetch the whole table."""
 
 SAVED_BYTES_PER_S = 20_000
 """Spaces out writes of the table: the largest is saved about hourly. Peers have what a crash loses."""
@@ -293,19 +293,19 @@ class CreditService:
         return False
 
     async def _publish(self) -> None:
-        """Give the record to one bootstrap, another each time. The rest fetch it from there."""
+        """Give the record to one server, another each time. The rest fetch it from there."""
         for peer in self._bootstraps(self._collector.book.saved.serial):
             if await self._present(peer):
                 self._published_at = loop_time()
                 return
 
     def _bootstraps(self, turn: int) -> list[PeerId]:
-        """Return up to three other bootstraps, in rotation."""
+        """Return up to three other servers, in rotation."""
         found = [peer for peer in self._node.bootstraps if peer != self._me]
         return [found[(turn + at) % len(found)] for at in range(min(3, len(found)))]
 
     async def _pull_in_turn(self) -> None:
-        """Fetch new records. Bootstraps ask members too, who may know those that left before they came."""
+        """Fetch new records. Servers ask members too, who may know those that left before they came."""
         transport = self._network.transport
         for turn in count():
             await asyncio.sleep(backoff(turn, 15.0, MEMBER_PULL_S if self._trains else BOOTSTRAP_PULL_S))

@@ -62,7 +62,7 @@ LISTEN_S: Seconds = 30.0
 """A returning founder collects votes for this long before its heartbeat voids them (guess)."""
 
 PROBE_S: Seconds = 4.0
-"""Time for the founder to reply. Together with forwarding, it fits into a stranger's connection (guess)."""
+"""Time for the founder to reply. Together with forwarding, it fits into a newcomer's connection (guess)."""
 
 HEARTBEATS_PER_ABSENCE = 3
 

@@ -65,7 +65,7 @@ class ServerOptions(Struct, frozen=True):
 
 
 def with_overrides(config: Config, network: dict[str, Any], page: dict[str, Any]) -> Config:
-    """Apply a bootstrap's options to the settings. Raises ConfigError if the result is invalid."""
+    """Apply a server's options to the settings. Raises ConfigError if the result is invalid."""
     try:
         listening = msgspec.convert(asdict(config.network) | network, type(config.network))
         serving = msgspec.convert(asdict(config.page) | page, type(config.page))
@@ -140,7 +140,7 @@ class _WaitingCommands:
             yield frame
 
     def __getattr__(self, _: str) -> NoReturn:
-        raise P2PTrainError(WAITING, "`p2ptrain bootstrap --pair -d` prints the line to run at home")
+        raise P2PTrainError(WAITING, "`p2ptrain bootstrap --pair -d` prints the command to run at home")
 
 
 async def wait_for_founder(home: Home, started_by: str) -> SwarmFolder | None:

@@ -2,7 +2,7 @@
 
 GET /v1/kept    -> the offers that this member keeps; their bytes are served like any blob
 
-A trainer keeps one copy, which only weights that it has itself evaluated as better can replace. A bootstrap
+A trainer keeps one copy, which only weights that it has itself evaluated as better can replace. A server
 cannot evaluate, so it keeps the copies of several trainers; see `with_copy`.
 
 Under `diloco` no weights pass through here: `strategies/diloco` carries them. With `rounds` 1 they do,

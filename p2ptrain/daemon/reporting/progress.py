@@ -176,7 +176,7 @@ class ProgressTracker:
         return Contribution(samples.get(me, 0), sum(samples.values()), shares.get(me, 0.0))
 
     def computers(self) -> int:
-        """Count the members that train now: no bootstrap, and none that is away, paused or finished."""
+        """Count the members that train now: no server, and none that is away, paused or finished."""
         others = sum(map(self._is_training, self._reports()))
         return others + (self._trains and self._node.state is State.TRAINING)
 

@@ -287,7 +287,7 @@ class ResourceEnforcer:
             self.enforce()
 
     def set_uplink(self, bytes_per_s: float) -> None:
-        """Pass the line's measured speed to the node, which gets it together with the user's limits."""
+        """Pass the uplink's measured speed to the node, which gets it together with the user's limits."""
         self._uplink = bytes_per_s
         self.configure(self._config)
 

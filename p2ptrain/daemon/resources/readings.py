@@ -14,7 +14,7 @@ FREE_S: Seconds = 120.0
 """How long it must be busy, and then idle: games have loading screens and menus (guess)."""
 
 HEAT_PER_S = 0.005
-"""Change in duty cycle per second and °C from the limit. For a card that warms up in 30 or 90 s, four times
+"""Change in duty cycle per second and °C from the limit. For a GPU that warms up in 30 or 90 s, four times
 this gain oscillates, and a lower one overshoots more (simulated)."""
 
 DISK_GRACE_S: Seconds = 15.0

@@ -47,7 +47,7 @@ _UNNEEDED_IN_HISTORY = (
 
 
 class RoleManager:
-    """Until `start`, there is no role: a bootstrap and an attached loop never get one."""
+    """Until `start`, there is no role: a server and an attached loop never get one."""
 
     def __init__(
         self,

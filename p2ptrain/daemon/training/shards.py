@@ -43,10 +43,10 @@ from p2ptrain.trainer.process.messages import ShardReply
 PATH = "/v1/shard/"
 
 REQUESTS_PER_S, REQUESTS_BURST = 4.0, 40
-"""For each member. A fast card needs a range every few seconds."""
+"""For each member. A fast GPU needs a range every few seconds."""
 
 SERVED_BYTES_PER_S = 2_000_000
-"""What this node fetches from the hub for others, on average: enough for several fast cards."""
+"""What this node fetches from the hub for others, on average: enough for several fast GPUs."""
 
 HUB_FETCHES_MAX = 4
 HUB_RETRY_FIRST_S, HUB_RETRY_MAX_S = 5.0, 300.0

@@ -38,7 +38,7 @@ PULLS_PER_PEER_MAX = 8
 """Pieces have slots of their own, whatever the rate: in a round, all members ask at once and none retries."""
 
 THROTTLE_GRAIN = 0.2
-"""The throttle is close to the line's speed, so a burst would stay in the router's queue for long."""
+"""The throttle is close to the uplink's speed, so a burst would stay in the router's queue for long."""
 
 PIECES = "pieces"
 """The subfolder for pieces."""

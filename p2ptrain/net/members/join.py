@@ -97,7 +97,7 @@ FORWARDED_PER_S, FORWARDED_BURST = 1 / 12, 60
 """One forwarding member's share: half of what an issuer admits."""
 
 FORWARD_S, NEXT_ISSUER_S, ISSUERS_MAX = 15.0, 1.5, 16
-"""Forwarding must end before the stranger is disconnected, so a silent issuer is not waited for."""
+"""Forwarding must end before the newcomer is disconnected, so a silent issuer is not waited for."""
 
 RENEWALS_PER_S, RENEWALS_BURST = 1 / 60, 4
 """A member needs one renewal in twenty days, plus retries for lost replies (guess)."""
@@ -235,7 +235,7 @@ async def ask_issuer(requester: Requester, issuer: PeerId, request: bytes | None
 async def forward_request(
     ask_one: Callable[[PeerId], Awaitable[Membership]], issuers: Sequence[PeerId], trusted: Collection[PeerId]
 ) -> Membership:
-    """Ask issuers in turn to certify a stranger, and return the first certificate.
+    """Ask issuers in turn to certify a newcomer, and return the first certificate.
 
     Only the `trusted` can end the search by refusing: any other might be keeping newcomers out.
 

@@ -72,7 +72,7 @@ class PairingCode(Struct, frozen=True):
         if len(code.secret) != SECRET_BYTES or code.encode() != text.strip().lower():
             raise ConfigError(
                 "this is not a pairing code, or part of it is mistyped",
-                "copy the whole line that the other computer printed, or leave out the code to get a new one",
+                "copy the whole command from the other computer, or leave out the code to get a new one",
             )
         return code
 
@@ -159,7 +159,7 @@ class PairingServer:
         await self._sockets.closed(CLOSE_S)
 
     async def _serve(self, request: web.Request) -> web.Response:
-        try:  # the token comes first, so that a stranger cannot make the server buffer or parse the rest
+        try:  # the token comes first, so that an outsider cannot make the server buffer or parse the rest
             async with asyncio.timeout(BODY_S):
                 token = await request.content.readexactly(TOKEN_BYTES)
         except (TimeoutError, asyncio.IncompleteReadError):

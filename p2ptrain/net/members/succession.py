@@ -21,7 +21,7 @@ from p2ptrain.protocol.messages import Key, Natural, Offer, Signature, decode
 from p2ptrain.protocol.types import PeerId, Seconds, SwarmId, short
 
 BOOTSTRAP_STEWARDS = 2
-"""Bootstraps that get the key besides the other stewards: they stay when all trainers leave."""
+"""Servers that get the key besides the other stewards: they stay when all trainers leave."""
 
 COPIES_MAX, COPIES_PER_NETWORK = 5, 2
 """It takes liars in three networks to displace every honest copy."""
@@ -82,9 +82,9 @@ class KeptCopy(Struct, frozen=True):
 
 
 def with_copy(copies: Iterable[KeptCopy], new: KeptCopy) -> list[KeptCopy]:
-    """Return the copies for a bootstrap to keep, oldest first.
+    """Return the copies for a server to keep, oldest first.
 
-    A bootstrap cannot evaluate weights, so a claimed loss never displaces anything. A member replaces only
+    A server cannot evaluate weights, so a claimed loss never displaces anything. A member replaces only
     its own copy. When room runs out, a network that has more than its share gives way, or else the oldest.
     """
     kept = [one for one in copies if one.sponsor != new.sponsor]

@@ -159,7 +159,7 @@ def sighting(
 def own_list(
     identity: Identity, listing: bytes, now: datetime, online: int, entry_points: Sequence[EntryPoint]
 ) -> bytes:
-    """Return the list that a bootstrap serves: its own swarm, or that swarm's withdrawal."""
+    """Return the list that a server serves: its own swarm, or that swarm's withdrawal."""
     return write_list(identity, sighting(listing, now, online, entry_points), now)
 
 

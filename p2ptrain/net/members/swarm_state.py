@@ -55,7 +55,7 @@ class Profile(Struct, frozen=True, array_like=True):
     Attributes:
         about: what is trained, and why.
         licence: the licence of the result, such as `Apache-2.0`.
-        pages: the base URLs of the bootstraps that serve its page.
+        pages: the base URLs of the servers that serve its page.
         invite: the invite that pages and lists may show to anyone; empty if a link is needed to join.
         listed: whether it asks to appear in lists of swarms.
         samples: whether pages may show the model's output, which can reveal training data.

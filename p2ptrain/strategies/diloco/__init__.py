@@ -9,7 +9,7 @@ Use it when the model is too large for `gossip` to exchange often.
 """
 
 # A *history* is a chain of records, each signed by a leader. A *server* is a member without a trainer,
-# a bootstrap: it follows or leads like any other, but is in no round.
+# a server: it follows or leads like any other, but is in no round.
 #
 # Invariants. `sim/_history_checks.py` tests them after every event.
 #
@@ -29,7 +29,7 @@ Use it when the model is too large for `gossip` to exchange often.
 #     TRYING     it asks a member with more work for the records that continue its own
 #     LOADING    there are none, so it downloads and tests that member's snapshot
 #     FOLLOWING  it checks and applies its leader's records
-#     RESTING    it is paused, its line cannot deliver, or its traffic for the day is used up
+#     RESTING    it is paused, its uplink cannot deliver, or its traffic for the day is used up
 #     FINISHED   it only serves the result
 #
 # Who leads: the member whose history has the most work that the others can believe.

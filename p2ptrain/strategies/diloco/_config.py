@@ -17,8 +17,9 @@ HORIZONS = 10
 class Config(Struct, frozen=True, forbid_unknown_fields=True):
     """Settings of `diloco`.
 
-    fragments: the parts of the model that travel in turn. More lose less in a crash, but idle the line more.
-    interval: the fewest steps before a fragment travels again. A slow line or a budget makes it longer.
+    fragments: the parts of the model that travel in turn. With more, a crash loses less, but the uplink is
+        idle more often.
+    interval: the fewest steps before a fragment travels again. A slow uplink or a budget makes it longer.
     outer_rate, outer_momentum: by default they follow from the members and the interval.
     scale_lr: whether more members get a higher learning rate.
     scale_batch: whether a member's batch follows its speed, and halves in a large group.

@@ -126,7 +126,8 @@ class Record(Message, frozen=True):
     is_keyframe: all round their shared weights after it.
     carried, counted: the claims for the round that it closes, and how much of each is in its means.
     own: the same count for the author's update.
-    voices, interval: the members, and a cycle's share of the run, from which its rate and momentum follow.
+    effective_members: the members, of which one with half the usual examples counts half.
+    interval: a cycle's share of the run. The outer learning rate and momentum follow from these two.
     planned: the examples that the plan expects behind an update for the round that it opens.
     round_s: the usual time between rounds.
     servers: how many download that round's means beside its members.
@@ -157,7 +158,7 @@ class Record(Message, frozen=True):
     carried: Claims = ()
     counted: Annotated[tuple[Examples, ...], Meta(max_length=MEMBERS_MAX)] = ()
     own: Examples = 0
-    voices: Annotated[int, Meta(ge=1, le=MEMBERS_MAX)] = 1
+    effective_members: Annotated[int, Meta(ge=1, le=MEMBERS_MAX)] = 1
     interval: Annotated[float, Meta(ge=0, le=1e12)] = 0.0
     planned: Examples = 0
     round_s: Duration = 0.0

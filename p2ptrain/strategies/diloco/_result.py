@@ -129,7 +129,7 @@ class Result:
         known = self._ctx.reports.ranked(self._ctx.now, math.inf, self._ctx.me)
         are_all_here = all(signed.sender in last.members for signed, _ in known)
         # A member without steps left is in the round, but sends nothing.
-        have_most_voted = 2 * self._rounds.voices(last) > len(last.members)
+        have_most_voted = 2 * self._rounds.effective_members(last) > len(last.members)
         return are_all_here and have_most_voted
 
     def handle(self, event: Event) -> list[Effect]:

@@ -224,5 +224,5 @@ class _Run:
         if lag > ROUND_STEPS and not self._ctx.count.goal:
             train = replace(train, ahead=max(train.ahead, lag))
         if self._config.scale_lr:
-            train = replace(train, members=self.rounds.voices(record))
+            train = replace(train, members=self.rounds.effective_members(record))
         return replace(train, gain=1.0)

@@ -190,7 +190,7 @@ class Strategy:
             return self._begin_settling(ctx)
         effects = self._own.evaluate_if_due(ctx, self._config.report_s)
         measured = self._own.step > 0 and math.isfinite(self._own.loss)
-        # A compressed snapshot serves a newcomer too, and the full weights would crowd it off a slow line.
+        # A compressed snapshot serves a newcomer too, and the full weights would crowd it off a slow uplink.
         is_compressed = self._timing is not None and ctx.manifest.codec == AUTO
         effects += [] if is_compressed else self._catch_up.fetch_furthest(ctx, self._far_ahead)
         if measured and not (self._exchange.meeting and self._exchange.meeting.is_initiator):

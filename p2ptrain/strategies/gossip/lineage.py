@@ -24,7 +24,7 @@ class Youth:
             return False
         if not self._interval:
             usual = ctx.pacing.interval(TEXT_APART, overlaps=True)
-            # A newcomer's first exchange shows a slow line. As in a plan, it counts as half an interval.
+            # A newcomer's first exchange shows a slow uplink. As in a plan, it counts as half an interval.
             self._interval = max(usual, 2 * step) if snapshot_age <= usual else usual
         planned = ctx.manifest.steps or ctx.count.goal / ctx.pacing.members or math.inf
         return step <= min(YOUNG_EXCHANGES * self._interval, planned / 2)

@@ -34,7 +34,7 @@ class Verdict:
     def accepts(
         self, ctx: Context, meeting: Meeting, event: Evaluated, *, is_young: bool, usual_s: Seconds = 0.0
     ) -> bool:
-        """A young member on a slow line allows more harm. An exchange of whole weights takes `usual_s`.
+        """A young member on a slow uplink allows more harm. An exchange of whole weights takes `usual_s`.
 
         Similar texts cost up to 2.2 % for some 300 steps and help from then on, but members that refuse this
         drift apart for good (measured). A pair does better to refuse, since one adoption then unites it.

@@ -6,7 +6,7 @@ This module holds what front ends see. Text from peers is sanitised, but not esc
 from msgspec import Struct
 
 CARDS = ("none", "cpu", "apple", "gpu", "gpu-small", "gpu-medium", "gpu-large")
-"""Card classes. `none` does not train, and `gpu` is a card whose memory is unknown."""
+"""GPU classes. `none` does not train, and `gpu` is a GPU whose memory is unknown."""
 
 
 class Figures(Struct, frozen=True, gc=False):
@@ -31,7 +31,7 @@ class CreditRow(Struct, frozen=True, gc=False):
     """One member's credit.
 
     id: names the credit, whatever the member's name or computer. `peer` is its present computer.
-    card: the card class that the member declares. It affects no figure.
+    card: the GPU class that the member declares. It affects no figure.
     weeks: recent ISO weeks in UTC, such as `2026-W52`.
     confirmed: whether the credit has three witnesses. In a swarm too small for that, they have one.
     unconfirmed_s: training time beyond a confirmed `total` that has fewer witnesses.

@@ -48,7 +48,7 @@ EXAMPLES_MAX = 4
 """A contribution's norm and its examples count for at most these multiples of the median."""
 
 _OUTLIER_MAX = 4
-"""Among slow members, one that only claims to be a card can raise the bound on norms by at most this."""
+"""Among slow members, one that only claims to be a GPU can raise the bound on norms by at most this."""
 
 AGREEMENT_MIN = 0.25
 SIGNIFICANT = 3.0
@@ -111,7 +111,7 @@ def robust_mean(
     one that does not, such as noise or a reversed one, is left out.
 
     If most members have far fewer examples than `planned`, the medians are those of the few that have them.
-    Otherwise two laptops would cut a card's update down to their own size. Without `planned`, this is the
+    Otherwise two laptops would cut a GPU's update down to their own size. Without `planned`, this is the
     mean of the first protocol, which its members must be able to repeat.
     """
     norms = [norm(update) for update in updates]

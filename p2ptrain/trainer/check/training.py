@@ -204,7 +204,7 @@ def check_learning(ctx: CheckContext) -> str:
     if not own[1] - own[0] <= DIVERGED * abs(own[0]):
         raise TaskError(f"training diverges: the loss of one batch goes {shown}", "lower the learning rate")
     raise TaskError(
-        f"the loss of one batch hardly falls ({shown}), but Adam with a rate of 0.001 learns it",
+        f"the loss of one batch hardly falls ({shown}), but Adam with a learning rate of 0.001 learns it",
         "choose another learning rate or optimiser",
     )
 

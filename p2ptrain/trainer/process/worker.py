@@ -53,7 +53,7 @@ _COMMAND_WAIT_S: Seconds = 2.0
 """A step gives up its rests once a command has waited this long for its end. A whole round may wait too."""
 
 _MEMORY_EVERY_S: Seconds = 60.0
-"""The limit on a card's memory follows what other programs take and give back."""
+"""The limit on a GPU's memory follows what other programs take and give back."""
 
 DATA_POLL_S: Seconds = 0.02
 ACTIVITY_S: Seconds = 0.7

@@ -84,7 +84,7 @@ class ReplicaWorker:
         trainer = self._trainer
         trainer.step, trainer.lr_scale, trainer.request = command.step, command.lr_scale, command.request
         trainer.compute_mode.bf16, trainer.compute_mode.channels_last = command.bf16, command.channels_last
-        if command.micro_batches and not trainer.accumulation.failures:  # this card may be the smaller one
+        if command.micro_batches and not trainer.accumulation.failures:  # this GPU may be the smaller one
             trainer.accumulation.count = command.micro_batches
             trainer.decoder.recomputes = command.recomputes
         self._examples.set_round(command.round)

@@ -17,10 +17,10 @@ from p2ptrain.trainer.training.decoder import decoder_layers
 T = TypeVar("T")
 
 BF16_CAPABILITY, FP16_CAPABILITY = 8, 7
-"""The first NVIDIA compute capabilities with tensor cores for these types. GTX 16 cards have none."""
+"""The first NVIDIA compute capabilities with tensor cores for these types. GTX 16 GPUs have none."""
 
 _AMD_WITHOUT_BF16 = ("gfx8", "gfx900", "gfx902", "gfx906", "gfx90c", "gfx10")
-"""Up to Vega, and RX 5000 and 6000. Torch's `is_bf16_supported` is true for every AMD card."""
+"""Up to Vega, and RX 5000 and 6000. Torch's `is_bf16_supported` is true for every AMD GPU."""
 
 SCALE_FIRST, SCALE_STEPS = 2.0**16, 2000
 """The first loss scale, and the steps without overflow after which it doubles, as in torch's `GradScaler`."""

@@ -113,7 +113,7 @@ class Tuner:
         return self._clock() - self._check.seconds
 
     def _polite_count(self) -> int:
-        """Return the micro-batches that let a card rest in time. Few sizes, as each is compiled anew."""
+        """Return the micro-batches that let a GPU rest in time. Few sizes, as each is compiled anew."""
         if self._is_timing or self._on_cpu:
             return 1
         batch_s = self._example_s * self._trainer.batch_size

@@ -22,7 +22,8 @@ FRESH_CYCLES = 2
 """A newcomer gets a snapshot up to this age. Each cycle since then adds a sixth to its download."""
 
 SOURCE_RATE_MIN = USUAL_RATE / 3
-"""A newcomer would wait long for its last part from a slower line, and a tight budget is not spent on it."""
+"""A newcomer would wait long for its last part from a slower uplink, and a tight budget is not spent on
+it."""
 
 
 class Answers:
@@ -134,7 +135,7 @@ class Answers:
             if other != peer and said.snapshot == digest and not 0 < said.rate < SOURCE_RATE_MIN:
                 held[other] = said.parts
         servers = [one for one, parts in held.items() if member.is_server(one) and parts == everything]
-        # Members of the rounds need their lines, so they serve only if no server can.
+        # Members of the rounds need their uplinks, so they serve only if no server can.
         spared = member.history.latest.members if servers and member.history.latest else ()
         others = [one for one, parts in held.items() if parts and one not in (*servers, *spared)]
         member.ctx.rng.shuffle(others)

@@ -23,12 +23,12 @@ def added_work(member: Member, round_: int, examples: int) -> int:
     return (examples + round_ % member.fragments) // member.fragments
 
 
-def outer_step(member: Member, voices: int, interval: float) -> tuple[float, float]:
+def outer_step(member: Member, effective_members: int, interval: float) -> tuple[float, float]:
     """Return the outer rate and momentum that the manifest gives.
 
     `interval` is a share of the run, so a record stays right when the founder changes the goal.
     """
-    return member.rule.outer(voices, interval, 1.0)
+    return member.rule.outer(effective_members, interval, 1.0)
 
 
 def used_s(member: Member, record: Record, claims: Sequence[SignedClaim]) -> Seconds:
@@ -51,7 +51,7 @@ def fault(member: Member, record: Record, claims: Sequence[SignedClaim], *, is_t
     if not is_trusted and used_s(member, record, claims) > limits.unused_s(member) + limits.SLACK_S:
         return "more work than time allows"
     if not _has_planned_rates(member, record):
-        return "rates that the manifest does not give"
+        return "an outer learning rate or momentum that the manifest does not give"
     if record.wait_s > limits.longest_wait_s(member) or record.deadline_s > limits.longest_deadline_s(member):
         return "a round that is too long"
     if ends_early(member, record.ended, record.work):
@@ -84,6 +84,6 @@ def _is_signed_for(member: Member, record: Record, claims: Sequence[SignedClaim]
 
 
 def _has_planned_rates(member: Member, record: Record) -> bool:
-    rate, momentum = outer_step(member, record.voices, record.interval)
+    rate, momentum = outer_step(member, record.effective_members, record.interval)
     is_given = math.isclose(record.rate, rate) and math.isclose(record.momentum, momentum, abs_tol=1e-9)
-    return is_given and record.voices <= len(record.counted) + 1
+    return is_given and record.effective_members <= len(record.counted) + 1

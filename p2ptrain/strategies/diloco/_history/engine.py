@@ -229,9 +229,9 @@ class Engine:
         """Ask for these steps, on examples that nobody has read."""
         return [self._reading.direct(train, self.own.other), *self._out.drain()]
 
-    def voices(self, record: Record) -> int:
+    def effective_members(self, record: Record) -> int:
         """Count the members by their examples. A laptop removes little noise, so it holds no rate up."""
-        return self.member.voices
+        return self.member.effective_members
 
     def precedes_last_cycle(self, record: Record) -> bool:
         return not record.final

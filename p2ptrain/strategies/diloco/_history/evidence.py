@@ -1,4 +1,4 @@
-"""Decides how far a member believes the work of a history that it cannot replay. SECURITY.md states this.
+"""Decides how far a member believes the work of a history that it cannot replay. UNTRUSTED.md states this.
 
 Anybody can copy the swarm's weights and claim more work for them. So the claim must be borne out by
 trust, by witnesses or by the time that has passed. Otherwise the weights must show it by a lower loss.
@@ -45,7 +45,7 @@ class Ground(Enum):
     WITNESSED = auto()
     """As many members have signed for it as train with this one, and at least two."""
     PLAUSIBLE = auto()
-    """There was time for the work, or one lone stranger claims at most twice as much as another."""
+    """There was time for the work, or one untrusted member claims at most twice as much as another."""
     NONE = auto()
     CHALLENGE = auto()
     """Its work does not matter. It is taken if the member's own weights are spoilt beside it."""
@@ -114,7 +114,7 @@ def use_time(member: Member, sender: PeerId, offer: SnapshotOffer, signers: int)
 def ground_of(
     member: Member, sender: PeerId, offer: SnapshotOffer, signers: int, company: int, *, is_at_tip: bool
 ) -> Ground:
-    """Judge a stranger's offer. `company` counts those that have lately been in rounds here.
+    """Judge an untrusted member's offer. `company` counts those that have lately been in rounds here.
 
     `is_at_tip` says that the member's history still grows here, so that nobody else can have a descendant.
     """
@@ -124,13 +124,13 @@ def ground_of(
     is_other_branch = had_time_apart(member, sender, offer, signers)
     if member.serves:
         return Ground.PLAUSIBLE if (had_time or is_other_branch) and not company else Ground.NONE
-    is_stranger = not member.rank(member.ctx.me)
-    if is_stranger and signers >= max(2, company):
+    is_untrusted = not member.rank(member.ctx.me)
+    if is_untrusted and signers >= max(2, company):
         return Ground.WITNESSED
     is_descendant = label_of(offer).descends_from(member.label) and not is_at_tip
     if had_time and is_descendant and (signers > 1 or not member.has_stake):
         return Ground.PLAUSIBLE
-    if is_stranger and company <= 1 and offer.position.work <= 2 * member.standing:
+    if is_untrusted and company <= 1 and offer.position.work <= 2 * member.standing:
         return Ground.PLAUSIBLE
     return Ground.PLAUSIBLE if is_other_branch else Ground.NONE
 

@@ -109,7 +109,7 @@ class Following:
             # A member with a place in the rounds trains on through a slow download.
             slack = 2 * member.fragments if tie.takes_part else 0
             return behind > member.overlap + slack
-        # A stranger's word stops no rounds, and stops a lone member only until it has proved false.
+        # An untrusted member's word stops no rounds, and stops a lone member only until it has proved false.
         if tie.ground is None and (self.leader.is_active or self.election.has_failed(tie.peer)):
             return False
         return tie.wants_snapshot or tie.work > tie.own_work
@@ -313,7 +313,7 @@ class Following:
         record = self.record if is_following else None
         allowed_s = SILENT_S + (record.wait_s + 1.5 * record.deadline_s if record else 0.0)
         heard = max(tie.heard, self.replica.moved_at) if is_following else tie.heard
-        is_stranger = not member.rank(tie.peer)
+        is_untrusted = not member.rank(tie.peer)
         # A leader that answers could still hold a member for ever.
         is_put_off = self.state is State.TRYING and now - tie.began > TRYING_MAX_S
         is_left_out = is_following and now - tie.began > LEFT_OUT_S + 8 * allowed_s
@@ -321,9 +321,9 @@ class Following:
             self.give_up()
         elif now - heard > allowed_s:
             # A claim of more work has stopped this member, and must not do so again at once.
-            self.give_up(shuns=is_stranger and not is_following and tie.work > tie.own_work)
+            self.give_up(shuns=is_untrusted and not is_following and tie.work > tie.own_work)
         elif is_put_off or is_left_out:
-            self.give_up(shuns=is_stranger)
+            self.give_up(shuns=is_untrusted)
         elif now - tie.outranks_since > YIELD_S + 2 * allowed_s:
             self.refuse("refused_round", "it does not hand over to a trusted member")
 
@@ -355,7 +355,7 @@ class Following:
         if self.state is State.SEEKING and not member.rank(peer) and self.election.awaits_server():
             return False
         if member.serves and member.has_ended and not member.rank(peer):
-            return False  # no stranger replaces the result
+            return False  # no untrusted member replaces the result
         return member.is_present(peer) and not self.election.is_shunned(peer)
 
     def on_redirect(self, peer: PeerId, redirect: Redirect) -> None:

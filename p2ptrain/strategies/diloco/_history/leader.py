@@ -24,7 +24,7 @@ STRAGGLE_S: Seconds = 10.0
 
 BEHIND_MAX = 16
 """Rounds slow down for at most this many members that catch up, or as many as take part. Otherwise new means
-could come faster than a crowd gets the old ones. A server's line is enough for one."""
+could come faster than a crowd gets the old ones. A server's uplink is enough for one."""
 
 
 class Leader:
@@ -127,8 +127,8 @@ class Leader:
         pace = pace_of(member, members.values(), servers, served, len(slices))
         if len(members) > 1:  # a new leader's first rounds are uneven, and the momentum follows this
             member.round_s = member.round_s or pace.round_s
-        interval = self._interval(pace, count.voices)
-        rate, momentum = checks.outer_step(member, count.voices, interval)
+        interval = self._interval(pace, count.effective_members)
+        rate, momentum = checks.outer_step(member, count.effective_members, interval)
         has_ended = is_complete and not self.collector.open
         is_keyframe = self.wants_keyframe and not is_final  # the result is not rounded
         self._term = self._term or member.unique_digest()[:8]
@@ -177,14 +177,14 @@ class Leader:
         means = tuple(closed.means[one] for one in closed.record.slices if one in closed.means)
         count = self.tally.count(closed.record, means)
         if closed.is_final:  # the result is the members' mean, not a point ahead of it
-            count = count._replace(voices=1)
+            count = count._replace(effective_members=1)
         return means, count
 
-    def _interval(self, pace: Pace, voices: int) -> float:
+    def _interval(self, pace: Pace, effective_members: int) -> float:
         """Return a cycle's share of the run."""
         member = self._member
         manifest = self._ctx.manifest
-        run_steps = manifest.steps or manifest.swarm_steps / voices or math.inf
+        run_steps = manifest.steps or manifest.swarm_steps / effective_members or math.inf
         if not pace.step_s:
             return member.rule.interval / run_steps
         return min(max(0.0, member.round_s) * member.fragments / pace.step_s / run_steps, 1.0)

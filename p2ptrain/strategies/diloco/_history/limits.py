@@ -88,5 +88,5 @@ def _step_s(member: Member) -> Seconds:
 
 
 def _slowest_s(member: Member) -> Seconds:
-    """Return the time of a round on the slowest line."""
+    """Return the time of a round on the slowest uplink."""
     return 2 * member.fragment_bytes / UPLOAD_MIN

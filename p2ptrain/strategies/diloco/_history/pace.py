@@ -22,14 +22,14 @@ RECORD_BYTES = 360
 HURRIED_ROUND_S: Seconds = 0.05
 
 SENDING_SHARE = 0.25
-"""Where the plan leaves the lines idle, a slow one has this share of a round for its pieces."""
+"""Where the plan leaves the uplinks idle, a slow one has this share of a round for its pieces."""
 
 
 class Pace(NamedTuple):
     """step_s, deadline_s: see `Record`.
 
     round_s: the usual time between rounds.
-    least_s: the same if nobody trains any more, so that only the line counts.
+    least_s: the same if nobody trains any more, so that only the uplink counts.
     """
 
     step_s: Seconds
@@ -39,7 +39,7 @@ class Pace(NamedTuple):
 
 
 def planned_round_s(member: Member, members: Collection[Ready], servers: int) -> Seconds:
-    """Return the time between rounds that gives the run its planned traffic; 0 if the line decides.
+    """Return the time between rounds that gives the run its planned traffic; 0 if the uplink decides.
 
     While some of the plan's people are away, the others keep its pace, so an hour always costs the same.
     """
@@ -70,7 +70,7 @@ def slice_rates(member: Member, members: Members, servers: int) -> dict[PeerId, 
     line = schedule.usual([one.line for one in members.values()]) or schedule.USUAL_RATE
     if planned_s * line <= size_bytes:
         return {peer: one.rate for peer, one in able.items()}
-    # A fast line is no reason to send more than the plan has promised.
+    # A fast uplink is no reason to send more than the plan has promised.
     needed = size_bytes / planned_s
     burst = min(line / needed, 1 / SENDING_SHARE)
     return {peer: min(filter(None, (needed, one.rate, one.line / burst))) for peer, one in able.items()}
@@ -115,7 +115,7 @@ def _usual_step_s(members: Collection[Ready], common_s: Seconds) -> Seconds:
 def _pace_setters(
     member: Member, members: Collection[Ready], size_bytes: float, slowest_s: Seconds
 ) -> list[Ready]:
-    """Return those whose median line sets the pace: no laptops beside cards, and no far slower half."""
+    """Return those whose median uplink sets the pace: no laptops beside GPUs, and no far slower half."""
     plan = member.ctx.manifest.plan
     setters = list(members)
     if plan is None or not member.goal_work:

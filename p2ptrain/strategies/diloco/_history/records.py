@@ -84,7 +84,7 @@ class Records:
         limits.use_time(member, checks.used_s(member, record, incoming.carried), is_current=is_current)
         member.empty_rounds = 0 if record.means or member.is_done else member.empty_rounds + 1
         if record.means and not record.final:
-            member.voices = record.voices
+            member.effective_members = record.effective_members
         member.history.add(record)
         member.followed = member.work.samples
         member.added_at = self._ctx.now

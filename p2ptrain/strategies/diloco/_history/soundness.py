@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from p2ptrain.coordination._decline import CLEARLY, is_ruined
-from p2ptrain.protocol._schedule import cooling
+from p2ptrain.protocol._schedule import decay
 from p2ptrain.protocol.effects import Evaluate, Note
 from p2ptrain.protocol.inputs import Evaluated
 from p2ptrain.protocol.manifest import Manifest
@@ -67,8 +67,8 @@ def _falls_smoothly(manifest: Manifest, earlier_work: int, later_work: int) -> b
 def _is_reheated(manifest: Manifest, earlier_work: int, later_work: int) -> bool:
     earlier, later = (work * manifest.example_tokens for work in (earlier_work, later_work))
     turns = [tokens for tokens, _ in manifest.corners if earlier < tokens < later]
-    coolest = max(cooling(manifest.corners, manifest.tokens, tokens) for tokens in (earlier, *turns))
-    return earlier < later and cooling(manifest.corners, manifest.tokens, later) < coolest
+    most_decayed = max(decay(manifest.corners, manifest.tokens, tokens) for tokens in (earlier, *turns))
+    return earlier < later and decay(manifest.corners, manifest.tokens, later) < most_decayed
 
 
 class Gpu:

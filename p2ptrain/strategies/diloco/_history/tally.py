@@ -18,7 +18,7 @@ class Count(NamedTuple):
     carried: tuple[bytes, ...] = ()
     counted: tuple[int, ...] = ()
     own: int = 0
-    voices: int = 1
+    effective_members: int = 1
 
     @property
     def examples(self) -> int:
@@ -51,12 +51,14 @@ class Tally:
             claimed, _ = claims.get(peer, (0, b""))
             if count := round(held_share(means, index) * min(claimed, most)):
                 counts[peer] = count
-        voices = _voices([claims[peer][0] for peer in counts], opening.planned_examples)
+        effective_members = _effective_members([claims[peer][0] for peer in counts], opening.planned_examples)
         own = counts.pop(member.ctx.me, 0)
-        return Count(tuple(claims[peer][1] for peer in counts), tuple(counts.values()), own, voices)
+        return Count(
+            tuple(claims[peer][1] for peer in counts), tuple(counts.values()), own, effective_members
+        )
 
 
-def _voices(examples: list[int], planned: int) -> int:
+def _effective_members(examples: list[int], planned: int) -> int:
     """Return how many usual members a mean is worth. A laptop removes too little noise for momentum."""
     if not examples:
         return 1

@@ -50,7 +50,7 @@ class UpdateState(Enum):
     AWAITED = auto()
     DOWNLOADING = auto()
     SETTLED = auto()
-    """It has arrived or failed. Another is not taken, because each member has one voice in a mean."""
+    """It has arrived or failed. Another is not taken, because each member has one share in a mean."""
 
 
 _PENDING = (UpdateState.AWAITED, UpdateState.DOWNLOADING)

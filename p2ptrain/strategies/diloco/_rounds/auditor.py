@@ -122,7 +122,7 @@ class Auditor:
         aggregator = audit.mean.slice.aggregator
         if audit.parts:
             return
-        # Silence is no offence: its line may have failed.
+        # Silence is no offence: its uplink may have failed.
         if audit.asks >= ASKS or not self._ctx.is_available(aggregator):
             return self._end(audit, Verdict.UNPROVEN)
         audit.asks += 1

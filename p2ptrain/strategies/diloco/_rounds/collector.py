@@ -18,8 +18,8 @@ INHERIT_S: Seconds = 3.0
 
 AHEAD_MAX = 4
 HOLD_MAX_S = 10.0
-"""The leader waits, up to that long for each record, while it is this many ahead of every follower. Its line
-would be the only source of the means, and if it were lost it could not undo what the others have dropped."""
+"""The leader waits, up to that long for each record, while it is this many ahead of every follower. It would
+be the only source of the means, and if it were lost it could not undo what the others have dropped."""
 
 PATIENCE_MAX = 64.0
 """Deadlines grow by up to this factor while contributions arrive too late."""

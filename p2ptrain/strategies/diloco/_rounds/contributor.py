@@ -1,4 +1,4 @@
-"""Sends a member's update as far as its line delivers it in time, and books what has become of it."""
+"""Sends a member's update as far as its uplink delivers it in time, and books what has become of it."""
 
 import math
 from collections.abc import Callable
@@ -24,7 +24,7 @@ from p2ptrain.strategies.diloco._rounds.ranges import Range
 from p2ptrain.strategies.diloco._state.member import Member
 
 LINE_SHARE = 0.85
-"""Uploads stay below this share of the measured line, so the router's queue stays empty for a video call."""
+"""Uploads stay below this share of the uplink's speed, so the router's queue stays empty for a video call."""
 
 REVIEW_ROUNDS = 16
 """A member looks at what has arrived after this many rounds with others."""
@@ -184,7 +184,7 @@ class Contributor:
             )
 
     def _affordable(self, record: Record, pieces: dict[Slice, Piece]) -> list[Slice]:
-        """Choose the slices that the line delivers in time."""
+        """Choose the slices that the uplink delivers in time."""
         member = self._member
         ctx = self._ctx
         own = sum(one.end - one.begin for one in record.slices if one.aggregator == ctx.me) / WHOLE
@@ -202,9 +202,9 @@ class Contributor:
         return chosen
 
     def _in_time(self, record: Record, *, has_slice: bool) -> float:
-        """Return the bytes that the line can send for a round.
+        """Return the bytes that the uplink can send for a round.
 
-        A line that cannot keep up sends only what arrives as soon as the others' pieces, so nobody waits.
+        An uplink that cannot keep up sends only what arrives as soon as the others' pieces, so nobody waits.
         """
         if not self.line:
             return math.inf
@@ -248,7 +248,7 @@ class Contributor:
             self.on_dropped(fragment)
 
     def _add_to_review(self, covered: float, sent: float, held: float) -> None:
-        """A line can be slower than measured. If most pieces come too late, fewer of them may be in time."""
+        """An uplink can be slower than measured. If most pieces come too late, fewer may be in time."""
         review = self._review
         review.rounds += 1
         review.covered += covered

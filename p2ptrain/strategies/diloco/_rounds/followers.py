@@ -27,7 +27,7 @@ SHARE_MIN = 0.3
 """A smaller slice is not worth the risk of waiting for it."""
 
 SERVERS_MAX = 2
-"""Each costs the members' lines as much as one more member. Trusted ones are always taken."""
+"""Each costs the members' uplinks as much as one more member. Trusted ones are always taken."""
 
 AWAITED_S: Seconds = 600.0
 """Rounds slow down this long for a download, and again for a replay. Some members never catch up."""
@@ -144,7 +144,7 @@ class Followers:
         return follower.is_linked and ready.round >= tip - SILENT_ROUNDS and has_applied
 
     def slices(self, rates: dict[PeerId, float]) -> tuple[Slice, ...]:
-        """Divide a fragment among members with these rates, by their lines and by how reliable they were."""
+        """Divide a fragment among members with these rates, by their uplinks and their reliability."""
         member = self._member
         weights = {}
         for peer, share in schedule.shares(rates).items():

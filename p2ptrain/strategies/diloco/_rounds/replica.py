@@ -223,10 +223,10 @@ class Replica:
         )
 
     def _sources(self, record: Record, mean: Mean, count: int) -> list[PeerId]:
-        """A round's aggregators serve its members. Latecomers ask a server, or those with a line to spare."""
+        """A round's aggregators serve its members. Latecomers ask a server, or those with an idle uplink."""
         member = self._member
         ctx = self._ctx
-        if count > 1:  # ask widely: a crowd may have filled those lines
+        if count > 1:  # ask widely: a crowd may have filled those uplinks
             return self._many_sources(record, mean, count)
         opening = member.history.record(member.closed_by(record))
         latest = member.history.latest
@@ -236,14 +236,14 @@ class Replica:
             return [mean.slice.aggregator, self.leader]
         able = [one.aggregator for one in latest.slices] if latest else []
         others = [*member.servers()[:1], *ctx.rng.sample(able, min(SOURCES, len(able)))]
-        # Requests pile up at a source whose line is full, so the next ones go elsewhere.
+        # Requests pile up at a source whose uplink is full, so the next ones go elsewhere.
         asked = member.pieces.asked_first()
         others.sort(key=lambda peer: (asked[peer] + 1) / (SERVER_LINES if member.is_server(peer) else 1))
         return [*others, mean.slice.aggregator, self.leader]
 
     def _many_sources(self, record: Record, mean: Mean, count: int) -> list[PeerId]:
         member = self._member
-        # Most members have an old mean by now, and its aggregator's line is needed for new ones.
+        # Most members have an old mean by now, and its aggregator's uplink is needed for new ones.
         is_new = member.history.tip.round - record.round <= member.overlap
         known = [peer for peer in self._ctx.trusted_partners() if peer != self.leader]
         others = self._ctx.rng.sample(known, min(SOURCES * count, len(known)))

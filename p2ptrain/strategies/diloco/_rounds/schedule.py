@@ -11,7 +11,7 @@ from p2ptrain.strategies.diloco._messages import SLICES_MAX, Slice
 from p2ptrain.strategies.diloco._state.member import USUAL_RATE as USUAL_RATE
 
 OVERHEAD = 1.04
-"""For magnitudes, audits and headers. Rounds that come faster than the line carries them only queue up."""
+"""For magnitudes, audits and headers. Rounds that come faster than the uplink carries them only queue up."""
 
 SHARE_MAX = 8.0
 """Rates are claims, so no slice is larger than this many usual ones."""
@@ -35,7 +35,7 @@ def usual(claims: Sequence[float]) -> float:
 def shares(rates: Mapping[PeerId, float]) -> dict[PeerId, float]:
     """Return each member's share of the slices, relative to that of a member with the usual rate.
 
-    Everyone sends its update, which takes half of a usual line. Slices go by what is left.
+    Everyone sends its update, which takes half of a usual uplink. Slices go by what is left.
     """
     middle = usual(list(rates.values()))
     return {peer: min(2 * rate / middle - 1, SHARE_MAX) if rate else 1.0 for peer, rate in rates.items()}
@@ -67,6 +67,6 @@ def sent_bytes(fragment_bytes: float, members: int, slices: int) -> float:
 def cut_off_s(quorum_s: Seconds, deadline_s: Seconds, least: float) -> Seconds:
     """Return when to stop waiting, once enough have delivered after `quorum_s`.
 
-    The wait is at least the share `least` of the deadline, or a few fast lines would cut off all usual ones.
+    The wait is at least the share `least` of the deadline, or a few fast uplinks would cut off the rest.
     """
     return min(max(1.5 * quorum_s, least * deadline_s), 2 * least * deadline_s)

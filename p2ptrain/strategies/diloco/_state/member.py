@@ -33,7 +33,7 @@ NEAR_END = 0.75
 """A member that has this share of its steps when the run ends takes the shared result (guess)."""
 
 USUAL_RATE = 0.85 * 20e6 / 8
-"""Bytes a second that a deadline assumes of members that do not know their line."""
+"""Bytes a second that a deadline assumes of members that do not know their uplink."""
 
 LONG_CYCLES = 2
 LONG_MIN_S = 5.0
@@ -109,7 +109,7 @@ class Member:
     label: of the shared weights, at `history.applied`.
     accounted: like that of `Label`, at `history.tip`.
     lost: examples that were in its weights and no longer are.
-    voices: of the last mean before the last cycle; see `Record`.
+    effective_members: of the last mean before the last cycle; see `Record`.
     empty_rounds: the latest records in a row that had no mean.
     added_at: when its history last grew.
     followed: `Work.samples` when it was last in touch with others.
@@ -142,7 +142,7 @@ class Member:
     label: Label = field(default_factory=Label)
     accounted: Seconds = LONG_AGO
     lost: float = 0.0
-    voices: int = 1
+    effective_members: int = 1
     empty_rounds: int = 0
     added_at: Seconds = -math.inf
     register: Register = field(default_factory=Register)
@@ -168,7 +168,7 @@ class Member:
 
     @property
     def overlap(self) -> int:
-        """The rounds that are open at once, so that the line is busy while members compute and wait."""
+        """The rounds that are open at once, so that the uplink is busy while members compute and wait."""
         return min(OVERLAP, max(2, self.fragments // 4), self.fragments)
 
     def is_open(self, record: Record) -> bool:
@@ -217,7 +217,7 @@ class Member:
         return max(0, self.work.samples - max(self.followed, *self.since))
 
     def fits(self, piece: Piece, slice_: Slice) -> bool:
-        """Return whether a piece is about the size of its slice, so that a peer cannot clog the line."""
+        """Return whether a piece is about the size of its slice, so that a peer cannot clog the uplink."""
         return piece.size_bytes <= self.fragment_bytes * (2 * (slice_.end - slice_.begin) / WHOLE + 0.05) + 64
 
     # -- the shared weights ------------------------------------------------------------------------------

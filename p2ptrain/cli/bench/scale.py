@@ -29,7 +29,7 @@ def measure(
 
 
 def title(task: str, like: int, upload: float) -> str:
-    line = f"{upload * 8e-6:g} Mbit/s" if upload else "an unlimited line"
+    line = f"{upload * 8e-6:g} Mbit/s" if upload else "an unlimited uplink"
     return f"{task} like {Count(like)} parameters on {line}"
 
 

@@ -6,18 +6,19 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import psutil
 from msgspec import Struct
 
 from p2ptrain import _system
-from p2ptrain.cli.output import say
-from p2ptrain.cli.progress import poll, waiting
+from p2ptrain._polling import poll
 from p2ptrain.control.api import InviteCommand, Status
 from p2ptrain.control.client import Client
 from p2ptrain.daemon.processes import is_started_by
+from p2ptrain.daemon.storage.home import Home
+from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms
 from p2ptrain.protocol.errors import ControlError, P2PTrainError
 
 COMMAND_S = 120.0
@@ -172,23 +173,30 @@ class LocalDaemon:
 
 
 def start_swarm(
-    stack: contextlib.ExitStack, members: list[LocalDaemon], task: str, strategy: str, options: list[str]
+    stack: contextlib.ExitStack,
+    members: list[LocalDaemon],
+    task: str,
+    strategy: str,
+    options: list[str],
+    say: Callable[[str], None] = lambda _: None,
 ) -> None:
     """Create a swarm with one part per member, and have the others join by invite. `stack` stops them."""
     first, *others = members
     for member in members:
         stack.callback(member.stop)
-    with waiting("starting a daemon"):
-        what = "--task", task, "--strategy", strategy, "--parts", str(len(members))
-        first.command("swarm", "create", *what, *options)
-        first.start()
-        invite = first.invite()
+    what = "--task", task, "--strategy", strategy, "--parts", str(len(members))
+    first.command("swarm", "create", *what, *options)
+    first.start()
+    invite = first.invite()
     say(f"{first.name} created a swarm that trains `{task}` with {strategy}")
     for member in others:
-        with waiting("starting another daemon"):
-            member.command("join", invite, "--yes", "--trust", task, "--trust", strategy)
-            member.start()
+        member.command("join", invite, "--yes", "--trust", task, "--trust", strategy)
+        member.start()
         say(f"{member.name} joined by invite {invite[:24]}…")
+
+
+def folder_of(member: LocalDaemon) -> SwarmFolder:
+    return Swarms(Home(member.home).swarms).find(None)
 
 
 @contextlib.contextmanager
