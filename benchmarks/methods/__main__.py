@@ -1,4 +1,4 @@
-"""Runs the experiment of a source document, stores its figures and draws its plot. See docs/METHODS.md.
+"""Repeats the experiment of a source document, and draws its plot. See docs/reference/METHODS.md.
 
 python -m benchmarks.methods layerwise                 # a few minutes
 python -m benchmarks.methods layerwise --form cpu      # what the manual reports
@@ -6,6 +6,7 @@ python -m benchmarks.methods federated --form full --only "setting=VGG-16, indep
 """
 
 import gc
+import json
 import time
 from pathlib import Path
 
@@ -26,7 +27,7 @@ from p2ptrain.trainer.device import keep_freed_memory
 @click.option("--form", type=click.Choice([*map(str, Form)]), default="quick", show_default=True)
 @click.option("--only", multiple=True, metavar="NAME=VALUE", help="Make only such runs; see --list.")
 @click.option("--list", "is_listing", is_flag=True, help="List the runs, and make none.")
-@click.option("--device", help="[default: cpu; with --form full, the best one]")
+@click.option("--device", help="[default: cpu; for full and start, the best one]")
 @click.option("--plot", type=click.Path(dir_okay=False, path_type=Path), help="[default: NAME.png]")
 @data_option
 def main(
@@ -38,7 +39,7 @@ def main(
     plot: Path | None,
     data: str | None,
 ) -> None:
-    device = device or ("auto" if form == Form.FULL else "cpu")
+    device = device or ("auto" if Form(form).is_large else "cpu")
     runs = [run for run in EXPERIMENTS[name].runs(Form(form), device) if set(only) <= set(_words(run))]
     if not runs:
         raise click.BadParameter("no run has these names", param_hint="--only")
@@ -67,7 +68,11 @@ def _measure(name: str, form: str, run: Run, position: str) -> Row:
     result = run.measure()
     gc.collect()  # a world is a cycle that holds every member's model
     took_s = round(time.monotonic() - began)
-    store({"experiment": name, "form": form, "run": run.names, "result": result, "took_s": took_s})
+    row = {"experiment": name, "form": form, "run": run.names, "result": result, "took_s": took_s}
+    if form == Form.QUICK:  # trying a command leaves the clone unchanged
+        click.echo(json.dumps(row))
+    else:
+        store(row)
     return run.names | result
 
 

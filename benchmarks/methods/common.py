@@ -8,6 +8,8 @@ from typing import Any
 
 Row = dict[str, Any]
 
+START_STEPS = 2
+
 
 class Form(StrEnum):
     QUICK = "quick"
@@ -16,6 +18,15 @@ class Form(StrEnum):
     """What the manual reports."""
     FULL = "full"
     """The document's own settings, for a GPU."""
+    START = "start"
+    """The first steps of `full`, to see that it runs and fits."""
+
+    @property
+    def is_large(self) -> bool:
+        return self in (Form.FULL, Form.START)
+
+    def steps(self, planned: int) -> int:
+        return START_STEPS if self is Form.START else planned
 
 
 @dataclass(frozen=True)
@@ -27,7 +38,7 @@ class Run:
 
 
 def seeds_of(form: Form, count: int = 3) -> range:
-    return range(1, count + 1 if form is not Form.QUICK else 2)
+    return range(1, 2 if form in (Form.QUICK, Form.START) else count + 1)
 
 
 def select(rows: Iterable[Row], **names: object) -> list[Row]:

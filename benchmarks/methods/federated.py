@@ -72,9 +72,11 @@ _SMALL = Setting("cifar10", 10, {"width": 16, "examples": 5500, "lr": 0.03}, {"e
 
 
 def runs(form: Form, device: str) -> Iterator[Run]:
-    for name, setting in {Form.QUICK: {}, Form.CPU: NARROWED, Form.FULL: PUBLISHED}[form].items():
-        yield Run({"setting": name, "seed": 1}, partial(train, setting, 1, device))
-    for seed in seeds_of(form) if form is not Form.FULL else ():
+    settings = PUBLISHED if form.is_large else NARROWED if form is Form.CPU else {}
+    for name, setting in settings.items():
+        cut = replace(setting, steps=form.steps(setting.steps))
+        yield Run({"setting": name, "seed": 1}, partial(train, cut, 1, device))
+    for seed in () if form.is_large else seeds_of(form):
         for classes, balance in (("independent", None), ("balanced", 0.8)):
             for formation in FORMATIONS:
                 setting = replace(_SMALL, balance=balance, formation=formation)

@@ -4,8 +4,9 @@ As in the document, there is a computer for each layer. The document gives no fi
 that accuracy is comparable, and that the speedup grows with the depth.
 """
 
+import math
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 from matplotlib.figure import Figure
@@ -40,16 +41,19 @@ NETS = {
 
 
 def runs(form: Form, device: str) -> Iterator[Run]:
-    for net in NETS[form]:
+    for planned in NETS[Form.FULL if form.is_large else form]:
+        net = replace(planned, steps=form.steps(planned.steps))
         names = {"data": net.data, "layers": net.layers}
         settings: Settings = {"layers": net.layers, "width": net.width}
         alone = OneComputer(f"{TASKS}:deep_{net.data}", settings, net.steps, device)
         shares = (0.25, 0.5, 1) if form is Form.QUICK else (0.125, 0.25, 0.5, 1, 2)
-        yield from alone.runs(names, [round(share * net.steps) for share in shares], seeds_of(form))
+        yield from alone.runs(
+            names, sorted({math.ceil(share * net.steps) for share in shares}), seeds_of(form)
+        )
         for seed in seeds_of(form):
             for method in ["layerwise"] if form is Form.QUICK else METHODS:
                 strategy, strategy_settings, share = METHODS[method]
-                steps = round(share * net.steps)
+                steps = math.ceil(share * net.steps)
                 measure = partial(alone.together, net.layers, strategy, strategy_settings, steps, seed)
                 yield Run(names | {"method": method, "seed": seed}, measure)
 

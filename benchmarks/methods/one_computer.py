@@ -11,8 +11,10 @@ from itertools import pairwise
 
 from benchmarks.methods.common import Row, Run, mean_of, select, values_of
 from benchmarks.methods.swarms import LAN, finish, result, swarm, train
-from p2ptrain.protocol.effects import Split
+from p2ptrain.protocol.effects import Evaluate, Split
+from p2ptrain.protocol.inputs import Evaluated
 from p2ptrain.protocol.manifest import Settings
+from p2ptrain.protocol.types import OWN
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.speedup import best_rate
 
@@ -37,7 +39,9 @@ class OneComputer:
 
         def loss_at(lr: float) -> float:
             host = self._train(self._settings | {"lr": lr}, self.steps, 0, TUNING_POOL)
-            return host.learner.score(Split.VALIDATION)[0]
+            found = host.learner.perform(Evaluate("tuning", (OWN,), Split.VALIDATION))
+            assert isinstance(found, Evaluated)
+            return found.losses[0] if math.isfinite(found.losses[0]) else math.inf
 
         return self._settings | {"lr": best_rate(loss_at, FIRST_RATE)[0]}
 

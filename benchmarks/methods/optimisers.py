@@ -45,19 +45,25 @@ def runs(form: Form, device: str) -> Iterator[Run]:
                 names = {"optimiser": optimiser, "rates": rates, "seed": seed}
                 yield Run(names, partial(_train, form, optimiser, rates, seed, device))
     for model in MODELS:
-        measure = partial(_timed_scaling, model, device) if form is Form.FULL else partial(_scaling, model)
+        measure = partial(_timed_scaling, model, device) if form.is_large else partial(_scaling, model)
         yield Run({"model": model}, measure)
     yield Run({"exchange": "over sockets"}, _exchange)
 
 
 def _train(form: Form, optimiser: str, rates: str, seed: int, device: str) -> Row:
-    settings, epochs, common = PUBLISHED if form is Form.FULL else SHORT
+    settings, epochs, common = PUBLISHED if form.is_large else SHORT
     settings = settings | {"optimizer": optimiser, "lr": common if rates == RATES[0] else 0.0}
     found = solo.train(
-        Setup(task="cifar10", task_config=settings, seed=seed, device=device, threads=1), epochs
+        Setup(task="cifar10", task_config=settings, steps=form.steps(0), seed=seed, device=device, threads=1),
+        epochs,
     )
     curve = [round(point.test_accuracy, 3) for point in found.curve]
-    return {"lr": found.lr, "epochs": epochs, "accuracy": round(found.test_accuracy, 4), "curve": curve}
+    return {
+        "lr": found.lr,
+        "epochs": epochs if form is not Form.START else 0,
+        "accuracy": round(found.test_accuracy, 4),
+        "curve": curve,
+    }
 
 
 def _scaling(model: str) -> Row:

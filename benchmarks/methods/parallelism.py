@@ -34,7 +34,8 @@ LARGE: tuple[str, Settings, int] = ("cifar10", {"model": "resnet20", "augment": 
 
 
 def runs(form: Form, device: str) -> Iterator[Run]:
-    task, settings, steps = LARGE if form is Form.FULL else SMALL
+    task, settings, planned = LARGE if form.is_large else SMALL
+    steps = form.steps(planned)
     alone = OneComputer(task, settings, 2 * steps, device)
     yield from alone.runs({}, [steps // 2, steps, 2 * steps, 4 * steps], seeds_of(form))
     for seed in seeds_of(form):

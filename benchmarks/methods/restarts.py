@@ -6,7 +6,7 @@ target. The document describes the methods, and reports no experiment.
 
 import math
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from statistics import median
 
@@ -53,11 +53,12 @@ LARGE = {
 
 def runs(form: Form, device: str) -> Iterator[Run]:
     for seed in seeds_of(form, SEEDS):
-        for name, problem in (LARGE if form is Form.FULL else SMALL).items():
+        for name, problem in (LARGE if form.is_large else SMALL).items():
             for peers in PEERS:
                 for method in METHODS if peers > 1 else (INDEPENDENT,):
                     names = {"problem": name, "peers": peers, "method": method, "seed": seed}
-                    yield Run(names, partial(_search, problem, peers, method, seed, device))
+                    cut = replace(problem, steps=form.steps(problem.steps))
+                    yield Run(names, partial(_search, cut, peers, method, seed, device))
 
 
 def _strategy(problem: Problem, method: str) -> tuple[str, Settings]:

@@ -6,8 +6,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from p2ptrain.node.lifecycle import State
-from p2ptrain.protocol.effects import Effect, Evaluate, Split
-from p2ptrain.protocol.inputs import Input
+from p2ptrain.protocol.effects import Checkpoint, Effect, Evaluate, Split
+from p2ptrain.protocol.inputs import Input, Saved
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host
@@ -30,7 +30,8 @@ ENDING_SHARE, ENDING_S = 0.1, 3.0
 class _Learner(TorchLearner):
     """Cuts short the evaluations that only inform a member's owner. They can take longer than training.
 
-    These are the test of each member's result and, under `federated`, its reports.
+    These are the test of each member's result and, under `federated`, its reports. No member crashes here, so
+    none keeps a checkpoint, which would double the memory.
     """
 
     def __init__(self, manifest: Manifest, number: int, device: str) -> None:
@@ -38,6 +39,8 @@ class _Learner(TorchLearner):
         self._is_federated = manifest.strategy == "federated"
 
     def perform(self, effect: Effect) -> Input | None:
+        if isinstance(effect, Checkpoint):
+            return Saved(self.step, 0.0)
         if isinstance(effect, Evaluate) and not effect.examples_max and effect.tag != SCORE:
             is_report = self._is_federated and effect.tag.startswith("own:")
             if is_report or effect.split is Split.TEST:

@@ -1,5 +1,6 @@
 """A learner for real tasks: the trainer's engine, driven by the simulator."""
 
+import dataclasses
 import math
 import zlib
 from collections import deque
@@ -22,6 +23,7 @@ from p2ptrain.sim.trainer import Learner
 from p2ptrain.strategies import load, settings
 from p2ptrain.trainer.data.row_names import are_names, pack, unpack
 from p2ptrain.trainer.engine import Engine
+from p2ptrain.trainer.learner import LearnerParts, parts_of_task
 from p2ptrain.trainer.process.messages import PipelineSide, Setup, TrainerEffect
 from p2ptrain.trainer.seeds import derive_seed
 from p2ptrain.trainer.training.pipeline_stage import PipelineStage
@@ -39,6 +41,11 @@ def setup_of(manifest: Manifest, number: int, device: str = "cpu") -> Setup:
     """Return the trainer setup for the n-th member. Its work is too small to gain from more threads."""
     costs = weighs_layers(settings(load(manifest.strategy), manifest))
     return Setup.of(manifest, peer_seed=number, slot=number, device=device, threads=1, costs=costs)
+
+
+def _parts(setup: Setup) -> LearnerParts:
+    """All members share one device, so each stores its other weights in RAM."""
+    return dataclasses.replace(parts_of_task(setup), home=torch.device("cpu"))
 
 
 class PoisonedBlobs(MemoryBlobs):
@@ -253,4 +260,6 @@ class TorchLearner:
 
     def _build(self) -> Engine:
         share = partial(SimSharedWeights, self)
-        return Engine(self._setup, self.blobs, self._checkpoints, lambda: 0.0, share=share)  # in virtual time
+        return Engine(
+            self._setup, self.blobs, self._checkpoints, lambda: 0.0, _parts, share
+        )  # in virtual time

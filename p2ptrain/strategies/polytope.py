@@ -16,6 +16,7 @@ Source: Nelder and Mead 1965.
 import math
 from enum import StrEnum
 from functools import partial
+from random import Random
 from typing import Annotated
 
 from msgspec import Meta, Struct
@@ -41,7 +42,7 @@ from p2ptrain.protocol.effects import (
     Send,
 )
 from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Number, Offer, PeerName
-from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ref, Seconds, Slot, short
+from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ref, Seconds, Slot, peer_text, short
 from p2ptrain.swarm import report_gossip
 
 STANDARD_ERRORS = 0.5
@@ -271,9 +272,10 @@ class Strategy(BaseStrategy[Phase]):
     def _begin(self, ctx: Context) -> list[Effect]:
         """Choose the starting point. The trainer already holds the common one."""
         spread = self._config.lr_spread
-        self._own.lr_scale = math.exp(ctx.rng.uniform(-spread, spread))
+        rng = Random(f"{ctx.manifest.seed} {peer_text(ctx.me)}")  # as in `restart`, so that runs compare
+        self._own.lr_scale = math.exp(rng.uniform(-spread, spread))
         if self._config.ladder is LineSearch.SIMPLEX:
-            return [Fresh(ctx.rng.getrandbits(32), self._own.lr_scale)]
+            return [Fresh(rng.getrandbits(32), self._own.lr_scale)]
         return [Fresh(ctx.manifest.seed, self._own.lr_scale)] if spread else []
 
     def _next_round(self, ctx: Context) -> list[Effect]:
