@@ -6,14 +6,26 @@ from typing import Any
 from msgspec.structs import replace
 
 from p2ptrain.node.lifecycle import State
-from p2ptrain.protocol.effects import Checkpoint, Effect, Evaluate, Split
-from p2ptrain.protocol.inputs import Input, Saved
+from p2ptrain.protocol.effects import (
+    Adopt,
+    Checkpoint,
+    Combine,
+    Effect,
+    Evaluate,
+    OptimizerState,
+    Publish,
+    Split,
+    Train,
+)
+from p2ptrain.protocol.inputs import Input, Published, Saved
 from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.types import OWN, BlobId
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import Scenario, build
 from p2ptrain.sim.torch_learner import SCORE, TorchLearner
 from p2ptrain.sim.world import World
+from p2ptrain.strategies.federated.client import DELTA
 
 TASKS = "benchmarks.methods.tasks"
 
@@ -28,24 +40,42 @@ ENDING_SHARE, ENDING_S = 0.1, 3.0
 
 
 class _Learner(TorchLearner):
-    """Cuts short the evaluations that only inform a member's owner. They can take longer than training.
+    """Leaves out what serves only a member's owner: checkpoints, and the test of its result.
 
-    These are the test of each member's result and, under `federated`, its reports. No member crashes here, so
-    none keeps a checkpoint, which would double the memory.
+    With 50 members, these would take more memory and time than training.
     """
-
-    def __init__(self, manifest: Manifest, number: int, device: str) -> None:
-        super().__init__(manifest, number, device)
-        self._is_federated = manifest.strategy == "federated"
 
     def perform(self, effect: Effect) -> Input | None:
         if isinstance(effect, Checkpoint):
             return Saved(self.step, 0.0)
-        if isinstance(effect, Evaluate) and not effect.examples_max and effect.tag != SCORE:
-            is_report = self._is_federated and effect.tag.startswith("own:")
-            if is_report or effect.split is Split.TEST:
-                effect = replace(effect, examples_max=2)
+        if isinstance(effect, Evaluate) and not effect.examples_max and self._is_for_owner(effect):
+            effect = replace(effect, examples_max=2)
         return super().perform(effect)
+
+    def _is_for_owner(self, effect: Evaluate) -> bool:
+        return effect.split is Split.TEST and effect.tag != SCORE
+
+
+class _Client(_Learner):
+    """A member of `federated`. It frees what its next round does not need, so that 50 VGG-16 fit."""
+
+    _delta: BlobId | None = None
+
+    def perform(self, effect: Effect) -> Input | None:
+        reply = super().perform(effect)
+        if isinstance(effect, Train):
+            self._engine.perform(Adopt("idle", OWN, OptimizerState.RESET))  # each round begins so anyway
+        elif isinstance(effect, Publish) and effect.ref == DELTA and isinstance(reply, Published):
+            if self._delta not in (None, reply.blob):
+                self.blobs.drop(self._delta)
+            self._delta = reply.blob
+            del self._engine.weights.refs.slots[DELTA]
+        if isinstance(effect, Adopt | Combine | Evaluate):
+            self._engine.weights.refs.forget_decoded()
+        return reply
+
+    def _is_for_owner(self, effect: Evaluate) -> bool:
+        return effect.tag.startswith("own:") or super()._is_for_owner(effect)  # its reports decide nothing
 
 
 def swarm(peers: int, network: Faults, device: str, speeds: tuple[float, ...] = (), **manifest: Any) -> World:
@@ -60,7 +90,8 @@ def swarm(peers: int, network: Faults, device: str, speeds: tuple[float, ...] = 
         budget=0,
         speeds=speeds,
     )
-    return build(scenario, partial(_Learner, described, device=device))
+    learner = _Client if described.strategy == "federated" else _Learner
+    return build(scenario, partial(learner, described, device=device))
 
 
 def finished(world: World) -> list[Host]:

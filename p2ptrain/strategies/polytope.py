@@ -119,7 +119,8 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     ladder: the line search: `line` for a common start, `simplex` if each peer starts elsewhere.
     round_steps: optimiser steps between two chain visits.
     hops: the length of a chain; 0 means the number of members, at most 16, or 4 with `simplex`.
-    worse_than: try a move if this share of the chain's peers has a lower loss; default 0 (`line`) or 0.5.
+    worse_than: try a move if this share of the chain's peers has a lower loss. The default is 0 for `line`,
+        0.5 for `simplex`, and 1 in a swarm with a target loss.
     newest: the minimum share of the latest weights in the mean; default 0.5 (`line`) or 0.
     examples: validation examples for comparing points.
     broken: a chain ends if its mean's loss exceeds this multiple of the local loss, plus one.
@@ -219,7 +220,6 @@ class Strategy(BaseStrategy[Phase]):
         super().__init__(PHASES, Phase.RUN, config.settle_s, config.tolerance)
         simplex = config.ladder is LineSearch.SIMPLEX
         self._config = config
-        self._worse_than = (0.5 if simplex else 0.0) if config.worse_than is None else config.worse_than
         self._newest = (0.0 if simplex else 0.5) if config.newest is None else config.newest
         self._held: list[Visit] = []
         self._visit: Visit | None = None
@@ -345,13 +345,21 @@ class Strategy(BaseStrategy[Phase]):
             return [*self._break(ctx, visit, own, mean), *self._end_visit(ctx), *self._begin_chain(ctx)]
         others = {met.peer: met.loss for met in visit.chain.met if met.peer != ctx.me}
         better = sum([loss < own for loss in others.values()])
-        if better < math.ceil(self._worse_than * len(others)):
+        if better < math.ceil(self._worse_than(ctx) * len(others)):
             return self._extend(visit)
         if more := visit.line.next(min(others.values(), default=math.inf)):
             self._tag.advance()
             decide = partial(self._on_evaluated, ctx, visit)
             return self._check.begin_held(visit.offer, partial(self._evaluate, visit, more), decide)
         return [*self._move(visit), *self._extend(visit)]
+
+    def _worse_than(self, ctx: Context) -> float:
+        """With a target loss only the best member counts, and a mean that is better now can slow it."""
+        if self._config.worse_than is not None:
+            return self._config.worse_than
+        if ctx.manifest.target_loss is not None:
+            return 1.0
+        return 0.5 if self._config.ladder is LineSearch.SIMPLEX else 0.0
 
     def _loss_limit(self, loss: float) -> float:
         return self._config.broken * abs(loss) + 1

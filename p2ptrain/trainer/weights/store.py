@@ -90,6 +90,11 @@ class WeightCache:
         self._predecoded.pop(blob, None)
         self._decoded.pop(blob, None)
 
+    def forget_decoded(self) -> None:
+        """Free the cache. Its blobs are decoded again when they are needed."""
+        self._predecoded.clear()
+        self._decoded.clear()
+
 
 class WeightStore:
     """Resolves references to vectors, which are kept on the device `home`.
