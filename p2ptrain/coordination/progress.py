@@ -41,10 +41,15 @@ LR_SCALE_MIN = 1 / 64
 
 
 class BestCheckpoint:
-    """The best local weights so far. `offer` is None until the first are published."""
+    """The best local weights so far. `offer` is None until the first are published.
+
+    reached: the lowest loss on the way to the present local weights. After a power cut it can be above the
+        offer's, because the checkpoint can be older than the best weights.
+    """
 
     def __init__(self, offer: Offer | None = None) -> None:
         self.offer = offer
+        self.reached = offer.loss if offer else math.inf
         self._writing: list[tuple[float, float]] = []
 
     @property
@@ -68,14 +73,16 @@ class BestCheckpoint:
             return None
         if self.offer is None or measured[0] <= self.offer.loss:  # better ones may have arrived meanwhile
             self.offer = Offer(event.blob, event.size_bytes, *measured)
+            self.reached = self.offer.loss
         return self.offer
 
 
-class Memory(Struct, frozen=True):
-    """State that survives a restart."""
+class Memory(Struct, frozen=True, omit_defaults=True):
+    """State that survives a restart. `reached` is as in `BestCheckpoint`, if that is not the offer's loss."""
 
     keep: Offer | None
     lr_scale: float
+    reached: float | None = None
 
 
 class Progress:
@@ -149,7 +156,9 @@ class Progress:
 
     def memory(self) -> bytes:
         """Return the best offer and the learning rate, for `resume`."""
-        return msgspec.msgpack.encode(Memory(self.keep.offer, self.lr_scale))
+        keep = self.keep
+        is_behind = keep.offer is not None and keep.reached > keep.offer.loss
+        return msgspec.msgpack.encode(Memory(keep.offer, self.lr_scale, keep.reached if is_behind else None))
 
     def resume(self, ctx: Context, ready: TrainerReady) -> None:
         """Resume from the trainer's position and the state that `memory` saved."""
@@ -157,10 +166,13 @@ class Progress:
         if ready.memory:
             memory = msgspec.msgpack.decode(ready.memory, type=Memory)
             self.restore(ctx, memory.keep, memory.lr_scale)
+            if memory.reached is not None:
+                self.keep.reached = memory.reached
 
     def restore(self, ctx: Context, best: Offer | None, lr_scale: float) -> None:
         """Restore the state from a strategy's own memory format."""
         self.lr_scale, self.keep = lr_scale, BestCheckpoint(ctx.best_kept(best))
+        self.keep.reached = max(self.keep.reached, best.loss if best else math.inf)
 
     def measure(self, event: Evaluated) -> bool:
         """Record an evaluation of the local weights, and return whether the loss is finite."""

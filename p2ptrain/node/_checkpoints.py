@@ -20,6 +20,10 @@ FIRST_S_PER_PARAMETER, FIRST_MAX_S = 4e-8, 0.6
 """The time assumed for a run's first checkpoint: 16 bytes at 400 MB/s. The bound keeps it within 30 s, or a
 computer that keeps crashing would never save."""
 
+FIRST_MINUTES_S: Seconds = 600.0
+"""Until a checkpoint has this much training, the next comes after half as much again. A PC that cannot bear
+the load fails early, and would otherwise lose all that it has done (guess)."""
+
 
 def schedule_checkpoint(took_s: Seconds = 0.0, trained_s: Seconds = 0.0) -> SetTimer:
     """Schedule the next checkpoint, given how long the last one took and how long the trainer has run.
@@ -35,6 +39,7 @@ class CheckpointSchedule:
         self._parameters = 0
         self._ready_at: Seconds = 0.0
         self._saved_at: Seconds = -math.inf
+        self._saved_step = 0
 
     def on_ready(self, now: Seconds, event: inputs.TrainerReady) -> SetTimer:
         """A trainer's first checkpoint comes early, so that a computer that keeps crashing still saves."""
@@ -46,12 +51,15 @@ class CheckpointSchedule:
         return schedule_checkpoint(min(FIRST_S_PER_PARAMETER * event.parameters, FIRST_MAX_S))
 
     def on_saved(self, now: Seconds, event: inputs.Saved) -> SetTimer:
-        self._saved_at = now
+        self._saved_at, self._saved_step = now, event.step
         return schedule_checkpoint(event.seconds, now - self._ready_at)
 
-    def postponed(self, now: Seconds, *, is_shared: bool) -> SetTimer | None:
+    def postponed(self, now: Seconds, step_s: Seconds, *, is_shared: bool) -> SetTimer | None:
         """Return when to ask again, if it is too early. By then its partners may have left."""
-        left_s = self._saved_at + _wear.apart_s(self._parameters, is_shared=is_shared) - now
+        apart_s = _wear.apart_s(self._parameters, is_shared=is_shared)
+        if 0 < (trained_s := self._saved_step * step_s) < FIRST_MINUTES_S:
+            apart_s = min(apart_s, trained_s / 2)
+        left_s = self._saved_at + apart_s - now
         return _after(left_s) if left_s > CHECKPOINT_MIN_S else None
 
 

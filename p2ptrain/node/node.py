@@ -460,7 +460,10 @@ class Node(StrategyRunner):
 
     def _on_checkpoint_timer(self) -> list[Effect]:
         """Save a checkpoint if anything may have changed."""
-        later = self._saves.postponed(self.context.now, is_shared=self.context.board.is_shared)
+        context = self.context
+        later = self._saves.postponed(
+            context.now, context.pacing.gauges.step_s, is_shared=context.board.is_shared
+        )
         if later is not None and self.state is State.TRAINING:
             return [later]
         is_unsaved = self.trainer_lifetime.must_save or self._position[0] != self._saved_step

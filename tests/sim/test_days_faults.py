@@ -1,5 +1,6 @@
 """Short visits, outages and restarts at random. Afterwards all come back, and must end with one model."""
 
+import dataclasses
 from random import Random
 
 import pytest
@@ -14,6 +15,7 @@ from tests.sim.test_days import days, view
 from tests.sim.test_days_claims import make_liar
 
 CALM_H = 0.7
+SNAPSHOT_BYTES = 1.53
 
 
 def troubled(seed):
@@ -44,6 +46,13 @@ def troubled(seed):
     return run
 
 
+def after_downloads(run, visits):
+    """Two members that overlap for less than a snapshot's download cannot pass the model on."""
+    download_s = SNAPSHOT_BYTES * run.settings.parameters / (run.settings.uplink[0] * 1e6 / 8)
+    later = [dataclasses.replace(one, begin=one.begin and one.begin + download_s) for one in visits]
+    return [one for one in later if one.begin < one.end]
+
+
 def has_finished(run):
     return all(host.alive and view(host).state == "finished" for host in run.members if not host.lies)
 
@@ -60,8 +69,8 @@ def test_all_end_with_one_model_that_has_the_tokens_shown(seed):
         assert not {"rolled_back", "found_spoilt", "diverged"} & set(host.note_counts), f"seed {seed}"
     visits = [one for one in run.visits if one.end < CALM_H * 3600]
     kept_s = sum(books.count(run.model, one.batches) * run.members[one.member].step_s for one in visits)
-    limit_s = mishaps.sound_limit_s(visits, [], has_server=bool(run.server))
-    assert kept_s > limit_s / 2, f"seed {seed}"  # the limit knows nothing of the outages and downloads
+    limit_s = mishaps.sound_limit_s(after_downloads(run, visits), [], has_server=bool(run.server))
+    assert kept_s > limit_s / 2, f"seed {seed}"  # the limit knows nothing of the outages and power cuts
 
 
 @pytest.mark.byzantine

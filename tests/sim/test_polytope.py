@@ -185,3 +185,19 @@ def test_chains_survive_any_death(every: int) -> None:
     swarms = deaths(described, range(4), every, LATE_MAX_S)
     survivors = fmean(host.learner.score()[0] for them in swarms for host in them.honest)
     assert survivors < fmean(alone_score(described, host)[0] for host in SimSwarm(described).hosts)
+
+
+@pytest.mark.parametrize("target", [None, 1e-9], ids=["without a target", "with one"])
+def test_with_a_target_only_the_worst_of_a_chain_moves(target: float | None) -> None:
+    def count(**settings: float) -> int:
+        config = {"round_steps": 25, **settings}
+        manifest = Manifest(
+            name="t", task="toy", strategy="polytope", steps=400, strategy_config=config, target_loss=target
+        )
+        them = SimSwarm(Scenario(manifest=manifest, peers=PEERS, for_s=0.0, step_s=0.1, seed=1))
+        assert them.finish()
+        return sum(len(moves(host)) for host in them.hosts)
+
+    worst_only, anybody = count(worse_than=1.0), count(worse_than=0.0)
+    assert worst_only < anybody
+    assert count() == (anybody if target is None else worst_only)

@@ -35,6 +35,12 @@ def test_a_member_that_is_left_alone_saves_within_the_hour():
     assert len(saved) == 1
 
 
+def test_a_power_cut_in_the_first_minutes_costs_at_most_half_of_them():
+    run = days("0:0-0.15,0:0.2-0.3", server=0, plan="alone", ending="cut").until(0.149)
+    trained = run.members[0].learner.step
+    assert run.until(0.201).members[0].learner.step >= trained / 2
+
+
 def test_an_export_gets_a_checkpoint_at_once():
     run = days("0:0-1", server=0).until(0.2)
     assert [type(one) for one in run.members[0].node.handle(run.world.now, SAVE_NOW)] == [effects.Checkpoint]

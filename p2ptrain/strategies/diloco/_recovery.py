@@ -103,8 +103,10 @@ class Recovery:
 
     @property
     def _best(self) -> Measured | None:
-        best = self._own.keep.offer
-        return None if best is None else Measured(best.loss, self._rounds.best_work)
+        """Weights that are merely older than the best ones are not spoilt, so this is the loss they had."""
+        keep = self._own.keep
+        is_known = keep.offer is not None and math.isfinite(keep.reached)
+        return Measured(keep.reached, self._rounds.best_work) if is_known else None
 
     def _is_spoilt(self, loss: float, good: Measured | None, *, is_suspected: bool = False) -> bool:
         if good is None:
