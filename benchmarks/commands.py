@@ -42,10 +42,6 @@ TABLES = {
         "--seed 1 --native --no-alone --set round_steps=184 --set participation=0.5 --set lr=0.1",
         ["--set algorithm=scaffold", "--set algorithm=fedavg"],
     ),
-    "layerwise": (
-        "simulate tests.trainer.deep_nets:mlp5 --peers 5 --parts 1 --steps 1600 --seed 1 --native --alone",
-        ["--set examples=10000 --strategy layerwise --set group=1 --set mode=global"],
-    ),
     "train": ("bench train --task text --set size=15m", ["--rounds 3 --seconds 25 --steps 84"]),
     "faults": (
         "simulate mnist --peers 8 --steps 600 --seed 1 --native --no-alone",

@@ -1,4 +1,4 @@
-"""Writes the stored figures into the docs, and draws the README's picture: `python -m benchmarks.pages`.
+"""Writes the stored figures into the docs, and draws their plots: `python -m benchmarks.pages`.
 
 A page marks a table with `<!-- generated: NAME -->` and `<!-- end -->`. With names, this prints those.
 """
@@ -7,13 +7,14 @@ import re
 import sys
 from pathlib import Path
 
+from benchmarks.methods import experiments
 from benchmarks.tables import TABLES
 from benchmarks.tables.learning import speedups
 from p2ptrain.cli.bench import SPEEDUP_AXIS
 from p2ptrain.cli.plots import draw_scaling
 
 DOCS = Path(__file__).parents[1] / "docs"
-PAGES = DOCS / "RESULTS.md", DOCS / "reference" / "MEASUREMENTS.md"
+PAGES = DOCS / "RESULTS.md", DOCS / "reference" / "MEASUREMENTS.md", DOCS / "reference" / "METHODS.md"
 
 
 def filled(page: str) -> str:
@@ -37,3 +38,5 @@ elif __name__ == "__main__":
     for file in PAGES:
         file.write_text(filled(file.read_text("utf-8")), "utf-8")
     draw(DOCS / "pictures" / "joining-pays.svg")
+    for name in experiments.EXPERIMENTS:
+        experiments.draw(name, experiments.reported(name), DOCS / "pictures" / f"{name}.png")

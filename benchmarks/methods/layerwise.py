@@ -17,6 +17,8 @@ from benchmarks.methods.plots import accuracy_by_time
 from benchmarks.methods.swarms import TASKS
 from p2ptrain.protocol.manifest import Settings
 
+DATA = {"mnist": "MNIST", "cifar10": "CIFAR-10"}
+
 METHODS: dict[str, tuple[str, Settings, float]] = {
     "layerwise": ("layerwise", {}, 1.0),
     "layerwise, one layer each": ("layerwise", {"group": 1}, 1.0),
@@ -68,7 +70,7 @@ def nets_of(rows: list[Row]) -> Iterator[tuple[str, int, list[Row]]]:
 def draw(rows: list[Row], figure: Figure) -> None:
     nets = list(nets_of(rows))
     for axes, (data, layers, some) in zip(figure.subplots(1, len(nets), squeeze=False)[0], nets, strict=True):
-        accuracy_by_time(axes, some, f"{data}, {layers} layers")
+        accuracy_by_time(axes, some, f"{DATA[data]}, {layers} layers")
     figure.legend(
         *figure.axes[0].get_legend_handles_labels(), loc="outside lower center", ncols=4, frameon=False
     )

@@ -13,7 +13,7 @@ from matplotlib.figure import Figure
 
 from benchmarks.methods.common import Form, Row, Run, seeds_of, select, values_of
 from benchmarks.methods.plots import mean_curve
-from benchmarks.tables.rows import results_of
+from benchmarks.store import stored
 from p2ptrain._bench import ring
 from p2ptrain._bench.throughput import SYNTHETIC, images_per_s
 from p2ptrain.cli.plots import COLOURS
@@ -68,8 +68,10 @@ def _train(form: Form, optimiser: str, rates: str, seed: int, device: str) -> Ro
 
 def _scaling(model: str) -> Row:
     """Use the stored time of a step, because one step of these models takes a core up to 15 seconds."""
-    (stored,) = (one for one in results_of("ring").values() if one["model"] == model)
-    return _modelled(stored["step_s"], stored["weights_bytes"], stored["batch_size"], GIGABIT)
+    timed = {one["result"]["model"]: one["result"] for one in stored("commands") if one["table"] == "ring"}[
+        model
+    ]
+    return _modelled(timed["step_s"], timed["weights_bytes"], timed["batch_size"], GIGABIT)
 
 
 def _timed_scaling(model: str, device: str) -> Row:

@@ -1,6 +1,17 @@
 """The docs' tables. Each is a function that yields a header and rows from the stored figures."""
 
-from benchmarks.tables import corpus, daemons, days, learning, plan, public, scale, simulated, training
+from benchmarks.tables import (
+    corpus,
+    daemons,
+    days,
+    learning,
+    methods,
+    plan,
+    public,
+    scale,
+    simulated,
+    training,
+)
 from benchmarks.tables.rows import TABLES
 
 __all__ = [
@@ -9,6 +20,7 @@ __all__ = [
     "daemons",
     "days",
     "learning",
+    "methods",
     "plan",
     "public",
     "scale",

@@ -56,15 +56,6 @@ def liars() -> Rows:
 
 
 @table
-def ring() -> Rows:
-    runs = list(results_of("ring").values())
-    yield "model", "step", *runs[0]["images_per_s"]
-    for one in runs:
-        rates = (f"{rate:.1f}" for (rate,) in one["images_per_s"].values())
-        yield f"`{one['model']}`", f"{one['step_s']:.1f} s", *rates
-
-
-@table
 def muon() -> Rows:
     adamw, alone, synchronous = (f"{one['test']['loss']:.2f}" for one in results_of("muon").values())
     (swarm,) = results_of("muon-swarm").values()
@@ -83,9 +74,6 @@ def other_methods() -> Rows:
     yield "method", "test accuracy", "compared with"
     scaffold, fedavg = (one["accuracy"] for one in results_of("scaffold").values())
     yield row("SCAFFOLD on skewed MNIST, one seed", scaffold, "FedAvg", fedavg)
-    (one,) = results_of("layerwise").values()
-    title = "`layerwise` with the global loss on MNIST, one seed"
-    yield row(title, one["accuracy"], "one computer", one["alone_accuracy"])
     together, _, alone = latest("simulated.search", "rates", by="what")[0]["measured"].rpartition("; ")
     title = "`polytope` on MNIST with random learning rates, three seeds"
     yield row(title, float(together.split()[0]), "each alone", float(alone))

@@ -96,9 +96,7 @@ def test_the_manual_stays_short() -> None:
     assert sum(len(read(page).split()) for page in [ROOT / "README.md", *DOCS.glob("*.md")]) < 10_000
 
 
-@pytest.mark.parametrize(
-    ("page", "names"), [("STRATEGIES.md", strategies.names()), ("TASKS.md", task.known())]
-)
+@pytest.mark.parametrize(("page", "names"), [("METHODS.md", strategies.names()), ("TASKS.md", task.known())])
 def test_overviews_list_every_built_in(page: str, names: list[str]) -> None:
     assert [name for name in names if f"`{name}`" not in read(REFERENCE / page)] == []
 

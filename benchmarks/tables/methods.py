@@ -1,0 +1,123 @@
+"""The tables of METHODS.md."""
+
+import math
+from statistics import median
+
+from benchmarks.methods import layerwise, one_computer, optimisers, restarts
+from benchmarks.methods.common import Row, mean_of, select, values_of
+from benchmarks.methods.experiments import reported
+from benchmarks.tables.rows import Rows, table
+
+PUBLISHED_OPTIMISERS = {
+    "sgd": "30 %",
+    "momentum": "about 40 %",
+    "nesterov": "about 25 %",
+    "adagrad": "about 40 %",
+    "rmsprop": "about 80 %",
+    "adam": "the best",
+    "nadam": "almost as good as Adam",
+}
+
+PUBLISHED_FEDERATED = {
+    "VGG-16, independent": "86.21 %",
+    "VGG-16, balanced": "85.18 %",
+    "MobileNetV3, independent": "50.08 %",
+    "MobileNetV3, balanced": "40.31 %",
+}
+
+
+def _accuracy(rows: list[Row]) -> str:
+    """Return the mean over the seeds, and half their range."""
+    values = [100 * row["accuracy"] for row in rows]
+    spread = f" ± {(max(values) - min(values)) / 2:.1f}" if len(values) > 1 else ""
+    return f"{100 * mean_of(rows, 'accuracy'):.1f}{spread} %"
+
+
+def _speedup(swarm: list[Row], rows: list[Row]) -> str:
+    bound, factor = one_computer.speedup(swarm, rows)
+    return f"{bound} {factor:.1f}".strip()
+
+
+@table
+def time_to_target() -> Rows:
+    rows = reported("restarts")
+
+    def cell(seconds: list[float]) -> str:
+        missed = seconds.count(math.inf)
+        middle = "never" if math.isinf(median(seconds)) else f"{median(seconds):.0f} s"
+        return middle + (f" ({missed} failed)" if missed else "")
+
+    yield "problem", "computers", "the best of independent runs", "`restart`", "`polytope`"
+    for problem in values_of(rows, "problem"):
+        for peers in restarts.PEERS:
+            cells = [cell(restarts.times(rows, problem, peers, method)) for method in restarts.METHODS]
+            yield problem, peers, *(cells if peers > 1 else [cells[0], "", ""])
+
+
+@table
+def by_depth() -> Rows:
+    methods = "layerwise", "layerwise, one layer each"
+    head = "backpropagation", "`layerwise`", "its speedup", "with `group=1`", "its speedup"
+    yield "data", "layers and computers", *head, "speedup of `gossip`"
+    for data, layers, rows in layerwise.nets_of(reported("layerwise")):
+        (steps,) = values_of(select(rows, method="layerwise"), "steps")
+        cells = [_accuracy(select(rows, method=one_computer.METHOD, steps=steps))]
+        for swarm in (select(rows, method=method) for method in methods):
+            cells += [_accuracy(swarm), _speedup(swarm, rows)]
+        yield layerwise.DATA[data], layers, *cells, _speedup(select(rows, method="gossip"), rows)
+
+
+@table
+def seven_optimisers() -> Rows:
+    rows = reported("optimisers")
+    yield "optimiser", "the source", "ours, all with 0.001", "ours, each with its default", "that default"
+    for name in optimisers.OPTIMISERS:
+        common, own = (select(rows, optimiser=name, rates=rates) for rates in optimisers.RATES)
+        yield f"`{name}`", PUBLISHED_OPTIMISERS[name], _accuracy(common), _accuracy(own), own[0]["lr"]
+
+
+@table
+def ring_or_server() -> Rows:
+    rows = reported("optimisers")
+    yield "model", "ring", "synchronous parameter server", "asynchronous parameter server"
+    for model in values_of(rows, "model"):
+        (row,) = select(rows, model=model)
+        yield (
+            f"`{model}`",
+            *(f"{by_peers[-1]:.1f}" for name, by_peers in row["speedups"].items() if name != "ideal"),
+        )
+
+
+@table
+def ring_over_sockets() -> Rows:
+    (row,) = select(reported("optimisers"), exchange="over sockets")
+    yield "ring", "parameter server", "parameter server that sends while it receives"
+    yield tuple(f"{row[name]:.2f} s" for name in ("ring_s", "server_s", "streamed_s"))
+
+
+@table
+def three_ways() -> Rows:
+    rows = reported("parallelism")
+    kinds = values_of(rows, "computers")
+    yield "training", "test accuracy", "speedup", "with one slow computer: accuracy", "speedup"
+    for method in values_of(select(rows, computers=kinds[0]), "method"):
+        swarms = [select(rows, method=method, computers=kind) for kind in kinds]
+        yield method, *(cell for swarm in swarms for cell in (_accuracy(swarm), _speedup(swarm, rows)))
+
+
+@table
+def federated_models() -> Rows:
+    rows = reported("federated")
+    yield "setting", "nodes", "the source", "ours"
+    for name in values_of(rows, "setting"):
+        some = select(rows, setting=name)
+        yield name, some[0]["nodes"], PUBLISHED_FEDERATED.get(name, ""), _accuracy(some)
+
+
+@table
+def formations() -> Rows:
+    rows = reported("federated")
+    kinds = values_of(rows, "classes")
+    yield "`--formation`", *kinds
+    for name in values_of(rows, "formation"):
+        yield f"`{name}`", *(_accuracy(select(rows, formation=name, classes=kind)) for kind in kinds)
