@@ -75,7 +75,9 @@ def runs(form: Form, device: str) -> Iterator[Run]:
     settings = PUBLISHED if form.is_large else NARROWED if form is Form.CPU else {}
     for name, setting in settings.items():
         cut = replace(setting, steps=form.steps(setting.steps))
-        yield Run({"setting": name, "seed": 1}, partial(train, cut, 1, device))
+        yield Run(
+            {"setting": name, "seed": 1}, partial(train, cut, 1, device, is_tested=form is not Form.START)
+        )
     for seed in () if form.is_large else seeds_of(form):
         for classes, balance in (("independent", None), ("balanced", 0.8)):
             for formation in FORMATIONS:
@@ -84,8 +86,8 @@ def runs(form: Form, device: str) -> Iterator[Run]:
                 yield Run(names, partial(train, setting, seed, device))
 
 
-def train(setting: Setting, seed: int, device: str) -> Row:
-    """Return the result, and the global model's validation accuracy after each round."""
+def train(setting: Setting, seed: int, device: str, *, is_tested: bool = True) -> Row:
+    """Return the result on test data, and the global model's validation accuracy after each round."""
     federation: dict[str, Any] = {
         "strategy": "federated",
         "strategy_config": setting.rounds,
@@ -104,8 +106,9 @@ def train(setting: Setting, seed: int, device: str) -> Row:
         seed=seed,
         **(federation if setting.nodes > 1 else {}),
     )
-    found = result(finish(world))
+    first = finish(world)
     rounds = recorded_rounds(list(world.hosts.values()))
+    found = result(first) if is_tested else {"last_round": rounds[-1]}
     return {"nodes": setting.nodes, **found, "curve": [round(one["accuracy"], 3) for one in rounds]}
 
 
@@ -121,7 +124,9 @@ def draw(rows: list[Row], figure: Figure) -> None:
     for axes, title in zip(figure.subplots(1, len(panels), squeeze=False)[0], panels, strict=True):
         for (label, some), colour in zip(panels[title].items(), COLOURS, strict=False):
             if curve := mean_curve([row["curve"] for row in some]):
-                axes.plot(range(1, len(curve) + 1), curve, color=colour, label=label)
+                axes.plot(
+                    range(1, len(curve) + 1), curve, color=colour, label=label, marker="." * (len(curve) == 1)
+                )
             else:
                 axes.axhline(100 * some[0]["accuracy"], color="grey", linestyle=DASHES[1], label=label)
         axes.set(title=title, xlabel="rounds", ylabel="accuracy of the global model, %")

@@ -223,7 +223,9 @@ def test_the_command_that_advise_ends_in_creates_the_swarm_of_its_plan(home, tmp
     advised = home.call("advise", "text", "--data", file, "--set", "batch_size=2", "--up", "8Mbit").out
     created = home.call(*shell_words(advised.rpartition("next: p2ptrain")[2]))
     assert created.code == 0, created.err
-    assert advised[advised.index("the plan:") :].partition("next:")[0] in created.err
+    brief = advised[advised.index("the plan:") :].partition("  exchanges")[0]  # `advise` goes on from there
+    assert "  strategy" in brief
+    assert brief in created.err
     manifest = home.folder.manifest()
     assert (manifest.task_config["batch_size"], manifest.tokens, manifest.shares_data) == (2, 0, False)
     assert manifest.steps >= text_plan.STEPS_MIN
