@@ -63,7 +63,6 @@ NARROWED = {
     "VGG-16, in one place": replace(_VGG, nodes=1, recipe=ADAM, steps=30_940),
     "MobileNetV3, independent": _MOBILE,
     "MobileNetV3, balanced": replace(_MOBILE, nodes=5, balance=0.9, steps=1080),
-    "MobileNetV3, in one place": replace(_MOBILE, nodes=1, steps=5400),
 }
 """The settings of a model take equally many examples: 20 passes over CIFAR-10, and 18 over 10,000 images."""
 
