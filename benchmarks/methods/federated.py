@@ -16,6 +16,7 @@ from benchmarks.methods.plots import mean_curve
 from benchmarks.methods.swarms import LAN, TASKS, finish, result, swarm
 from p2ptrain.cli.plots import COLOURS, DASHES
 from p2ptrain.protocol.manifest import Settings
+from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.scenario import recorded_rounds
 
 POOL = 500
@@ -75,7 +76,7 @@ def runs(form: Form, device: str) -> Iterator[Run]:
     for name, setting in settings.items():
         cut = replace(setting, steps=form.steps(setting.steps))
         yield Run(
-            {"setting": name, "seed": 1}, partial(train, cut, 1, device, is_tested=form is not Form.START)
+            {"setting": name, "seed": 1}, partial(train, cut, 1, device, is_start=form is Form.START)
         )
     for seed in () if form.is_large else seeds_of(form):
         for classes, balance in (("independent", None), ("balanced", 0.8)):
@@ -85,8 +86,11 @@ def runs(form: Form, device: str) -> Iterator[Run]:
                 yield Run(names, partial(train, setting, seed, device))
 
 
-def train(setting: Setting, seed: int, device: str, *, is_tested: bool = True) -> Row:
-    """Return the result on test data, and the global model's validation accuracy after each round."""
+def train(setting: Setting, seed: int, device: str, *, is_start: bool = False) -> Row:
+    """Return the result on test data, and the global model's validation accuracy after each round.
+
+    A start is not tested. Its transfers take no time, or its short round would close before they had ended.
+    """
     federation: dict[str, Any] = {
         "strategy": "federated",
         "strategy_config": setting.rounds,
@@ -96,7 +100,7 @@ def train(setting: Setting, seed: int, device: str, *, is_tested: bool = True) -
     }
     world = swarm(
         setting.nodes,
-        LAN,
+        Faults() if is_start else LAN,
         device,
         task=setting.task,
         task_config=setting.recipe,
@@ -107,7 +111,7 @@ def train(setting: Setting, seed: int, device: str, *, is_tested: bool = True) -
     )
     first = finish(world)
     rounds = recorded_rounds(list(world.hosts.values()))
-    found = result(first) if is_tested else {"last_round": rounds[-1]}
+    found = {"last_round": rounds[-1]} if is_start else result(first)
     return {"nodes": setting.nodes, **found, "curve": [round(one["accuracy"], 3) for one in rounds]}
 
 
