@@ -75,13 +75,12 @@ def runs(form: Form, device: str) -> Iterator[Run]:
     settings = PUBLISHED if form.is_large else NARROWED if form is Form.CPU else {}
     for name, setting in settings.items():
         cut = replace(setting, steps=form.steps(setting.steps))
-        yield Run(
-            {"setting": name, "seed": 1}, partial(train, cut, 1, device, is_start=form is Form.START)
-        )
+        yield Run({"setting": name, "seed": 1}, partial(train, cut, 1, device, is_start=form is Form.START))
     for seed in () if form.is_large else seeds_of(form):
         for classes, balance in (("independent", None), ("balanced", 0.8)):
             for formation in FORMATIONS:
-                setting = replace(_SMALL, balance=balance, formation=formation)
+                steps = _SMALL.steps // 5 if form is Form.QUICK else _SMALL.steps
+                setting = replace(_SMALL, balance=balance, formation=formation, steps=steps)
                 names = {"formation": formation, "classes": classes, "seed": seed}
                 yield Run(names, partial(train, setting, seed, device))
 

@@ -25,6 +25,7 @@ from p2ptrain.trainer.process.messages import Setup
 OPTIMISERS = ("sgd", "momentum", "nesterov", "adagrad", "rmsprop", "adam", "nadam")
 RATES = ("one rate for all", "each its own rate")
 
+SHORTEST: tuple[Settings, int, float] = ({"width": 8, "examples": 5000}, 3, 1e-3)
 SHORT: tuple[Settings, int, float] = ({"width": 16, "examples": 10_000}, 5, 1e-3)
 PUBLISHED: tuple[Settings, int, float] = ({"schedule": "constant"}, 150, 1e-4)
 """The task's settings, the epochs and the common learning rate."""
@@ -51,7 +52,7 @@ def runs(form: Form, device: str) -> Iterator[Run]:
 
 
 def _train(form: Form, optimiser: str, rates: str, seed: int, device: str) -> Row:
-    settings, epochs, common = PUBLISHED if form.is_large else SHORT
+    settings, epochs, common = {Form.QUICK: SHORTEST, Form.CPU: SHORT}.get(form, PUBLISHED)
     settings = settings | {"optimizer": optimiser, "lr": common if rates == RATES[0] else 0.0}
     found = solo.train(
         Setup(task="cifar10", task_config=settings, steps=form.steps(0), seed=seed, device=device, threads=1),
