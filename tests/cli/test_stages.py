@@ -172,7 +172,7 @@ def test_a_run_that_ends_diverged_says_so_and_exports_its_best_weights(home, tmp
 def test_a_run_that_diverges_on_the_way_exports_good_weights(home, tmp_path):
     reason, said = diverge(home, tmp_path, report_s=0.1)
     # The clock times evaluations, so the run may have gone back to good weights just before its end.
-    assert "the best weights" in said or "went back to good weights" in reason
+    assert "the best weights" in said or "was rolled back to good weights" in reason
 
 
 def test_changed_data_is_noticed_but_not_a_copy(home, tmp_path, capsys):
