@@ -307,6 +307,7 @@ class Node(StrategyRunner):
 
     def _on_trainer_lost(self, event: inputs.TrainerLost) -> list[Effect]:
         self._has_trainer, self._postponed = False, None
+        self._awaits_steps = False
         self.trainer_lifetime.must_save = False
         self.strategy = self.strategy if self.state is State.FINISHED else None  # to serve late peers
         if event.is_final:
@@ -319,6 +320,7 @@ class Node(StrategyRunner):
         self._position = (event.step, event.samples)
         counted = self.context.count.on_step(self.context.now, event.step, event.samples)
         if isinstance(event, inputs.Trained):
+            self._awaits_steps = False
             self.context.pacing.on_trained(self.context, event)
         else:
             self.context.pacing.gauges.step = event.step

@@ -89,6 +89,7 @@ class StrategyRunner:
         self._reason = ""
         self._until = ""
         self._postponed: Train | None = None
+        self._awaits_steps = False
         self._last_report: Report | None = None
         self._last_move: Move | None = None
         self._must_announce = False
@@ -153,7 +154,12 @@ class StrategyRunner:
             return []
         self.context.pacing.gauges.on_train(self.context.now)
         self.roles.on_train(effect.steps)
-        return [effect] if self.state is State.TRAINING else []
+        self._awaits_steps = self.state is State.TRAINING
+        return [effect] if self._awaits_steps else []
+
+    def _halt(self, effect: Halt) -> list[Effect]:
+        """Early stopping does not know whether the strategy has steps under way."""
+        return [] if self._stopping.has_stopped and not self._awaits_steps else [effect]
 
     def _take_stage(self, effect: Stage) -> list[Effect]:
         is_training = self.state is State.TRAINING
@@ -248,6 +254,7 @@ GRANTS: dict[type[Effect], Callable[[StrategyRunner, Any], list[Effect]]] = {
     Drop: lambda node, effect: node._blobs.drop(effect.blob),
     Reduce: StrategyRunner._reduce,
     SendReport: StrategyRunner._report,
+    Halt: StrategyRunner._halt,
     Note: StrategyRunner._note,
     Accuse: lambda node, it: node._on_offended(inputs.Offended(it.peer, it.offence, it.detail)),
     Finish: StrategyRunner._finish,

@@ -2,6 +2,7 @@
 
 import math
 
+from p2ptrain.node.early_stopping import AGREEING_S, TAG
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol.effects import Adopt, Combine, Effect, Evaluate, Fetch, Fresh, Stage, Train
 from p2ptrain.protocol.inputs import (
@@ -57,8 +58,9 @@ def test_reaching_the_target_ends_a_pending_check() -> None:
     node.feed(Trained(100, 3200, 0.3, 1.0), measured("own:1", 0.3))
     effects = node.feed(Published("keep", blob(3), 64))
     assert [effect.ref for effect in only(Adopt, effects)] == [blob(3)], "the evaluated weights are kept"
-    assert node.node.state is State.FINISHED
     assert changes(node.feed(Fetched(fetch.blob, anna.peer), measured("claim:1", 0.3, 0.4))) == []
+    assert changes(node.feed(TimerFired("strategy:" + TAG), at=node.now + AGREEING_S)) == []
+    assert node.node.state is State.FINISHED
 
 
 def test_a_reply_about_one_claim_does_not_apply_to_the_next() -> None:

@@ -44,6 +44,9 @@ SLOWER = 1.5
 BLOCKS_MIN = 2
 """The minimum number of blocks, given enough layers and peers."""
 
+LAYERS_MIN = 2
+"""The default has at least so many layers for each block. With more blocks, too few peers are averaged."""
+
 SAVING_MIN = 0.1
 """One more block must shorten a step by this share. Equal layers then form at most four blocks, which have
 four fifths of the speed that any number could reach."""
@@ -113,7 +116,8 @@ class BlockScheduler:
         count = min(BLOCKS_MIN, layers)
         if self._group:
             return max(count, layers // self._group)
-        while count < layers and self._slowest(count + 1) <= (1 - SAVING_MIN) * self._slowest(count):
+        most = layers // LAYERS_MIN
+        while count < most and self._slowest(count + 1) <= (1 - SAVING_MIN) * self._slowest(count):
             count += 1
         return count
 
