@@ -92,7 +92,7 @@ class EarlyStopping:
         self._backoff = OfferBackoff()
         self.has_stopped = False
         self._agrees_until: Seconds | None = None
-        self._rivals: set[BlobId] = set()
+        self._rivals: list[BlobId] = []
 
     # -- restarts ----------------------------------------------------------------------------------
 
@@ -241,7 +241,7 @@ class EarlyStopping:
         if best is None or not ctx.manifest.has_comparable_losses:
             return self.conclude(ctx)
         self._check.cancel()
-        self._agrees_until, self._rivals = ctx.now + AGREEING_S, set()
+        self._agrees_until, self._rivals = ctx.now + AGREEING_S, []
         return [self._report_result(ctx), SetTimer(TAG, 0.0)]
 
     def _on_event_after_stop(self, ctx: Context, event: Event) -> list[Effect]:
@@ -267,7 +267,7 @@ class EarlyStopping:
         author, offer = min([(ctx.me, own), *claims], key=lambda claim: (claim[1].loss, claim[1].blob))
         if offer.blob == own.blob or len(self._rivals) == RIVALS_MAX:
             return self.conclude(ctx)
-        self._rivals.add(offer.blob)
+        self._rivals.append(offer.blob)
         evaluate = Evaluate(TAG + offer.blob, (offer.blob,))
         return self._check.begin(ctx, author, offer, evaluate, partial(self._on_rival, ctx, author, offer))
 

@@ -13,7 +13,6 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from functools import lru_cache
 from threading import Lock
 from typing import Any, NamedTuple, Protocol
-from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
@@ -91,8 +90,8 @@ class BatchLoader:
         self.groups = _groups(examples)
         self._batch_at = getattr(examples, "batch_at", None) if collate is None else None
         self._tensors = tensors_of(examples) if collate is None else None
-        if self._tensors and device.type != "cpu":
-            self._tensors = _moved_if_small(examples, self._tensors, device)
+        if self._tensors and sum(tensor.nbytes for tensor in self._tensors) <= _data_budget_bytes(device):
+            self._tensors = tuple(tensor.to(device) for tensor in self._tensors)
         self.index_device = torch.device("cpu") if self._tensors is None else self._tensors[0].device
         self._prefetcher = _Prefetcher(self._fetch)
         self.prefetches = self._tensors is None or self.index_device != device
@@ -201,20 +200,9 @@ def _groups(examples: Examples) -> Tensor | None:
     return groups
 
 
-_on_device: "WeakKeyDictionary[Examples, dict[torch.device, tuple[Tensor, ...]]]" = WeakKeyDictionary()
-"""The members of a simulation share a dataset, and so its copy on the GPU."""
-
-
-def _moved_if_small(
-    examples: Examples, tensors: tuple[Tensor, ...], device: torch.device
-) -> tuple[Tensor, ...]:
-    copies = _on_device.setdefault(examples, {})
-    if device not in copies and sum(tensor.nbytes for tensor in tensors) <= _data_budget_bytes(device):
-        copies[device] = tuple(tensor.to(device) for tensor in tensors)
-    return copies.get(device, tensors)
-
-
 def _data_budget_bytes(device: torch.device) -> float:
+    if device.type == "cpu":
+        return float("inf")
     return GPU_DATA_SHARE * free_bytes(device) if device.type == "cuda" else ON_DEVICE_BYTES_MAX
 
 
