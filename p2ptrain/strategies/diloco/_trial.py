@@ -14,7 +14,7 @@ from p2ptrain.protocol.types import OWN, SNAPSHOT
 from p2ptrain.strategies.diloco._history.soundness import Measured, is_spoilt
 from p2ptrain.strategies.diloco._state.member import Member
 
-STEPS_MIN = 250
+STEPS_MIN = 100
 STEPS_MAX = 4000
 
 

@@ -11,6 +11,7 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from p2ptrain.coordination._decline import CLEARLY
 from p2ptrain.protocol.messages import Message, Natural, Number, PeerName
 from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.strategies.diloco._messages import SnapshotOffer, TermId
@@ -23,8 +24,10 @@ REPORTS_MAX = 3
 OLDEST_S: Seconds = 2 * 86_400.0
 """The oldest snapshot stays until another is this old, so that yesterday's model is always there."""
 
-CLOSE = 0.01
-"""A rollback goes to the snapshot with the most work among those whose loss is this close to the lowest."""
+CLOSE = CLEARLY / 4
+"""A rollback goes to the snapshot with the most work among those whose loss is this close to the lowest.
+
+It is half the rise that makes suspected weights spoilt, so that noise does not cause the next rollback."""
 
 UnixTime = Annotated[float, Meta(ge=0, le=1e11)]
 
