@@ -260,6 +260,5 @@ class TorchLearner:
 
     def _build(self) -> Engine:
         share = partial(SimSharedWeights, self)
-        return Engine(
-            self._setup, self.blobs, self._checkpoints, lambda: 0.0, _parts, share
-        )  # in virtual time
+        # Its clock stands still, because the simulator charges virtual time.
+        return Engine(self._setup, self.blobs, self._checkpoints, lambda: 0.0, _parts, share)

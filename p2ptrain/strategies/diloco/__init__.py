@@ -1,15 +1,15 @@
 """All members share one set of weights, and send their changes to it in 2 bits while they train.
 
-This is Streaming DiLoCo (Douillard 2025, arXiv 2501.18512) with a sharded mean and no server. The model is
-cut into fragments that travel in turn. Each member averages one slice of a fragment for all the others, so
-it uploads at most half a byte per parameter and cycle, however many they are. Everybody then takes the same
+This is Streaming DiLoCo (Douillard 2025, arXiv 2501.18512) without a parameter server. The model is cut
+into fragments that travel in turn. Each member averages one slice of a fragment for all the others, so it
+uploads at most half a byte per parameter and cycle, however many they are. Everybody then takes the same
 step with Nesterov momentum. Slower members take the same steps with smaller batches.
 
 Use it when the model is too large for `gossip` to exchange often.
 """
 
-# A *history* is a chain of records, each signed by a leader. A *server* is a member without a trainer,
-# a server: it follows or leads like any other, but is in no round.
+# A *history* is a chain of records, each signed by a leader. A *server* is a member without a trainer:
+# it follows or leads like any other, but is in no round.
 #
 # Invariants. `sim/_history_checks.py` tests them after every event.
 #

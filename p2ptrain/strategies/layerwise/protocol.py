@@ -30,7 +30,8 @@ class Config(BlockConfig, frozen=True, kw_only=True):
     round_steps: optimiser steps per round; 0 picks 16 to 64, so that training takes at least as long as the
         overhead. Slow peers take fewer.
     group: layers per block, if there are enough peers for all blocks. 0 makes blocks only as thin as saves
-        time, because thin blocks learn worse. The other peers then train the same blocks, and are averaged.
+        time, with two layers or more on average, because thin blocks learn worse. The other peers then train
+        the same blocks, and are averaged.
     turns: peers rotate to the next block after this many rounds, so that it sees all the data. 0 means 4 if
         the data are partitioned, and otherwise never, because rotating then only hurts (measured).
     quorum: the share of layers that must be back at the deadline.
