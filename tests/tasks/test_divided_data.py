@@ -1,4 +1,4 @@
-"""Real trainers read where the rounds of `diloco` send them. `tests/sim/test_days_reading.py` has the rules."""
+"""Real trainers read where `diloco` sends them. `tests/sim/test_days_reading.py` tests its rules."""
 
 import pytest
 from msgspec.structs import replace
