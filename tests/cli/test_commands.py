@@ -61,7 +61,7 @@ def examples(command: click.Command) -> list[list[str]]:
 
 def test_commands_and_options_match_the_golden_file() -> None:
     """After an intended change, run this module to update commands.txt."""
-    assert describe_all() == GOLDEN.read_text()
+    assert describe_all() == GOLDEN.read_text("utf-8")
 
 
 @every_command
@@ -92,7 +92,7 @@ KNOWN |= {("invite",): KNOWN["invite", "make"], ("peers",): KNOWN["peers", "list
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_docs_mention_only_commands_and_options_that_exist(page: Path) -> None:
     """Placeholder values are not checked."""
-    text = re.sub(r" \\\n\s*", " ", page.read_text())  # a command may go on in the next line
+    text = re.sub(r" \\\n\s*", " ", page.read_text("utf-8"))  # a command may go on in the next line
     parts = text.split("```")  # every second one is a block of commands
     mentioned = re.findall(r"`p2ptrain ([a-z][^`]*[^` ])`", "".join(parts[::2]))
     mentioned += re.findall(r"^(?:.*(?:&&|\$) )?p2ptrain ([a-z].*)", "\n".join(parts[1::2]), re.MULTILINE)

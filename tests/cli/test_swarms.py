@@ -81,7 +81,7 @@ def test_scripts_get_the_word_and_people_a_message_that_follows_the_readme(found
     message = founder.call("invite", "--message").out
     assert read_invitation(message).pages == (PAGE,)
     assert "works only on the computer" in message
-    readme = (Path(__file__).parents[2] / "README.md").read_text()
+    readme = (Path(__file__).parents[2] / "README.md").read_text("utf-8")
     for system in SYSTEMS:
         assert install_command(system, source=source_url()) in message
         assert f"`{install_command(system)}`" in readme
