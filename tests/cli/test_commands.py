@@ -170,4 +170,4 @@ def test_the_home_may_come_from_the_environment(homes: MakeHome, monkeypatch: py
 
 
 if __name__ == "__main__":
-    GOLDEN.write_text(describe_all())
+    GOLDEN.write_text(describe_all(), "utf-8")
