@@ -48,6 +48,9 @@ TURNS = {
 WAITING_TURN = (0.0, 0.7)
 """The part of a run over which each folder's files are spread. The folders not named spend time waiting."""
 
+LONG_FILES = {"sim/test_conformance.py": 0.05, "tasks/test_text_gossip.py": 0.25}
+"""These start early. At the end of a run, one of them would leave the other core idle for a minute."""
+
 NETWORK = ("socket.__new__", "socket.connect", "socket.bind", "socket.getaddrinfo")
 CLOCKS = ("time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "perf_counter_ns", "sleep")
 
@@ -147,7 +150,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for folder, group in groupby(sorted({item.path for item in items}), _top_folder):
         files, (start, end) = list(group), TURNS.get(folder, WAITING_TURN)
         turns |= {file: start + (end - start) * at / len(files) for at, file in enumerate(files)}
-    turns[HERE / "sim" / "test_conformance.py"] = 0.05  # the longest file must not end last
+    turns |= {HERE / name: turn for name, turn in LONG_FILES.items()}
     items.sort(key=lambda item: turns[item.path])
 
 
