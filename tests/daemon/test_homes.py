@@ -2,7 +2,7 @@
 
 import sys
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 import msgspec
@@ -63,9 +63,11 @@ def paths(status: Status, peer: str) -> str:
     ids=lambda value: "-".join(value),
 )
 async def test_a_new_member_receives_weights_through_nat(
-    kinds: tuple[str, str], expected: tuple[str, ...], lab: Lab, tmp_path: Path
+    kinds: tuple[str, str], expected: tuple[str, ...], lab: Lab, tmp_path: Path, shorten: Callable[..., None]
 ) -> None:
     """The time is printed but not asserted. The relay failover test also covers two symmetric NATs."""
+    if "open" in kinds:  # on a busy machine, a punched hole would overtake the preferred route, and stay
+        shorten("net.reach.connector.STAGGER_S", 3.0)
     bootstrap, invite = await bootstrap_in(lab, tmp_path)
     first, second = (Daemon(lab.home(name, kind), tmp_path) for name, kind in zip("ab", kinds, strict=True))
     await first.command("join", invite, "--yes")

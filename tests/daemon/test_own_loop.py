@@ -98,15 +98,15 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     end_all(tmp_path)
 
 
-def wait_for_mixing(*loops: Loop) -> None:
-    """Wait a limited time for all loops to mix their weights, as if steps were slow."""
-    before = [accuracy(loop.net) for loop in loops]
-    for _ in range(40):
-        if all(accuracy(loop.net) != was for loop, was in zip(loops, before, strict=True)):
-            return
-        for loop in loops:
-            assert loop.swarm is not None
-            loop.swarm.wait_for(1, 0.05)
+def wait_for_exchanges(*swarms: Attached, count: int) -> None:
+    """Wait until each loop has judged its partner's weights so often, as if steps were slow."""
+
+    def judged(swarm: Attached) -> int:
+        swarm.wait_for(1, 0.05)  # lets the daemon reach the weights
+        notes = swarm.status().notes
+        return notes.get("averaged", 0) + notes.get("refused", 0)
+
+    until(lambda: min(map(judged, swarms)) >= count, "they do not exchange")
 
 
 def daemons(folder: Path) -> list[int]:
@@ -154,10 +154,10 @@ def test_two_loops_with_half_the_classes_each_learn_all_classes(folder: Path) ->
     with first, high.attach() as second:
         assert (first.slot, second.slot) == (0, 1)
         until(lambda: all([first.wait_for(1, 0.1), second.wait_for(1, 0.1)]), "they do not connect")
-        while not (first.done and second.done):
+        for exchanges in range(STEPS // EXCHANGE_STEPS):
+            wait_for_exchanges(first, second, count=exchanges)
             for loop in (low, high):
                 loop.train(EXCHANGE_STEPS)
-            wait_for_mixing(low, high)
         until(lambda: all([first.finish(0.1), second.finish(0.1)]), "they do not agree")
     assert first.steps == STEPS
     assert min(accuracy(low.net), accuracy(high.net)) > 0.7
