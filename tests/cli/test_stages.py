@@ -120,9 +120,13 @@ def test_the_next_stage_starts_from_what_others_trained_while_the_founder_was_aw
     server.start("bootstrap")
     server.until(lambda it: it.notes.get("shared"), "it does not follow")
 
-    saves = founder.now().notes.get("saved", 0)
-    assert founder.call("try", "the cat").out.startswith("the cat")
-    assert founder.now().notes.get("saved", 0) == saves, "`try` needs no checkpoint"
+    def tries_without_saving():
+        saves = founder.now().notes.get("saved", 0)
+        assert founder.call("try", "the cat").out.startswith("the cat")
+        return founder.now().notes.get("saved", 0) == saves
+
+    # The regular checkpoint can fall into any one attempt.
+    assert any(tries_without_saving() for _ in range(5)), "`try` needs no checkpoint"
 
     founder.call("pause")
     tokens = founder.until(lambda it: it.notes.get("handed_over"), "it hands nothing over").node.samples * 32
