@@ -28,7 +28,10 @@ class Harness:
     """A fake transport and contact book. `results` holds each member's dial-back result."""
 
     def __init__(
-        self, contacts: dict[PeerId, Contact], results: dict[PeerId, DialBackResult] | None = None
+        self,
+        contacts: dict[PeerId, Contact],
+        results: dict[PeerId, DialBackResult] | None = None,
+        listen: str = "192.168.1.2",
     ) -> None:
         self.contacts = contacts
         self.results = results or {}
@@ -40,7 +43,7 @@ class Harness:
         self.changed: Callable[..., None]
         self.own: Callable[[], list[str]]
         self.candidates: Callable[[], list[PeerId]]
-        network = NetworkSettings(listen="192.168.1.2", map_port=False)
+        network = NetworkSettings(listen=listen, map_port=False)
         self.nat = NatTraversal(network, Identity.create(), PORT, self, self, self.announced.append)  # type: ignore[arg-type]
 
     # -- contacts ----------------------------------------------------------------------------------
@@ -101,6 +104,17 @@ def test_a_connected_relay_is_kept_among_many_candidates() -> None:
     found = harness.candidates()
     assert found[0] == peer(99)
     assert len(found) == RELAY_CANDIDATES_MAX
+
+
+def test_a_public_address_is_offered_for_calls_until_a_dial_back_fails() -> None:
+    harness = Harness({ANNA: OPEN}, listen="5.5.5.5")
+    harness.run_for(5.0)
+    assert harness.own() == [PUBLIC]
+
+    failed = DialBackResult(ANNA, DialBackOutcome.SILENT, Address("5.5.5.5", PORT))
+    harness = Harness({ANNA: OPEN}, {ANNA: failed}, listen="5.5.5.5")
+    harness.run_for(5.0)
+    assert harness.own() == []
 
 
 def test_a_reachable_node_needs_no_relay() -> None:

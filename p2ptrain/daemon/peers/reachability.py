@@ -349,8 +349,11 @@ class NatTraversal:
         await self.reachability.close()
 
     def _dialable(self) -> list[str]:
-        """Return the addresses at which a peer can dial this node directly."""
-        if not self.reachability.is_reachable:
+        """Return the addresses at which a peer can dial this node directly.
+
+        A newcomer calls its peers before the first dial-back has ended, so until then it assumes the best.
+        """
+        if not (self.reachability.is_reachable or self._is_unverified):
             return []
         return [text for text in self.reachability.addresses if is_public_address(text)]
 
