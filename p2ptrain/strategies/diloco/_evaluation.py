@@ -67,9 +67,13 @@ class Evaluation:
         return self._keep_if_best() or self._own.report()
 
     def _has_missed_best(self) -> bool:
-        """A language model that overfits is at its best only briefly. A run has about twenty such gains."""
+        """Return whether a language model has become clearly better than its kept weights.
+
+        Old best weights would hide a rise of the loss, and a model that overfits is at its best only briefly.
+        A run has about twenty such gains.
+        """
         keep = self._own.keep
-        if self._has_copy or keep.offer is None or keep.is_writing or not self._ctx.manifest.reads_files:
+        if self._has_copy or keep.offer is None or keep.is_writing:
             return False
         return self._ctx.manifest.task == "text" and is_clearly_worse(keep.offer.loss, self._own.loss)
 
