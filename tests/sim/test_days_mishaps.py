@@ -32,6 +32,10 @@ def register(host):
     return engine_of(host).member.register
 
 
+def recovery_of(host):
+    return host.node.strategy._run._recovery
+
+
 def damage(host):
     return host.learner._damage(host.learner.own)
 
@@ -134,6 +138,23 @@ def test_a_first_failure_in_company_stops_a_member_only_if_it_is_spreading(misha
     assert run.world.run_until(lambda: count(host, "diverged"), 3600)
     run.world.run(run.world.now + 10)
     assert count(host, "gpu_stopped") == stops
+
+
+def test_a_member_that_only_confirms_an_objection_is_not_taken_for_the_cause():
+    run = late("0:0-0.4,1..2:0.02-0.4").until(0.2)
+    for host in run.members[1:]:
+        recovery_of(host)._own.keep.reached /= 1.04  # so the shared weights seem to have risen by 4 %
+        host.learner.own[:] += RUINED_AT * 0.02**0.5 * host.learner._harmful
+    recovery_of(run.members[1])._examine()
+    run.until(0.22)
+    assert [count(host, "diverged") for host in run.members[1:]] == [1, 1]
+    assert [count(host, "gpu_stopped") for host in run.members[1:]] == [1, 0]
+
+
+def test_early_in_a_run_the_best_weights_keep_up_with_the_falling_loss():
+    run = days("0:0-0.4,1:0.02-0.4", plan="alone").until(0.35)
+    own = recovery_of(run.members[1])._own
+    assert own.keep.offer.loss < 1.06 * own.loss
 
 
 def test_a_gpu_that_has_stopped_is_tried_outside_the_rounds_also_after_a_restart():

@@ -10,7 +10,8 @@ spoilt, the member *examines* them beside the shared weights and its best ones:
 It also examines them when another member objects to them, and agrees if it finds the same.
 Each of the last two halves the learning rate, which later recovers. The third in a row stops the member,
 until it passes a trial (`_trial.py`). In rounds with others, whose work its failures cost, the second does.
-So does the first, if the shared weights have begun to follow its own: then it is the likely cause.
+So does the first, if it is the first member to notice, and the shared weights have begun to follow its own:
+then it is the likely cause.
 """
 
 import math
@@ -235,14 +236,15 @@ class Recovery:
         is_history_bad = (
             best and not member.long_work and self._is_spoilt(shared, self._best, is_suspected=True)
         )
+        has_heard_objection = member.ctx.now - self._objected_at < OBJECTIONS_APART_S
         if self._is_spoilt(own, self._best):
             go_back: Callable[[], None] = self._back_to_shared
             if best is not None and is_history_bad:
                 go_back = partial(self._back_to_best, best, shared)
             elif best is not None and member.long_work and best.loss < shared:
                 go_back = partial(self._back_to_best, best, None)
-            return self._fail(go_back, is_spreading=self._is_slipping(shared))
-        if is_history_bad and member.ctx.now - self._objected_at < OBJECTIONS_APART_S:
+            return self._fail(go_back, is_spreading=self._is_slipping(shared) and not has_heard_objection)
+        if is_history_bad and has_heard_objection:
             return self._rounds.second_objection(shared)
         if (kept := self._kept()) is not None:
             return self._compare_with_kept(shared, kept)
