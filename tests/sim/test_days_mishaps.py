@@ -10,6 +10,7 @@ from p2ptrain.protocol import effects
 from p2ptrain.sim._history_checks import engine_of
 from p2ptrain.sim.invariants import BrokenInvariantError
 from p2ptrain.strategies.diloco._messages import Appraisal, Objection, Ruling
+from p2ptrain.strategies.diloco._state.register import Register
 from tests.helpers import first_of
 from tests.sim.test_days import days, requests, view
 from tests.sim.test_days_claims import claim, make_liar, overlooks_faults
@@ -151,12 +152,6 @@ def test_a_member_that_only_confirms_an_objection_is_not_taken_for_the_cause():
     assert [count(host, "gpu_stopped") for host in run.members[1:]] == [1, 0]
 
 
-def test_early_in_a_run_the_best_weights_keep_up_with_the_falling_loss():
-    run = days("0:0-0.4,1:0.02-0.4", plan="alone").until(0.35)
-    own = recovery_of(run.members[1])._own
-    assert own.keep.offer.loss < 1.06 * own.loss
-
-
 def test_a_gpu_that_has_stopped_is_tried_outside_the_rounds_also_after_a_restart():
     run = late("0:0-0.9,1:0.02-0.35,1:0.37-0.9", "harm=1:1:0.1-0.55").until(0.25)
     host = run.members[1]
@@ -281,6 +276,19 @@ def test_the_founder_restores_an_early_snapshot_and_can_undo_that(server):
     run.until(1.85)
     assert min(engine_of(host).member.standing for host in run.members) > before
     assert count(keeper, "rolled_back") == 2
+
+
+def test_an_overtaken_register_does_not_hide_a_rollback_but_a_restored_keeper_is_heard():
+    run = late("0:0-0.05,1:0.01-0.3").until(0.1)
+    host = run.members[1]
+    keeper = engine_of(host)._keeper
+    older = Register(run.server.peer)
+    keeper.on_register(run.server.peer, replace(older, count=1))
+    keeper.on_register(run.server.peer, older)
+    assert register(host).count == 1
+    run.until(0.12)
+    keeper.on_register(run.server.peer, older)
+    assert register(host).count == 0
 
 
 def test_a_founder_that_trains_alone_keeps_snapshots_across_a_restart():

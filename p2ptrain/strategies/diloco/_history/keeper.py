@@ -43,6 +43,10 @@ OBJECTION_S: Seconds = 900.0
 TELL_AGAIN_S: Seconds = 60.0
 """A member that was paused or starting has missed the register."""
 
+OVERTAKING_S: Seconds = 30.0
+"""Messages can overtake each other within this time. Later, a register with fewer rollbacks is of a keeper
+whose disk was restored."""
+
 LATE_CYCLES = 2
 """Members that were in the rounds at a rollback lag behind by less than this."""
 
@@ -62,6 +66,7 @@ class Keeper:
         self._pending: dict[bytes, Report] = {}
         self._objectors: dict[PeerId, Seconds] = {}
         self._told: dict[PeerId, Seconds] = {}
+        self._heard_at: Seconds = -math.inf
 
     @property
     def is_in_office(self) -> bool:
@@ -101,7 +106,12 @@ class Keeper:
     # -- the register ----------------------------------------------------------------------------------
 
     def on_register(self, peer: PeerId, register: Register) -> None:
-        if register.keeper == peer and self._member.rank(peer) and not self.is_in_office:
+        if register.keeper != peer or not self._member.rank(peer) or self.is_in_office:
+            return
+        known = self._member.register
+        is_older = known.keeper == peer and register.count < known.count
+        if not (is_older and self._ctx.now - self._heard_at < OVERTAKING_S):
+            self._heard_at = self._ctx.now
             self._store(register)
 
     def tell(self, peer: PeerId) -> None:
