@@ -5,12 +5,14 @@ import pytest
 from p2ptrain.node._checkpoints import SAVE_NOW
 from p2ptrain.protocol import effects
 from tests.sim.test_days import days, requests
-from tests.sim.test_days_reading import ReadingRun
+
+SETTLED = 1e9
+"""Tokens. Before that the loss falls so fast that best weights are also kept for each gain of 5 %."""
 
 
 @pytest.mark.parametrize(("server", "checkpoints"), [(0, 4), (100, 2)], ids=["alone", "with a server"])
 def test_four_hours_take_few_checkpoints_and_best_weights(server, checkpoints):
-    run = days("0:0-5", server=server, plan="alone").until(0.4)
+    run = days("0:0-5", server=server, plan="alone", done=SETTLED).until(0.4)
     kinds = effects.Checkpoint, effects.Publish, effects.Combine, effects.Evaluate
     saved, best, copies, evaluations = (requests(run.members[0], kind) for kind in kinds)
     run.until(4.4)
@@ -19,8 +21,15 @@ def test_four_hours_take_few_checkpoints_and_best_weights(server, checkpoints):
     assert len(evaluations) > 20
 
 
+def test_the_first_hours_add_only_a_few_best_weights():
+    run = days("0:0-5", server=0, plan="alone").until(0.4)
+    best = requests(run.members[0], effects.Publish)
+    run.until(4.4)
+    assert len(best) <= 8
+
+
 def test_members_that_train_together_keep_best_weights_half_as_often():
-    run = days("0:0-5,1:0-5", server=0, plan="alone").until(1.2)
+    run = days("0:0-5,1:0-5", server=0, plan="alone", done=SETTLED).until(1.2)
     best = requests(run.members[0], effects.Publish)
     run.until(4.9)
     assert 1 <= len(best) <= 2
@@ -47,7 +56,7 @@ def test_an_export_gets_a_checkpoint_at_once():
 
 
 def test_a_language_models_best_weights_are_never_clearly_behind_its_lowest_loss():
-    run = ReadingRun("0:0-1", server=0)
+    run = days("0:0-1", server=0)
     for hours in (0.1, 0.3):
         own = run.until(hours).members[0].node.strategy._run._own
         assert own.keep.offer.loss <= 1.05 * own.loss
