@@ -29,6 +29,9 @@ SUITE = ("tests/cli", "tests/daemon", "tests/released", "tests/trainer/test_stor
 
 NAMESPACES = "unshare", "--map-root-user", "--net", "--pid", "--mount-proc", "--kill-child"
 
+FIXED_ADDRESSES = "setarch", "--addr-no-randomize"
+"""Or else about one start in 2,000 has its heap on 0x7ffe0000, which Wine needs for Windows' shared page."""
+
 
 @click.command(help=__doc__, context_settings={"ignore_unknown_options": True})
 @click.argument("args", nargs=-1, type=click.UNPROCESSED)
@@ -64,7 +67,8 @@ def _prepare_and_enter(cache: Path) -> int:
         )
         again = sys.executable, "-m", "tests.wine", "--inside", folder, *sys.argv[1:]
         # As the first process there, the shell collects those whose parents have exited.
-        return subprocess.run([*NAMESPACES, "sh", "-c", '"$@"; exit $?', "-", *again]).returncode
+        shell = "sh", "-c", '"$@"; exit $?', "-"
+        return subprocess.run([*FIXED_ADDRESSES, *NAMESPACES, *shell, *again]).returncode
 
 
 def _test_member(windows: Windows, *args: str) -> int:
