@@ -103,7 +103,7 @@ class HistoryChecks:
 
     def _check_may_train(self, host: Host, engine: Engine) -> None:
         own = engine.own
-        if own.state is State.RESTING and own.gpu.is_on_trial:
+        if own.state is State.RESTING and own.gpu.trains_apart:
             return
         if own.state in (State.OPENING, State.SEEKING, State.RESTING):
             self._fail(host, f"trains while it is {own.state.name.lower()}")

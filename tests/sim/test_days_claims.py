@@ -42,8 +42,10 @@ def alter(host, kind, change):
 
 
 def overlooks_faults(host):
-    """Until its next start, it neither goes back nor objects."""
-    host.node.strategy._run._recovery._examine = lambda: None
+    """Until its next start, it neither leaves the rounds, goes back nor objects."""
+    recovery = host.node.strategy._run._recovery
+    recovery._examine = lambda: None
+    recovery._is_comparable = lambda loss, best: False
     return host
 
 

@@ -11,6 +11,7 @@ from p2ptrain.sim._history_checks import engine_of
 from p2ptrain.sim.invariants import BrokenInvariantError
 from p2ptrain.strategies.diloco._messages import Appraisal, Objection, Ruling
 from p2ptrain.strategies.diloco._state.register import Register
+from p2ptrain.strategies.diloco._state.rises import BEARABLE
 from tests.helpers import first_of
 from tests.sim.test_days import days, requests, view
 from tests.sim.test_days_claims import claim, make_liar, overlooks_faults
@@ -39,6 +40,10 @@ def recovery_of(host):
 
 def damage(host):
     return host.learner._damage(host.learner.own)
+
+
+def raise_loss(host, share):
+    host.learner.own[:] += RUINED_AT * share**0.5 * host.learner._harmful
 
 
 def spoil(host):
@@ -108,7 +113,7 @@ def test_the_founders_faulty_gpu_judges_nobody(away_h):
 def test_weights_are_given_up_from_a_rise_of_five_percent(rise, is_spoilt):
     run = late("0:0-0.5", server=0).until(0.2)
     host = run.members[0]
-    host.learner.own[:] += RUINED_AT * rise**0.5 * host.learner._harmful
+    raise_loss(host, rise)
     run.until(0.4)
     assert count(host, "diverged") == is_spoilt
     assert damage(host) == pytest.approx(0 if is_spoilt else rise, abs=0.002)
@@ -132,24 +137,87 @@ def test_a_gpu_whose_steps_keep_spoiling_the_weights_stops_with_good_ones(server
     assert damage(host) < 0.05
 
 
-@pytest.mark.parametrize(("mishap", "stops"), [("harm=0.08:1:0.1-9", 1), ("harm=1:1:0.1-9", 0)])
-def test_a_first_failure_in_company_stops_a_member_only_if_it_is_spreading(mishap, stops):
-    run = late("0:0-1,1:0.02-1", mishap)
+@pytest.mark.parametrize("others", first_of(["1", "1..3"], 1))
+def test_a_slow_fault_stays_out_of_the_shared_weights_so_nothing_is_rolled_back(others):
+    run = late(f"0:0-1.1,{others}:0.02-1.1", "harm=0.08:1:0.1-9")
     host = run.members[1]
-    assert run.world.run_until(lambda: count(host, "diverged"), 3600)
+    assert run.world.run_until(lambda: count(host, "probation_began"), 3600)
     run.world.run(run.world.now + 10)
-    assert count(host, "gpu_stopped") == stops
+    assert "not reaching the model for now, because this computer's loss has risen" in host.node.warnings()[0]
+    run.world.run(run.world.now + 90)  # it still sends its part of the rounds that were open
+    before_probation = run.tainted
+    run.finish()
+    assert (count(host, "diverged"), count(host, "gpu_stopped"), count(host, "gpu_passed")) == (1, 1, 0)
+    assert books.count(run.model, run.tainted & ~before_probation) == count(run.server, "rolled_back") == 0
+    assert run.server.learner.shared_damage() < BEARABLE
+    assert run.share(0) > 0.93
 
 
-def test_a_member_that_only_confirms_an_objection_is_not_taken_for_the_cause():
+def test_a_high_but_steady_loss_costs_one_probation_and_a_lone_member_no_work():
+    run = late("0:0-0.05,1:0.01-1").until(0.2)
+    host = run.members[1]
+    raise_loss(host, 0.032)
+    run.until(0.95)
+    assert (count(host, "probation_began"), count(host, "probation_ended")) == (1, 1)
+    assert host.node.warnings() == ()
+    assert not any(count(one, event) for one in (host, run.server) for event in SETBACKS)
+    assert run.finish().share(1) > 0.95
+
+
+def test_a_member_that_comes_to_a_high_loss_is_not_put_on_probation():
+    run = late("0:0-0.1,1:0.02-0.9,0:0.6-0.9").until(0.2)
+    raise_loss(run.members[1], 0.032)
+    run.finish()
+    assert run.server.learner.shared_damage() > 0.025
+    assert count(run.members[0], "probation_began") == 0
+
+
+def test_a_model_that_overfits_stays_in_the_rounds():
+    run = late("0:0-0.05,1:0.01-0.6").until(0.1)
+    learner = run.members[1].learner
+    train = learner._train
+    learner._train = lambda *arguments: replace(train(*arguments), loss=2.0)
+    learner.harm = 0.1
+    run.until(0.6)
+    assert damage(run.members[1]) > 0.05
+    assert count(run.members[1], "probation_began") == 0
+
+
+@pytest.mark.parametrize("test", ["probation", "trial"])
+def test_a_run_ends_while_its_only_member_is_being_tested(test):
+    run = late("0:0-0.02,1:0.01-1", tokens=6e9 + 400 * 32_768).until(0.02)
+    host = run.members[1]
+    assert run.world.run_until(lambda: view(host).swarm_step > 6e9 / 32_768 + 330, 3600)
+    gpu, recovery = engine_of(host).own.gpu, recovery_of(host)
+    if test == "probation":
+        raise_loss(host, 0.032)
+    else:
+        recovery.setbacks = replace(recovery.setbacks, trial_steps=4000)
+        gpu.stop("a test", recovery._begin_trial, wait_s=0.0)
+    assert run.world.run_until(lambda: gpu.trains_apart, run.world.now + 60)
+    assert run.world.run_until(lambda: count(host, "finished"), run.world.now + 600)
+
+
+def test_a_member_that_only_confirms_an_objection_is_not_stopped():
     run = late("0:0-0.4,1..2:0.02-0.4").until(0.2)
     for host in run.members[1:]:
-        recovery_of(host)._own.keep.reached /= 1.04  # so the shared weights seem to have risen by 4 %
-        host.learner.own[:] += RUINED_AT * 0.02**0.5 * host.learner._harmful
+        recovery_of(host)._own.keep.reached /= 1.042  # so the shared weights seem to have risen by that
+        raise_loss(host, 0.02)
     recovery_of(run.members[1])._examine()
     run.until(0.22)
     assert [count(host, "diverged") for host in run.members[1:]] == [1, 1]
-    assert [count(host, "gpu_stopped") for host in run.members[1:]] == [1, 0]
+    assert count(run.members[2], "gpu_stopped") == 0
+
+
+def test_a_trial_goes_on_while_the_loss_climbs_so_a_slow_fault_fails_a_short_one():
+    run = late("0:0-1,1:0.02-1", "harm=1:1:0.1-9")
+    host = run.members[1]
+    assert run.world.run_until(lambda: count(host, "gpu_stopped"), 3600)
+    recovery = recovery_of(host)
+    recovery.setbacks = replace(recovery.setbacks, trial_steps=100)
+    host.learner.harm = 0.3  # 100 steps add 1 %
+    run.until(0.6)
+    assert (count(host, "trial_failed") > 0, count(host, "gpu_passed")) == (True, 0)
 
 
 def test_a_gpu_that_has_stopped_is_tried_outside_the_rounds_also_after_a_restart():

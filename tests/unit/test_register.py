@@ -45,8 +45,15 @@ def test_lack_of_room_never_drops_the_way_back_or_the_way_to_undo_that():
     assert register.last_good().work == 4
 
 
-def test_a_rollback_prefers_more_work_to_a_loss_that_is_lower_by_noise():
-    assert holding([kept(1, 3.0), kept(2, 3.01), kept(3, 3.1)]).last_good().work == 2
+def test_a_rollback_goes_to_the_most_work_with_a_bearable_loss():
+    assert holding([kept(1, 3.0), kept(2, 3.01), kept(3, 3.11), kept(4, 3.12)]).last_good().work == 3
+
+
+def test_thinning_keeps_the_best_snapshot_so_a_creeping_loss_never_becomes_bearable():
+    falling = [kept(number, 4.0 - number / 10) for number in range(1, 11)]
+    creeping = [kept(10 + number, 3.0 + number / 100) for number in range(1, 200)]
+    register = holding([*falling, *creeping])
+    assert (register.best().work, register.last_good().work) == (10, 21)
 
 
 def test_a_trusted_members_loss_overrules_strangers():

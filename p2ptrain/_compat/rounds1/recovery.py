@@ -63,6 +63,9 @@ class FirstRecovery:
     def on_evaluated(self, event: Evaluated) -> None:
         self._has_failed = not math.isfinite(event.losses[0])
 
+    def on_steps_done(self) -> None:
+        """It has no test that needs steps."""
+
     def on_trained(self, event: Trained, steps: int) -> list[Effect]:
         """Return the way back to good weights, if these steps show that it is needed."""
         self._failures_in_a_row = self._failures_in_a_row + 1 if self._has_diverged(event) else 0

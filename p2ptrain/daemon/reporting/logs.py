@@ -215,6 +215,8 @@ SENTENCES: Mapping[str, tuple[str, ...]] = {
         "restored the snapshot that the founder chose, and gave up {steps} steps",
     ),
     "kept_snapshot": ("kept a snapshot of round {round}, with a loss of {loss}",),
+    "probation_began": ("the loss has risen to {loss}, so this computer trains apart until it is steady",),
+    "probation_ended": ("no longer training apart",),
     "gpu_stopped": ("stopped training: {reason}",),
     "trial_failed": ("the GPU's trial steps have spoilt good weights again, so it stays out",),
     "gpu_passed": ("the GPU has passed its test, so training goes on",),

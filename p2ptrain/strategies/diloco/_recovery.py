@@ -1,27 +1,27 @@
 """Notices that a member's own training has gone wrong, finds out why, and goes back to good weights.
 
-The training loss is free but noisy, so it only calls for an evaluation. If that finds the local weights
-spoilt, the member *examines* them beside the shared weights and its best ones:
+A rise of the training loss calls for an evaluation (`_alarm.py`). If the validation loss climbs, the member
+trains apart (`_probation.py`). If the local weights are spoilt, it *examines* them beside the shared weights
+and its best ones:
 
     the best weights have another loss than before    the GPU is faulty: stop, and judge nobody
-    the shared weights are spoilt too                 roll back, and object to their history
+    the shared weights have an unbearable loss too    roll back, and object to their history
     only the local weights are spoilt                 go back to the shared ones
 
 It also examines them when another member objects to them, and agrees if it finds the same.
 Each of the last two halves the learning rate, which later recovers. The third in a row stops the member,
 until it passes a trial (`_trial.py`). In rounds with others, whose work its failures cost, the second does.
-So does the first, if it is the first member to notice, and the shared weights have begun to follow its own:
-then it is the likely cause.
+On probation the first does, since only its own steps can be the cause.
 """
 
 import math
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from p2ptrain.coordination._decline import CLEARLY
 from p2ptrain.coordination.progress import Progress
 from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Note, OptimizerState
 from p2ptrain.protocol.inputs import Combined, Evaluated, Trained
@@ -29,18 +29,12 @@ from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.shared_effects import ReadShared
 from p2ptrain.protocol.types import OWN, SNAPSHOT, Seconds
 from p2ptrain.strategies.diloco import _trial
+from p2ptrain.strategies.diloco._alarm import Alarm
 from p2ptrain.strategies.diloco._evaluation import Evaluation
 from p2ptrain.strategies.diloco._history.engine import Engine
-from p2ptrain.strategies.diloco._history.soundness import MISCOMPUTES, Measured, is_slipping, is_spoilt
-from p2ptrain.strategies.diloco._state.register import CLOSE
-
-SMOOTHED_STEPS = 16
-
-ALARM = CLEARLY / 2
-"""An evaluation is due when the training loss has risen by this share since the last one."""
-
-ALARMS_SHARE = 0.02
-"""At most this share of the time goes to such evaluations, in case the training loss is only noisy."""
+from p2ptrain.strategies.diloco._history.soundness import MISCOMPUTES, Measured, falls_smoothly, is_spoilt
+from p2ptrain.strategies.diloco._probation import Probation
+from p2ptrain.strategies.diloco._state.rises import BEARABLE, DOUBTFUL, SPOILT, raised
 
 OBJECTIONS_APART_S: Seconds = 300.0
 """Other members' objections lead to at most one examination in this time."""
@@ -53,6 +47,9 @@ RECOVERY_STEPS = 250
 
 FORGIVEN_STEPS = 5000
 """Failures count as in a row until so many sound steps have followed."""
+
+EVALUATIONS_MAX = 64
+"""So many are remembered, to tell how fast a fault has spoilt the weights."""
 
 KEEPS_FAILING = "its steps keep spoiling good weights"
 
@@ -78,10 +75,9 @@ class Recovery:
         self._evaluation = evaluation
         self._member = member = rounds.member
         self._manifest = member.ctx.manifest
-        self._smoothed = math.nan
-        self._usual = math.inf
-        self._alarm_from: Seconds = -math.inf
-        self._good_at = own.step
+        self._alarm = Alarm()
+        self._probation = Probation(rounds)
+        self._evaluations = deque([(own.step, math.inf)], maxlen=EVALUATIONS_MAX)
         self._compared = b""
         self._changes = member.ctx.board.changes
         self.setbacks = saved or Setbacks()
@@ -109,14 +105,10 @@ class Recovery:
         is_known = keep.offer is not None and math.isfinite(keep.reached)
         return Measured(keep.reached, self._rounds.best_work) if is_known else None
 
-    def _is_spoilt(self, loss: float, good: Measured | None, *, is_suspected: bool = False) -> bool:
+    def _is_spoilt(self, loss: float, good: Measured | None, rise: float = SPOILT) -> bool:
         if good is None:
             return not math.isfinite(loss)
-        return is_spoilt(self._manifest, self._measured(loss), good, is_suspected=is_suspected)
-
-    def _is_slipping(self, loss: float) -> bool:
-        best = self._best
-        return best is not None and is_slipping(self._manifest, self._measured(loss), best)
+        return is_spoilt(self._manifest, self._measured(loss), good, rise)
 
     def _measured(self, loss: float) -> Measured:
         return Measured(loss, self._member.history.applied.work + self._member.local_work)
@@ -130,46 +122,50 @@ class Recovery:
             self._evaluation.forget_best()
         if self._changes != ctx.board.changes:  # these steps may have begun on other weights
             self._changes = ctx.board.changes
-            self._smoothed = math.nan
+            self._alarm.smooth_anew()
+            self._probation.end()
         # A script reports no training loss.
         is_broken = not (self._manifest.is_attached or math.isfinite(event.loss))
-        has_risen = not (self._manifest.is_attached or is_broken) and self._follow(event.loss, steps)
+        has_risen = not (self._manifest.is_attached or is_broken) and self._alarm.follow(event.loss, steps)
         if self._trial is not None:
             if has_risen:  # if the trial goes on, only a further rise interrupts it again
-                self._usual = self._smoothed
+                self._alarm.accept()
             self._trial.on_trained(event.step, is_alarmed=is_broken or has_risen)
             return []
         if is_broken:
             self._examine()
             return []
-        if has_risen and ctx.now >= self._alarm_from:
-            self._alarm_from = math.inf
+        is_due = has_risen and self._alarm.take_evaluation(ctx.now)
+        if self._probation.take_evaluation(event.step) or is_due:
             return self._evaluation.start("own")
         return self._recover_rate()
-
-    def _follow(self, loss: float, steps: int) -> bool:
-        """Smooth the training loss, and return whether it has risen since the last evaluation."""
-        share = 1.0 if math.isnan(self._smoothed) else min(1.0, steps / SMOOTHED_STEPS)
-        self._smoothed = loss if share == 1 else self._smoothed + share * (loss - self._smoothed)
-        if math.isinf(self._usual):
-            self._usual = self._smoothed
-        return self._smoothed > self._usual + ALARM * abs(self._usual)
-
-    def _forget_training_loss(self) -> None:
-        self._smoothed = math.nan
-        self._usual = math.inf
 
     def on_evaluated(self, event: Evaluated) -> None:
         loss = event.losses[0]
         best = self._best
-        if best is None or loss <= best.loss + CLOSE * abs(best.loss):
-            self._good_at = self._own.step
-        if math.isinf(self._alarm_from):
-            self._alarm_from = self._member.ctx.now + event.seconds / ALARMS_SHARE
+        self._alarm.on_evaluated(event.seconds)
+        self._evaluations.append((self._own.step, loss))
         if not math.isfinite(loss) or self._has_risen(loss, best) or self._has_risen(loss, self._kept()):
             self._examine()
-        elif math.isfinite(self._smoothed):
-            self._usual = self._smoothed
+        elif best is not None and self._is_comparable(loss, best):
+            self._probation.on_evaluated(loss, best.loss, self._own.step)
+            next_limit = min(self._probation.limit(best.loss), raised(best.loss, SPOILT))
+            self._alarm.accept(next_limit / loss - 1)
+        else:
+            self._probation.end()
+            self._alarm.accept()
+
+    def _is_comparable(self, loss: float, best: Measured) -> bool:
+        """Return whether even a slight rise would be a sign of a fault."""
+        is_overfitted = loss > raised(best.loss, DOUBTFUL) and self._alarm.loss <= best.loss
+        is_smooth = falls_smoothly(self._manifest, best.work, self._measured(loss).work)
+        return is_smooth and loss > 0 and not is_overfitted
+
+    def on_steps_done(self) -> None:
+        """Tests that wait for further steps would keep the member out of the run's end."""
+        self._probation.end()
+        if self._trial is not None:
+            self._trial.on_steps_done()
 
     def _on_objection(self) -> None:
         now = self._member.ctx.now
@@ -179,12 +175,12 @@ class Recovery:
 
     def _has_risen(self, loss: float, good: Measured | None) -> bool:
         """A model that overfits has a low training loss. Going back would not help it."""
-        return good is not None and self._is_spoilt(loss, good) and self._smoothed > good.loss
+        return good is not None and self._is_spoilt(loss, good) and self._alarm.loss > good.loss
 
     def _kept(self) -> Measured | None:
         """A newcomer has no good weights of its own, so it also goes by the keeper's. Once for each."""
         member = self._member
-        good = member.register.last_good()
+        good = member.register.best()
         if good is None or good.digest == self._compared or not self._rounds.can_compare_with_kept:
             return None
         return Measured(good.loss, good.work) if good.work <= member.history.applied.work else None
@@ -224,7 +220,7 @@ class Recovery:
             self._evaluation.forget_best()
             return self._evaluate(None)
         self._is_examining = False
-        self._forget_training_loss()
+        self._alarm.forget()
         if reply is None or changes != member.ctx.board.changes:  # the weights have been replaced anyway
             return None
         own, shared = reply.losses[:2]
@@ -233,17 +229,16 @@ class Recovery:
                 self._back_to_shared()
             return gpu.stop(MISCOMPUTES)
         # After long work alone, the shared weights are merely old.
-        is_history_bad = (
-            best and not member.long_work and self._is_spoilt(shared, self._best, is_suspected=True)
-        )
-        has_heard_objection = member.ctx.now - self._objected_at < OBJECTIONS_APART_S
+        is_shared_old = member.long_work and not gpu.is_on_probation
+        is_history_bad = best and not is_shared_old and self._is_spoilt(shared, self._best, BEARABLE)
         if self._is_spoilt(own, self._best):
             go_back: Callable[[], None] = self._back_to_shared
             if best is not None and is_history_bad:
                 go_back = partial(self._back_to_best, best, shared)
-            elif best is not None and member.long_work and best.loss < shared:
+            elif best is not None and is_shared_old and best.loss < shared:
                 go_back = partial(self._back_to_best, best, None)
-            return self._fail(go_back, is_spreading=self._is_slipping(shared) and not has_heard_objection)
+            return self._fail(go_back, shared)
+        has_heard_objection = member.ctx.now - self._objected_at < OBJECTIONS_APART_S
         if is_history_bad and has_heard_objection:
             return self._rounds.second_objection(shared)
         if (kept := self._kept()) is not None:
@@ -252,7 +247,7 @@ class Recovery:
 
     def _compare_with_kept(self, shared: float, kept: Measured) -> None:
         """The keeper's figure is only a hint. The verdict needs both losses from this GPU."""
-        good = self._member.register.last_good()
+        good = self._member.register.best()
         assert good is not None
         self._compared = good.digest
         if self._is_spoilt(shared, kept):
@@ -260,19 +255,26 @@ class Recovery:
 
     # -- going back ------------------------------------------------------------------------------------
 
-    def _fail(self, go_back: Callable[[], None], *, is_spreading: bool) -> None:
+    def _fail(self, go_back: Callable[[], None], shared_loss: float) -> None:
         own = self._own
         self._objected_at = self._member.ctx.now  # others may now repeat its objection
         count = min(self.setbacks.count + 1, FAILURES_MAX)
         self.setbacks = replace(self.setbacks, count=count, failed_at=own.step, changed_at=own.step)
         self._member.out.add(own.diverge())
-        record = self._rounds.record
-        has_company = record is not None and len(record.members) > 1
+        must_stop = count >= self._failures_max()
         go_back()
-        if count == FAILURES_MAX or (has_company and (is_spreading or count >= FAILURES_IN_COMPANY_MAX)):
-            steps = _trial.length(own.step - self._good_at, self.setbacks.trial_steps)
+        if must_stop:
+            rise_steps = _trial.rise_steps(self._evaluations, shared_loss, own.step)
+            steps = _trial.length(rise_steps, self.setbacks.trial_steps)
             self.setbacks = replace(self.setbacks, trial_steps=steps, owes_trial=True)
             self._rounds.own.gpu.stop(KEEPS_FAILING, self._begin_trial)
+        self._probation.end(shared_loss if math.isfinite(shared_loss) else math.inf)
+
+    def _failures_max(self) -> int:
+        if self._rounds.own.gpu.is_on_probation:
+            return 1
+        record = self._rounds.record
+        return FAILURES_IN_COMPANY_MAX if record is not None and len(record.members) > 1 else FAILURES_MAX
 
     def _begin_trial(self, then: Callable[[bool], None]) -> None:
         self._back_to_shared()  # a restart may have interrupted the last trial
@@ -283,7 +285,7 @@ class Recovery:
         """The steps of a passed trial stay, like any work that was done alone."""
         own = self._own
         self._trial = None
-        self._forget_training_loss()
+        self._alarm.forget()
         self.setbacks = replace(
             self.setbacks, failed_at=own.step, changed_at=own.step, owes_trial=not has_passed
         )

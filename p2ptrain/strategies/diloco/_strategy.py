@@ -193,6 +193,7 @@ class _Run:
             return []
         came_after_end = rounds.has_ended and not self._own.step and self._may_skip_steps
         if self._own.is_done(self._ctx) or came_after_end or rounds.is_overdue:
+            self._recovery.on_steps_done()
             return self._result.on_steps_done()
         if rounds.is_catching_up:
             return []

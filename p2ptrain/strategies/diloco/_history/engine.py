@@ -184,8 +184,8 @@ class Engine:
 
     @property
     def is_catching_up(self) -> bool:
-        """Whether steps would be lost now. Those of a GPU on trial are wanted even so."""
-        if self.own.gpu.is_on_trial:
+        """Whether steps would be lost now. Those of a GPU that is being tested are wanted even so."""
+        if self.own.gpu.trains_apart:
             return self.own.state is not State.RESTING or self._ctx.board.is_leaving
         record = self.record
         has_no_place = record and len(record.members) == MEMBERS_MAX and self._ctx.me not in record.members

@@ -36,6 +36,7 @@ from p2ptrain.strategies.diloco._rounds.replica import Then
 from p2ptrain.strategies.diloco._state.ancestry import Label
 from p2ptrain.strategies.diloco._state.member import Rank
 from p2ptrain.strategies.diloco._state.register import Kept, Mark, Register, Report, Rollback
+from p2ptrain.strategies.diloco._state.rises import BEARABLE
 
 OBJECTION_S: Seconds = 900.0
 """An objection counts this long, while the keeper waits for others."""
@@ -212,15 +213,16 @@ class Keeper:
         return len(objectors) >= len(others) and not self._member.has_ended
 
     def good_instead(self, objection: Objection) -> Kept | None:
-        """Return the snapshot to go back to, if it is clearly better than what the objection is about."""
-        good = self._register.last_good()
-        if good is None or not self.is_in_office:
+        """Return the snapshot to go back to, unless the loss that is objected to is bearable."""
+        best = self._register.best()
+        if best is None or not self.is_in_office:
             return None
-        return good if objection.loss is None or self._is_worse(objection.loss, good) else None
+        is_upheld = objection.loss is None or self._is_unbearable(objection.loss, best)
+        return self._register.last_good() if is_upheld else None
 
-    def _is_worse(self, loss: float, good: Kept) -> bool:
+    def _is_unbearable(self, loss: float, best: Kept) -> bool:
         found = Measured(loss, self._member.label.position.work)
-        return is_spoilt(self._ctx.manifest, found, Measured(good.loss, good.work), is_suspected=True)
+        return is_spoilt(self._ctx.manifest, found, Measured(best.loss, best.work), BEARABLE)
 
     def _obey_the_founder(self) -> None:
         number, digest = self._ctx.board.brief.restore

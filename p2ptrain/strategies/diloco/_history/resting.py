@@ -1,4 +1,4 @@
-"""Takes a member out of the rounds while it is paused, faulty, out of traffic, or of too little use."""
+"""Takes a member out of the rounds while it is paused, doubted, out of traffic, or of too little use."""
 
 import math
 from statistics import fmean
@@ -54,7 +54,8 @@ class Resting:
         member = self._member
         # With nobody to send to, training costs no traffic. A goal in steps, or a script, cannot wait a day.
         is_spent = bool(allowance.is_spent(member) and member.goal_work and member.present())
-        must_rest = ctx.paused or ctx.now < self._until or is_spent or bool(own.gpu.fault)
+        is_doubted = bool(own.gpu.fault) or own.gpu.is_on_probation
+        must_rest = ctx.paused or ctx.now < self._until or is_spent or is_doubted
         if must_rest and own.state not in (State.RESTING, State.OPENING, State.FINISHED):
             if is_spent:
                 self._member.out.add(Note("resting", {"reason": "its traffic for today is used up"}))

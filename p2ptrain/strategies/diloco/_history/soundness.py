@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable
 from typing import NamedTuple
 
-from p2ptrain.coordination._decline import CLEARLY, is_ruined
+from p2ptrain.coordination._decline import is_ruined
 from p2ptrain.protocol._schedule import decay
 from p2ptrain.protocol.effects import Evaluate, Note
 from p2ptrain.protocol.inputs import Evaluated
@@ -16,7 +16,7 @@ from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, Seconds
 from p2ptrain.strategies.diloco._state.member import Member
-from p2ptrain.strategies.diloco._state.register import CLOSE
+from p2ptrain.strategies.diloco._state.rises import SPOILT, raised
 
 RETEST_MIN_S: Seconds = 300.0
 RETEST_MAX_S: Seconds = 3600.0
@@ -37,29 +37,19 @@ class Measured(NamedTuple):
     work: int
 
 
-def is_spoilt(manifest: Manifest, found: Measured, good: Measured, *, is_suspected: bool = False) -> bool:
+def is_spoilt(manifest: Manifest, found: Measured, good: Measured, rise: float = SPOILT) -> bool:
     """Return whether a loss is not finite, or so far above a good one that training cannot explain it.
 
-    A language model's loss on the swarm's own data falls smoothly, so 5 % is enough. It takes half as much
-    again on other data, in other tasks, and while a lengthened run has a higher learning rate than before.
-
-    `is_suspected` says that a member of their rounds has failed, and halves the 5 %. Otherwise a bad GPU
-    would leave the weights just below the limit, and noise would roll hours back much later.
+    A language model's loss on the swarm's own data falls smoothly, so the share `rise` is enough. It takes
+    half as much again on other data, in other tasks, and while a lengthened run has a higher learning rate
+    than before.
     """
-    if _falls_smoothly(manifest, good.work, found.work):
-        tolerance = CLEARLY / 2 if is_suspected else CLEARLY
-        return not found.loss <= good.loss + tolerance * abs(good.loss)
+    if falls_smoothly(manifest, good.work, found.work):
+        return not found.loss <= raised(good.loss, rise)
     return is_ruined(found.loss, good.loss)
 
 
-def is_slipping(manifest: Manifest, found: Measured, good: Measured) -> bool:
-    """Return whether a loss has begun to rise, though the weights are not spoilt yet."""
-    has_risen = found.loss > good.loss + CLOSE * abs(good.loss)
-    is_smooth = _falls_smoothly(manifest, good.work, found.work)
-    return is_smooth and has_risen and not is_spoilt(manifest, found, good)
-
-
-def _falls_smoothly(manifest: Manifest, earlier_work: int, later_work: int) -> bool:
+def falls_smoothly(manifest: Manifest, earlier_work: int, later_work: int) -> bool:
     is_comparable = bool(manifest.tokens) and manifest.has_comparable_losses
     return is_comparable and not _is_reheated(manifest, earlier_work, later_work)
 
@@ -77,6 +67,7 @@ class Gpu:
     best: returns the member's best weights, whose loss this GPU has measured before.
     fault: why it has stopped; empty if it has not.
     is_on_trial: it takes steps for a test, though it still rests.
+    is_on_probation: likewise, but it has no fault yet.
     """
 
     def __init__(self, member: Member) -> None:
@@ -86,6 +77,11 @@ class Gpu:
         self.best: Callable[[], Offer | None] = lambda: None
         self.fault = ""
         self.is_on_trial = False
+        self.is_on_probation = False
+
+    @property
+    def trains_apart(self) -> bool:
+        return self.is_on_trial or self.is_on_probation
 
     def test(self, then: Callable[[bool], None]) -> None:
         """Evaluate the best weights again. Without any, the local ones must at least have a finite loss."""
@@ -107,6 +103,7 @@ class Gpu:
         """Rest until `test` is passed, and then the `trial` of its steps, if there is one."""
         self._member.out.add(Note("gpu_stopped", {"reason": reason}))
         self.fault = reason
+        self.is_on_probation = False
         self._stopped_at = self._member.ctx.now
         self._trial = trial
         self._retest_after(wait_s)

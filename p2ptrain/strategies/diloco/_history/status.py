@@ -20,6 +20,10 @@ FAULTY = (
     "this computer has stopped training, because {}; undo any overclocking, check the GPU's cooling "
     "and driver, and run `p2ptrain doctor`; it tests the GPU again by itself"
 )
+ON_PROBATION = (
+    "the work done here is not reaching the model for now, because this computer's loss has risen; it trains "
+    "apart and returns by itself once the loss is steady; if that happens often, undo any overclocking"
+)
 REFUSES = (
     "the work done here is not reaching the swarm's model: this computer has refused the others' weights, "
     "because {}; if that lasts, ask the founder to look at `p2ptrain swarm snapshots`"
@@ -54,6 +58,8 @@ def activity(own: Following) -> str:
         return (
             "downloading the shared weights" if own.arrival.is_downloading else "testing the shared weights"
         )
+    if own.gpu.is_on_probation:
+        return "training apart until its loss is steady"
     if own.state is State.RESTING:
         return "stopped until its GPU passes a test" if own.gpu.fault else "resting"
     if own.state is State.SEEKING and own.election.awaited_s():
@@ -91,6 +97,8 @@ def warnings(own: Following, contributor: Contributor, apart_s: Seconds) -> tupl
     if own.state is State.RESTING:
         if own.member.ctx.paused:
             return ()
+        if own.gpu.is_on_probation:
+            return (ON_PROBATION,)
         return (SPENT if allowance.is_spent(own.member) else RESTS,)
     found = [*_shortage(own), *_recent_rollback(own.member)]
     if apart_s > APART_S:

@@ -11,11 +11,11 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from p2ptrain.coordination._decline import CLEARLY
 from p2ptrain.protocol.messages import Message, Natural, Number, PeerName
 from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.strategies.diloco._messages import SnapshotOffer, TermId
 from p2ptrain.strategies.diloco._state.ancestry import Label
+from p2ptrain.strategies.diloco._state.rises import BEARABLE, raised
 
 KEPT_MAX = 8
 ROLLBACKS_MAX = 32
@@ -23,11 +23,6 @@ REPORTS_MAX = 3
 
 OLDEST_S: Seconds = 2 * 86_400.0
 """The oldest snapshot stays until another is this old, so that yesterday's model is always there."""
-
-CLOSE = CLEARLY / 4
-"""A rollback goes to the snapshot with the most work among those whose loss is this close to the lowest.
-
-It is half the rise that makes suspected weights spoilt, so that noise does not cause the next rollback."""
 
 UnixTime = Annotated[float, Meta(ge=0, le=1e11)]
 
@@ -155,12 +150,19 @@ class Register(Message, frozen=True):
         """Return whether the founder has given these weights up, so that their loss is no yardstick."""
         return any(one.by is None and one.abandons(label) for one in self.rollbacks)
 
+    def best(self) -> Kept | None:
+        """Return the snapshot with the lowest loss, against which weights are judged."""
+        return min(self._usable(), key=lambda one: (one.loss, -one.work), default=None)
+
     def last_good(self) -> Kept | None:
-        """Return the snapshot that a rollback would go to."""
-        usable = [one for one in self.kept if one.reports and not one.is_abandoned]
-        lowest = min((one.loss for one in usable), default=0.0)
-        close = [one for one in usable if one.loss <= lowest + CLOSE * abs(lowest)]
-        return max(close, key=lambda one: one.work, default=None)
+        """Return the snapshot that a rollback would go to: the one with the most work and a bearable loss."""
+        if (best := self.best()) is None:
+            return None
+        good = [one for one in self._usable() if one.loss <= raised(best.loss, BEARABLE)]
+        return max(good, key=lambda one: one.work)
+
+    def _usable(self) -> list[Kept]:
+        return [one for one in self.kept if one.reports and not one.is_abandoned]
 
     def with_kept(self, kept: Kept, room_bytes: int) -> "Register":
         """Add or update a snapshot, and drop others until the rest fit."""
@@ -177,7 +179,10 @@ class Register(Message, frozen=True):
         return replace(self, rollbacks=rollbacks, count=self.count + 1, lost=self.lost + rollback.lost)
 
     def _least_needed(self) -> Kept | None:
-        """Drop where snapshots lie closest for their age, so that the gaps grow into the past."""
+        """Drop where snapshots lie closest for their age, so that the gaps grow into the past.
+
+        The best goes last, or each slight rise would become the measure for the next.
+        """
         kept = self.kept
         newest = kept[-1]
         abandoned = [one for one in kept if one.is_abandoned]
@@ -191,4 +196,5 @@ class Register(Message, frozen=True):
             return gap_s / (newest.kept_at - kept[at].kept_at + 1)
 
         spare = [at for at, one in enumerate(kept) if one not in needed]
-        return kept[min(spare, key=worth)] if spare else None
+        best = self.best()
+        return kept[min(spare, key=lambda at: (kept[at] is best, worth(at)))] if spare else None
