@@ -1,8 +1,10 @@
 """Ordinary mishaps, drawn at random: bad GPUs, outages of the server, partitions and restored disks."""
 
+from collections import defaultdict
 from dataclasses import dataclass
 from itertools import pairwise
 from random import Random
+from typing import NamedTuple
 
 from benchmarks.days.schedules import HOUR, Visit
 
@@ -76,19 +78,28 @@ def _clashes(one: Mishap, other: Mishap) -> bool:
     return bool(is_same) and one.begin <= other.end and other.begin <= one.end
 
 
-def sound_limit_s(visits: list[Visit], mishaps: list[Mishap], *, has_server: bool) -> float:
-    """Return the most time of sound members that one model could hold, from the schedule alone.
+class _Held(NamedTuple):
+    """A model's work in seconds: all of it, and what was trained on this schedule."""
+
+    total_s: float = 0.0
+    trained_s: float = 0.0
+
+
+def sound_limit_s(
+    visits: list[Visit], mishaps: list[Mishap], *, has_server: bool, done_s: float = 0.0
+) -> float:
+    """Return the time of sound members in the model with the most work, from the schedule alone.
 
     Transfers are free, faults are noticed at once, and branches never merge. A member is sound while its
-    GPU is.
+    GPU is. `done_s` is the work in the founder's first weights, which others lack until they meet them.
     """
     times = {at for one in (*visits, *mishaps) for at in (one.begin, one.end)}
-    held: dict[int, float] = {}
-    backups: dict[Mishap, float] = {}
+    held = defaultdict(_Held, {0: _Held(done_s)})
+    backups: dict[Mishap, _Held] = {}
     for begin, end in pairwise(sorted(times)):
         for one in (one for one in mishaps if one.kind == "disk"):
             if one.begin == begin:
-                backups[one] = held.get(one.who[0], 0.0)
+                backups[one] = held[one.who[0]]
             if one.end == begin:
                 held[one.who[0]] = backups[one]
         now = [one for one in mishaps if one.holds(begin)]
@@ -97,6 +108,7 @@ def sound_limit_s(visits: list[Visit], mishaps: list[Mishap], *, has_server: boo
         here = (here | {SERVER} if has_server else here) - out
         apart = {who for one in now if one.kind == "partition" for who in one.who}
         for group in (here & apart, here - apart):
-            best = max((held.get(one, 0.0) for one in group), default=0.0)
-            held |= dict.fromkeys(group, best + len(group - {SERVER}) * (end - begin))
-    return max(held.values())
+            best = max((held[one] for one in group), default=_Held())
+            added_s = len(group - {SERVER}) * (end - begin)
+            held |= dict.fromkeys(group, _Held(best.total_s + added_s, best.trained_s + added_s))
+    return max(held.values()).trained_s

@@ -13,6 +13,7 @@ import click
 
 from benchmarks.days import books, mishaps, schedules
 from benchmarks.days.__main__ import print_events
+from benchmarks.days.learner import STEP_TOKENS
 from benchmarks.days.run import Run, Settings
 from benchmarks.days.schedules import HOUR
 from benchmarks.store import store
@@ -53,11 +54,13 @@ def figures(run: Run) -> dict[str, object]:
     kept_s = sum(
         books.count(run.model, one.batches & sound) * run.members[one.member].step_s for one in run.visits
     )
+    done_s = run.settings.done / STEP_TOKENS * run.members[0].step_s
+    limit_s = mishaps.sound_limit_s(run.visits, run.mishaps, has_server=True, done_s=done_s)
     return {
         "done": round(run.settings.done / 1e9, 1),
         "mishaps": run.settings.mishaps,
         "damage": round(run.server.learner.shared_damage(), 4),
-        "kept": round(kept_s / mishaps.sound_limit_s(run.visits, run.mishaps, has_server=True), 4),
+        "kept": round(kept_s / limit_s, 4),
         "rollbacks": run.server.note_counts.get("rolled_back", 0),
     }
 

@@ -49,6 +49,14 @@ def troubled() -> Rows:
 
 
 @table
+def healing() -> Rows:
+    runs = {(one["rate"], one["fault"]): one["rises"] for one in stored("prototype.healing")}
+    yield "learning rate", "fault", "rise of the loss, %", "after 25 steps", "after 100", "after 400"
+    for (rate, fault), rises in runs.items():
+        yield rate, fault, *(f"{100 * one:.1f}" for one in rises.values())
+
+
+@table
 def repair() -> Rows:
     run = latest("daemons.repair")[-1]
     yield "run", "test loss", "rollbacks", "final hashes"

@@ -401,6 +401,13 @@ def test_the_limit_follows_from_the_schedule():
     assert limit(Mishap("disk", (mishaps.SERVER,), 1, 15)) == 20
 
 
+def test_the_limit_leaves_out_work_from_scratch_beside_the_founders_much_longer_history():
+    visits = [schedules.Visit(0, 0, 2), schedules.Visit(1, 3, 10)]
+    outage = [Mishap("outage", (mishaps.SERVER,), 1, 8)]
+    assert mishaps.sound_limit_s(visits, outage, has_server=True) == 7
+    assert mishaps.sound_limit_s(visits, outage, has_server=True, done_s=100) == 3
+
+
 def test_among_sound_members_no_note_excuses_lost_work():
     run = days("0..1:0-0.1", server=0).until(0.06)
     engine = engine_of(run.members[1])
