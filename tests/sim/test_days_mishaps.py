@@ -153,6 +153,16 @@ def test_a_slow_fault_stays_out_of_the_shared_weights_so_nothing_is_rolled_back(
     assert run.share(0) > 0.93
 
 
+def test_probation_goes_by_the_lowest_loss_though_the_best_weights_are_older():
+    run = late("0:0-0.05,1:0.01-1").until(0.2)
+    host = run.members[1]
+    keep = recovery_of(host)._own.keep
+    keep.reached *= 1.02
+    keep.propose = lambda *_: []
+    raise_loss(host, 0.032)
+    assert count(run.until(0.25).members[1], "probation_began") == 1
+
+
 def test_a_high_but_steady_loss_costs_one_probation_and_a_lone_member_no_work():
     run = late("0:0-0.05,1:0.01-1").until(0.2)
     host = run.members[1]

@@ -21,16 +21,20 @@ class Probation:
     def __init__(self, rounds: Engine) -> None:
         self._rounds = rounds
         self._gpu = rounds.own.gpu
+        self._lowest_loss = math.inf
         self._steady_loss = math.inf
         self._checked_loss = math.inf
         self._checked_step = 0
         self._asked_step = 0
 
     def limit(self, best: float) -> float:
-        """Return the loss at which it begins. One that the member came or passed with is no rise."""
+        """Return the loss at which it begins. One that the member came or passed with is no rise.
+
+        `best` is that of the best weights. They are kept only now and then, so later losses can be lower.
+        """
         if self._gpu.is_on_probation:
             return math.inf
-        return max(raised(best, DOUBTFUL), raised(self._steady_loss, NOTICEABLE))
+        return max(raised(min(best, self._lowest_loss), DOUBTFUL), raised(self._steady_loss, NOTICEABLE))
 
     def take_evaluation(self, step: int) -> bool:
         """Return whether an evaluation is due, and count it."""
@@ -40,6 +44,7 @@ class Probation:
         return is_due
 
     def on_evaluated(self, loss: float, best: float, step: int) -> None:
+        self._lowest_loss = min(self._lowest_loss, loss)
         if self._gpu.is_on_probation:
             self._check(loss, step)
         elif loss > self.limit(best) and self._rounds.record is not None:
@@ -55,15 +60,19 @@ class Probation:
         if loss > self._checked_loss:
             self._compare_later_with(loss, step)
         else:
-            self.end(self._checked_loss)
+            self._steady_loss = self._checked_loss
+            self._end()
 
     def _compare_later_with(self, loss: float, step: int) -> None:
         self._checked_loss = loss
         self._checked_step = self._asked_step = step
 
-    def end(self, steady_loss: float = math.inf) -> None:
+    def reset(self, loss: float = math.inf) -> None:
         """End it if it lasts, and count rises from this loss; by default from the next one."""
+        self._end()
+        self._lowest_loss = self._steady_loss = loss
+
+    def _end(self) -> None:
         if self._gpu.is_on_probation:
+            self._gpu.is_on_probation = False
             self._rounds.member.out.add(Note("probation_ended"))
-        self._gpu.is_on_probation = False
-        self._steady_loss = steady_loss

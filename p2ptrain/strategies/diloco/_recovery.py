@@ -123,7 +123,7 @@ class Recovery:
         if self._changes != ctx.board.changes:  # these steps may have begun on other weights
             self._changes = ctx.board.changes
             self._alarm.smooth_anew()
-            self._probation.end()
+            self._probation.reset()
         # A script reports no training loss.
         is_broken = not (self._manifest.is_attached or math.isfinite(event.loss))
         has_risen = not (self._manifest.is_attached or is_broken) and self._alarm.follow(event.loss, steps)
@@ -152,7 +152,7 @@ class Recovery:
             next_limit = min(self._probation.limit(best.loss), raised(best.loss, SPOILT))
             self._alarm.accept(next_limit / loss - 1)
         else:
-            self._probation.end()
+            self._probation.reset()
             self._alarm.accept()
 
     def _is_comparable(self, loss: float, best: Measured) -> bool:
@@ -163,7 +163,7 @@ class Recovery:
 
     def on_steps_done(self) -> None:
         """Tests that wait for further steps would keep the member out of the run's end."""
-        self._probation.end()
+        self._probation.reset()
         if self._trial is not None:
             self._trial.on_steps_done()
 
@@ -268,7 +268,7 @@ class Recovery:
             steps = _trial.length(rise_steps, self.setbacks.trial_steps)
             self.setbacks = replace(self.setbacks, trial_steps=steps, owes_trial=True)
             self._rounds.own.gpu.stop(KEEPS_FAILING, self._begin_trial)
-        self._probation.end(shared_loss if math.isfinite(shared_loss) else math.inf)
+        self._probation.reset(shared_loss if math.isfinite(shared_loss) else math.inf)
 
     def _failures_max(self) -> int:
         if self._rounds.own.gpu.is_on_probation:
