@@ -124,6 +124,7 @@ class LearningRun(Run):
             "trained": sum(one.learner.step for one in self.members) * self.manifest.step_tokens,
             "days": round(SHORTER * self.ended_at / schedules.HOUR / 24, 1),
             "sent_gb": round(SHORTER * fmean(one.bytes_sent for one in self.members) / 1e9, 1),
+            "probations": sum(one.note_counts.get("probation_began", 0) for one in self.members),
             "setbacks": sum(one.note_counts.get("diverged", 0) for one in self.members),
             "rollbacks": self.server.note_counts.get("rolled_back", 0),
         }
