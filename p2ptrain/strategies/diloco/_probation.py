@@ -2,10 +2,11 @@
 
 By the time that local weights are spoilt, the shared ones have followed them most of the way. So the member
 leaves at half that rise, and trains on alone. It returns as soon as its loss stops climbing. Nobody is blamed
-and nothing is rolled back, because sound training can rise that far too.
+for that much, because sound training can rise as far.
 """
 
 import math
+from collections.abc import Callable
 
 from p2ptrain.protocol.effects import Note
 from p2ptrain.strategies.diloco._history.engine import Engine
@@ -16,13 +17,19 @@ CHECK_STEPS = 100
 
 
 class Probation:
-    """All losses are validation losses of the local weights."""
+    """All losses are validation losses of the local weights.
 
-    def __init__(self, rounds: Engine) -> None:
+    `drop_steps` is called if it ends at a higher loss than it began with. A fault that has passed meanwhile
+    would otherwise reach the shared weights after all.
+    """
+
+    def __init__(self, rounds: Engine, drop_steps: Callable[[], None]) -> None:
+        self._drop_steps = drop_steps
         self._rounds = rounds
         self._gpu = rounds.own.gpu
         self._lowest_loss = math.inf
         self._steady_loss = math.inf
+        self._first_loss = math.inf
         self._checked_loss = math.inf
         self._checked_step = 0
         self._asked_step = 0
@@ -50,6 +57,7 @@ class Probation:
         elif loss > self.limit(best) and self._rounds.record is not None:
             self._gpu.is_on_probation = True
             self._rounds.member.out.add(Note("probation_began", {"loss": loss}))
+            self._first_loss = loss
             self._compare_later_with(loss, step)
         else:
             self._steady_loss = min(self._steady_loss, loss)
@@ -59,6 +67,9 @@ class Probation:
             return
         if loss > self._checked_loss:
             self._compare_later_with(loss, step)
+        elif loss > raised(self._first_loss, NOTICEABLE):
+            self._drop_steps()
+            self._end()
         else:
             self._steady_loss = self._checked_loss
             self._end()

@@ -76,7 +76,7 @@ class Recovery:
         self._member = member = rounds.member
         self._manifest = member.ctx.manifest
         self._alarm = Alarm()
-        self._probation = Probation(rounds)
+        self._probation = Probation(rounds, self._back_to_shared)
         self._evaluations = deque([(own.step, math.inf)], maxlen=EVALUATIONS_MAX)
         self._compared = b""
         self._changes = member.ctx.board.changes
@@ -281,9 +281,9 @@ class Recovery:
         last_step = self._own.step + self.setbacks.trial_steps
         self._trial = _trial.Trial(self._member, last_step, partial(self._end_trial, then))
 
-    def _end_trial(self, then: Callable[[bool], None], has_passed: bool) -> None:
-        """The steps of a passed trial stay, like any work that was done alone."""
+    def _end_trial(self, then: Callable[[bool], None], verdict: _trial.Verdict) -> None:
         own = self._own
+        has_passed = verdict is not _trial.Verdict.FAILED
         self._trial = None
         self._alarm.forget()
         self.setbacks = replace(
@@ -291,6 +291,7 @@ class Recovery:
         )
         if not has_passed:
             self._member.out.add(Note("trial_failed", own.diverge().fields))
+        if verdict is not _trial.Verdict.SOUND:
             self._back_to_shared()
         then(has_passed)
 

@@ -178,7 +178,7 @@ class _Run:
         effects = self._evaluation.on_evaluated(event)
         if self._result.phase is Phase.TRAINING:
             self._recovery.on_evaluated(event)
-        return effects + self.rounds.handle(None) if self._recovery.is_examining else effects
+        return effects + self.rounds.handle(None)
 
     # -- steps -----------------------------------------------------------------------------------------
 

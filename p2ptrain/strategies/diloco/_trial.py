@@ -7,6 +7,7 @@ if they raise it clearly. In between, the trial goes on for as long as the loss 
 
 import math
 from collections.abc import Callable, Sequence
+from enum import Enum, auto
 
 from p2ptrain.protocol.effects import Evaluate
 from p2ptrain.protocol.inputs import Combined, Evaluated
@@ -18,6 +19,14 @@ from p2ptrain.strategies.diloco._state.rises import DOUBTFUL, NOTICEABLE, raised
 
 STEPS_MIN = 100
 STEPS_MAX = 4000
+
+
+class Verdict(Enum):
+    SOUND = auto()
+    """The steps stay, like any work that was done alone."""
+    RECOVERED = auto()
+    """The loss has risen, but is steady now. So the member may return, though without these steps."""
+    FAILED = auto()
 
 
 def rise_steps(evaluations: Sequence[tuple[int, float]], shared_loss: float, step: int) -> int:
@@ -35,12 +44,12 @@ def length(rise_steps: int, last_trial: int) -> int:
 
 
 class Trial:
-    """One trial. `then` learns whether it was passed.
+    """One trial. `then` learns its verdict.
 
     is_evaluating: the member takes no steps meanwhile.
     """
 
-    def __init__(self, member: Member, last_step: int, then: Callable[[bool], None]) -> None:
+    def __init__(self, member: Member, last_step: int, then: Callable[[Verdict], None]) -> None:
         self._member = member
         self._last_step = last_step
         self._then = then
@@ -73,13 +82,13 @@ class Trial:
         own, shared = reply.losses if reply else (math.nan, math.nan)
         work = member.history.applied.work
         found = Measured(own, work + member.local_work)
-        is_climbing = own > max(self._checked_loss, raised(shared, NOTICEABLE))
+        has_risen = own > raised(shared, NOTICEABLE)
         if is_spoilt(member.ctx.manifest, found, Measured(shared, work), DOUBTFUL):
-            self._then(False)
+            self._then(Verdict.FAILED)
         elif step < self._last_step:
             return
-        elif is_climbing and self._has_steps_left:
+        elif has_risen and own > self._checked_loss and self._has_steps_left:
             self._checked_loss = own
             self._last_step = step + STEPS_MIN
         else:
-            self._then(True)
+            self._then(Verdict.RECOVERED if has_risen else Verdict.SOUND)
