@@ -133,6 +133,7 @@ class Internet(World):
         self.handlers[Pull] = self._on_pull
         self._offline: list[PeerId] = []
         self._apart: list[PeerId] = []
+        self._passes_messages = False
         self.introducer = self.budgeted = None
         for peer, one in self.hosts.items():
             self.hosts[peer] = Computer(self, one.number, one.setup, one._members, one.learner, one.step_s)
@@ -178,9 +179,15 @@ class Internet(World):
     def _is_cut(self, one: PeerId, other: PeerId) -> bool:
         return one in self._cut or other in self._cut or (one in self._apart) != (other in self._apart)
 
-    def set_apart(self, peers: list[PeerId]) -> None:
-        """Let these reach only each other."""
+    def _drops_messages(self, one: PeerId, other: PeerId) -> bool:
+        if self._passes_messages:
+            return one in self._cut or other in self._cut
+        return self._is_cut(one, other)
+
+    def set_apart(self, peers: list[PeerId], *, passes_messages: bool = False) -> None:
+        """Let these reach only each other. With `passes_messages`, that holds only for downloads."""
         self._apart = peers
+        self._passes_messages = passes_messages
         self.transfers.drop_unreachable()
         for peer in peers:
             for other in [one for one in self.hosts[peer].connected if one not in peers]:

@@ -20,8 +20,8 @@ class Mishap:
     """Times are in seconds.
 
     kind: `nan`, a GPU whose losses are not numbers; `harm`, one whose steps damage the weights; `outage`;
-        `partition`, in which these computers reach only each other; or `disk`, which at `end` is put back
-        to what it held at `begin`.
+        `partition`, in which these computers reach only each other; `stall`, a partition that only
+        downloads cannot cross; or `disk`, which at `end` is put back to what it held at `begin`.
     """
 
     kind: str
@@ -48,6 +48,10 @@ class Mishap:
     def is_of_gpu(self) -> bool:
         return self.kind in ("nan", "harm")
 
+    @property
+    def divides(self) -> bool:
+        return self.kind in ("partition", "stall")
+
     def holds(self, at: float) -> bool:
         return self.begin <= at < self.end
 
@@ -66,6 +70,7 @@ def draw(rng: Random, visits: list[Visit], count: int, until: float) -> list[Mis
             who = (SERVER,)
         elif kind == "partition":
             who += tuple(one for one in members if one != visit.member and rng.random() < 0.3)
+            kind = Random(begin).choice(["partition", "stall"])
         mishap = Mishap(kind, who, begin, end, rng.choice(HARMS) if kind == "harm" else 0.0)
         if not any(_clashes(mishap, other) for other in found):
             found.append(mishap)
@@ -74,7 +79,7 @@ def draw(rng: Random, visits: list[Visit], count: int, until: float) -> list[Mis
 
 def _clashes(one: Mishap, other: Mishap) -> bool:
     """A computer has one mishap at a time, and the network one partition."""
-    is_same = set(one.who) & set(other.who) or one.kind == other.kind == "partition"
+    is_same = set(one.who) & set(other.who) or (one.divides and other.divides)
     return bool(is_same) and one.begin <= other.end and other.begin <= one.end
 
 
@@ -106,7 +111,7 @@ def sound_limit_s(
         out = {who for one in now if one.is_of_gpu or one.kind == "outage" for who in one.who}
         here = {one.member for one in visits if one.begin <= begin < one.end}
         here = (here | {SERVER} if has_server else here) - out
-        apart = {who for one in now if one.kind == "partition" for who in one.who}
+        apart = {who for one in now if one.divides for who in one.who}
         for group in (here & apart, here - apart):
             best = max((held[one] for one in group), default=_Held())
             added_s = len(group - {SERVER}) * (end - begin)

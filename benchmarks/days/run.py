@@ -118,8 +118,8 @@ class Run:
         elif mishap.kind == "outage":
             host.crash()
             later(host.start)
-        elif mishap.kind == "partition":
-            self.world.set_apart([one.peer for one in hosts])
+        elif mishap.divides:
+            self.world.set_apart([one.peer for one in hosts], passes_messages=mishap.kind == "stall")
             later(self.world.set_apart, [])
         else:
             later(host.restore, host.disk())

@@ -213,7 +213,7 @@ class World(Timeline):
         source.messages_sent += 1
         self._trace.update(_SENT.pack(self.now, size))
         other = self.hosts.get(target)
-        if other is None or not other.alive or (self._cut and self._is_cut(source.peer, target)):
+        if other is None or not other.alive or self._drops_messages(source.peer, target):
             wait_s = HEARTBEAT_S if other is not None and other.alive else 2 * self.faults.latency_s
             self.after(wait_s, source.on_unreachable, source.boot, target)
             return
@@ -320,6 +320,9 @@ class World(Timeline):
     def _let_clock_jump(self, host: Host, _: Seconds) -> None:
         if self.faults.clock_jumps and self.rng.random() < self.faults.clock_jumps:
             host.ahead_s += self.rng.uniform(0, 3600)
+
+    def _drops_messages(self, one: PeerId, other: PeerId) -> bool:
+        return self._is_cut(one, other)
 
     def _is_cut(self, one: PeerId, other: PeerId) -> bool:
         return bool(self._cut) and (one in self._cut) != (other in self._cut)

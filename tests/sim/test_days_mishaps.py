@@ -87,6 +87,26 @@ def test_a_member_of_the_rounds_has_had_no_time_for_another_branch_and_nobody_is
     assert count(liar, "overruled") == 0
 
 
+def test_no_message_crosses_a_partition():
+    run = late("0:0-0.05,1:0.01-0.3", "partition:1:0.1-0.3").until(0.2)
+    assert engine_of(run.members[1]).member.present() == engine_of(run.server).member.present() == []
+
+
+def test_a_member_trains_on_when_newer_weights_are_offered_but_never_arrive():
+    run = late("0:0-1.2,1:0.01-0.05,1:0.3-1.2", "stall:1:0.2-0.9").until(0.6)
+    host = run.members[1]
+    before = host.learner.step
+    run.until(0.85)
+    assert host.learner.step - before > 0.9 * 0.25 * 2000
+    assert "has newer weights, so the work done here may be lost" in host.node.warnings()[0]
+    assert len(engine_of(run.until(1.1).server).record.members) == 2
+
+
+def test_the_server_fetches_a_lone_members_work_soon_after_downloads_work_again():
+    run = late("0:0-0.05,1:0.01-1.45", "stall:1:0.1-1.3").finish()
+    assert run.share(1) > 0.95
+
+
 # -- bad GPUs ------------------------------------------------------------------------------------------
 
 
@@ -172,6 +192,28 @@ def test_a_high_but_steady_loss_costs_one_probation_and_a_lone_member_no_work():
     assert host.node.warnings() == ()
     assert not any(count(one, event) for one in (host, run.server) for event in SETBACKS)
     assert run.finish().share(1) > 0.95
+
+
+def test_a_fault_that_passes_during_a_probation_does_not_reach_the_shared_weights():
+    run = late("0:0-0.05,1:0.01-0.9", "harm=0.08:1:0.1-9").until(0.1)
+    host = run.members[1]
+    assert run.world.run_until(lambda: damage(host) > 0.04, 3600)
+    host.learner.harm = 0.0
+    run.finish()
+    assert (count(host, "probation_ended"), count(host, "diverged")) == (1, 0)
+    assert run.server.learner.shared_damage() < 0.02
+
+
+def test_a_fault_that_passes_during_a_trial_does_not_reach_the_shared_weights():
+    run = late("0:0-0.05,1:0.01-0.5").until(0.1)
+    host = run.members[1]
+    gpu, recovery = engine_of(host).own.gpu, recovery_of(host)
+    recovery.setbacks = replace(recovery.setbacks, trial_steps=100)
+    gpu.stop("a test", recovery._begin_trial, wait_s=0.0)
+    raise_loss(run.until(0.11).members[1], 0.018)
+    run.finish()
+    assert (count(host, "gpu_passed"), count(host, "trial_failed")) == (1, 0)
+    assert run.server.learner.shared_damage() < 0.001
 
 
 def test_a_member_that_comes_to_a_high_loss_is_not_put_on_probation():

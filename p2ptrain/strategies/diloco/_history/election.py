@@ -28,6 +28,9 @@ SHUN_FIRST_S = 10.0
 SHUN_MAX_S = 3600.0
 """How long a leader that failed a member is not tried again."""
 
+SHUN_UNSENT_S = 120.0
+"""The most after a download that failed. The line may be to blame, and unsent work is waiting for it."""
+
 SEEK_S = 3.0
 SEEK_SERVER_S = 20.0
 """A member that arrives waits this long for the answers of members, and of a trusted server."""
@@ -118,9 +121,9 @@ class Election:
 
     # -- members that have failed this one -------------------------------------------------------------
 
-    def shun(self, peer: PeerId) -> None:
+    def shun(self, peer: PeerId, most_s: Seconds = SHUN_MAX_S) -> None:
         count, _ = self._shunned.get(peer, (0, 0.0))
-        until = self._ctx.now + backoff(count, SHUN_FIRST_S, SHUN_MAX_S)
+        until = self._ctx.now + backoff(count, SHUN_FIRST_S, most_s)
         remember(self._shunned, peer, (count + 1, until), PEERS_MAX)
 
     def pardon(self, peer: PeerId) -> None:

@@ -9,6 +9,7 @@ from p2ptrain.protocol.effects import Note
 from p2ptrain.protocol.types import PeerId, Seconds, short
 from p2ptrain.strategies.diloco._history import evidence, limits
 from p2ptrain.strategies.diloco._history.arrival import Arrival, Outcome
+from p2ptrain.strategies.diloco._history.election import SHUN_UNSENT_S
 from p2ptrain.strategies.diloco._history.evidence import Ground
 from p2ptrain.strategies.diloco._history.following import Following
 from p2ptrain.strategies.diloco._history.keeper import Keeper
@@ -31,6 +32,9 @@ LEAVING_S: Seconds = 5.0
 
 CHALLENGE_S: Seconds = 900.0
 """An untrusted objection costs a download, so a member looks into only one in this time."""
+
+UNSENT_S: Seconds = 300.0
+"""A member stays idle for this long while downloads of a trusted member's weights fail."""
 
 SNAPSHOT_BYTES = 1.55
 """For each parameter."""
@@ -58,6 +62,7 @@ class Offers:
         self._out = own.member.out
         self._case: Case | None = None
         self._challenged_at = -math.inf
+        self._unsent_since: Seconds = math.inf
         self.is_too_large = False
 
     def on_offer(self, incoming: PeerMessage, offer: SnapshotOffer) -> None:
@@ -156,8 +161,11 @@ class Offers:
         member = self._member
         arrival = own.arrival
         assert arrival is not None
-        if outcome is Outcome.NOT_SENT:  # the parts stay for the next attempt
-            return own.give_up(shuns=not member.rank(tie.peer))
+        if outcome is Outcome.NOT_SENT:
+            return self._on_unsent(tie.peer)
+        if self._unsent_since < math.inf and member.rank(tie.peer):
+            own.election.pardon(tie.peer)
+        self._unsent_since = math.inf
         if outcome is Outcome.FAULTY:
             own.gpu.stop(MISCOMPUTES)
             return own.give_up()
@@ -185,6 +193,15 @@ class Offers:
         evidence.use_time(member, tie.peer, offer, signers)
         then = partial(self._on_taken, tie, offer, self._left_behind(offer))
         return own.open(partial(own.replica.take, offer), then)
+
+    def _on_unsent(self, peer: PeerId) -> None:
+        """The parts stay for the next attempt. A member that has given up waiting trains during it."""
+        own = self._own
+        now = self._ctx.now
+        self._unsent_since = min(self._unsent_since, now)
+        if not self._member.rank(peer) or now - self._unsent_since > UNSENT_S:
+            own.election.shun(peer, SHUN_UNSENT_S)
+        own.give_up()
 
     def _left_behind(self, offer: SnapshotOffer) -> int:
         """Return the work in the weights here that is not in an offer's."""
