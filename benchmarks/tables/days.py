@@ -35,17 +35,19 @@ def days() -> Rows:
 
 @table
 def troubled() -> Rows:
-    runs = {one["seed"]: one for one in stored("days.troubled")}.values()
-    kept = sorted(100 * one["kept"] for one in runs)
-    yield "days", "kept, % of the limit: mean", "least", "days below 90 %", "most damage, %", "rollbacks"
-    yield (
-        len(kept),
-        f"{fmean(kept):.1f}",
-        f"{kept[0]:.1f}",
-        sum(one < 90 for one in kept),
-        f"{100 * max(one['damage'] for one in runs):.1f}",
-        sum(one["rollbacks"] for one in runs),
-    )
+    by_seed = {one["seed"]: one for one in stored("days.troubled")}
+    yield "seeds", "kept, % of the limit: mean", "least", "days below 90 %", "most damage, %", "rollbacks"
+    for first in (1, 2001, 2031):
+        runs = [by_seed[seed] for seed in range(first, first + 30)]
+        kept = sorted(100 * one["kept"] for one in runs)
+        yield (
+            f"{first}-{first + 29}",
+            f"{fmean(kept):.1f}",
+            f"{kept[0]:.1f}",
+            sum(one < 90 for one in kept),
+            f"{100 * max(one['damage'] for one in runs):.1f}",
+            sum(one["rollbacks"] for one in runs),
+        )
 
 
 @table
