@@ -31,14 +31,14 @@ from p2ptrain.net.addresses import (
     is_peer_port,
     plain_host,
 )
-from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ConfigError, reading
+from p2ptrain.protocol.limits import NAME_CHARS_MAX, UPLOAD_MIN
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.validation import Duration, Rate, Share, Size, explain
 from p2ptrain.tasks._data.storage.cache import CAP_BYTES
 from p2ptrain.trainer.process.hardware import CHOICES, torch_names
 
-RATE_MIN = Rate(limits.UPLOAD_MIN)
+RATE_MIN = Rate(UPLOAD_MIN)
 """Slower transfers are abandoned as stalled, and their weights are stale on arrival (guess)."""
 
 DUTY_MIN = Share(0.01)
@@ -193,7 +193,7 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True):
 
     name: Annotated[
         str,
-        Meta(max_length=limits.NAME_CHARS_MAX, description="the name peers see; empty: a generated nickname"),
+        Meta(max_length=NAME_CHARS_MAX, description="the name peers see; empty: a generated nickname"),
     ] = ""
     credit: Annotated[
         bool, Meta(description="collect credit for your work; false also hides you on the swarm's pages")
