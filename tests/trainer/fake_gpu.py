@@ -297,6 +297,8 @@ def plugged_in(gpu):
         for name, function in gpu.functions().items():
             patch.setattr(getattr(torch, gpu.device.type), name, function)
         patch.setattr(torch.backends.mps, "is_available", lambda: gpu.device.type == "mps")
+        # A build for CUDA would otherwise ask the real driver in each step of an optimiser.
+        patch.setattr(torch.accelerator, "current_accelerator", lambda *_, **__: None)
         for name in AUTOCAST:
             patch.setattr(torch, name, partial(_for_the_cpu, getattr(torch, name)))
         patch.setattr(torch.Tensor, "device", property(device_of))

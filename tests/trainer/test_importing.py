@@ -3,6 +3,7 @@
 import argparse
 import os
 import warnings
+import zipfile
 from pathlib import Path
 from typing import Any
 
@@ -235,8 +236,12 @@ def test_safetensors_may_begin_like_a_pickle(tmp_path):
 
 
 def test_other_file_types_are_identified(tmp_path):
-    with warnings.catch_warnings(action="ignore"):
-        torch.jit.trace(NET, torch.zeros(2)).save(tmp_path / "1")
+    if hasattr(torch.jit, "trace"):
+        with warnings.catch_warnings(action="ignore"):
+            torch.jit.trace(NET, torch.zeros(2)).save(tmp_path / "1")
+    else:  # this torch no longer writes such files, but people still have them
+        with zipfile.ZipFile(tmp_path / "1", "w") as archive:
+            archive.writestr("model/constants.pkl", b"")
     (tmp_path / "2").write_text("version https://git-lfs.github.com/spec/v1\n")
     (tmp_path / "3").write_text("\n<!DOCTYPE html>")
     np.savez(tmp_path / "4", a=np.ones(2))
@@ -248,3 +253,18 @@ def test_other_file_types_are_identified(tmp_path):
     }.items():
         with pytest.raises(WeightsError, match=words):
             loaded(tmp_path / name)
+
+
+def test_a_checkpoint_in_the_old_format_keeps_types_and_views_and_is_never_read_in_part(tmp_path):
+    base = torch.arange(12.0).reshape(3, 4)
+    kinds = torch.float64, torch.float16, torch.bfloat16, torch.int64, torch.int16, torch.uint8, torch.bool
+    state = {"base": base, "view": base.t()[1:], "empty": torch.zeros(0)} | {
+        str(one): base.to(one) for one in kinds
+    }
+    torch.save(state, file := tmp_path / "old.pt", _use_new_zipfile_serialization=False)
+    torch.testing.assert_close(read(file), state, rtol=0, atol=0)
+    content = file.read_bytes()
+    for size in range(len(content) - 1, 10, -7):
+        file.write_bytes(content[:size])
+        with pytest.raises(WeightsError, match="damaged"):
+            read(file)

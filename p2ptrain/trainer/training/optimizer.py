@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Callable, Collection, Mapping
+from contextlib import nullcontext
 from functools import wraps
 from typing import Any
 from zlib import crc32
@@ -235,7 +236,10 @@ def restore(
         elif key not in kinds:
             own = value.clone() if isinstance(value, Tensor) and copies else value
             saved.setdefault(int(prefix), {})[name] = own
-    optimizer.load_state_dict({"state": saved, "param_groups": groups})
+    # The checkpoint may be of another precision. Torch 2.16 warns that it will stop converting unless told.
+    preserving = getattr(optim, "preserve_state_dtype_on_load", nullcontext)
+    with preserving(False):
+        optimizer.load_state_dict({"state": saved, "param_groups": groups})
     if type(optimizer) in _ELEMENTWISE:
         _scalars_to_cpu(optimizer, saved)
 

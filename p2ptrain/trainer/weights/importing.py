@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.types import clean
+from p2ptrain.trainer.weights import _legacy
 
 WEIGHT_KEYS = ("state_dict", "model_state_dict", "model_state", "model", "module", "net", "weights")
 """Keys under which training scripts usually save the weights."""
@@ -101,7 +102,7 @@ def _read_one(path: Path, notify: Notify) -> dict[str, Tensor]:
         if head[4:9] != b"\0\0\0\0{":  # safetensors starts with a length, so its first byte can be anything
             _refuse_other_kinds(path, head)
             if head.startswith((b"PK", b"\x80")):
-                return _tensors(_read_torch(path), path, notify)
+                return _tensors(_read_torch(path, is_archive=head.startswith(b"PK")), path, notify)
         return load_file(path)
     except (OSError, safetensors.SafetensorError) as error:
         why = getattr(error, "strerror", None) or str(error)
@@ -163,11 +164,12 @@ def _is_counter(value: Tensor) -> bool:
     return value.ndim == 0 and value.dtype in COUNTERS
 
 
-def _read_torch(path: Path) -> Any:
+def _read_torch(path: Path, *, is_archive: bool) -> Any:
     skipped = torch.serialization.safe_globals([(_Skipped, name) for name in PLAIN_DATA])
     try:
         with warnings.catch_warnings(action="ignore"), skipped:
-            return torch.load(path, map_location="cpu", weights_only=True)  # noqa: TID251 - runs no code
+            archive = path if is_archive else _legacy.as_archive(path.read_bytes())
+            return torch.load(archive, map_location="cpu", weights_only=True)  # noqa: TID251 - runs no code
     except CORRUPTION_ERRORS as error:
         names = _CODE.search(str(error)) if isinstance(error, _pickle.UnpicklingError) else None
         if names:
