@@ -95,7 +95,9 @@ class SpeedTestServer:
         left = PIECE_BYTES_MAX
         with self._exclusive(request):
             async with asyncio.timeout(REQUEST_S):
-                async for piece in request.content.iter_any():
+                # All that has arrived may be most of the test, and paying for that would hold up weights.
+                size = self._bandwidth.down.piece_bytes(WRITE_BYTES)
+                async for piece in request.content.iter_chunked(size):
                     self._traffic.add("blobs_down", peer_of(request), len(piece))
                     await self._bandwidth.down.pay(len(piece))
                     left -= len(piece)
