@@ -131,6 +131,11 @@ def quick_garbage_collection() -> None:
     gc.freeze()
 
 
+def pytest_unconfigure() -> None:
+    if "triton" in sys.modules:  # it would report all its frozen objects as leaks
+        gc.unfreeze()
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, Any, Any]:
     """Let one worker import each test file first, so that the others need not compile it or its imports."""

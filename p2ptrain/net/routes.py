@@ -1,7 +1,7 @@
 """The ways to a peer: direct, reversed, punched or relayed."""
 
-import socket
 from collections.abc import Awaitable, Callable
+from socket import socket as Socket  # noqa: N812 - a field has its name
 from typing import Literal, NamedTuple
 
 from p2ptrain.net.addresses import Address
@@ -37,7 +37,7 @@ class ConnectionPath(NamedTuple):
 class OpenSocket(NamedTuple):
     """A connected, non-blocking TCP socket on which this node will be the TLS client."""
 
-    socket: socket.socket
+    socket: Socket
     path: ConnectionPath
 
 

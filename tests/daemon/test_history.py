@@ -132,7 +132,7 @@ def test_a_full_disk_leaves_a_gap_and_harms_nothing(tmp_path: Path, monkeypatch:
     pages, connect = 1, sqlite3.connect
 
     def full(path: Path, timeout: float) -> sqlite3.Connection:
-        connection = connect(path, timeout)
+        connection = connect(path, timeout=timeout)
         connection.execute(f"PRAGMA max_page_count = {pages}")
         return connection
 

@@ -13,7 +13,7 @@ import pytest
 
 from p2ptrain.cli.main import enable_escape_codes
 from p2ptrain.daemon import service as launchd
-from p2ptrain.daemon.doctor.gpu import reinstall
+from p2ptrain.daemon.doctor.gpu import GraphicsCards, reinstall
 from p2ptrain.daemon.resources import sensors as battery
 from p2ptrain.daemon.resources.sensors import SensorQuery, SystemSensors, idle_time
 from p2ptrain.daemon.resources.sensors.idle_time import X11
@@ -32,7 +32,7 @@ def test_windows_gets_quotes_and_colours(monkeypatch):
     with monkeypatch.context() as windows:
         windows.setattr(sys, "platform", "win32")
         enable_escape_codes()
-        hint = reinstall(r"C:\Users\A B\python.exe", "cu126")
+        hint = reinstall(r"C:\Users\A B\python.exe", "cu126", GraphicsCards())
     assert [call.args[1] for call in kernel.SetConsoleMode.call_args_list] == [4, 4]
     assert r'--python "C:\Users\A B\python.exe" ' in hint
 

@@ -89,7 +89,7 @@ def test_the_task_scheduler_gets_the_arguments_unchanged_and_ignores_the_battery
     read = ET.fromstring(service_of(home, "win32").text().encode("utf-16"))
     words = read.findtext(f".//{TASK}Arguments")
     assert words == subprocess.list2cmdline(program_of(home, "task-scheduler").args)
-    settings = {one.tag.removeprefix(TASK): one.text for one in read.find(f"{TASK}Settings") or ()}
+    settings = {one.tag.removeprefix(TASK): one.text for one in read.findall(f"{TASK}Settings/*")}
     assert settings["DisallowStartIfOnBatteries"] == settings["StopIfGoingOnBatteries"] == "false"
     assert settings["ExecutionTimeLimit"] == "PT0S"
 

@@ -2,6 +2,7 @@
 
 import ast
 import dis
+import enum
 import importlib
 import inspect
 from pathlib import Path
@@ -34,8 +35,15 @@ def python_names(name, value):
                 yield f"{name}.{one.argval}"
         for member in dir(value):
             is_inherited = any(hasattr(base, member) for base in (str, Exception, int))
+            is_inherited &= member != "is_integer"  # `int` has it only from Python 3.12 on
             if member == "__init__" or not (member.startswith("_") or is_inherited):
                 yield from python_names(f"{name}.{member}", getattr(value, member))
+
+
+def missing_names(name, value, recorded):
+    """Return those of the recorded `python_names` that are gone. An enum's `__init__` is Python's own."""
+    gone = set(recorded) - set(python_names(name, value))
+    return {one for one in gone if not (isinstance(value, enum.EnumType) and ".__init__(" in one)}
 
 
 def released_names():

@@ -21,7 +21,7 @@ from p2ptrain.daemon.storage.swarms import Swarms
 from tests.daemon.forked_attach import forked_attach  # noqa: F401
 from tests.daemon.helpers import p2ptrain
 from tests.helpers import RELEASED_STRATEGIES
-from tests.released.surface import control_fields, python_names
+from tests.released.surface import control_fields, missing_names
 from tests.systems import only_linux_has
 
 HERE = Path(__file__).parent
@@ -54,7 +54,7 @@ def test_its_swarms_give_the_same_answers(released, name):
     assert len(list(events(Swarms(released / "home" / "swarms").find(name).journal))) > 5
 
 
-@pytest.mark.parametrize("released", ["ce2e060", "880efb69", "14b9c057"], indirect=True)
+@pytest.mark.parametrize("released", ["ce2e060", "880efb69", "14b9c057", "4b1214fa"], indirect=True)
 def test_the_homes_and_backups_of_later_releases_open(released):
     swarms = json.loads((released / "answers.json").read_text())
     for name, answers in swarms.items():
@@ -94,7 +94,7 @@ def test_its_commands_options_routes_and_fields_are_there(released):
 def test_its_classes_functions_and_arguments_are_there(released):
     missing = set()
     for name, parts in json.loads((released / "python.json").read_text()).items():
-        missing |= set(parts) - set(python_names(name, pkgutil.resolve_name(name)))
+        missing |= missing_names(name, pkgutil.resolve_name(name), parts)
     assert sorted(missing) == []
 
 
@@ -108,7 +108,7 @@ def test_every_name_for_users_is_in_the_manual():
 
 
 @pytest.mark.filterwarnings("ignore")  # Lightning's, on import
-@pytest.mark.parametrize("commit", ["ce2e060", "880efb69", "14b9c057"])
+@pytest.mark.parametrize("commit", ["ce2e060", "880efb69", "14b9c057", "4b1214fa"])
 def test_all_those_of_later_releases_are_there_too(commit):
     """The file has its constants, and `python_names` of its functions and classes, except torch's."""
     missing = []
@@ -118,7 +118,7 @@ def test_all_those_of_later_releases_are_there_too(commit):
         except AttributeError:
             missing.append(name)
             continue
-        missing += [name + part for part in parts and set(parts) - set(python_names("", value))]
+        missing += [name + part for part in parts and missing_names("", value, parts)]
     assert [one for one in missing if sys.platform == "linux" or not one.endswith("sendmsg_afalg")] == []
 
 

@@ -1,4 +1,4 @@
-"""Annotations mean the same in every Python. From 3.14 on, they are evaluated after their class is complete."""
+"""Annotations mean the same in every Python. From 3.14 on, they are evaluated after their class."""
 
 import ast
 from pathlib import Path

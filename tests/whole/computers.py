@@ -48,7 +48,7 @@ from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import Report
 from p2ptrain.protocol.types import PeerId, Seconds, short
 from tests.whole import network, seal
-from tests.whole.loop import HERE, Process, VirtualLoop
+from tests.whole.loop import HERE, NumberedTask, Process, VirtualLoop
 from tests.whole.worker import Worker
 
 START_DATE = datetime(2026, 1, 1, tzinfo=UTC)
@@ -317,6 +317,7 @@ def simulated(world: World) -> Iterator[World]:
         for module, name, value in (
             (socket, "socket", network.MemorySocket),
             (socket, "socketpair", network.socketpair),
+            (asyncio, "Task", NumberedTask),  # from Python 3.12 on, aiohttp bypasses the loop's factory
             (os, "urandom", lambda size: _rng(world).randbytes(size)),
             (secrets, "token_bytes", lambda size=32: _rng(world).randbytes(size)),
             (secrets, "token_hex", lambda size=32: _rng(world).randbytes(size).hex()),

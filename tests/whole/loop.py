@@ -107,8 +107,14 @@ class Readiness:
         return found
 
 
-class _Task(asyncio.Task):  # type: ignore[type-arg]
-    """Sets of tasks have the same order in every run."""
+class NumberedTask(asyncio.Task):  # type: ignore[type-arg]
+    """A task that knows its process. Sets of these have the same order in every run."""
+
+    def __init__(self, work: Any, *, loop: Any, context: Any = None, **options: Any) -> None:
+        # An eager task takes its first step inside the constructor.
+        self.number = next(loop._numbers)
+        self.process = HERE.get() if context is None else context.get(HERE)
+        super().__init__(work, loop=loop, context=context, **options)
 
     def __hash__(self) -> int:
         return self.number  # type: ignore[no-any-return, attr-defined]
@@ -150,7 +156,7 @@ class VirtualLoop(BaseSelectorEventLoop):
         self._numbers = itertools.count()
         super().__init__(self.readiness)  # type: ignore[call-arg]
         self._clock_resolution = SAME_S
-        self.set_task_factory(self._make_task)  # type: ignore[arg-type]
+        self.set_task_factory(lambda loop, work, **options: NumberedTask(work, loop=loop, **options))
         self.set_exception_handler(_note_failure)
 
     get_debug = staticmethod(bool)
@@ -201,13 +207,6 @@ class VirtualLoop(BaseSelectorEventLoop):
         make = self.tls or super()._make_ssl_transport  # type: ignore[misc]
         return make(*args, **kwargs)
 
-    def _make_task(self, loop: Any, work: Any, context: Any = None) -> "asyncio.Task[Any]":
-        task = _Task.__new__(_Task)
-        task.number = next(self._numbers)
-        task.__init__(work, loop=loop, context=context)  # type: ignore[misc]
-        task.process = HERE.get() if context is None else context.get(HERE)
-        return task
-
     def _run_once(self) -> None:
         """Run until the loop is stopped, instead of for one iteration."""
         ready, timers, readiness = self._ready, self._timers, self.readiness  # type: ignore[attr-defined]
@@ -235,9 +234,7 @@ class VirtualLoop(BaseSelectorEventLoop):
                 if process is None or process.alive:
                     try:
                         context.run(handle._callback, *handle._args)
-                    except (SystemExit, KeyboardInterrupt):
-                        raise
-                    except BaseException as error:  # noqa: BLE001
+                    except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001
                         self.call_exception_handler({"message": f"an error in {handle}", "exception": error})
             if self._stopping:  # type: ignore[attr-defined]
                 return

@@ -330,6 +330,9 @@ class MemorySocket:
         self.network.transmit(self, piece)
         return len(piece)
 
+    def sendmsg(self, buffers: Any) -> int:
+        return self.send(b"".join(buffers))
+
     def recv(self, size: int, flags: int = 0) -> bytes:
         if not self._inbox:
             self._raise_error()

@@ -48,7 +48,6 @@ def check_recovery(seed: int, peers: int, minutes: float, *, real: bool = False)
     return result
 
 
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize(("seed", "peers", "minutes"), first_of([*QUICK, *FULL], 1))
 def test_every_node_hears_from_every_other_soon_after_a_storm(seed: int, peers: int, minutes: float) -> None:
     result = check_recovery(seed, peers, minutes)

@@ -15,7 +15,8 @@ from tests.wine.windows import ROOT, WINE, WINESERVER, environment
 TOOLS = {WINE: "wine wine64", "ld": "binutils", "ip": "iproute2", "micromamba": "micromamba"}
 """Programs, and the packages that have them."""
 
-VERSION = "3.11"
+VERSION = "3.14"
+"""The one that the README installs on Windows."""
 
 
 def missing_tools() -> list[str]:
@@ -60,7 +61,10 @@ def _requirements() -> list[str]:
     """List every package, because pip would resolve them for Linux whatever `--platform` says."""
     pinned = re.findall(r"^\S+==\S+", (ROOT / "constraints.txt").read_text(), re.MULTILINE)
     torch = re.findall(r"torch(?:vision)?==[\d.]+", (ROOT / "README.md").read_text("utf-8"))
-    return sorted({one for one in pinned if not one.startswith("uvloop")} | {*torch, "colorama", "tzdata"})
+    unused = "uv", "uvloop", "backports.zstd"
+    return sorted(
+        {one for one in pinned if one.partition("==")[0] not in unused} | {*torch, "colorama", "tzdata"}
+    )
 
 
 def _libraries(target: Path) -> None:

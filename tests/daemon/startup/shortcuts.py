@@ -36,10 +36,15 @@ def shorten(path, name, seconds):
     setattr(module, name, seconds)
 
 
+def skip_last_collection():
+    if "triton" not in sys.modules:  # it would report all its objects as leaks
+        gc.freeze()
+
+
 # Garbage collection takes a third of a short process's time. The one whose memory is measured keeps it.
 if "tests.net.hardened" not in sys.orig_argv:
     gc.set_threshold(200_000)
-    atexit.register(gc.freeze)
+    atexit.register(skip_last_collection)
 
 if TORCH_PROGRAMS & set(sys.orig_argv) and (address := os.environ.get("TEST_FORK_SERVER")):
     import_module("fork_server").launch(address)
