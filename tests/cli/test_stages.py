@@ -38,7 +38,6 @@ def finishes(home, stage=1):
     return home.until(has_result, f"stage {stage} does not end", 240)
 
 
-@pytest.mark.timeout(900)
 def test_two_members_follow_the_manual(homes, tmp_path, monkeypatch, shorten):
     shorten("daemon.page.server.REFRESH_S", 0.3)
     shorten("daemon.history.BATCH_S", 0.1)
@@ -109,12 +108,10 @@ def last_weights(home, *words):
 
 
 @pytest.mark.thorough
-@pytest.mark.timeout(600)
 def test_the_next_stage_starts_from_what_others_trained_while_the_founder_was_away(homes, tmp_path):
     founder, server, member = homes("founder"), homes("server"), homes("member")
     data = "--data", write_story(tmp_path / "a.txt"), "--share-data", "--yes", "--strategy=diloco"
     founder.found(*data, *TINY, "--tokens=100M", task="text")
-    assert founder.call("config", "set", "training.compile", "false").code == 0
     founder.start()
     assert server.call("join", founder.invite("--role", "issuer"), "--yes").code == 0
     server.start("bootstrap")

@@ -38,6 +38,9 @@ if TYPE_CHECKING:
 PACED = "paced:task"
 """A task that takes up to 200 steps a second, or 40 with `slow_steps`."""
 
+UNCOMPILED = f"{CONFIG}compile = false\n"
+"""Left to itself, a trainer compiles only where steps are slow, and a test there would wait for minutes."""
+
 PATIENCE_S = 60.0
 """Ten times longer than any wait takes on an idle computer."""
 
@@ -177,7 +180,7 @@ class Home(LocalDaemon):
     namespace = ""
     """The network namespace of a forked daemon."""
 
-    def __init__(self, home: Path, config: str = CONFIG) -> None:
+    def __init__(self, home: Path, config: str = UNCOMPILED) -> None:
         super().__init__(home, config)
         self.control = home / "control.json"
 

@@ -86,6 +86,7 @@ def test_a_long_rest_is_no_stall_but_a_hung_step_is():
     assert not pulse.trouble()
     now += 60
     assert "no step" in pulse.trouble()
+    assert not pulse.trouble(is_explained=True), "compiling is called a stall"
     pulse.starve()
     assert "data" in pulse.trouble()
     pulse.beat()

@@ -36,11 +36,12 @@ class Pulse:
     def starve(self) -> None:
         self._is_starved = True
 
-    def trouble(self) -> str:
+    def trouble(self, *, is_explained: bool = False) -> str:
+        """Say why no steps are taken. Slow work that `is_explained`, such as compiling, is no trouble."""
         late_s = self._clock() - self._expected_at
         if self._is_starved and late_s > NOTICEABLE_S:
             return "waiting for data"
-        return "no step for over a minute" if late_s > STALLED_S else ""
+        return "no step for over a minute" if late_s > STALLED_S and not is_explained else ""
 
 
 class WorkClock:

@@ -339,7 +339,8 @@ def _report_activity(send: Callable[[messages.TrainerReply], None], is_watched: 
         _clock()
         warning = next(filter(None, list(activity.warnings.values())), "")
         slowed = tuple(activity.slowed.values())
-        now = messages.TrainerActivity(activity.current(), warning, _pulse.trouble(), slowed)
+        work = activity.current()
+        now = messages.TrainerActivity(work, warning, _pulse.trouble(is_explained=bool(work)), slowed)
         if now.text != said.text or activity.has_waited.is_set():
             activity.has_waited.clear()
             _clock.begin_piece()
@@ -391,6 +392,9 @@ def main() -> int:
             return 1
         send(_crashed(error))
         raise
+    finally:
+        if "triton" in sys.modules:  # it would fill the log with its frozen objects, as leaks
+            gc.unfreeze()
     return 0
 
 
