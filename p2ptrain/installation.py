@@ -52,6 +52,12 @@ ZOO_TASKS = (
 
 TORCH_INDEX = "https://download.pytorch.org/whl/"
 
+_PYTHON = "3.14"
+"""The newest that is tested. Left to itself, uv may take one for which torch has no wheel yet."""
+
+_SERVER = "server"
+"""The folder of the repository from which a server is installed."""
+
 _BACKEND = re.compile(r"cpu|xpu|cu\d+|rocm[\d.]+")
 _REPOSITORY = re.compile(r"https://[a-z0-9][a-z0-9.-]*(:\d+)?(/[\w.~-]+)+", re.ASCII | re.IGNORECASE)
 """Such a URL means the same between double quotes in bash, zsh, cmd and PowerShell."""
@@ -87,7 +93,7 @@ def install_command(
         extras = [*extras, "gpu"]
     what = _requirement(f"git+{source}" if _REPOSITORY.fullmatch(source) else ".", extras)
     backend = "" if system == "macos" else " --torch-backend auto"
-    tool = "pip install" if as_library else f"uv tool install{backend}"
+    tool = "pip install" if as_library else f"uv tool install --python {_PYTHON}{backend}"
     return f"{tool} ." if what == "." else f'{tool} "{what}"'
 
 
@@ -139,7 +145,13 @@ def find_source(record: dict[str, Any], root: Path) -> str:
     if record.get("vcs_info", {}).get("vcs") == "git":
         return public_url(str(record.get("url", "")))
     clone = root if (root / "pyproject.toml").exists() else folder_of(record)
-    return public_url(_remote_of(clone)) if clone else ""
+    return public_url(_remote_of(_top_of(clone))) if clone else ""
+
+
+def _top_of(folder: Path) -> Path:
+    """Return the top of the repository, given that or the server's folder in it."""
+    is_inner = folder.name == _SERVER and not (folder / NAME).is_dir()
+    return folder.parent if is_inner else folder
 
 
 def public_url(remote: str) -> str:
@@ -198,6 +210,13 @@ class Environment(Struct, frozen=True):
         return [extra for extra, library in EXTRAS.items() if library in self.versions]
 
     @property
+    def _repository(self) -> str:
+        """The `place` without the server's folder."""
+        if self.place.startswith("git+"):
+            return self.place.partition("#")[0]
+        return self.place and str(_top_of(Path(self.place)))
+
+    @property
     def backend(self) -> str:
         """The build of torch, such as `cu126`; empty for the one from PyPI."""
         build = self.versions.get("torch", "").partition("+")[2]
@@ -216,7 +235,11 @@ class Environment(Struct, frozen=True):
         """Return the command that adds an extra, and keeps torch and everything else."""
         if self.installer == "uv tool" and self.place:
             return self._uv_tool(self.backend, extras=[extra])
-        return [*self.pip, *self._keep_torch(), *_libraries_of(extra)]
+        if extra != "gpu":
+            return [*self.pip, *self._keep_torch(), *_libraries_of(extra)]
+        if sys.platform == "win32":  # Triton decides the version of torch
+            return [*self.pip, *self._keep_build(), *_libraries_of(extra)]
+        return [*self.pip, *self._keep_torch(), "torch"]  # here Triton is among torch's own requirements
 
     def update(self) -> list[list[str]]:
         """Return the commands that install p2ptrain again from `place`, with any new dependencies."""
@@ -235,10 +258,12 @@ class Environment(Struct, frozen=True):
         names = ["torch", *(["torchvision"] if "torchvision" in self.versions else [])]  # built as a pair
         if self.installer == "uv tool" and self.place:
             return self._uv_tool(backend, *names)
+        paired = _libraries_of("gpu") if "gpu" in self.extras else []
+        wanted = [next((one for one in paired if one.startswith(f"{name}==")), name) for name in names]
         if self.installer in ("pip", "pipx"):
             where = ["--index-url", TORCH_INDEX + index] if index else []
-            return [*self.pip, "--force-reinstall", *where, *names]
-        return [*self.pip, *_uv_options(backend, names), *names]
+            return [*self.pip, "--force-reinstall", *where, *wanted]
+        return [*self.pip, *_uv_options(backend, names), *wanted]
 
     def _uv_tool(self, backend: str, *again: str, extras: Sequence[str] = ()) -> list[str]:
         what = _requirement(self.place, [*self.extras, *extras])
@@ -248,9 +273,13 @@ class Environment(Struct, frozen=True):
         """Pin a GPU build. Otherwise a newer torchvision brings PyPI's torch, on Windows one for CPUs."""
         version = self.versions.get("torch", "")
         pin = [f"torch=={version}"] if "+" in version and self.backend != "cpu" else []
+        return [*self._keep_build(), *pin]
+
+    def _keep_build(self) -> list[str]:
+        """Return the options that find torch where the installed build came from."""
         if self.installer in ("uv tool", "uv pip"):
-            return [*_uv_options(self.backend, ()), *pin]
-        return [*(["--extra-index-url", TORCH_INDEX + self.backend] if self.backend else []), *pin]
+            return _uv_options(self.backend, ())
+        return ["--extra-index-url", TORCH_INDEX + self.backend] if self.backend else []
 
 
 def installer_of(prefix: Path) -> Installer:
@@ -275,6 +304,8 @@ def environment(
     if vcs.get("vcs") == "git":
         revision = vcs.get("requested_revision")
         place = f"git+{record.get('url', '')}{f'@{revision}' if revision else ''}"
+        if subdirectory := record.get("subdirectory"):
+            place += f"#subdirectory={subdirectory}"
     path = [str(libraries)] if libraries else sys.path
     versions = {
         name: found.version
@@ -282,7 +313,8 @@ def environment(
         if (found := next(iter(metadata.distributions(name=name, path=path)), None))
     }
     editable = ["--editable"] if record.get("dir_info", {}).get("editable") else []
-    options = (*_added_with(prefix), *editable)
+    python = f"{sys.version_info.major}.{sys.version_info.minor}"
+    options = ("--python", python, *_added_with(prefix), *editable)
     return Environment(installer_of(prefix), sys.executable, prefix.name, place, versions, options)
 
 

@@ -189,6 +189,11 @@ def wrap(text: str, prefix: str, width: int) -> list[str]:
 
 def report_error(error: BaseException) -> int:
     """Print an error and return its exit code."""
+    if isinstance(error, ModuleNotFoundError):
+        from p2ptrain import _server_install
+
+        if _server_install.is_server_install():
+            error = _server_install.missing_library(str(error.name))
     match error:
         case click.ClickException():
             context = isinstance(error, click.UsageError) and error.ctx

@@ -93,6 +93,7 @@ def _show_line_for_home(config: Config, code: PairingCode) -> None:
     click.echo(
         f'  p2ptrain publish --server "{line}"' if "[" in line else f"  p2ptrain publish --server {line}"
     )
+    say("if there is no swarm yet, give the same --server to `p2ptrain start`")
     if not (is_named or is_public_address(best)):
         say(
             f"{parse_address(best).host} is not public: put this server's public address or name in its place"

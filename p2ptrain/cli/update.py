@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 import p2ptrain
 from p2ptrain import installation as installed
+from p2ptrain._server_install import is_server_install
 from p2ptrain.cli.context import daemon_status, pass_home
 from p2ptrain.cli.options import yes_option
 from p2ptrain.cli.output import say
@@ -58,13 +59,13 @@ def installation(
     if vcs.get("vcs") == "git":
         check = "git", "ls-remote", str(source.get("url", "")), vcs.get("requested_revision", "HEAD")
         return Installation(f"{method}, at {vcs['commit_id'][:7]}", check, last, *first)
-    if not found.place or not (Path(found.place) / ".git").exists():
-        steps = replace(found, place="FOLDER").update()
+    if not found.place or not (Path(found._repository) / ".git").exists():
+        steps = replace(found, place="FOLDER/server" if is_server_install() else "FOLDER").update()
         raise P2PTrainError(
             f"p2ptrain was installed by {method}, but not from a clone that still exists",
             f"get a newer version from the same source, then run: {shell_line(steps[-1])}",
         )
-    git = ("git", "-C", found.place)
+    git = ("git", "-C", found._repository)
     return Installation(method, (*git, "fetch", "--dry-run"), last, (*git, "pull", "--ff-only"))
 
 

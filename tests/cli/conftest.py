@@ -10,4 +10,5 @@ from tests.daemon.conftest import (  # noqa: F401
     shorten,
     slow_steps,
 )
+from tests.daemon.server import server  # noqa: F401
 from tests.net.web_site import site  # noqa: F401

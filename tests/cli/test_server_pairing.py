@@ -2,8 +2,6 @@
 
 import re
 import socket
-import subprocess
-import sys
 from typing import Any
 from unittest.mock import Mock
 
@@ -11,7 +9,6 @@ import pytest
 from msgspec.structs import replace
 
 from p2ptrain.cli import publish as publishing
-from p2ptrain.cli.pair_server import is_waiting
 from p2ptrain.daemon.public.servers import CODE_LIFE, ServerList
 from p2ptrain.daemon.public.unpaired import unpaired_options
 from p2ptrain.daemon.storage.home import Home as HomeFolder
@@ -20,37 +17,10 @@ from p2ptrain.net.members.invite import EntryPoint, decode_invite
 from p2ptrain.net.members.server_pairing import PairingCode
 from p2ptrain.protocol.manifest import Manifest
 from tests.daemon.conftest import MakeHome
-from tests.daemon.helpers import PACED, Home, fork, free_port, until
+from tests.daemon.helpers import PACED, Home, until
+from tests.daemon.server import Server
 
 CODE = PairingCode(bytes(16)).encode()
-
-
-class Server(Home):
-    """A home with two free ports, since other tests may use the usual ones."""
-
-    def prepare(self) -> "Server":
-        self.port, self.page_port = free_port(), free_port()
-        while self.page_port == self.port:
-            self.page_port = free_port()
-        self.place = f"127.0.0.1:{self.port}"
-        self.ports = "--port", str(self.port), "--page-port", str(self.page_port)
-        return self
-
-    def wait_with(self, *words: str) -> None:
-        with self._marked(), (self.home / "start.log").open("ab") as log:
-            if sys.platform == "linux":
-                self._process = fork(self.home, *words, out=log, err=log)
-            else:
-                command = sys.executable, "-m", "p2ptrain", "--home", self.home, *words
-                self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-        until(lambda: is_waiting(HomeFolder(self.home)) or self.refresh(), "the server does not start")
-
-
-@pytest.fixture
-def server(tmp_path):
-    made = Server(tmp_path / "server").prepare()
-    yield made
-    made.end()
 
 
 @pytest.fixture

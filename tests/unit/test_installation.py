@@ -1,7 +1,9 @@
 """Install lines for newcomers, and commands that change this copy without breaking it."""
 
+import re
 import shlex
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -22,6 +24,7 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.trainer.libraries import check_installed
 
+ROOT = Path(__file__).parents[2]
 SOURCE = "https://example.org/ana/p2ptrain"
 GPU = {"torch": "2.13.0+cu126", "torchvision": "0.28.0+cu126", "matplotlib": "3.9"}
 
@@ -50,12 +53,14 @@ def test_the_install_line_names_the_source_the_extras_and_the_back_end():
         "uv",
         "tool",
         "install",
+        "--python",
+        "3.14",
         "--torch-backend",
         "auto",
         f"p2ptrain[gpu,models] @ git+{SOURCE}",
     ]
     assert install_command("linux") == install_command("windows")
-    assert install_command("macos", ["models"]) == 'uv tool install ".[models]"'
+    assert install_command("macos", ["models"]) == 'uv tool install --python 3.14 ".[models]"'
     assert (
         install_command("linux", source=SOURCE, as_library=True) == f'pip install "p2ptrain @ git+{SOURCE}"'
     )
@@ -65,7 +70,7 @@ def test_the_install_line_names_the_source_the_extras_and_the_back_end():
 
 @pytest.mark.parametrize("tail", ['"; id', "$(id)", "`id`", "%PATH%", "!!", " --with x", "\n"])
 def test_a_founders_text_never_reaches_the_shell(tail):
-    assert install_command("macos", source=SOURCE + tail) == "uv tool install ."
+    assert install_command("macos", source=SOURCE + tail) == "uv tool install --python 3.14 ."
 
 
 @pytest.mark.parametrize(
@@ -109,10 +114,11 @@ def test_a_uv_tool_keeps_its_extras_its_additions_and_its_torch(tmp_path: Path):
     added = '{name="p2ptrain"}, {name="birds", specifier=">=2"}, {name="n", git="https://x.org/n?rev=v1"}'
     (tmp_path / "uv-receipt.toml").write_text(f"[tool]\nrequirements = [{added}]\n")
     found = environment(tmp_path, {"url": SOURCE, "vcs_info": {"vcs": "git"}}, tmp_path)
-    kept = ["--torch-backend", "cu126", "--with", "birds>=2", "--with", "n @ git+https://x.org/n@v1"]
+    kept = ["--torch-backend", "cu126", "--python", f"3.{sys.version_info.minor}"]
+    kept += ["--with", "birds>=2", "--with", "n @ git+https://x.org/n@v1"]
     both = f"p2ptrain[models,report] @ git+{SOURCE}"
     assert found.add_extra("models") == ["uv", "tool", "install", *kept, both]
-    assert found.update()[0][-7:] == [*kept, f"p2ptrain[report] @ git+{SOURCE}"]
+    assert found.update()[0][-9:] == [*kept, f"p2ptrain[report] @ git+{SOURCE}"]
     repair = " ".join(found.replace_torch("auto", "cu130"))
     assert all(part in repair for part in ("package torchvision", "backend auto", "birds", "[report]"))
 
@@ -146,3 +152,51 @@ def test_windows_lines_suit_cmd_and_powershell(monkeypatch):
         windows.setattr(sys, "platform", "win32")
         line = shell_line([r"C:\A B\python.exe", "-m", "peft>=1", r"C:\p[models,zoo]"])
     assert line == r'C:\"A B\python.exe" -m "peft>=1" "C:\p[models,zoo]"'
+
+
+@pytest.mark.parametrize("installer", ["pip", "pipx", "uv pip"])
+def test_on_windows_hints_keep_torch_at_tritons_version(installer, monkeypatch):
+    without = Environment(installer, "python", versions={"torch": "2.16.0+cu130"})
+    paired = replace(without, versions={"torch": "2.14.1", "triton_windows": "3.8.0"})
+    with monkeypatch.context() as system:
+        system.setattr(sys, "platform", "win32")
+        commands = without.add_extra("gpu"), paired.replace_torch("cu130", "cu130")
+        system.setattr(sys, "platform", "linux")
+        on_linux = without.add_extra("gpu")
+    for words in commands:
+        assert [word for word in words if word.startswith("torch=")] == ["torch==2.14.*"]
+        assert any(word.endswith("cu130") for word in words)
+    assert "triton-windows" not in str(on_linux)
+
+
+def test_a_server_knows_its_repository_and_stays_small_in_an_update(tmp_path: Path):
+    for name in (".git", "server"):
+        (tmp_path / name).mkdir()
+    (tmp_path / ".git" / "config").write_text(f'[remote "origin"]\n\turl = {SOURCE}\n')
+    cloned = {"url": (tmp_path / "server").as_uri(), "dir_info": {}}
+    assert find_source(cloned, tmp_path / "lib") == SOURCE
+    assert environment(tmp_path, cloned, tmp_path).update()[-1][-1] == str(tmp_path / "server")
+    remote = {"url": SOURCE, "vcs_info": {"vcs": "git"}, "subdirectory": "server"}
+    assert environment(tmp_path, remote, tmp_path).update()[-1][-1].endswith("#subdirectory=server")
+
+
+def project(folder):
+    return tomllib.loads((ROOT / folder / "pyproject.toml").read_text("utf-8"))["project"]
+
+
+def test_the_server_needs_some_of_the_same_libraries_and_no_torch():
+    whole, server = project("."), project("server")
+    assert set(server["dependencies"]) < set(whole["dependencies"])
+    assert server["requires-python"] == whole["requires-python"]
+    assert [any(one.startswith("torch") for one in each["dependencies"]) for each in (whole, server)] == [
+        True,
+        False,
+    ]
+
+
+def test_every_line_for_uv_names_the_newest_tested_python():
+    newest = max(one.split()[-1] for one in project(".")["classifiers"] if ":: 3." in one)
+    pages = "\n".join(page.read_text("utf-8") for page in (ROOT / "README.md", *ROOT.glob("docs/**/*.md")))
+    lines = [*re.findall(r"uv tool install [^`\n]*", pages), *map(install_command, installation.SYSTEMS)]
+    assert [line for line in lines if f"--python {newest} " not in line] == []
+    assert install_command("windows") in pages

@@ -1,0 +1,38 @@
+"""A server for tests to pair with."""
+
+import subprocess
+import sys
+
+import pytest
+
+from p2ptrain.cli.pair_server import is_waiting
+from p2ptrain.daemon.storage.home import Home as HomeFolder
+from tests.daemon.helpers import Home, fork, free_port, until
+
+
+class Server(Home):
+    """A home with two free ports, since other tests may use the usual ones."""
+
+    def prepare(self) -> "Server":
+        self.port, self.page_port = free_port(), free_port()
+        while self.page_port == self.port:
+            self.page_port = free_port()
+        self.place = f"127.0.0.1:{self.port}"
+        self.ports = "--port", str(self.port), "--page-port", str(self.page_port)
+        return self
+
+    def wait_with(self, *words: str) -> None:
+        with self._marked(), (self.home / "start.log").open("ab") as log:
+            if sys.platform == "linux":
+                self._process = fork(self.home, *words, out=log, err=log)
+            else:
+                command = sys.executable, "-m", "p2ptrain", "--home", self.home, *words
+                self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        until(lambda: is_waiting(HomeFolder(self.home)) or self.refresh(), "the server does not start")
+
+
+@pytest.fixture
+def server(tmp_path):
+    made = Server(tmp_path / "server").prepare()
+    yield made
+    made.end()
