@@ -19,7 +19,8 @@ STATE_CHARS = 7
 
 @click.command(
     epilog="\b\nExamples:\n  p2ptrain doctor\n  p2ptrain doctor --json bug.json\n\n"
-    "The JSON file is safe to share: it contains no keys, invites or public addresses."
+    "The JSON file is safe to share: it contains no keys, invites or public addresses. "
+    "`p2ptrain bench gpu` also trains on the GPU, and checks its results."
 )
 @json_option
 @pass_home
@@ -27,14 +28,14 @@ def doctor(home: Home, json_file: str | None) -> None:
     """Check this computer and its settings for problems, and the network too if the daemon is running."""
     from p2ptrain.daemon.doctor import diagnose, examine
 
-    with waiting("checking torch, files and the network (up to 10 s)"):
+    with waiting("checking files, the network and torch, which can be slow to load"):
         findings = examine(home)
     if json_file is not None:
         write_json(diagnose(findings), json_file)
     else:
         width = min(shutil.get_terminal_size().columns, WRAP_WIDTH_MAX)
         click.echo("\n".join(line for finding in findings for line in format_finding(finding, width)))
-        click.echo(summary(findings))
+        click.echo("\n".join(wrap(summary(findings), "", width)))
     if any(finding.state == "failure" for finding in findings):
         raise click.exceptions.Exit(Exit.FAILED)
 
@@ -52,8 +53,11 @@ def format_finding(finding: Finding, width: int) -> list[str]:
 
 def summary(findings: tuple[Finding, ...]) -> str:
     count = {state: sum(finding.state == state for finding in findings) for state in GLYPHS}
-    verdict = "something is broken" if count["failure"] else "nothing is broken"
+    unchecked = ", ".join(finding.name for finding in findings if finding.state == "skipped")
+    verdict = "nothing is broken in what was checked" if unchecked else "nothing is broken"
+    if count["failure"]:
+        verdict = "something is broken"
     return (
         f"{verdict}: {count['ok']} ok, {plural(count['warning'], 'warning')}, {count['failure']} failed, "
-        f"{count['skipped']} skipped"
+        f"{count['skipped']} skipped{unchecked and f' ({unchecked})'}"
     )

@@ -10,13 +10,14 @@ from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import click
 import msgspec
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.cli.doctor import GLYPHS, format_finding
+from p2ptrain.cli.doctor import GLYPHS, format_finding, summary
 from p2ptrain.control.api import Endpoint, Finding
 from p2ptrain.daemon import doctor
 from p2ptrain.daemon.doctor import computer, network, redact
@@ -151,16 +152,37 @@ def test_a_missing_task_and_missing_data_are_failures(tmp_path: Path) -> None:
 
 
 def test_a_hung_probe_times_out_and_keeps_its_partial_result(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(graphics, "PROBE_TIMEOUT_S", 4.0)  # Python must start in this time
+    monkeypatch.setattr(graphics, "PROBE_TIMEOUT_S", 1.0)
     line = msgspec.json.encode(ProbeResult(ProbeStage.TASK, "2.13.0", chosen=CPU, task_version="1")).decode()
     hanging = f"import time; print({line!r}, flush=True); time.sleep(60)"
     found = TorchProbe(ProbeRequest(), (sys.executable, "-c", hanging)).finish()
     manifest = Manifest(name="x", task="x")
     assert computer.task(manifest, found).state == "ok"
     assert computer.data(found).state == "skipped"
-    monkeypatch.setattr(graphics, "PROBE_TIMEOUT_S", 0.1)
-    silent = TorchProbe(ProbeRequest(), (sys.executable, "-c", "import time; time.sleep(60)")).finish()
-    assert graphics.gpu(GraphicsCards(), silent).state == "skipped"
+
+
+def test_a_torch_that_never_answers_is_no_all_clear() -> None:
+    silent = TorchProbe(ProbeRequest(), (sys.executable, "-c", "import time; time.sleep(60)"), 0.1).finish()
+    assert_problem(graphics.gpu(GraphicsCards(), silent), "failure", "not checked")
+
+
+def test_a_slow_torch_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(graphics, "PROBE_TIMEOUT_S", 0.5)
+    slow = f"import time; time.sleep(1.5); print({msgspec.json.encode(WITHOUT).decode()!r})"
+    assert TorchProbe(ProbeRequest(), (sys.executable, "-c", slow)).finish() == WITHOUT
+
+
+def test_a_driver_that_hangs_is_not_taken_for_no_gpu(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr("shutil.which", lambda name: name)
+    monkeypatch.setattr("subprocess.run", Mock(side_effect=subprocess.TimeoutExpired("nvidia-smi", 3)))
+    assert_problem(graphics.gpu(graphics.find_cards(tmp_path), WITHOUT), "failure", "not checked")
+
+
+def test_the_verdict_names_what_was_not_checked() -> None:
+    sound, unknown = Finding("disk", "ok", ""), Finding("data", "skipped", "")
+    assert summary((sound,)).startswith("nothing is broken: ")
+    assert summary((sound, unknown)).startswith("nothing is broken in what was checked")
+    assert summary((sound, unknown)).endswith("1 skipped (data)")
 
 
 # -- the user's files ---

@@ -7,6 +7,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from p2ptrain import __version__
+from p2ptrain._server_install import is_server_install
 from p2ptrain.control import _build
 from p2ptrain.control.api import SCHEMA, Finding, Status
 from p2ptrain.control.client import Client
@@ -44,12 +45,12 @@ class Diagnosis(Struct, frozen=True):
 
 
 def examine(home: Home) -> tuple[Finding, ...]:
-    """Run all checks. This takes up to 10 s, mostly to import torch and to query members."""
+    """Run all checks. This takes about 10 s, or as long as torch needs to load."""
     config_found, config = computer.settings(home.config)
     daemon, client, status = _daemon(home)
     identity, here = computer.identity(home.identity)
     folder, manifest, membership = _swarm(home, status, here)
-    serves = status is not None and status.node.state == "serving"
+    serves = is_server_install() or (status is not None and status.node.state == "serving")
     probe = None if serves else TorchProbe(_probe_request(config, manifest, folder))
     try:
         found = [
@@ -100,12 +101,16 @@ def _shortened(match: re.Match[str]) -> str:
 
 
 def _daemon(home: Home) -> tuple[Finding, Client | None, Status | None]:
+    from p2ptrain.daemon.public.unpaired import WAITING  # that module imports this package
+
     if not home.control.exists():
         return skipped("daemon", "not running; run `p2ptrain start` to include the peer checks"), None, None
     try:
         client = Client(home.control)
         status = client.status()
     except ControlError as error:
+        if error.message == WAITING:
+            return warning("daemon", error.message, error.hint), None, None
         return broken("daemon", error), None, None
     summary = f"pid {status.pid}, {status.node.state}: {status.node.reason}"
     if status.node.state == "recovering":

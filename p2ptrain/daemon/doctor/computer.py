@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from p2ptrain import __version__, _machine
+from p2ptrain._server_install import is_server_install
 from p2ptrain.control.api import Finding
 from p2ptrain.control.formatting import human_seconds
 from p2ptrain.daemon.doctor import network
@@ -52,12 +53,12 @@ def versions(python: tuple[int, ...] = sys.version_info[:3]) -> Finding:
     try:
         torch = version("torch")
     except PackageNotFoundError:
-        torch = "missing"
+        torch = "left out on a server" if is_server_install() else "missing"
     python_version = ".".join(map(str, python))
     seen = f"Python {python_version}, p2ptrain {__version__}, torch {torch}"
     if python < PYTHON_MIN:
         return failure(
-            "versions", f"{seen}: this Python has a TLS vulnerability", "install Python 3.11.5 or newer"
+            "versions", f"{seen}: this Python has a TLS vulnerability", "install Python 3.11.5 to 3.14"
         )
     if torch == "missing":
         return failure("versions", seen, "reinstall p2ptrain, which includes torch")
@@ -256,7 +257,7 @@ def _device(config: Config) -> str:
     if config.training.device in ("auto", "cpu"):
         return ""
     found = TorchProbe(ProbeRequest(config.training.device)).finish()
-    return "" if found.chosen else found.trouble
+    return "" if found.chosen else found.trouble or "not checked: torch did not answer in time"
 
 
 def _listen(config: Config) -> str:

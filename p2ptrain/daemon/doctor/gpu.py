@@ -8,14 +8,16 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from threading import Thread
 
 import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
 from p2ptrain import _system
+from p2ptrain._polling import POLL_INTERVAL_S
 from p2ptrain.control.api import Finding
-from p2ptrain.daemon.doctor.findings import failure, ok, skipped, warning
+from p2ptrain.daemon.doctor.findings import failure, ok, warning
 from p2ptrain.installation import environment, shell_line
 from p2ptrain.protocol.limits import GIB
 from p2ptrain.protocol.types import Seconds, clean
@@ -40,9 +42,15 @@ CUDA_12, CUDA_13, ROCM = "cu126", "cu130", "rocm7.2"
 _WSL = Path("/usr/lib/wsl/lib/nvidia-smi")
 
 PROBE_TIMEOUT_S: Seconds = 8.0
-"""Counted from the probe's start. Importing torch takes 1 to 3 s (measured), longer from a cold disk."""
+"""For the task's data, which may have to be downloaded. It counts from the probe's last answer."""
+
+_TORCH_TIMEOUT_S: Seconds = 300.0
+"""For torch, its devices and the task. Importing torch takes 1 to 3 s (measured), but the first time a virus
+scanner may read its gigabytes."""
 
 ERROR_CHARS_MAX = 300
+
+_ASK_AGAIN = "try again when the computer is idle; if it recurs, restart the computer or update the driver"
 
 
 class GraphicsCards(Struct, frozen=True):
@@ -53,6 +61,7 @@ class GraphicsCards(Struct, frozen=True):
         driver: the NVIDIA driver's version, or empty if none responds.
         cuda: the newest CUDA version that the driver supports.
         is_old: whether the best GPU is older than Turing. Its driver may support a CUDA that it does not.
+        is_silent: whether NVIDIA's driver is installed, but did not answer in time.
     """
 
     nvidia: bool = False
@@ -60,15 +69,18 @@ class GraphicsCards(Struct, frozen=True):
     driver: str = ""
     cuda: str = ""
     is_old: bool = False
+    is_silent: bool = False
 
 
 def find_cards(pci: Path = PCI, kfd: Path = KFD) -> GraphicsCards:
     """Query the system and the NVIDIA driver, which takes 0.1 s."""
-    driver, cuda = read_driver(_ask_driver())
-    listed = _ask_driver("--query-gpu=compute_cap", "--format=csv,noheader") if driver else ""
+    answer = _ask_driver()
+    driver, cuda = read_driver(answer or "")
+    listed = (driver and _ask_driver("--query-gpu=compute_cap", "--format=csv,noheader")) or ""
     capabilities = [tuple(map(int, one)) for one in re.findall(r"^(\d+)\.(\d+)\s*$", listed, re.MULTILINE)]
     is_nvidia = bool(driver) or "0x10de" in _display_vendors(pci)
-    return GraphicsCards(is_nvidia, kfd.exists(), driver, cuda, max(capabilities, default=TURING) < TURING)
+    is_old = max(capabilities, default=TURING) < TURING
+    return GraphicsCards(is_nvidia, kfd.exists(), driver, cuda, is_old, is_silent=answer is None)
 
 
 def is_left_idle(cards: GraphicsCards, torch: Path | None = None) -> bool:
@@ -149,7 +161,7 @@ def _probe_failed(cards: GraphicsCards, found: ProbeResult) -> Finding:
     if found.trouble:
         return failure("gpu", f"torch does not run: {found.trouble}", reinstall(cards=cards))
     what = "torch" if found.stage is ProbeStage.BEGUN else "the GPU's driver"
-    return skipped("gpu", f"{what} did not answer in time; the computer may be busy")
+    return failure("gpu", f"not checked: {what} did not answer in time", _ASK_AGAIN)
 
 
 def _check_memory(found: ProbeResult) -> Finding:
@@ -166,6 +178,8 @@ def _check_memory(found: ProbeResult) -> Finding:
 def _unused(cards: GraphicsCards, found: ProbeResult) -> Finding:
     """Explain why training runs on the CPU."""
     seen = f"training on the {found.chosen}"
+    if cards.is_silent:
+        return failure("gpu", f"not checked: NVIDIA's driver did not answer in time; {seen}", _ASK_AGAIN)
     if cards.nvidia and not cards.driver:
         return failure(
             "gpu", f"an NVIDIA GPU without its driver; {seen}", "install NVIDIA's driver, and restart"
@@ -195,7 +209,8 @@ def _major(version: str) -> int:
     return int(head) if head.isdecimal() else 0
 
 
-def _ask_driver(*options: str) -> str:
+def _ask_driver(*options: str) -> str | None:
+    """Return what `nvidia-smi` prints: nothing if it cannot be run, and None if it hangs."""
     program = shutil.which("nvidia-smi") or (str(_WSL) if _WSL.exists() else "")
     if not program:
         return ""
@@ -208,7 +223,9 @@ def _ask_driver(*options: str) -> str:
             errors="replace",
             creationflags=_system.NO_WINDOW,
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except subprocess.TimeoutExpired:
+        return None
+    except OSError:
         return ""
     return done.stdout
 
@@ -226,7 +243,10 @@ def _display_vendors(pci: Path) -> set[str]:
 
 
 class TorchProbe:
-    """A running child process that inspects torch, the devices, the task and its data."""
+    """A running child process that inspects torch, the devices, the task and its data.
+
+    It waits for all but the data. `timeout_s` sets one limit for everything instead.
+    """
 
     def __init__(
         self,
@@ -234,7 +254,10 @@ class TorchProbe:
         command: tuple[str, ...] = (sys.executable, "-m", "p2ptrain.trainer.process.probe"),
         timeout_s: Seconds | None = None,
     ) -> None:
-        self._deadline = time.monotonic() + (timeout_s or PROBE_TIMEOUT_S)
+        self._has_one_limit = bool(timeout_s)
+        self._deadline = time.monotonic() + (timeout_s or _TORCH_TIMEOUT_S)
+        self._found = ProbeResult()
+        self._errors = b""
         self._process = subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE
         )
@@ -243,22 +266,35 @@ class TorchProbe:
             self._process.stdin.write(msgspec.json.encode(wanted))
             self._process.stdin.close()
         self._process.stdin = None
+        self._readers = [Thread(target=one, daemon=True) for one in (self._read_results, self._read_errors)]
+        for reader in self._readers:
+            reader.start()
 
     def finish(self) -> ProbeResult:
         """Wait for the result. If the probe crashes or times out, return what it found so far."""
         try:
-            out, err = self._process.communicate(timeout=max(0.0, self._deadline - time.monotonic()))
-            late = False
-        except subprocess.TimeoutExpired:
+            while (code := self._process.poll()) is None and time.monotonic() < self._deadline:
+                time.sleep(POLL_INTERVAL_S)
+        finally:
             self._process.kill()
-            out, err = self._process.communicate()
-            late = True
-        found = ProbeResult()
-        for line in out.splitlines():
-            found = msgspec.json.decode(line, type=ProbeResult)
-        if late or self._process.returncode == 0:
-            return found
-        return _with_error(found, _last_line(err, self._process.returncode))
+            self._process.wait()
+        for reader in self._readers:
+            reader.join(PROBE_TIMEOUT_S)  # a child of the probe may hold its pipes
+        return _with_error(self._found, _last_line(self._errors, code)) if code else self._found
+
+    def _read_results(self) -> None:
+        assert self._process.stdout is not None
+        with self._process.stdout as lines:
+            for line in lines:
+                with contextlib.suppress(ValueError):  # something printed while Python started
+                    self._found = msgspec.json.decode(line, type=ProbeResult)
+                if self._found.stage >= ProbeStage.TASK and not self._has_one_limit:
+                    self._deadline = time.monotonic() + PROBE_TIMEOUT_S
+
+    def _read_errors(self) -> None:
+        assert self._process.stderr is not None
+        with self._process.stderr as errors:
+            self._errors = errors.read()
 
 
 def _with_error(found: ProbeResult, message: str) -> ProbeResult:
