@@ -14,6 +14,12 @@ from p2ptrain.trainer.process import messages
 T = TypeVar("T")
 
 
+class Failure(msgspec.Struct, frozen=True):
+    """Sent in place of any message. No other has a field of this name."""
+
+    failure: str
+
+
 class BaselinePipe:
     """Either end of the connection to a process that trains a baseline."""
 
@@ -36,9 +42,15 @@ class BaselinePipe:
         self._writing.write(messages.frame(value))
         self._writing.flush()
 
+    def fail(self, reason: str) -> None:
+        """Make the other end raise P2PTrainError."""
+        self.send(Failure(reason))
+
     def each(self, kind: type[T]) -> Iterator[T]:
         """Yield messages until the other end is gone."""
         while (body := messages.read_body(self._reading)) is not None:
+            with contextlib.suppress(msgspec.ValidationError):
+                raise P2PTrainError(msgspec.msgpack.decode(body, type=Failure).failure)
             yield msgspec.msgpack.decode(body, type=kind)
 
     def receive(self, kind: type[T]) -> T:

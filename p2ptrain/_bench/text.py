@@ -1,8 +1,8 @@
 """Compares the speed and memory of language model training with those of a plain PyTorch loop.
 
-The plain loop takes turns with the loop of `task run`, and then with daemons. All their overhead counts.
-A CPU's speed drifts by more than they differ, so there the turns last half a second. A GPU would work on
-while its process is suspended, so its daemons train without a break, before a last turn of the plain loop.
+The plain loop is compared with the loop of `task run`, and then with daemons. All their overhead counts.
+A CPU's speed drifts by more than they differ, so there they take turns of half a second. On a GPU they run
+one after the other, since each tunes itself to all of its memory.
 """
 
 import contextlib
@@ -21,6 +21,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from p2ptrain import _machine
+from p2ptrain._bench.expected import Expected, expected_of
 from p2ptrain._bench.local_swarm import CONFIG, LocalDaemon, folder_of, sigterm_as_interrupt
 from p2ptrain._bench.pipe import BaselinePipe
 from p2ptrain._bench.text_loops import TextProfile, TextTurn
@@ -90,7 +91,10 @@ class TextSpeed(Struct, frozen=True, kw_only=True):
 
 
 class TextBenchmark(Struct, frozen=True, kw_only=True):
-    """daemon: None if it was left out. home_bytes: a daemon's folder at its largest. See `TextProfile`."""
+    """daemon: None if it was left out. home_bytes: a daemon's folder at its largest. See `TextProfile`.
+
+    planned: what the plan expected here; then, for a GPU that it knows, what it computes from the name.
+    """
 
     about: str
     system: str
@@ -102,6 +106,7 @@ class TextBenchmark(Struct, frozen=True, kw_only=True):
     loss_error: float
     cosine: float
     agrees_with_cpu: bool
+    planned: tuple[Expected, ...] = ()
 
 
 def measure(folder: Path, workload: TextWorkload, progress: OnProgress = silent) -> TextBenchmark:
@@ -113,17 +118,21 @@ def measure(folder: Path, workload: TextWorkload, progress: OnProgress = silent)
         members = [LocalDaemon(folder / f"peer{slot}", config) for slot in range(workload.members)]
         progress("preparing the text")
         setup, about = _create_swarm(members[0], workload, folder, threads)
-        with contextlib.ExitStack() as loops:
-            progress("tuning p2ptrain's loop, which can take some minutes")
-            ours, our_profile = start_loops(loops, "ours", setup, workload.members)
-            progress("tuning and compiling the plain loop, which can take some minutes")
-            plain, profile = start_loops(stack, "plain", setup, workload.members)
-            progress(f"{workload.rounds} turns of each loop")
-            turns = [_turns(plain, ours, workload) for _ in range(workload.rounds)]
+        plain: Loops = {}
+        if workload.is_sliced:
+            with contextlib.ExitStack() as loops:
+                ours, our_profile = _tuned(loops, "ours", setup, workload, progress)
+                plain, profile = _tuned(stack, "plain", setup, workload, progress)
+                turns = [_turns(plain, ours, workload) for _ in range(workload.rounds)]
+        else:
+            our_turns, our_profile = _timed_alone("ours", setup, workload, progress)
+            plain_turns, profile = _timed_alone("plain", setup, workload, progress)
+            turns = [list(pair) for pair in zip(plain_turns, our_turns, strict=True)]
         ratio = median(_rate(own) / _rate(theirs) for theirs, own in turns)
         daemon, home_bytes = None, 0
         if workload.steps:
-            own, theirs, choices, home_bytes = _train_daemons(members, plain, workload, setup, progress)
+            own, beside, choices, home_bytes = _train_daemons(members, plain, workload, setup, progress)
+            theirs = beside or _mean([one for one, _ in turns])
             daemon = _speed([own], _rate(own) / _rate(theirs), profile, choices)
     progress("checking the results against the CPU's")
     with contextlib.ExitStack() as stack:
@@ -140,7 +149,26 @@ def measure(folder: Path, workload: TextWorkload, progress: OnProgress = silent)
         loss_error=checked.loss_error,
         cosine=checked.cosine,
         agrees_with_cpu=checked.loss_error <= LOSS_ERROR_MAX and checked.cosine >= COSINE_MIN,
+        planned=expected_of(folder_of(members[0]).manifest()) if workload.members == 1 else (),
     )
+
+
+def _tuned(
+    stack: contextlib.ExitStack, kind: str, setup: Setup, workload: TextWorkload, progress: OnProgress
+) -> tuple[Loops, TextProfile]:
+    name = "the plain loop" if kind == "plain" else "p2ptrain's loop"
+    progress(f"tuning {name}, which can take some minutes")
+    started = start_loops(stack, kind, setup, workload.members)
+    progress(f"timing {name}")
+    return started
+
+
+def _timed_alone(
+    kind: str, setup: Setup, workload: TextWorkload, progress: OnProgress
+) -> tuple[list[TextTurn], TextProfile]:
+    with contextlib.ExitStack() as stack:
+        loops, profile = _tuned(stack, kind, setup, workload, progress)
+        return [take_turn(loops, workload.seconds) for _ in range(workload.rounds)], profile
 
 
 def _config(workload: TextWorkload, threads: int) -> str:
@@ -191,8 +219,6 @@ def take_turn(loops: Loops, seconds: Seconds) -> TextTurn:
 
 
 def _turns(plain: Loops, ours: Loops, workload: TextWorkload) -> list[TextTurn]:
-    if not workload.is_sliced:
-        return [take_turn(loops, workload.seconds) for loops in (plain, ours)]
     with ThreadPoolExecutor(2) as threads, alternating(list(plain), list(ours)):
         return [_halved(one) for one in threads.map(take_turn, (plain, ours), [2 * workload.seconds] * 2)]
 
@@ -223,8 +249,8 @@ def _speed(turns: list[TextTurn], ratio: float, profile: TextProfile, choices: s
 
 def _train_daemons(
     members: list[LocalDaemon], plain: Loops, workload: TextWorkload, setup: Setup, progress: OnProgress
-) -> tuple[TextTurn, TextTurn, str, int]:
-    """Time tuned daemons and the plain loop. Also return the daemons' choices and disk space."""
+) -> tuple[TextTurn, TextTurn | None, str, int]:
+    """Time tuned daemons, and on a CPU the plain loop. Also return the daemons' choices and disk space."""
     steps, theirs = workload.steps, list[TextTurn]()
     memory_bytes = home_bytes = 0
 
@@ -271,8 +297,7 @@ def _train_daemons(
     choices = f"{_choices(members[0])}; {in_steps_s / turn.seconds:.1%} of the time in steps"
     if workload.is_sliced:
         return _halved(turn), _halved(_mean(theirs)), choices, home_bytes
-    progress("a last turn of the plain loop")
-    return turn, take_turn(plain, workload.seconds), choices, home_bytes
+    return turn, None, choices, home_bytes
 
 
 @contextlib.contextmanager
@@ -336,6 +361,7 @@ def format_result(result: TextBenchmark) -> str:
         table([["", "TOKENS/S", "RATIO", "OF PEAK", "MEMORY", "CHOICES"], *rows], right=" rrrr "),
         f"peak: {result.peak_flops / 1e9:,.0f} GFLOP/s in a matrix product"
         + (f"; a daemon's folder: {human_bytes(result.home_bytes)}" if result.daemon else ""),
+        *(one.beside(result.alone.tokens_per_s, result.alone.memory_bytes) for one in result.planned),
         f"against float32 on the CPU: losses differ by {result.loss_error:.1e}, "
         f"cosine of the steps {result.cosine:.4f}; they {verdict}",
         result.system,

@@ -48,6 +48,9 @@ EXAMPLES = 1024
 CPU_TOKENS_MAX = 2048
 """Larger micro-batches are no faster on a CPU, and could fill its memory (measured)."""
 
+PAGING = 2.0
+"""A micro-batch this much slower is too large. Windows then pages a GPU's memory instead of failing."""
+
 CHECKED_STEPS = 2
 
 SHAPE_NAMES = (("num_hidden_layers", "n_layer"), ("hidden_size", "n_embd"))
@@ -142,7 +145,12 @@ class PlainTextLoop:
         batch, is_cpu = self._cfg.batch_size, self.device.type == "cpu"
         most = max(1, CPU_TOKENS_MAX // self._cfg.context) if is_cpu else batch
         sizes = [size for size in (2**power for power in range(11)) if batch % size == 0 and size <= most]
-        eager_s, self._size = min((self._example_s(size), size) for size in sizes)
+        eager_s = inf
+        for size in sizes:
+            seconds = self._example_s(size)
+            if seconds > PAGING * eager_s:
+                break
+            eager_s, self._size = min((eager_s, self._size), (seconds, size))
         compiled = self._compile(eager_s) if self._compiles else "not compiled"
         choices = f"micro-batches of {self._size}, {str(self._dtype).removeprefix('torch.')}, {compiled}"
         return TextProfile(
@@ -230,7 +238,15 @@ def take_turn(loop: PlainTextLoop | OurLoop, seconds: Seconds) -> TextTurn:
 def main() -> None:
     """Serve requests until the benchmark is gone."""
     be_nice(os.getpid())  # the same priority as a trainer
-    pipe, kind = BaselinePipe(*take_pipes()), sys.argv[1]
+    pipe = BaselinePipe(*take_pipes())
+    try:
+        _serve(pipe, sys.argv[1])
+    except Exception as error:
+        pipe.fail(f"{type(error).__name__}: {first_line(error)}")
+        raise
+
+
+def _serve(pipe: BaselinePipe, kind: str) -> None:
     setup = pipe.receive(Setup)
     folders.set_user_data(setup.own_data)
     swarm_files.use(setup.file_folder)

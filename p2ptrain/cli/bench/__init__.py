@@ -11,6 +11,8 @@ from p2ptrain import strategies
 from p2ptrain._bench.tables import codec_table, speedup_table, throughput_table, training_table
 from p2ptrain._bench.throughput import STEP_S, SYNTHETIC, ImageThroughput, throughput
 from p2ptrain.cli import plots, simulated
+from p2ptrain.cli.bench._gpu import gpu
+from p2ptrain.cli.bench._text import measure_text
 from p2ptrain.cli.context import simulation_manifest
 from p2ptrain.cli.options import (
     DURATION,
@@ -19,7 +21,6 @@ from p2ptrain.cli.options import (
     RATE,
     any_set_option,
     data_option,
-    parse_settings,
     strategy_option,
     strategy_set_option,
 )
@@ -66,7 +67,7 @@ def _parse_sizes(_: click.Context, __: click.Parameter, text: str) -> list[int]:
     return sorted(set(map(int, words)))
 
 
-@click.group()
+@click.group(commands=[gpu])
 def bench() -> None:
     """Benchmark this computer, and measure the speedup from adding more."""
 
@@ -257,8 +258,8 @@ def train(json_file: str | None, task: str | None, models: tuple[str, ...], **op
     Two daemons that exchange weights take turns with two plain loops. The images are random, so only
     throughput is measured.
 
-    With --task text it also prints peak memory, and checks the device's results against the CPU's. Paste that
-    into a bug report. The size is 125m on a GPU, and 5m on a CPU.
+    With --task text it also prints peak memory, and checks the device's results against the CPU's. The
+    size is 125m on a GPU, and 5m on a CPU.
     """
     from p2ptrain._bench.training import TrainingBenchmark, measure, workloads
 
@@ -279,17 +280,10 @@ def train(json_file: str | None, task: str | None, models: tuple[str, ...], **op
 
 
 def _train_text(json_file: str | None, settings: tuple[str, ...], **options: Any) -> None:
-    from p2ptrain._bench.text import STEPS, TextWorkload, format_result, measure
-    from p2ptrain.trainer.device import choose
+    from p2ptrain._bench.text import format_result
 
-    on_gpu = choose(options["device"]).type != "cpu"
-    if not {"size", "model"} & parse_settings(settings).keys():
-        settings = (f"size={'125m' if on_gpu else '5m'}", *settings)
-    usual = {"members": 1 if on_gpu else 2, "precision": "auto", "steps": STEPS, "no_compile": False}
-    options |= {name: value for name, value in usual.items() if options[name] is None}
-    workload = TextWorkload(settings=settings, **options)
-    with waiting("measuring") as activity, tempfile.TemporaryDirectory(prefix="p2ptrain-bench-") as folder:
-        figures = measure(Path(folder), workload, lambda what: setattr(activity, "what", what))
+    with waiting("measuring") as activity:
+        figures = measure_text(settings, options, activity)
     print_result(figures, format_result(figures), json_file, is_costly=True)
 
 
