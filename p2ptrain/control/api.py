@@ -275,13 +275,14 @@ class InviteCommand(Struct, frozen=True):
 
 
 class Invited(Struct, frozen=True):
-    """A new invite. `expires` is in UTC, ISO 8601. `link` is empty unless the swarm has a public page."""
+    """An invite. `expires` is in UTC, ISO 8601. `link` is empty unless the swarm has a public page."""
 
     invite: str
     swarm: str
     expires: str
     uses: int | None
     link: str = ""
+    is_endless: bool = False
 
 
 class Setting(Struct, frozen=True):

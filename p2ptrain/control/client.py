@@ -87,6 +87,10 @@ class Client:
         """Admit the computer that displays this code."""
         return self._call(routes.ADMIT, api.AdmitCommand(code))
 
+    def refuse(self, code: str) -> api.Done:
+        """Turn away the computer that displays this code."""
+        return self._call(routes.REFUSE, api.AdmitCommand(code))
+
     def checkup(self) -> api.Checkup:
         """Check how other members see this node. This takes a few seconds."""
         return self._call(routes.CHECKUP, None, CHECKUP_S)

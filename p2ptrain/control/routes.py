@@ -41,10 +41,13 @@ SAVE = Route("POST", "/v1/save", None, api.Done, "Saves a checkpoint, if steps w
 RELOAD = Route("POST", "/v1/reload", None, api.Done, "Picks up changes to the home folder.")
 REQUESTS = Route("GET", "/v1/requests", None, api.Requests, "Lists pending join requests.")
 ADMIT = Route("POST", "/v1/admit", api.AdmitCommand, api.Done, "Accepts a join request.")
+REFUSE = Route("POST", "/v1/refuse", api.AdmitCommand, api.Done, "Refuses a join request.")
 CHECKUP = Route("POST", "/v1/checkup", None, api.Checkup, "Checks how other members see this node.")
 SETTINGS = Route("GET", "/v1/settings", None, api.Settings, "Lists the settings.")
 SET = Route("POST", "/v1/set", api.SetCommand, api.Done, "Changes a setting.")
-INVITE = Route("POST", "/v1/invite", api.InviteCommand, api.Invited, "Creates an invite.")
+INVITE = Route(
+    "POST", "/v1/invite", api.InviteCommand, api.Invited, "Creates an invite, or passes on the public one."
+)
 PEER = Route("POST", "/v1/peer", api.PeerCommand, api.Done, "Bans, unbans or renames a peer.")
 SAMPLE = Route("POST", "/v1/sample", api.SampleCommand, api.Sample, "Runs the current model on a prompt.")
 PAGE = Route("POST", "/v1/page", None, api.Done, "Serves the swarm's page locally; the message is its URL.")

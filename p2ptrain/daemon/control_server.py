@@ -23,6 +23,7 @@ from p2ptrain.control import api
 from p2ptrain.control.formatting import clock
 from p2ptrain.control.routes import METRICS, ROUTES, WATCH, Route
 from p2ptrain.daemon.page import SwarmPage
+from p2ptrain.daemon.peers._public_invite import invite_to_pass_on
 from p2ptrain.daemon.peers.invites import Invites
 from p2ptrain.daemon.peers.peer_book import apply_peer_command
 from p2ptrain.daemon.reporting.logs import logger
@@ -32,6 +33,7 @@ from p2ptrain.daemon.storage.settings import LiveSettings
 from p2ptrain.daemon.training._snapshot_download import SnapshotDownloads
 from p2ptrain.daemon.training.trainer import HANGS_S
 from p2ptrain.net.event_loop import loop_time
+from p2ptrain.net.members.invite import Invite
 from p2ptrain.net.members.invite_link import link_of
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import write_private
@@ -145,6 +147,9 @@ class DaemonCommands:
     def admit(self, command: api.AdmitCommand) -> api.Done:
         return self._network.join_requests.admit(command.code)
 
+    def refuse(self, command: api.AdmitCommand) -> api.Done:
+        return self._network.join_requests.refuse(command.code)
+
     async def checkup(self) -> api.Checkup:
         notes = self._parts.notes
         found = await self._network.checkup(notes.counts["identity_used_elsewhere"], notes.replaced)
@@ -153,15 +158,23 @@ class DaemonCommands:
         return api.Checkup((*findings.values(), *self._reporter.training_troubles()))
 
     def invite(self, command: api.InviteCommand) -> api.Invited:
+        public = invite_to_pass_on(self._parts.folder)
+        if public is not None and command == api.InviteCommand():  # it cannot be given limits
+            invite, uses = public, None
+        else:
+            invite, uses = self._new_invite(command), command.uses
+        expires = f"{invite.expires_at:%Y-%m-%dT%H:%M:%SZ}"
+        link = link_of(self._network.manager.state.profile, invite) or ""
+        return api.Invited(invite.encode(), self._network.swarm_name, expires, uses, link, invite.is_endless)
+
+    def _new_invite(self, command: api.InviteCommand) -> Invite:
         parts, uses = self._parts, command.uses or api.INVITE_USES_MAX
         view = self._driver.node.view(loop_time())
         away = [peer_from_text(one.peer) for one in view.peers if one.trouble and not one.connected]
         lifetime = timedelta(seconds=command.expires_s)
         invite = Invites(parts.folder).make(parts.here, self._network.addresses, away, lifetime, uses)
         self._network.manager.reload()  # on an owner's computer, the invite is a vote
-        expires = f"{invite.expires_at:%Y-%m-%dT%H:%M:%SZ}"
-        link = link_of(self._network.manager.state.profile, invite) or ""
-        return api.Invited(invite.encode(), parts.folder.manifest().name, expires, command.uses, link=link)
+        return invite
 
     def peer(self, command: api.PeerCommand) -> api.Done:
         peer, done = apply_peer_command(self._parts.folder, self._parts.book, self._parts.here, command)

@@ -188,9 +188,7 @@ class Daemon:
         follows_goal = (
             self._mode is not StartMode.SERVE or self._manifest.has_history
         )  # a leader must know it
-        while self._folder.stage() == self._stage and not (
-            follows_goal and self._folder.manifest() != self._manifest
-        ):
+        while self._folder.stage() == self._stage and not (follows_goal and self._is_goal_outdated()):
             await changed.wait()
             changed.clear()
         logger.info("the swarm has a new goal: restarting")
@@ -198,6 +196,10 @@ class Daemon:
         if not self._stopping.is_set():
             self.stop(now=False)
             self.has_new_goal = True
+
+    def _is_goal_outdated(self) -> bool:
+        """Return whether the manifest has changed in more than its name, which needs no restart."""
+        return replace(self._folder.manifest(), name=self._manifest.name) != self._manifest
 
     async def _stop_when_lost(self) -> None:
         await self._control.lost()

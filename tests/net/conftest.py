@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import errno
 import importlib
 import os
 import shutil
@@ -195,10 +196,16 @@ class Reception:
         self.contacts: list[bytes] = []
         self.banned: set[PeerId] = set()
         self.saved: list[AdmissionBook] = []
+        self.is_disk_full = False
         now = wall_clock()  # the book is saved again whenever the clock reaches a new second
         self.admission = Admission(
-            swarm.issuer, AdmissionBook(), self.saved.append, self.banned.__contains__, lambda: now
+            swarm.issuer, AdmissionBook(), self._save, self.banned.__contains__, lambda: now
         )
+
+    def _save(self, book: AdmissionBook) -> None:
+        if self.is_disk_full:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        self.saved.append(book)
 
     async def start(self) -> Node:
         membership = self.admission.enroll(self.identity.peer, Role.ISSUER)

@@ -54,6 +54,15 @@ async def test_joining_again_renews(reception):
     assert len(reception.saved) == 2
 
 
+async def test_a_full_disk_is_named_and_does_not_use_up_the_invite(reception):
+    once = reception.invite(entry_point(await reception.start()))
+    reception.is_disk_full = True
+    with pytest.raises(JoinRefusedError, match="disk is full"):
+        await ask(once)
+    reception.is_disk_full = False
+    assert (await ask(once)).membership.member.slot == 1
+
+
 async def test_refusals_have_reasons(reception):
     host = await reception.start()
     once = reception.invite(entry_point(host))

@@ -105,6 +105,24 @@ async def scene(reception: Any, monkeypatch: pytest.MonkeyPatch) -> Scene:
     return scene
 
 
+async def test_a_refused_applicant_is_told_at_once(scene, until):
+    asking = scene.apply()
+    await until(lambda: scene.server.waiting)
+    assert not scene.server.refuse("another code")
+    assert scene.server.refuse(scene.codes[0])
+    with pytest.raises(RefusedError, match="said no"):
+        await asking
+
+
+async def test_an_applicant_is_told_of_a_full_disk(scene, until):
+    scene.reception.is_disk_full = True
+    asking = scene.apply()
+    await until(lambda: scene.server.waiting)
+    scene.server.admit(scene.codes[0])
+    with pytest.raises(RefusedError, match="disk is full"):
+        await asking
+
+
 async def test_an_approved_applicant_becomes_a_member(scene, until):
     asking = scene.apply()
     await until(lambda: scene.server.waiting)

@@ -152,6 +152,8 @@ def test_fields_of_newer_versions_are_passed_on_unread():
             [],
             0,
             [0, b""],
+            "",
+            "",
             ["new"],
             {"more": 1},
         ]

@@ -31,6 +31,7 @@ from p2ptrain.daemon.page.summary import (
     agree,
 )
 from p2ptrain.daemon.page.summary_writer import SummaryWriter
+from p2ptrain.daemon.peers._public_invite import public_invite
 from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.daemon.reporting.status import Components
 from p2ptrain.daemon.storage import _snapshots
@@ -39,7 +40,6 @@ from p2ptrain.daemon.storage.home import modules_of
 from p2ptrain.installation import extras_for, source_url
 from p2ptrain.net.channel.server import peer_of, throttle
 from p2ptrain.net.event_loop import loop_time
-from p2ptrain.net.members.invite import decode_invite
 from p2ptrain.net.members.invite_link import ID_CHARS, encode_entry_points, page_url, valid_pages
 from p2ptrain.net.members.state_gossip import GossipTransport
 from p2ptrain.net.members.swarm_list import own_list
@@ -48,7 +48,7 @@ from p2ptrain.net.reach.client import ask, read_message, reply_with
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity, write_private
 from p2ptrain.protocol import limits
-from p2ptrain.protocol.errors import InviteError, P2PTrainError, RemoteProtocolError, UnreachableError
+from p2ptrain.protocol.errors import P2PTrainError, RemoteProtocolError, UnreachableError
 from p2ptrain.protocol.messages import decode
 from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.types import PeerId, Seconds, short
@@ -253,7 +253,7 @@ class SwarmPage:
         senders = (one.author.peer for one in self._store.held if one.summary.sample is progress.sample)
         facts = content.PageFacts(
             id=membership.swarm.hex()[:ID_CHARS],
-            name=manifest.name,
+            name=self._network.swarm_name,
             task=manifest.task,
             strategy=manifest.strategy,
             about=profile.about,
@@ -307,14 +307,12 @@ class SwarmPage:
 
     def _public_invite(self, profile: Profile) -> str:
         """Return the profile's invite if it still admits. It is encoded again, since it goes into a shell."""
-        with suppress(InviteError):
-            invite = decode_invite(profile.invite)
-            is_valid = invite.expires_at > wall_clock() and not self._network.manager.withdraws(invite.key)
-            if is_valid and invite.swarm == self._network.membership.swarm:
-                return invite.encode()
-        return ""
+        invite = public_invite(profile, self._network.membership.swarm, self._network.manager.withdraws)
+        return invite.encode() if invite else ""
 
     def _badge(self, path: str) -> WebResource:
         name = path.removeprefix("/badge/").removesuffix(".svg")
         row = self._parts.credit.row(name) if path == f"/badge/{name}.svg" else None
-        return WebResource(badge(row, self._manifest.name).encode(), "image/svg+xml") if row else NOT_FOUND
+        return (
+            WebResource(badge(row, self._network.swarm_name).encode(), "image/svg+xml") if row else NOT_FOUND
+        )

@@ -58,11 +58,15 @@ class JoinApproval:
         """Admit the applicant with this code, or raise ControlError."""
         applicant = self._applicants.admit(code)
         if applicant is None:
-            raise ControlError(
-                f"no join request has the code `{code[:20]}`", "`p2ptrain swarm requests` lists them"
-            )
+            raise _unknown_code(code)
         logger.info("admitted %s from %s", nickname(applicant.peer), applicant.address)
         return Done(f"admitted {nickname(applicant.peer)}")
+
+    def refuse(self, code: str) -> Done:
+        """Turn away the applicant with this code, or raise ControlError."""
+        if not self._applicants.refuse(code):
+            raise _unknown_code(code)
+        return Done("refused")
 
     def _log_request(self, applicant: Applicant) -> None:
         who, where, code = nickname(applicant.peer), applicant.address, applicant.code
@@ -79,12 +83,17 @@ class JoinApproval:
             raise
 
 
+def _unknown_code(code: str) -> ControlError:
+    return ControlError(f"no join request has the code `{code[:20]}`", "`p2ptrain swarm requests` lists them")
+
+
 class LanService:
     """Runs local discovery and passes the members it finds to the transport.
 
     Args:
         title: the swarm's name and task.
         is_visible: returns whether non-members may see the title and ask to join.
+        name: returns the swarm's present name, which then replaces the one in `title`.
     """
 
     def __init__(
@@ -95,7 +104,9 @@ class LanService:
         transport: Transport,
         title: tuple[str, str],
         is_visible: Callable[[], bool],
+        name: Callable[[], str] = str,
     ) -> None:
+        self._name = name
         self._config = config
         self._title = title
         self._is_visible = is_visible
@@ -132,6 +143,7 @@ class LanService:
             return
         from p2ptrain.net.lan import LanDiscovery, SwarmListing  # zeroconf takes 4 MB
 
+        first_name, task = self._title
         self._lan = LanDiscovery(
             self._swarm,
             self._peer,
@@ -139,7 +151,7 @@ class LanService:
             self._transport.meet,
             partial(logger.info, "local network: %s"),
             interfaces=partial(usable_interfaces, self._config.listen),
-            visible=lambda: SwarmListing(*self._title) if self._is_visible() else None,
+            visible=lambda: SwarmListing(self._name() or first_name, task) if self._is_visible() else None,
         )
         self._background.start(self._lan.run())
 

@@ -38,7 +38,7 @@ from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.messages import Contact, Message
 from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.signed_envelope import MessageCodec, Opener, Sealer, Verified
-from p2ptrain.protocol.types import PeerId, Seconds, short
+from p2ptrain.protocol.types import PeerId, Seconds, clean, short
 
 REDIAL_FIRST_S, REDIAL_MAX_S = 5.0, 600.0
 """Delays between attempts to find the swarm again after a long absence (guess)."""
@@ -83,6 +83,7 @@ class SwarmNetwork:
         self._identity = identity
         self._contact = contact
         self._codec = codec
+        self._name_at_start = folder.manifest().name
         self._rejects_all = False
         self._book = book
         self.manager = MembershipManager(
@@ -140,6 +141,7 @@ class SwarmNetwork:
             self.transport,
             (manifest.name, manifest.task),
             self.join_requests.is_open,
+            lambda: self.swarm_name,
         )
         self._search = ServerSearch(
             self.manager, self.contacts, self.transport, self._identity.peer, lambda: len(driver.node.members)
@@ -150,6 +152,11 @@ class SwarmNetwork:
         driver.slot_of = self.contacts.slot_of
         driver.on_connect = self._on_connect
         driver.on_disconnect = self.manager.on_disconnect
+
+    @property
+    def swarm_name(self) -> str:
+        """The swarm's present name, sanitised. The founder can change it while this node runs."""
+        return clean(self.manager.state.name) or self._name_at_start
 
     def is_refused(self, peer: PeerId) -> bool:
         """Return whether a peer is refused. Every handshake, signature check and admission asks here.

@@ -173,7 +173,7 @@ class StatusReporter:
         manifest, membership = self._manifest, self._parts.network.membership
         return SwarmView(
             id=membership.swarm.hex(),
-            name=manifest.name,
+            name=self._parts.network.swarm_name,
             task=manifest.task,
             strategy=manifest.strategy,
             slot=membership.member.slot,

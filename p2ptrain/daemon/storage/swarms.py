@@ -125,10 +125,10 @@ class SwarmFolder:
         return _decode(self.path / "swarm.msgpack", SwarmRecord)
 
     def manifest(self) -> Manifest:
-        """Read the manifest, with the latest training goal and a sanitised name."""
+        """Read the manifest, with the latest training goal and the latest name, which is sanitised."""
         manifest = decode_manifest(self.stage_manifest())
-        if aim := self.aim():
-            state = self.swarm_state()
+        state = self._readable_state()
+        if aim := state.aim:
             manifest = msgspec.structs.replace(
                 manifest,
                 steps=aim[0],
@@ -137,7 +137,7 @@ class SwarmFolder:
                 corners=state.corners,
                 ends_at=state.ends_at,
             )
-        return msgspec.structs.replace(manifest, name=clean(manifest.name))
+        return msgspec.structs.replace(manifest, name=clean(state.name or manifest.name))
 
     def stage(self) -> int:
         return self._readable_state().stage
@@ -182,8 +182,14 @@ class SwarmFolder:
         return f"{name} ({self.path.name[:8]})"
 
     def is_called(self, name: str) -> bool:
-        """Return whether `name` is the swarm's name, id or id prefix."""
+        """Return whether `name` is the swarm's name, id or id prefix.
+
+        The name in its first manifest counts too: scripts that use it must outlast a renaming.
+        """
         id_ = self.path.name
+        with contextlib.suppress(P2PTrainError):
+            if name == decode_manifest(self.record().manifest).name:
+                return True
         return bool(name) and (self.title == f"{name} ({id_[:8]})" or id_.startswith(name[: len(id_)]))
 
     @property
@@ -435,6 +441,8 @@ class Swarms:
         near = difflib.get_close_matches(name, [title.rpartition(" ")[0] for title in known], n=1)
         problem = "more than one swarm is called" if found else "there is no swarm called"
         meant = f"did you mean `{near[0]}`? " if near and not found else ""
+        if found:
+            meant = f"give its id instead, such as {found[0].path.name[:8]}; "
         raise ConfigError(f"{problem} `{name}`", f"{meant}known swarms: {', '.join(known)}")
 
     def create(self, manifest: Manifest, identity: Identity, seed: int) -> SwarmFolder:

@@ -71,6 +71,7 @@ class Refusal(StrEnum):
     FULL = "full"
     BUSY = "busy"
     CLOSED = "closed"
+    DISK_FULL = "disk-full"
 
 
 _NEW_INVITE = "ask for a new invite"
@@ -83,6 +84,10 @@ _MESSAGES = {
     Refusal.FULL: ("the swarm is full", "try again when a member has left"),
     Refusal.BUSY: ("the issuer is busy", "try again in a minute"),
     Refusal.CLOSED: ("the issuer's own certificate has expired", "tell the swarm's founder"),
+    Refusal.DISK_FULL: (
+        "the server or computer that admits members cannot save: its disk is full",
+        "ask the swarm's founder to free some space there, then try again",
+    ),
 }
 
 

@@ -20,6 +20,7 @@ from functools import partial
 
 from aiohttp import web
 
+from p2ptrain import _full_disk
 from p2ptrain.net.address_book import AddressBook
 from p2ptrain.net.addresses import Address, AddressFilter, parse_address, plain_host
 from p2ptrain.net.channel.server import JOIN_PATH, is_member, leaf_of, peer_of
@@ -202,6 +203,10 @@ async def _reply(handler: Callable[[web.Request], Awaitable[object]], request: w
         return reply_with(await handler(request))
     except JoinRefusedError as error:
         return web.Response(status=403, text=error.refusal)
+    except OSError as error:
+        if not _full_disk.is_cause_of(error):
+            raise
+        return web.Response(status=403, text=Refusal.DISK_FULL)
 
 
 def _limit(rates: Buckets, key: str | PeerId) -> None:

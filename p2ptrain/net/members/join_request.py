@@ -20,11 +20,12 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta, Struct
 
+from p2ptrain import _full_disk
 from p2ptrain.net.address_book import AddressBook
 from p2ptrain.net.addresses import Address, AddressFilter, plain_host
 from p2ptrain.net.channel.server import JOIN_REQUEST_PATH
 from p2ptrain.net.event_loop import loop_time
-from p2ptrain.net.members.admission import Welcome
+from p2ptrain.net.members.admission import JoinRefusedError, Refusal, Welcome
 from p2ptrain.net.members.join import WELCOME_BYTES_MAX, check_welcome
 from p2ptrain.net.reach.client import (
     HttpReply,
@@ -160,9 +161,11 @@ async def _post(book: AddressBook, context: tls.PeerContext, here: PeerId, messa
         raise UnreachableError(f"that computer does not answer: {explain(error)}", "try again") from None
     if reply.status == 429:
         raise RefusedError("that computer has too many join requests", "try again in a minute")
+    if reply.status == 507:
+        raise JoinRefusedError(Refusal.DISK_FULL)
     if reply.status not in (200, 202):
         raise RefusedError(
-            "that computer refused: its swarm is no longer open, or the request has expired",
+            "that computer refused: its owner said no, its swarm is no longer open, or the request expired",
             "ask again, or ask its owner for an invite",
         )
     return reply
@@ -217,11 +220,20 @@ class JoinRequestServer:
 
     def admit(self, code: str) -> Applicant | None:
         """Approve and return the applicant with this code, if any. It finds out at its next poll."""
-        matches = [one for one in self.waiting if one.code.replace(" ", "") == code.replace(" ", "")]
+        matches = self._with_code(code)
         if len(matches) != 1:  # if two share a code, one may be an impostor
             return None
         matches[0].admitted = True
         return matches[0]
+
+    def refuse(self, code: str) -> bool:
+        """Turn away the applicants with this code at their next poll. Return whether there were any."""
+        matches = self._with_code(code)
+        self._applicants = {key: one for key, one in self._applicants.items() if one not in matches}
+        return bool(matches)
+
+    def _with_code(self, code: str) -> list[Applicant]:
+        return [one for one in self.waiting if one.code.replace(" ", "") == code.replace(" ", "")]
 
     async def reply(self, request: web.Request) -> web.StreamResponse:
         """Challenge a new applicant, or report a known one's status."""
@@ -264,6 +276,10 @@ class JoinRequestServer:
             return reply_with(self._welcome(applicant.peer))
         except RefusedError:
             raise web.HTTPForbidden from None
+        except OSError as error:
+            if not _full_disk.is_cause_of(error):
+                raise
+            raise web.HTTPInsufficientStorage from None
 
     def _forget(self, now: Seconds) -> None:
         self._applicants = {

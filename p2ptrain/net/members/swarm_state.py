@@ -48,6 +48,8 @@ _SERVERS_MAX = 8
 
 _SIGNATURE_BYTES = 64
 
+_About = Annotated[str, Meta(max_length=600)]
+
 
 class Profile(Struct, frozen=True, array_like=True):
     """What a swarm tells the public about itself. Fields may only be appended.
@@ -62,7 +64,7 @@ class Profile(Struct, frozen=True, array_like=True):
         source: the URL of a repository from which p2ptrain can be installed.
     """
 
-    about: Annotated[str, Meta(max_length=600)] = ""
+    about: _About = ""
     licence: Annotated[str, Meta(max_length=60)] = ""
     pages: Annotated[tuple[Annotated[str, Meta(max_length=200)], ...], Meta(max_length=4)] = ()
     invite: Annotated[str, Meta(max_length=1500)] = ""
@@ -124,6 +126,8 @@ class SwarmState(Struct, frozen=True, array_like=True):
         servers: where members look for the paired servers.
         decided_at: when the founder last changed anything, in Unix seconds; 0 if that is not known.
         restore: the number of the last order to roll the model back, and the digest of that snapshot.
+        name: replaces the manifest's, unless it is empty.
+        about: the description for members and for those who are invited. A profile's replaces it.
     """
 
     version: Annotated[int, Meta(ge=0, le=1 << 53)] = 0
@@ -144,6 +148,12 @@ class SwarmState(Struct, frozen=True, array_like=True):
     servers: Annotated[tuple[_ServerPlace, ...], Meta(max_length=_SERVERS_MAX)] = ()
     decided_at: Natural = 0
     restore: tuple[Natural, Annotated[bytes, Meta(max_length=32)]] = (0, b"")
+    name: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] = ""
+    about: _About = ""
+
+    @property
+    def description(self) -> str:
+        return self.profile.about if self.profile else self.about
 
     @property
     def revoked(self) -> frozenset[PeerId]:

@@ -142,7 +142,7 @@ def _context(protocol: int, refused: PeerTest, distrusted: PeerTest) -> PeerCont
     if sys.version_info[:3] < (3, 11, 5):
         raise P2PTrainError(
             f"Python {sys.version.split()[0]} has a TLS vulnerability (CVE-2023-40217)",
-            "install Python 3.11.5 or newer",
+            "install Python 3.11.5 to 3.14",
         )
     context = PeerContext(protocol)
     context.check_hostname = False  # the pin does that

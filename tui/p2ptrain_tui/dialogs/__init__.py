@@ -345,6 +345,8 @@ class InviteDialog(Dialog):
         if len(rows) + QR_MARGIN_ROWS <= height and len(rows[0]) + TEXT_COLUMNS <= width:
             self.query_one("#code", Static).update(drawn)
         until = end_time(invited.expires, datetime.now().timestamp())
+        if invited.is_endless:
+            until = "it is withdrawn"
         uses = "any number of" if invited.uses is None else invited.uses
         argument = f'"{invited.link}"' if invited.link else invited.invite
         text = Text.assemble(
