@@ -3,8 +3,7 @@
 import asyncio
 import logging
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext, suppress
-from datetime import datetime
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -12,12 +11,14 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from p2ptrain._server_install import require_torch
 from p2ptrain.cli import _cards, _consent, _server_limits
 from p2ptrain.cli._ending import told_when_finished
+from p2ptrain.cli._front_door import first_swarm
+from p2ptrain.cli._front_door.admitting import asking_about_requests
 from p2ptrain.cli.context import (
     allow_local_import,
     daemon_status,
-    short_name,
     starter,
     warn_if_gpu_idles,
     warn_if_missing,
@@ -42,21 +43,15 @@ from p2ptrain.daemon.reporting.logs import logging_to
 from p2ptrain.daemon.storage.config import Config, checked, load_config, stays_awake
 from p2ptrain.daemon.storage.home import AlreadyRunningError, Home, lock_home
 from p2ptrain.daemon.storage.settings import replace_file
-from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms, new_seed, own_identity
-from p2ptrain.net.trust.identity import Identity
+from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms, own_identity
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.protocol.manifest import AUTO, Manifest, Settings
 from p2ptrain.protocol.validation import Rate
-from p2ptrain.trainer.task import check_known, is_file_task, refuse_attached
+from p2ptrain.trainer.task import refuse_attached
 
 POLL_INTERVAL_S = 2.0
 
 BOOTSTRAP_FILE = "bootstrap.json"
 SERVICE_MANAGERS = ("systemd", "launchd", "task-scheduler")
-
-DEFAULT_TASK = "fashion"
-DEFAULT_SETTINGS: Settings = {"augment": True, "width": 32, "dropout": 0.2, "weight_decay": 5e-4, "lr": 0.01}
-"""Plain `fashion` converges in half a minute. This variant improves long enough for a friend to join."""
 
 
 class StartOptions(Struct, frozen=True):
@@ -92,11 +87,12 @@ def run_trainer_node(home: Home, swarm: str | None, options: StartOptions) -> No
     if options.started_by in SERVICE_MANAGERS and (bootstrap := _last_bootstrap(home)):
         run_bootstrap_node(home, bootstrap, options.started_by)
         return
+    require_torch()
     identity = own_identity(home)
     config = _override(load_config(home.config), options)
 
     def choose() -> SwarmFolder:
-        folder = _choose_swarm(home, swarm, identity, options.task)
+        folder = _choose_swarm(home, swarm, options.task)
         require_data(folder.manifest(), folder.own_data())
         finding = certificate(folder, identity.peer)
         if finding.repair:
@@ -211,7 +207,10 @@ async def _run(
     if options.for_s is not None:
         asyncio.get_running_loop().call_later(options.for_s, lambda: daemon.stop(now=False))
     is_watched = not (is_quiet() or options.started_by)
-    with _live_status(home), told_when_finished(home) if is_watched else nullcontext():
+    with _live_status(home), ExitStack() as terminal:
+        if is_watched:
+            terminal.enter_context(told_when_finished(home))
+            terminal.enter_context(asking_about_requests(home, folder))
         await daemon.run()
         while daemon.has_new_goal:  # a pause persists on disk, and the settings may have changed
             if mode is StartMode.SERVE:
@@ -221,7 +220,7 @@ async def _run(
             await daemon.run()
 
 
-def _choose_swarm(home: Home, swarm: str | None, identity: Identity, task: str | None) -> SwarmFolder:
+def _choose_swarm(home: Home, swarm: str | None, task: str | None) -> SwarmFolder:
     swarms = Swarms(home.swarms)
     if swarms.all() or swarm is not None:
         folder = swarms.find(swarm)
@@ -232,22 +231,7 @@ def _choose_swarm(home: Home, swarm: str | None, identity: Identity, task: str |
             )
         refuse_attached(folder.manifest().task)
         return folder
-    chosen = task or DEFAULT_TASK
-    check_known(chosen)
-    if is_file_task(chosen):
-        raise ConfigError(f"the task {chosen} trains on your own files", "add `--data FILE_OR_FOLDER`")
-    manifest = Manifest(
-        name=f"my-{short_name(chosen)}"[:40],
-        task=chosen,
-        task_config={} if task else DEFAULT_SETTINGS,
-        codec=AUTO,
-        seed=datetime.now().microsecond,
-    )
-    folder = swarms.create(manifest, identity, new_seed())
-    # Shown even with `-q`, which `start -d` uses: the user did not ask for a new swarm.
-    warn(f"no swarm yet: created the personal swarm `{manifest.name}` for the task `{chosen}`")
-    warn("training alone; run `p2ptrain invite` to let others join")
-    return folder
+    return first_swarm.create_unasked(home, task)
 
 
 @contextmanager

@@ -15,6 +15,7 @@ from p2ptrain.cli.output import LINE_CHARS_MAX, is_quiet, json_option, say, tabl
 from p2ptrain.cli.progress import poll
 from p2ptrain.control.api import Status
 from p2ptrain.control.invites import data_note, draw_qr, join_command, width
+from p2ptrain.daemon.peers._public_invite import invite_to_pass_on
 from p2ptrain.daemon.peers.contacts import SAVE_EVERY_S
 from p2ptrain.daemon.peers.invites import Invites
 from p2ptrain.daemon.peers.reachability import given_addresses, is_only_here
@@ -29,7 +30,7 @@ from p2ptrain.net.members.invite_link import link_of, read_invitation, valid_pag
 from p2ptrain.net.members.swarm_list import withdraw_listing
 from p2ptrain.net.members.swarm_state import Profile
 from p2ptrain.net.trust.certificates import Role, wall_clock
-from p2ptrain.protocol.errors import InviteError
+from p2ptrain.protocol.errors import ConfigError, InviteError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.signed_envelope import sender_of
 from p2ptrain.protocol.types import PeerId, clean, peer_from_text, peer_text, plural
@@ -87,6 +88,7 @@ def make(
     """Create an invite. NAME is the swarm (default: the one joined last).
 
     In a terminal, this prints a message that is ready to send. A pipe or a file gets only the invite.
+    In a swarm that anyone may join, every member can print the public link.
     """
     if expires <= 0:
         raise click.BadParameter("must be greater than zero", param_hint="--expires")
@@ -98,20 +100,26 @@ def make(
     lifetime = None if public and source("expires") is ParameterSource.DEFAULT else timedelta(seconds=expires)
     folder = find_swarm(home, name)
     addresses, absent = reachability(home, folder)
-    before, invites = folder.state(), Invites(folder)
-    if public and folder.root() is not None:
-        say(ensure_succession(folder))
     node = own_identity(home).peer
-    created = invites.make(node, addresses, absent, lifetime, None if public else uses, Role(role))
-    if invites.notice:
-        warn(invites.notice)
-    if invites.notice or folder.state() != before:
-        notify_daemon(home, folder)
+    has_terms = any(source(one) is not ParameterSource.DEFAULT for one in ("expires", "uses", "role"))
+    passed_on = invite_to_pass_on(folder)
+    if passed_on and has_terms:
+        raise ConfigError(
+            "only the founder can choose an invite's --expires, --uses or --role",
+            "leave them out to pass on the public link",
+        )
+    created = passed_on or _create(
+        home, folder, addresses, absent, lifetime, None if public else uses, Role(role)
+    )
     status = daemon_status(home, folder)
     text, link = invite_message(folder, created, status), link_of(folder.swarm_state().profile, created)
     if json_file is not None:
         until = None if created.is_endless else f"{created.expires_at:%Y-%m-%dT%H:%M:%SZ}"
-        result = {"invite": created.encode(), "expires": until, "uses": None if public else uses}
+        result = {
+            "invite": created.encode(),
+            "expires": until,
+            "uses": None if created.is_uncounted else uses,
+        }
         write_json(
             {**result, "addresses": addresses, "id": created.id, "link": link, "message": text}, json_file
         )
@@ -119,20 +127,44 @@ def make(
     if message or (sys.stdout.isatty() and not is_quiet()):
         click.echo(f"{text}\n")
     else:
-        click.echo(created.encode())
+        click.echo(link if passed_on and link else created.encode())
         say(f"This invite is {validity(created)}. {_reach(created, status)}")
         command = "bootstrap INVITE" if created.role is Role.ISSUER else "join INVITE"
         say(f"to use it, run: p2ptrain {command}; for a message to send, add --message")
     if qr:
         _show_qr(link or created.encode().upper())
+    if passed_on:
+        return
     say(f"to withdraw it: p2ptrain invite revoke {created.id}")
     if status is None and {entry.peer for entry in created.entry_points} == {node}:
         say("others can join only while p2ptrain is running here: `p2ptrain start`")
 
 
+def _create(
+    home: Home,
+    folder: SwarmFolder,
+    addresses: tuple[str, ...],
+    absent: list[PeerId],
+    lifetime: timedelta | None,
+    uses: int | None,
+    role: Role,
+) -> Invite:
+    """Make an invite as `Invites.make` does, and tell the daemon of any decision or vote that this took."""
+    before, invites = folder.state(), Invites(folder)
+    if uses is None and folder.root() is not None:
+        say(ensure_succession(folder))
+    created = invites.make(own_identity(home).peer, addresses, absent, lifetime, uses, role)
+    if invites.notice:
+        warn(invites.notice)
+    if invites.notice or folder.state() != before:
+        notify_daemon(home, folder)
+    return created
+
+
 def invite_message(folder: SwarmFolder, invite: Invite, status: Status | None) -> str:
     """Write a message for someone who has never heard of p2ptrain. `join` accepts all of it."""
-    manifest, profile = folder.manifest(), folder.swarm_state().profile or Profile()
+    manifest, state = folder.manifest(), folder.swarm_state()
+    profile = state.profile or Profile()
     link = link_of(profile, invite)
     data = data_note(shares_data=manifest.shares_data, needs_files=manifest.needs_files)
     how = f"Join. You will see what it takes before you agree. {data}".rstrip()
@@ -150,7 +182,7 @@ def invite_message(folder: SwarmFolder, invite: Invite, status: Status | None) -
     lines = [
         f"Help train {manifest.name} (task: {manifest.task}) with p2ptrain: home computers train one model "
         "together, and every member gets the result.",
-        *([profile.about] if profile.about else []),
+        *([state.description] if state.description else []),
         "",
         *_install_step(manifest, profile, invite),
         f"2. {how}{' To look first, open the link in a browser.' if link else ''}",

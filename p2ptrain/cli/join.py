@@ -2,25 +2,25 @@
 
 import asyncio
 import re
-import select
 import sys
 import time
 from collections.abc import Collection
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING
 
 import click
 from msgspec.structs import replace
 
 from p2ptrain import strategies
-from p2ptrain.cli import _consent, _fit, own_data
+from p2ptrain._server_install import require_torch
+from p2ptrain.cli import _consent, _fit, _keyboard, own_data
 from p2ptrain.cli import plan as run_plan
+from p2ptrain.cli._front_door import neighbours
 from p2ptrain.cli.context import daemon_status, pass_home, settings_or_defaults, warn_if_missing
 from p2ptrain.cli.invite import validity
 from p2ptrain.cli.list_sources import ListSources
 from p2ptrain.cli.options import remembered_data_option, trust_option, yes_option
-from p2ptrain.cli.output import LINE_CHARS_MAX, say, table, warn
+from p2ptrain.cli.output import LINE_CHARS_MAX, say, warn
 from p2ptrain.cli.progress import waiting
 from p2ptrain.cli.start import start, stop
 from p2ptrain.cli.task import catalogue, data_label
@@ -42,10 +42,6 @@ from p2ptrain.protocol.errors import ConfigError, InviteError, UnreachableError
 from p2ptrain.protocol.manifest import decode_manifest, of_stage
 from p2ptrain.protocol.types import clean
 from p2ptrain.trainer.task import check_known
-
-if TYPE_CHECKING:
-    from p2ptrain.net.lan import OpenSwarm
-
 
 INVITE_HINT = "ask the swarm's founder to run `p2ptrain invite` and send you the invite"
 
@@ -92,6 +88,7 @@ def join(
     explicit = start_now or detach
     if no_start and explicit:
         raise click.UsageError("--no-start contradicts --start and --detach.")
+    require_torch()
     path, text = own_data.resolve_data_path(data), " ".join(invite)
     invitation = find_invitation(home, text) if invite else None
     ask = not yes and sys.stdin.isatty()
@@ -104,20 +101,18 @@ def join(
         return
     identity = own_identity(home)
     welcome, redeemed = _request_membership(home, identity, invitation, ask=ask)
-    plan = _plan(running, here=start_now and not detach) if starts else ""
-    config, budget = settings_or_defaults(home), run_plan.budget_for(home, decode_manifest(_current(welcome)))
-    lacks = _fit.shortages(decode_manifest(_current(welcome)), config)
-    plan = "" if lacks and not explicit else plan
-    path = confirm_membership(
-        welcome, identity, ask=ask, data=path, config=config, plan=plan, budget=budget, lacks=lacks
+    folder, obstacle = accept_welcome(
+        home,
+        welcome,
+        redeemed,
+        ask=ask,
+        data=path,
+        trusted=trusted,
+        running=running,
+        starts=starts,
+        insists=explicit,
+        here=start_now and not detach,
     )
-    folder = save_membership(home, welcome, redeemed, trusted, ask=ask)
-    run_plan.set_budget(home, budget)
-    if path:
-        folder.save_own_data(OwnData(path))
-    obstacle = _obstacle(folder, running)
-    if lacks and not (explicit or obstacle):
-        obstacle = "the model was not downloaded; to try in spite of the memory: `p2ptrain start`"
     if not explicit and (obstacle or not starts):
         say(f"next: {obstacle or '`p2ptrain start`'}")
         return
@@ -130,6 +125,43 @@ def join(
         status = daemon_status(home)
         if status is not None and status.node.state == "paused":
             warn(f"not training yet: {status.node.reason}; see `p2ptrain status`")
+
+
+def accept_welcome(
+    home: Home,
+    welcome: Welcome,
+    invite: Invite | None,
+    *,
+    ask: bool = True,
+    data: str = "",
+    trusted: Collection[str] = (),
+    running: Status | None = None,
+    starts: bool = True,
+    insists: bool = False,
+    here: bool = False,
+) -> tuple[SwarmFolder, str]:
+    """Show the terms, and become a member. Also return what the user must do before training, if anything.
+
+    The caller then `starts` training, `here` in the terminal or in the background. If the user `insists`,
+    it does so even with too little memory. Raises as `confirm_membership` and `save_membership` do.
+    """
+    manifest = decode_manifest(_current(welcome))
+    config = settings_or_defaults(home)
+    budget = run_plan.budget_for(home, manifest)
+    lacks = _fit.shortages(manifest, config)
+    is_held_back = bool(lacks) and not insists
+    plan = _plan(running, here=here) if starts and not is_held_back else ""
+    path = confirm_membership(
+        welcome, own_identity(home), ask=ask, data=data, config=config, plan=plan, budget=budget, lacks=lacks
+    )
+    folder = save_membership(home, welcome, invite, trusted, ask=ask)
+    run_plan.set_budget(home, budget)
+    if path:
+        folder.save_own_data(OwnData(path))
+    obstacle = _obstacle(folder, running)
+    if is_held_back and not obstacle:
+        obstacle = "the model was not downloaded; to try in spite of the memory: `p2ptrain start`"
+    return folder, obstacle
 
 
 def join_once(home: Home, text: str, trusted: Collection[str]) -> SwarmFolder:
@@ -224,6 +256,11 @@ def _request_membership(
                 raise
             say(error.message)
         invitation = prompt_for_invite()
+    return redeem_invitation(invitation, identity)
+
+
+def redeem_invitation(invitation: Invitation, identity: Identity) -> tuple[Welcome, Invite]:
+    """Look up a link's addresses and invite, and go on as `redeem_invite` does. Also return that invite."""
     if invitation.invite is not None:
         invitation.invite.check_expiry(wall_clock())
     with waiting("looking up the swarm's addresses"):
@@ -240,41 +277,16 @@ def prompt_for_invite() -> Invitation:
         with suppress(InviteError):
             if read_invitation(text).invite is not None:
                 break
-        if not line.strip() and not _is_input_waiting():
+        if not line.strip() and not _keyboard.has_input(PASTE_GAP_S):
             break
-        if _is_input_waiting():
+        if _keyboard.has_input(PASTE_GAP_S):
             line = sys.stdin.readline()
         else:
             line = click.prompt("Paste the rest, or press Enter", default="", show_default=False, err=True)
         text += f"\n{line}"
-    _discard_input()
+    time.sleep(PASTE_GAP_S)  # for the rest of the paste
+    _keyboard.discard_input()
     return read_invitation(text)
-
-
-def _is_input_waiting() -> bool:
-    if sys.platform == "win32":
-        import msvcrt
-
-        time.sleep(PASTE_GAP_S)
-        return bool(msvcrt.kbhit())
-    with suppress(OSError):
-        return bool(select.select([sys.stdin], [], [], PASTE_GAP_S)[0])
-    return False
-
-
-def _discard_input() -> None:
-    """Drop the rest of a paste, which would otherwise answer the next question or reach the shell."""
-    time.sleep(PASTE_GAP_S)
-    if sys.platform == "win32":
-        import msvcrt
-
-        while msvcrt.kbhit():
-            msvcrt.getwch()
-    else:
-        import termios
-
-        with suppress(OSError, termios.error):
-            termios.tcflush(sys.stdin, termios.TCIFLUSH)
 
 
 def confirm_without_terminal(invite: Invite | None, plan: str = "") -> None:
@@ -338,16 +350,16 @@ def confirm_membership(
     about = f": {listed.title}; data: {data_label(listed.needs)}" if listed else ", a module you must install"
     about = "" if listed and manifest.shares_data else about
     show = warn if ask else say  # users must see what they agree to, even with `-q`
-    show(f"  swarm        {clean(manifest.name)} ({welcome.membership.swarm.hex()[:8]})")
-    profile = read_state(welcome.membership.root_key, welcome.state).profile
-    if profile and profile.about:
-        show(f"  about        {clean(profile.about, LINE_CHARS_MAX)}")
+    state = read_state(welcome.membership.root_key, welcome.state)
+    show(f"  swarm        {clean(state.name or manifest.name)} ({welcome.membership.swarm.hex()[:8]})")
+    if state.description:
+        show(f"  about        {clean(state.description, LINE_CHARS_MAX)}")
     show(f"  trains       {task}{about}")
     config = config or Config()
     for line in run_plan.member_lines(manifest, config):
         show(line)
     show(f"  strategy     {strategy}: see `p2ptrain strategy show {strategy}`")
-    for line in _terms(config, identity, profile, run_plan.traffic(manifest, config, budget)):
+    for line in _terms(config, identity, state.profile, run_plan.traffic(manifest, config, budget)):
         show(line)
     if plan:
         show(f"  then         {plan}")
@@ -429,42 +441,13 @@ def join_nearby(home: Home, identity: Identity, *, ask: bool) -> Welcome:
     Raises:
         P2PTrainError: no swarm was found, or the request was refused.
     """
-    from p2ptrain.net.lan import search
-    from p2ptrain.net.members.join_request import request_to_join
-
     interfaces = usable_interfaces(load_config(home.config).network.listen)
     if not interfaces:
         raise NothingNearbyError("this computer is not on a local network", INVITE_HINT)
-    with waiting("looking for swarms on the local network"):
-        found = [swarm for swarm in asyncio.run(search(interfaces)) if swarm.peer != identity.peer]
+    found = neighbours.find(interfaces, identity)
     if not found:
         raise NothingNearbyError(
             "no swarm is visible on the local network",
             "ask the founder to start p2ptrain and run `p2ptrain swarm visible`, or join by invite",
         )
-    chosen = _choose(found, ask)
-    say(f"asking to join `{chosen.name}`; members will see your IP address, nickname and training results")
-    allow = partial(is_dialable, loopback=False)
-    welcome = request_to_join(chosen.peer, chosen.addresses, chosen.swarm, identity, _show_code, allow)
-    with waiting("waiting to be admitted; press Ctrl+C to cancel"):
-        return asyncio.run(welcome)
-
-
-def _choose(found: "list[OpenSwarm]", ask: bool) -> "OpenSwarm":
-    rows = [
-        [str(number), swarm.name, swarm.task, nickname(swarm.peer), swarm.addresses[0].host]
-        for number, swarm in enumerate(found, 1)
-    ]
-    click.echo(table([["", "SWARM", "TASK", "ADMITTED BY", "ADDRESS"], *rows]), err=True)
-    if ask:
-        number: int = click.prompt("Which swarm", type=click.IntRange(1, len(found)), default=1, err=True)
-        return found[number - 1]
-    if len(found) > 1:
-        raise ConfigError("more than one swarm is visible", "leave out --yes to choose, or join by invite")
-    return found[0]
-
-
-def _show_code(code: str) -> None:
-    say(f"\n  your code is  {code}\n")
-    say("the other computer must show the same code in: p2ptrain swarm requests")
-    say(f"its user then runs: p2ptrain swarm admit {code}")
+    return neighbours.ask_to_join(neighbours.choose(found, ask=ask), identity)

@@ -62,8 +62,9 @@ class Card:
             if row and (row.total.training_s or row is own.row)
         }
         ranked = sorted(rows.values(), key=lambda row: (-row.total.checked, -row.total.training_s))
-        public = folder.swarm_state().profile or Profile()
-        profile = Profile(about or public.about, licence or public.licence)
+        state = folder.swarm_state()
+        public = state.profile or Profile()
+        profile = Profile(about or state.description, licence or public.licence)
         return cls(folder.manifest(), profile, [(row.name, row.total.training_s) for row in ranked], measured)
 
     def text(self, form: str, parameters: int, step: int, note: str) -> str:

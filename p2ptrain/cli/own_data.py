@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from p2ptrain import _full_disk, _system
 from p2ptrain.cli import _cards, _data_stamp, _group, _sample_text
+from p2ptrain.cli._front_door.first_swarm import HOW_TO_MEET
 from p2ptrain.cli.context import load_torch, short_name
 from p2ptrain.cli.options import with_steps
 from p2ptrain.cli.output import confirm, warn
@@ -82,10 +83,12 @@ def swarm_for(
     data: str | None,
     creating: Sequence[str] = (),
     strategy: str | None = None,
+    name: str | None = None,
 ) -> str:
     """Return the id of the swarm to start. The same options resume a swarm; different ones create a new one.
 
-    `creating` holds further options for `swarm create`. Without `strategy`, any will do.
+    `creating` holds further options for `swarm create`. Without `strategy`, any will do. A new swarm gets
+    `name`, or one after its task.
 
     Raises:
         ConfigError: the settings or the data do not fit the swarm.
@@ -99,7 +102,7 @@ def swarm_for(
             matches = [other for other in matches if (plan := other.manifest().plan) and plan.people]
         latest = max(matches, key=lambda other: other.record().joined_at, default=None)
         named = [f"--strategy={strategy}"] if strategy else []
-        folder = latest or _create(home, task, settings, path, [*creating, *named])
+        folder = latest or _create(home, task, settings, path, [*creating, *named], name)
     elif swarm is None and not swarms.all():
         raise ConfigError("no task was given", "add `--task text`, `--task pictures` or `--task table`")
     else:
@@ -139,12 +142,18 @@ def _matches(folder: SwarmFolder, path: str, settings: tuple[str, ...]) -> bool:
 
 
 def _create(
-    home: Home, task: str, settings: tuple[str, ...], path: str, options: Sequence[str]
+    home: Home, task: str, settings: tuple[str, ...], path: str, options: Sequence[str], name: str | None
 ) -> SwarmFolder:
     """Create a swarm in a subprocess: this process may become the daemon, which must not load torch."""
     swarms = Swarms(home.swarms)
     names = (f"my-{short_name(task)}"[:36] + (f"-{number}" if number > 1 else "") for number in count(1))
-    name = next(name for name in names if not any(folder.is_called(name) for folder in swarms.all()))
+    free = (
+        one
+        for one in ([name] if name else names)
+        if not any(folder.is_called(one) for folder in swarms.all())
+    )
+    if (name := next(free, None)) is None:
+        raise ConfigError("a swarm with other options has that name", "choose another --name")
     args = ["swarm", "create", "--quiet", f"--task={task}", f"--name={name}", f"--data={path}", *options]
     if SHARING in settings and task in SENT and not _mix.is_on_hub(path):
         confirm_sharing(task, path, "--yes" in options)  # here, since this process draws the status line
@@ -156,6 +165,7 @@ def _create(
     if done.returncode:
         raise click.exceptions.Exit(done.returncode)
     warn(f"created the swarm `{name}`; run `p2ptrain invite` to let others join")
+    warn(HOW_TO_MEET)
     return swarms.find(name)
 
 

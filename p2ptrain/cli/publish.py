@@ -219,7 +219,8 @@ def _first_profile(folder: SwarmFolder, servers: list[Server]) -> Profile:
     """Return the defaults. Servers stay paired while a swarm is unpublished."""
     pages = tuple(one.page for one in reversed(servers) if one.page)
     source = next(iter(valid_pages([source_url()])), "")
-    return Profile(samples=_has_public_data(folder), pages=pages, source=source)
+    about = folder.swarm_state().about
+    return Profile(about=about, samples=_has_public_data(folder), pages=pages, source=source)
 
 
 def _changed(profile: Profile, given: dict[str, Any]) -> Profile:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from p2ptrain.cli import _group
+from p2ptrain.cli import _group, _keyboard
 from p2ptrain.cli.background import DETACHED, START_TIMEOUT_S, STARTUP_DISK_BYTES, start_detached  # noqa: F401
 from p2ptrain.cli.context import connect, daemon_status, find_swarm, pass_home, starter
 from p2ptrain.cli.options import (
@@ -20,7 +20,7 @@ from p2ptrain.cli.options import (
     tokens_option,
     yes_option,
 )
-from p2ptrain.cli.output import say, warn
+from p2ptrain.cli.output import is_quiet, say, warn
 from p2ptrain.cli.progress import poll, waiting
 from p2ptrain.cli.status import require_terminal, show_top
 from p2ptrain.control.api import Status
@@ -51,6 +51,7 @@ PAUSE_HINT = "try 15m, 3h, until 22:00 or until resumed"
 @click.option("--top", is_flag=True, help="Run in the background and open `p2ptrain top`.")
 @click.option("--paused", is_flag=True, help="Start with training paused.")
 @click.option("--task", metavar="TASK", help="Task to train; creates a swarm if none matches.")
+@click.option("--name", metavar="NAME", help="Name for the swarm, if this creates one.")
 @planned_strategy_option
 @swarm_data_option
 @share_data_option
@@ -81,11 +82,16 @@ def start(
 ) -> None:
     """Train in SWARM (default: the one joined last).
 
-    If you have no swarm yet, this creates a personal one and trains alone until others join. For a text,
-    it chooses the model's size, the run's length and the strategy, and prints that plan.
+    If you have no swarm yet, this asks whether to join a neighbour, to paste a link or to begin one. With
+    --task, --name or --yes, or without a terminal, it begins one and trains alone until others join. For a
+    text, it chooses the model's size, the run's length and the strategy, and prints that plan.
     """
     if top:
         require_terminal()
+    if not started_by:  # a service also starts a server this way
+        from p2ptrain._server_install import require_torch
+
+        require_torch()
     home.prepare()
     running = daemon_status(home)
     is_leaving = running is not None and running.node.is_handing_over and running.node.state != "paused"
@@ -95,6 +101,10 @@ def start(
         with waiting("waiting for the previous daemon to save and stop"):
             _wait_for_exit(running.pid, STOP_TIMEOUT_S)
         running = None
+    if not (swarm or running or started_by) and _may_ask(home, options):
+        from p2ptrain.cli._front_door.menu import Menu
+
+        swarm = Menu(home, is_detached=detach or top).run().swarm.hex()
     swarm = _prepare_swarm(home, swarm, running, options)
     task, device, server, yes = (options[name] for name in ("task", "device", "server", "yes"))
     if not started_by:
@@ -122,6 +132,23 @@ def start(
         show_top(home)
 
 
+def _may_ask(home: Home, options: dict[str, Any]) -> bool:
+    """Return whether this is a first start, which says nothing about a swarm, with a person to ask."""
+    has_chosen = _describes_swarm(options) or any(options[name] for name in ("task", "name", "yes"))
+    return not (has_chosen or is_quiet() or _has_swarms(home)) and _keyboard.is_attended()
+
+
+def _has_swarms(home: Home) -> bool:
+    return any(one.is_dir() for one in home.swarms.iterdir())
+
+
+def _describes_swarm(options: dict[str, Any]) -> bool:
+    """Return whether the options say more about a swarm than its task and its name."""
+    names = ("data", "task_set", "share_data", "server", "strategy", *_group.NAMES)
+    has_goal = options["steps"] is not None or options["tokens"] is not None
+    return has_goal or any(options[name] for name in names)
+
+
 def _prepare_swarm(
     home: Home, swarm: str | None, running: Status | None, options: dict[str, Any]
 ) -> str | None:
@@ -130,15 +157,18 @@ def _prepare_swarm(
     goal = {name: int(options[name]) for name in ("steps", "tokens") if options[name] is not None}
     if len(goal) > 1:
         raise click.UsageError("give --steps or --tokens, not both.")
-    describing = ("task_set", "share_data", "server", "strategy", *_group.NAMES)
-    if not (data or goal or any(options[name] for name in describing)):
+    if not _describes_swarm(options) and options["name"] is None:
         return swarm
-    from p2ptrain.cli import own_data
-    from p2ptrain.cli.foreground import DEFAULT_TASK
+    from p2ptrain.cli import _naming, own_data
+    from p2ptrain.cli._front_door import first_swarm
     from p2ptrain.cli.swarm import change_settings
 
-    if not (swarm or task or data or options["task_set"] or any(home.swarms.iterdir())):
-        task = DEFAULT_TASK
+    new_name = None if options["name"] is None else _naming.checked("name", options["name"])
+    if not (swarm or _has_swarms(home)):
+        if not _describes_swarm(options):
+            return first_swarm.create_unasked(home, task, new_name).swarm.hex()
+        if not (task or data or options["task_set"]):
+            task = first_swarm.DEFAULT_TASK
     before = running and find_swarm(home, running.swarm.id).own_data()
     path = own_data.resolve_data_path(data)
     typed = own_data.typed_settings(options["task_set"], path, shares=options["share_data"])
@@ -146,8 +176,10 @@ def _prepare_swarm(
     known = list(home.swarms.iterdir())
     creating += [*["--yes"] * options["yes"], *([f"--device={device}"] if device else [])]
     folder = find_swarm(
-        home, own_data.swarm_for(home, swarm, task, typed, data, creating, options["strategy"])
+        home, own_data.swarm_for(home, swarm, task, typed, data, creating, options["strategy"], new_name)
     )
+    if new_name not in (None, folder.manifest().name):
+        say(f"`{folder.title}` keeps its name; `p2ptrain swarm set name=…` changes it")
     if _group.given(options) and folder.path in known:
         say(f"`{folder.title}` keeps its plan; `swarm finish` and `swarm set tokens=…` change its length")
     if goal and _is_new_goal(folder, goal.get("steps", 0), goal.get("tokens", 0)):

@@ -68,8 +68,10 @@ if TYPE_CHECKING:
 
 
 GOAL_FIELDS = _goal.GOAL_FIELDS
-CHANGEABLE = ("name", "steps", "tokens", "target_loss", "codec")
+CHANGEABLE = ("name", "steps", "tokens", "target_loss", "codec", "about")
 """Fields that can change without invalidating the weights."""
+
+_TEXTS = ("name", "about")
 
 
 @click.group(commands=[succession, owner, vote, finish, next_stage, snapshots, restore])
@@ -232,17 +234,23 @@ def show(home: Home, name: str | None, json_file: str | None) -> None:
 
 @swarm.command(
     "set",
-    epilog="\b\nExamples:\n  p2ptrain swarm set steps=50000\n  p2ptrain swarm set --swarm friends codec=bf16",
+    epilog="\b\nExamples:\n  p2ptrain swarm set steps=50000\n"
+    "  p2ptrain swarm set --swarm friends codec=bf16\n"
+    '  p2ptrain swarm set name=bard "about=Writes like Shakespeare"',
 )
 @click.argument("settings", nargs=-1, required=True, metavar="NAME=VALUE...")
 @swarm_option
 @pass_home
 def set_(home: Home, settings: tuple[str, ...], name: str | None) -> None:
-    """Change a swarm's goal: `steps`, `tokens` or `target_loss`. Members continue from their weights.
+    """Change a swarm's goal, name or description. Members continue from their weights.
 
-    Until another computer has joined, you can also change `name` and `codec`.
+    The goal is `steps`, `tokens` or `target_loss`. People see `name` and `about`. Until another computer has
+    joined, you can also change `codec`.
     """
     changes = parse_settings(settings)
+    for key, _, typed in (pair.partition("=") for pair in settings):
+        if key in _TEXTS and not isinstance(changes[key], str):  # a swarm may be called 2027
+            changes[key] = typed
     if "tokens" in changes:
         changes["tokens"] = int(COUNT.convert(str(changes["tokens"]), None, None))
     if not change_settings(home, folder := find_swarm(home, name), changes):
@@ -257,7 +265,16 @@ def change_settings(home: Home, folder: "SwarmFolder", changes: dict[str, Any]) 
             f"a swarm's `{fixed}` cannot be changed, only {', '.join(CHANGEABLE)}",
             "create a new swarm with `p2ptrain swarm create`",
         )
-    return _goal.change(home, folder, changes)
+    from p2ptrain.cli import _naming
+
+    texts = {key: _naming.checked(key, str(value)) for key, value in changes.items() if key in _TEXTS}
+    others = {key: value for key, value in changes.items() if key not in _TEXTS}
+    has_told = False
+    if others:
+        has_told |= _goal.change(home, folder, others)
+    if texts:
+        has_told |= _naming.change(home, folder, texts)
+    return has_told
 
 
 @swarm.command(epilog="\b\nExample:\n  p2ptrain swarm leave friends --yes")
@@ -404,6 +421,7 @@ def _details(folder: "SwarmFolder") -> dict[str, Any]:
     return {
         "id": membership.swarm.hex(),
         **asdict(manifest),
+        "about": state.description,
         "role": str(membership.member.role),
         "slot": membership.member.slot,
         "certificate_expires": f"{membership.member.expires:%Y-%m-%d}",

@@ -32,7 +32,6 @@ def test_processes_take_turns_and_all_run_afterwards():
 
 
 @pytest.mark.thorough
-@pytest.mark.timeout(600)
 def test_all_three_loops_are_measured_and_agree_with_the_cpu():
     words = "--task text --set size=140k --members 1 --no-compile --seconds 1 --rounds 1 --steps 200 --json"
     result = p2ptrain("bench", "train", *words.split()).json

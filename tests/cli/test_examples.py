@@ -110,7 +110,6 @@ def default_home(homes: MakeHome, tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.usefixtures("forked_trainers")
-@pytest.mark.timeout(600)  # it may have to share the computer
 def test_examples_work(default_home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     todo = [one for one in shown() if not one.startswith(tuple(ELSEWHERE))]
     for example in sorted(todo, key=position):

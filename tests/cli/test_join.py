@@ -324,7 +324,6 @@ def test_a_listed_swarm_admits_by_its_id_until_it_is_unpublished(
 @needs_lab
 @pytest.mark.nat
 @pytest.mark.thorough
-@pytest.mark.timeout(300)
 async def test_a_link_leads_to_an_accepted_contribution_through_a_relay(tmp_path: Path) -> None:
     assert await measure(tmp_path, ["--task", "digits", "--steps", "1000000"], [0])
 

@@ -304,7 +304,6 @@ async def doctor(daemon: Daemon, wanted: dict[str, str]) -> tuple[Finding, ...]:
 
 @pytest.mark.nat
 @needs_lab
-@pytest.mark.timeout(300)
 @pytest.mark.thorough
 async def test_the_doctor_behind_routers_and_firewalls(lab: Lab, tmp_path: Path) -> None:
     """Covers a closed router, a router with port mapping, and a public host with a firewall."""

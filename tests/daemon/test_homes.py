@@ -18,7 +18,6 @@ pytestmark = [
     pytest.mark.usefixtures("forked_trainers"),
     pytest.mark.nat,
     needs_lab,
-    pytest.mark.timeout(300),
 ]
 
 ACCEPTED = ("caught_up", "averaged", "adopted")

@@ -1,74 +1,15 @@
 """Two computers on one LAN: joining without an invite, and finding each other afterwards."""
 
-import os
 import re
-import shutil
-import subprocess
-import sys
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
-from typing import Any
-
-import pytest
 
 from tests.daemon.conftest import MakeHome
-from tests.daemon.helpers import Home, Outcome, p2ptrain, run_inside, until, wait_for_link
-from tests.net.namespaces import inside
-
-needs_root = pytest.mark.skipif(
-    sys.platform != "linux" or os.geteuid() != 0 or shutil.which("ip") is None,
-    reason="makes network namespaces: needs Linux, root and the command `ip` (iproute2)",
-)
-CONFIG = '[training]\ndevice = "cpu"\n[limits]\nthreads = 1\n[when]\non_battery = true\n'
-
-
-class Host(Home):
-    """A home in a network namespace of its own."""
-
-    def __init__(self, namespace: str, folder: Path) -> None:
-        super().__init__(folder, CONFIG)
-        self.namespace = namespace
-
-    def call(self, *args: object, stdin: str = "") -> Outcome:
-        return run_inside(self.namespace, self.home, *args)
-
-    def refresh(self) -> bool:
-        with inside(self.namespace):
-            return super().refresh()
-
-    def requests(self) -> Any:
-        with inside(self.namespace):
-            return super().call("swarm", "requests", "--json").json["requests"]
-
-
-def ip(line: str) -> None:
-    subprocess.run(["ip", *line.split()], check=True, capture_output=True)
-
-
-@pytest.fixture
-def hosts(tmp_path: Path) -> Iterator[tuple[Host, Host]]:
-    names = [f"p2pd-{os.getpid()}-{number}" for number in (1, 2)]
-    first, second = (Host(name, tmp_path / name) for name in names)
-    try:
-        for name in names:
-            ip(f"netns add {name}")
-        ip(f"-n {names[0]} link add eth0 type veth peer name eth0 netns {names[1]}")
-        for last, name in enumerate(names, 1):
-            ip(f"-n {name} address add 10.77.0.{last}/24 dev eth0")
-            for link in ("lo", "eth0"):
-                ip(f"-n {name} link set {link} up")
-        for name in names:
-            wait_for_link(name)
-        yield first, second
-    finally:
-        for host in (first, second):
-            host.end()
-            subprocess.run(["ip", "netns", "del", host.namespace], check=False, capture_output=True)
+from tests.daemon.helpers import p2ptrain, until
+from tests.daemon.lan import Host, hosts, ip, needs_root  # noqa: F401
 
 
 @needs_root
-def test_asking_to_join_and_finding_each_other_at_new_addresses(hosts: tuple[Host, Host]) -> None:
+def test_asking_to_join_and_finding_each_other_at_new_addresses(hosts: tuple[Host, Host]) -> None:  # noqa: F811
     founder, guest = hosts
     assert p2ptrain("--home", founder.home, "swarm", "create", "--task=digits", "--name=friends").code == 0
     founder.start_paused()

@@ -49,7 +49,6 @@ def test_requirement(strategy: str, requirement: Requirement) -> None:
 
 
 @every_strategy
-@pytest.mark.timeout(600)  # `diloco` takes 100 s of a slow core
 @pytest.mark.parametrize("reports_apart", first_of([4, 1], 1))
 def test_any_peer_may_die_after_any_message(strategy: str, reports_apart: int, monkeypatch) -> None:
     if strategy == "diloco" and sys.platform == "linux":  # it sends far more messages than the others

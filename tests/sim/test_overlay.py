@@ -34,7 +34,6 @@ def uncollected() -> Iterator[None]:
 PEERS = 1500
 
 
-@pytest.mark.timeout(900)
 @pytest.mark.thorough
 def test_broadcasts_reach_a_large_swarm_even_after_thirty_percent_die() -> None:
     """Ten thousand: `python -m benchmarks.simulated.overlay --peers 10000`."""

@@ -25,7 +25,6 @@ async def shows(pilot: Pilot[None], words: str) -> str:
 
 
 @pytest.mark.usefixtures("forked_trainers")
-@pytest.mark.timeout(400)  # two daemons start, one after the other
 async def test_a_daemon_is_watched_paused_killed_and_started_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
