@@ -4,6 +4,7 @@ SPLIT: dict[str, list[str]] = {
     "_bench.local_swarm": ["_bench.pipe"],
     "cli.bench": ["_bench.throughput", "_bench.tables"],
     "cli.foreground": ["cli._front_door.first_swarm"],
+    "cli.join": ["cli._joining"],
     "cli.simulate": ["cli.simulated"],
     "cli.task_train": ["cli.task_compare"],
     "cli.update": ["installation"],

@@ -121,7 +121,7 @@ def _already_paired(home: Home, code: PairingCode | None) -> SwarmFolder | None:
 
 def _choose_swarm(home: Home, invite: str, name: str | None, trusted: tuple[str, ...]) -> SwarmFolder:
     if invite:
-        from p2ptrain.cli.join import join_once
+        from p2ptrain.cli._joining import join_once
 
         try:
             return join_once(home, invite, trusted)

@@ -13,7 +13,7 @@ from click.testing import CliRunner
 
 from benchmarks.daemons.first_contribution import measure
 from p2ptrain import strategies
-from p2ptrain.cli.join import confirm_membership, prompt_for_invite, save_membership
+from p2ptrain.cli._joining import confirm_membership, prompt_for_invite, save_membership
 from p2ptrain.daemon.storage.home import find_home
 from p2ptrain.daemon.storage.swarms import Swarms
 from p2ptrain.net.members.admission import Welcome

@@ -4,7 +4,7 @@ from enum import IntEnum
 
 import click
 
-from p2ptrain.cli import _keyboard, _naming, join
+from p2ptrain.cli import _joining, _keyboard, _naming
 from p2ptrain.cli._front_door import first_swarm, neighbours
 from p2ptrain.cli.output import print_error, say
 from p2ptrain.daemon.storage.config import load_config
@@ -61,7 +61,7 @@ class Menu:
             case Choice.NEIGHBOUR:
                 return self._join_neighbour(found)
             case Choice.LINK:
-                return self._enter(*join.redeem_invitation(join.prompt_for_invite(), self._identity))
+                return self._enter(*_joining.redeem_invitation(_joining.prompt_for_invite(), self._identity))
             case Choice.BEGIN:
                 return self._begin(found)
 
@@ -106,7 +106,7 @@ class Menu:
 
     def _enter(self, welcome: Welcome, invite: Invite | None) -> SwarmFolder:
         _keyboard.discard_input()  # a key that was pressed while waiting is no consent
-        folder, obstacle = join.accept_welcome(self._home, welcome, invite, here=not self._is_detached)
+        folder, obstacle = _joining.accept_welcome(self._home, welcome, invite, here=not self._is_detached)
         if obstacle:
             say(f"next: {obstacle}")
             raise click.exceptions.Exit
