@@ -16,6 +16,7 @@ from hypothesis import settings
 
 from p2ptrain.trainer import swarm_files
 from tests.daemon.startup.stand_in import FAILURES
+from tests.parts import part_of
 
 settings.register_profile("house", deadline=None, print_blob=True, max_examples=50)
 settings.load_profile("house")
@@ -48,7 +49,7 @@ TURNS = {
 WAITING_TURN = (0.0, 0.7)
 """The part of a run over which each folder's files are spread. The folders not named spend time waiting."""
 
-LONG_FILES = {"sim/test_conformance.py": 0.05, "tasks/test_text_gossip.py": 0.25}
+LONG_FILES = {"sim/test_conformance.py": 0.05, "tasks/test_text_gossip.py": 0.25, "sim/test_diloco.py": 0.3}
 """These start early. At the end of a run, one of them would leave the other core idle for a minute."""
 
 NETWORK = ("socket.__new__", "socket.connect", "socket.bind", "socket.getaddrinfo")
@@ -129,6 +130,27 @@ def quick_garbage_collection() -> None:
     """Let collections skip long-lived objects, such as torch and whatever earlier test files imported."""
     gc.collect()
     gc.freeze()
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    usual = "default: quick, or all if paths, -k, -m or --lf choose the tests"
+    parser.addoption("--part", choices=("quick", "slow", "all"), help=f"see tests/parts.py; {usual}")
+
+
+def _part(config: pytest.Config) -> str:
+    options = config.option
+    has_chosen = options.file_or_dir or options.keyword or options.markexpr != "not thorough"
+    return options.part or ("all" if has_chosen or config.getoption("lf", False) else "quick")
+
+
+def pytest_report_header(config: pytest.Config) -> str:
+    return f"part of the suite: {_part(config)}"
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    if collection_path.match("test_*.py") and _part(config) not in ("all", part_of(collection_path)):
+        return True
+    return None
 
 
 def pytest_unconfigure() -> None:

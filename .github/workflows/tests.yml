@@ -14,6 +14,7 @@ jobs:
       fail-fast: false
       matrix:
         os: [ubuntu-latest, macos-latest, windows-latest]
+        python: ["3.11", "3.14"]
     runs-on: ${{ matrix.os }}
     timeout-minutes: 45
     defaults:
@@ -23,7 +24,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: ${{ matrix.python }}
       - name: Install into a virtual environment, as users do
         run: |
           python -m venv .venv
@@ -44,7 +45,7 @@ jobs:
           sudo apt-get update -q
           sudo DEBIAN_FRONTEND=noninteractive apt-get install -q -y nftables miniupnpd xvfb
           ruff check . && ruff format --check . && mypy && lint-imports || exit 1
-          sudo env "PATH=$PATH" pytest -m ""
+          sudo env "PATH=$PATH" pytest --part all -m ""
       - name: Tests that need neither signals nor namespaces
         if: runner.os != 'Linux'
         env:

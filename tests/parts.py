@@ -1,0 +1,34 @@
+"""Which test files are the quick part, which a bare `pytest` runs. CI runs the slow part too.
+
+The quick part touches every package and the README's two runs. A new file belongs to it, except in the
+folders where most files start daemons or simulate long runs.
+"""
+
+from pathlib import Path
+
+HERE = Path(__file__).parent
+
+QUICK_ONLY = {
+    "cli": "about bench commands errors imports invite join naming plan readme report results status",
+    "daemon": "config control_server doctor history lan lifecycle own_loop platforms service settings",
+    "installs": "",
+    "sim": "allreduce determinism diloco_claims federated gossip layerwise pipeline restart target",
+    "whole": "full_disk history",
+}
+"""In these folders only the named files are quick."""
+
+SLOW = {
+    "net": "fuzz_live lan_computers long_queue nat_lab nat_matrix portmap_routers resources streams",
+    "page": "browser whole_page",
+    "tasks": "continuing conversations hub_data hub_failures large_tables text_gossip",
+    "trainer": "check data_parallel lean_step split tuned_step",
+    "tui": "keys",
+}
+"""In the others all are quick but these."""
+
+
+def part_of(file: Path) -> str:
+    folder, name = file.relative_to(HERE).parts[0], file.stem.removeprefix("test_")
+    if folder in QUICK_ONLY:
+        return "quick" if name in QUICK_ONLY[folder].split() else "slow"
+    return "slow" if name in SLOW.get(folder, "").split() else "quick"
