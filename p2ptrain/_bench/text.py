@@ -259,6 +259,9 @@ def _train_daemons(
         time.sleep(POLL_S)
         for member in filter(LocalDaemon.refresh, members):
             assert member.status is not None
+            node = member.status.node
+            if node.gpu_fault or node.state == "recovering":  # waiting would take an hour
+                raise P2PTrainError(f"the daemon does not train: {node.gpu_fault or node.reason}")
             with contextlib.suppress(psutil.Error, OSError):
                 memory_bytes = max(
                     memory_bytes, resident_peak(member.status.trainer_pid or member.status.pid)

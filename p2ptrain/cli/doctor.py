@@ -35,7 +35,7 @@ def doctor(home: Home, json_file: str | None) -> None:
     else:
         width = min(shutil.get_terminal_size().columns, WRAP_WIDTH_MAX)
         click.echo("\n".join(line for finding in findings for line in format_finding(finding, width)))
-        click.echo("\n".join(wrap(summary(findings), "", width)))
+        click.echo(summary(findings))
     if any(finding.state == "failure" for finding in findings):
         raise click.exceptions.Exit(Exit.FAILED)
 
@@ -53,11 +53,10 @@ def format_finding(finding: Finding, width: int) -> list[str]:
 
 def summary(findings: tuple[Finding, ...]) -> str:
     count = {state: sum(finding.state == state for finding in findings) for state in GLYPHS}
-    unchecked = ", ".join(finding.name for finding in findings if finding.state == "skipped")
-    verdict = "nothing is broken in what was checked" if unchecked else "nothing is broken"
+    verdict = "nothing is broken in what was checked" if count["skipped"] else "nothing is broken"
     if count["failure"]:
         verdict = "something is broken"
     return (
         f"{verdict}: {count['ok']} ok, {plural(count['warning'], 'warning')}, {count['failure']} failed, "
-        f"{count['skipped']} skipped{unchecked and f' ({unchecked})'}"
+        f"{count['skipped']} skipped"
     )

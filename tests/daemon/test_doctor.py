@@ -178,11 +178,10 @@ def test_a_driver_that_hangs_is_not_taken_for_no_gpu(monkeypatch: pytest.MonkeyP
     assert_problem(graphics.gpu(graphics.find_cards(tmp_path), WITHOUT), "failure", "not checked")
 
 
-def test_the_verdict_names_what_was_not_checked() -> None:
+def test_the_verdict_covers_only_what_was_checked() -> None:
     sound, unknown = Finding("disk", "ok", ""), Finding("data", "skipped", "")
     assert summary((sound,)).startswith("nothing is broken: ")
     assert summary((sound, unknown)).startswith("nothing is broken in what was checked")
-    assert summary((sound, unknown)).endswith("1 skipped (data)")
 
 
 # -- the user's files ---

@@ -6,21 +6,20 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2ptrain.cli.bench._text import measure_text
-from p2ptrain.cli.context import daemon_status, pass_home, settings_or_defaults
+from p2ptrain.cli.context import daemon_status, pass_home
 from p2ptrain.cli.options import parse_settings
 from p2ptrain.cli.output import LINE_CHARS_MAX, Exit, json_option, print_result, say
 from p2ptrain.cli.progress import waiting
 from p2ptrain.control.api import Finding
+from p2ptrain.daemon.storage.config import TrainingSettings, load_config
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.installation import source_url
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import clean
+from p2ptrain.trainer.process.hardware import ProbeRequest
 
 if TYPE_CHECKING:
     from p2ptrain._bench.text import TextBenchmark
-
-SHOWN = ("versions", "memory", "gpu")
-"""The findings of `doctor` that bear on training. The others name the user's swarms, folders and network."""
 
 TURNS = 3
 
@@ -41,19 +40,20 @@ def gpu(home: Home, /, settings: tuple[str, ...], json_file: str | None, **optio
     one block to paste into an issue, also if a step fails. Nothing is sent anywhere.
     """
     from p2ptrain._server_install import require_torch
-    from p2ptrain.daemon.doctor import diagnose, examine
+    from p2ptrain.daemon.doctor import diagnose
 
     require_torch()
     parse_settings(settings)
+    training = load_config(home.config).training
     if daemon_status(home) is not None:
         raise ConfigError("p2ptrain is running, and would share the GPU", "run `p2ptrain stop` first")
     with waiting("waiting for torch and the GPU"):
-        findings = [one for one in examine(home) if one.name in SHOWN]
+        findings = _examine(training)
     figures = None
     if any(one.state == "failure" for one in findings):
         verdict = Finding("training", "failure", "not tried, because of the failure above")
     else:
-        figures, verdict = _train(home, settings, options)
+        figures, verdict = _train(training, settings, options)
 
     shared = diagnose((*findings, verdict)).findings
     system = _system()
@@ -64,11 +64,20 @@ def gpu(home: Home, /, settings: tuple[str, ...], json_file: str | None, **optio
         raise click.exceptions.Exit(Exit.FAILED)
 
 
+def _examine(training: TrainingSettings) -> list[Finding]:
+    """Run the checks of `doctor` that bear on training. The others name the user's swarms and network."""
+    from p2ptrain.daemon.doctor import computer
+    from p2ptrain.daemon.doctor import gpu as graphics
+
+    probed = graphics.TorchProbe(ProbeRequest(training.device)).finish()
+    found = graphics.gpu(graphics.find_cards(), probed, training.device)
+    return [computer.versions(), computer.memory(), found]
+
+
 def _train(
-    home: Home, settings: tuple[str, ...], options: dict[str, Any]
+    training: TrainingSettings, settings: tuple[str, ...], options: dict[str, Any]
 ) -> "tuple[TextBenchmark | None, Finding]":
     """Return the figures, unless training failed, and what they say about the GPU."""
-    training = settings_or_defaults(home).training
     with waiting("loading torch", at_once=True) as activity:
         try:
             from p2ptrain.trainer.device import choose_all
