@@ -55,6 +55,10 @@ def _python(target: Path) -> None:
         shutil.rmtree(unused, ignore_errors=True)
     for library in target.glob("Library/bin/*.dll"):  # otherwise only `conda activate` finds them
         shutil.copy(library, target / "DLLs")
+    # Wine 8 lacks what these two need. `platform` and `shutil` do without them if they are missing.
+    (target / "DLLs" / "_wmi.pyd").unlink()
+    with (target / "Lib" / "shutil.py").open("a") as module:
+        module.write("\ndel _winapi.CopyFile2\n")
 
 
 def _requirements() -> list[str]:
