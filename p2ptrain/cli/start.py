@@ -135,7 +135,8 @@ def start(
 def _may_ask(home: Home, options: dict[str, Any]) -> bool:
     """Return whether this is a first start, which says nothing about a swarm, with a person to ask."""
     has_chosen = _describes_swarm(options) or any(options[name] for name in ("task", "name", "yes"))
-    return not (has_chosen or is_quiet() or _has_swarms(home)) and _keyboard.is_attended()
+    is_new = not (_has_swarms(home) or home.control.exists())  # a server that waits has no swarm yet
+    return is_new and not (has_chosen or is_quiet()) and _keyboard.is_attended()
 
 
 def _has_swarms(home: Home) -> bool:
