@@ -286,6 +286,9 @@ def _train_daemons(
             first, since = max(member.step for member in members), time.monotonic()
             if not (is_tuned and poll(lambda: watch(first + steps), TIMEOUT_S + steps * STEP_MAX_S)):
                 raise P2PTrainError("the daemons did not train in time")
+            # A report covers many steps on a fast GPU, and timing needs two of them.
+            last = max(member.step for member in members)
+            poll(lambda: watch(last + 1), STEP_MAX_S)
             until = time.monotonic()
     turns, in_steps_s = [], 0.0
     for member in members:

@@ -236,7 +236,7 @@ def show(home: Home, name: str | None, json_file: str | None) -> None:
     "set",
     epilog="\b\nExamples:\n  p2ptrain swarm set steps=50000\n"
     "  p2ptrain swarm set --swarm friends codec=bf16\n"
-    '  p2ptrain swarm set name=bard "about=Writes like Shakespeare"',
+    '  p2ptrain swarm set name=friends "about=Sorts pictures of clothes"',
 )
 @click.argument("settings", nargs=-1, required=True, metavar="NAME=VALUE...")
 @swarm_option

@@ -30,6 +30,7 @@ SHORTER = {
 
 ELSEWHERE = {
     "advise": "test_advise.py: it measures for seconds",
+    "bench gpu": "test_gpu_check.py",
     "bench ring": "test_ring_allreduce.py",
     "bench together": "test_bench.py",
     "bench train": "test_bench.py",

@@ -42,7 +42,7 @@ def block_of(outcome):
 def test_it_trains_compares_and_says_that_a_cpu_is_no_gpu(home, monkeypatch):
     monkeypatch.setattr(text.TextWorkload, "is_sliced", False)  # the loops run as on a GPU
     monkeypatch.setattr(text, "TEXT_WORDS", 60_000)
-    outcome = home.call("bench", "gpu", "--set", "size=140k", "--seconds", "1", "--steps", "200")
+    outcome = home.call("bench", "gpu", "--set", "size=140k", "--seconds", "1", "--steps", "3")
     block = block_of(outcome)
     assert outcome.code == 0, block
     for part in (
@@ -79,7 +79,7 @@ def test_a_crash_is_reported_without_the_users_folder(home, monkeypatch):
     monkeypatch.setattr(_gpu, "measure_text", crash)
     outcome = home.call("bench", "gpu")
     assert outcome.code == 1
-    assert block_of(outcome).endswith("CUDA error ``` in ~")
+    assert block_of(outcome).endswith("CUDA error; ```; in ~")
 
 
 def test_a_loop_that_fails_says_why():

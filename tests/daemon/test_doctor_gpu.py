@@ -125,4 +125,4 @@ def test_gpus_are_found_even_if_the_driver_hangs(tmp_path: Path, monkeypatch: py
         assert (found.nvidia, found.amd, found.driver) == (True, False, driver)
     (card / "class").write_text("0x020000\n")
     (tmp_path / "kfd").touch()
-    assert graphics.find_cards(tmp_path / "pci", tmp_path / "kfd") == GraphicsCards(amd=True)
+    assert graphics.find_cards(tmp_path / "pci", tmp_path / "kfd") == GraphicsCards(amd=True, is_silent=True)

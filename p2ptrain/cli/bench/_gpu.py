@@ -87,7 +87,9 @@ def _train(
             figures = measure_text(settings, options | own | {"members": 1, "rounds": TURNS}, activity)
         except Exception as error:  # noqa: BLE001 - what goes wrong on an untried GPU is the report
             stage = activity.what.partition(",")[0]
-            return None, Finding("training", "failure", f"while {stage}: {' '.join(str(error).split())}")
+            return None, Finding(
+                "training", "failure", f"while {stage}: {'; '.join(str(error).splitlines())}"
+            )
     if not figures.agrees_with_cpu:
         return figures, Finding("training", "failure", "its results differ from float32 on the CPU")
     if device.type == "cpu":
