@@ -140,7 +140,7 @@ def has_conv2d(net: nn.Module) -> bool:
 
 def cpu_has_bf16() -> bool:
     """Return whether this CPU has native bf16 instructions. Torch 2.10 does not say."""
-    capabilities = getattr(torch.cpu, "get_capabilities", dict)()
+    capabilities: dict[str, Any] = getattr(torch.cpu, "get_capabilities", dict)()
     return any(present for name, present in capabilities.items() if "bf16" in name)
 
 
