@@ -1,10 +1,12 @@
 """Starting, stopping and leaving: one daemon per home, and exit codes that scripts can rely on."""
 
 import asyncio
+import gc
 import os
 import shutil
 import signal
 import subprocess
+import warnings
 from pathlib import Path
 
 import pytest
@@ -155,6 +157,17 @@ def test_a_timed_start_stops_by_itself(home: Home) -> None:
     assert home.call("start", "--for", "1s", "--device", "cpu", "--upload", "1MB/s").code == 0
     assert home.call("status").code == 3
     assert "--upload" in home.call("start", "--upload", "1kB/s").err
+
+
+@windows_lacks("`sleep`")
+def test_stopping_closes_pipes_that_a_child_of_the_trainer_holds(home: Home, monkeypatch) -> None:
+    trainer = "import os, time; os.system('sleep 4 &'); time.sleep(60)"
+    monkeypatch.setattr("p2ptrain.daemon.training.trainer._ARGUMENTS", ("-c", trainer))
+    home.found()
+    with warnings.catch_warnings(record=True, action="always", category=ResourceWarning) as unclosed:
+        assert home.call("start", "--for", "1s").code == 0
+        gc.collect()
+    assert unclosed == []
 
 
 # -- changing, forgetting --------------------------------------------------------------------------

@@ -279,6 +279,9 @@ class TrainerProcess:
         except asyncio.CancelledError:
             self.kill()
             await process.wait()
+            # In newer Pythons that returns while the pipes are open, which must close before the loop does.
+            await process.stdout.read()
+            await stderr
             raise
         finally:
             stderr.cancel()
