@@ -269,6 +269,15 @@ def _train_daemons(
                 home_bytes = max(home_bytes, sum(one.stat().st_size for one in member.home.rglob("*")))
         return all(_choices(one) and one.step >= first for one in members)
 
+    reported = {member: set[int]() for member in members}
+
+    def can_be_timed(last: int) -> bool:
+        """Timing needs two new reports, each of which may cover many steps. The first one seen may be old."""
+        has_arrived = watch(last)
+        for member, seen in reported.items():
+            seen.add(member.status.node.step if member.status else 0)
+        return has_arrived and all(len(seen) > 2 for seen in reported.values())
+
     progress("training with daemons")
     with contextlib.ExitStack() as stack:
         for member in members:
@@ -284,11 +293,8 @@ def _train_daemons(
             else contextlib.nullcontext()
         ):
             first, since = max(member.step for member in members), time.monotonic()
-            if not (is_tuned and poll(lambda: watch(first + steps), TIMEOUT_S + steps * STEP_MAX_S)):
+            if not (is_tuned and poll(lambda: can_be_timed(first + steps), TIMEOUT_S + steps * STEP_MAX_S)):
                 raise P2PTrainError("the daemons did not train in time")
-            # A report covers many steps on a fast GPU, and timing needs two of them.
-            last = max(member.step for member in members)
-            poll(lambda: watch(last + 1), STEP_MAX_S)
             until = time.monotonic()
     turns, in_steps_s = [], 0.0
     for member in members:

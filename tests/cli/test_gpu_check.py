@@ -14,6 +14,7 @@ from p2ptrain.cli.bench import _gpu
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.manifest import Manifest, Plan
 from p2ptrain.trainer.process.messages import Setup
+from tests.cli.readme import SMALL
 
 pytestmark = pytest.mark.usefixtures("forked_trainers")
 
@@ -42,7 +43,7 @@ def block_of(outcome):
 def test_it_trains_compares_and_says_that_a_cpu_is_no_gpu(home, monkeypatch):
     monkeypatch.setattr(text.TextWorkload, "is_sliced", False)  # the loops run as on a GPU
     monkeypatch.setattr(text, "TEXT_WORDS", 60_000)
-    outcome = home.call("bench", "gpu", "--set", "size=140k", "--seconds", "1", "--steps", "3")
+    outcome = home.call("bench", "gpu", *SMALL, "--seconds", "1", "--steps", "3")
     block = block_of(outcome)
     assert outcome.code == 0, block
     for part in (
