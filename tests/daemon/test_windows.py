@@ -45,7 +45,8 @@ def test_two_daemons_train_and_one_without_a_console_saves_at_logoff(homes):
     first, second = homes("Zoë's 家"), homes("second")
     first.found("--strategy-set", "exchange_steps=10")
     without_console(first, "start", "--started-by", "task-scheduler")
-    pid = first.until(lambda status: status.pid, "it does not start").pid
+    # The first daemon in a new environment compiles every module that it imports.
+    pid = first.until(lambda status: status.pid, "it does not start", 240).pid
     second.command("join", first.invite(), "--yes", "--trust", PACED, "-d")
     for home in (first, second):
         status = home.until(lambda status: status.notes.get("averaged", 0) > 3, "no exchanges", 150)
