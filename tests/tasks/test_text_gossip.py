@@ -1,6 +1,7 @@
 """Members that bring their own texts to a real language model, with the defaults of `gossip`."""
 
-from pydoc_data.topics import topics
+import lzma
+from pathlib import Path
 
 import pytest
 
@@ -17,7 +18,10 @@ from tests.own_files import own_cache
 
 pytestmark = pytest.mark.usefixtures(own_cache.__name__)
 
-LINES = list(dict.fromkeys(" ".join(line.split()) for line in "".join(topics.values()).splitlines()))
+MANUAL = Path(__file__).parent / "python-manual" / "lines.txt.xz"
+"""Stored, because each Python's own manual differs, and some of these comparisons are close."""
+
+LINES = lzma.decompress(MANUAL.read_bytes()).decode().split("\n")
 FIRST, SECOND = "\n".join(LINES[::2]), "\n".join(LINES[1::2])
 SETTINGS = {"size": SCALE, "edition": 2, "reader": 2, "context": 32, "batch_size": 8}
 
@@ -95,8 +99,7 @@ def notes(founder, name):
 def test_similar_texts_mix_although_the_first_exchanges_are_far_apart(train):
     loss, founder, *_ = train([FIRST, SECOND], 500, **RARELY)
     assert notes(founder, "caught_up") == [0, 1]
-    # Whether the better member refuses the first mixture too depends on this Python's manual, the text here.
-    assert notes(founder, "refused") in ([1, 1], [0, 1])
+    assert notes(founder, "refused") == [1, 1]
     assert loss < train([FIRST], 500)[0]
 
 
