@@ -19,13 +19,8 @@ def is_attended() -> bool:
     """
     if not all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stdout, sys.stderr)):
         return False
-    if sys.platform == "win32":
-        import ctypes
-        import msvcrt
-
-        # Windows calls NUL a terminal too, but only a console has a mode.
-        handle = ctypes.c_void_p(msvcrt.get_osfhandle(sys.stdin.fileno()))
-        return bool(ctypes.WinDLL("kernel32").GetConsoleMode(handle, ctypes.byref(ctypes.c_uint32())))
+    if sys.platform == "win32":  # it has no such jobs, and `_streams` has replaced NUL
+        return True
     try:
         return os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
     except OSError:  # it does not control this process, so there are no jobs

@@ -146,14 +146,7 @@ def _create(
 ) -> SwarmFolder:
     """Create a swarm in a subprocess: this process may become the daemon, which must not load torch."""
     swarms = Swarms(home.swarms)
-    names = (f"my-{short_name(task)}"[:36] + (f"-{number}" if number > 1 else "") for number in count(1))
-    free = (
-        one
-        for one in ([name] if name else names)
-        if not any(folder.is_called(one) for folder in swarms.all())
-    )
-    if (name := next(free, None)) is None:
-        raise ConfigError("a swarm with other options has that name", "choose another --name")
+    name = _free_name(swarms, task, name)
     args = ["swarm", "create", "--quiet", f"--task={task}", f"--name={name}", f"--data={path}", *options]
     if SHARING in settings and task in SENT and not _mix.is_on_hub(path):
         confirm_sharing(task, path, "--yes" in options)  # here, since this process draws the status line
@@ -167,6 +160,18 @@ def _create(
     warn(f"created the swarm `{name}`; run `p2ptrain invite` to let others join")
     warn(HOW_TO_MEET)
     return swarms.find(name)
+
+
+def _free_name(swarms: Swarms, task: str, wanted: str | None) -> str:
+    """Return the wanted name, or else one after the task. Raise ConfigError if the wanted one is taken."""
+
+    def is_taken(name: str) -> bool:
+        return any(folder.is_called(name) for folder in swarms.all())
+
+    if wanted and is_taken(wanted):
+        raise ConfigError("a swarm with other options has that name", "choose another --name")
+    names = (f"my-{short_name(task)}"[:36] + (f"-{number}" if number > 1 else "") for number in count(1))
+    return wanted or next(name for name in names if not is_taken(name))
 
 
 def create_swarm(

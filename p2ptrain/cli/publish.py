@@ -246,6 +246,8 @@ def _consequences(folder: SwarmFolder, profile: Profile, *, is_open: bool) -> li
         "               members' nicknames, hardware classes and contributions, unless they opt out",
         "               the IP addresses of the computers through which new members join",
     ]
+    if profile.about:  # it may have been written for members only
+        lines.append(f"               this description: {profile.about}")
     if profile.samples:
         lines.append("               samples of the model's output, which can reveal training data")
     if is_open:

@@ -46,6 +46,7 @@ def test_a_new_name_reaches_members_and_newcomers_without_a_restart(pair, homes)
 def test_the_page_and_the_listing_follow(pair):
     founder, member = pair
     founder.call("swarm", "set", "about=First words")
+    assert "First words" in founder.call("publish", stdin="n\n").err, "it is not shown before it goes public"
     publish(founder, member, "--list")
     assert member.folder.swarm_state().profile.about == "First words"
     founder.call("swarm", "set", "name=<b>bard", "about=Other words")

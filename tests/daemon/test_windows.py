@@ -96,10 +96,3 @@ def test_the_system_reports_idle_time_and_agrees_to_stay_awake():
     system = this_system()
     assert system.screen_idle_s() >= 0
     assert system.stay_awake() == ""
-
-
-def test_nobody_is_asked_through_the_null_device():
-    """Windows calls it a terminal."""
-    code = "import sys; from p2ptrain.cli._keyboard import is_attended; sys.exit(7 + is_attended())"
-    nowhere = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.DEVNULL)
-    assert subprocess.run([sys.executable, "-c", code], **nowhere).returncode == 7
