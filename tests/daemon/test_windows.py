@@ -1,6 +1,7 @@
 """What only Windows does. `python -m tests.wine --short` runs this on Linux."""
 
 import ctypes
+import json
 import subprocess
 import sys
 from pathlib import Path
@@ -13,6 +14,8 @@ from p2ptrain.daemon.doctor.findings import open_firewall
 from p2ptrain.daemon.resources.sensors.systems import this_system
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.protocol.errors import P2PTrainError
+from p2ptrain.trainer.weights.checkpoint import newest_first
+from p2ptrain.trainer.weights.tensor_file import TensorFile
 from tests.daemon.helpers import PACED
 
 pytestmark = [
@@ -41,6 +44,12 @@ def tell(pid, message, value):
     return user.SendMessageW(window, message, value, 0)
 
 
+def saved_step(home):
+    """Read the newest checkpoint's step. `evaluate` names an earlier one if those weights were better."""
+    newest = newest_first(next(home.home.glob("swarms/*/checkpoint")))[0]
+    return json.loads(TensorFile(newest).metadata["facts"])["step"]
+
+
 def test_two_daemons_train_and_one_without_a_console_saves_at_logoff(homes):
     first, second = homes("Zoë's 家"), homes("second")
     first.found("--strategy-set", "exchange_steps=10")
@@ -61,7 +70,8 @@ def test_two_daemons_train_and_one_without_a_console_saves_at_logoff(homes):
     step = first.until(lambda status: status.node.step > before + 20, "it has stopped").node.step
     tell(pid, WM_ENDSESSION, 1)
     first.end()  # as Windows does once it has the answer
-    assert first.call("evaluate", "--json").json["step"] >= step
+    assert saved_step(first) >= step, first.log
+    assert first.call("evaluate").code == 0
     assert "internal error" not in first.log + second.log
 
 
