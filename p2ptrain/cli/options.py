@@ -88,6 +88,11 @@ strategy_option = click.option("--strategy", default="gossip", show_default=True
 planned_strategy_option = click.option(
     "--strategy", metavar="TEXT", help="How peers cooperate.  [default: gossip; diloco for a large `text`]"
 )
+objective_option = click.option(
+    "--objective",
+    type=click.Choice(["all", "own"]),
+    help="If members' data differ: one model for all of it, or each for its own.  [default: all]",
+)
 codec_option = click.option(
     "--codec",
     type=click.Choice(["auto", "f32", "bf16", "int8"]),
@@ -164,6 +169,7 @@ def make_manifest(**values: Any) -> Manifest:
 def manifest_fields(options: dict[str, Any]) -> dict[str, Any]:
     """Return the manifest fields that `swarm create` and `simulate` take directly from their options."""
     fields = {name: options[name] for name in (*PARTITION_FIELDS, "target_loss", "codec")}
+    fields["objective"] = options.get("objective") or "all"
     return fields | {"spread_config": parse_settings(options["spread_set"])}
 
 

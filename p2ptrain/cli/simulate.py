@@ -21,6 +21,7 @@ from p2ptrain.cli.options import (
     data_option,
     home_option,
     manifest_fields,
+    objective_option,
     partition_options,
     spread_set_option,
     strategy_option,
@@ -78,6 +79,7 @@ PORTABLE = {"ATEN_CPU_CAPABILITY": "default", "MKL_CBWR": "COMPATIBLE", "ONEDNN_
 @strategy_set_option
 @spread_set_option
 @click.option("--target-loss", type=float, help="Stop when a peer reaches this loss.")
+@objective_option
 @codec_option
 @click.option("--alone/--no-alone", default=True, help="Also train each peer alone, for comparison.")
 @click.option(

@@ -31,6 +31,7 @@ from p2ptrain.cli.options import (
     codec_option,
     make_manifest,
     manifest_fields,
+    objective_option,
     parse_settings,
     partition_options,
     planned_strategy_option,
@@ -94,6 +95,7 @@ def swarm() -> None:
 @click.option("--target-loss", type=float, help="Stop when a peer reaches this loss.")
 @click.option("--parts", type=POSITIVE, default=1, help="Parts to split the data into, one per peer.")
 @partition_options
+@objective_option
 @codec_option
 @click.option("--seed", type=NATURAL, help="Seed for the initial weights.  [default: random]")
 @click.option("--visible", is_flag=True, help="Let anyone on the local network see it and ask to join.")

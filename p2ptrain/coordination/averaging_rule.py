@@ -76,6 +76,9 @@ COST_MIN = 0.1
 USUAL_STEPS = 50
 """The interval of `gossip` where the cost of an exchange does not decide."""
 
+DIFFERENT_APART = 20
+"""The interval if members' data differ. At 50 steps, they lose five points on skewed MNIST (measured)."""
+
 TEXT_APART = 16
 """The interval for a language model, if the uplink allows. At 50 steps, members of a young model drift so far
 apart that their mean is worse than either, and they refuse each other (measured)."""

@@ -5,6 +5,8 @@ other peers if those weights do not arrive or are no better. A node that cannot 
 partner's weights too: after accepting bad weights early on, it could never mix with any peer again.
 """
 
+import math
+
 from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.coordination.offer_check import OfferCheck
 from p2ptrain.coordination.robust_mixing import is_harmless
@@ -28,11 +30,13 @@ class CatchUp:
     may_join: whether this node still looks for peers that are ahead.
     age: the steps behind the candidate weights, as claimed by their author.
     is_final: whether they are the result of a finished peer.
+    compares: false if members' data differ. Then any weights with a finite loss are good enough.
     """
 
     def __init__(self) -> None:
         self.may_join = self.is_final = False
         self.age = 0
+        self.compares = True
         self._check, self._examples, self._may_adopt = OfferCheck(), 0, False
         self._offer: Offer | None = None
         self._like: Ref | None = None
@@ -103,7 +107,8 @@ class CatchUp:
         if offer is None:
             return []
         own, theirs = event.losses[:2]
-        if not (is_harmless(own, theirs) if self._like else theirs < own):
+        is_better = is_harmless(own, theirs) if self._like else theirs < own
+        if not (is_better if self.compares else math.isfinite(theirs)):
             return []
         self.may_join = False
         note = Note("caught_up", {"loss": theirs, "before": own})

@@ -13,6 +13,7 @@ from typing import Any, Protocol
 from msgspec import Struct
 
 from p2ptrain.coordination._board import Board, ModelCount
+from p2ptrain.coordination._scores import Scores
 from p2ptrain.coordination.bookkeeping import describe_claim
 from p2ptrain.coordination.pacing import Pacing
 from p2ptrain.protocol import limits
@@ -120,6 +121,7 @@ class Context:
         self.pacing = Pacing(manifest)
         self.count = StepCount(me, manifest.swarm_steps, ledger, membership, manifest.strategy == "diloco")
         self.board = Board()
+        self.scores = Scores(me, ledger, membership)
         if manifest.has_history:
             self.count = ModelCount(me, manifest.swarm_steps, ledger, membership, self.board)
         self._reputation = conduct
@@ -233,7 +235,10 @@ class Context:
         """
         entry = self.reports.of(self.me)
         held = filter(None, map(self.held, (saved, entry.report.message.offer if entry else None)))
-        best = min(held, key=lambda offer: offer.loss, default=None)
+        # The best common model need not have the lowest loss here.
+        best = (
+            next(held, None) if self.scores.has_mixed else min(held, key=lambda one: one.loss, default=None)
+        )
         if best is not None:
             self._blobs.pin(best.blob)
         return best

@@ -33,10 +33,12 @@ class Outcomes:
     """The recent exchanges of one node, in both directions.
 
     refused: the peers whose last weights this node refused, and how often in a row.
+    clips: whether members refuse by the length of an update, and not by its loss.
     """
 
-    def __init__(self, *, has_own_data: bool) -> None:
-        self._has_own_data = has_own_data
+    def __init__(self, *, has_own_data: bool, clips: bool = False) -> None:
+        self._has_own_data = has_own_data or clips
+        self._clips = clips
         self.refused: dict[PeerId, int] = {}
         self._has_merged = False
         self._failures, self._why = 0, ""
@@ -112,21 +114,24 @@ class Outcomes:
     def problems(self) -> tuple[str, ...]:
         """Describe what keeps this node from using its partners' work, or them from using its own."""
         found = []
-        remedy = (
-            "the members' files differ too much, or their models drifted apart between exchanges; "
-            "create a swarm with `--share-data`, or with `--set unlike=1` to mix anyway"
-            if self._has_own_data
-            else "a member may have diverged or be lying; compare the losses in `p2ptrain peers`"
-        )
+        remedy = "a member may have diverged or be lying; compare the losses in `p2ptrain peers`"
+        theirs, ours = "raise its loss", "raises their loss"
+        if self._clips:
+            theirs, ours = "are far from the others'", "is far from theirs"
+        elif self._has_own_data:
+            remedy = (
+                "the members' files differ too much, or their models drifted apart between exchanges; "
+                "a new swarm without `--objective own` or `--set unlike` learns from all of them"
+            )
         if self.is_failing:
             found.append(
                 f"exchanges fail, so this computer trains alone: {self._why}; "
                 "run `p2ptrain doctor`, and check the connections in `p2ptrain peers`"
             )
         elif self._refusals >= IN_A_ROW:
-            found.append(f"this computer refuses its partners' weights, which raise its loss: {remedy}")
+            found.append(f"this computer refuses its partners' weights, which {theirs}: {remedy}")
         if self._unused is Outcome.REFUSED:
-            found.append(f"nobody uses this computer's work, because it raises their loss: {remedy}")
+            found.append(f"nobody uses this computer's work, because it {ours}: {remedy}")
         elif self._unused is Outcome.NOT_RECEIVED:
             found.append(
                 "nobody uses this computer's work, because partners cannot download it: "

@@ -88,7 +88,7 @@ class Pacing:
     def __init__(self, manifest: Manifest) -> None:
         self._manifest = manifest
         self.gauges, self.budget, self.speedup = Gauges(), Budget(), Speedup()
-        self.outcomes = Outcomes(has_own_data=manifest.has_own_data)
+        self.outcomes = Outcomes(has_own_data=manifest.has_own_data, clips=manifest.learns_from_all)
         self.gain: float | None = None
         self.members, self.ahead, self._stall = 1, 0, 0.0
         self._first_step, self.share = 0, 1.0
@@ -157,8 +157,8 @@ class Pacing:
 
     def gain_in(self, ctx: PacingContext, *, scales: bool) -> float | None:
         """Return the gain of the next steps, for a strategy that averages weights; 1 unless it `scales`."""
-        # Where parts differ in kind, members pull apart by more than noise, and longer steps make it worse.
-        self._scales = scales and self._manifest.has_alike_parts
+        # Where parts differ in kind, members that judge by their own loss refuse longer steps more often.
+        self._scales = scales and (self._manifest.has_alike_parts or self._manifest.learns_from_all)
         if self.gain in (None, 1.0):
             self.gain = None if ctx.is_alone() else 1.0
         if self.gain is None:
@@ -180,7 +180,7 @@ class Pacing:
     @property
     def stale_steps(self) -> float:
         """The lag, in steps, from which weights hardly count."""
-        if not self._scales or self._manifest.has_own_data:
+        if not self._scales or self._manifest.has_own_data or self._manifest.learns_from_all:
             return math.inf  # members' data differ, so one member's steps cannot replace another's
         apart = self.gauges.steps_apart
         if apart is None and not self._first_step:
@@ -236,19 +236,21 @@ class Pacing:
         self._is_asked = True
         usual = min(usual, rule.TUNING_APART) if self._manifest.fine_tunes else usual
         steps, least_s = float(usual), self.budget.interval_s()
-        least_s = (
-            max(least_s, OWN_DATA_S)
-            if self._manifest.reads_files and self._manifest.has_own_data
-            else least_s
-        )
+        learns_from_all = self._manifest.learns_from_all
+        if self._manifest.reads_files and self._manifest.has_own_data and not learns_from_all:
+            least_s = max(least_s, OWN_DATA_S)
         if (plan := self._manifest.plan) and plan.exchange_s:  # members have agreed to its traffic
             steps, least_s = plan.exchange_steps, max(least_s, plan.exchange_s / fragments)
         # Members with different validation data reject each other more after short rounds (measured).
-        elif gauges.signal is not None and self._manifest.has_comparable_losses:
+        elif learns_from_all or (gauges.signal is not None and self._manifest.has_comparable_losses):
             cost, is_slow = gauges.exchange_cost or 0.0, bool(gauges.bandwidth)
             best = rule.interval(cost, self.members, gauges.step, overlaps=overlaps, is_slow=is_slow)
             shortest_s = PAIR_INTERVAL_MIN_S if self.members <= 2 else INTERVAL_MIN_S
-            steps = max(best, shortest_s / gauges.step_s) * rule.STALLED**self._stall
+            steps = max(best, shortest_s / gauges.step_s)
+            if learns_from_all:
+                steps = max(steps, min(usual, rule.DIFFERENT_APART))
+            else:
+                steps *= rule.STALLED**self._stall
         return min(round(max(steps, least_s / gauges.step_s)), STEPS_MAX)
 
     def follow(self, ctx: PacingContext, named: int, usual: int) -> int:

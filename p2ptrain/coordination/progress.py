@@ -51,6 +51,7 @@ class BestCheckpoint:
         self.offer = offer
         self.reached = offer.loss if offer else math.inf
         self._writing: list[tuple[float, float]] = []
+        self._is_by_loss = True
 
     @property
     def is_writing(self) -> bool:
@@ -64,6 +65,12 @@ class BestCheckpoint:
         self._writing.append((loss, lr_scale))
         return [Publish(TAG, ref)]
 
+    def replace(self, loss: float, lr_scale: float, ref: Ref) -> list[Effect]:
+        """Publish freshly evaluated weights that are the best by another measure than this loss."""
+        self._is_by_loss = False
+        self._writing.append((loss, lr_scale))
+        return [Publish(TAG, ref)]
+
     def on_written(self, event: Published | LearnFailed) -> Offer | None:
         """Complete the oldest proposal. Return the best offer, or None if publishing failed."""
         if not self._writing:
@@ -71,7 +78,8 @@ class BestCheckpoint:
         measured = self._writing.pop(0)
         if isinstance(event, LearnFailed):
             return None
-        if self.offer is None or measured[0] <= self.offer.loss:  # better ones may have arrived meanwhile
+        # Better ones may have arrived meanwhile.
+        if self.offer is None or measured[0] <= self.offer.loss or not self._is_by_loss:
             self.offer = Offer(event.blob, event.size_bytes, *measured)
             self.reached = self.offer.loss
         return self.offer
@@ -115,7 +123,8 @@ class Progress:
     def has_diverged(self, ctx: Context) -> bool:
         """Return whether a language model is ruined though its loss is finite, and not merely overfitted."""
         best = self.keep.offer
-        if best is None or ctx.manifest.task != "text":
+        # Others' data can raise this member's loss by any amount.
+        if best is None or ctx.manifest.task != "text" or ctx.scores.others:
             return False
         return is_ruined(self.loss, best.loss) and is_ruined(self._training_loss, best.loss)
 
@@ -183,6 +192,18 @@ class Progress:
     def propose(self) -> list[Effect]:
         """Publish the snapshot that `evaluate` evaluated if it is the best so far."""
         return self.keep.propose(self.loss, self.lr_scale, SNAPSHOT)
+
+    def propose_common(self, ctx: Context, *, is_result: bool = False) -> list[Effect]:
+        """Score that snapshot as the common model, and publish it if it is the best on everybody's data.
+
+        A run's result is published unless it is clearly worse.
+        """
+        scores = ctx.scores
+        scores.record(ctx.now, self.loss, self.accuracy)
+        is_good = is_result and not scores.saved.has_declined(is_text=ctx.manifest.task == "text")
+        if scores.take_if_best() or is_good or self.keep.offer is None:
+            return self.keep.replace(self.loss, self.lr_scale, SNAPSHOT)
+        return []
 
     def on_measured(self, ctx: Context, event: Evaluated, seed: int | None) -> list[Effect]:
         """Handle the reply to `evaluate`: save and report the weights, or `recover` if they diverged."""

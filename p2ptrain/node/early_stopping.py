@@ -4,6 +4,8 @@ Only local evaluations count. If a peer claims the target, its weights are fetch
 
 Several members can reach the target at about the same time. So a member that has stopped there first waits
 until the others have stopped too. No further claims can follow then, and all take the lowest that is true.
+
+Where members learn from each other's data, the overall score decides instead; see `_common_result.py`.
 """
 
 import math
@@ -14,10 +16,12 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from p2ptrain.coordination._decline import is_ruined
 from p2ptrain.coordination.claims import claim_limit
 from p2ptrain.coordination.contract import Context, Event, Learned, tested_on
 from p2ptrain.coordination.download_queue import OfferBackoff
 from p2ptrain.coordination.offer_check import OfferCheck
+from p2ptrain.node import _common_result
 from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Finish, Halt, Note, SendReport, SetTimer, Split
 from p2ptrain.protocol.inputs import Evaluated, TimerFired, TrainerReady
 from p2ptrain.protocol.manifest import Manifest
@@ -52,6 +56,8 @@ class StoppingState(Struct):
     best, step: the loss and step of the last improvement.
     reports: the number of evaluations since then.
     result, reason: the final report and the reason for stopping, once stopped.
+    members: how many members' data `best` is of.
+    company: the members with other data that were there when it stopped.
     """
 
     aim: tuple[int, float | None]
@@ -60,6 +66,8 @@ class StoppingState(Struct):
     reports: int = 0
     result: Report | None = None
     reason: str = ""
+    members: int = 1
+    company: tuple[PeerId, ...] = ()
 
 
 def _is_on_its_way(ctx: Context) -> bool:
@@ -71,6 +79,8 @@ def _is_on_its_way(ctx: Context) -> bool:
 
 def _have_others_stopped(ctx: Context) -> bool:
     """Members that are out of reach count too: after a change of the goal, all daemons are restarting."""
+    if ctx.manifest.learns_from_all:
+        return not any(map(ctx.is_working, ctx.partners()))
     others = (peer for peer in ctx.membership.trainers if peer != ctx.me and ctx.trusts(peer))
     return all(entry is not None and entry.report.message.paused for entry in map(ctx.reports.of, others))
 
@@ -114,6 +124,18 @@ class EarlyStopping:
         self.has_stopped = self._record.result is not None
         return replace(ready, memory=rest)
 
+    def newcomers(self, ctx: Context) -> list[PeerId]:
+        """Return the members with other data that were not there when this one stopped."""
+        if not (self.has_stopped and ctx.manifest.learns_from_all):
+            return []
+        return [peer for peer in ctx.membership.trainers if peer not in (ctx.me, *self._record.company)]
+
+    def reconsider(self, ctx: Context, step: int) -> None:
+        """Train on after `resume`, if the result may lack a member's data."""
+        if self.newcomers(ctx):
+            self._record = StoppingState(self._record.aim, step=step)
+            self.has_stopped = False
+
     def conclude(self, ctx: Context) -> list[Effect]:
         """Report the result of a stopped run, and finish."""
         self._agrees_until = None
@@ -132,21 +154,51 @@ class EarlyStopping:
         before, self._last_report = self._last_report, report
         best = report.offer if self._has_whole_offers else None
         loss = report.loss if best is None else best.loss
+        name, latest = "the loss", report.loss
+        if ctx.scores.has_mixed or any(map(ctx.is_working, ctx.scores.others)):
+            if (overall := self._overall(ctx)) is None:
+                return []
+            name, (latest, loss) = "the overall loss", overall
         if self._target is not None and loss <= self._target:
-            stopped = self._stop(report, best, f"target reached here: loss {loss:.4g}")
+            stopped = self._stop(
+                ctx, report, best, f"target reached here: {name.removeprefix('the ')} {loss:.4g}"
+            )
             return [Note("target_reached", {"loss": loss}), *stopped, *self._await_others(ctx, best)]
         if (
             self._stops_on_plateau
             and not _is_on_its_way(ctx)
             and (before is None or before.step != report.step)
-            and self._has_plateaued(ctx, report)
+            and self._has_plateaued(ctx, replace(report, loss=latest))
         ):
-            waited = f"the loss has not improved for {report.step - self._record.step:,} steps"
+            waited = f"{name} has not improved for {report.step - self._record.step:,} steps"
             goal = "tokens" if ctx.count.goal else "steps"
             aim = f"to continue, the founder can run `p2ptrain swarm set {goal}=N`"
-            stopped = self._stop(report, best, f"{waited}; kept the result, loss {loss:.4g}; {aim}")
-            return [*stopped, *self.conclude(ctx)]
+            stopped = self._stop(ctx, report, best, f"{waited}; kept the result, loss {loss:.4g}; {aim}")
+            return [
+                *stopped,
+                *(self._await_others(ctx, best) if ctx.scores.has_mixed else self.conclude(ctx)),
+            ]
+        if self._is_left_behind(ctx):
+            stopped = self._stop(ctx, report, best, f"the others have stopped; overall loss {loss:.4g}")
+            return [*stopped, *self._await_others(ctx, best)]
         return self._fetch_claim(ctx)
+
+    def _overall(self, ctx: Context) -> tuple[float, float] | None:
+        """Return the last and the best overall loss; None while a partner has yet to score the model."""
+        scores = ctx.scores.saved
+        is_awaited = (ctx.is_working(peer) and scores.table[peer].loss is None for peer in ctx.scores.others)
+        if scores.last is None or scores.best is None or (scores.last.members == 1 and any(is_awaited)):
+            return None
+        if scores.last.members != self._record.members:
+            self._record.members, self._record.best = scores.last.members, math.inf
+        return scores.last.loss, scores.best.loss
+
+    def _is_left_behind(self, ctx: Context) -> bool:
+        """Return whether all partners have just stopped, and wait for this member to choose the result."""
+        if not ctx.scores.has_mixed or any(map(ctx.is_working, ctx.partners())):
+            return False
+        is_awaited = any(not ctx.has_finished(peer) for peer, _ in _common_result.stopped_partners(ctx))
+        return is_awaited and (self._stops_on_plateau or self._target is not None)
 
     def _has_plateaued(self, ctx: Context, report: Report) -> bool:
         record, pacing = self._record, ctx.pacing
@@ -164,10 +216,15 @@ class EarlyStopping:
         pacing.on_stall(stall)
         return stall == 1
 
-    def _stop(self, report: Report, best: Offer | None, reason: str) -> list[Effect]:
+    def _stop(self, ctx: Context, report: Report, best: Offer | None, reason: str) -> list[Effect]:
         if best is not None and best.loss != report.loss:
             report = replace(report, loss=best.loss, accuracy=None)
         self._record.result, self._record.reason = report, reason
+        self._record.company = tuple(
+            peer
+            for peer in ctx.scores.others
+            if ctx.membership.reachable(peer, ctx.now) or ctx.has_finished(peer)
+        )
         self.has_stopped = True
         return [Halt(), *([Adopt("back", best.blob)] if best else [])]
 
@@ -184,6 +241,8 @@ class EarlyStopping:
     def _fetch_claim(self, ctx: Context) -> list[Effect]:
         target = self._target
         if target is None or ctx.reports.best_rank[0] > target or not self._has_whole_offers:
+            return []
+        if ctx.manifest.learns_from_all:  # a claim is about its author's data
             return []
         reached = [
             (signed.sender, offer)
@@ -232,13 +291,13 @@ class EarlyStopping:
             best, notes = last.offer, []
         accuracy = event.accuracies[0] if math.isfinite(event.accuracies[0]) else None
         report = replace(last, loss=best.loss if notes else loss, accuracy=accuracy, offer=best)
-        return [*notes, *self._stop(report, best, f"target reached by {short(author)}: loss {loss:.4g}")]
+        return [*notes, *self._stop(ctx, report, best, f"target reached by {short(author)}: loss {loss:.4g}")]
 
     # -- one winner --------------------------------------------------------------------------------
 
     def _await_others(self, ctx: Context, best: Offer | None) -> list[Effect]:
-        """Where members' losses mean different things, each keeps what it has."""
-        if best is None or not ctx.manifest.has_comparable_losses:
+        """Wait to choose one result. Members that lower their own losses each keep what they have."""
+        if best is None or not (ctx.manifest.has_comparable_losses or ctx.scores.has_mixed):
             return self.conclude(ctx)
         self._check.cancel()
         self._agrees_until, self._rivals = ctx.now + AGREEING_S, []
@@ -265,7 +324,11 @@ class EarlyStopping:
             and self._backoff.may_try(offer.blob, ctx.now)
         ]
         author, offer = min([(ctx.me, own), *claims], key=lambda claim: (claim[1].loss, claim[1].blob))
-        if offer.blob == own.blob or len(self._rivals) == RIVALS_MAX:
+        if ctx.scores.has_mixed:
+            author, offer = _common_result.choose(ctx, own, self._rivals)
+        # A common model is evaluated even if it is this member's, so that the last score is the result's.
+        is_settled = offer.blob in self._rivals if ctx.scores.has_mixed else offer.blob == own.blob
+        if is_settled or len(self._rivals) == RIVALS_MAX:
             return self.conclude(ctx)
         self._rivals.append(offer.blob)
         evaluate = Evaluate(TAG + offer.blob, (offer.blob,))
@@ -274,6 +337,20 @@ class EarlyStopping:
     def _on_rival(self, ctx: Context, author: PeerId, offer: Offer, event: Evaluated | None) -> list[Effect]:
         if event is None:
             return self._check_rival(ctx)
+        if ctx.scores.has_mixed:
+            return self._on_common_rival(ctx, offer, event)
         if not (self._is_at_target(event) and self._is_true(offer, event)):
             return [*self._reject(ctx, author, offer, event), *self._check_rival(ctx)]
         return [*self._take(ctx, author, offer, event), *self.conclude(ctx)]
+
+    def _on_common_rival(self, ctx: Context, offer: Offer, event: Evaluated) -> list[Effect]:
+        """Take another copy of the common model, unless it is too bad here to be one."""
+        own, loss = self._record.result, event.losses[0]
+        assert own is not None
+        if is_ruined(loss, own.loss):
+            return self._check_rival(ctx)
+        accuracy = event.accuracies[0] if math.isfinite(event.accuracies[0]) else None
+        ctx.scores.record(ctx.now, loss, accuracy)
+        ctx.scores.saved.best = ctx.scores.saved.last
+        report = replace(own, loss=loss, accuracy=accuracy, offer=replace(offer, loss=loss))
+        return [*self._stop(ctx, report, report.offer, self._record.reason), *self.conclude(ctx)]

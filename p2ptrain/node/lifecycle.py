@@ -8,6 +8,7 @@ from enum import StrEnum
 from msgspec import Struct
 
 from p2ptrain.coordination._board import Transfer
+from p2ptrain.coordination._scores import Overall
 from p2ptrain.coordination.pacing import TogetherView
 from p2ptrain.protocol.types import Seconds, plural
 
@@ -152,6 +153,8 @@ class NodeView(Struct, frozen=True):
     gpu_fault: why it has stopped training until its GPU passes a test; usually empty.
     rollbacks, rolled_back_steps: how often the swarm went back to a snapshot, and the steps that it gave up.
     last_move: the last jump to other weights, such as "restarted at step 350"; empty if there was none.
+    has_own_data: whether members' held-out data differ, so that `loss` and `accuracy` hold only for this one.
+    overall: then, the common model's score on all of it, if the swarm learns from all.
     """
 
     state: str
@@ -183,3 +186,5 @@ class NodeView(Struct, frozen=True):
     rollbacks: int = 0
     rolled_back_steps: int = 0
     last_move: str = ""
+    has_own_data: bool = False
+    overall: Overall | None = None

@@ -7,6 +7,7 @@ from typing import Any, cast
 from msgspec.structs import replace
 
 from p2ptrain.coordination._board import PAUSE_MAX_S, STOP_MAX_S
+from p2ptrain.coordination._keeping_step import late_warning
 from p2ptrain.coordination.contract import Learned, PeerMessage
 from p2ptrain.node._checkpoints import (
     CHECKPOINT_MAX_S,
@@ -133,10 +134,22 @@ class Node(StrategyRunner):
             rollbacks=self.context.board.rollbacks,
             rolled_back_steps=self.context.board.rolled_back_steps,
             last_move=_describe(self._last_move),
+            overall=self.context.scores.overall(now),
+            has_own_data=not self._setup.manifest.has_comparable_losses,
         )
 
+    @property
+    def is_needed_again(self) -> bool:
+        """Whether it has stopped early, and a member has come whose data the result lacks."""
+        newcomers = self._stopping.newcomers(self.context) if self.state is State.FINISHED else []
+        return any(self.context.is_working(peer) and peer in self.context.scores.others for peer in newcomers)
+
     def warnings(self) -> tuple[str, ...]:
-        """Describe the problems with exchanges while this node trains with others."""
+        """Describe what keeps this node and the others from training one model."""
+        late = late_warning(self.context, self._position[0])
+        return (*self._exchange_warnings(), *filter(None, [late]))
+
+    def _exchange_warnings(self) -> tuple[str, ...]:
         context = self.context
         if self.state is State.SERVING:
             return context.board.warnings
@@ -229,6 +242,7 @@ class Node(StrategyRunner):
 
     def _on_news(self, via: PeerId, news: Verified[Any]) -> list[Effect]:
         improved, effects = self._gossip.on_news(self.context.now, via, news, self._blobs.held)
+        self.context.scores.refresh(self.context.now)
         for report in compress(news.carried, news.message.held):
             if report.sender != via and (offer := report.message.offer) is not None:
                 self._blobs.add_holder(offer.blob, via)  # the author is always tried, so it needs no entry
@@ -296,10 +310,15 @@ class Node(StrategyRunner):
         self.context.pacing.begin(event)
         self.strategy = self._setup.rules.build(self._setup.settings) if self._trains else OfferEvaluator()
         self._transition(Trigger.TRAINER_READY)
-        memory = self.context.count.resume(event.memory)
+        memory = event.memory
+        if self._setup.manifest.learns_from_all:
+            memory = self.context.scores.begin(memory, event.epoch_steps * event.batch)
+            self.context.scores.refresh(self.context.now)
+        memory = self.context.count.resume(memory)
         self.context.count.batch = event.batch
         counted = self.context.count.on_step(self.context.now, event.step, event.samples)
         event = self._stopping.resume(replace(event, memory=memory))
+        self._stopping.reconsider(self.context, event.step)
         initial = self.strategy.start(self.context, event)  # even after a stop, to load its memory
         requested = self._stopping.conclude(self.context) if self._stopping.has_stopped else initial
         timer = self._saves.on_ready(self.context.now, event)

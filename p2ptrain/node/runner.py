@@ -114,6 +114,7 @@ class StrategyRunner:
             return []
         self._saved_work = self.context.board.steps
         memory = self.context.count.memory(self._stopping.memory(self.strategy.memory()))
+        memory = self.context.scores.memory(memory)
         return [Checkpoint(memory if len(memory) <= limits.MEMORY_BYTES_MAX else b"")]
 
     def _transition(self, trigger: Trigger, reason: str = "", until: str = "") -> None:
@@ -133,7 +134,8 @@ class StrategyRunner:
             return []
         requested = [] if stopping.has_stopped else self.strategy.handle(context, event)
         effects = self._grant(requested) if requested else []
-        if context.manifest.target_loss is not None and self.state is not State.FINISHED:
+        may_choose = context.manifest.target_loss is not None or stopping.has_stopped
+        if may_choose and self.state is not State.FINISHED:
             effects += self._grant(stopping.handle(context, event))
         return effects
 
@@ -205,8 +207,10 @@ class StrategyRunner:
     def _sign_report(self, report: Report) -> list[Effect]:
         state = self.state
         is_idle = self.context.paused or self._stopping.has_stopped  # peers should ask elsewhere
+        score = self.context.scores.own
         report = replace(
             report,
+            score=score and replace(score, has_stopped=self._stopping.has_stopped),
             finished=state is State.FINISHED,
             paused=is_idle or not self._trains,
             step_us=self.roles.step_us,
@@ -228,10 +232,7 @@ class StrategyRunner:
     def _finish(self, effect: Finish) -> list[Effect]:
         if next_state(self.state, Trigger.FINISH) is self.state:
             return []
-        last = self._last_report
-        is_worse = _decline.is_clearly_worse if self._setup.manifest.task == "text" else _decline.is_ruined
-        if last is not None and last.offer is not None and is_worse(last.loss, last.offer.loss):
-            rise = f"the loss rose from {last.offer.loss:.4g} to {last.loss:.4g}"
+        if rise := self._rise():
             effect = replace(
                 effect, reason=f"diverged or overfitted: {rise}; `export` takes the best weights"
             )
@@ -240,6 +241,20 @@ class StrategyRunner:
         self.trainer_lifetime.on_finished(self.context.now)
         effects = [Note("finished", {"reason": effect.reason}), Halt(), *self._repeat_report()]
         return [*effects, *self._checkpoint(), Evaluate(TEST_TAG, (OWN,), self._tested_on)]
+
+    def _rise(self) -> str:
+        """Describe how the last weights are worse than the best; empty if they are about as good."""
+        manifest, last, scores = self._setup.manifest, self._last_report, self.context.scores.saved
+        if scores.last is not None and scores.best is not None:
+            has_risen = (
+                scores.has_declined(is_text=manifest.task == "text") and not self._stopping.has_stopped
+            )
+            rise = f"the overall loss rose from {scores.best.loss:.4g} to {scores.last.loss:.4g}"
+            return rise if has_risen else ""
+        is_worse = _decline.is_clearly_worse if manifest.task == "text" else _decline.is_ruined
+        if last is not None and last.offer is not None and is_worse(last.loss, last.offer.loss):
+            return f"the loss rose from {last.offer.loss:.4g} to {last.loss:.4g}"
+        return ""
 
     def _repeat_report(self) -> list[Effect]:
         """Repeat the last report with the current state."""

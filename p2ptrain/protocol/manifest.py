@@ -100,6 +100,8 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     rounds: the version of the protocol of `diloco`; 1 if a manifest with that strategy lacks the field.
     corners: where the learning rate's schedule turns, because `tokens` was changed during the run.
     ends_at: the Unix time at which a run under `diloco` ends, even without all its `tokens`; 0 for none.
+    objective: whose loss a member lowers if members' data differ: that of `all`, or its `own`, by refusing
+        what raises it. It is `own` if such a manifest lacks the field.
     """
 
     name: Annotated[str, Meta(min_length=1, max_length=limits.NAME_CHARS_MAX)]
@@ -128,6 +130,7 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     rounds: Literal[1, 2] = 2
     corners: Corners = ()
     ends_at: Natural = 0
+    objective: Literal["all", "own"] = "all"
 
     @property
     def has_history(self) -> bool:
@@ -217,6 +220,17 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         return (self.has_alike_parts or self.pool > 0) and not self.has_own_data
 
     @property
+    def learns_from_all(self) -> bool:
+        """Whether members' data differ, and they train one model for the loss on all of it."""
+        if self.objective != "all" or self.format == 1 or self.has_comparable_losses:
+            return False
+        if self.strategy == "gossip":
+            return "unlike" not in self.strategy_config  # it says how far a member's own loss may rise
+        if self.strategy == "federated":
+            return self.strategy_config.get("mode", "horizontal") == "horizontal"
+        return self.has_history
+
+    @property
     def answers(self) -> Literal["one", "all"]:
         """Which members have the labels in vertical training."""
         return "all" if self.strategy_config.get("answers") == "all" else "one"
@@ -236,6 +250,8 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
                 del fields[name]
         if not self.has_history:
             del fields["rounds"]
+        if not self.learns_from_all:
+            del fields["objective"]
         if self.plan is not None:
             plan = msgspec.structs.asdict(self.plan)
             fields["plan"] = {name: one for name, one in plan.items() if one or name not in _NEWER_IN_PLAN}
@@ -295,6 +311,8 @@ def decode_manifest(data: bytes) -> Manifest:
         manifest = msgspec.structs.replace(manifest, format=1)
     if "rounds" not in given and manifest.strategy == "diloco":
         manifest = msgspec.structs.replace(manifest, rounds=1)
+    if "objective" not in given and manifest.learns_from_all:
+        manifest = msgspec.structs.replace(manifest, objective="own")
     return manifest
 
 
@@ -302,7 +320,8 @@ def of_stage(first: bytes, later: bytes) -> bytes:
     """Return a later stage's manifest, if there is one. Raises ManifestError if it would run other code."""
     if later:
         before, after = decode_manifest(first), decode_manifest(later)
-        if (before.task, after.task, after.strategy) != ("text", "text", before.strategy):
+        is_same = (after.task, after.strategy) == (before.task, before.strategy)
+        if not is_same or before.task not in ("text", "pictures", "table"):
             raise ManifestError("the swarm's new stage has another task or strategy", "leave this swarm")
     return later or first
 

@@ -88,6 +88,20 @@ class Move(Struct, frozen=True, array_like=True, gc=False):
     step: Natural
 
 
+class Score(Struct, frozen=True, array_like=True, gc=False):
+    """All that a member tells about its own data. Fields may only be appended.
+
+    examples: the size of its training data; 0 if it is not known.
+    loss, accuracy: of the common model on its held-out data; None until it has evaluated that.
+    has_stopped: it has stopped by the overall score, and offers its result.
+    """
+
+    examples: Natural = 0
+    loss: Number | None = None
+    accuracy: Share | None = None
+    has_stopped: bool = False
+
+
 class Report(Message, frozen=True):
     """A peer's statement of its progress. Other peers forward it unchanged.
 
@@ -96,6 +110,7 @@ class Report(Message, frozen=True):
     finished, paused: the author has stopped training, for good or for now. Its offer remains valid.
     step_us: microseconds per step, without waiting for peers; 0 if not known, or if its strategy never waits.
     last_move: only for display.
+    score: if the swarm learns from all members' data.
     """
 
     step: Natural
@@ -107,6 +122,7 @@ class Report(Message, frozen=True):
     paused: bool = False
     step_us: Natural = 0
     last_move: Move | None = None
+    score: Score | None = None
 
 
 class News(Message, frozen=True):

@@ -2,6 +2,8 @@
 
 from enum import StrEnum
 
+from msgspec import field
+
 from p2ptrain.protocol.effects import Effect
 from p2ptrain.protocol.types import BlobId, Slot
 
@@ -45,21 +47,23 @@ class Encode(Effect, frozen=True):
     spans: tuple[Span, ...]
 
 
-class Aggregate(Effect, frozen=True):
+class Aggregate(Effect, frozen=True, omit_defaults=True):
     """Write the robust mean of members' pieces, given with their examples. Reply: `Encoded`.
 
     claimed: write nothing, but test whether this piece is that mean. The reply is then `Checked`.
     doubted: the indices of parts that are compared with the others, but left out.
     planned: the examples that the plan expects behind a part; 1 without a plan, and 0 in the first protocol.
+    may_disagree: members' data differ, so no part is left out for its direction.
     """
 
     tag: str
     fragment: int
     span: Span
     parts: tuple[tuple[int, BlobId], ...]
-    claimed: BlobId | None = None
-    doubted: tuple[int, ...] = ()
-    planned: int = 0
+    claimed: BlobId | None = field(default_factory=lambda: None)  # a factory, so that journals never omit it
+    doubted: tuple[int, ...] = field(default_factory=lambda: ())
+    planned: int = field(default_factory=lambda: 0)
+    may_disagree: bool = False
 
 
 class Screen(Effect, frozen=True):

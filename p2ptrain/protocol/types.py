@@ -34,6 +34,9 @@ OWN = Slot(Ref("own"))
 SNAPSHOT = Slot(Ref("snapshot"))
 """A copy that is evaluated while training goes on. Checkpoints leave it out."""
 
+ANCHOR, MIXED = Slot(Ref("anchor")), Slot(Ref("last-mixed"))
+"""The local weights when members went away, and after the last exchange. Checkpoints leave them out too."""
+
 Ranges = tuple[tuple[int, int], ...]
 """Half-open index ranges in the weight vector. An empty tuple selects everything."""
 

@@ -139,7 +139,8 @@ class InvariantChecker:
         if report.offer.blob not in host.blobs:
             self._fail(host, f"offers {report.offer.blob[:12]} but does not have it")
         history.own_blobs[report.offer.blob] = None
-        if report.offer.loss > history.best_offer and not was_ordered_back(host):
+        is_by_own_loss = not host.node.context.scores.has_mixed
+        if report.offer.loss > history.best_offer and is_by_own_loss and not was_ordered_back(host):
             self._fail(host, "offers worse weights than before")
         history.best_offer = min(history.best_offer, report.offer.loss)
 

@@ -19,7 +19,7 @@ from p2ptrain.protocol.effects import OptimizerState
 from p2ptrain.protocol.errors import P2PTrainError, WeightsError
 from p2ptrain.protocol.manifest import AUTO
 from p2ptrain.protocol.spot_check import SpotCheck
-from p2ptrain.protocol.types import OWN, SNAPSHOT, BlobId, Ref, Seconds, Slot
+from p2ptrain.protocol.types import ANCHOR, MIXED, OWN, SNAPSHOT, BlobId, Ref, Seconds, Slot
 from p2ptrain.trainer._diloco.fragments import LocalWeights
 from p2ptrain.trainer._diloco.pieces import MemoryPieces
 from p2ptrain.trainer._diloco.weights import PREFIX as SHARED
@@ -457,7 +457,8 @@ class Engine:
         return lambda: _or_failed(effect, save)
 
     def _saved_slots(self) -> dict[str, Tensor]:
-        return {f"{_SLOT}{name}": one for name, one in self.weights.refs.slots.items() if name != SNAPSHOT}
+        slots = self.weights.refs.slots
+        return {f"{_SLOT}{name}": one for name, one in slots.items() if name not in (SNAPSHOT, ANCHOR, MIXED)}
 
     def _resume(self, state: CheckpointState) -> None:
         trainer = self._trainer

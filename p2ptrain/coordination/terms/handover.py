@@ -24,6 +24,8 @@ AHEAD_MAX = 10**6
 GRACE_S = 2.0
 """The time that peers get to offer better weights before the run ends (guess)."""
 
+_YOUNG_ROUNDS = 4
+
 Request = TypeVar("Request")
 
 
@@ -107,6 +109,10 @@ class Handover:
             self._waiting = what
             return []
         weights = ctx.held(self._newest.weights)
+        # This member's loss says little about weights for everybody's data. It is still the only defence of
+        # a group's long run against one liar.
+        is_unguarded = self._newest.round <= _YOUNG_ROUNDS or len(ctx.available_peers()) <= 2
+        self.merge.own_round = self._newest.round if ctx.manifest.learns_from_all and is_unguarded else None
         return self.merge.begin(weights.blob if weights is not None else OWN, what)
 
     def on_lost(self, ctx: Context, what: object) -> list[Effect]:

@@ -1,5 +1,6 @@
 """Chooses the weights to go on with when a partition has healed."""
 
+import math
 from typing import Protocol
 
 from p2ptrain.coordination.bookkeeping import RequestTags, finite_or_inf, offer_of
@@ -27,12 +28,14 @@ class PartitionMerge:
     body: the shared ranges; empty means all.
     other: the side being compared, if any.
     chosen: the weights to continue from once `is_decided`; None keeps this side's.
+    own_round: if it is set, the side with more rounds is picked, whatever its loss.
     """
 
     def __init__(self, examples: int) -> None:
         self._examples, self._tag = examples, RequestTags()
         self._own: Ref | None = None
         self.body: Ranges = ()
+        self.own_round: int | None = None
         self.other: Side | None = None
         self.chosen: Offer | None = None
         self.is_decided = False
@@ -65,6 +68,8 @@ class PartitionMerge:
         if isinstance(event, Evaluated):
             own, theirs, both = finite_or_inf(event.losses)
             note = Note("sides", {"own": own, "theirs": theirs, "both": both})
+            if self.own_round is not None and math.isfinite(own + theirs):
+                own, theirs, both = -self.own_round, -other.round, math.inf
             if both < min(own, theirs) and self._own is not None:
                 mix = Combine(self._tag("joined"), SCRATCH, ((0.5, self._own), (0.5, other.blob)))
                 return [note, mix, Publish(self._tag("joined"), SCRATCH, ranges=self.body)]

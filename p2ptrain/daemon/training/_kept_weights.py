@@ -145,7 +145,9 @@ class KeptWeights:
     def recompute(self, effect: shared_effects.Aggregate, claimed: BlobId) -> Checked:
         where = self._stored[effect.fragment].where(effect.span)
         parts = [(examples, self._pieces.read(blob)) for examples, blob in effect.parts]
-        mean = means.mean_of(parts, where.stop - where.start, planned=effect.planned)
+        mean = means.mean_of(
+            parts, where.stop - where.start, planned=effect.planned, may_disagree=effect.may_disagree
+        )
         return Checked(effect.tag, means.encodes(self._pieces.read(claimed), mean.values))
 
     def discard(self, effect: shared_effects.Discard) -> None:

@@ -45,6 +45,7 @@ Use it when the model is too large for `gossip` to exchange often.
 #     _config.py                   the settings, and the outer rate and momentum
 #     _evaluation.py               evaluations, and the best weights
 #     _gauges.py                   a member's speed, its batch and its gain
+#     _turns.py                    members with different data take turns
 #     _result.py                   which weights a member ends with
 #     _history/                    the protocol, which knows nothing of learning
 #       who leads                          election.py

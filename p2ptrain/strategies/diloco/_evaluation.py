@@ -8,7 +8,8 @@ from p2ptrain.coordination.contract import Context
 from p2ptrain.coordination.progress import BestCheckpoint, Progress
 from p2ptrain.protocol.effects import Drop, Effect, Evaluate
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published
-from p2ptrain.protocol.types import OWN, Seconds
+from p2ptrain.protocol.shared_effects import ReadShared
+from p2ptrain.protocol.types import OWN, SNAPSHOT, Seconds
 from p2ptrain.strategies.diloco._history.engine import Engine
 
 REPORT_S: Seconds = 5.0
@@ -48,6 +49,10 @@ class Evaluation:
         self._member.has_borrowed_slot = False
         self.tag = tag
         self._has_copy = tag == "last" or self._wants_copy()
+        record = self._rounds.record
+        if self._ctx.scores.others and tag != "last" and record is not None and len(record.members) > 1:
+            self._has_copy = True  # the local weights lean towards this member's data
+            return [ReadShared(tag, SNAPSHOT), Evaluate(tag, (SNAPSHOT,))]
         if self._has_copy:
             return self._own.evaluate(tag)
         return [Evaluate(tag, (OWN,))]
@@ -61,7 +66,9 @@ class Evaluation:
     def on_evaluated(self, event: Evaluated) -> list[Effect]:
         if not self._own.measure(event):
             return []
-        if self._has_missed_best():
+        if self._ctx.scores.others:
+            self._ctx.scores.record(self._ctx.now, self._own.loss, self._own.accuracy)
+        elif self._has_missed_best():
             self._may_keep_at = -math.inf
             return self._own.report() + self.start("own")
         return self._keep_if_best() or self._own.report()
@@ -81,7 +88,7 @@ class Evaluation:
         member = self._member
         if not self._has_copy or member.has_borrowed_slot:
             return []
-        effects = self._own.propose()
+        effects = self._propose_common() if self._ctx.scores.others else self._own.propose()
         if not effects:
             return []
         # With a target loss or without a goal, the best weights are the result, so none may be skipped.
@@ -90,6 +97,17 @@ class Evaluation:
             self._may_keep_at = self._ctx.now + apart_s
         self._rounds.on_best()
         return effects
+
+    def _propose_common(self) -> list[Effect]:
+        """Keep the best common model.
+
+        On the way to a goal that is the newest, since the scores of members that take turns go up and down.
+        """
+        if self.tag != "last" and not self._wants_copy():
+            return []
+        if self._member.goal and self._ctx.manifest.target_loss is None:
+            self._ctx.scores.saved.best = None
+        return self._own.propose_common(self._ctx)
 
     def forget_best(self) -> None:
         """Its file goes once the next best weights are offered in its place."""

@@ -106,7 +106,7 @@ class Recovery:
         return Measured(keep.reached, self._rounds.best_work) if is_known else None
 
     def _is_spoilt(self, loss: float, good: Measured | None, rise: float = SPOILT) -> bool:
-        if good is None:
+        if good is None or self._member.ctx.scores.others:  # their data can raise this loss by any amount
             return not math.isfinite(loss)
         return is_spoilt(self._manifest, self._measured(loss), good, rise)
 

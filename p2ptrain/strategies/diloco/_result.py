@@ -85,7 +85,7 @@ class Result:
             return effects
         if not rounds.has_ended:
             return effects + self._choose()
-        if rounds.has_gone_on and not self._accepts_end:
+        if rounds.has_gone_on and not (self._accepts_end or self._ctx.scores.others):
             return effects + self._compare()
         return effects + self._measure()
 
@@ -113,7 +113,7 @@ class Result:
         last = self._rounds.member.history.latest
         if self.phase is not Phase.MEASURING or event.tag != "last" or best is None or last is None:
             return
-        if self._is_agreed(last):
+        if self._is_agreed(last) or (self._ctx.scores.others and math.isfinite(event.losses[0])):
             return
         good_loss = self._settled_loss or best.loss
         if isinstance(self._rounds, Engine) and self._ctx.manifest.tokens:

@@ -11,6 +11,7 @@ from p2ptrain._compat.rounds1.adapter import FirstGauges, FirstRounds
 from p2ptrain._compat.rounds1.engine import RoundsMemory
 from p2ptrain._compat.rounds1.recovery import FirstRecovery
 from p2ptrain.coordination import progress
+from p2ptrain.coordination._anchor import Anchor
 from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.coordination.progress import Progress
 from p2ptrain.protocol.effects import Effect, Train
@@ -26,6 +27,7 @@ from p2ptrain.strategies.diloco._messages import Record
 from p2ptrain.strategies.diloco._recovery import Recovery, Setbacks
 from p2ptrain.strategies.diloco._result import Phase, Result
 from p2ptrain.strategies.diloco._state.register import Register
+from p2ptrain.strategies.diloco._turns import WAITING, Turn, Turns
 
 MESSAGES = (
     *first_messages.MESSAGES,
@@ -60,6 +62,7 @@ class Memory(Struct, frozen=True):
     first_loss: float | None = None
     history: HistoryMemory | None = None
     setbacks: Setbacks | None = None
+    turn: Turn | msgspec.UnsetType = msgspec.UNSET
 
 
 class Strategy:
@@ -123,6 +126,11 @@ class _Run:
         self._may_skip_steps = not ctx.manifest.is_attached and ready.numbers <= ready.parameters
         self._awaits_steps = False
 
+        self._anchor = Anchor()
+        self._changes = 0
+        self._turns = Turns(ctx, ready.batch or 1, memory.turn or None)
+        self._awaits_turn = False
+
     def start(self) -> list[Effect]:
         return self.rounds.handle(None) + self._evaluation.start_if_due() + self._go_on()
 
@@ -130,12 +138,15 @@ class _Run:
         recovery = self._recovery
         first_loss = recovery.watch.first if isinstance(recovery, FirstRecovery) else None
         memory = Memory(self._own.memory(), first_loss=first_loss, setbacks=recovery.setbacks)
+        memory = replace(memory, turn=self._turns.current or msgspec.UNSET)
         return replace(memory, **{self.rounds.MEMORY_FIELD: self.rounds.memory()})
 
     def activity(self) -> str:
         if self._result.phase is Phase.CHOOSING:
             return "choosing the best result"
-        return self.rounds.describe()
+        return (
+            WAITING if self._awaits_turn and self._result.phase is Phase.TRAINING else self.rounds.describe()
+        )
 
     # -- events ----------------------------------------------------------------------------------------
 
@@ -196,9 +207,25 @@ class _Run:
             self._recovery.on_steps_done()
             return self._result.on_steps_done()
         if rounds.is_catching_up:
+            self._anchor.drop()
             return []
+        return self._take_turn(rounds) if isinstance(rounds, Engine) else [self._train()]
+
+    def _take_turn(self, rounds: Engine) -> list[Effect]:
+        """Ask for steps, unless members with other data must train first."""
+        member = rounds.member
+        left = self._turns.steps_left(member.unix_time, self._own.samples)
+        had_waited, self._awaits_turn = self._awaits_turn, not left
+        member.awaits_turn = self._awaits_turn
+        changes = self._ctx.board.changes - member.kept_branches
+        if self._awaits_turn or changes != self._changes:
+            self._changes = changes
+            self._anchor.drop()
+        if self._awaits_turn:
+            return [] if had_waited else self._own.report()
         train = self._train()
-        return rounds.direct(train) if isinstance(rounds, Engine) else [train]
+        train = replace(train, steps=int(min(train.steps, left)))
+        return self._anchor.pull(self._ctx, self._own.step) + rounds.direct(train)
 
     def _left_s(self) -> Seconds:
         """Return how long this member will go on training with others; inf if that is not known."""

@@ -6,6 +6,8 @@ global ones. The coordinator evaluates each delta and adds it to a mean, weighte
 weights move by that mean once all deltas are in, or once a quorum is and the deadline has passed. If at least
 as many members have finished as still take part, they move only if the validation loss improves.
 
+If members' data differ, no loss decides: deltas are clipped to the usual length, as in `gossip`.
+
 The coordinator is elected, and replaced if it is gone, distrusted or silent. Its successor resumes from the
 newest global weights that any peer holds, and clients resubmit, so only the failed node's delta is lost. A
 member that returns after the others have finished continues from their result. When a partition heals, the
@@ -62,7 +64,7 @@ def build(config: Config) -> contract.Strategy:
     return VerticalStrategy(config) if config.mode == "vertical" else Strategy(config)
 
 
-class Memory(Struct, frozen=True):
+class Memory(Struct, frozen=True, omit_defaults=True):
     """State that survives a restart."""
 
     keep: Offer | None
@@ -71,6 +73,7 @@ class Memory(Struct, frozen=True):
     round: int
     weights: Offer | None
     mixing: RobustMixing
+    longest: float = 0.0
 
 
 class Strategy:
@@ -89,12 +92,15 @@ class Strategy:
         self._election.take_over = self._take_over
 
     def start(self, ctx: Context, ready: inputs.TrainerReady) -> list[Effect]:
+        if ctx.manifest.learns_from_all:
+            self._coordinator.learn_from_all(ctx)
         config, client, aggregator = self._config, self._client, self._coordinator.aggregator
         client.own.update(ready)
         if ready.memory:
             memory = msgspec.msgpack.decode(ready.memory, type=Memory)
             client.own.restore(ctx, memory.keep, memory.lr_scale)
             self._election.term, aggregator.mixing = memory.term, memory.mixing
+            client.longest = memory.longest
             if weights := ctx.held(memory.weights):
                 self._newest.set(memory.round, weights)
                 client.adopted = weights.blob  # the baseline for later weights
@@ -114,7 +120,13 @@ class Strategy:
     def memory(self) -> bytes:
         own, newest, mixing = self._client.own, self._newest, self._coordinator.aggregator.mixing
         memory = Memory(
-            own.keep.offer, own.lr_scale, self._election.term, newest.round, newest.weights, mixing
+            own.keep.offer,
+            own.lr_scale,
+            self._election.term,
+            newest.round,
+            newest.weights,
+            mixing,
+            self._client.longest,
         )
         return msgspec.msgpack.encode(memory)
 

@@ -149,6 +149,10 @@ class Aggregator:
             return self._on_claim(self._current[0], event)
         return self._on_mixture(self._current[0], event)
 
+    def flush(self) -> list[Effect]:
+        """Add the deltas that were held back, before the round closes. This class holds none."""
+        return []
+
     def _next(self) -> list[Effect]:
         self._tag.advance()
         if not self._queue:

@@ -6,6 +6,8 @@ from enum import StrEnum
 from msgspec import Struct
 from msgspec.structs import replace
 
+from p2ptrain.coordination._anchor import Anchor
+from p2ptrain.coordination._keeping_step import steps_between_exchanges
 from p2ptrain.coordination.bookkeeping import RequestTags, copy_to, offer_of, offered
 from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.coordination.deadlines import WorkLimit
@@ -38,6 +40,9 @@ CONTROL = Slot(Ref("control"))
 FRESH = Slot(Ref("fresh"))
 SHIFT = Slot(Ref("shift"))
 START = Slot(Ref("start"))
+
+_JUMP_MAX = 4.0
+"""A round moves the global weights by at most this multiple of a member's longest delta (guess)."""
 
 
 class Phase(StrEnum):
@@ -106,6 +111,7 @@ class FederatedClient:
     statistics: the shared ranges that are not trained.
     adopted: the last global weights that passed the check.
     submission: the outcome of the last job.
+    longest: the length of this member's longest delta, if the swarm learns from all members' data.
     """
 
     def __init__(self, config: Config, downloads: DownloadQueue[object]) -> None:
@@ -128,6 +134,10 @@ class FederatedClient:
         self._control: BlobId | None = None
         self._has_shift = False
         self._counted = self._fresh = 0
+        self.longest = 0.0
+        self._adopted_round = 0
+        self._anchor = Anchor()
+        self._partner_rounds = 0
 
     def _advance(self, cause: str) -> None:
         self.phase = PHASES[self.phase, cause]
@@ -202,7 +212,7 @@ class FederatedClient:
     def _on_checked(self, ctx: Context, job: ClientJob, event: Evaluated) -> list[Effect]:
         before, new, *ahead = event.losses
         is_own = job.author == ctx.me and math.isfinite(new)  # already checked as coordinator
-        if not (is_own or new <= loss_limit(ctx, self.own.step, before, event.errors[1])):
+        if not (is_own or self._is_plausible(ctx, job, event)):
             self._advance("weights rejected")
             self.submission = None
             note = Note("refused", {"peer": short(job.author), "loss": before, "global": new})
@@ -211,6 +221,12 @@ class FederatedClient:
         if not (ahead and ahead[0] <= LIMIT_NON_IID * abs(new) + SLACK_NON_IID):
             self._control = None
         self.adopted = job.task.blob
+        if job.task.round != self._adopted_round + 1:
+            self._anchor.drop()
+        self._adopted_round = job.task.round
+        if not job.is_last:
+            has_partner = any(map(ctx.can_take_part, ctx.scores.others))
+            self._partner_rounds = self._partner_rounds + 1 if has_partner else 0
         needs_momentum = (ctx.pacing.gain or 1) > 1
         state = OptimizerState.KEEP if needs_momentum else OptimizerState.RESET
         adopt = Adopt(self._tag("adopt"), self.adopted, state, ranges=self.body)
@@ -222,7 +238,24 @@ class FederatedClient:
         self._advance("weights accepted")
         due = self.own.is_due_in(ctx, self._config.report_s)
         evaluation: list[Effect] = self._evaluate_result(self.adopted) if due else []
+        if ctx.scores.others and not due:
+            evaluation = self.own.report()  # partners keep step by the reports
         return [adopt, *evaluation, *self._train(ctx, job)]
+
+    def _is_plausible(self, ctx: Context, job: ClientJob, event: Evaluated) -> bool:
+        """Return whether an honest coordinator could have sent the new global weights.
+
+        Others' data can raise the loss here by any amount, so such weights must also have moved further than
+        training explains. A member that has just come has nothing to compare that with.
+        """
+        before, new = event.losses[:2]
+        if not ctx.manifest.learns_from_all:
+            return new <= loss_limit(ctx, self.own.step, before, event.errors[1])
+        if not (self.longest and self._adopted_round):
+            return math.isfinite(new)
+        rounds = max(1, job.task.round - self._adopted_round)
+        is_near = event.distances[1] <= _JUMP_MAX * self.longest * rounds
+        return math.isfinite(new) and (is_near or new <= LIMIT_NON_IID * abs(before) + SLACK_NON_IID)
 
     def has_submission(self, ctx: Context, job: ClientJob) -> bool:
         """Return whether this job's delta is still stored, and make it the current submission again."""
@@ -260,9 +293,12 @@ class FederatedClient:
             guide = Guide(shift=SHIFT)
         effects += self._limit.allow(ctx.now, job.task.deadline_s)
         scales = self._config.scale_lr and self._config.is_plain
-        train = self.own.train_together(
-            ctx, min(job.task.steps, STEPS_MAX) or self.round_steps, scales=scales
-        )
+        steps = min(job.task.steps, STEPS_MAX) or self.round_steps
+        if ctx.manifest.learns_from_all and self._config.is_plain:
+            effects += self._anchor.pull(ctx, self.own.step)
+            if not (self._config.round_steps or ctx.manifest.is_attached):
+                steps = steps_between_exchanges(ctx, self.own.step, steps)
+        train = self.own.train_together(ctx, steps, scales=scales)
         return [*effects, replace(train, round=job.task.round, guide=guide)]
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
@@ -304,7 +340,11 @@ class FederatedClient:
         self._advance("steps taken")
         self._train_loss = event.loss if abs(event.loss) <= limits.ABSOLUTE_NUMBER_MAX else 0.0
         delta = compute_delta(self._tag("way"), DELTA, self._start, OWN, self.statistics, self.body)
-        return [*delta, Evaluate(self._tag("local"), (OWN,), examples_max=self._config.examples)]
+        origin = self._start if ctx.manifest.learns_from_all else None
+        return [
+            *delta,
+            Evaluate(self._tag("local"), (OWN,), examples_max=self._config.examples, origin=origin),
+        ]
 
     def _on_stopped(self, ctx: Context) -> list[Effect]:
         self._advance("stopped")
@@ -316,6 +356,8 @@ class FederatedClient:
         loss = event.losses[0]
         if steps <= 0 or not math.isfinite(loss):
             return [*(self._recover(job) if steps > 0 else []), *self._abandon(ctx, "failed")]
+        if ctx.manifest.learns_from_all:
+            self.longest = max(self.longest, event.distances[0])
         number, samples = ctx.rng.getrandbits(48) + 1, max(1, self.own.samples - self._since[1])
         # The base stands in for the delta's blob until that is published.
         update = Update(
@@ -389,6 +431,10 @@ class FederatedClient:
         """Report the local loss of the global weights, and offer the best of them."""
         best, job = self.own.keep.offer, self.job
         good = self.own.measure(event) and (best is None or self.own.loss < best.loss)
+        if self._partner_rounds > 1:  # the first round's weights are from before they met
+            ctx.scores.record(ctx.now, self.own.loss, self.own.accuracy)
+        if ctx.scores.has_mixed:
+            good = ctx.scores.take_if_best()
         if good and job is not None and job.task.blob == self.adopted and ctx.holds(self.adopted):
             offer = Offer(self.adopted, job.task.size_bytes, self.own.loss, self.own.lr_scale)
             self.own.keep.offer = offer

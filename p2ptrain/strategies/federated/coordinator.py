@@ -23,6 +23,7 @@ from p2ptrain.protocol.effects import Combine, Effect, Evaluate, Note, Publish, 
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, PeerUp, Published, TimerFired
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import BlobId, PeerId, Ranges, Seconds
+from p2ptrain.strategies.federated._clipped import ClippedAggregator
 from p2ptrain.strategies.federated.aggregator import (
     MEAN,
     SPEEDS,
@@ -110,6 +111,11 @@ class FederatedCoordinator:
         """Restrict the global weights to `body`, unless it is empty. Its `statistics` are not trained."""
         self._body = self.aggregator.body = self._handover.merge.body = body
         self._outer.statistics = self.aggregator.statistics = statistics
+
+    def learn_from_all(self, ctx: Context) -> None:
+        """Judge deltas by their lengths. The variants keep the weights of their papers."""
+        config = self._config
+        self.aggregator = ClippedAggregator(ctx, speeds=config.has_control, by_size=config.is_plain)
 
     @property
     def is_active(self) -> bool:
@@ -330,6 +336,9 @@ class FederatedCoordinator:
     # -- moving the global weights -----------------------------------------------------------------
 
     def _close(self, ctx: Context) -> list[Effect]:
+        return [*self.aggregator.flush(), *self._step(ctx)]
+
+    def _step(self, ctx: Context) -> list[Effect]:
         if not self.aggregator.count:
             return self._open(ctx, self._newest.round + 1)
         self.state = CoordinatorState.MOVE
@@ -369,7 +378,7 @@ class FederatedCoordinator:
             # A few stragglers must not spoil the majority's result, so require a significant improvement.
             error = event.differences[1] if event.differences else 0.0
             limit = min(limit, before - (error if math.isfinite(error) else 0.0))
-        good = loss <= limit
+        good = math.isfinite(loss) if ctx.manifest.learns_from_all else loss <= limit
         fields = {
             "round": number,
             "participants": self.aggregator.count,

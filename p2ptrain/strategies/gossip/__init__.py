@@ -6,6 +6,9 @@ validation data. It rejects a peer whose weights keep doing harm and clips unusu
 mixing). A turn counter pairs the peers so that both pick each other, and a late or absent partner is
 replaced. At the end the peers wait for each other and average a few times without training.
 
+If members' data differ, no loss decides. Moves are clipped to the usual length, larger files count for more,
+and a member that is ahead waits for its partners.
+
 Settings add outer momentum (NoLoCo), exchanges of one fragment per turn, random partners, or one-way
 push-sum: own <- (w own + m theirs) / (w + m) and w <- w + m, where m is half of the sender's mass w.
 
@@ -18,6 +21,7 @@ import msgspec
 from msgspec.structs import replace
 
 from p2ptrain.coordination import progress
+from p2ptrain.coordination._clipping import NEGLIGIBLE
 from p2ptrain.coordination.averaging_rule import TEXT_APART
 from p2ptrain.coordination.bookkeeping import offer_of
 from p2ptrain.coordination.catch_up import AHEAD_ROUNDS, CatchUp
@@ -45,7 +49,8 @@ from p2ptrain.protocol.effects import Effect, Finish, Note, Send, SetTimer
 from p2ptrain.protocol.manifest import AUTO
 from p2ptrain.protocol.messages import Message
 from p2ptrain.protocol.types import PeerId, peer_text, short
-from p2ptrain.strategies.gossip import slow_line
+from p2ptrain.strategies.gossip import _different_data, slow_line
+from p2ptrain.strategies.gossip._different_data import DifferentData
 from p2ptrain.strategies.gossip.averaging import Averaging, Staleness
 from p2ptrain.strategies.gossip.config import Config
 from p2ptrain.strategies.gossip.ending import PHASES, Ending, Phase
@@ -56,6 +61,8 @@ from p2ptrain.strategies.gossip.verdict import Verdict
 
 FAILURES_MAX = 3
 """Failures before trying another partner. After twice as many the node waits for the next round (guess)."""
+
+_POLL_S = 0.5
 
 MESSAGES: tuple[type[Message], ...] = (Swap, Answer, Busy, Give, Took, Receipt)
 
@@ -75,7 +82,8 @@ class Strategy:
         self._push_sum = PushSum(config.ask_again_s, config.timeout_s)
         self._catch_up, self._youth = CatchUp(), Youth()
         self._timing: ExchangeTimer | None = None
-        self._has_averaged = False
+        self._has_averaged = self._is_waiting = False
+        self._different: DifferentData | None = None
         age = Staleness(AHEAD_ROUNDS * config.round_steps, config.alike_from)
         slow = SlowWeights(config.outer, config.b, config.g)
         self._averaging = Averaging(slow, age, config.fragments, config.exchanges)
@@ -100,6 +108,11 @@ class Strategy:
         if (settings := self._config.in_lockstep) and not self._config.exchange_steps:
             fields = {"settings": ", ".join(settings), "steps": self._config.round_steps}
             begun.append(Note("fixed_interval", fields))
+        if manifest.learns_from_all:
+            self._different = DifferentData(ready.step, has_mixed=self._has_averaged)
+            self._catch_up.may_join = False  # a newcomer gives way in its first exchange
+            self._catch_up.compares = False
+            begun += self._different.on_new_weights()
         return [*begun, *self._next_round(ctx)]
 
     def memory(self) -> bytes:
@@ -113,7 +126,7 @@ class Strategy:
     def activity(self) -> str:
         if self._exchange.meeting is not None:
             return f"exchanging weights with {short(self._exchange.meeting.partner)}"
-        return str(self._phase)
+        return "waiting for a partner, so that all files count" if self._is_waiting else str(self._phase)
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
         caught = self._catch_up.handle(
@@ -139,13 +152,15 @@ class Strategy:
             case inputs.Published(tag=progress.TAG) | inputs.LearnFailed(tag=progress.TAG):
                 report = self._own.report() if self._own.keep.on_written(event) else []
                 return [*report, *self._finish()]
+            case inputs.TimerFired(key="steps") if self._is_waiting:
+                return self._next_round(ctx)
             case inputs.TimerFired(key="turn"):
                 return self._next_exchange(ctx) if self._phase is Phase.RUN else self._settle(ctx)
             case _:
                 return self._forward(ctx, event)
 
     def _on_evaluated(self, ctx: Context, event: inputs.Evaluated) -> list[Effect]:
-        if event.tag == "own":
+        if event.tag in ("own", "common"):
             return self._on_own_loss(ctx, event)
         for exchange in (self._exchange, self._push_sum.incoming):
             if event.tag == exchange.tag("mix"):
@@ -186,9 +201,10 @@ class Strategy:
         """Start an exchange from a snapshot, and keep training without waiting for it."""
         if self._phase is not Phase.RUN:
             return []
+        self._is_waiting = False
         if self._own.is_done(ctx):
             return self._begin_settling(ctx)
-        effects = self._own.evaluate_if_due(ctx, self._config.report_s)
+        effects = [] if self._scores_mixtures(ctx) else self._own.evaluate_if_due(ctx, self._config.report_s)
         measured = self._own.step > 0 and math.isfinite(self._own.loss)
         # A compressed snapshot serves a newcomer too, and the full weights would crowd it off a slow uplink.
         is_compressed = self._timing is not None and ctx.manifest.codec == AUTO
@@ -201,12 +217,24 @@ class Strategy:
             effects += self._catch_up.fetch_furthest(ctx, self._far_ahead)
         config = self._config
         steps = config.round_steps if self._timing is None else self._timing.steps(ctx)
+        if self._different is not None:
+            effects += self._different.before_steps(ctx, self._own.step)
+        if self._different is not None and self._timing is not None:
+            steps = self._different.steps(ctx, self._own.step, steps, self._exchange.usual_s)
+            self._is_waiting = not steps
+            if self._is_waiting:
+                return [*effects, SetTimer("steps", _POLL_S)]
         train = self._own.train_together(ctx, steps, scales=config.scale_lr and not config.outer)
         if self._timing is not None:
             lag = ctx.pacing.align(ctx, self._averaging.age.at(self._own.step))
             is_late = slow_line.is_late(ctx, self._exchange.usual_s)
             train = replace(train, round=0, ahead=train.ahead if ctx.count.goal else lag, is_late=is_late)
         return [*effects, train]
+
+    def _scores_mixtures(self, ctx: Context) -> bool:
+        """Return whether evaluations wait for an exchange, after which the weights are the common model."""
+        is_mixing = ctx.pacing.outcomes.is_mixing and any(map(ctx.is_working, ctx.scores.others))
+        return self._different is not None and is_mixing and math.isfinite(self._own.loss)
 
     @property
     def _is_paced(self) -> bool:
@@ -219,7 +247,11 @@ class Strategy:
     def _on_own_loss(self, ctx: Context, event: inputs.Evaluated) -> list[Effect]:
         if not self._own.measure(event) or (self._phase is Phase.RUN and self._own.has_diverged(ctx)):
             return [*self._recover(ctx), *self._finish()]
-        return self._own.propose() or [*self._own.report(), *self._finish()]
+        if event.tag == "common":
+            kept = self._own.propose_common(ctx, is_result=self._phase is Phase.DONE)
+        else:
+            kept = [] if ctx.scores.has_mixed else self._own.propose()
+        return kept or [*self._own.report(), *self._finish()]
 
     def _finish(self) -> list[Effect]:
         how = "averaged with the others" if self._has_averaged else "trained alone"
@@ -239,6 +271,7 @@ class Strategy:
     def _jump(self, ctx: Context, age: int | None) -> list[Effect]:
         """Continue from replaced weights. An exchange in progress would move them a second time."""
         effects = self._averaging.jump(self._own.step, age)
+        effects += self._different.on_new_weights() if self._different else []
         for exchange in (self._exchange, self._push_sum.incoming):
             effects += self._fail(ctx, exchange, "weights were replaced")
         return effects
@@ -286,6 +319,8 @@ class Strategy:
         """Return whether to pick a peer. Mass sent to a peer that all others reject would be lost."""
         welcome = not self._is_push_sum or self._averaging.mixing.welcomes(peer_text(peer))
         is_ready = self._timing is None or self._timing.may_ask(ctx.now, peer)
+        if self._different is not None:
+            welcome = self._different.wants(ctx, peer, self._own.step, trains=self._phase is Phase.RUN)
         return welcome and is_ready and ctx.is_trusted_partner(peer)
 
     def _on_swap(self, ctx: Context, sender: PeerId, swap: Swap) -> list[Effect]:
@@ -376,9 +411,13 @@ class Strategy:
         is_plain = self._timing is None or self._phase is Phase.CONSENSUS
         self._averaging.age.stale_steps = math.inf if is_plain else ctx.pacing.stale_steps
         ratio = self._averaging.age.ratio(meeting.age, meeting.their_age)
+        if self._different is not None:
+            ratio = self._different.ratio(ctx, meeting)
         meeting.share = (
             self._push_sum.mass.share(meeting.mass, ratio) if self._is_push_sum else ratio / (1 + ratio)
         )
+        if self._different is not None:
+            return self._averaging.measure_way(exchange.tag("mix"), meeting, _different_data.EXAMPLES)
         return self._verdict.measure(ctx, exchange.tag("mix"), meeting, self._own.step, quick=quick)
 
     def _on_mixture(self, ctx: Context, exchange: Exchange, event: inputs.Evaluated) -> list[Effect]:
@@ -386,6 +425,8 @@ class Strategy:
         meeting, averaging = exchange.meeting, self._averaging
         if meeting is None or meeting.theirs is None or not meeting.is_prepared or meeting.share <= 0:
             return []
+        if self._different is not None:
+            return self._move_clipped(ctx, exchange, meeting, event)
         if averaging.is_in_doubt(meeting, event):
             return self._measure(ctx, exchange, meeting)
         step, examples = self._own.step, self._config.examples(ctx)
@@ -428,6 +469,39 @@ class Strategy:
         note = Note("averaged", {"peer": short(meeting.partner), "loss": event.losses[-1]})
         return [*averaging.move(meeting, share), note, *replies, *self._end(ctx, exchange, succeeded=True)]
 
+    def _move_clipped(
+        self, ctx: Context, exchange: Exchange, meeting: Meeting, event: inputs.Evaluated
+    ) -> list[Effect]:
+        """Move towards the mixture as far as its distance allows, whatever its loss is here."""
+        different, own, trains = self._different, self._own, self._phase is Phase.RUN
+        assert different is not None
+        scale = different.scale(
+            ctx, meeting, event, self._averaging.fragment_count(meeting.turn), trains=trains
+        )
+        is_used = scale >= NEGLIGIBLE
+        ctx.pacing.outcomes.on_judged(meeting.partner, own.step, (), is_used=is_used)
+        fields = {"peer": short(meeting.partner), "loss": event.losses[-1]}
+        effects: list[Effect] = [Note("averaged" if is_used else "refused", fields)]
+        if is_used:
+            if self._is_push_sum:
+                part, took = self._push_sum.accept_mass(meeting, scale * meeting.share)
+                scale = part / meeting.share
+                effects.append(took)
+            effects += self._averaging.move(meeting, scale)
+            if _different_data.gives_way(meeting):
+                self._averaging.age.offset += scale * (meeting.their_age - self._averaging.age.at(own.step))
+                effects += different.on_new_weights()
+            self._has_averaged = True
+            ctx.pacing.gauges.on_merged(meeting.fragments)
+            ctx.pacing.outcomes.on_merged()
+        effects += different.on_met(own.step, has_mixed=is_used)
+        is_due = (
+            is_used and trains and (own.is_due_in(ctx, self._config.report_s) or not ctx.scores.has_mixed)
+        )
+        effects += own.evaluate("common") if is_due else own.report()  # partners keep step by the reports
+        effects += self._end(ctx, exchange, succeeded=is_used)
+        return [*effects, SetTimer("steps", 0.0)] if self._is_waiting else effects
+
     def _end(self, ctx: Context, exchange: Exchange, *, succeeded: bool = False) -> list[Effect]:
         """End an exchange that was completed or rejected."""
         meeting = exchange.end(ctx, succeeded=succeeded)
@@ -468,7 +542,8 @@ class Strategy:
         self._phase = PHASES[self._phase, "local steps done"]
         self._turns.forget()
         self._ending.begin_waiting(ctx)
-        if ctx.count.goal:  # this node may have missed the end, or the whole run
+        # This node may have missed the end, or the whole run.
+        if ctx.count.goal and not (self._different and ctx.pacing.outcomes.is_mixing):
             self._catch_up.reopen()
         return [*self._own.evaluate("own"), SetTimer("turn", 0.0)]
 
@@ -488,5 +563,6 @@ class Strategy:
             return []
         if not self._ending.may_try(ctx) or self._turns.due <= 0:
             self._phase = PHASES[self._phase, "averaged often enough"]
-            return self._own.evaluate("own")
+            is_common = self._different is not None and self._different.is_common(self._own.step)
+            return self._own.evaluate("common" if is_common else "own")
         return self._ask(ctx)

@@ -8,6 +8,8 @@ import math
 from collections import deque
 from random import Random
 
+from msgspec.structs import replace
+
 from p2ptrain.coordination import averaging_rule as rule
 from p2ptrain.coordination.averaging_rule import RATIO_MAX as RATIO_MAX
 from p2ptrain.coordination.averaging_rule import STALE_RATIO as STALE_RATIO
@@ -24,7 +26,7 @@ from p2ptrain.coordination.robust_mixing import (
 )
 from p2ptrain.protocol.effects import Combine, Effect, Evaluate, Publish
 from p2ptrain.protocol.inputs import Evaluated
-from p2ptrain.protocol.types import OWN, Ranges, Ref, Slot, peer_text
+from p2ptrain.protocol.types import MIXED, OWN, Ranges, Ref, Slot, peer_text
 
 AGE_MAX = 2**53
 """The largest integer that a message can hold."""
@@ -183,6 +185,12 @@ class Averaging:
             return [*rest, *mixed, Evaluate(tag, (MIX,), examples_max=quick, origin=alone)]
         return [*rest, *mixed, Evaluate(tag, (alone, MIX), examples_max=examples_max)]
 
+    def measure_way(self, tag: str, meeting: Meeting, examples_max: int) -> list[Effect]:
+        """Measure the distances from this member's snapshot to its last mixture, and to the new one."""
+        *mixing, evaluate = self.measure(tag, meeting, examples_max)
+        assert isinstance(evaluate, Evaluate)
+        return [*mixing, replace(evaluate, refs=(evaluate.refs[0], MIXED, MIX))]
+
     def is_routine(self, meeting: Meeting) -> bool:
         """Return whether a few examples may do: the partner has a good record, and no more than half."""
         return meeting.share <= 0.5 and self.mixing.has_good_record(peer_text(meeting.partner))
@@ -224,7 +232,7 @@ class Averaging:
     def usual_share(self, meeting: Meeting, event: Evaluated) -> float:
         """Return the factor that clips the move to a typical length."""
         return self.mixing.share(
-            math.sqrt(self._fragment_count(meeting.turn)) * event.distances[-1] / meeting.share
+            math.sqrt(self.fragment_count(meeting.turn)) * event.distances[-1] / meeting.share
         )
 
     def move(self, meeting: Meeting, share: float) -> list[Effect]:
@@ -235,7 +243,7 @@ class Averaging:
             terms[ref] = terms.get(ref, 0.0) + share * part
         terms[mine] = terms.get(mine, 0.0) - share
         self.age.mix(
-            meeting.age, meeting.their_age, share * meeting.share / self._fragment_count(meeting.turn)
+            meeting.age, meeting.their_age, share * meeting.share / self.fragment_count(meeting.turn)
         )
         move = Combine("mixed", OWN, tuple((part, ref) for ref, part in terms.items()), ranges=ranges)
         plainly = not self._is_outer(meeting.turn)
@@ -257,7 +265,7 @@ class Averaging:
             return late_fragment_of(turn, self._numbers)
         return fragment_of(self._seed, turn, self._fragments, self._numbers)
 
-    def _fragment_count(self, turn: int) -> int:
+    def fragment_count(self, turn: int) -> int:
         count = rule.LATE_FRAGMENTS if self.is_fragment else self._fragments
         return count if self._ranges(turn) else 1
 

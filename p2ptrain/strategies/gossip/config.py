@@ -40,9 +40,9 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         2506.10911). The default is plain averaging; for skewed data try 0.3 to 0.5, 0.7 and 0.7. The momentum
         resets when the trainer restarts.
     scale_lr: take longer steps as more members join; false leaves the task's optimiser unchanged.
-    unlike: if members bring their own data, 0 refuses mixtures that raise the local loss. Any other value
-        lets them raise it by 5 % and a further this * (loss + 1), so that dissimilar texts mix at a cost.
-        Attached loops default to 0.1.
+    unlike: if members bring their own data, setting this has each judge mixtures by its own loss, as
+        `--objective own` does. 0 refuses those that raise it. Any other value lets them raise it by 5 % and
+        a further this * (loss + 1). With that objective, attached loops default to 0.1.
     alike_from: two peers count equally if one has at least this share of the other's steps or is at most
         four rounds behind; otherwise they are weighted by steps. Stale weights count far less; see
         SPEED.md. With 0 all count equally (guess).

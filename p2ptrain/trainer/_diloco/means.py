@@ -27,7 +27,12 @@ class Mean(NamedTuple):
 
 
 def mean_of(
-    parts: Sequence[tuple[int, bytes]], count: int, doubted: Sequence[int] = (), planned: int = 0
+    parts: Sequence[tuple[int, bytes]],
+    count: int,
+    doubted: Sequence[int] = (),
+    planned: int = 0,
+    *,
+    may_disagree: bool = False,
 ) -> Mean:
     """Combine (examples, piece) pairs for a slice of `count` values, except those at `doubted`."""
     updates = {}
@@ -39,6 +44,8 @@ def mean_of(
     if not counted:
         return Mean(None, (), invalid)
     given = [updates[at] for at in counted], [parts[at][0] for at in counted]
+    if may_disagree and "may_disagree" in signature(rule.robust_mean).parameters:
+        return Mean(rule.robust_mean(*given, planned=planned, may_disagree=True)[0], tuple(counted), invalid)
     # A program may have replaced `robust_mean` with a function of two arguments.
     takes_plan = planned and "planned" in signature(rule.robust_mean).parameters
     values, used = rule.robust_mean(*given, planned=planned) if takes_plan else rule.robust_mean(*given)

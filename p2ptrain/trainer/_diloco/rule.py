@@ -103,12 +103,13 @@ def decode(data: bytes | memoryview, count: int) -> Values:
 
 
 def robust_mean(
-    updates: Sequence[Values], examples: Sequence[int], planned: int = 0
+    updates: Sequence[Values], examples: Sequence[int], planned: int = 0, *, may_disagree: bool = False
 ) -> tuple[Values, list[bool]]:
     """Return the mean weighted by examples, and which updates are in it. A minority cannot steer it.
 
     Each update is first bounded by the median norm. Honest ones then point along the sum of the others, and
-    one that does not, such as noise or a reversed one, is left out.
+    one that does not, such as noise or a reversed one, is left out. Updates from different data
+    `may_disagree`.
 
     If most members have far fewer examples than `planned`, the medians are those of the few that have them.
     Otherwise two laptops would cut a GPU's update down to their own size. Without `planned`, this is the
@@ -120,7 +121,7 @@ def robust_mean(
     most = EXAMPLES_MAX * median_high(examples[at] for at in voters)
     scales = [bound / length if length > bound else 1.0 for length in norms]
     used = [True] * len(updates)
-    if len(updates) > 2:
+    if len(updates) > 2 and not may_disagree:
         total = _weighted_sum(updates, scales)
         agreements = [
             cosine(one, total - np.float32(by) * one) for one, by in zip(updates, scales, strict=True)

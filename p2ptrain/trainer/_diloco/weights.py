@@ -189,7 +189,8 @@ class SharedWeights:
 
     def _aggregate(self, effect: shared_effects.Aggregate) -> Reply:
         parts = [(examples, self._pieces.read(blob)) for examples, blob in effect.parts]
-        mean = means.mean_of(parts, self._count(effect.fragment, effect.span), effect.doubted, effect.planned)
+        count = self._count(effect.fragment, effect.span)
+        mean = means.mean_of(parts, count, effect.doubted, effect.planned, may_disagree=effect.may_disagree)
         if effect.claimed is not None:
             return Checked(effect.tag, means.encodes(self._pieces.read(effect.claimed), mean.values))
         if mean.values is None:

@@ -14,7 +14,7 @@ from p2ptrain import _machine
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.effects import Combine, Publish
 from p2ptrain.protocol.errors import WeightsError
-from p2ptrain.protocol.types import OWN, SNAPSHOT, BlobId, Ranges, Ref, Slot, is_blob
+from p2ptrain.protocol.types import ANCHOR, OWN, SNAPSHOT, BlobId, Ranges, Ref, Slot, is_blob
 from p2ptrain.trainer.data.row_names import pack
 from p2ptrain.trainer.device import SideStream
 from p2ptrain.trainer.process import messages
@@ -158,13 +158,16 @@ class WeightStore:
     def combine(self, effect: Combine) -> None:
         """Raises WeightsError if the effect is invalid, or its weights are missing."""
         spec = self._vector.spec
-        if self._is_large and (effect.out, effect.terms, effect.ranges) == (SNAPSHOT, ((1.0, OWN),), ()):
-            self.refs.slots.pop(SNAPSHOT, None)
+        is_copy = (effect.terms, effect.ranges) == (((1.0, OWN),), ())
+        if self._is_large and is_copy and effect.out in (SNAPSHOT, ANCHOR):
+            self.refs.slots.pop(effect.out, None)
             flat = self._vector.flat
             if flat.device.type == "cuda" and _machine.memory().available > 4 * flat.nbytes:
-                return self.refs.put(SNAPSHOT, self.own())  # which spares the disk
+                return self.refs.put(effect.out, self.own())  # which spares the disk
             with suppress(WeightsError):  # with a full disk, it stays in memory
-                return self.refs.put(SNAPSHOT, disk.clone(self._folder, self._vector.flat))
+                return self.refs.put(effect.out, disk.clone(self._folder, self._vector.flat))
+        if effect.out == OWN and [ref for _, ref in effect.terms] == [OWN, ANCHOR] and not effect.ranges:
+            return self._pull(*(coefficient for coefficient, _ in effect.terms))
         vector_ops.check_ranges(effect.ranges, spec.count)
         ranges = effect.ranges or ((0, spec.count),)
         coefficients = [coefficient for coefficient, _ in effect.terms]
@@ -175,6 +178,11 @@ class WeightStore:
             vector_ops.put_ranges(self._vector.flat, ranges, combined)
         else:
             self.refs.change(effect.out, ranges, combined, spec.count)
+
+    def _pull(self, kept: float, added: float) -> None:
+        """Mix the anchor into the local weights a chunk at a time, since the model may fill its GPU."""
+        for own, anchor in disk.chunks(self._vector.flat, self.refs.get(ANCHOR)):
+            own.mul_(kept).add_(anchor.to(own.device), alpha=added)
 
     def is_streamed(self, effect: Publish) -> bool:
         """Return whether to write these weights a chunk at a time."""

@@ -42,7 +42,7 @@ class HandOver:
         ctx = self._member.ctx
         if member.serves or not ctx.board.is_leaving:
             self._stage = Stage.STAYING
-            own.wants_place = not member.serves
+            own.wants_place = not (member.serves or self._has_sent_its_turn())
             return False
         if self._is_in_touch():
             self._in_touch_at = ctx.now
@@ -60,6 +60,11 @@ class HandOver:
             ctx.board.is_stranded &= not self._is_in_touch()
         own.wants_place = self._stage is Stage.SENDING
         return self._stage is not Stage.DONE
+
+    def _has_sent_its_turn(self) -> bool:
+        """Return whether a member that waits for its next turn has nothing left to put into rounds."""
+        member = self._member
+        return member.awaits_turn and not (member.local_work or member.is_done or member.is_overdue())
 
     def _begin(self) -> None:
         own = self._own

@@ -217,6 +217,8 @@ class Keeper:
         best = self._register.best()
         if best is None or not self.is_in_office:
             return None
+        if self._ctx.manifest.learns_from_all and objection.loss is None:
+            return self._register.newest()  # the snapshots' losses are of different members' data
         is_upheld = objection.loss is None or self._is_unbearable(objection.loss, best)
         return self._register.last_good() if is_upheld else None
 

@@ -191,7 +191,15 @@ class Aggregator:
         doubted = tuple(map(senders.index, self._agreement.doubted(senders)))
         fragment = record.round % self._member.fragments
         span = record.slices[duty.index].span
-        effect = Aggregate("", fragment, span, parts, doubted=doubted, planned=record.planned_examples)
+        effect = Aggregate(
+            "",
+            fragment,
+            span,
+            parts,
+            doubted=doubted,
+            planned=record.planned_examples,
+            may_disagree=self._ctx.manifest.learns_from_all,
+        )
         self._out.ask(effect, Encoded, partial(self._on_aggregated, duty, senders, doubted))
 
     def _on_aggregated(

@@ -84,11 +84,12 @@ class Auditor:
     def _cosine(self, round_: int, mean: Mean, offered: int) -> float:
         """Return the cosine of a mean and this member's update, were all updates unrelated.
 
-        If the mean holds most members but not this one, their tests must do.
+        If the mean holds most members but not this one, their tests must do. Updates from different data
+        can point anywhere.
         """
         opening = self._member.history.record(round_)
         me = self._ctx.me
-        if opening is None or me not in opening.members:
+        if opening is None or me not in opening.members or self._ctx.manifest.learns_from_all:
             return 0.0
         members = len(opening.members)
         held = int.from_bytes(mean.holds).bit_count()
@@ -166,7 +167,13 @@ class Auditor:
             fragment = audit.opening.round % self._member.fragments
             mean = audit.mean
             effect = Aggregate(
-                "", fragment, mean.slice.span, parts, mean.piece.blob, planned=audit.opening.planned_examples
+                "",
+                fragment,
+                mean.slice.span,
+                parts,
+                mean.piece.blob,
+                planned=audit.opening.planned_examples,
+                may_disagree=self._ctx.manifest.learns_from_all,
             )
             self._out.ask(effect, Checked, partial(self._on_recomputed, audit))
 

@@ -161,6 +161,10 @@ class Register(Message, frozen=True):
         good = [one for one in self._usable() if one.loss <= raised(best.loss, BEARABLE)]
         return max(good, key=lambda one: one.work)
 
+    def newest(self) -> Kept | None:
+        """Return the snapshot with the most work among those that had a finite loss."""
+        return max(self._usable(), key=lambda one: one.work, default=None)
+
     def _usable(self) -> list[Kept]:
         return [one for one in self.kept if one.reports and not one.is_abandoned]
 

@@ -1,0 +1,59 @@
+"""Keeps members with different data in step, so that the run does not end on one member's data."""
+
+import math
+
+from p2ptrain.coordination.averaging_rule import DIFFERENT_APART
+from p2ptrain.coordination.contract import Context
+
+EXCHANGES_MIN = 64
+"""A run whose steps are far quicker than an exchange waits for its exchanges, so that it has this many."""
+
+ALIKE = 0.8
+"""Reports lag, so a member with this share of another's steps left counts as level with it."""
+
+UNEVEN = 4
+"""A member with under a quarter of another's steps left cannot keep its data in the model."""
+
+
+def steps_between_exchanges(ctx: Context, step: int, wanted: int) -> int:
+    """Return how many of the `wanted` steps a member at `step` may take before its next exchange.
+
+    One that has fewer steps left than a partner takes fewer each time, so that both end together.
+    """
+    manifest = ctx.manifest
+    working = list(filter(ctx.is_working, ctx.partners()))
+    if not working:
+        return wanted
+    if not (manifest.plan or ctx.pacing.budget.is_tight()):  # or traffic has set the interval
+        wanted = min(wanted, max(DIFFERENT_APART, (manifest.steps or step) // EXCHANGES_MIN))
+    most_left = manifest.steps - min(map(ctx.step_of, working))
+    left = manifest.steps - step + wanted
+    if not manifest.steps or left >= ALIKE * most_left:
+        return wanted
+    return math.ceil(wanted * left / most_left)
+
+
+def late_warning(ctx: Context, step: int) -> str:
+    """Say if some member has come too late for one model of all data, and what helps; usually empty."""
+    manifest = ctx.manifest
+    reported = [ctx.step_of(peer) for peer in ctx.scores.others if ctx.reports.of(peer)]
+    if not reported or manifest.is_attached:
+        return ""
+    least, most = min(step, *reported), max(step, *reported)
+    if manifest.tokens:
+        is_late = ctx.count.is_reached and not least
+        goal = f"tokens={2 * manifest.tokens}"
+    else:
+        most_left = manifest.steps - least
+        is_behind = most_left > max(manifest.steps / UNEVEN, UNEVEN * (manifest.steps - most))
+        has_ended_alone = any(
+            one.loss is None and ctx.has_finished(peer) for peer, one in ctx.scores.saved.table.items()
+        )
+        is_late = bool(manifest.steps) and (is_behind or has_ended_alone)
+        goal = f"steps={2 * manifest.steps}"
+    if not is_late:
+        return ""
+    return (
+        "a member came late, so this run does not give one model of everybody's files; "
+        f"to train on together, the founder runs `p2ptrain swarm set {goal}`"
+    )

@@ -1,0 +1,127 @@
+"""What `gossip` does differently if it learns from all members' data: no loss decides whether to mix."""
+
+import math
+
+from p2ptrain.coordination import _keeping_step
+from p2ptrain.coordination._anchor import Anchor
+from p2ptrain.coordination._clipping import Clipping
+from p2ptrain.coordination.averaging_rule import DIFFERENT_APART
+from p2ptrain.coordination.bookkeeping import copy_to
+from p2ptrain.coordination.contract import Context
+from p2ptrain.coordination.exchange_timer import usual_steps
+from p2ptrain.coordination.pair_exchange import Meeting
+from p2ptrain.protocol.effects import Effect
+from p2ptrain.protocol.inputs import Evaluated
+from p2ptrain.protocol.types import MIXED, OWN, PeerId, Seconds
+
+EXAMPLES = 2
+"""A mixture is evaluated only to see that its loss is finite."""
+
+GIVES_WAY = 1000.0
+"""How much more weights count than a newcomer's. The mean of two that were trained apart is poor."""
+
+PATIENCE_S: Seconds = 60.0
+"""The wait for a partner, beyond four usual exchanges. It is enough to load a trainer (guess)."""
+
+RECENT = 0.1
+"""A member that has taken up to this share of its steps since its last exchange takes the others' result."""
+
+
+class DifferentData:
+    """One member's weighting, clipping and waiting.
+
+    has_mixed: whether a partner's work has ever gone into the local weights.
+    """
+
+    def __init__(self, step: int, *, has_mixed: bool) -> None:
+        self.has_mixed = has_mixed
+        self._clipping = Clipping()
+        self._anchor = Anchor()
+        self._own_length = 0.0
+        self._mixed_at = self._met_at = step
+        self._waits_since: Seconds | None = None
+
+    def on_new_weights(self) -> list[Effect]:
+        """Measure this member's own way from here."""
+        self._anchor.drop()
+        return [copy_to("mixed", MIXED, OWN)]
+
+    # -- an exchange -----------------------------------------------------------------------------------
+
+    def wants(self, ctx: Context, peer: PeerId, step: int, *, trains: bool) -> bool:
+        """Return whether to ask a partner. One that has finished would undo this member's steps each time."""
+        if not (self.has_mixed and ctx.has_finished(peer)):
+            return True
+        return not trains and self.is_common(step)
+
+    def is_common(self, step: int) -> bool:
+        """Return whether the local weights are still close to those of the others."""
+        return self.has_mixed and step - self._mixed_at <= RECENT * step
+
+    def ratio(self, ctx: Context, meeting: Meeting) -> float:
+        """Return the partner's weight relative to this member's. The partner finds the inverse."""
+        if gives_way(meeting):
+            return GIVES_WAY
+        if _is_new_beside(meeting.their_age, meeting.age):
+            return 1 / GIVES_WAY
+        return ctx.scores.weight(meeting.partner) / ctx.scores.weight(ctx.me)
+
+    def scale(
+        self, ctx: Context, meeting: Meeting, event: Evaluated, fragments: int, *, trains: bool
+    ) -> float:
+        """Return the share of the way to the mixture to go. `event` answers `Averaging.measure_way`."""
+        if not math.isfinite(event.losses[-1]):
+            return 0.0
+        members = 1 + len(ctx.trusted_partners())
+        has_nothing_to_lose = not self.has_mixed and gives_way(meeting)
+        if has_nothing_to_lose or members <= 2:
+            return 1.0
+        length = math.sqrt(fragments) * event.distances[-1] / meeting.share
+        # The final exchanges get ever shorter, so they keep the limit of the last steps.
+        if trains or not self._clipping:
+            self._own_length = 2 * event.distances[1]  # to a partner that has gone as far the other way
+            self._clipping.keep_only(ctx.is_available)
+            self._clipping.record(ctx.me, self._own_length)
+            self._clipping.record(meeting.partner, length)
+        # A claim to more than half, by age or by size, must not carry this member further.
+        return self._clipping.scale(length * max(1.0, 2 * meeting.share), members, self._own_length)
+
+    def on_met(self, step: int, *, has_mixed: bool) -> list[Effect]:
+        """Record an exchange, after its move."""
+        self._met_at = step
+        self._waits_since = None
+        if not has_mixed:
+            return []
+        self.has_mixed = True
+        self._mixed_at = step
+        return [copy_to("mixed", MIXED, OWN)]
+
+    # -- the steps in between --------------------------------------------------------------------------
+
+    def before_steps(self, ctx: Context, step: int) -> list[Effect]:
+        return self._anchor.pull(ctx, step) if self.has_mixed else []
+
+    def steps(self, ctx: Context, step: int, wanted: int, exchange_s: Seconds) -> int:
+        """Return how many of the `wanted` steps to take now; 0 to wait for an exchange."""
+        step_s = ctx.pacing.gauges.step_s
+        if ctx.manifest.is_attached or not step_s or not any(map(ctx.is_working, ctx.partners())):
+            self._waits_since = None
+            return wanted
+        interval = max(ctx.pacing.interval(usual_steps(ctx.manifest), overlaps=True), exchange_s / step_s)
+        # Half as many again, so that a member of the usual speed trains on during its exchanges.
+        allowed = _keeping_step.steps_between_exchanges(ctx, step, round(1.5 * interval))
+        if (left := self._met_at + allowed - step) > 0:
+            return min(wanted, left)
+        if self._waits_since is None:
+            self._waits_since = ctx.now
+        return wanted if ctx.now - self._waits_since > PATIENCE_S + 4 * interval * step_s else 0
+
+
+def gives_way(meeting: Meeting) -> bool:
+    """Return whether this member takes its partner's weights in place of its own."""
+    return _is_new_beside(meeting.age, meeting.their_age)
+
+
+def _is_new_beside(age: int, other: int) -> bool:
+    """Return whether weights with `age` steps behind them have little to add to the others."""
+    return other > 4 * (age + DIFFERENT_APART)
