@@ -8,6 +8,7 @@ from contextlib import contextmanager, suppress
 
 from p2ptrain.cli.context import connect
 from p2ptrain.cli.output import LINE_CHARS_MAX, say
+from p2ptrain.control import _scores
 from p2ptrain.control.api import Status
 from p2ptrain.control.progress import progress_of, quality
 from p2ptrain.daemon.reporting.logs import logger
@@ -54,7 +55,12 @@ def ending(status: Status, sample: str) -> list[str]:
     result = quality(
         node.test_loss, node.test_accuracy, is_text=run.is_text, token_bytes=run.test_token_bytes
     )
-    lines = ["", f"the run has finished: {result} on test data"]
+    lines = [
+        "",
+        f"the run has finished: {result} on {_scores.tested_on(node) if node.peers else 'test data'}",
+    ]
+    if overall := _scores.overall(node, is_text=run.is_text):
+        lines.append(f"overall: {overall}")
     words = clean(" ".join(sample.split()), LINE_CHARS_MAX)
     if rows := textwrap.wrap(words, SAMPLE_WIDTH, max_lines=SAMPLE_LINES, placeholder=" …"):
         lines += ["the model writes:", *(f"  | {row}" for row in rows)]

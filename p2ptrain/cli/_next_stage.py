@@ -80,7 +80,6 @@ def next_stage(home: Home, /, name: str | None, yes: bool, **options: Any) -> No
     Members keep their link and credit. If their costs rise, they pause until they agree.
     """
     from p2ptrain.cli import _data_stamp, own_data, plan, results
-    from p2ptrain.daemon.storage import _stages
 
     folder = find_swarm(home, name)
     _check(folder)
@@ -108,11 +107,19 @@ def next_stage(home: Home, /, name: str | None, yes: bool, **options: Any) -> No
     folder.save_own_data(replace(own, path=path, earlier=(*own.earlier, own.path)))
     _data_stamp.save(folder)
     plan.set_budget(home, plan.budget_for(home, manifest))
+    begin(home, folder, manifest)
+    notify_daemon(home, folder)
+
+
+def begin(home: Home, folder: "SwarmFolder", manifest: Manifest) -> None:
+    """Sign the next stage's manifest. The caller tells the daemon."""
+    from p2ptrain.daemon.storage import _stages
+
+    stage = folder.stage() + 1
     folder.decide(lambda state: replace(state, stage=stage, manifest=manifest.encode(), aim=None))
     with suppress(AlreadyRunningError), lock_home(home):  # a daemon does this when it restarts
         _stages.enter(folder)
     say(f"`{folder.title}` is in stage {stage}; `p2ptrain export --stage {stage - 1}` gives the model before")
-    notify_daemon(home, folder)
 
 
 def _check(folder: "SwarmFolder") -> None:
@@ -123,6 +130,10 @@ def _check(folder: "SwarmFolder") -> None:
             "stages need the task `text`, and the strategy `gossip` or `diloco`",
             "export the model, and create a swarm with `--set model=FOLDER`",
         )
+    check_room(folder)
+
+
+def check_room(folder: "SwarmFolder") -> None:
     if folder.stage() >= STAGES_MAX:
         raise ConfigError(f"a swarm has at most {STAGES_MAX} stages", "export the model, and create another")
 

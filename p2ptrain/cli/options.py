@@ -9,6 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from p2ptrain.cli import _data_option
+from p2ptrain.cli.output import warn
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import CLASSES, KEEP, Manifest
 from p2ptrain.protocol.validation import Count, Duration, Quantity, Rate, Share, Size, explain
@@ -171,6 +172,16 @@ def manifest_fields(options: dict[str, Any]) -> dict[str, Any]:
     fields = {name: options[name] for name in (*PARTITION_FIELDS, "target_loss", "codec")}
     fields["objective"] = options.get("objective") or "all"
     return fields | {"spread_config": parse_settings(options["spread_set"])}
+
+
+def warn_if_judged_by_own_data(manifest: Manifest) -> None:
+    """Say so if members' data differ, and their strategy cannot learn from all of it."""
+    could = replace(manifest, strategy="gossip").learns_from_all
+    if could and manifest.strategy not in ("gossip", "federated", "diloco"):
+        warn(
+            f"under `{manifest.strategy}`, members judge weights by their own data, so different data ends "
+            "in different models; `gossip` and `federated` learn from all of it"
+        )
 
 
 def option_group(*options: Callable[[Any], Any]) -> Callable[[Any], Any]:

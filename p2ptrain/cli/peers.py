@@ -57,7 +57,8 @@ def list_(home: Home, json_file: str | None) -> None:
             ]
         )
     click.echo(table(rows, right="    rrrrrrr"))
-    say(f"LOSS and {second} are self-reported, on held-out data")
+    whose = "each member's own " if status.node.has_own_data or status.node.overall else ""
+    say(f"LOSS and {second} are self-reported, on {whose}held-out data")
 
 
 @peers.command(epilog="\b\nExample:\n  p2ptrain peers ban k3f7q2xw")

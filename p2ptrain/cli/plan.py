@@ -18,6 +18,7 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import clean, plural
 from p2ptrain.protocol.validation import Size
+from p2ptrain.strategies.diloco._turns import TURNS_MIN
 from p2ptrain.trainer.data.folders import HUB_PREFIX
 
 BUDGET = "limits.budget"
@@ -55,7 +56,12 @@ def founder_lines(
         *[("sources", str(task.get("sources")))] * bool(task.get("sources")),
         ("length", _length(manifest)),
     ]
-    if is_group:
+    if is_group and plan.people > 1 and task.get("data", "own") == "own":
+        rows.append(("text", "each member brings about as much as you; to send them yours, add --share-data"))
+        rows.append(
+            ("", f"while one is missing, the others take turns, and the run takes {TURNS_MIN} days or more")
+        )
+    elif is_group:
         rows.append(("text", _text_needed(manifest)))
     rows.append(("step", f"{lasting(plan.step_s)} on {plan.device}"))
     if manifest.task == "text":
@@ -232,6 +238,14 @@ def member_lines(manifest: Manifest, config: Config) -> list[str]:
     if not manifest.shares_data:
         which = "your own" if manifest.has_own_data else "the same as the founder's"
         rows.append(("data", f"{which} (--data); files stay here, but weights can reveal their contents"))
+        if manifest.learns_from_all:
+            rows.append(
+                ("", "members learn how many examples you have, and the model's score on your held-out ones")
+            )
+        if manifest.has_own_data and manifest.task != "text":
+            rows.append(
+                ("", "they learn the names of further classes or columns only if you ask to add those")
+            )
     elif sources := task.get("sources"):
         licence = f"; licence {task['data_licence']}" if task.get("data_licence") else ""
         rows.append(("data", f"{sources}{licence}; you need none"))

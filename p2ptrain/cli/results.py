@@ -140,7 +140,14 @@ def evaluate(
     others = [_whole_file.measure_other(one, metrics["context"], cfg, device) for one in beside]
     lines = [*map(_described, [metrics, *others]), *map(_by_source.described, metrics.get("sources", ()))]
     text = "\n".join(lines)
+    if not (data or task or model) and _has_other_files(find_swarm(home, swarm)):
+        say("this is on your own files; `p2ptrain status` has the score on all members' files")
     print_result(metrics | ({"beside": others} if others else {}), text, json_file)
+
+
+def _has_other_files(folder: "SwarmFolder") -> bool:
+    manifest = folder.manifest()
+    return manifest.has_own_data and manifest.learns_from_all and folder.has_others()
 
 
 def _metrics(result: "TrainedModel | LoopResult", split: str, measured: "Evaluation") -> dict[str, Any]:

@@ -27,6 +27,7 @@ from p2ptrain.cli.options import (
     strategy_option,
     strategy_set_option,
     trust_option,
+    warn_if_judged_by_own_data,
     with_steps,
 )
 from p2ptrain.cli.output import Exit, json_option, print_result, say
@@ -112,6 +113,7 @@ def _scenario(task: str, seed: int, options: dict[str, Any]) -> Scenario:
     fields = manifest_fields(options) | {"parts": options["parts"] or options["peers"]}
     manifest = simulation_manifest(task, options, seed=seed, steps=steps or 0, **fields)
     manifest = with_steps(manifest, options["epochs"])
+    warn_if_judged_by_own_data(manifest)
     shares = ("loss", "duplicate", "reorder", "partition", "clock_jumps")
     scenario = Scenario(
         manifest=manifest,

@@ -13,6 +13,7 @@ from p2ptrain.cli.options import (
     DURATION,
     NATURAL,
     RATE,
+    objective_option,
     planned_strategy_option,
     set_option,
     share_data_option,
@@ -55,6 +56,7 @@ PAUSE_HINT = "try 15m, 3h, until 22:00 or until resumed"
 @planned_strategy_option
 @swarm_data_option
 @share_data_option
+@objective_option
 @set_option
 @click.option("--steps", type=NATURAL, help="Steps for each member; 0: until the loss stops falling.")
 @tokens_option
@@ -145,7 +147,7 @@ def _has_swarms(home: Home) -> bool:
 
 def _describes_swarm(options: dict[str, Any]) -> bool:
     """Return whether the options say more about a swarm than its task and its name."""
-    names = ("data", "task_set", "share_data", "server", "strategy", *_group.NAMES)
+    names = ("data", "task_set", "share_data", "server", "strategy", "objective", *_group.NAMES)
     has_goal = options["steps"] is not None or options["tokens"] is not None
     return has_goal or any(options[name] for name in names)
 
@@ -174,6 +176,7 @@ def _prepare_swarm(
     path = own_data.resolve_data_path(data)
     typed = own_data.typed_settings(options["task_set"], path, shares=options["share_data"])
     creating = ["--plan", *(f"--{name}={count}" for name, count in goal.items()), *_group.flags(options)]
+    creating += [f"--objective={options['objective']}"] if options["objective"] else []
     known = list(home.swarms.iterdir())
     creating += [*["--yes"] * options["yes"], *([f"--device={device}"] if device else [])]
     folder = find_swarm(
@@ -181,6 +184,8 @@ def _prepare_swarm(
     )
     if new_name not in (None, folder.manifest().name):
         say(f"`{folder.title}` keeps its name; `p2ptrain swarm set name=…` changes it")
+    if options["objective"] not in (None, folder.manifest().objective) and folder.path in known:
+        warn(f"`{folder.title}` keeps its objective; `p2ptrain swarm create` makes another swarm")
     if _group.given(options) and folder.path in known:
         say(f"`{folder.title}` keeps its plan; `swarm finish` and `swarm set tokens=…` change its length")
     if goal and _is_new_goal(folder, goal.get("steps", 0), goal.get("tokens", 0)):

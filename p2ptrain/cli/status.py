@@ -15,7 +15,7 @@ from p2ptrain.cli import _streams
 from p2ptrain.cli.context import connect, pass_home
 from p2ptrain.cli.output import LINE_CHARS_MAX, Exit, json_option, paint, say, write_json
 from p2ptrain.cli.progress import status_line_hidden, waiting
-from p2ptrain.control import _build, _history, claims, formatting, progress
+from p2ptrain.control import _build, _history, _scores, claims, formatting, progress
 from p2ptrain.control.api import Contribution, DeviceView, Status
 from p2ptrain.control.client import Client
 from p2ptrain.control.formatting import clock, human_bytes, human_seconds
@@ -96,7 +96,8 @@ def headline(status: Status, now: float | None = None) -> str:
     of = f" of {node.steps}" if node.steps else ""
     step = "" if node.measured_step in (None, node.step) else f"step {node.measured_step}"
     when = ", ".join(filter(None, (step, progress.ago(progress.measured(run), now))))
-    loss = "held out: " + progress.quality(
+    whose = "your held-out data: " if (node.has_own_data and node.peers) or node.overall else "held out: "
+    loss = whose + progress.quality(
         node.loss, node.accuracy, is_text=run.is_text, token_bytes=run.token_bytes
     )
     loss = _aged(f"{loss} ({when})" if when else loss, progress.measured(run), now)
@@ -131,12 +132,12 @@ def format_status(status: Status, now: float | None = None) -> str:
     if lost := _history.lost(status):
         lines.append(("lost", f"{lost} that were in this computer's weights are not in the model"))
     if node.test_accuracy is not None or node.test_loss is not None:
-        like = " like this node's" if node.is_personal else ""
         measured = progress.quality(
             node.test_loss, node.test_accuracy, is_text=run.is_text, token_bytes=run.test_token_bytes
         )
-        lines.append(("result", f"{measured} on test data{like}"))
+        lines.append(("result", f"{measured} on {_scores.tested_on(node)}"))
     lines.insert(0, ("progress", progress.sentence(run, now)))
+    lines.insert(0, ("overall", _scores.overall(node, is_text=run.is_text)))
     lines.append(("credit", formatting.credit(status.credit)))
     lines += [("milestone", formatting.milestone(one)) for one in status.milestones[-1:]]
     away = ["", *textwrap.wrap(clean(status.away, LINE_CHARS_MAX), AWAY_WIDTH)] if status.away else []

@@ -10,6 +10,7 @@ from click.core import ParameterSource
 from msgspec.structs import asdict, replace
 
 from p2ptrain.cli import _goal, _group
+from p2ptrain.cli._add import add
 from p2ptrain.cli._finish import finish
 from p2ptrain.cli._next_stage import next_stage
 from p2ptrain.cli._snapshots import restore, snapshots
@@ -42,6 +43,7 @@ from p2ptrain.cli.options import (
     swarm_data_option,
     swarm_option,
     tokens_option,
+    warn_if_judged_by_own_data,
     yes_option,
 )
 from p2ptrain.cli.output import (
@@ -75,7 +77,7 @@ CHANGEABLE = ("name", "steps", "tokens", "target_loss", "codec", "about")
 _TEXTS = ("name", "about")
 
 
-@click.group(commands=[succession, owner, vote, finish, next_stage, snapshots, restore])
+@click.group(commands=[succession, owner, vote, finish, next_stage, add, snapshots, restore])
 def swarm() -> None:
     """Manage swarms and their members."""
 
@@ -162,6 +164,7 @@ def create(home: Home, /, task: str, name: str | None, **options: Any) -> None:
             warn(note[0])
         for base in bases:
             warn("\n".join(_alternatives.base_lines(base, folder.manifest(), options)))
+    warn_if_judged_by_own_data(folder.manifest())
     say(f"created the swarm `{manifest.name}` ({folder.swarm.hex()[:8]}): task {task}, strategy {strategy}")
     say("next: `p2ptrain start`, then `p2ptrain invite` to let others join")
 

@@ -28,9 +28,7 @@ class Anchor:
         self._set_at = self._pulled_after = 0
 
     def pull(self, ctx: Context, step: int) -> list[Effect]:
-        """Return what to do before the next steps. A script's weights are left to the script."""
-        if ctx.manifest.is_attached:
-            return []
+        """Return what to do before the next steps."""
         away = sorted(peer for peer in ctx.scores.others if not ctx.is_working(peer))
         if away != self._away:
             self._away = away

@@ -39,6 +39,9 @@ TARGET_SHARE = 0.03
 LR_SCALE_MIN = 1 / 64
 """The lowest learning rate factor, whether reached by halving or adopted from a peer (guess)."""
 
+_STATISTICS_STEPS = 100
+"""A new model's batch norm follows its batches for so long, even if members' data differ."""
+
 
 class BestCheckpoint:
     """The best local weights so far. `offer` is None until the first are published.
@@ -262,4 +265,15 @@ class Progress:
     def train_together(self, ctx: Context, steps: int, *, scales: bool = True) -> Train:
         """Like `train`, with the gain that averaging with peers allows."""
         gain, apart = ctx.pacing.gain_in(ctx, scales=scales), round(ctx.pacing.gauges.steps_apart or 0)
-        return msgspec.structs.replace(self.train(ctx, steps), gain=gain, apart=apart)
+        freezes = self._freezes_statistics(ctx)
+        return msgspec.structs.replace(
+            self.train(ctx, steps), gain=gain, apart=apart, freezes_statistics=freezes
+        )
+
+    def _freezes_statistics(self, ctx: Context) -> bool:
+        """Return whether members have different data, and the statistics of batch norm have settled."""
+        if not ctx.scores.others:
+            return False
+        settings = ctx.manifest.task_config
+        is_trained = any(map(settings.get, ("base", "start", "pretrained")))
+        return is_trained or max(self.step, *map(ctx.step_of, ctx.scores.others)) >= _STATISTICS_STEPS

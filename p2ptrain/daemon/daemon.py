@@ -168,6 +168,8 @@ class Daemon:
             # Only the user can restart an attached loop.
             if self._make_trainer is TrainerProcess and self._mode is not StartMode.SERVE:
                 self._background.start(self._restart_on_new_goal())
+                if self._manifest.learns_from_all:
+                    self._background.start(self._restart_for_newcomer())
                 self._roles.start()
                 self._background.start(self._roles.run())
             await self._stopping.wait()
@@ -193,6 +195,15 @@ class Daemon:
             changed.clear()
         logger.info("the swarm has a new goal: restarting")
         await asyncio.sleep(ANNOUNCE_S)
+        self._restart()
+
+    async def _restart_for_newcomer(self) -> None:
+        while not self._driver.node.is_needed_again:  # noqa: ASYNC110 - the node has no events to wait for
+            await asyncio.sleep(ANNOUNCE_S)
+        logger.info("a member has come whose files the result lacks: training goes on")
+        self._restart()
+
+    def _restart(self) -> None:
         if not self._stopping.is_set():
             self.stop(now=False)
             self.has_new_goal = True

@@ -153,8 +153,8 @@ class NodeView(Struct, frozen=True):
     gpu_fault: why it has stopped training until its GPU passes a test; usually empty.
     rollbacks, rolled_back_steps: how often the swarm went back to a snapshot, and the steps that it gave up.
     last_move: the last jump to other weights, such as "restarted at step 350"; empty if there was none.
-    has_own_data: whether members' held-out data differ, so that `loss` and `accuracy` hold only for this one.
-    overall: then, the common model's score on all of it, if the swarm learns from all.
+    has_own_data: whether each member brings its data, so that all those figures are of this one's.
+    overall: the common model's score on all members' held-out data, if that differs.
     """
 
     state: str

@@ -135,7 +135,7 @@ class Node(StrategyRunner):
             rolled_back_steps=self.context.board.rolled_back_steps,
             last_move=_describe(self._last_move),
             overall=self.context.scores.overall(now),
-            has_own_data=not self._setup.manifest.has_comparable_losses,
+            has_own_data=self._setup.manifest.has_own_data,
         )
 
     @property

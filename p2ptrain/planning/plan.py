@@ -112,6 +112,7 @@ def with_plan(manifest: Manifest, hardware: Hardware, local: Setup, wishes: Wish
     manifest, plan, text_bytes = planner(manifest, cfg, hardware, local, wishes)
     cfg, tokens = read_settings(text.Config, manifest.task_config, "the task text"), wishes.tokens
     token_bytes = plan.token_bytes or text_plan.BYTES_PER_TOKEN
+    text_bytes *= _texts(cfg, wishes)
     if (group := wishes.group) is not None:
         plan = replace(plan, people=group.people, hours=group.hours, apart=group.apart)
         tokens = tokens or text_plan.tokens_for_group(cfg, text_bytes / token_bytes, plan.step_s, group)
@@ -152,8 +153,17 @@ def _check_group(manifest: Manifest, cfg: text.Config, wishes: Wishes) -> None:
         return
     if manifest.strategy != "diloco" and (wishes.has_strategy or manifest.strategy_config):
         raise ConfigError("a plan with people, hours, days or cycles needs `diloco`", "use --strategy diloco")
-    if wishes.group is not None and wishes.group.people > 1 and cfg.data == "own":
-        raise ConfigError("a plan for several people needs a text that all of them get", "add --share-data")
+    if wishes.group is not None and wishes.group.people > 1 and _lowers_own_losses(manifest, cfg):
+        raise ConfigError("a plan for several people needs one model for all", "leave out --objective")
+
+
+def _lowers_own_losses(manifest: Manifest, cfg: text.Config) -> bool:
+    return cfg.data == "own" and manifest.objective == "own"
+
+
+def _texts(cfg: text.Config, wishes: Wishes) -> int:
+    """Return how many texts like the founder's the run has: with own files, one for each person."""
+    return wishes.group.people if wishes.group and cfg.data == "own" else 1
 
 
 def with_exchanges(plan: Plan, manifest: Manifest, uplink: float) -> Plan:
@@ -244,7 +254,7 @@ def _size_and_amount(
     def size_for(text_bytes: float, token_bytes: float) -> str:
         if wishes.group is None:
             return text_plan.choose_size(cfg, hardware, text_bytes, sample, wishes.tokens or 0, token_bytes)
-        available = wishes.tokens or text_plan.EPOCHS_MAX * text_bytes / token_bytes
+        available = wishes.tokens or text_plan.EPOCHS_MAX * _texts(cfg, wishes) * text_bytes / token_bytes
         return text_plan.size_for_group(cfg, hardware, available, sample, wishes.group)
 
     if survey is None:
@@ -275,7 +285,7 @@ def _pretrained(
     model = _counted(pinned, hardware)
     if continues:
         recipe = _continuing.settings(
-            pinned, _member_tokens(text_bytes / token_bytes, model, hardware, wishes)
+            pinned, _member_tokens(_texts(cfg, wishes) * text_bytes / token_bytes, model, hardware, wishes)
         )
         chosen = {name: one for name, one in recipe.items() if name not in typed}
         manifest = replace(manifest, task_config=manifest.task_config | chosen)

@@ -174,6 +174,7 @@ class Train(Effect, frozen=True, omit_defaults=True):
     members: under `diloco`, how many members share the weights, even if only one; otherwise 0.
     is_late: whether peers' work arrives so late that the gain must not raise Muon's learning rate.
     skip: the position in the member's order of examples, less the examples that it has trained on.
+    freezes_statistics: batch norm uses its running statistics, and leaves them as they are.
     """
 
     steps: int
@@ -186,6 +187,7 @@ class Train(Effect, frozen=True, omit_defaults=True):
     members: int = 0
     is_late: bool = False
     skip: int = 0
+    freezes_statistics: bool = False
 
 
 class Halt(Effect, frozen=True):

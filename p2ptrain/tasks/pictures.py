@@ -32,13 +32,15 @@ from p2ptrain.tasks._data.sources.account import Account
 from p2ptrain.tasks.classification import FILE_BYTES_MAX, random_gallery
 from p2ptrain.tasks.loaders import files, images
 from p2ptrain.tasks.loaders.files import walk
+from p2ptrain.tasks.models import _start
 from p2ptrain.tasks.own_files import PretrainedConfig, hub, listed, notify
+from p2ptrain.tasks.own_files._additions import Additions, NewClassesError, typed_classes, with_names
 from p2ptrain.tasks.own_files.picture_folders import LAYOUT_HINT, ImageIndex, find
 from p2ptrain.trainer import activity, export_files, losses, swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.libraries import check_installed, require
 from p2ptrain.trainer.process.messages import LabelledImage
-from p2ptrain.trainer.task import Task
+from p2ptrain.trainer.task import Task, added_setting
 
 AWAY_S, POLL_S = 10.0, 0.2
 """Training waits this long for a picture that has gone, as it does during a sync or on a network disk."""
@@ -56,7 +58,8 @@ class Config(PretrainedConfig):
 
     size: side length in pixels; 0 uses the size that `model` was trained on, or 64 from scratch.
     freeze: train only the head of `model`, which is faster and sends far less data.
-    classes: the class names, one per line; taken from the founder's folders.
+    classes: those of the founder's folders, one per line. Name others that members bring, with commas.
+    start: the weights with which a later stage begins; see `p2ptrain swarm add`.
     """
 
     size: int = 0
@@ -66,6 +69,7 @@ class Config(PretrainedConfig):
     batch_size: int = 16
     augment: bool = True
     warmup: int = 10
+    start: str = added_setting("")
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -173,7 +177,8 @@ def inspect(cfg: Config) -> Settings:
     root = hub_files.download_pictures(cfg.source, str(cfg.subset)) if cfg.source else folders.user_data()
     index = _find(cfg, root)
     counts = Counter(name for _, name, _ in index)
-    if len(counts) < 2:
+    names = with_names(sorted(counts), typed_classes(cfg.classes))
+    if len(names) < 2:
         raise ConfigError(f"{root} has only one class: {listed(counts)}", LAYOUT_HINT)
     found: dict[str, Any] = {}
     preprocessing: dict[str, Any] = {"input_size": [64]}
@@ -181,19 +186,37 @@ def inspect(cfg: Config) -> Settings:
         check_installed("timm")
         found = hub.pin(cfg)
         preprocessing = _timm_config(replace(cfg, **found))["pretrained_cfg"]
-    names, size = sorted(counts), cfg.size or preprocessing["input_size"][-1]
+    size = cfg.size or preprocessing["input_size"][-1]
     counted = listed(f"{one} ({counts[one]})" for one in names)
     notify(f"{len(index):,} images in {len(names)} classes: {counted}")
     notify(f"for example, {index[0][0].relative_to(root)} is `{index[0][1]}`, cut to {size} by {size} pixels")
     found |= cfg.pinned_reader | {
         "schema": swarm_files.current().put_json(msgspec.convert(preprocessing, Preprocessing)),
-        "about": f"{len(names)} classes at {size} pixels: {listed(names)}",
-        "classes": own_files.joined(names, "classes"),
+        **_class_settings(names, size),
         "size": size,
         "lr": cfg.lr or ((3e-3 if cfg.freeze else 3e-4) if cfg.model else 0.0),
         "digest": digest(index) if cfg.data == "same" else "",
     }
     return found | (_share(replace(cfg, **found), index) if cfg.data == SHARED else {})
+
+
+def _class_settings(names: Sequence[str], size: int) -> Settings:
+    return {
+        "about": f"{len(names)} classes at {size} pixels: {listed(names)}",
+        "classes": own_files.joined(names, "classes"),
+    }
+
+
+def additions(cfg: Config) -> Additions:
+    """Return the classes of this member's folders that the model lacks."""
+    return Additions(with_names(cfg.names, (name for _, name, _ in _find(cfg)))[len(cfg.names) :])
+
+
+def widened(cfg: Config, added: Additions) -> Settings:
+    """Return the settings that change if the model gets further classes."""
+    if added.categories or added.columns:
+        raise ConfigError("that request is for a table", "check the swarm")
+    return _class_settings(with_names(cfg.names, added.classes), cfg.size)
 
 
 def _share(cfg: Config, index: ImageIndex) -> Settings:
@@ -222,11 +245,10 @@ def compare(cfg: Config) -> None:
     own = {name.casefold(): name for _, name, _ in index}
     known = {name.casefold(): name for name in cfg.names}
     lacking = listed(known[one] for one in known if one not in own)
-    if extra := listed(own[one] for one in own if one not in known):
-        raise ConfigError(
-            f"the classes differ: only here: {extra}; only in the swarm: {lacking or 'none'}",
-            "rename those folders, or move them away",
-        )
+    if extra := [own[one] for one in own if one not in known]:
+        problem = f"the classes differ: only here: {listed(extra)}; only in the swarm: {lacking or 'none'}"
+        hint = "rename those folders, or move them away"
+        raise NewClassesError(problem, hint, extra) if cfg.data == "own" else ConfigError(problem, hint)
     if lacking:
         notify(f"the classes differ: you have no images of {lacking}, so other members must supply them")
     if cfg.data == "same":
@@ -266,6 +288,13 @@ def _examples(cfg: Config, index: ImageIndex, split: str) -> list[tuple[Path, in
 
 
 def model(cfg: Config) -> nn.Module:
+    net = _new_model(cfg)
+    if cfg.start:
+        _start.load_into(net, cfg.start)
+    return net
+
+
+def _new_model(cfg: Config) -> nn.Module:
     if not cfg.model:
         layers: list[nn.Module] = []
         for before, after in ((3, 32), (32, 64), (64, 128), (128, 256)):

@@ -25,8 +25,10 @@ from p2ptrain.tasks._data.shards import Rows, tensors
 from p2ptrain.tasks._data.sources import hub_files, splits
 from p2ptrain.tasks._data.sources.account import Account
 from p2ptrain.tasks._data.sources.cells import Spelling, tidy
+from p2ptrain.tasks.models import _start
 from p2ptrain.tasks.own_files import (
     DialectConfig,
+    _table_fit,
     listed,
     notify,
     predict_script,
@@ -35,10 +37,11 @@ from p2ptrain.tasks.own_files import (
     table_file,
 )
 from p2ptrain.tasks.own_files import table as sheet
+from p2ptrain.tasks.own_files._additions import Additions, NewClassesError, typed_classes, widened_schema
 from p2ptrain.tasks.own_files.parsed import ParsedCache
 from p2ptrain.tasks.own_files.table import ColumnSpec, ParsedColumn, TableSchema, column_key
 from p2ptrain.tasks.own_files.table_data import OwnTable
-from p2ptrain.trainer import export_files, losses, swarm_files
+from p2ptrain.trainer import activity, export_files, losses, swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.device import keep_freed_memory
 from p2ptrain.trainer.task import Task, added_setting
@@ -64,7 +67,9 @@ class Config(DialectConfig):
     day_first: true or false, for dates such as 01/02/2026.
     width: width of the two hidden layers.
     dropout: dropout rate after each hidden layer.
-    columns, classes: one name per line; taken from the founder's table.
+    columns, classes: one name per line; taken from the founder's table. Name further classes that members
+        bring, with commas.
+    optional, start: the columns that members have added, and a later stage's first weights; see `swarm add`.
     """
 
     target: str | int = ""
@@ -80,6 +85,8 @@ class Config(DialectConfig):
     missing: str | int | float | None = added_setting(None)
     decimal: str = added_setting("")
     day_first: bool | None = added_setting(None)
+    optional: str = added_setting("")
+    start: str = added_setting("")
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -145,7 +152,8 @@ def _infer_schema(cfg: Config, table: OwnTable) -> tuple[TableSchema, list[str]]
         raise ConfigError(
             f"no column is left to predict from: {listed(left_out)}", "add numbers or categories"
         )
-    return TableSchema(tuple(inputs), target), left_out
+    invited = Additions(tuple(typed_classes(cfg.classes)))
+    return widened_schema(TableSchema(tuple(inputs), target), invited), left_out
 
 
 def _show_example(schema: TableSchema, row: Tensor) -> None:
@@ -169,9 +177,8 @@ def inspect(cfg: Config) -> Settings:
     cache = ParsedCache(*_own_files(cfg, Account()))
     own, target_key = _own_table(cfg), column_key(str(cfg.target))
     schema, left_out = _infer_schema(cfg, own)
-    table, target, rows = own.columns, schema.target, own.rows(schema)
-    about = f"predicts `{target.name}` ({listed(target.categories) or f'a {target.kind}'})"
-    notify(f"{len(rows):,} rows: {about}")
+    table, rows = own.columns, own.rows(schema)
+    notify(f"{len(rows):,} rows: {_purpose(schema.target)}")
     for kind, title in (("number", "numbers"), ("date", "dates"), ("category", "categories")):
         if names := [one.name for one in schema.inputs if one.kind == kind]:
             notify(f"  {title + ':':<12}{listed(names, 30)}")
@@ -186,11 +193,8 @@ def inspect(cfg: Config) -> Settings:
     settings = (
         shared
         | cfg.pinned_reader
+        | _schema_settings(schema)
         | {
-            "schema": swarm_files.current().put_json(schema),
-            "about": f"{about} from {listed(names)}",
-            "columns": own_files.joined(names, "columns"),
-            "classes": own_files.joined(target.categories, "classes"),
             "weight_decay": cfg.weight_decay or min(0.03, DECAY_ROWS / len(rows)),
             "digest": _digest(table, names, target_key) if cfg.data == "same" else "",
         }
@@ -199,6 +203,36 @@ def inspect(cfg: Config) -> Settings:
         cache.save(_cache_key(replace(cfg, **settings)), rows)  # type: ignore[arg-type]
     table_file.release(table)
     return settings
+
+
+def _purpose(target: ColumnSpec) -> str:
+    return f"predicts `{target.name}` ({listed(target.categories) or f'a {target.kind}'})"
+
+
+def _schema_settings(schema: TableSchema) -> Settings:
+    names = [one.name for one in schema.inputs]
+    settings: Settings = {
+        "schema": swarm_files.current().put_json(schema),
+        "about": f"{_purpose(schema.target)} from {listed(names)}",
+        "columns": own_files.joined(names, "columns"),
+        "classes": own_files.joined(schema.target.categories, "classes"),
+    }
+    optional = [one.name for one in schema.inputs if one.is_optional]
+    return settings | ({"optional": own_files.joined(optional, "columns")} if optional else {})
+
+
+def additions(cfg: Config) -> Additions:
+    """Return the classes, categories and columns of this member's table that the model lacks."""
+    return _table_fit.additions(_own_table(cfg).columns, _schema(cfg), _ignored(cfg))
+
+
+def widened(cfg: Config, added: Additions) -> Settings:
+    """Return the settings that change if the model gets these."""
+    return _schema_settings(widened_schema(_schema(cfg), added))
+
+
+def _ignored(cfg: Config) -> list[str]:
+    return [column_key(name) for name in str(cfg.ignore).split(",")]
 
 
 def _cache_key(cfg: Config) -> str:
@@ -221,17 +255,21 @@ def compare(cfg: Config) -> None:
     if cfg.data != SHARED:
         _compare(cfg, (own := _own_table(cfg)).columns)
         own.account.show()
+        known = [*_ignored(cfg), *map(column_key, [str(cfg.target), *cfg.columns.split("\n")])]
+        if unused := listed(one.name for key, one in own.columns.items() if key not in known):
+            notify(f"the model does not use the columns {unused}; see `p2ptrain swarm add`")
 
 
 def _compare(cfg: Config, table: dict[str, ParsedColumn]) -> None:
     target_key, names = column_key(str(cfg.target)), cfg.columns.split("\n")
-    if lacking := listed(name for name in names if column_key(name) not in table):
+    needed = [name for name in names if name not in cfg.optional.split("\n")]
+    if lacking := listed(name for name in needed if column_key(name) not in table):
         raise ConfigError(f"the columns differ: this table lacks {lacking}", "add or rename them")
     if cfg.classes and (extra := listed(table[target_key].unknown(cfg.classes.split("\n")))):
-        raise ConfigError(
-            f"the labels differ: only here: {extra}; the swarm has {listed(cfg.classes.splitlines())}",
-            f"rename them in the column `{table[target_key].name}`, or delete those rows",
-        )
+        problem = f"the labels differ: only here: {extra}; the swarm has {listed(cfg.classes.splitlines())}"
+        hint = f"rename them in the column `{table[target_key].name}`, or delete those rows"
+        new = table[target_key].new_classes(cfg.classes.split("\n"))
+        raise NewClassesError(problem, hint, new) if cfg.data == "own" else ConfigError(problem, hint)
     if cfg.data == "same":
         own_files.check_same(cfg, _digest(table, names, target_key))
 
@@ -264,8 +302,14 @@ def _own_rows(cfg: Config) -> Tensor:
     cache = ParsedCache(*_own_files(cfg, Account()))
     if (rows := cache.load(_cache_key(cfg))) is None:
         _compare(cfg, (own := _own_table(cfg)).columns)
-        cache.save(_cache_key(cfg), rows := own.rows(_schema(cfg)))
+        rows = own.rows(schema := _schema(cfg))
         own.account.show()
+        warning = _table_fit.warning(_table_fit.additions(own.columns, schema, _ignored(cfg)), schema, rows)
+        activity.warnings[id(_table_fit)] = warning
+        if warning:  # it is not cached, so that each start warns again
+            notify(warning)
+        else:
+            cache.save(_cache_key(cfg), rows)
         table_file.release(own.columns)
     return rows
 
@@ -297,7 +341,10 @@ def model(cfg: Config) -> nn.Module:
     layers: list[nn.Module] = []
     for before in (sum(features(cfg)), cfg.width):
         layers += [nn.Linear(before, cfg.width), nn.ReLU(), nn.Dropout(cfg.dropout)]
-    return nn.Sequential(*layers, nn.Linear(cfg.width, len(_schema(cfg).target.categories) or 1))
+    net = nn.Sequential(*layers, nn.Linear(cfg.width, len(_schema(cfg).target.categories) or 1))
+    if cfg.start:
+        _start.load_into(net, cfg.start)
+    return net
 
 
 def prepare(cfg: Config, batch: tuple[Tensor, Tensor], training: bool) -> tuple[Tensor, Tensor]:

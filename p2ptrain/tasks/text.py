@@ -24,7 +24,7 @@ from p2ptrain.tasks._data.records.kinds import Conversation
 from p2ptrain.tasks._data.records.plain import as_document
 from p2ptrain.tasks._data.shards.text import Survey
 from p2ptrain.tasks._data.sources import hub_files
-from p2ptrain.tasks._data.tokens import new_tokenizer
+from p2ptrain.tasks._data.tokens import new_tokenizer, scripts
 from p2ptrain.tasks._data.tokens.corpus import BYTES_PER_TOKEN, Corpus, read_tokenizer
 from p2ptrain.tasks._data.tokens.examples import Example
 from p2ptrain.tasks.models import _loss, _new_tokens, _packing, _scoring, _start, pretrained
@@ -36,7 +36,7 @@ from p2ptrain.tasks.own_files import (
     hub,
     notify,
 )
-from p2ptrain.trainer import export_files, sampling, sentences, swarm_files
+from p2ptrain.trainer import activity, export_files, sampling, sentences, swarm_files
 from p2ptrain.trainer.libraries import check_installed
 from p2ptrain.trainer.task import Task
 
@@ -134,7 +134,19 @@ def data(cfg: Config, split: str) -> Any:
     os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")  # the other cores are for training
     if cfg.data == "same":
         compare(cfg)
-    return _reader(cfg).data(cfg, split)
+    examples = _reader(cfg).data(cfg, split)
+    if (cfg.data, split) == ("own", "validation") and not (cfg.model or cfg.answer_tokens):
+        _check_scripts(cfg, examples)
+    return examples
+
+
+def _check_scripts(cfg: Config, windows: Any) -> None:
+    """Warn if the founder's tokeniser lacks a script of this member's text."""
+    tokenizer = vocabulary.text_encoder(cfg).tokenizer
+    held_out = "".join(tokenizer.decode(windows[at].tolist()) for at in range(len(windows)))
+    warning = activity.warnings[id(scripts)] = scripts.warning(tokenizer, held_out)
+    if warning:
+        notify(warning)
 
 
 def model(cfg: Config) -> nn.Module:

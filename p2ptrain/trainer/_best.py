@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from p2ptrain.coordination._decline import is_clearly_worse
+from p2ptrain.coordination._scores import split_memory
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.manifest import AUTO
 from p2ptrain.trainer.result import TrainedModel
@@ -27,17 +28,20 @@ def prefer_best(result: TrainedModel) -> Losses | None:
     kept = [one for one in blobs if one.name.encode() in result.memory]
     if not kept:
         return None
+    scores = split_memory(result.memory)[0]
+    has_others = len(scores.table) > 1 and scores.last is not None
     last = chosen = result.score("validation", is_brief=True)[0]
+    # This member's data alone cannot judge a model of everybody's.
+    has_declined = scores.has_declined(is_text=result.task.text is not None)
+    if has_others and math.isfinite(last.loss) and not has_declined:
+        return None
     weights = result.vector.flat.to("cpu", copy=True)
     for file in kept:
         with suppress(OSError, P2PTrainError):  # it is gone, or is only a part of the weights
             other = packing.decode(file.read_bytes(), result.vector.spec, AUTO)
             result.vector.load(other)
-            if _is_better(
-                score := result.score("validation", is_brief=True)[0],
-                chosen,
-                is_text=result.task.text is not None,
-            ):
+            score = result.score("validation", is_brief=True)[0]
+            if _is_better(score, chosen, is_text=result.task.text is not None):
                 chosen, weights = score, other
     result.vector.load(weights)
     return None if chosen is last else Losses(last.loss, chosen.loss)

@@ -168,6 +168,11 @@ class WeightKeeper:
         return min((one.offer.loss for one in self._copies if one.is_evaluated), default=math.inf)
 
     @property
+    def _has_common_model(self) -> bool:
+        """Whether this member's best weights are those for everybody's data, whatever their loss here."""
+        return self.driver.node.context.scores.has_mixed
+
+    @property
     def _works_in_rounds(self) -> bool:
         return self.trains and self._manifest.strategy == "diloco"
 
@@ -192,7 +197,9 @@ class WeightKeeper:
 
     def _keep_own(self) -> None:
         offer = self._reported(self._me) if self.trains else None
-        if offer is not None and offer.loss < self._loss and offer.size_bytes <= self._bytes_max:
+        if offer is None or offer.size_bytes > self._bytes_max:
+            return
+        if offer not in self.offers if self._has_common_model else offer.loss < self._loss:
             with suppress(OSError):  # it was dropped meanwhile, or the disk is full
                 swarm_files.link(self._folder.blobs / offer.blob, self._folder.kept / offer.blob)
                 self._store_best(offer)
@@ -230,6 +237,7 @@ class WeightKeeper:
 
     async def _consider(self, peer: PeerId, offer: Offer) -> None:
         is_useless = self.trains and (offer.loss >= self._loss or offer.blob in self._evaluated)
+        is_useless |= self._has_common_model
         if is_useless or offer.blob in self._fetching or self._rounds_bring_weights():
             return
         path, file = self.driver.transport.path_to(peer), self._folder.kept / offer.blob
@@ -302,7 +310,7 @@ class WeightKeeper:
             if copy and not (0 < self._manifest.steps <= ready.step or self._rounds_bring_weights()):
                 best = copy.offer
                 kept, own = await self._evaluate(best.blob, OWN)
-                is_own = ready.step > 0 and not copy.sponsor
+                is_own = ready.step > 0 and (self._manifest.learns_from_all or not copy.sponsor)
                 if not is_own and kept + (BEHIND * abs(kept) if ready.step else 0.0) < own:
                     await self._request(best.blob, lambda tag, ref: Adopt(tag, ref, OptimizerState.RESET))
                     logger.info(

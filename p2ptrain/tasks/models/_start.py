@@ -5,6 +5,7 @@ import safetensors.torch
 import torch
 from msgspec import Struct
 from torch import nn
+from torch.nn.modules.batchnorm import _BatchNorm
 
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.trainer import swarm_files
@@ -23,6 +24,7 @@ def save(net: nn.Module, schema: str) -> str:
     tensors = {
         name: one.detach().to("cpu", torch.float16).contiguous() for name, one in _trained(net).items()
     }
+    tensors |= {name: one.to("cpu", copy=True) for name, one in _statistics(net).items()}
     return store.put_json(Start(store.put([safetensors.torch.save(tensors)]), schema))
 
 
@@ -36,7 +38,7 @@ def load_into(net: nn.Module, reference: str) -> None:
     path = swarm_files.current().get(read(reference).weights, "the weights of the last stage")
     try:
         with safetensors.safe_open(path, framework="pt") as file:
-            for name, parameter in _trained(net).items():
+            for name, parameter in (_trained(net) | _statistics(net)).items():
                 stored = file.get_tensor(name)
                 if stored.shape != parameter.shape or not stored.isfinite().all():
                     raise ManifestError(f"the last stage's `{name}` does not fit, or is not finite")
@@ -47,3 +49,9 @@ def load_into(net: nn.Module, reference: str) -> None:
 
 def _trained(net: nn.Module) -> dict[str, nn.Parameter]:
     return {name: one for name, one in net.named_parameters() if one.requires_grad}
+
+
+def _statistics(net: nn.Module) -> dict[str, torch.Tensor]:
+    """Return those of batch norm, which can exceed the range of float16."""
+    layers = [(name, one) for name, one in net.named_modules() if isinstance(one, _BatchNorm)]
+    return {name: one for prefix, layer in layers for name, one in layer.named_buffers(prefix)}

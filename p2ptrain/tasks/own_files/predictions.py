@@ -40,10 +40,15 @@ def scores_of(
     net: Callable[[Tensor], Tensor], schema: TableSchema, table: RawTable, spelling: Spelling
 ) -> Tensor:
     """Return the model's output, of shape (rows, classes or 1), and show the account. Raises ConfigError."""
-    if lacking := listed(one.name for one in schema.inputs if column_key(one.name) not in table.columns):
+    absent = [one for one in schema.inputs if column_key(one.name) not in table.columns]
+    if lacking := listed(one.name for one in absent if not one.is_optional):
         raise ConfigError(f"the table lacks the columns {lacking}", "add or rename them")
     columns, values = parse_columns(table, spelling), []
     for spec in schema.inputs:
+        if spec in absent:
+            table.account.note("column", "not in the table, so empty for the model", spec.name)
+            values.append(np.full(len(table.lines), np.nan, np.float32))
+            continue
         column = columns[column_key(spec.name)]
         column.fall_back_on(spec)
         values.append(column.read(spec, quietly=True).astype(np.float32))

@@ -61,6 +61,7 @@ class ColumnSpec(Struct, frozen=True, omit_defaults=True):
     """A column's encoding: a standard score and a missing flag for numbers and dates, otherwise one-hot.
 
     decimal, day_first: how the founder's table is written, for predicting too few rows to tell.
+    is_optional: a member has added it, and it counts as empty in a table that lacks it.
     """
 
     name: str
@@ -70,6 +71,7 @@ class ColumnSpec(Struct, frozen=True, omit_defaults=True):
     categories: tuple[str, ...] = ()
     decimal: str = ""
     day_first: bool | None = None
+    is_optional: bool = False
 
     @property
     def width(self) -> int:
@@ -171,16 +173,33 @@ class ParsedColumn:
                 return ColumnSpec(self.name, self._kind, mean, std, (), self._point, order)
         if predict == "number" or self._is_free_text():
             return "free text or identifiers"
-        seen, spelt, distinct = Counter[str](), dict[str, str](), self._distinct
-        for text, raw, count in zip(distinct.texts, distinct.spelt, distinct.counts, strict=True):
-            if text not in self._marks:
-                seen[label := self._label(text)] += int(count)
-                spelt.setdefault(label, tidy(raw) if label == text else label)
+        seen, spelt = self._counted()
         common = [one for one in sorted(seen, key=lambda one: (-seen[one], one)) if seen[one] >= SEEN_MIN]
         kept = list(seen) if predict else common[:CATEGORIES_MAX]
         if len(kept) > CLASSES_MAX or sum(seen[one] for one in common) < seen.total() / 4:
             return "free text or identifiers"
         return ColumnSpec(self.name, "category", categories=tuple(spelt[one] for one in sorted(kept)))
+
+    def _counted(self) -> tuple[Counter[str], dict[str, str]]:
+        """Return how often each label occurs, and how it is first spelt."""
+        seen, spelt, distinct = Counter[str](), dict[str, str](), self._distinct
+        for text, raw, count in zip(distinct.texts, distinct.spelt, distinct.counts, strict=True):
+            if text not in self._marks:
+                seen[label := self._label(text)] += int(count)
+                spelt.setdefault(label, tidy(raw) if label == text else label)
+        return seen, spelt
+
+    def new_classes(self, known: Sequence[str]) -> tuple[str, ...]:
+        """Return the labels that are none of the `known`, as they are spelt here."""
+        spelt = self._counted()[1]
+        return tuple(dict.fromkeys(spelt[self._label(text)] for text in self.unknown(known)))
+
+    def new_categories(self, known: Sequence[str]) -> tuple[str, ...]:
+        """Return those of them that a schema from this table would have."""
+        seen, spelt = self._counted()
+        common = sorted(seen, key=lambda one: (-seen[one], one))[:CATEGORIES_MAX]
+        unknown = set(map(self._label, self.unknown(known)))
+        return tuple(spelt[one] for one in common if one in unknown and seen[one] >= SEEN_MIN)
 
     def read(self, column: ColumnSpec, *, quietly: bool = False) -> Floats:
         """Return each row's standard score or category index; NaN if it is missing or unknown. Read-only.

@@ -19,7 +19,7 @@ from p2ptrain.tasks._data.sources.encoding import suffix_of
 from p2ptrain.tasks._data.sources.rows import CSV, Dialect
 from p2ptrain.tasks.loaders.files import walk
 from p2ptrain.tasks.own_files import table_file
-from p2ptrain.tasks.own_files.table import TableSchema, parse_columns
+from p2ptrain.tasks.own_files.table import ColumnSpec, ParsedColumn, TableSchema, parse_columns
 from p2ptrain.tasks.own_files.table_file import RawColumn, RawTable
 
 ROWS_MIN, INPUT_BYTES_MAX = 20, 4 * GIB
@@ -81,7 +81,7 @@ class OwnTable:
         if 4 * count * sum(one.width for one in schema.inputs) > INPUT_BYTES_MAX:
             raise ConfigError("the table would take over 4 GiB of memory", table_file.SUBSET_HINT)
         values = np.empty((len(specs) + 1, count), np.float32)
-        columns = [self.columns[column_key(spec.name)] for spec in specs]
+        columns = [self._column(spec) for spec in specs]
 
         def fill(at: int) -> splits.Numbers:
             values[at] = columns[at].read(specs[at], quietly=True)
@@ -97,11 +97,18 @@ class OwnTable:
                 self.account.note("cell", column.explain(spec, gaps), *self._places(gaps), count=len(gaps))
         kept = np.flatnonzero(~np.isnan(values[-2]))
         values = values if len(kept) == count else values.take(kept, 1)
-        values[-1] = self._split(values[:-2], kept)
+        # A column that was added later must not move rows to another split.
+        values[-1] = self._split(values[: sum(not one.is_optional for one in schema.inputs)], kept)
         is_used = values[-1] != splits.LEFT_OUT
         if splits.TRAIN not in values[-1]:
             raise ConfigError("no row is left for training", "; ".join(self.account.lines()))
         return torch.from_numpy(values if is_used.all() else values.compress(is_used, 1)).T
+
+    def _column(self, spec: ColumnSpec) -> ParsedColumn:
+        if spec.is_optional and column_key(spec.name) not in self.columns:
+            cells = pa.chunked_array([pa.repeat("", len(self._lines))])
+            return ParsedColumn(RawColumn(spec.name, cells=cells), "")
+        return self.columns[column_key(spec.name)]
 
     def _split(self, inputs: Any, kept: splits.Numbers) -> splits.Numbers:
         """Rows are duplicates if the model cannot tell them apart."""

@@ -27,6 +27,7 @@ from p2ptrain.trainer.training import gradients, learning_rate, slow_momentum
 from p2ptrain.trainer.training import optimizer as optimizers
 from p2ptrain.trainer.training._lean import LeanWeights
 from p2ptrain.trainer.training._quick_rows import quickened
+from p2ptrain.trainer.training._statistics import Statistics
 from p2ptrain.trainer.training.auxiliary_heads import PREFIX, LayerwiseState, strip_prefix
 from p2ptrain.trainer.training.data_parallel import DeviceGroup, Patch, ReplicaStep
 from p2ptrain.trainer.training.decoder import Decoder
@@ -115,6 +116,7 @@ class Trainer:
         self.accumulation.economise = self._economise
         self.decoder = Decoder(self.net)
         self.lean = LeanWeights(self.net)
+        self._statistics = Statistics(self.net)
         self.check: Callable[[int], None] = lambda _: None
         self.notify = notify
         self._scale = LossScale(self.compute_mode, notify)
@@ -444,6 +446,8 @@ class Trainer:
 
     def _find_gradient(self, count: int) -> Tensor:
         """Compute this step's gradient in `count` micro-batches and return the mean loss."""
+        if self._statistics.freeze(self.request.freezes_statistics):
+            self.drop_graph()
         is_whole_model = self._rule.net is None
         if is_whole_model:
             self.check(count)

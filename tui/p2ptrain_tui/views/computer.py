@@ -4,7 +4,7 @@ import textwrap
 
 from rich.text import Text
 
-from p2ptrain.control import _history, claims, formatting, progress
+from p2ptrain.control import _history, _scores, claims, formatting, progress
 from p2ptrain.control.api import DeviceView, LineView, RuleView, Status
 from p2ptrain.control.formatting import human_bytes, human_seconds, number, percent
 from p2ptrain_tui.connection import ViewModel
@@ -125,6 +125,7 @@ def headline(model: ViewModel, width: int) -> Text:
         tested = node.test_loss is not None
         loss, accuracy = (node.test_loss, node.test_accuracy) if tested else (node.loss, node.accuracy)
         on, run = "test " if tested else "", progress.progress_of(status)
+        on = f"your {on}" if node.has_own_data and node.peers else on
         measured = progress.measured(run)
         style = DIM if progress.is_old(measured, model.time) else ""
         shown = _named(f"{on}loss", number(loss), style)
@@ -179,6 +180,8 @@ def _explanation(status: Status, now: float) -> tuple[str, str]:
         return "no other member is reachable; training continues alone", "d doctor"
     if status.role.why and status.role.name != "trainer":
         return status.role.why, ""
+    if overall := _scores.overall(node, is_text=progress.progress_of(status).is_text):
+        return "; ".join(filter(None, (f"overall {overall}", policy.reason and policy.sentence))), ""
     if node.state == "training" and (speed := claims.speed(node)):
         more = policy.sentence if policy.reason else claims.limit(node.together)
         return f"{speed}; {more}" if more else speed, ""

@@ -81,7 +81,12 @@ def run_details(model: ViewModel, width: int, height: int) -> Text:
         result = quality(
             node.test_loss, node.test_accuracy, is_text=run.is_text, token_bytes=run.test_token_bytes
         )
-        rows.insert(0, labelled("test", Text(result, f"bold {GOOD}")))
+        rows.insert(
+            0,
+            labelled(
+                "own test" if node.has_own_data and node.peers else "test", Text(result, f"bold {GOOD}")
+            ),
+        )
     return lines(*rows[:height], width=width)
 
 
