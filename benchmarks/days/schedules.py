@@ -36,6 +36,12 @@ def evenings(rng: Random, members: int, days: int, hours: float, zones: float) -
     return visits
 
 
+def turns(members: int, days: int, hours: float) -> list[Visit]:
+    """Spread the members evenly over each day."""
+    begins = [24 * HOUR * at / members for at in range(members * days)]
+    return [Visit(at % members, begin, begin + HOUR * hours) for at, begin in enumerate(begins)]
+
+
 def parse(rng: Random, text: str) -> list[Visit]:
     """Read `0:0-4,1..30:5-7`, in hours. The members of a range arrive within a minute."""
     visits = []

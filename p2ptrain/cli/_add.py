@@ -6,9 +6,11 @@ import click
 from msgspec.structs import replace
 
 from p2ptrain.cli import _next_stage
-from p2ptrain.cli.context import find_swarm, load_torch, notify_daemon, pass_home
+from p2ptrain.cli._goal import RESTART_S
+from p2ptrain.cli.context import daemon_status, find_swarm, load_torch, notify_daemon, pass_home
 from p2ptrain.cli.options import swarm_option, yes_option
 from p2ptrain.cli.output import confirm, say, warn
+from p2ptrain.cli.progress import poll, waiting
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Settings
@@ -78,7 +80,17 @@ def _grant(home: Home, folder: "SwarmFolder", module: Any, additions: "Additions
     settings.pop("start", None)
     settings |= _start_from_trained(home, folder, settings)
     _next_stage.begin(home, folder, replace(manifest, task_config=settings))
-    return notify_daemon(home, folder)
+    was_running = daemon_status(home, folder) is not None
+    notify_daemon(home, folder)
+    if was_running:  # the member may try to join as soon as this command has ended
+        with waiting("restarting with the new model"):
+            poll(lambda: _runs_current_stage(home, folder), RESTART_S)
+    return None
+
+
+def _runs_current_stage(home: Home, folder: "SwarmFolder") -> bool:
+    status = daemon_status(home, folder)
+    return status is not None and status.progress is not None and status.progress.stage == folder.stage()
 
 
 def _start_from_trained(home: Home, folder: "SwarmFolder", settings: Settings) -> Settings:

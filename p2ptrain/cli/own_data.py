@@ -306,8 +306,15 @@ def check_compatible(manifest: Manifest, path: str) -> None:
         load_torch()
         folders.set_user_data(path)
         task = find(manifest.task, manifest.format)
-        if task.compare is not None:
-            task.compare(task.configure(manifest.task_config))
+        from p2ptrain.tasks.own_files._additions import NewClassesError
+
+        try:
+            if task.compare is not None:
+                task.compare(task.configure(manifest.task_config))
+        except NewClassesError as error:
+            warn("if all members may know your classes, have the founder run this, and then try again:")
+            click.echo(f"  {error.command}", err=True)
+            raise
 
 
 def describe(manifest: Manifest) -> list[str]:

@@ -140,6 +140,8 @@ def create(home: Home, /, task: str, name: str | None, **options: Any) -> None:
         steps=options["steps"],
         **manifest_fields(options),
     )
+    if "reader" in config and not options["objective"]:  # one is named in order to admit older versions
+        manifest = replace(manifest, objective="own" if config["reader"] in (1, 2, 3) else "all")
     if options["compatible"]:
         if is_file_task(task):
             raise ConfigError(f"version 0.1.0 has no task `{task}`", "leave out --compatible")

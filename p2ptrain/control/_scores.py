@@ -9,7 +9,9 @@ def overall(node: NodeView, *, is_text: bool) -> str:
     score = node.overall
     if score is None or score.members < 2:
         return ""
-    whose = f"{score.members} of {score.members + score.missing}" if score.missing else f"all {score.members}"
+    whose = "both" if score.members == 2 else f"all {score.members}"
+    if score.missing:
+        whose = f"{score.members} of {score.members + score.missing}"
     earlier = f"; {score.earlier} measured an earlier model" if score.earlier else ""
     return (
         f"{quality(score.loss, score.accuracy, is_text=is_text)} on {whose} members' held-out data{earlier}"

@@ -41,6 +41,7 @@ class Board:
     gpu_fault: why the member has stopped training; usually empty.
     register: the kept snapshots and the rollbacks, encoded. The node recalls it at the start.
     rollbacks, rolled_back_steps: the sums in it.
+    awaits_turn: the member takes no steps until members with other data have.
     """
 
     brief: Briefed = field(default_factory=Briefed)
@@ -61,6 +62,7 @@ class Board:
     register: bytes = b""
     rollbacks: int = 0
     rolled_back_steps: int = 0
+    awaits_turn: bool = False
 
 
 class ModelCount(StepCount):

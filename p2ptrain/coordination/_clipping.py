@@ -1,8 +1,8 @@
 """The defence of a swarm whose members have different data: no update counts for much more than a usual one.
 
 An honest partner's weights can be useless on this member's data, so no loss can tell it from a liar. The
-length of its update can. This is clipping to the median length (Karimireddy 2021, arXiv 2012.10333), except
-that an update counts for less, the further it exceeds the limit. Nobody is accused or left out for good.
+length of its update can. This is clipping to the median length (Karimireddy 2021, arXiv 2012.10333). Nobody
+is accused.
 """
 
 import math
@@ -11,8 +11,8 @@ from statistics import median_high
 
 from p2ptrain.protocol.types import PeerId, remember
 
-FACTOR = 1.5
-"""Updates up to this multiple of the median length count fully, as under `diloco`."""
+FACTOR = 2.0
+"""Updates up to this multiple of the median length count fully, so that one member can balance two."""
 
 MEMBERS_MAX = 16
 """The median is over the members that were measured last."""
@@ -20,8 +20,9 @@ MEMBERS_MAX = 16
 QUORUM = 5
 """So many lengths give a median that two liars cannot raise."""
 
-NEGLIGIBLE = 0.1
-"""An update that counts for less than this share is reported as refused."""
+ABSURD = 5.0
+"""An update is refused beyond this multiple of the highest limit so far. The present limit would not do: a
+newcomer with other data takes long steps, as all did at first, while the others hardly move any more."""
 
 
 class Clipping:
@@ -29,6 +30,7 @@ class Clipping:
 
     def __init__(self) -> None:
         self._lengths: dict[PeerId, float] = {}
+        self._highest = 0.0
 
     def __len__(self) -> int:
         return len(self._lengths)
@@ -50,4 +52,7 @@ class Clipping:
         votes = list(self._lengths.values())
         votes += [unmeasured] * (min(members, QUORUM) - len(votes))
         limit = FACTOR * median_high(votes or [length])
-        return 1.0 if length <= limit else (limit / length) ** 2
+        self._highest = max(self._highest, limit)
+        if length > ABSURD * self._highest:
+            return 0.0
+        return 1.0 if length <= limit else limit / length

@@ -1,15 +1,13 @@
 """Keeps members with different data in step, so that the run does not end on one member's data."""
 
-import math
-
-from p2ptrain.coordination.averaging_rule import DIFFERENT_APART
+from p2ptrain.coordination.averaging_rule import apart_max
 from p2ptrain.coordination.contract import Context
-
-EXCHANGES_MIN = 64
-"""A run whose steps are far quicker than an exchange waits for its exchanges, so that it has this many."""
 
 ALIKE = 0.8
 """Reports lag, so a member with this share of another's steps left counts as level with it."""
+
+SLOWER = 3
+"""A member that is ahead takes its steps this much more slowly than would make both end together."""
 
 UNEVEN = 4
 """A member with under a quarter of another's steps left cannot keep its data in the model."""
@@ -18,19 +16,19 @@ UNEVEN = 4
 def steps_between_exchanges(ctx: Context, step: int, wanted: int) -> int:
     """Return how many of the `wanted` steps a member at `step` may take before its next exchange.
 
-    One that has fewer steps left than a partner takes fewer each time, so that both end together.
+    One that has fewer steps left than a partner takes fewer each time, until they are level again.
     """
     manifest = ctx.manifest
     working = list(filter(ctx.is_working, ctx.partners()))
     if not working:
         return wanted
     if not (manifest.plan or ctx.pacing.budget.is_tight()):  # or traffic has set the interval
-        wanted = min(wanted, max(DIFFERENT_APART, (manifest.steps or step) // EXCHANGES_MIN))
+        wanted = min(wanted, apart_max(manifest.steps))
     most_left = manifest.steps - min(map(ctx.step_of, working))
-    left = manifest.steps - step + wanted
-    if not manifest.steps or left >= ALIKE * most_left:
+    left = manifest.steps - step
+    if not manifest.steps or left >= min(ALIKE * most_left, most_left - wanted):
         return wanted
-    return math.ceil(wanted * left / most_left)
+    return max(1, round(wanted * left / most_left / SLOWER))
 
 
 def late_warning(ctx: Context, step: int) -> str:

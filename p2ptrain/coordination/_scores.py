@@ -7,6 +7,9 @@ Invariants:
 
 1. Weights that a member has trained alone have no score, so they never become the best of the run.
 2. Overall scores are compared only while they are of the same members.
+3. Members evaluate at different moments. While the model moves from one's data to another's, an old figure
+   beside a new one looks better than any model is. So decisions count each member with the worse of its
+   last two figures.
 """
 
 import math
@@ -84,6 +87,7 @@ class Scores:
         self._reports = reports
         self._membership = membership
         self.saved = SavedScores()
+        self._before: dict[PeerId, float] = {}
 
     def begin(self, memory: bytes, examples: int) -> bytes:
         """Resume from a checkpoint's memory, with so many training examples. Return the rest of it."""
@@ -103,7 +107,13 @@ class Scores:
             if entry.report.message.score is not None:
                 remember(table, entry.report.sender, entry.report.message.score, limits.REPORTS_MAX)
         believed = {peer: one for peer, one in table.items() if self._membership.trusts(peer, now)}
-        self.saved.table = believed | {self._me: own}
+        self._set_table(believed | {self._me: own})
+
+    def _set_table(self, table: dict[PeerId, Score]) -> None:
+        old = self._losses()
+        self.saved.table = table
+        replaced = {peer: old[peer] for peer, loss in self._losses().items() if old.get(peer, loss) != loss}
+        self._before = {peer: loss for peer, loss in (self._before | replaced).items() if peer in table}
 
     # -- the members -----------------------------------------------------------------------------------
 
@@ -138,7 +148,7 @@ class Scores:
     def overall(self, now: Seconds) -> Overall | None:
         """Return the overall score, or None until this member has scored the common model."""
         table = self.saved.table
-        losses = {peer: one.loss for peer, one in table.items() if one.loss is not None}
+        losses = self._losses()
         if self._me not in losses:
             return None
         everybody = self.weights()
@@ -151,6 +161,9 @@ class Scores:
             earlier=sum(not self._is_current(peer, now) for peer in losses),
             missing=len(table) - len(losses),
         )
+
+    def _losses(self) -> dict[PeerId, float]:
+        return {peer: one.loss for peer, one in self.saved.table.items() if one.loss is not None}
 
     def _is_current(self, peer: PeerId, now: Seconds) -> bool:
         """Return whether a member trains while this one does, or has finished as this one has."""
@@ -167,13 +180,18 @@ class Scores:
     def record(self, now: Seconds, loss: float, accuracy: float | None) -> None:
         """Record this member's evaluation of the common model."""
         if self.own is not None and math.isfinite(loss):
-            self.saved.table[self._me] = replace(self.own, loss=loss, accuracy=accuracy)
+            self._set_table(self.saved.table | {self._me: replace(self.own, loss=loss, accuracy=accuracy)})
             self.saved.last = self.overall(now)
 
     def take_if_best(self) -> bool:
-        """Return whether the last overall score is the best, and remember it if so."""
+        """Return whether the score that was just recorded is the best, and remember it if so."""
         last, best = self.saved.last, self.saved.best
-        if last is None or (best is not None and best.members == last.members and best.loss <= last.loss):
+        if last is None:
             return False
-        self.saved.best = last
+        losses, weights = self._losses(), self.weights()
+        worse = [max(loss, self._before.get(peer, loss)) for peer, loss in losses.items()]
+        cautious = fmean(worse, [weights[peer] for peer in losses])
+        if best is not None and best.members == last.members and best.loss <= cautious:
+            return False
+        self.saved.best = replace(last, loss=cautious)
         return True

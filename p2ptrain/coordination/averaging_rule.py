@@ -79,6 +79,9 @@ USUAL_STEPS = 50
 DIFFERENT_APART = 20
 """The interval if members' data differ. At 50 steps, they lose five points on skewed MNIST (measured)."""
 
+EXCHANGES_MIN = 64
+"""If such members' steps are far quicker than an exchange, they wait, so that their run has this many."""
+
 TEXT_APART = 16
 """The interval for a language model, if the uplink allows. At 50 steps, members of a young model drift so far
 apart that their mean is worse than either, and they refuse each other (measured)."""
@@ -135,6 +138,11 @@ def interval(cost: float, members: int, step: int, *, overlaps: bool, is_slow: b
     cost, members = max(COST_MIN, cost), min(max(2, members), MEMBERS_MAX)
     share = COST_SHARE if is_slow else COST_SHARE * math.log2(members)
     return max(math.sqrt(cost * max(PATIENCE_STEPS, step) / members), cost / share if overlaps else 2 * cost)
+
+
+def apart_max(run_steps: int) -> int:
+    """Return the most steps between exchanges of members with different data, unless traffic sets them."""
+    return max(DIFFERENT_APART, run_steps // EXCHANGES_MIN) if run_steps else USUAL_STEPS
 
 
 def ratio(own: int, theirs: int, stale_steps: float, slack: int, alike_from: float) -> float:

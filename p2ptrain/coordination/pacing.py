@@ -246,11 +246,11 @@ class Pacing:
             cost, is_slow = gauges.exchange_cost or 0.0, bool(gauges.bandwidth)
             best = rule.interval(cost, self.members, gauges.step, overlaps=overlaps, is_slow=is_slow)
             shortest_s = PAIR_INTERVAL_MIN_S if self.members <= 2 else INTERVAL_MIN_S
-            steps = max(best, shortest_s / gauges.step_s)
             if learns_from_all:
-                steps = max(steps, min(usual, rule.DIFFERENT_APART))
-            else:
-                steps *= rule.STALLED**self._stall
+                best = max(best, min(usual, rule.DIFFERENT_APART))
+                best = min(best, rule.apart_max(self._manifest.steps))
+            steps = max(best, shortest_s / gauges.step_s)
+            steps *= 1.0 if learns_from_all else rule.STALLED**self._stall
         return min(round(max(steps, least_s / gauges.step_s)), STEPS_MAX)
 
     def follow(self, ctx: PacingContext, named: int, usual: int) -> int:

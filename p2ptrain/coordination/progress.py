@@ -116,6 +116,7 @@ class Progress:
         self._began: Seconds = 0.0
         self._reported: Seconds | None = None
         self._measuring_s: Seconds = 0.0
+        self._others = 0
 
     def update(self, event: Trained | Staged | TrainerReady) -> None:
         """Record the trainer's position."""
@@ -155,6 +156,8 @@ class Progress:
 
     def is_due_in(self, ctx: Context, every_s: Seconds) -> bool:
         """Like `is_due`, with a larger share if the swarm has a target loss."""
+        if len(ctx.scores.others) > self._others:  # new data begins a new curve
+            self._others, self._reported = len(ctx.scores.others), None
         share = MEASURING_SHARE if ctx.manifest.target_loss is None else TARGET_SHARE
         return self.is_due(ctx.now, every_s, share)
 
@@ -271,9 +274,12 @@ class Progress:
         )
 
     def _freezes_statistics(self, ctx: Context) -> bool:
-        """Return whether members have different data, and the statistics of batch norm have settled."""
-        if not ctx.scores.others:
+        """Return whether members have different data, and the statistics of batch norm have settled.
+
+        A deep network from scratch learns worse with frozen ones (measured), so other tasks average theirs.
+        """
+        if not (ctx.scores.others and ctx.manifest.task == "pictures"):
             return False
         settings = ctx.manifest.task_config
-        is_trained = any(map(settings.get, ("base", "start", "pretrained")))
+        is_trained = bool(settings.get("model") or settings.get("start"))
         return is_trained or max(self.step, *map(ctx.step_of, ctx.scores.others)) >= _STATISTICS_STEPS

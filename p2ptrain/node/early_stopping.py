@@ -16,12 +16,11 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from p2ptrain.coordination._decline import is_ruined
 from p2ptrain.coordination.claims import claim_limit
 from p2ptrain.coordination.contract import Context, Event, Learned, tested_on
 from p2ptrain.coordination.download_queue import OfferBackoff
 from p2ptrain.coordination.offer_check import OfferCheck
-from p2ptrain.node import _common_result
+from p2ptrain.node._common_result import CommonResult, stopped_partners
 from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Finish, Halt, Note, SendReport, SetTimer, Split
 from p2ptrain.protocol.inputs import Evaluated, TimerFired, TrainerReady
 from p2ptrain.protocol.manifest import Manifest
@@ -79,8 +78,6 @@ def _is_on_its_way(ctx: Context) -> bool:
 
 def _have_others_stopped(ctx: Context) -> bool:
     """Members that are out of reach count too: after a change of the goal, all daemons are restarting."""
-    if ctx.manifest.learns_from_all:
-        return not any(map(ctx.is_working, ctx.partners()))
     others = (peer for peer in ctx.membership.trainers if peer != ctx.me and ctx.trusts(peer))
     return all(entry is not None and entry.report.message.paused for entry in map(ctx.reports.of, others))
 
@@ -103,6 +100,7 @@ class EarlyStopping:
         self.has_stopped = False
         self._agrees_until: Seconds | None = None
         self._rivals: list[BlobId] = []
+        self._common: CommonResult | None = None
 
     # -- restarts ----------------------------------------------------------------------------------
 
@@ -116,7 +114,7 @@ class EarlyStopping:
     def resume(self, ready: TrainerReady) -> TrainerReady:
         """Restore the saved state unless the goal changed. Return `ready` with the strategy's memory."""
         self._check, self._record = OfferCheck(), StoppingState(self._record.aim, step=ready.step)
-        self.has_stopped, self._agrees_until = False, None
+        self.has_stopped, self._agrees_until, self._common = False, None, None
         if not ready.memory.startswith(MARK):
             return ready
         record, rest = msgspec.msgpack.decode(ready.memory[len(MARK) :], type=tuple[StoppingState, bytes])
@@ -138,7 +136,7 @@ class EarlyStopping:
 
     def conclude(self, ctx: Context) -> list[Effect]:
         """Report the result of a stopped run, and finish."""
-        self._agrees_until = None
+        self._agrees_until = self._common = None
         return [self._report_result(ctx), Finish(self._record.reason)]
 
     def _report_result(self, ctx: Context) -> SendReport:
@@ -158,7 +156,7 @@ class EarlyStopping:
         if ctx.scores.has_mixed or any(map(ctx.is_working, ctx.scores.others)):
             if (overall := self._overall(ctx)) is None:
                 return []
-            name, (latest, loss) = "the overall loss", overall
+            name, latest, loss = "the overall loss", overall, overall
         if self._target is not None and loss <= self._target:
             stopped = self._stop(
                 ctx, report, best, f"target reached here: {name.removeprefix('the ')} {loss:.4g}"
@@ -173,32 +171,37 @@ class EarlyStopping:
             waited = f"{name} has not improved for {report.step - self._record.step:,} steps"
             goal = "tokens" if ctx.count.goal else "steps"
             aim = f"to continue, the founder can run `p2ptrain swarm set {goal}=N`"
-            stopped = self._stop(ctx, report, best, f"{waited}; kept the result, loss {loss:.4g}; {aim}")
+            kept = (
+                "kept the best common model" if ctx.scores.has_mixed else f"kept the result, loss {loss:.4g}"
+            )
+            stopped = self._stop(ctx, report, best, f"{waited}; {kept}; {aim}")
             return [
                 *stopped,
                 *(self._await_others(ctx, best) if ctx.scores.has_mixed else self.conclude(ctx)),
             ]
-        if self._is_left_behind(ctx):
-            stopped = self._stop(ctx, report, best, f"the others have stopped; overall loss {loss:.4g}")
+        if self._is_awaited(ctx):
+            stopped = self._stop(ctx, report, best, "another member has stopped by the overall loss")
             return [*stopped, *self._await_others(ctx, best)]
         return self._fetch_claim(ctx)
 
-    def _overall(self, ctx: Context) -> tuple[float, float] | None:
-        """Return the last and the best overall loss; None while a partner has yet to score the model."""
+    def _overall(self, ctx: Context) -> float | None:
+        """Return the best overall loss; None while a partner has yet to score the model."""
         scores = ctx.scores.saved
         is_awaited = (ctx.is_working(peer) and scores.table[peer].loss is None for peer in ctx.scores.others)
         if scores.last is None or scores.best is None or (scores.last.members == 1 and any(is_awaited)):
             return None
         if scores.last.members != self._record.members:
             self._record.members, self._record.best = scores.last.members, math.inf
-        return scores.last.loss, scores.best.loss
+        return scores.best.loss
 
-    def _is_left_behind(self, ctx: Context) -> bool:
-        """Return whether all partners have just stopped, and wait for this member to choose the result."""
-        if not ctx.scores.has_mixed or any(map(ctx.is_working, ctx.partners())):
+    def _is_awaited(self, ctx: Context) -> bool:
+        """Return whether a partner has just stopped by the overall score, so that all should.
+
+        The others would otherwise go on without its data. Its claimed loss could stop them anyway.
+        """
+        if not (ctx.scores.has_mixed and (self._stops_on_plateau or self._target is not None)):
             return False
-        is_awaited = any(not ctx.has_finished(peer) for peer, _ in _common_result.stopped_partners(ctx))
-        return is_awaited and (self._stops_on_plateau or self._target is not None)
+        return not all(map(ctx.has_finished, stopped_partners(ctx)))
 
     def _has_plateaued(self, ctx: Context, report: Report) -> bool:
         record, pacing = self._record, ctx.pacing
@@ -297,13 +300,18 @@ class EarlyStopping:
 
     def _await_others(self, ctx: Context, best: Offer | None) -> list[Effect]:
         """Wait to choose one result. Members that lower their own losses each keep what they have."""
-        if best is None or not (ctx.manifest.has_comparable_losses or ctx.scores.has_mixed):
+        if best is not None and ctx.scores.has_mixed:
+            self._common = CommonResult(ctx, best, partial(self._end_with, ctx))
+            return [self._report_result(ctx), *self._common.start()]
+        if best is None or not ctx.manifest.has_comparable_losses:
             return self.conclude(ctx)
         self._check.cancel()
         self._agrees_until, self._rivals = ctx.now + AGREEING_S, []
         return [self._report_result(ctx), SetTimer(TAG, 0.0)]
 
     def _on_event_after_stop(self, ctx: Context, event: Event) -> list[Effect]:
+        if self._common is not None:
+            return self._common.handle(event)
         if self._agrees_until is None:
             return []
         if event != TimerFired(TAG) or self._check.is_busy:
@@ -324,11 +332,7 @@ class EarlyStopping:
             and self._backoff.may_try(offer.blob, ctx.now)
         ]
         author, offer = min([(ctx.me, own), *claims], key=lambda claim: (claim[1].loss, claim[1].blob))
-        if ctx.scores.has_mixed:
-            author, offer = _common_result.choose(ctx, own, self._rivals)
-        # A common model is evaluated even if it is this member's, so that the last score is the result's.
-        is_settled = offer.blob in self._rivals if ctx.scores.has_mixed else offer.blob == own.blob
-        if is_settled or len(self._rivals) == RIVALS_MAX:
+        if offer.blob == own.blob or len(self._rivals) == RIVALS_MAX:
             return self.conclude(ctx)
         self._rivals.append(offer.blob)
         evaluate = Evaluate(TAG + offer.blob, (offer.blob,))
@@ -337,18 +341,15 @@ class EarlyStopping:
     def _on_rival(self, ctx: Context, author: PeerId, offer: Offer, event: Evaluated | None) -> list[Effect]:
         if event is None:
             return self._check_rival(ctx)
-        if ctx.scores.has_mixed:
-            return self._on_common_rival(ctx, offer, event)
         if not (self._is_at_target(event) and self._is_true(offer, event)):
             return [*self._reject(ctx, author, offer, event), *self._check_rival(ctx)]
         return [*self._take(ctx, author, offer, event), *self.conclude(ctx)]
 
-    def _on_common_rival(self, ctx: Context, offer: Offer, event: Evaluated) -> list[Effect]:
-        """Take another copy of the common model, unless it is too bad here to be one."""
-        own, loss = self._record.result, event.losses[0]
-        assert own is not None
-        if is_ruined(loss, own.loss):
-            return self._check_rival(ctx)
+    def _end_with(self, ctx: Context, offer: Offer, event: Evaluated | None) -> list[Effect]:
+        """Finish with the common result, or with this member's best weights if that was not evaluated."""
+        own = self._record.result
+        if own is None or event is None or not math.isfinite(loss := event.losses[0]):
+            return self.conclude(ctx)
         accuracy = event.accuracies[0] if math.isfinite(event.accuracies[0]) else None
         ctx.scores.record(ctx.now, loss, accuracy)
         ctx.scores.saved.best = ctx.scores.saved.last

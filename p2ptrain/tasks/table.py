@@ -256,8 +256,9 @@ def compare(cfg: Config) -> None:
         _compare(cfg, (own := _own_table(cfg)).columns)
         own.account.show()
         known = [*_ignored(cfg), *map(column_key, [str(cfg.target), *cfg.columns.split("\n")])]
-        if unused := listed(one.name for key, one in own.columns.items() if key not in known):
-            notify(f"the model does not use the columns {unused}; see `p2ptrain swarm add`")
+        new = _table_fit.new_columns(own.columns, known) if cfg.data == "own" else ()
+        if unused := listed(one.name for one in new):
+            notify(f"the model does not see the columns {unused}; after joining, `p2ptrain swarm add` helps")
 
 
 def _compare(cfg: Config, table: dict[str, ParsedColumn]) -> None:

@@ -47,6 +47,7 @@ ELSEWHERE = {
     "start --task text": "test_fine_tuning.py, with a table",
     "join": "test_join.py and test_lan.py: needs an inviter",
     "service": "test_service.py: it would change this computer",
+    "swarm add": "test_add.py: needs a member with other files",
     "simulate digits": "test_simulate.py",
     "simulate text": "test_like.py",
     "page": "test_page.py: it opens a browser",

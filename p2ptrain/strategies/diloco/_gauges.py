@@ -63,8 +63,6 @@ class Gauges:
                 max(record.step_s / work.step_s, 1 / UNLIKE_MAX), self._batch_factor_max
             )
             wanted *= self._batch_share
-            if weights := self._ctx.scores.weights():  # a mean counts each member by its examples
-                wanted = min(wanted, work.batch * weights[self._ctx.me] / max(weights.values()))
             self._wanted.append(wanted)
             is_off = min(self._wanted) > self._batch * RESIZE or max(self._wanted) < self._batch / RESIZE
             if is_off and len(self._wanted) == RESIZE_AFTER:

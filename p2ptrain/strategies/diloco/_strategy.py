@@ -129,7 +129,7 @@ class _Run:
         self._anchor = Anchor()
         self._changes = 0
         self._turns = Turns(ctx, ready.batch or 1, memory.turn or None)
-        self._awaits_turn = False
+        self._ctx.board.awaits_turn = False
 
     def start(self) -> list[Effect]:
         return self.rounds.handle(None) + self._evaluation.start_if_due() + self._go_on()
@@ -145,7 +145,9 @@ class _Run:
         if self._result.phase is Phase.CHOOSING:
             return "choosing the best result"
         return (
-            WAITING if self._awaits_turn and self._result.phase is Phase.TRAINING else self.rounds.describe()
+            WAITING
+            if self._ctx.board.awaits_turn and self._result.phase is Phase.TRAINING
+            else self.rounds.describe()
         )
 
     # -- events ----------------------------------------------------------------------------------------
@@ -215,13 +217,12 @@ class _Run:
         """Ask for steps, unless members with other data must train first."""
         member = rounds.member
         left = self._turns.steps_left(member.unix_time, self._own.samples)
-        had_waited, self._awaits_turn = self._awaits_turn, not left
-        member.awaits_turn = self._awaits_turn
+        had_waited, self._ctx.board.awaits_turn = self._ctx.board.awaits_turn, not left
         changes = self._ctx.board.changes - member.kept_branches
-        if self._awaits_turn or changes != self._changes:
+        if self._ctx.board.awaits_turn or changes != self._changes:
             self._changes = changes
             self._anchor.drop()
-        if self._awaits_turn:
+        if self._ctx.board.awaits_turn:
             return [] if had_waited else self._own.report()
         train = self._train()
         train = replace(train, steps=int(min(train.steps, left)))

@@ -5,7 +5,7 @@ import math
 from msgspec.structs import replace
 
 from p2ptrain.coordination import deltas
-from p2ptrain.coordination._clipping import NEGLIGIBLE, QUORUM, Clipping
+from p2ptrain.coordination._clipping import QUORUM, Clipping
 from p2ptrain.coordination.contract import Context
 from p2ptrain.protocol.effects import Combine, Drop, Effect, Evaluate, Note
 from p2ptrain.protocol.inputs import Evaluated
@@ -69,7 +69,7 @@ class ClippedAggregator(Aggregator):
 
     def _add_clipped(self, part: Contribution, blob: BlobId, length: float) -> list[Effect]:
         scale = self._clipping.scale(length)
-        if scale < NEGLIGIBLE:
+        if not scale:
             return [Note("refused", {"peer": short(part.peer), "length": length})]
         if self._by_size:
             part = replace(part, samples=round(USUAL_SAMPLES * self._ctx.scores.weight(part.peer)))

@@ -236,7 +236,7 @@ class FederatedClient:
         if self.own.is_done(ctx):
             return self._abandon(ctx, "no steps are left")
         self._advance("weights accepted")
-        due = self.own.is_due_in(ctx, self._config.report_s)
+        due = self.own.is_due_in(ctx, self._config.report_s) or self._partner_rounds == 2
         evaluation: list[Effect] = self._evaluate_result(self.adopted) if due else []
         if ctx.scores.others and not due:
             evaluation = self.own.report()  # partners keep step by the reports
@@ -434,7 +434,7 @@ class FederatedClient:
         if self._partner_rounds > 1:  # the first round's weights are from before they met
             ctx.scores.record(ctx.now, self.own.loss, self.own.accuracy)
         if ctx.scores.has_mixed:
-            good = ctx.scores.take_if_best()
+            good = self._partner_rounds > 1 and math.isfinite(self.own.loss) and ctx.scores.take_if_best()
         if good and job is not None and job.task.blob == self.adopted and ctx.holds(self.adopted):
             offer = Offer(self.adopted, job.task.size_bytes, self.own.loss, self.own.lr_scale)
             self.own.keep.offer = offer

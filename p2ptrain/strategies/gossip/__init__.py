@@ -21,7 +21,6 @@ import msgspec
 from msgspec.structs import replace
 
 from p2ptrain.coordination import progress
-from p2ptrain.coordination._clipping import NEGLIGIBLE
 from p2ptrain.coordination.averaging_rule import TEXT_APART
 from p2ptrain.coordination.bookkeeping import offer_of
 from p2ptrain.coordination.catch_up import AHEAD_ROUNDS, CatchUp
@@ -478,7 +477,7 @@ class Strategy:
         scale = different.scale(
             ctx, meeting, event, self._averaging.fragment_count(meeting.turn), trains=trains
         )
-        is_used = scale >= NEGLIGIBLE
+        is_used = scale > 0
         ctx.pacing.outcomes.on_judged(meeting.partner, own.step, (), is_used=is_used)
         fields = {"peer": short(meeting.partner), "loss": event.losses[-1]}
         effects: list[Effect] = [Note("averaged" if is_used else "refused", fields)]
@@ -495,10 +494,14 @@ class Strategy:
             ctx.pacing.gauges.on_merged(meeting.fragments)
             ctx.pacing.outcomes.on_merged()
         effects += different.on_met(own.step, has_mixed=is_used)
-        is_due = (
-            is_used and trains and (own.is_due_in(ctx, self._config.report_s) or not ctx.scores.has_mixed)
-        )
-        effects += own.evaluate("common") if is_due else own.report()  # partners keep step by the reports
+        # Weights that a newcomer has merely copied have nothing of its data in them.
+        is_common = is_used and trains and not _different_data.is_copy(meeting)
+        is_due = is_common and (own.is_due_in(ctx, self._config.report_s) or not ctx.scores.has_mixed)
+        if is_due:
+            further = scale * (_different_data.others_share(ctx) - meeting.share)
+            effects += self._averaging.evaluate_common("common", meeting, further)
+        else:
+            effects += own.report()  # partners keep step by the reports
         effects += self._end(ctx, exchange, succeeded=is_used)
         return [*effects, SetTimer("steps", 0.0)] if self._is_waiting else effects
 

@@ -117,9 +117,21 @@ class DifferentData:
         return wanted if ctx.now - self._waits_since > PATIENCE_S + 4 * interval * step_s else 0
 
 
+def others_share(ctx: Context) -> float:
+    """Return the share of the other members in the mean of all who train now."""
+    weights = ctx.scores.weights()
+    others = sum(weight for peer, weight in weights.items() if ctx.is_working(peer))
+    return others / (others + weights[ctx.me])
+
+
 def gives_way(meeting: Meeting) -> bool:
     """Return whether this member takes its partner's weights in place of its own."""
     return _is_new_beside(meeting.age, meeting.their_age)
+
+
+def is_copy(meeting: Meeting) -> bool:
+    """Return whether either partner gives way."""
+    return gives_way(meeting) or _is_new_beside(meeting.their_age, meeting.age)
 
 
 def _is_new_beside(age: int, other: int) -> bool:

@@ -26,7 +26,7 @@ from p2ptrain.coordination.robust_mixing import (
 )
 from p2ptrain.protocol.effects import Combine, Effect, Evaluate, Publish
 from p2ptrain.protocol.inputs import Evaluated
-from p2ptrain.protocol.types import MIXED, OWN, Ranges, Ref, Slot, peer_text
+from p2ptrain.protocol.types import MIXED, OWN, SNAPSHOT, Ranges, Ref, Slot, peer_text
 
 AGE_MAX = 2**53
 """The largest integer that a message can hold."""
@@ -190,6 +190,17 @@ class Averaging:
         *mixing, evaluate = self.measure(tag, meeting, examples_max)
         assert isinstance(evaluate, Evaluate)
         return [*mixing, replace(evaluate, refs=(evaluate.refs[0], MIXED, MIX))]
+
+    def evaluate_common(self, tag: str, meeting: Meeting, further: float) -> list[Effect]:
+        """Take a snapshot after a move, and evaluate the point that lies `further` towards the partner.
+
+        A pair's mixture has more of this member's work than the mean of a larger swarm, and would flatter it.
+        """
+        assert meeting.theirs is not None
+        if further <= 0 or self._ranges(meeting.turn) or self._is_outer(meeting.turn):
+            return [copy_to(tag, SNAPSHOT, OWN), Evaluate(tag, (SNAPSHOT,))]
+        terms = (1.0, OWN), (further, meeting.theirs.blob), (-further, self._mine(meeting))
+        return [copy_to(tag, SNAPSHOT, OWN), Combine(tag, MIX, terms), Evaluate(tag, (MIX,))]
 
     def is_routine(self, meeting: Meeting) -> bool:
         """Return whether a few examples may do: the partner has a good record, and no more than half."""

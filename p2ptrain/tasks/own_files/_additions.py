@@ -81,13 +81,11 @@ class Additions(Struct, frozen=True, array_like=True):
 
 
 class NewClassesError(ConfigError):
-    """A member has classes that the model cannot predict."""
+    """A member has classes that the model cannot predict. `command` is for the founder, and can be long."""
 
     def __init__(self, problem: str, otherwise: str, classes: Iterable[str]) -> None:
-        command = Additions(tuple(classes)).command
-        super().__init__(
-            problem, f"{otherwise}; or try again once the founder has added them with: {command}"
-        )
+        super().__init__(problem, f"{otherwise}; or have the founder add them with `p2ptrain swarm add`")
+        self.command = Additions(tuple(classes)).command
 
 
 def read_request(text: str) -> Additions:

@@ -64,7 +64,8 @@ class HandOver:
     def _has_sent_its_turn(self) -> bool:
         """Return whether a member that waits for its next turn has nothing left to put into rounds."""
         member = self._member
-        return member.awaits_turn and not (member.local_work or member.is_done or member.is_overdue())
+        is_needed = member.local_work or member.is_done or member.is_overdue()
+        return member.ctx.board.awaits_turn and not is_needed
 
     def _begin(self) -> None:
         own = self._own

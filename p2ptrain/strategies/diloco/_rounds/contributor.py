@@ -177,6 +177,8 @@ class Contributor:
         if len(sent) == len(record.slices):
             self._offered[fragment] = digest, examples
         stretch = self._stretch(samples)
+        if weights := self._ctx.scores.weights():  # a mean counts by examples, and a small file for less
+            examples = math.ceil(examples * weights[self._ctx.me] / max(weights.values()))
         for index, one in enumerate(record.slices):
             update = pieces[one] if one in sent else None
             self._out.send(

@@ -102,7 +102,6 @@ class Member:
     followed: `Work.samples` when the last record of another leader came.
     round_s: the time between rounds while this member led.
     has_borrowed_slot: whether other weights have replaced those of the last `Progress.evaluate`.
-    awaits_turn: it takes no steps until members with other data have; see `_turns.py`.
     kept_branches: how many of the board's changes only made a dated snapshot of the local weights.
     pass_examples: the examples in a pass if members divide the data, or else 0.
     serves: it is a server.
@@ -132,7 +131,6 @@ class Member:
     followed: int = 0
     round_s: Seconds = 0.0
     has_borrowed_slot: bool = False
-    awaits_turn: bool = False
     can_check: bool = False
     bits: float = 2.0
     own_means: dict[BlobId, None] = field(default_factory=dict)
