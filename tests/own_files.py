@@ -63,6 +63,15 @@ def customers(rows=200):
     return table
 
 
+def other_customers(label="yes"):
+    """Return a friend's table: it has the plan `Gold`, with that label, a rare plan and a further column."""
+    head, *rows = customers()
+    for row in rows[::4]:
+        row[1], row[4] = "Gold", label
+    rows[1][1] = "one of a kind"
+    return [[*head, "calls"], *([*row, str(number % 17)] for number, row in enumerate(rows))]
+
+
 def write_table(file, table=None, separator=",", encoding="utf-8"):
     file.write_text("".join(separator.join(row) + "\n" for row in table or customers()), encoding=encoding)
     return file
