@@ -206,7 +206,7 @@ def _reason(manifest: Manifest, uplink: float, *, is_brief: bool) -> str:
     bits = rounds.bits_per_step(*facts)
     is_large = rounds.is_large(*facts, is_pretrained=bool(manifest.task_config.get("model")))
     if is_large and manifest.strategy == "gossip" and manifest.task_config.get("data", "own") == "own":
-        return ", as members bring their own files; with --share-data, it would be diloco"
+        return ", as members bring their own files; with --people or --share-data, it would be diloco"
     if manifest.strategy != ("diloco" if is_large else "gossip"):
         return ""
     carried = f"{bits:.2g}" if bits < 10 else f"{bits:.0f}"

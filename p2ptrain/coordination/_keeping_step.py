@@ -1,5 +1,7 @@
 """Keeps members with different data in step, so that the run does not end on one member's data."""
 
+import math
+
 from p2ptrain.coordination.averaging_rule import apart_max
 from p2ptrain.coordination.contract import Context
 
@@ -8,6 +10,9 @@ ALIKE = 0.8
 
 SLOWER = 3
 """A member that is ahead takes its steps this much more slowly than would make both end together."""
+
+SHARE_MIN = 0.1
+"""Steps are claims, and a liar must not slow the others by more than this."""
 
 UNEVEN = 4
 """A member with under a quarter of another's steps left cannot keep its data in the model."""
@@ -28,7 +33,7 @@ def steps_between_exchanges(ctx: Context, step: int, wanted: int) -> int:
     left = manifest.steps - step
     if not manifest.steps or left >= min(ALIKE * most_left, most_left - wanted):
         return wanted
-    return max(1, round(wanted * left / most_left / SLOWER))
+    return math.ceil(wanted * max(left / most_left / SLOWER, SHARE_MIN))
 
 
 def late_warning(ctx: Context, step: int) -> str:

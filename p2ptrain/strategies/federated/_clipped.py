@@ -33,11 +33,15 @@ class ClippedAggregator(Aggregator):
         self._clipping = Clipping()
         self._held: list[tuple[Contribution, BlobId, float]] = []
         self._quorum = QUORUM
+        self._share_training = 1.0
 
     def open(self, base: BlobId, parts: int) -> None:
         super().open(base, parts)
         self._clipping.keep_only(self._ctx.can_take_part)
         self._quorum = min(parts, QUORUM)
+        # Members without steps left count with a delta of 0, or the last one would decide the result.
+        present = 1 + len(self._ctx.active_partners())
+        self._share_training = min(1.0, parts / present)
 
     def close(self) -> None:
         super().close()
@@ -68,10 +72,13 @@ class ClippedAggregator(Aggregator):
         return effects
 
     def _add_clipped(self, part: Contribution, blob: BlobId, length: float) -> list[Effect]:
-        scale = self._clipping.scale(length)
-        if not scale:
+        if not (scale := self._clipping.scale(length)):
             return [Note("refused", {"peer": short(part.peer), "length": length})]
         if self._by_size:
-            part = replace(part, samples=round(USUAL_SAMPLES * self._ctx.scores.weight(part.peer)))
+            weight = self._ctx.scores.weight(part.peer)
+            if len(self._clipping) > 2:  # a claim of much data must not carry a long delta further
+                scale = self._clipping.scale(length * max(1.0, weight))
+            scale *= self._share_training
+            part = replace(part, samples=round(USUAL_SAMPLES * weight))
         self._delta, effects = deltas.rebase_delta("came", blob, self._base, self.statistics)
         return [*effects, *self._add(replace(part, scale=part.scale * scale))]
