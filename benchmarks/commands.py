@@ -45,7 +45,12 @@ TABLES = {
     "train": ("bench train --task text --set size=15m", ["--rounds 3 --seconds 25 --steps 84"]),
     "faults": (
         "simulate mnist --peers 8 --steps 600 --seed 1 --native --no-alone",
-        ["--skew 0.1 --pool 500", "--skew 0.1", "--liars 30%", "--loss 20% --churn 20% --partition 20%"],
+        [
+            "--skew 0.1 --pool 500",
+            "--skew 0.1 --objective own",
+            "--liars 30%",
+            "--loss 20% --churn 20% --partition 20%",
+        ],
     ),
     "ring": (
         "bench together imagenet_synthetic --set batch_size=4 --upload 1Gbit --latency 1ms --peers 16",

@@ -1,6 +1,6 @@
 """Four friends with different texts give a fortnight of evenings: one model, beside lone and pooled ones.
 
-    python -m benchmarks.days.own_texts plays.txt python.txt headers.txt changes.txt
+    python -m benchmarks.days.own_texts plays.txt manual.txt perl.txt licences.txt
 
 It is the scale model of `learning.py`, with the first text's tokeniser. Everybody takes as many steps.
 
@@ -20,6 +20,7 @@ from statistics import fmean
 
 import click
 import torch
+from msgspec.structs import replace
 
 from benchmarks.days import schedules
 from benchmarks.days.computers import Internet
@@ -81,7 +82,9 @@ class FriendsRun(LearningRun):
         return [schedules.Visit(one.member, one.begin / SHORTER, one.end / SHORTER) for one in visits]
 
     def make_manifest(self) -> Manifest:
-        return with_cycles(super().make_manifest(), self._cycles)
+        manifest = super().make_manifest()
+        plan = replace(manifest.plan, days=self.settings.days)
+        return with_cycles(replace(manifest, plan=plan), self._cycles)
 
     def make_world(self, members: int) -> Internet:
         def learner(number: int) -> Friend:

@@ -117,6 +117,9 @@ def main(texts: tuple[Path, ...], apart: int, late: int, **options: Any) -> None
             seed=options["seed"],
         )
 
+        if hasattr(manifest, "objective"):  # `days/own_texts.py` measures the other one
+            manifest = replace(manifest, objective="own")
+
         def learner(number: int) -> TorchLearner:
             set_user_data(str(files[number]))
             made = TorchLearner(manifest, number)

@@ -18,7 +18,6 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import clean, plural
 from p2ptrain.protocol.validation import Size
-from p2ptrain.strategies.diloco._turns import TURNS_MIN
 from p2ptrain.trainer.data.folders import HUB_PREFIX
 
 BUDGET = "limits.budget"
@@ -56,10 +55,13 @@ def founder_lines(
         *[("sources", str(task.get("sources")))] * bool(task.get("sources")),
         ("length", _length(manifest)),
     ]
-    if is_group and plan.people > 1 and task.get("data", "own") == "own":
+    if is_group and plan.days:
         rows.append(("text", "each member brings about as much as you; to send them yours, add --share-data"))
         rows.append(
-            ("", f"while one is missing, the others take turns, and the run takes {TURNS_MIN} days or more")
+            (
+                "",
+                f"unless all are online, they take turns for about {plural(round(plan.days), 'day')}",
+            )
         )
     elif is_group:
         rows.append(("text", _text_needed(manifest)))

@@ -121,7 +121,7 @@ class Outcomes:
         elif self._has_own_data:
             remedy = (
                 "the members' files differ too much, or their models drifted apart between exchanges; "
-                "a new swarm without `--objective own` or `--set unlike` learns from all of them"
+                "a new swarm learns from all of them, unless it has `--objective own` or `--set unlike=`"
             )
         if self.is_failing:
             found.append(

@@ -115,6 +115,7 @@ def with_plan(manifest: Manifest, hardware: Hardware, local: Setup, wishes: Wish
     text_bytes *= _texts(cfg, wishes)
     if (group := wishes.group) is not None:
         plan = replace(plan, people=group.people, hours=group.hours, apart=group.apart)
+        plan = replace(plan, days=group.days if _texts(cfg, wishes) > 1 else 0.0)
         tokens = tokens or text_plan.tokens_for_group(cfg, text_bytes / token_bytes, plan.step_s, group)
     if tokens is None:
         tokens = text_plan.choose_tokens(cfg, hardware, text_bytes, plan.parameters, plan.step_s, token_bytes)

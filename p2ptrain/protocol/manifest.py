@@ -37,6 +37,7 @@ _NEWER_IN_PLAN = (
     "micro_batch",
     "gpu_bytes",
     "gpu_bytes_min",
+    "days",
 )
 
 
@@ -55,6 +56,7 @@ class Plan(Struct, frozen=True, kw_only=True):
     critical_tokens: the batch beyond which more examples help little; 0 if it is not known.
     micro_batch, gpu_bytes: the examples that the planned GPU takes at once, and its memory for them; or 0.
     gpu_bytes_min: the least GPU memory with which a member can train, if more slowly; 0 if it is not known.
+    days: that a group with its own files may take; otherwise 0.
     """
 
     parameters: Annotated[int, Meta(ge=0, le=limits.BLOB_BYTES_MAX)]
@@ -72,6 +74,7 @@ class Plan(Struct, frozen=True, kw_only=True):
     micro_batch: Natural = 0
     gpu_bytes: Natural = 0
     gpu_bytes_min: Natural = 0
+    days: Annotated[float, Meta(ge=0, le=1e4)] = 0.0
 
 
 class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):

@@ -108,6 +108,7 @@ def test_friends_with_their_own_texts_get_a_groups_plan(home, tmp_path):
     story = write_story(tmp_path / "story.txt", lines=20_000)
     create = "swarm", "create", "--task", "text", "--data", story, "--people", "4", "--yes"
     assert "each member brings about as much as you" in succeeds(home, *create).err
+    assert "needs one model for all" in home.call(*create, "--objective", "own").err
     own = home.folder.manifest()
     assert own.learns_from_all
     assert own.has_history

@@ -87,7 +87,6 @@ def test_the_plan_promises_the_measured_speedup(home, peers, batch, measured):
     ("words", "cause"),
     [
         (("text", "--people", "3", "--strategy", "gossip"), "needs `diloco`"),
-        (("text", "--people", "3", "--set", "data=own"), "--share-data"),
         (("text", "--hours", "25"), "from 0.1 to 24"),
         (("text", "--days", "nan"), "from 1 to 365"),
         (("digits", "--days", "3"), "needs the task `text`"),

@@ -44,7 +44,7 @@ def swarm(topics, files, strategy="gossip", steps=10**6, **settings):
         scenario(StrategyVariant(strategy, settings), peers=len(topics), steps=steps, step_s=0.1),
         {},
     )
-    described = replace(described, manifest=replace(described.manifest, task_config=files))
+    described = replace(described, manifest=replace(described.manifest, task_config=files, objective="own"))
     them = SimSwarm(described, lambda number: Reader(number, topics[number], blobs))
     them.world.run(0.0)
     for host in them.hosts:

@@ -101,6 +101,13 @@ def test_a_fast_member_does_not_leave_a_slow_one_to_end_alone(strategy):
     assert swarm.shares() == pytest.approx([0.5, 0.5], abs=0.2)
 
 
+def test_a_script_that_is_done_holds_a_slower_one_to_the_common_model():
+    script = {"task": "attached:net", "task_config": {"start": "founder"}}
+    swarm = Friends("gossip", 2, speeds=(2, 1), **script).ended()
+    assert swarm.spread() < 0.05
+    assert swarm.shares() == pytest.approx([0.5, 0.5], abs=0.2)
+
+
 @both
 def test_a_friend_who_comes_halfway_ends_with_the_founder(strategy):
     swarm = Friends(strategy, 2).without(1)
@@ -225,7 +232,7 @@ def test_a_founder_that_has_stopped_alone_trains_on_with_a_newcomer(strategy):
 
 def group(steps_each=1400):
     settings = OWN_FILES | {"batch_size": BATCH, "context": 1}
-    plan = Plan(parameters=8, device="toy", step_s=0.2, people=3, hours=4)
+    plan = Plan(parameters=8, device="toy", step_s=0.2, people=3, hours=4, days=14)
     return Friends(
         "diloco", 3, task="text", task_config=settings, steps=0, tokens=3 * steps_each * BATCH, plan=plan
     )

@@ -61,7 +61,9 @@ def test_the_gain_rises_slowly_with_members_and_falls_when_they_go(strategy):
     assert effects(them, Train, 150)[-1].gain is None
 
 
-@pytest.mark.parametrize("agreed", [{"skew": 0.1, "parts": 4}, {"strategy_config": {"scale_lr": False}}])
+@pytest.mark.parametrize(
+    "agreed", [{"skew": 0.1, "parts": 4, "objective": "own"}, {"strategy_config": {"scale_lr": False}}]
+)
 def test_no_gain_or_speedup_if_unsafe_or_disabled(agreed):
     them = swarm(**agreed)
     assert {train.gain for train in effects(them, Train, 30)} == {1}

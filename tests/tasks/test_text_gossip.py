@@ -1,4 +1,4 @@
-"""Members that bring their own texts to a real language model, with the defaults of `gossip`."""
+"""Members that bring their own texts to a real language model, under `gossip` with either objective."""
 
 import lzma
 from pathlib import Path
@@ -35,11 +35,18 @@ def train(tmp_path, monkeypatch):
         (file := tmp_path / f"{number}.txt").write_text(texts[number], encoding="utf-8")
         monkeypatch.setenv(folders.OWN_VARIABLE, str(file))
 
-    def run(texts, steps, late_s=0, step_s=0.3, upload=0, like=0):
+    def run(texts, steps, late_s=0, step_s=0.3, upload=0, like=0, objective="own"):
         use(texts, 0)
         settings, compared = text.task.completed(SETTINGS), []
         manifest = Manifest(
-            name="own", task="text", task_config=settings, strategy="gossip", codec=AUTO, steps=steps, seed=1
+            name="own",
+            task="text",
+            task_config=settings,
+            strategy="gossip",
+            codec=AUTO,
+            steps=steps,
+            seed=1,
+            objective=objective,
         )
 
         def learner(number):
@@ -74,6 +81,13 @@ def test_joining_pays_with_similar_texts(train):
     assert "refused" not in founder.note_counts
     assert compared[0] == 32
     assert compared.count(8) > compared.count(32)
+
+
+@pytest.mark.parametrize("line", [{}, {"late_s": 12}])
+def test_learning_from_all_costs_similar_texts_nothing(train, line):
+    loss, founder, *_ = train([FIRST, SECOND], 120, objective="all", **line)
+    assert loss < 1.01 * train([FIRST, SECOND], 120, **line)[0]
+    assert "refused" not in founder.note_counts
 
 
 def test_a_newcomer_is_not_avoided_for_its_untrained_weights(train):

@@ -1,8 +1,8 @@
 """Shares a group's run among members with different data, so that nobody uses it up before the others come.
 
-A member takes one *turn*: a fourteenth of its share of the run, or a day's if the plan has more days. Its
-next begins once all the plan's other people have trained since, or else on the next day. While all are
-online, nobody waits for longer than a report takes.
+A member takes one *turn*: a day's part of its share of the run. Its next begins once all the plan's other
+people have trained since, or else on the next day. While all are online, nobody waits for longer than a
+report takes.
 """
 
 import math
@@ -11,8 +11,6 @@ from msgspec import Struct
 
 from p2ptrain.coordination.contract import Context
 from p2ptrain.protocol.types import PeerId, Seconds
-
-TURNS_MIN = 14
 
 NEXT_DAY_S: Seconds = 18 * 3600.0
 """Less than a day, since people come earlier on some evenings than on others."""
@@ -40,14 +38,19 @@ class Turns:
         """Return the steps left in this turn, and begin the next if it is due; inf without turns."""
         ctx = self._ctx
         plan = ctx.manifest.plan
-        if not (ctx.manifest.learns_from_all and ctx.count.goal) or plan is None or plan.people < 2:
+        if (
+            not (ctx.manifest.learns_from_all and ctx.count.goal)
+            or plan is None
+            or not (plan.people and plan.days)
+        ):
             return math.inf
         steps = {peer: ctx.step_of(peer) for peer in ctx.scores.others}
         turn = self.current
         if turn is None or self._is_next_due(turn, unix_time, steps, plan.people):
             turn = self.current = Turn(unix_time, samples, steps)
+        # A run that was lengthened needs more days than were planned.
         days = ctx.count.goal * plan.step_s / (plan.people * 3600 * (plan.hours or 24))
-        length = ctx.scores.weight(ctx.me) * ctx.count.goal / plan.people / max(TURNS_MIN, days)
+        length = ctx.scores.weight(ctx.me) * ctx.count.goal / plan.people / max(plan.days, days)
         return max(0, math.ceil(length - (samples - turn.samples) / self._batch))
 
     @staticmethod

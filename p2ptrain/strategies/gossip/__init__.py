@@ -108,7 +108,7 @@ class Strategy:
             fields = {"settings": ", ".join(settings), "steps": self._config.round_steps}
             begun.append(Note("fixed_interval", fields))
         if manifest.learns_from_all:
-            self._different = DifferentData(ready.step, has_mixed=self._has_averaged)
+            self._different = DifferentData(self._own, averaging, has_mixed=self._has_averaged)
             self._catch_up.may_join = False  # a newcomer gives way in its first exchange
             self._catch_up.compares = False
             begun += self._different.on_new_weights()
@@ -217,9 +217,9 @@ class Strategy:
         config = self._config
         steps = config.round_steps if self._timing is None else self._timing.steps(ctx)
         if self._different is not None:
-            effects += self._different.before_steps(ctx, self._own.step)
+            effects += self._different.before_steps(ctx)
         if self._different is not None and self._timing is not None:
-            steps = self._different.steps(ctx, self._own.step, steps, self._exchange.usual_s)
+            steps = self._different.steps(ctx, steps, self._exchange.usual_s)
             self._is_waiting = not steps
             if self._is_waiting:
                 return [*effects, SetTimer("steps", _POLL_S)]
@@ -319,7 +319,7 @@ class Strategy:
         welcome = not self._is_push_sum or self._averaging.mixing.welcomes(peer_text(peer))
         is_ready = self._timing is None or self._timing.may_ask(ctx.now, peer)
         if self._different is not None:
-            welcome = self._different.wants(ctx, peer, self._own.step, trains=self._phase is Phase.RUN)
+            welcome = self._different.wants(ctx, peer, trains=self._phase is Phase.RUN)
         return welcome and is_ready and ctx.is_trusted_partner(peer)
 
     def _on_swap(self, ctx: Context, sender: PeerId, swap: Swap) -> list[Effect]:
@@ -472,36 +472,22 @@ class Strategy:
         self, ctx: Context, exchange: Exchange, meeting: Meeting, event: inputs.Evaluated
     ) -> list[Effect]:
         """Move towards the mixture as far as its distance allows, whatever its loss is here."""
-        different, own, trains = self._different, self._own, self._phase is Phase.RUN
-        assert different is not None
-        scale = different.scale(
-            ctx, meeting, event, self._averaging.fragment_count(meeting.turn), trains=trains
-        )
+        assert self._different is not None
+        trains = self._phase is Phase.RUN
+        scale = self._different.scale(ctx, meeting, event, trains=trains)
         is_used = scale > 0
-        ctx.pacing.outcomes.on_judged(meeting.partner, own.step, (), is_used=is_used)
         fields = {"peer": short(meeting.partner), "loss": event.losses[-1]}
         effects: list[Effect] = [Note("averaged" if is_used else "refused", fields)]
-        if is_used:
-            if self._is_push_sum:
-                part, took = self._push_sum.accept_mass(meeting, scale * meeting.share)
-                scale = part / meeting.share
-                effects.append(took)
-            effects += self._averaging.move(meeting, scale)
-            if _different_data.gives_way(meeting):
-                self._averaging.age.offset += scale * (meeting.their_age - self._averaging.age.at(own.step))
-                effects += different.on_new_weights()
-            self._has_averaged = True
-            ctx.pacing.gauges.on_merged(meeting.fragments)
-            ctx.pacing.outcomes.on_merged()
-        effects += different.on_met(own.step, has_mixed=is_used)
-        # Weights that a newcomer has merely copied have nothing of its data in them.
-        is_common = is_used and trains and not _different_data.is_copy(meeting)
-        is_due = is_common and (own.is_due_in(ctx, self._config.report_s) or not ctx.scores.has_mixed)
-        if is_due:
-            further = scale * (_different_data.others_share(ctx) - meeting.share)
-            effects += self._averaging.evaluate_common("common", meeting, further)
-        else:
-            effects += own.report()  # partners keep step by the reports
+        if not trains and ctx.scores.has_mixed and ctx.still_trains(meeting.partner):
+            scale = 0.0  # or the partner's last steps would draw both to its data
+        if is_used and self._is_push_sum:
+            part, took = self._push_sum.accept_mass(meeting, scale * meeting.share)
+            scale = part / meeting.share
+            effects.append(took)
+        self._has_averaged |= is_used
+        ctx.pacing.outcomes.on_judged(meeting.partner, self._own.step, (), is_used=is_used)
+        effects += self._different.move(ctx, meeting, scale)
+        effects += self._different.score(ctx, meeting, scale if trains else 0.0, self._config.report_s)
         effects += self._end(ctx, exchange, succeeded=is_used)
         return [*effects, SetTimer("steps", 0.0)] if self._is_waiting else effects
 
@@ -566,6 +552,6 @@ class Strategy:
             return []
         if not self._ending.may_try(ctx) or self._turns.due <= 0:
             self._phase = PHASES[self._phase, "averaged often enough"]
-            is_common = self._different is not None and self._different.is_common(self._own.step)
+            is_common = self._different is not None and self._different.is_common
             return self._own.evaluate("common" if is_common else "own")
         return self._ask(ctx)

@@ -10,9 +10,11 @@ from p2ptrain.coordination.bookkeeping import copy_to
 from p2ptrain.coordination.contract import Context
 from p2ptrain.coordination.exchange_timer import usual_steps
 from p2ptrain.coordination.pair_exchange import Meeting
+from p2ptrain.coordination.progress import Progress
 from p2ptrain.protocol.effects import Effect
 from p2ptrain.protocol.inputs import Evaluated
 from p2ptrain.protocol.types import MIXED, OWN, PeerId, Seconds
+from p2ptrain.strategies.gossip.averaging import Averaging
 
 EXAMPLES = 2
 """A mixture is evaluated only to see that its loss is finite."""
@@ -33,12 +35,14 @@ class DifferentData:
     has_mixed: whether a partner's work has ever gone into the local weights.
     """
 
-    def __init__(self, step: int, *, has_mixed: bool) -> None:
+    def __init__(self, own: Progress, averaging: Averaging, *, has_mixed: bool) -> None:
+        self._own = own
+        self._averaging = averaging
         self.has_mixed = has_mixed
         self._clipping = Clipping()
         self._anchor = Anchor()
         self._own_length = 0.0
-        self._mixed_at = self._met_at = step
+        self._mixed_at = self._met_at = own.step
         self._waits_since: Seconds | None = None
 
     def on_new_weights(self) -> list[Effect]:
@@ -48,27 +52,26 @@ class DifferentData:
 
     # -- an exchange -----------------------------------------------------------------------------------
 
-    def wants(self, ctx: Context, peer: PeerId, step: int, *, trains: bool) -> bool:
+    def wants(self, ctx: Context, peer: PeerId, *, trains: bool) -> bool:
         """Return whether to ask a partner. One that has finished would undo this member's steps each time."""
         if not (self.has_mixed and ctx.has_finished(peer)):
             return True
-        return not trains and self.is_common(step)
+        return not trains and self.is_common
 
-    def is_common(self, step: int) -> bool:
-        """Return whether the local weights are still close to those of the others."""
-        return self.has_mixed and step - self._mixed_at <= RECENT * step
+    @property
+    def is_common(self) -> bool:
+        """Whether the local weights are still close to those of the others."""
+        return self.has_mixed and self._mixed_at >= (1 - RECENT) * self._own.step
 
     def ratio(self, ctx: Context, meeting: Meeting) -> float:
         """Return the partner's weight relative to this member's. The partner finds the inverse."""
         if gives_way(meeting):
             return GIVES_WAY
-        if _is_new_beside(meeting.their_age, meeting.age):
+        if is_copy(meeting):
             return 1 / GIVES_WAY
         return ctx.scores.weight(meeting.partner) / ctx.scores.weight(ctx.me)
 
-    def scale(
-        self, ctx: Context, meeting: Meeting, event: Evaluated, fragments: int, *, trains: bool
-    ) -> float:
+    def scale(self, ctx: Context, meeting: Meeting, event: Evaluated, *, trains: bool) -> float:
         """Return the share of the way to the mixture to go. `event` answers `Averaging.measure_way`."""
         if not math.isfinite(event.losses[-1]):
             return 0.0
@@ -76,7 +79,7 @@ class DifferentData:
         has_nothing_to_lose = not self.has_mixed and gives_way(meeting)
         if has_nothing_to_lose or members <= 2:
             return 1.0
-        length = math.sqrt(fragments) * event.distances[-1] / meeting.share
+        length = math.sqrt(self._averaging.fragment_count(meeting.turn)) * event.distances[-1] / meeting.share
         # The final exchanges get ever shorter, so they keep the limit of the last steps.
         if trains or not self._clipping:
             self._own_length = 2 * event.distances[1]  # to a partner that has gone as far the other way
@@ -86,24 +89,39 @@ class DifferentData:
         # A claim to more than half, by age or by size, must not carry this member further.
         return self._clipping.scale(length * max(1.0, 2 * meeting.share), members, self._own_length)
 
-    def on_met(self, step: int, *, has_mixed: bool) -> list[Effect]:
-        """Record an exchange, after its move."""
+    def move(self, ctx: Context, meeting: Meeting, scale: float) -> list[Effect]:
+        """End an exchange by going this share of the way to the mixture."""
+        step, age = self._own.step, self._averaging.age
         self._met_at = step
         self._waits_since = None
-        if not has_mixed:
+        if not scale:
             return []
         self.has_mixed = True
         self._mixed_at = step
-        return [copy_to("mixed", MIXED, OWN)]
+        ctx.pacing.gauges.on_merged(meeting.fragments)
+        ctx.pacing.outcomes.on_merged()
+        effects = self._averaging.move(meeting, scale)
+        if gives_way(meeting):
+            age.offset += scale * (meeting.their_age - age.at(step))
+            self._anchor.drop()
+        return [*effects, copy_to("mixed", MIXED, OWN)]
+
+    def score(self, ctx: Context, meeting: Meeting, scale: float, every_s: Seconds) -> list[Effect]:
+        """Evaluate the common model after a move, if that is due. Otherwise report, so partners keep step."""
+        # Weights that a newcomer has merely copied have nothing of its data in them.
+        is_common = scale > 0 and not is_copy(meeting)
+        if not (is_common and (self._own.is_due_in(ctx, every_s) or not ctx.scores.has_mixed)):
+            return self._own.report()
+        return self._averaging.evaluate_common("common", meeting, scale * (others_share(ctx) - meeting.share))
 
     # -- the steps in between --------------------------------------------------------------------------
 
-    def before_steps(self, ctx: Context, step: int) -> list[Effect]:
-        return self._anchor.pull(ctx, step) if self.has_mixed else []
+    def before_steps(self, ctx: Context) -> list[Effect]:
+        return self._anchor.pull(ctx, self._own.step) if self.has_mixed else []
 
-    def steps(self, ctx: Context, step: int, wanted: int, exchange_s: Seconds) -> int:
+    def steps(self, ctx: Context, wanted: int, exchange_s: Seconds) -> int:
         """Return how many of the `wanted` steps to take now; 0 to wait for an exchange."""
-        step_s = ctx.pacing.gauges.step_s
+        step, step_s = self._own.step, ctx.pacing.gauges.step_s
         if ctx.manifest.is_attached or not step_s or not any(map(ctx.is_working, ctx.partners())):
             self._waits_since = None
             return wanted
