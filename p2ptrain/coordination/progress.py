@@ -268,9 +268,13 @@ class Progress:
     def train_together(self, ctx: Context, steps: int, *, scales: bool = True) -> Train:
         """Like `train`, with the gain that averaging with peers allows."""
         gain, apart = ctx.pacing.gain_in(ctx, scales=scales), round(ctx.pacing.gauges.steps_apart or 0)
-        freezes = self._freezes_statistics(ctx)
+        is_usual_table = ctx.manifest.task == "table" and not ctx.manifest.task_config.get("lr")
         return msgspec.structs.replace(
-            self.train(ctx, steps), gain=gain, apart=apart, freezes_statistics=freezes
+            self.train(ctx, steps),
+            gain=gain,
+            apart=apart,
+            freezes_statistics=self._freezes_statistics(ctx),
+            is_proportional=is_usual_table and bool(ctx.scores.others),
         )
 
     def _freezes_statistics(self, ctx: Context) -> bool:

@@ -175,6 +175,7 @@ class Train(Effect, frozen=True, omit_defaults=True):
     is_late: whether peers' work arrives so late that the gain must not raise Muon's learning rate.
     skip: the position in the member's order of examples, less the examples that it has trained on.
     freezes_statistics: batch norm uses its running statistics, and leaves them as they are.
+    is_proportional: Adam's steps grow with the gradient. See `take_proportional_step`.
     """
 
     steps: int
@@ -188,6 +189,7 @@ class Train(Effect, frozen=True, omit_defaults=True):
     is_late: bool = False
     skip: int = 0
     freezes_statistics: bool = False
+    is_proportional: bool = False
 
 
 class Halt(Effect, frozen=True):

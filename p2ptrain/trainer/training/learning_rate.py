@@ -29,6 +29,9 @@ GROUP_WARM_UP_SHARE = 0.1
 STAGES = (0.5, 0.75)
 """Where the schedule `step` lowers the rate (He 2016, ResNets on CIFAR-10)."""
 
+_PROPORTIONAL_EPSILON, _PROPORTIONAL_RATE = 0.05, 10.0
+"""Adam at its default rate then treats small gradients as SGD with momentum does at 0.02 (measured)."""
+
 
 def take_step(
     optimizer: optim.Optimizer, rates: list[float | None], rate: float, gain: float, *, is_late: bool = False
@@ -151,3 +154,21 @@ def _decay_factor(schedule: str, final: float, progress: float) -> float:
             return float(final ** (passed / len(STAGES)))
         case _:
             return 1.0
+
+
+def take_proportional_step(
+    optimizer: optim.Adam, rates: list[float | None], rate: float, gain: float
+) -> None:
+    """Like `take_step`, with an epsilon above the usual gradient of a table's network.
+
+    Adam's steps are as long for a member that has nothing left to learn as for one whose rows are all wrong.
+    Their mean is then a vote, which a minority's classes lose.
+    """
+    usual = [group["eps"] for group in optimizer.param_groups]
+    for group in optimizer.param_groups:
+        group["eps"] = _PROPORTIONAL_EPSILON
+    try:
+        take_step(optimizer, rates, rate * _PROPORTIONAL_RATE, gain)
+    finally:
+        for group, epsilon in zip(optimizer.param_groups, usual, strict=True):
+            group["eps"] = epsilon

@@ -386,6 +386,8 @@ class Trainer:
         if self.request.members:
             return learning_rate.take_inner_step(self._optimizer, self._rates, rate)
         gain = self.request.gain or 1.0
+        if self.request.is_proportional and type(self._optimizer) is torch.optim.Adam:
+            return learning_rate.take_proportional_step(self._optimizer, self._rates, rate, gain)
         if self.vector.is_mostly_frozen:
             rate, gain = rate * min(gain, averaging_rule.TUNING_GAIN_MAX), 1.0
         with self._slow.added(gain if self.is_muon else 1.0, self.request.apart):
