@@ -14,7 +14,12 @@ from p2ptrain.cli.bench import SPEEDUP_AXIS
 from p2ptrain.cli.plots import draw_scaling
 
 DOCS = Path(__file__).parents[1] / "docs"
-PAGES = DOCS / "RESULTS.md", DOCS / "reference" / "MEASUREMENTS.md", DOCS / "reference" / "METHODS.md"
+PAGES = (
+    DOCS / "RESULTS.md",
+    DOCS / "reference" / "MEASUREMENTS.md",
+    DOCS / "reference" / "METHODS.md",
+    DOCS / "reference" / "FRIENDS.md",
+)
 
 
 def filled(page: str) -> str:

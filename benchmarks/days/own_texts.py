@@ -2,7 +2,7 @@
 
     python -m benchmarks.days.own_texts plays.txt manual.txt perl.txt licences.txt
 
-It is the scale model of `learning.py`, with the first text's tokeniser. Everybody takes as many steps.
+It is the scale model of `learning.py`, with the first text's tokeniser. All put as many steps into it.
 
 \b
 evenings  they come within three hours of each other, and have a server
