@@ -41,7 +41,19 @@ def test_each_parameter_gets_the_plain_gradient(gpt, precision, keeps_copies):
         trainer.trial_pass(batches, is_plain=is_plain)
         gradients.append([one.grad.clone() for one in trainer.net.parameters()])
     assert trainer.is_lean
-    assert 0 < _step_check.relative_errors(*gradients).max() < 0.03
+    errors = _step_check.relative_errors(*gradients)
+    assert 0 < errors.max() < 0.03
+    assert errors.median() < _step_check.LEAN.median / 3
+
+
+def test_the_gradients_of_many_micro_batches_are_summed_in_32_bits():
+    """In bf16, 256 + 1 is 256."""
+    layer = nn.Linear(1, 1, bias=False)
+    layer.weight.grad = torch.zeros(1, 1)
+    with _lean.LeanWeights(layer).applied(torch.bfloat16), torch.autocast("cpu", torch.bfloat16):
+        for _ in range(301):
+            layer(torch.ones(1, 1)).backward()
+    assert layer.weight.grad == 301
 
 
 @pytest.mark.filterwarnings("ignore")  # the libraries warn about each other
@@ -137,12 +149,29 @@ def tuned_on_gpu(gpt, **local):
     return one
 
 
-@pytest.mark.parametrize("dtype", _self_test.TOLERANCE)
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
 def test_rounding_alone_takes_under_half_of_the_tests_tolerance(dtype):
     cpu = torch.device("cpu")
     exact = _self_test.solve(cpu, torch.float32)
     for name, found in _self_test.solve(cpu, dtype).items():
         assert torch.dist(found, exact[name]) <= _self_test.TOLERANCE[dtype] / 2 * exact[name].norm(), name
+
+
+class Tf32Gpu(Gpu):
+    """Cuts the factors of a float32 product to 10 bits of mantissa."""
+
+    def launch(self, func, args, kwargs):
+        if func.overloadpacket.__name__ in ("mm", "bmm"):
+            args = [(one.contiguous().view(torch.int32) & -(1 << 13)).view(torch.float32) for one in args]
+        return super().launch(func, args, kwargs)
+
+
+def test_tf32_takes_under_half_of_the_tolerance_of_float32():
+    exact = _self_test.solve(torch.device("cpu"), torch.float32)
+    with plugged_in(Tf32Gpu()) as gpu:
+        found = {name: one.cpu() for name, one in _self_test.solve(gpu.device, torch.float32).items()}
+    errors = [torch.dist(found[name], one) / one.norm() for name, one in exact.items()]
+    assert 1e-4 < max(errors) < _self_test.TOLERANCE[torch.float32] / 2
 
 
 def test_a_gpu_that_is_wrong_in_16_bits_trains_in_32_and_one_that_is_always_wrong_does_not():
@@ -184,6 +213,37 @@ def test_compiled_layers_stay_only_if_they_agree(gpt, monkeypatch, factor):
         assert one.trainer.is_lean
         assert one.trainer.decoder.is_compiled == (factor == 1)
         assert ("off the plain step's" in activity.slowed.get("compiler", "")) == (factor == 2)
+
+
+@pytest.mark.parametrize(
+    ("way", "one_off", "all_off", "stays"),
+    [
+        ("lean", 0.05, 0.0, True),
+        ("lean", 0.2, 0.0, False),
+        ("lean", 0.0, 0.06, False),
+        ("compiler", 0.35, 0.05, True),
+        ("compiler", 1.0, 0.0, False),
+        ("compiler", 0.0, 0.25, False),
+    ],
+)
+def test_each_way_has_limits_for_the_worst_and_the_median(gpt, monkeypatch, way, one_off, all_off, stays):
+    monkeypatch.setattr(torch, "compile", lambda call, **_: lambda hidden, *_: call(hidden))
+    with plugged_in(Gpu()):
+        one = tuned_on_gpu(gpt, compile=way == "compiler")
+        trainer = one.trainer
+        trainer.decoder.is_compiled = way == "compiler"
+        trial_pass = trainer.trial_pass
+
+        def inexact(batches, *, is_plain):
+            loss = trial_pass(batches, is_plain=is_plain)
+            if not is_plain:
+                trainer.vector.gradient.mul_(1 + all_off)
+                next(trainer.net.parameters()).grad.mul_(1 + one_off)
+            return loss
+
+        monkeypatch.setattr(trainer, "trial_pass", inexact)
+        one.perform(Train(1))
+        assert (way not in activity.slowed) == stays
 
 
 def test_a_gpu_that_disagrees_with_itself_stops(gpt):

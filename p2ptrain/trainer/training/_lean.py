@@ -125,6 +125,10 @@ class LeanWeights:
         self.is_enabled = True
 
     @property
+    def has_biases(self) -> bool:
+        return any(layer.bias is not None for layer in self._linears)
+
+    @property
     def keeps_copies(self) -> bool:
         """The copies take 2 bytes a parameter. Without them, a matrix is cast whenever it is used."""
         return self._keeps_copies

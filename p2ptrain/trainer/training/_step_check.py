@@ -7,7 +7,7 @@ If even two plain passes disagree, the GPU is at fault and training stops.
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -22,9 +22,20 @@ from p2ptrain.trainer.training.trainer import Trainer
 SAMPLED = 2048
 """Values compared of each parameter's gradient. There is no room for a second gradient."""
 
-TOLERANCE = 0.3
-"""The relative error that each parameter's gradient may have. A missing micro-batch gives 0.5, and rounding
-in bf16 gave up to 0.02 with a trained `1m` and 0.18 with SmolLM2-135M (measured on a CPU)."""
+
+class Limits(NamedTuple):
+    """The relative errors that the worst and the median parameter's gradient may have."""
+
+    worst: float
+    median: float
+
+
+LEAN = Limits(worst=0.1, median=0.03)
+"""The lean step's forward pass rounds as the plain one does, so only the backward pass can differ."""
+
+COMPILED = Limits(worst=0.6, median=0.15)
+"""Compiled layers round less often. Float32 in place of bf16 moves one norm's gradient of SmolLM2-135M by
+0.28, and the median by 0.03 (measured on a CPU). A missing micro-batch moves the median by 0.5."""
 
 FLOOR = 0.25
 """Errors are relative to at least this share of the median gradient, as some are nothing but rounding."""
@@ -72,17 +83,23 @@ class StepCheck:
             return  # the weights have diverged, and a rollback will bring better ones to check with
         while self._is_new(parts):
             try:
-                failure = self._difference(sampled(is_plain=False), plain)
+                failure = self._difference(sampled(is_plain=False), plain, self._limits)
             except RuntimeError as error:  # includes all compiler errors
                 if is_out_of_memory(error):
                     raise
                 failure = first_line(error)
             if not failure:
                 self._passed.add(self._way(parts))
-            elif again := self._difference(sampled(is_plain=True), plain):
+            elif again := self._difference(sampled(is_plain=True), plain, COMPILED):  # in doubt, train on
                 raise faulty(f"in a second pass over the same examples, {again}")
             else:
                 self._fall_back(failure)
+
+    @property
+    def _limits(self) -> Limits:
+        """The lean step adds a bias after rounding the product, which is a change like the compiler's."""
+        trainer = self._trainer
+        return COMPILED if trainer.decoder.is_compiled or trainer.lean.has_biases else LEAN
 
     def _fall_back(self, failure: str) -> None:
         trainer = self._trainer
@@ -103,10 +120,10 @@ class StepCheck:
                 samples.append(entry.view(vector.gradient).flatten()[::stride].clone())
         return samples
 
-    def _difference(self, found: list[Tensor], plain: list[Tensor]) -> str:
+    def _difference(self, found: list[Tensor], plain: list[Tensor], limits: Limits) -> str:
         """Describe the largest difference; empty if rounding explains it."""
         errors = relative_errors(found, plain)
-        if (errors <= TOLERANCE).all():
+        if (errors <= limits.worst).all() and _median(errors) <= limits.median:
             return ""
         names = ["the loss", *(f"the gradient of {one.name}" for one in self._trainer.vector.spec.entries)]
         worst = int(errors.argmax())
@@ -117,5 +134,9 @@ def relative_errors(found: list[Tensor], plain: list[Tensor]) -> Tensor:
     """Return one error for each pair of samples; NaN if one is not finite."""
     distances = torch.stack([torch.dist(one, other) for one, other in zip(found, plain, strict=True)])
     lengths = torch.stack([torch.linalg.vector_norm(one) for one in plain])
-    median = lengths.sort().values[len(lengths) // 2]
+    median = _median(lengths)
     return distances / torch.maximum(lengths, FLOOR * median).clamp_min(torch.finfo(torch.float32).tiny)
+
+
+def _median(values: Tensor) -> Tensor:
+    return values.sort().values[len(values) // 2]
