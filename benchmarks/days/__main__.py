@@ -83,11 +83,15 @@ def main(cases: tuple[str, ...], changes: tuple[str, ...], seeds: str, events: b
                     file.write(line + "\n")
 
 
-def print_events(run: Run) -> None:
+def print_notes(run: Run) -> None:
     notes = [(at, host, note) for host in run.world.hosts.values() for at, note in host.notes]
     for at, host, note in sorted(notes, key=lambda one: one[0]):
         who = "server" if host is run.server else host.number
         click.echo(f"{at / HOUR:8.4f} h  {who}: {note.event} {note.fields}")
+
+
+def print_events(run: Run) -> None:
+    print_notes(run)
     for host in run.members:
         sent = f"{host.bytes_sent / 1e9:.1f} GB"
         click.echo(

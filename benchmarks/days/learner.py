@@ -208,7 +208,7 @@ class Learner:
         """Values that point against the drift are as bad as random ones, so a test can ruin the model."""
         batches = count(weights.marks) if rule.dot(weights.values, self._drift) > 0 else 0
         batches += self._model.done * bool(batches)
-        loss = min(RANDOM_LOSS, self._model.loss(batches) * (1 + self._damage(weights.values)))
+        loss = min(self._model.loss(batches) * (1 + self._damage(weights.values)), RANDOM_LOSS)  # keeps NaN
         return loss + float(self._rng.normal(0, LOSS_NOISE))
 
     def _damage(self, values: np.ndarray) -> float:

@@ -16,6 +16,7 @@ from p2ptrain.strategies.diloco._history.server import Server
 from p2ptrain.strategies.diloco._history.states import State
 from p2ptrain.strategies.diloco._messages import Record
 from p2ptrain.strategies.diloco._state.ancestry import Label
+from p2ptrain.strategies.diloco._state.health import Health
 
 POSITIONS_MAX = 4096
 
@@ -103,7 +104,7 @@ class HistoryChecks:
 
     def _check_may_train(self, host: Host, engine: Engine) -> None:
         own = engine.own
-        if own.state is State.RESTING and own.gpu.trains_apart:
+        if own.state is State.RESTING and own.member.health is Health.PROBATION:
             return
         if own.state in (State.OPENING, State.SEEKING, State.RESTING):
             self._fail(host, f"trains while it is {own.state.name.lower()}")

@@ -1,6 +1,7 @@
 """Holds simulated members to their daily budgets, as `daemon/resources` does. Days begin at time 0."""
 
 from p2ptrain.coordination.budget import DAY_S
+from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol.inputs import Metered
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.sim.host import Host
@@ -24,5 +25,6 @@ class Meters:
         budget = context.pacing.budget.per_day if context.membership.trains(host.peer) else 0
         meter = Metered(budget, max(0, budget - sent[day]), (day + 1) * DAY_S) if budget else Metered()
         self._transfers.is_blocked[host] = meter.is_spent
-        if meter.differs_from(context.board.meter) and not host.inbox:
+        is_listening = host.node.state is not State.LEFT and not host.inbox
+        if is_listening and meter.differs_from(context.board.meter):
             host.feed(meter)

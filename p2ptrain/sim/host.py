@@ -24,6 +24,7 @@ from p2ptrain.protocol.signed_envelope import (
 )
 from p2ptrain.protocol.spot_check import Vouch
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds, SwarmId
+from p2ptrain.sim._standstill import Standstill
 from p2ptrain.sim.faults import Faults, claim
 from p2ptrain.sim.likeness import enlarged
 from p2ptrain.sim.trainer import Learner, SimTrainer
@@ -70,6 +71,7 @@ class Environment(Protocol):
     """The part of `World` that hosts and collectives use."""
 
     now: Seconds
+    standstill: Standstill
     faults: Faults
     like: int
     budgeted: inputs.Budgeted | None
@@ -225,6 +227,7 @@ class Host:
             if not inbox:
                 break
             event = inbox.popleft()
+            world.standstill.count(world.now, event)
         self._feeding = False
 
     def _start_trainer(self) -> inputs.TrainerReady:

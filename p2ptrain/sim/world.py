@@ -24,6 +24,7 @@ from p2ptrain.protocol.signed_envelope import ENVELOPE_BYTES, MessageCodec, Stat
 from p2ptrain.protocol.spot_check import SpotCheck
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds
 from p2ptrain.sim._meters import Meters
+from p2ptrain.sim._standstill import Standstill
 from p2ptrain.sim.collectives import SimPipelines, SimRings
 from p2ptrain.sim.faults import RUBBISH_SHARE, Faults, poison_of
 from p2ptrain.sim.host import LOCAL_HANDLERS, Handlers, Host, Observer
@@ -53,6 +54,7 @@ class Timeline:
 
     def __init__(self) -> None:
         self.now: Seconds = 0.0
+        self.standstill = Standstill()
         self._order = count()
         self._events: list[Event] = []
 
@@ -65,6 +67,7 @@ class Timeline:
         events = self._events
         while events and events[0][0] <= until:
             self.now, _, action, arguments = heappop(events)
+            self.standstill.count(self.now, action)
             action(*arguments)
         self.now = until
 

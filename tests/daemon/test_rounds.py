@@ -88,7 +88,7 @@ def test_a_pair_that_880efb69_has_saved_goes_on_from_its_shared_weights(homes, t
 def test_a_faulty_gpu_stops_and_status_and_doctor_give_cause_and_remedy(home, monkeypatch, shorten):
     fault = home.home / "nan"
     monkeypatch.setenv("TEST_NAN_FILE", str(fault))
-    shorten("strategies.diloco._history.soundness.RETEST_MAX_S", 2.0)
+    shorten("strategies.diloco._recovery.RETEST_S", 2.0)
     home.found("--strategy", "diloco", "--steps", "100000")
     home.start()
     home.until(lambda status: status.node.step > 20 and status.node.loss, "it does not train")

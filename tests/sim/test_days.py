@@ -7,36 +7,13 @@ from msgspec.structs import replace
 
 from benchmarks.days import books, schedules
 from benchmarks.days.learner import STEP_TOKENS
-from benchmarks.days.run import Run, Settings
 from p2ptrain.protocol import effects, inputs
 from p2ptrain.sim._history_checks import engine_of
 from p2ptrain.strategies.diloco._history import status
 from tests.helpers import first_of
+from tests.sim.days import days, leader, requests, view
 
 PARAMETERS = 125e6
-
-
-def days(visits, **settings):
-    return Run(Settings(visits=visits, **settings))
-
-
-def view(host):
-    return host.node.view(host.world.now)
-
-
-def requests(host, kind):
-    """Return a list that collects a host's effects of one kind from now on."""
-    found = []
-    host.world.observers.append(
-        lambda one, _: one is host and found.extend(it for it in one.effects if isinstance(it, kind))
-    )
-    return found
-
-
-def leader(run):
-    engines = {host: engine_of(host) for host in run.world.hosts.values() if host.alive}
-    (found,) = [host for host, engine in engines.items() if engine and engine.own.leader.is_active]
-    return found
 
 
 @pytest.mark.parametrize("ending", schedules.ENDINGS)

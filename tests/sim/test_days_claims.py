@@ -13,7 +13,7 @@ from p2ptrain.sim.invariants import BrokenInvariantError
 from p2ptrain.strategies.diloco._history import limits
 from p2ptrain.strategies.diloco._messages import Bid, Position, Record, WorkClaim
 from p2ptrain.strategies.diloco._state.ancestry import Label
-from tests.sim.test_days import days, leader, view
+from tests.sim.days import alter, claim, days, leader, make_liar, overlooks_faults, view
 
 pytestmark = pytest.mark.byzantine
 
@@ -24,44 +24,12 @@ STRANGERS = "0:0-0.05,1..3:0.01-0.5"
 """The founder soon leaves."""
 
 
-def make_liar(host):
-    host.lies = True
-    host.world.faults = replace(host.world.faults, role="contributor")  # quietly
-    return host
-
-
-def alter(host, kind, change):
-    send = host.world.handlers[effects.Send]
-
-    def altered(one, effect):
-        if one is host and isinstance(effect.message, kind):
-            effect = replace(effect, message=replace(effect.message, **change(effect.message)))
-        send(one, effect)
-
-    make_liar(host).world.handlers[effects.Send] = altered
-
-
-def overlooks_faults(host):
-    """Until its next start, it neither leaves the rounds, goes back nor objects."""
-    recovery = host.node.strategy._run._recovery
-    recovery._examine = lambda: None
-    recovery._is_comparable = lambda loss, best: False
-    return host
-
-
 def honest(run):
     return [host for host in run.world.honest if host is not run.server]
 
 
 def shows_the_truth(host):
     return view(host).swarm_step == pytest.approx(books.count(host.learner.books.local), rel=0.05)
-
-
-def claim(host, work, parent=None, ended=0):
-    """Have a member pass its copy of the weights off as having this work, and stand by that."""
-    engine = engine_of(make_liar(host))
-    engine._offers.on_ruling = lambda *_: None
-    engine.own.branch_from(parent or engine.member.label, work, ended)
 
 
 @pytest.mark.parametrize(

@@ -11,8 +11,7 @@ from benchmarks.days.learner import STEP_TOKENS
 from p2ptrain.protocol import effects
 from tests.anything import edge_message
 from tests.helpers import first_of
-from tests.sim.test_days import days, view
-from tests.sim.test_days_claims import make_liar
+from tests.sim.days import days, make_liar, view
 
 CALM_H = 0.7
 SNAPSHOT_BYTES = 1.53

@@ -1,64 +1,31 @@
-"""Bad GPUs, outages and rollbacks, late in a run, when the loss hardly falls. See UNTRUSTED.md."""
+"""Bad GPUs, bad recipes and outages, late in a run, when the loss hardly falls. See DILOCO.md."""
 
 import pytest
 from msgspec.structs import replace
 
 from benchmarks.days import books, mishaps, schedules, troubled
-from benchmarks.days.learner import RUINED_AT
 from benchmarks.days.mishaps import Mishap
 from p2ptrain.protocol import effects
 from p2ptrain.sim._history_checks import engine_of
 from p2ptrain.sim.invariants import BrokenInvariantError
-from p2ptrain.strategies.diloco._messages import Appraisal, Objection, Ruling
-from p2ptrain.strategies.diloco._state.register import Register
+from p2ptrain.strategies.diloco._state.health import Health
 from p2ptrain.strategies.diloco._state.rises import BEARABLE
 from tests.helpers import first_of
-from tests.sim.test_days import days, requests, view
-from tests.sim.test_days_claims import claim, make_liar, overlooks_faults
-
-SETBACKS = "diverged", "found_spoilt", "rolled_back", "overruled", "gpu_stopped", "left_history"
-
-NEVER = "outage:server:99-100"
-"""Any mishap lets the weights be damaged."""
-
-
-def late(visits, mishaps=NEVER, **settings):
-    return days(visits, done=6e9, plan="alone", mishaps=mishaps, **settings)
-
-
-def count(host, event):
-    return host.note_counts.get(event, 0)
-
-
-def register(host):
-    return engine_of(host).member.register
-
-
-def recovery_of(host):
-    return host.node.strategy._run._recovery
-
-
-def damage(host):
-    return host.learner._damage(host.learner.own)
-
-
-def raise_loss(host, share):
-    host.learner.own[:] += RUINED_AT * share**0.5 * host.learner._harmful
-
-
-def spoil(host):
-    """Its steps ruin the weights within minutes, and it does not notice."""
-    overlooks_faults(host).learner.harm = 1.0
-
-
-def tell_server(run, host, message):
-    run.world.handlers[effects.Send](host, effects.Send(run.server.peer, message))
-
-
-def objection_to(host, loss=None):
-    label = engine_of(host).member.label
-    return Ruling(host.peer, False, 0, Objection(label.terms[-1].id, label.position.round, loss))
-
+from tests.sim.days import (
+    NEVER,
+    SETBACKS,
+    claim,
+    count,
+    damage,
+    days,
+    late,
+    overlooks_faults,
+    raise_loss,
+    register,
+    requests,
+    spoil,
+    view,
+)
 
 # -- unproven is not bad -------------------------------------------------------------------------------
 
@@ -72,7 +39,7 @@ def test_the_longer_branch_wins_after_an_outage_of_the_server(apart):
 
 @pytest.mark.parametrize("apart", first_of(["1", "1..2"], 1))
 def test_without_a_server_the_founders_shorter_branch_loses(apart):
-    run = late(f"0:0-0.1,{apart}:0.05-0.8,0:0.9-1.3,{apart}:1.05-1.3", "nan:0:99-100", server=0).finish()
+    run = late(f"0:0-0.1,{apart}:0.05-0.8,0:0.9-1.3,{apart}:1.05-1.3", server=0).finish()
     assert run.share(1) > 0.8
 
 
@@ -140,21 +107,69 @@ def test_weights_are_given_up_from_a_rise_of_five_percent(rise, is_spoilt):
 
 
 def test_a_lowered_learning_rate_recovers_also_across_a_restart():
-    run = late("0:0-0.3,0:0.32-0.8", "harm=1:0:0.2-0.25")
-    adopted = requests(run.members[0], effects.Adopt)
-    run.finish()
-    rates = [one.lr_scale for one in adopted]
-    assert (min(rates), rates[-1]) == (0.5, 1.0)
+    run = late("0:0-0.4,0:0.42-0.9").until(0.2)
+    host = run.members[0]
+    raise_loss(host, 0.2)
+    run.until(0.45)
+    assert "the learning rate is 0.5 times the swarm's" in host.node.warnings()[0]
+    adopted = requests(host, effects.Adopt)
+    run.until(0.85)
+    assert (adopted[-1].lr_scale, host.node.warnings()) == (1.0, ())
+
+
+@pytest.mark.parametrize(("second_h", "probations"), [(0.2, 1), (0.8, 0)], ids=["soon", "forgiven"])
+def test_a_second_spike_needs_a_probation_only_soon_after_the_first(second_h, probations):
+    run = late("0:0-1.1", server=0)
+    host = run.members[0]
+    for hours in (0.1, second_h):
+        run.until(hours)
+        raise_loss(host, 1.0)
+    run.until(second_h + 0.2)
+    assert (count(host, "diverged"), count(host, "probation_ended")) == (2, probations)
 
 
 @pytest.mark.parametrize("server", [100, 0])
-def test_a_gpu_whose_steps_keep_spoiling_the_weights_stops_with_good_ones(server):
+def test_a_lone_member_whose_steps_keep_doing_harm_stays_apart_but_its_gpu_is_not_blamed(server):
     run = late("0:0-0.9", "harm=1:0:0.3-9", server=server).until(0.3)
     host = run.members[0]
-    assert run.world.run_until(lambda: count(host, "gpu_stopped"), 0.6 * 3600)
+    assert run.world.run_until(lambda: count(host, "trial_failed") == 2, 0.8 * 3600)
     run.world.run(run.world.now + 10)
-    assert "keep spoiling good weights" in host.node.warnings()[0]
+    assert "not reaching the model" in host.node.warnings()[0]
+    assert count(host, "gpu_stopped") == 0
     assert damage(host) < 0.05
+
+
+def test_if_all_rise_together_they_lower_their_rates_and_no_gpu_is_blamed():
+    """The steps do harm at an eighth of the swarm's learning rate or more, so two probations fail."""
+    run = late("0..2:0-1").until(0.1)
+
+    def follow_the_rate(host, _):
+        for effect in host.effects:
+            if isinstance(effect, effects.Adopt) and effect.tag == "rate":
+                host.learner.harm = 0.5 * (effect.lr_scale >= 1 / 8)
+
+    run.world.observers.append(follow_the_rate)
+    for host in run.members:
+        host.learner.harm = 0.5
+    run.until(0.9)
+    assert all(count(host, "trial_failed") and not count(host, "gpu_stopped") for host in run.members)
+    assert "the founder has set it too high" in " ".join(run.members[0].node.warnings())
+
+
+def test_steps_that_are_never_finite_stop_a_gpu_that_evaluates_well():
+    run = late("0:0-0.5", "harm=nan:0:0.1-9", server=0).until(0.3)
+    assert "not finite, even at the lowest learning rate" in run.members[0].node.warnings()[0]
+
+
+def test_a_rise_that_a_lower_rate_heals_is_no_setback():
+    run = late("0:0-0.05,1:0.01-0.5").until(0.1)
+    host = run.members[1]
+    raise_loss(host, 0.1)
+    assert run.world.run_until(lambda: count(host, "probation_began"), 0.2 * 3600)
+    host.learner.own[:] -= host.learner.own @ host.learner._harmful * host.learner._harmful
+    run.finish()
+    assert not any(count(one, event) for one in (host, run.server) for event in SETBACKS)
+    assert run.share(1) > 0.9
 
 
 @pytest.mark.parametrize("others", first_of(["1", "1..3"], 1))
@@ -173,16 +188,6 @@ def test_a_slow_fault_stays_out_of_the_shared_weights_so_nothing_is_rolled_back(
     assert run.share(0) > 0.93
 
 
-def test_probation_goes_by_the_lowest_loss_though_the_best_weights_are_older():
-    run = late("0:0-0.05,1:0.01-1").until(0.2)
-    host = run.members[1]
-    keep = recovery_of(host)._own.keep
-    keep.reached *= 1.02
-    keep.propose = lambda *_: []
-    raise_loss(host, 0.032)
-    assert count(run.until(0.25).members[1], "probation_began") == 1
-
-
 def test_a_high_but_steady_loss_costs_one_probation_and_a_lone_member_no_work():
     run = late("0:0-0.05,1:0.01-1").until(0.2)
     host = run.members[1]
@@ -194,26 +199,25 @@ def test_a_high_but_steady_loss_costs_one_probation_and_a_lone_member_no_work():
     assert run.finish().share(1) > 0.95
 
 
+def test_members_that_pass_a_probation_together_go_on_with_one_history():
+    run = days("0..2:0-0.4", done=6e9, mishaps=NEVER).until(0.15)
+    downloads = [count(host, "caught_up") for host in run.world.hosts.values()]
+    for host in run.members:
+        raise_loss(host, 0.04)
+    run.until(0.35)
+    assert all(count(host, "probation_ended") for host in run.members)
+    assert downloads == [count(host, "caught_up") for host in run.world.hosts.values()]
+    assert len(engine_of(run.server).record.members) == 3
+
+
 def test_a_fault_that_passes_during_a_probation_does_not_reach_the_shared_weights():
-    run = late("0:0-0.05,1:0.01-0.9", "harm=0.08:1:0.1-9").until(0.1)
+    run = late("0:0-0.05,1:0.01-0.9", "harm=0.25:1:0.1-9").until(0.1)
     host = run.members[1]
     assert run.world.run_until(lambda: damage(host) > 0.04, 3600)
     host.learner.harm = 0.0
     run.finish()
-    assert (count(host, "probation_ended"), count(host, "diverged")) == (1, 0)
+    assert (count(host, "probation_ended"), count(host, "gpu_stopped")) == (1, 0)
     assert run.server.learner.shared_damage() < 0.02
-
-
-def test_a_fault_that_passes_during_a_trial_does_not_reach_the_shared_weights():
-    run = late("0:0-0.05,1:0.01-0.5").until(0.1)
-    host = run.members[1]
-    gpu, recovery = engine_of(host).own.gpu, recovery_of(host)
-    recovery.setbacks = replace(recovery.setbacks, trial_steps=100)
-    gpu.stop("a test", recovery._begin_trial, wait_s=0.0)
-    raise_loss(run.until(0.11).members[1], 0.018)
-    run.finish()
-    assert (count(host, "gpu_passed"), count(host, "trial_failed")) == (1, 0)
-    assert run.server.learner.shared_damage() < 0.001
 
 
 def test_a_member_that_comes_to_a_high_loss_is_not_put_on_probation():
@@ -227,61 +231,58 @@ def test_a_member_that_comes_to_a_high_loss_is_not_put_on_probation():
 def test_a_model_that_overfits_stays_in_the_rounds():
     run = late("0:0-0.05,1:0.01-0.6").until(0.1)
     learner = run.members[1].learner
-    train = learner._train
-    learner._train = lambda *arguments: replace(train(*arguments), loss=2.0)
+    perform = learner.perform
+
+    def overfitting(effect):
+        reply = perform(effect)
+        if isinstance(effect, effects.Evaluate) and effect.split is effects.Split.TRAINING:
+            return replace(reply, losses=tuple(6 - loss for loss in reply.losses))
+        return reply
+
+    learner.perform = overfitting
     learner.harm = 0.1
     run.until(0.6)
     assert damage(run.members[1]) > 0.05
     assert count(run.members[1], "probation_began") == 0
 
 
-@pytest.mark.parametrize("test", ["probation", "trial"])
-def test_a_run_ends_while_its_only_member_is_being_tested(test):
+@pytest.mark.parametrize("harm", [0.0, 1.0], ids=["passes", "fails"])
+def test_a_run_ends_while_its_only_member_is_on_probation(harm):
     run = late("0:0-0.02,1:0.01-1", tokens=6e9 + 400 * 32_768).until(0.02)
     host = run.members[1]
     assert run.world.run_until(lambda: view(host).swarm_step > 6e9 / 32_768 + 330, 3600)
-    gpu, recovery = engine_of(host).own.gpu, recovery_of(host)
-    if test == "probation":
-        raise_loss(host, 0.032)
-    else:
-        recovery.setbacks = replace(recovery.setbacks, trial_steps=4000)
-        gpu.stop("a test", recovery._begin_trial, wait_s=0.0)
-    assert run.world.run_until(lambda: gpu.trains_apart, run.world.now + 60)
-    assert run.world.run_until(lambda: count(host, "finished"), run.world.now + 600)
+    raise_loss(host, 0.032)
+    host.learner.harm = harm
+    assert run.world.run_until(lambda: engine_of(host).member.health is Health.PROBATION, run.world.now + 60)
+    run.world.run(run.world.now + 120)
+    host.learner.harm = 0.0
+    assert run.world.run_until(lambda: count(host, "finished"), run.world.now + (1200 if harm else 600))
 
 
-def test_a_member_that_only_confirms_an_objection_is_not_stopped():
-    run = late("0:0-0.4,1..2:0.02-0.4").until(0.2)
+def test_members_that_find_the_shared_weights_spoilt_have_them_rolled_back_and_none_is_stopped():
+    run = late("0:0-0.05,1..3:0.01-0.7", parameters=20e6).until(0.2)
     for host in run.members[1:]:
-        recovery_of(host)._own.keep.reached /= 1.042  # so the shared weights seem to have risen by that
-        raise_loss(host, 0.02)
-    recovery_of(run.members[1])._examine()
-    run.until(0.22)
-    assert [count(host, "diverged") for host in run.members[1:]] == [1, 1]
-    assert count(run.members[2], "gpu_stopped") == 0
-
-
-def test_a_trial_goes_on_while_the_loss_climbs_so_a_slow_fault_fails_a_short_one():
-    run = late("0:0-1,1:0.02-1", "harm=1:1:0.1-9")
-    host = run.members[1]
-    assert run.world.run_until(lambda: count(host, "gpu_stopped"), 3600)
-    recovery = recovery_of(host)
-    recovery.setbacks = replace(recovery.setbacks, trial_steps=100)
-    host.learner.harm = 0.3  # 100 steps add 1 %
-    run.until(0.6)
-    assert (count(host, "trial_failed") > 0, count(host, "gpu_passed")) == (True, 0)
+        raise_loss(overlooks_faults(host), 0.1)
+    assert run.until(0.35).server.learner.shared_damage() > 0.07
+    for host in run.members[1:]:
+        host.crash()
+        host.start()
+    run.finish()
+    assert count(run.server, "rolled_back") == 1
+    assert run.server.learner.shared_damage() < 0.001
+    assert not any(count(host, "gpu_stopped") for host in run.members)
 
 
 def test_a_gpu_that_has_stopped_is_tried_outside_the_rounds_also_after_a_restart():
-    run = late("0:0-0.9,1:0.02-0.35,1:0.37-0.9", "harm=1:1:0.1-0.55").until(0.25)
+    run = late("0:0-1.2,1:0.02-0.5,1:0.52-1.2", "harm=1:1:0.1-0.75").until(0.48)
     host = run.members[1]
     assert count(host, "gpu_stopped") == 1
     before_the_stop = run.tainted
-    run.until(0.55)
+    run.until(0.75)
     assert (count(host, "trial_failed") >= 2, count(host, "gpu_passed")) == (True, 0)
     assert "keep spoiling good weights" in host.node.warnings()[0]
-    run.until(0.85)
-    assert (count(host, "gpu_passed"), host.node.warnings()) == (1, ())
+    run.until(1.15)
+    assert (count(host, "gpu_passed"), engine_of(host).member.fault) == (1, "")
     assert host.peer in engine_of(run.server).record.members
     assert books.count(run.model, run.tainted & ~before_the_stop) == count(run.server, "rolled_back") == 0
 
@@ -299,6 +300,7 @@ def test_the_next_member_repairs_what_a_lone_gpu_has_spoilt(next_member):
     run.finish()
     assert run.server.learner.shared_damage() < 0.001
     assert run.share(next_member) > 0.7
+    assert count(run.members[next_member], "diverged") == 0, "its own steps were not the cause"
     assert run.share(1) > 0.5, "what it trained until the last snapshot stays"
     assert run.shown == pytest.approx(run.tokens, abs=20 * 32_768)
 
@@ -320,104 +322,11 @@ def test_an_empty_server_that_was_handed_spoilt_weights_takes_a_members_instead(
 
 
 def test_without_a_server_the_holder_of_spoilt_weights_finds_that_out_for_itself():
-    run = late("0:0-0.1,1..2:0.05-0.2,1:0.3-1.1,2:0.7-1.1", "nan:0:99-100", server=0).until(0.4)
+    run = late("0:0-0.1,1..2:0.05-0.2,1:0.3-1.1,2:0.7-1.1", server=0).until(0.4)
     spoil(run.members[1])
     run.until(0.6).members[1].learner.harm = 0.0
     run.finish()
     assert max(map(damage, run.members[1:])) < 0.001
-
-
-# -- what an untrusted member can do with that ---------------------------------------------------------
-
-
-@pytest.mark.byzantine
-def test_one_objector_among_three_rolls_nothing_back():
-    run = late("0:0-0.05,1..3:0.01-0.4").until(0.3)
-    tell_server(run, make_liar(run.members[3]), objection_to(run.server))
-    assert count(run.until(0.35).server, "rolled_back") == 0
-
-
-@pytest.mark.byzantine
-@pytest.mark.parametrize(("tokens", "rollbacks"), [(10e9, 1), (6.03e9, 0)], ids=["running", "finished"])
-def test_a_lone_liar_cannot_roll_back_a_finished_run(tokens, rollbacks):
-    run = late("0:0-0.6,1:0.65-0.8", tokens=tokens).until(0.7)
-    assert engine_of(run.server).member.has_ended == (not rollbacks)
-    tell_server(run, make_liar(run.members[1]), objection_to(run.server))
-    assert count(run.until(0.72).server, "rolled_back") == rollbacks
-
-
-@pytest.mark.byzantine
-def test_a_lone_liar_cannot_go_behind_a_snapshot_that_the_founder_has_measured():
-    run = late("0:0-0.7,1:0.75-1.2").until(0.9)
-    liar, vouched = (
-        make_liar(run.members[1]),
-        [one for one in register(run.server).kept if one.is_vouched_for],
-    )
-    for _ in range(12):
-        run.world.run(run.world.now + 60)
-        for kept in register(run.server).kept:
-            tell_server(run, liar, Appraisal(kept.digest, 9.0))
-        tell_server(run, liar, objection_to(run.server))
-    assert count(run.server, "rolled_back") > 8
-    assert engine_of(run.server).member.standing >= vouched[-1].work
-    assert register(run.server).find(vouched[-1].digest).loss == vouched[-1].loss
-
-
-@pytest.mark.byzantine
-def test_a_false_objection_costs_a_member_without_a_server_no_work():
-    run = late("0:0-0.1,1..2:0.05-0.2,1:0.3-0.8,2:0.6-0.8", "nan:0:99-100", server=0).until(0.61)
-    liar, victim = make_liar(run.members[2]), run.members[1]
-    run.world.handlers[effects.Send](liar, effects.Send(victim.peer, objection_to(victim)))
-    assert run.finish().share(1) > 0.85
-
-
-# -- the founder's snapshots ---------------------------------------------------------------------------
-
-
-def order(run, number, kept):
-    for host in run.world.hosts.values():
-        host.settings[0] = replace(host.settings[0], restore=(number, kept.digest))
-        host.feed(host.settings[0])
-
-
-@pytest.mark.parametrize("server", first_of([0, 100], 1))
-def test_the_founder_restores_an_early_snapshot_and_can_undo_that(server):
-    """The loss is much higher there, and member 2 is away with better weights."""
-    run = days("0..1:0-1.9,2:0.6-1.15,2:1.35-1.9", plan="alone", server=server).until(1.2)
-    keeper = run.server or run.members[0]
-    early = next(one for one in register(keeper).kept if one.work > 100 * 32)
-    before = engine_of(keeper).member.standing
-    order(run, 1, early)
-    run.until(1.55)
-    assert len({engine_of(host).record.term for host in run.members}) == 1
-    assert early.work < engine_of(keeper).member.standing < early.work + 0.35 * 3 * 2000 * 32
-    assert [count(host, "found_spoilt") + count(host, "diverged") for host in run.members] == [0, 0, 0]
-    order(run, 2, max((one for one in register(keeper).kept if one.is_abandoned), key=lambda one: one.work))
-    run.until(1.85)
-    assert min(engine_of(host).member.standing for host in run.members) > before
-    assert count(keeper, "rolled_back") == 2
-
-
-def test_an_overtaken_register_does_not_hide_a_rollback_but_a_restored_keeper_is_heard():
-    run = late("0:0-0.05,1:0.01-0.3").until(0.1)
-    host = run.members[1]
-    keeper = engine_of(host)._keeper
-    older = Register(run.server.peer)
-    keeper.on_register(run.server.peer, replace(older, count=1))
-    keeper.on_register(run.server.peer, older)
-    assert register(host).count == 1
-    run.until(0.12)
-    keeper.on_register(run.server.peer, older)
-    assert register(host).count == 0
-
-
-def test_a_founder_that_trains_alone_keeps_snapshots_across_a_restart():
-    run = late("0:0-1.2,0:1.25-1.3", "nan:0:99-100", server=0).until(1.28)
-    founder = run.members[0]
-    assert [one.loss for one in register(founder).kept] == [pytest.approx(3.157, abs=0.01)] * 2
-    assert all(
-        piece.blob in founder.learner.pieces for one in register(founder).kept for piece in one.offer.parts
-    )
 
 
 # -- trouble is visible --------------------------------------------------------------------------------

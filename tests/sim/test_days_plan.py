@@ -16,7 +16,7 @@ from p2ptrain.protocol._schedule import redirected
 from p2ptrain.strategies.diloco._history import status
 from p2ptrain.strategies.diloco._messages import Record
 from p2ptrain.tasks.models.gpt import SCALE_SIZE
-from tests.sim.test_days import days, requests, view
+from tests.sim.days import days, requests, view
 
 
 def group(visits, **settings):

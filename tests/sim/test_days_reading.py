@@ -14,6 +14,8 @@ from p2ptrain.strategies.diloco._history.reading import DataRead, next_stretch
 from p2ptrain.strategies.diloco._rounds import ranges
 from p2ptrain.tasks._data.batches.order import ShardOrder
 from p2ptrain.trainer.seeds import start_of
+from tests.sim.days import order as order_restore
+from tests.sim.days import register, standing
 
 COUNTS = [200] * 336
 EXAMPLES = sum(COUNTS)
@@ -74,6 +76,15 @@ def test_a_claim_to_have_read_far_more_than_the_work_is_ignored():
     before = reading.read
     reading.on_message(run.members[1].peer, DataRead(((0, 2**50),), is_reply=False))
     assert reading.read == before != ()
+
+
+def test_members_still_learn_what_the_others_have_read_after_a_restore():
+    run = ReadingRun("0:0-1,1:0.05-1", passes=4, step_s=(0.5,)).until(0.4)
+    read = ranges.size(engine_of(run.server)._reading.read)
+    order_restore(run, 1, register(run.server).kept[0])
+    run.until(0.44)
+    assert standing(run.server) < read / 4
+    assert ranges.size(engine_of(run.server)._reading.read) > read
 
 
 @pytest.mark.parametrize("seed", range(20))

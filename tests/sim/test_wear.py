@@ -4,7 +4,7 @@ import pytest
 
 from p2ptrain.node._checkpoints import SAVE_NOW
 from p2ptrain.protocol import effects
-from tests.sim.test_days import days, requests
+from tests.sim.days import days, requests
 
 SETTLED = 1e9
 """Tokens. Before that the loss falls so fast that best weights are also kept for each gain of 5 %."""

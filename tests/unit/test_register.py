@@ -64,5 +64,24 @@ def test_a_trusted_members_loss_overrules_strangers():
     assert replace(one, reports=tuple(each for each in one.reports if not each.is_trusted)).loss == 9.0
 
 
+def test_one_low_report_among_strangers_does_not_count():
+    assert kept(1, 3.0).with_report(Report(PeerId(b"1" * 32), 0.1, False)).loss == 3.0
+
+
+def test_a_strangers_low_loss_does_not_beat_a_later_snapshot_of_a_trusted_member():
+    register = holding([kept(1, 0.1), kept(2, 3.0, is_trusted=True)])
+    assert register.best().work == register.last_good().work == 2
+
+
+def test_strangers_push_out_neither_the_best_nor_the_latest_that_a_trusted_member_has_measured():
+    trusted = [kept(1, 3.0, is_trusted=True), kept(2, 3.2, is_trusted=True)]
+    register = holding([*trusted, *(kept(number, 0.1) for number in range(3, 300))], room_bytes=SIZE)
+    assert ([one.work for one in register.kept], register.vouched_work) == ([1, 2, 299], 2)
+
+
+def test_a_trusted_member_does_not_vouch_for_weights_that_it_has_found_ruined():
+    assert holding([kept(1, 3.0, is_trusted=True), kept(2, 9.0, is_trusted=True)]).vouched_work == 1
+
+
 def test_a_damaged_file_reads_as_an_empty_register():
     assert Register.decode(holding([kept(1)]).encode()[:-9]) == Register()

@@ -47,8 +47,8 @@ class LossWatch:
 
 
 class FirstRecovery:
-    is_examining = False
-    is_on_trial = False
+    is_measuring = False
+    is_on_probation = False
     setbacks = None
 
     def __init__(self, own: Progress, rounds: FirstRounds, first_loss: float | None) -> None:
@@ -63,8 +63,8 @@ class FirstRecovery:
     def on_evaluated(self, event: Evaluated) -> None:
         self._has_failed = not math.isfinite(event.losses[0])
 
-    def on_steps_done(self) -> None:
-        """It has no test that needs steps."""
+    def go_on(self) -> None:
+        """It waits for no measurement."""
 
     def on_trained(self, event: Trained, steps: int) -> list[Effect]:
         """Return the way back to good weights, if these steps show that it is needed."""

@@ -1,59 +1,75 @@
-"""Watches the training loss, which is free but noisy, and says when a rise calls for an evaluation."""
+"""Watches a member's losses, and says when a rise is worth looking into. It blames nobody."""
 
 import math
 
+from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.rate_limit import TokenBucket
 from p2ptrain.protocol.types import Seconds
-from p2ptrain.strategies.diloco._state.rises import DOUBTFUL, NOTICEABLE, raised
+from p2ptrain.strategies.diloco._state.rises import DOUBTFUL, Measured, has_rate_risen, has_risen, raised
 
 SMOOTHED_STEPS = 16
 
 TIME_SHARE = 0.02
-"""At most this share of the time goes to such evaluations, in case the training loss is only noisy."""
-
 AT_ONCE = 6
-"""So many may follow each other at once, because a fault takes several to track down."""
+"""Evaluations that the training loss calls for take at most this share of the time, after the first few."""
+
+QUIET_STEPS = 2000
+"""A loss that has been looked into is accepted for this long, which bounds what false alarms can cost."""
 
 
-class Alarm:
-    """loss: the smoothed training loss; NaN until there is one."""
+class TrainingAlarm:
+    """The training loss is free but noisy, so its rise only calls for an evaluation."""
 
     def __init__(self) -> None:
-        self.loss = math.nan
-        self._usual = math.inf
-        self._rise = DOUBTFUL
+        self._smoothed = math.nan
+        self._usual = math.nan
         self._evaluations = TokenBucket(0.0, AT_ONCE)
-        self._awaits_evaluation = False
 
-    def follow(self, loss: float, steps: int) -> bool:
-        """Take in the mean loss of some steps, and return whether it has risen since it was accepted."""
-        share = 1.0 if math.isnan(self.loss) else min(1.0, steps / SMOOTHED_STEPS)
-        self.loss = loss if share == 1 else self.loss + share * (loss - self.loss)
-        if math.isinf(self._usual):
-            self._usual = self.loss
-        return self.loss > raised(self._usual, self._rise)
-
-    def take_evaluation(self, now: Seconds) -> bool:
-        """Return whether there is time for an evaluation, and count it."""
-        if self._awaits_evaluation:
-            return False
-        self._awaits_evaluation = self._evaluations.take(now)
-        return self._awaits_evaluation
+    def rings(self, loss: float, steps: int, now: Seconds) -> bool:
+        """Take in the mean loss of some steps, and return whether to evaluate."""
+        if math.isnan(self._smoothed):
+            self._smoothed = self._usual = loss
+        self._smoothed += min(1.0, steps / SMOOTHED_STEPS) * (loss - self._smoothed)
+        self._usual = min(self._usual, self._smoothed)
+        if self._smoothed > raised(self._usual, DOUBTFUL / 2) and self._evaluations.take(now):
+            self._usual = self._smoothed
+            return True
+        return False
 
     def on_evaluated(self, seconds: Seconds) -> None:
-        self._awaits_evaluation = False
+        self._usual = self._smoothed
         self._evaluations.per_s = TIME_SHARE / max(seconds, 1e-3)
 
-    def accept(self, room: float = DOUBTFUL) -> None:
-        """Ring again once the loss is higher than now by the share `room`, or by a doubtful one."""
-        self._rise = min(max(NOTICEABLE, room), DOUBTFUL)
-        if math.isfinite(self.loss):
-            self._usual = self.loss
 
-    def smooth_anew(self) -> None:
-        """The next steps are on other weights, but a higher loss on those still counts as a rise."""
-        self.loss = math.nan
+class ValidationAlarm:
+    """Compares the local weights' validation loss with its lowest, and with that of the best weights."""
 
-    def forget(self) -> None:
-        self.loss = math.nan
-        self._usual = math.inf
+    def __init__(self, manifest: Manifest) -> None:
+        self._manifest = manifest
+        self._lowest: Measured | None = None
+        self._accepted: Measured | None = None
+        self._accepted_until = 0
+
+    def rings(self, found: Measured, best: Measured | None, step: int) -> bool:
+        manifest = self._manifest
+        if self._accepted is not None and step < self._accepted_until:
+            return has_risen(manifest, found, self._accepted, DOUBTFUL)
+        lowest = self._lowest
+        if lowest is None or found.loss < lowest.loss or has_rate_risen(manifest, lowest.work, found.work):
+            lowest = self._lowest = found
+        is_spoilt = best is not None and has_risen(manifest, found, best)
+        return is_spoilt or has_risen(manifest, found, lowest, DOUBTFUL)
+
+    def has_seen_lower(self, found: Measured) -> bool:
+        """Return whether the loss has risen while this member trained, and not before it came."""
+        earlier = self._lowest or self._accepted
+        return earlier is not None and has_risen(self._manifest, found, earlier, DOUBTFUL)
+
+    def accept(self, found: Measured, step: int) -> None:
+        """Ring only at a further rise for a while."""
+        self._accepted = found if math.isfinite(found.loss) else None
+        self._accepted_until = step + QUIET_STEPS
+        self.forget_lowest()
+
+    def forget_lowest(self) -> None:
+        self._lowest = None

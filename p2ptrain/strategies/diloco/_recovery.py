@@ -1,305 +1,352 @@
-"""Notices that a member's own training has gone wrong, finds out why, and goes back to good weights.
+"""Finds out why a member's loss has risen, and goes back to good weights if training does not heal it.
 
-A rise of the training loss calls for an evaluation (`_alarm.py`). If the validation loss climbs, the member
-trains apart (`_probation.py`). If the local weights are spoilt, it *examines* them beside the shared weights
-and its best ones:
+No threshold can tell a fault from a learning rate at work, but a few steps at a lower rate can. The member
+takes them on *probation*, outside the rounds. `_state/health.py` has the states.
 
-    the best weights have another loss than before    the GPU is faulty: stop, and judge nobody
-    the shared weights have an unbearable loss too    roll back, and object to their history
-    only the local weights are spoilt                 go back to the shared ones
+    it finds                                       it does
+    the best weights have another loss than before stop, and judge nobody
+    only the validation loss is higher             train on: the model overfits
+    the loss falls, or is steady and not spoilt    train on
+    it climbs, or only its own weights are spoilt  drop its steps, halve its learning rate, and try again
+    the shared weights are spoilt too              return to the rounds, evaluate them again, and object
 
-It also examines them when another member objects to them, and agrees if it finds the same.
-Each of the last two halves the learning rate, which later recovers. The third in a row stops the member,
-until it passes a trial (`_trial.py`). In rounds with others, whose work its failures cost, the second does.
-On probation the first does, since only its own steps can be the cause.
+A ruined loss needs no probation. Failing one blames the GPU only on the evidence of `_fault`.
 """
 
 import math
-from collections import deque
-from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 
-from msgspec import Struct
 from msgspec.structs import replace
 
-from p2ptrain.coordination.progress import Progress
-from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Note, OptimizerState
-from p2ptrain.protocol.inputs import Combined, Evaluated, Trained
+from p2ptrain.coordination._decline import is_ruined
+from p2ptrain.coordination.progress import LR_SCALE_MIN, Progress
+from p2ptrain.protocol.effects import Adopt, Effect, Note, OptimizerState
+from p2ptrain.protocol.inputs import Evaluated, Trained
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.shared_effects import ReadShared
-from p2ptrain.protocol.types import OWN, SNAPSHOT, Seconds
-from p2ptrain.strategies.diloco import _trial
-from p2ptrain.strategies.diloco._alarm import Alarm
+from p2ptrain.protocol.types import OWN, PeerId, Seconds
+from p2ptrain.strategies.diloco._alarm import TrainingAlarm, ValidationAlarm
+from p2ptrain.strategies.diloco._backoff import Backoff, Setbacks
 from p2ptrain.strategies.diloco._evaluation import Evaluation
 from p2ptrain.strategies.diloco._history.engine import Engine
-from p2ptrain.strategies.diloco._history.soundness import MISCOMPUTES, Measured, falls_smoothly, is_spoilt
-from p2ptrain.strategies.diloco._probation import Probation
-from p2ptrain.strategies.diloco._state.rises import BEARABLE, DOUBTFUL, SPOILT, raised
+from p2ptrain.strategies.diloco._history.losses import Loss, Losses, is_repeated, measure
+from p2ptrain.strategies.diloco._state.health import DIFFERS, MISCOMPUTES, NOT_FINITE, Health
+from p2ptrain.strategies.diloco._state.register import Kept
+from p2ptrain.strategies.diloco._state.rises import NOTICEABLE, Measured, has_risen, raised
 
-OBJECTIONS_APART_S: Seconds = 300.0
-"""Other members' objections lead to at most one examination in this time."""
+PROBATION_RATE = 0.25
+PROBATION_STEPS = 100
+"""Sound steps heal most of a rise in a quarter of these (`benchmarks/prototype/healing.py`)."""
 
-FAILURES_MAX = 3
-FAILURES_IN_COMPANY_MAX = 2
-
-RECOVERY_STEPS = 250
-"""After so many sound steps, the learning rate doubles again. Each failure in a row doubles the wait."""
-
-FORGIVEN_STEPS = 5000
-"""Failures count as in a row until so many sound steps have followed."""
-
-EVALUATIONS_MAX = 64
-"""So many are remembered, to tell how fast a fault has spoilt the weights."""
-
-KEEPS_FAILING = "its steps keep spoiling good weights"
+RETEST_S: Seconds = 300.0
+"""A GPU may only have been too hot."""
 
 
-class Setbacks(Struct, frozen=True):
-    """The failures in a row, the step of the last, and the step at which the learning rate last changed.
+@dataclass
+class Probation:
+    """others: the steps of the other members when the first probation of a row began.
 
-    trial_steps: the length of the last trial after one of these failures.
-    owes_trial: the member has stopped, and a restart must not let it into the rounds untested.
+    failures: the probations that this one follows.
+    began: the member's step then.
+    had_branch: its local weights had much work of their own then.
+    due: the steps after which it next measures.
+    start: the local weights' loss when it began, once that has been measured.
     """
 
-    count: int = 0
-    failed_at: int = 0
-    changed_at: int = 0
-    trial_steps: int = 0
-    owes_trial: bool = False
+    others: dict[PeerId, int]
+    failures: int
+    began: int
+    had_branch: bool
+    due: int = 0
+    start: Loss | None = None
+
+    @property
+    def steps(self) -> int:
+        """After a failure it begins with good weights, on which slow harm takes longer to show."""
+        return 2 * PROBATION_STEPS if self.failures else PROBATION_STEPS
 
 
 class Recovery:
+    """is_measuring: the member takes no steps, until it knows from which weights to go on."""
+
     def __init__(self, own: Progress, rounds: Engine, evaluation: Evaluation, saved: Setbacks | None) -> None:
         self._own = own
         self._rounds = rounds
         self._evaluation = evaluation
         self._member = member = rounds.member
-        self._manifest = member.ctx.manifest
-        self._alarm = Alarm()
-        self._probation = Probation(rounds, self._back_to_shared)
-        self._evaluations = deque([(own.step, math.inf)], maxlen=EVALUATIONS_MAX)
+        self._ctx = member.ctx
+        self._training_alarm = TrainingAlarm()
+        self._alarm = ValidationAlarm(member.ctx.manifest)
+        self._backoff = Backoff(own, saved or Setbacks())
+        self._probation: Probation | None = None
         self._compared = b""
-        self._changes = member.ctx.board.changes
-        self.setbacks = saved or Setbacks()
-        self._is_examining = False
-        self._trial: _trial.Trial | None = None
-        self._objected_at: Seconds = -math.inf
-        rounds.own.gpu.best = lambda: own.keep.offer
-        rounds.own.on_objection = self._on_objection
-        if self.setbacks.owes_trial:
-            rounds.own.gpu.stop(KEEPS_FAILING, self._begin_trial, wait_s=0.0)
+        self._changes = 0
+        self._rollbacks = member.register.count
+        self._took_part = False
+        self.is_measuring = False
+        if saved and saved.owes_trial:
+            self._begin_probation(failures=saved.count)
 
     @property
-    def is_examining(self) -> bool:
-        """Whether the member takes no steps, until it knows from which weights to go on."""
-        return self._is_examining or (self._trial is not None and self._trial.is_evaluating)
+    def setbacks(self) -> Setbacks:
+        return replace(self._backoff.setbacks, owes_trial=self._probation is not None)
 
     @property
-    def is_on_trial(self) -> bool:
-        return self._trial is not None
+    def is_on_probation(self) -> bool:
+        return self._member.health is Health.PROBATION
 
-    @property
-    def _best(self) -> Measured | None:
-        """Weights that are merely older than the best ones are not spoilt, so this is the loss they had."""
-        keep = self._own.keep
-        is_known = keep.offer is not None and math.isfinite(keep.reached)
-        return Measured(keep.reached, self._rounds.best_work) if is_known else None
-
-    def _is_spoilt(self, loss: float, good: Measured | None, rise: float = SPOILT) -> bool:
-        if good is None or self._member.ctx.scores.others:  # their data can raise this loss by any amount
-            return not math.isfinite(loss)
-        return is_spoilt(self._manifest, self._measured(loss), good, rise)
-
-    def _measured(self, loss: float) -> Measured:
-        return Measured(loss, self._member.history.applied.work + self._member.local_work)
-
-    # -- watching --------------------------------------------------------------------------------------
+    # -- events ----------------------------------------------------------------------------------------
 
     def on_trained(self, event: Trained, steps: int) -> list[Effect]:
         """Return what must happen in place of the usual evaluation or report."""
-        ctx = self._member.ctx
-        if self._rounds.forget_ordered_best():
-            self._evaluation.forget_best()
-        if self._changes != ctx.board.changes:  # these steps may have begun on other weights
-            self._changes = ctx.board.changes
-            self._alarm.smooth_anew()
-            self._probation.reset()
-        # A script reports no training loss.
-        is_broken = not (self._manifest.is_attached or math.isfinite(event.loss))
-        has_risen = not (self._manifest.is_attached or is_broken) and self._alarm.follow(event.loss, steps)
-        if self._trial is not None:
-            if has_risen:  # if the trial goes on, only a further rise interrupts it again
-                self._alarm.accept()
-            self._trial.on_trained(event.step, is_alarmed=is_broken or has_risen)
+        has_loss = not self._ctx.manifest.is_attached  # a script reports none
+        if self._member.health is Health.STOPPED:
             return []
-        if is_broken:
-            self._examine()
+        if has_loss and not math.isfinite(event.loss):
+            self._measure()
+        if self.is_measuring or self.is_on_probation:
             return []
-        is_due = has_risen and self._alarm.take_evaluation(ctx.now)
-        if self._probation.take_evaluation(event.step) or is_due:
+        if has_loss and self._training_alarm.rings(event.loss, steps, self._ctx.now):
             return self._evaluation.start("own")
-        return self._recover_rate()
+        return self._backoff.recover()
 
     def on_evaluated(self, event: Evaluated) -> None:
         loss = event.losses[0]
-        best = self._best
-        self._alarm.on_evaluated(event.seconds)
-        self._evaluations.append((self._own.step, loss))
-        if not math.isfinite(loss) or self._has_risen(loss, best) or self._has_risen(loss, self._kept()):
-            self._examine()
-        elif best is not None and self._is_comparable(loss, best):
-            self._probation.on_evaluated(loss, best.loss, self._own.step)
-            next_limit = min(self._probation.limit(best.loss), raised(best.loss, SPOILT))
-            self._alarm.accept(next_limit / loss - 1)
-        else:
-            self._probation.reset()
-            self._alarm.accept()
-
-    def _is_comparable(self, loss: float, best: Measured) -> bool:
-        """Return whether even a slight rise would be a sign of a fault."""
-        is_overfitted = loss > raised(best.loss, DOUBTFUL) and self._alarm.loss <= best.loss
-        is_smooth = falls_smoothly(self._manifest, best.work, self._measured(loss).work)
-        return is_smooth and loss > 0 and not is_overfitted
-
-    def on_steps_done(self) -> None:
-        """Tests that wait for further steps would keep the member out of the run's end."""
-        self._probation.reset()
-        if self._trial is not None:
-            self._trial.on_steps_done()
-
-    def _on_objection(self) -> None:
-        now = self._member.ctx.now
-        if now - self._objected_at > OBJECTIONS_APART_S and self._rounds.record is not None:
-            self._objected_at = now
-            self._examine()
-
-    def _has_risen(self, loss: float, good: Measured | None) -> bool:
-        """A model that overfits has a low training loss. Going back would not help it."""
-        return good is not None and self._is_spoilt(loss, good) and self._alarm.loss > good.loss
-
-    def _kept(self) -> Measured | None:
-        """A newcomer has no good weights of its own, so it also goes by the keeper's. Once for each."""
-        member = self._member
-        good = member.register.best()
-        if good is None or good.digest == self._compared or not self._rounds.can_compare_with_kept:
-            return None
-        return Measured(good.loss, good.work) if good.work <= member.history.applied.work else None
-
-    def _recover_rate(self) -> list[Effect]:
-        own = self._own
-        setbacks = self.setbacks
-        if setbacks.count and own.step - setbacks.failed_at >= FORGIVEN_STEPS << setbacks.count - 1:
-            self.setbacks = Setbacks(0, 0, setbacks.changed_at)
-        if own.lr_scale >= 1 or own.step - setbacks.changed_at < RECOVERY_STEPS << setbacks.count:
-            return []
-        own.lr_scale = min(1.0, 2 * own.lr_scale)
-        self.setbacks = replace(self.setbacks, changed_at=own.step)
-        return [Note("rate_raised", {"lr_scale": own.lr_scale}), Adopt("rate", OWN, lr_scale=own.lr_scale)]
-
-    # -- examining -------------------------------------------------------------------------------------
-
-    def _examine(self) -> None:
-        member = self._member
-        if self._is_examining or self._rounds.own.gpu.fault:
+        self._training_alarm.on_evaluated(event.seconds)
+        self._follow_history()
+        if self._member.health is not Health.TRAINING:
             return
-        self._is_examining = True
-        best = self._own.keep.offer
-        member.has_borrowed_slot = True
-        member.out.ask(ReadShared("", SNAPSHOT), Combined, lambda _: None)
-        self._evaluate(best)
+        if self._ctx.scores.others and math.isfinite(loss):  # their data can raise it by any amount
+            return
+        is_doubtful = math.isfinite(loss) and self._alarm.rings(self._now(loss), self._best, self._own.step)
+        if is_doubtful or not math.isfinite(loss) or self._better_snapshot(loss):
+            self._measure()
 
-    def _evaluate(self, best: Offer | None) -> None:
-        refs = (OWN, SNAPSHOT, best.blob) if best else (OWN, SNAPSHOT)
-        then = partial(self._on_examined, best, self._member.ctx.board.changes)
-        self._member.out.ask(Evaluate("", refs), Evaluated, then)
-
-    def _on_examined(self, best: Offer | None, changes: int, reply: Evaluated | None) -> None:
+    def go_on(self) -> None:
+        """Begin the measurement that the state waits for, if it is due. Call it between steps."""
         member = self._member
-        gpu = self._rounds.own.gpu
-        if reply is None and best is not None:  # the file of the best weights is gone
+        member.lr_scale = self._own.lr_scale
+        self._follow_history()
+        if self._rounds.is_opening:
+            return
+        if member.health is Health.STOPPED:
+            is_due = self._ctx.now - member.stopped_at >= RETEST_S
+        elif self._probation is not None:
+            is_due = self._has_taken(self._probation, self._probation.due)
+        else:
+            is_due = member.health is Health.CONFIRMING and self._rounds.would_be_heard
+        if is_due:
+            self._measure()
+
+    def _follow_history(self) -> None:
+        """Forget the losses of weights that have been replaced."""
+        member = self._member
+        if self._rounds.forget_ordered_best():
             self._evaluation.forget_best()
-            return self._evaluate(None)
-        self._is_examining = False
-        self._alarm.forget()
-        if reply is None or changes != member.ctx.board.changes:  # the weights have been replaced anyway
+        changes = self._ctx.board.changes - member.kept_branches
+        if self._changes != changes:
+            self._changes = changes
+            self._alarm.forget_lowest()
+        if self._rollbacks != member.register.count and not member.is_abandoned:
+            self._rollbacks = member.register.count
+            self._alarm = ValidationAlarm(self._ctx.manifest)
+
+    def _has_taken(self, probation: Probation, steps: int) -> bool:
+        """Return whether a probation has had so many steps, or all that the run had left."""
+        is_over = self._own.is_done(self._ctx) or self._rounds.is_overdue
+        return is_over or self._own.step - probation.began >= steps
+
+    # -- comparing -------------------------------------------------------------------------------------
+
+    def _now(self, loss: float) -> Measured:
+        return Measured(loss, self._member.history.applied.work + self._member.local_work)
+
+    @property
+    def _best(self) -> Measured | None:
+        """The best weights' loss, if the present ones should be as good."""
+        keep = self._own.keep
+        if keep.offer is None or self._rounds.is_behind_best or self._ctx.scores.others:
             return None
-        own, shared = reply.losses[:2]
-        if not gpu.reproduces(reply.losses[-1], best):
-            if best is None:  # the retest needs weights that should be good
-                self._back_to_shared()
-            return gpu.stop(MISCOMPUTES)
-        # After long work alone, the shared weights are merely old.
-        is_shared_old = member.long_work and not gpu.is_on_probation
-        is_history_bad = best and not is_shared_old and self._is_spoilt(shared, self._best, BEARABLE)
-        if self._is_spoilt(own, self._best):
-            go_back: Callable[[], None] = self._back_to_shared
-            if best is not None and is_history_bad:
-                go_back = partial(self._back_to_best, best, shared)
-            elif best is not None and is_shared_old and best.loss < shared:
-                go_back = partial(self._back_to_best, best, None)
-            return self._fail(go_back, shared)
-        has_heard_objection = member.ctx.now - self._objected_at < OBJECTIONS_APART_S
-        if is_history_bad and has_heard_objection:
-            return self._rounds.second_objection(shared)
-        if (kept := self._kept()) is not None:
-            return self._compare_with_kept(shared, kept)
-        return None
+        return Measured(keep.reached, self._rounds.best_work)
 
-    def _compare_with_kept(self, shared: float, kept: Measured) -> None:
-        """The keeper's figure is only a hint. The verdict needs both losses from this GPU."""
-        good = self._member.register.best()
-        assert good is not None
-        self._compared = good.digest
-        if self._is_spoilt(shared, kept):
-            self._rounds.compare_with_kept(good.digest)
+    def _is_spoilt(self, loss: Loss, found: Losses) -> bool:
+        if not math.isfinite(loss.validation):
+            return True
+        if self._best is None or loss.overfits(found.best):
+            return False
+        return has_risen(self._ctx.manifest, self._now(loss.validation), self._best)
 
-    # -- going back ------------------------------------------------------------------------------------
+    def _are_shared_spoilt(self, found: Losses) -> bool:
+        """Shared weights that the best ones were trained from are merely old."""
+        return not self._rounds.is_best_unshared and self._is_spoilt(found.shared, found)
 
-    def _fail(self, go_back: Callable[[], None], shared_loss: float) -> None:
-        own = self._own
-        self._objected_at = self._member.ctx.now  # others may now repeat its objection
-        count = min(self.setbacks.count + 1, FAILURES_MAX)
-        self.setbacks = replace(self.setbacks, count=count, failed_at=own.step, changed_at=own.step)
-        self._member.out.add(own.diverge())
-        must_stop = count >= self._failures_max()
-        go_back()
-        if must_stop:
-            rise_steps = _trial.rise_steps(self._evaluations, shared_loss, own.step)
-            steps = _trial.length(rise_steps, self.setbacks.trial_steps)
-            self.setbacks = replace(self.setbacks, trial_steps=steps, owes_trial=True)
-            self._rounds.own.gpu.stop(KEEPS_FAILING, self._begin_trial)
-        self._probation.reset(shared_loss if math.isfinite(shared_loss) else math.inf)
+    def _better_snapshot(self, loss: float) -> Kept | None:
+        """Return the keeper's best snapshot if it is said to be much better, and was not compared yet.
 
-    def _failures_max(self) -> int:
-        if self._rounds.own.gpu.is_on_probation:
-            return 1
-        record = self._rounds.record
-        return FAILURES_IN_COMPANY_MAX if record is not None and len(record.members) > 1 else FAILURES_MAX
+        A newcomer has nothing else to go by.
+        """
+        kept = self._rounds.better_snapshot(loss)
+        return kept if kept is not None and kept.digest != self._compared else None
 
-    def _begin_trial(self, then: Callable[[bool], None]) -> None:
-        self._back_to_shared()  # a restart may have interrupted the last trial
-        last_step = self._own.step + self.setbacks.trial_steps
-        self._trial = _trial.Trial(self._member, last_step, partial(self._end_trial, then))
+    # -- deciding --------------------------------------------------------------------------------------
 
-    def _end_trial(self, then: Callable[[bool], None], verdict: _trial.Verdict) -> None:
-        own = self._own
-        has_passed = verdict is not _trial.Verdict.FAILED
-        self._trial = None
-        self._alarm.forget()
-        self.setbacks = replace(
-            self.setbacks, failed_at=own.step, changed_at=own.step, owes_trial=not has_passed
-        )
-        if not has_passed:
-            self._member.out.add(Note("trial_failed", own.diverge().fields))
-        if verdict is not _trial.Verdict.SOUND:
+    def _measure(self) -> None:
+        if not self.is_measuring:
+            self.is_measuring = True
+            best = self._own.keep.offer
+            measure(self._member, best, partial(self._on_measured, best, self._ctx.board.changes))
+
+    def _on_measured(self, best: Offer | None, changes: int, found: Losses | None) -> None:
+        member = self._member
+        self.is_measuring = False
+        if changes != self._ctx.board.changes:  # the weights have been replaced anyway
+            return
+        if best != self._own.keep.offer:
+            self._measure()
+        elif found is None and best is not None:  # its file is gone
+            self._evaluation.forget_best()
+            self._measure()
+        elif found is None:
+            self._return_to_rounds(Health.TRAINING)
+        elif not is_repeated(self._ctx.manifest, found.best.validation, best):
+            member.stop(MISCOMPUTES)
+        elif member.health is Health.STOPPED:
+            self._on_retest_passed()
+        elif not math.isfinite(found.own.validation):
+            self._fail(found)
+        elif self._probation is not None:
+            self._judge_probation(self._probation, found)
+        elif member.health is Health.CONFIRMING:
+            self._confirm(found)
+        else:
+            self._judge_rise(found)
+
+    def _judge_rise(self, found: Losses) -> None:
+        loss = found.own.validation
+        self._took_part = self._alarm.has_seen_lower(self._now(loss))
+        good = self._better_snapshot(loss) or self._best
+        if found.own.overfits(found.best) and not self._better_snapshot(found.best.validation):
+            self._accept(loss)
+        elif good is not None and is_ruined(loss, good.loss):
+            self._conclude(found, loss)
+        else:
+            self._member.out.add(Note("probation_began", {"loss": loss}))
+            self._judge_probation(self._begin_probation(failures=0), found)
+
+    def _judge_probation(self, probation: Probation, found: Losses) -> None:
+        loss = found.own.validation
+        start = probation.start = probation.start or found.own
+        has_fallen = raised(loss, NOTICEABLE) < start.validation
+        has_climbed = has_risen(self._ctx.manifest, self._now(loss), self._now(start.validation), NOTICEABLE)
+        is_healed = has_fallen and not (self._is_spoilt(found.own, found) or self._better_snapshot(loss))
+        if not (is_healed or self._has_taken(probation, probation.steps)):
+            probation.due = max(2 * probation.due, probation.steps // 4)
+        elif has_climbed and not found.own.overfits(start):
+            self._fail(found)
+        else:
+            self._conclude(found, start.validation)
+
+    def _conclude(self, found: Losses, risen_loss: float) -> None:
+        """Act on what is left of a rise that further steps of this member do not add to."""
+        is_spoilt = self._is_spoilt(found.own, found)
+        if is_spoilt and not self._are_shared_spoilt(found):
+            self._fail(found)
+        elif is_spoilt or self._better_snapshot(found.own.validation):
+            self._return_to_rounds(Health.CONFIRMING)
+        else:
+            self._accept(risen_loss)
+            self._return_to_rounds(Health.TRAINING)
+
+    def _confirm(self, found: Losses) -> None:
+        kept = self._better_snapshot(found.shared.validation)
+        self._accept(found.own.validation)
+        if self._are_shared_spoilt(found):
+            if self._took_part:  # the rate may be the cause, and the snapshot will not be restored twice
+                self._member.out.add(self._backoff.halve(is_new=True))
+            self._object(found)
+        elif kept is not None:  # its loss is only a hint, so this GPU must evaluate it too
+            self._rounds.compare_with_kept(kept.digest)
+        self._return_to_rounds(Health.TRAINING)
+
+    def _fail(self, found: Losses) -> None:
+        """Drop the member's own steps, which have done harm."""
+        probation = self._probation
+        failures = probation.failures if probation else 0
+        fault = self._fault(probation, found) if probation and failures else ""
+        self._member.out.add(self._backoff.halve(is_new=not failures))
+        if self._rounds.is_best_unshared and found.best.validation < found.shared.validation:
+            self._back_to_best(None)
+        else:
             self._back_to_shared()
-        then(has_passed)
+            if self._are_shared_spoilt(found) and not failures:
+                self._object(found)
+        if probation is None and self._backoff.setbacks.count == 1:  # one spike is common in sound training
+            return self._return_to_rounds(Health.TRAINING)
+        self._begin_probation(failures + 1)
+        return self._member.stop(fault) if fault else None
+
+    def _fault(self, probation: Probation, found: Losses) -> str:
+        """Return why the GPU is to blame for failing again; empty if the recipe could be.
+
+        Members on probation report no steps, so those who have gone on have passed theirs.
+        """
+        ctx = self._ctx
+        if self._are_shared_spoilt(found):
+            return ""
+        if not math.isfinite(found.own.validation) and self._own.lr_scale <= LR_SCALE_MIN:
+            return NOT_FINITE
+        gone_on = [one for one, step in probation.others.items() if ctx.step_of(one) > step + probation.steps]
+        is_odd_one = ctx.manifest.has_comparable_losses and 2 * len(gone_on) > len(probation.others)
+        return DIFFERS if is_odd_one else ""
+
+    # -- acting ----------------------------------------------------------------------------------------
+
+    def _begin_probation(self, failures: int) -> Probation:
+        others = {peer: self._ctx.step_of(peer) for peer in self._ctx.active_partners()}
+        if self._probation is not None:
+            others = {peer: self._probation.others.get(peer, step) for peer, step in others.items()}
+        self._probation = Probation(others, failures, self._own.step, bool(self._member.long_work))
+        self._member.enter(Health.PROBATION)
+        self._member.out.add(Adopt("rate", OWN, lr_scale=PROBATION_RATE * self._own.lr_scale))
+        return self._probation
+
+    def _on_retest_passed(self) -> None:
+        """An evaluation says nothing about the backward pass, so a probation that was owed still is."""
+        if self._probation is None:
+            self._return_to_rounds(Health.TRAINING)
+        else:
+            self._member.enter(Health.PROBATION)
+
+    def _return_to_rounds(self, state: Health) -> None:
+        member = self._member
+        if member.fault or self._probation is not None:
+            member.out.add(Note("gpu_passed" if member.fault else "probation_ended"))
+        if self._probation and self._probation.others and member.long_work and not self._probation.had_branch:
+            self._back_to_shared()  # or each would bid with a branch, and all but one download a snapshot
+        self._probation = None
+        member.fault = ""
+        member.enter(state)
+        member.out.add(Adopt("rate", OWN, lr_scale=self._own.lr_scale))
+
+    def _accept(self, loss: float) -> None:
+        self._alarm.accept(self._now(loss), self._own.step)
+        if kept := self._better_snapshot(loss):
+            self._compared = kept.digest
+
+    def _object(self, found: Losses) -> None:
+        """Ask for a rollback. Unless a server has a snapshot for that, offer the best weights here."""
+        loss = found.shared.validation
+        if math.isfinite(loss) and self._rounds.better_snapshot(loss):
+            self._rounds.object_(loss)
+        else:
+            self._back_to_best(loss)
 
     def _back_to_shared(self) -> None:
-        reset = Adopt("back", OWN, OptimizerState.RESET, self._own.lr_scale)
-        self._member.out.add(ReadShared("back", OWN), reset)
+        self._member.out.add(ReadShared("back", OWN), Adopt("back", OWN, OptimizerState.RESET))
         self._rounds.drop_local_work()
 
-    def _back_to_best(self, best: Offer, spoilt_shared_loss: float | None) -> None:
-        self._member.out.add(Adopt("back", best.blob, OptimizerState.RESET, self._own.lr_scale))
-        self._rounds.roll_back(spoilt_shared_loss)
+    def _back_to_best(self, spoilt_shared_loss: float | None) -> None:
+        if best := self._own.keep.offer:
+            self._member.out.add(Adopt("back", best.blob, OptimizerState.RESET))
+            self._rounds.roll_back(spoilt_shared_loss)

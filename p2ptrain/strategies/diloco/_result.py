@@ -13,6 +13,7 @@ import math
 from enum import Enum, auto
 
 from p2ptrain.coordination import progress
+from p2ptrain.coordination._decline import is_clearly_worse, is_ruined
 from p2ptrain.coordination.claims import claim_limit
 from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.coordination.finalisation import Finalisation
@@ -23,7 +24,6 @@ from p2ptrain.protocol.shared_effects import ReadShared
 from p2ptrain.protocol.types import OWN
 from p2ptrain.strategies.diloco._evaluation import Evaluation
 from p2ptrain.strategies.diloco._history.engine import Engine
-from p2ptrain.strategies.diloco._history.soundness import Measured, is_spoilt
 from p2ptrain.strategies.diloco._messages import Record
 
 TOLERANCE = 0.1
@@ -117,8 +117,8 @@ class Result:
             return
         good_loss = self._settled_loss or best.loss
         if isinstance(self._rounds, Engine) and self._ctx.manifest.tokens:
-            found = Measured(event.losses[0], last.work)
-            is_poor = is_spoilt(self._ctx.manifest, found, Measured(good_loss, self._rounds.best_work))
+            is_worse = is_clearly_worse if self._ctx.manifest.has_comparable_losses else is_ruined
+            is_poor = is_worse(event.losses[0], good_loss)
         else:
             is_poor = not event.losses[0] <= claim_limit(good_loss, TOLERANCE, 0.0)  # true of NaN too
         if is_poor:

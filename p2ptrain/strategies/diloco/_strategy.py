@@ -18,13 +18,14 @@ from p2ptrain.protocol.effects import Effect, Train
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published, Trained, TrainerReady
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.strategies.diloco import _messages as messages
+from p2ptrain.strategies.diloco._backoff import Setbacks
 from p2ptrain.strategies.diloco._config import Config
 from p2ptrain.strategies.diloco._evaluation import Evaluation
 from p2ptrain.strategies.diloco._gauges import Gauges
 from p2ptrain.strategies.diloco._history.engine import Engine, HistoryMemory
 from p2ptrain.strategies.diloco._history.reading import DataRead
 from p2ptrain.strategies.diloco._messages import Record
-from p2ptrain.strategies.diloco._recovery import Recovery, Setbacks
+from p2ptrain.strategies.diloco._recovery import Recovery
 from p2ptrain.strategies.diloco._result import Phase, Result
 from p2ptrain.strategies.diloco._state.register import Register
 from p2ptrain.strategies.diloco._turns import WAITING, Turn, Turns
@@ -108,7 +109,9 @@ class _Run:
         self.rounds: Engine | FirstRounds
         self._recovery: Recovery | FirstRecovery
         if ctx.manifest.has_history:
-            self.rounds = engine = Engine(ctx, config, ready, self._on_applied)
+            self.rounds = engine = Engine(
+                ctx, config, ready, self._on_applied, best=lambda: self._own.keep.offer
+            )
             self._gauges = Gauges(engine.member, ready, scales_batch=config.scale_batch)
             engine.start(memory.history)
             self._evaluation = Evaluation(ctx, self._own, engine)
@@ -183,7 +186,7 @@ class _Run:
         if steps <= 0 or self._result.phase is not Phase.TRAINING:
             return []
         effects = self._recovery.on_trained(event, steps)
-        if self._recovery.is_examining or self._recovery.is_on_trial:
+        if self._recovery.is_measuring or self._recovery.is_on_probation:
             return self.rounds.handle(None)
         return effects or self._evaluation.start_if_due() or self._gauges.report_if_due(self._own)
 
@@ -202,11 +205,13 @@ class _Run:
         work.expect_end(self._ctx.now, self._left_s() - rounds.last_cycle_s)
         work.is_done |= self._own.is_done(self._ctx)
         self._result.watch_for_end()
-        if self._awaits_steps or self._recovery.is_examining:
+        if self._awaits_steps or self._recovery.is_measuring:
             return []
+        self._recovery.go_on()
+        if self._recovery.is_measuring:
+            return rounds.handle(None)
         came_after_end = rounds.has_ended and not self._own.step and self._may_skip_steps
         if self._own.is_done(self._ctx) or came_after_end or rounds.is_overdue:
-            self._recovery.on_steps_done()
             return self._result.on_steps_done()
         if rounds.is_catching_up:
             self._anchor.drop()

@@ -10,25 +10,26 @@ from enum import Enum, auto
 from functools import partial
 
 from p2ptrain.coordination._board import Transfer
+from p2ptrain.coordination._decline import is_ruined
 from p2ptrain.protocol.effects import Accuse, Evaluate, Split
 from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.inputs import Combined, Evaluated
 from p2ptrain.protocol.limits import UPLOAD_MIN
+from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.shared_effects import ReadShared
 from p2ptrain.protocol.types import OWN, SNAPSHOT, BlobId, PeerId
 from p2ptrain.strategies.diloco._history import evidence
 from p2ptrain.strategies.diloco._history.evidence import Ground
-from p2ptrain.strategies.diloco._history.soundness import Gpu, Measured, is_spoilt
+from p2ptrain.strategies.diloco._history.losses import TRAINING_EXAMPLES, is_repeated
 from p2ptrain.strategies.diloco._messages import Holders, SnapshotOffer, bits_of, has_bit
-from p2ptrain.strategies.diloco._state.member import Member
+from p2ptrain.strategies.diloco._state.member import Member, Rank
+from p2ptrain.strategies.diloco._state.rises import Measured, has_risen
 
 PULLS_MAX = 4
 """Each source sends one part at a time, so a faster one sends more. A server sends two."""
 
 FAILURES_MAX = 8
 """In a row."""
-
-TRAINING_EXAMPLES = 64
 
 BEATEN = 0.1
 """Without a goal in tokens, a rise within one run says little. Between two histories, this share does."""
@@ -45,7 +46,7 @@ class Outcome(Enum):
 
 
 class Arrival:
-    """One attempt. `then` learns its outcome, unless it is cancelled.
+    """One attempt. `then` learns its outcome, unless it is cancelled. `best` gives the best weights here.
 
     loss, own_loss: of the snapshot and of the member's weights; NaN until they have been measured.
     """
@@ -53,7 +54,7 @@ class Arrival:
     def __init__(
         self,
         member: Member,
-        gpu: Gpu,
+        best: Callable[[], Offer | None],
         leader: PeerId,
         offer: SnapshotOffer,
         ground: Ground,
@@ -62,7 +63,7 @@ class Arrival:
         self.offer = offer
         self.ground = ground
         self._member = member
-        self._gpu = gpu
+        self._best = best
         self._leader = leader
         self._then: Callable[[Outcome], None] | None = then
         self._holders: dict[PeerId, bytes] = {}
@@ -82,7 +83,7 @@ class Arrival:
         # With other data or buffers than the swarm's, the local weights may always look better here.
         is_unfair = not member.ctx.manifest.has_comparable_losses
         is_unfair |= member.has_buffers and (self.ground is Ground.TRUSTED or not member.standing)
-        if member.serves or is_unfair or member.register.is_ordered_out(member.label):
+        if member.serves or is_unfair or member.is_abandoned:
             self._on_own(None)
         elif member.long_work:  # the shared weights are far behind
             member.out.ask(Evaluate("", (OWN,)), Evaluated, self._on_own)
@@ -197,7 +198,6 @@ class Arrival:
         if reply is None or self._then is None:
             return self._end(Outcome.NOT_SENT)
         self.loss = reply.losses[0]
-        manifest = self._member.ctx.manifest
         theirs = Measured(self.loss, self.offer.position.work)
         own = Measured(self.own_loss, self._member.history.tip.work + self._member.long_work)
         if not math.isfinite(self.loss):
@@ -206,11 +206,23 @@ class Arrival:
             return self._end(Outcome.UNPROVEN if self.ground is Ground.CHALLENGE else Outcome.GOOD)
         is_challenge = self.ground is Ground.CHALLENGE
         worse, better = (own, theirs) if is_challenge else (theirs, own)
-        is_beaten = not manifest.tokens and worse.loss > better.loss + BEATEN * abs(better.loss)
-        if is_beaten or is_spoilt(manifest, worse, better):
+        if self._is_spoilt(worse, better):
             trained = Evaluate("", (SNAPSHOT, OWN), Split.TRAINING, TRAINING_EXAMPLES)
             return self._evaluate(trained, self._on_confirmed)
         return self._end_sound()
+
+    def _is_spoilt(self, worse: Measured, better: Measured) -> bool:
+        """Return whether the validation losses speak for giving up the worse weights at once.
+
+        A trusted server's weights are taken first, since only training shows whether a rise heals, and earns
+        an untrusted member its vote.
+        """
+        member = self._member
+        manifest = member.ctx.manifest
+        if member.rank(self._leader) is Rank.TRUSTED_SERVER and self.ground is not Ground.CHALLENGE:
+            return bool(member.rank(member.ctx.me)) and is_ruined(worse.loss, better.loss)
+        is_beaten = not manifest.tokens and worse.loss > better.loss + BEATEN * abs(better.loss)
+        return is_beaten or has_risen(manifest, worse, better)
 
     def _on_confirmed(self, reply: Evaluated | None) -> None:
         """Weights that have overfitted are worse only on the validation data."""
@@ -225,8 +237,16 @@ class Arrival:
         self._end(Outcome.GOOD if is_borne_out else Outcome.UNPROVEN)
 
     def _end_if_gpu_is_sound(self, outcome: Outcome) -> None:
+        member = self._member
+        best = self._best()
+
+        def on_evaluated(reply: Evaluated | None) -> None:
+            # A file that is gone says nothing about the GPU.
+            is_sound = reply is None or is_repeated(member.ctx.manifest, reply.losses[0], best)
+            self._end(outcome if is_sound else Outcome.FAULTY)
+
         if self._then is not None:
-            self._gpu.test(lambda has_passed: self._end(outcome if has_passed else Outcome.FAULTY))
+            member.out.ask(Evaluate("", (best.blob if best else OWN,)), Evaluated, on_evaluated)
 
     def _end(self, outcome: Outcome) -> None:
         then = self._then

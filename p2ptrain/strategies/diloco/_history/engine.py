@@ -13,6 +13,7 @@ from p2ptrain.coordination.contract import Context, Event, PeerMessage
 from p2ptrain.protocol.effects import Effect, Note, Train
 from p2ptrain.protocol.inputs import PeerDown, Pulled, PullFailed, TrainerReady
 from p2ptrain.protocol.limits import MEMORY_BYTES_MAX
+from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.strategies.diloco import _messages as messages
 from p2ptrain.strategies.diloco._history import status
@@ -33,8 +34,9 @@ from p2ptrain.strategies.diloco._rounds.aggregator import Aggregator
 from p2ptrain.strategies.diloco._rounds.auditor import Auditor
 from p2ptrain.strategies.diloco._rounds.contributor import Contributor
 from p2ptrain.strategies.diloco._state.ancestry import Label
+from p2ptrain.strategies.diloco._state.health import Health
 from p2ptrain.strategies.diloco._state.member import Member, Rule
-from p2ptrain.strategies.diloco._state.register import Register
+from p2ptrain.strategies.diloco._state.register import Kept, Register
 
 TICK_S: Seconds = 1.5
 
@@ -68,7 +70,10 @@ class HistoryMemory(Struct, frozen=True):
 
 
 class Engine:
-    """One member's history. `on_applied` is called with each record once it is in the weights."""
+    """One member's history. `on_applied` is called with each record once it is in the weights.
+
+    `best` returns the member's best weights, whose known loss tests its GPU.
+    """
 
     MEMORY_FIELD = "history"
     """Where the strategy's `Memory` keeps what `memory` returns."""
@@ -81,6 +86,7 @@ class Engine:
         on_applied: Callable[[Record], None],
         *,
         serves: bool = False,
+        best: Callable[[], Offer | None] = lambda: None,
     ) -> None:
         member = self.member = Member.of(ctx, rule, ready)
         member.serves = serves
@@ -97,7 +103,7 @@ class Engine:
         self.own = self._watch.own = Following(member, self._contributor, self._auditor, self._watch)
         self._records = Records(self.own, self._take_part)
         self._keeper = Keeper(self.own)
-        self._offers = Offers(self.own, self._keeper)
+        self._offers = Offers(self.own, self._keeper, best)
         self._answers = Answers(self.own)
         self._hand_over = HandOver(self.own, self._contributor)
         self._best = Best()
@@ -185,7 +191,7 @@ class Engine:
     @property
     def is_catching_up(self) -> bool:
         """Whether steps would be lost now. Those of a GPU that is being tested are wanted even so."""
-        if self.own.gpu.trains_apart:
+        if self.member.health is Health.PROBATION:
             return self.own.state is not State.RESTING or self._ctx.board.is_leaving
         record = self.record
         has_no_place = record and len(record.members) == MEMBERS_MAX and self._ctx.me not in record.members
@@ -278,26 +284,47 @@ class Engine:
         return is_ordered_out
 
     @property
-    def can_compare_with_kept(self) -> bool:
+    def is_behind_best(self) -> bool:
+        """Whether the history has gone back to before the best weights."""
+        return self.member.label.position.work < self._best.label.position.work
+
+    @property
+    def is_best_unshared(self) -> bool:
+        """Whether the best weights were trained from the present shared ones."""
+        return self._best.label.position == self.member.label.position
+
+    @property
+    def is_opening(self) -> bool:
+        return self.own.state is State.OPENING
+
+    @property
+    def would_be_heard(self) -> bool:
+        """Whether the member has the newest weights, and a server would count its objection to them."""
+        member = self.member
+        if self.own.is_outdated or self.own.state not in (State.LEADING, State.FOLLOWING):
+            return False
+        return not member.has_trusted_server or (self.record is not None and member.has_say(self._ctx.me))
+
+    def better_snapshot(self, loss: float) -> Kept | None:
+        """Return a snapshot beside which this loss is spoilt, if a server in reach keeps one."""
         member = self.member
         keeper = member.register.keeper
-        is_in_reach = self.own.state is State.FOLLOWING and member.is_present(keeper)
-        return is_in_reach and member.is_server(keeper) and self._ctx.manifest.has_comparable_losses
+        is_in_reach = member.is_present(keeper) and member.is_server(keeper)
+        if is_in_reach and self._ctx.manifest.has_comparable_losses:
+            return member.better_snapshot(loss)
+        return None
 
     def compare_with_kept(self, digest: bytes) -> None:
-        self.own.challenge(self.member.register.keeper, digest)
+        if self.own.state in (State.LEADING, State.FOLLOWING):
+            self.own.challenge(self.member.register.keeper, digest)
 
     def drop_local_work(self) -> None:
         """Book that the strategy has put the shared weights in place of the local ones."""
         self._contributor.drop_all()
 
-    def second_objection(self, loss: float) -> None:
-        """Agree with a member that has found the shared weights spoilt, and leave the rest to the keeper."""
-        own = self.own
-        if own.state in (State.LEADING, State.FOLLOWING):
-            objection = own.object_to(own.other or self._ctx.me, self.member.label, loss)
-            if good := self._keeper.good_instead(objection):
-                self._keeper.restore(good, self._ctx.me)
+    def object_(self, loss: float) -> None:
+        """Say that the shared weights are spoilt, and leave the rest to the keeper."""
+        self.own.object_to(self.own.other or self._ctx.me, self.member.label, loss)
 
     def roll_back(self, spoilt_loss: float | None) -> None:
         """Branch from the best weights, which the strategy has put back; or from a newer kept snapshot.
@@ -312,7 +339,7 @@ class Engine:
         held = member.history.applied.work + member.local_work
         if spoilt_loss is not None:
             objection = own.object_to(own.other or self._ctx.me, member.label, spoilt_loss)
-            good = self._keeper.good_instead(objection)
+            good = self._keeper.good_instead(objection, self._ctx.me)
             if good is not None and good.work > self.best_work:
                 member.lost += max(0, held - good.work)
                 return self._keeper.restore(good, self._ctx.me)
@@ -338,7 +365,7 @@ class Engine:
         board.has_ended = member.has_ended
         too_late = member.local_work if member.has_ended else 0
         board.lost_steps = int((member.lost + too_late) / member.work.batch)
-        board.gpu_fault = own.gpu.fault
+        board.gpu_fault = member.fault
         board.rollbacks = member.register.count
         board.rolled_back_steps = member.register.lost // member.work.batch
         board.transfer = own.arrival.transfer() if own.arrival else None

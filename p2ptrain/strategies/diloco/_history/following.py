@@ -23,7 +23,6 @@ from p2ptrain.strategies.diloco._history.election import Election
 from p2ptrain.strategies.diloco._history.evidence import Ground
 from p2ptrain.strategies.diloco._history.leader import Leader
 from p2ptrain.strategies.diloco._history.snapshots import Snapshots
-from p2ptrain.strategies.diloco._history.soundness import Gpu
 from p2ptrain.strategies.diloco._history.states import FREE, NEXT, State, Tie
 from p2ptrain.strategies.diloco._messages import (
     MEMBERS_MAX,
@@ -62,7 +61,6 @@ class Following:
 
     arrival: set while LOADING.
     lost_track_of: a leader whose records did not give its weights here, so that only a snapshot helps.
-    on_objection: called when a member says that the shared weights here are spoilt.
     refused: why it last turned a member's weights down, by that member.
     wants_place: false for a server, and for a member that has handed over all its work.
     """
@@ -75,7 +73,6 @@ class Following:
         self._out = member.out
         self._contributor = contributor
         self.snapshots = Snapshots(member)
-        self.gpu = Gpu(member)
         self.appraiser = Appraiser(member)
         self.replica = Replica(member, contributor, auditor, listener)
         self.leader = Leader(member, self.replica, auditor, self.ready)
@@ -84,7 +81,6 @@ class Following:
         self.tie: Tie | None = None
         self.arrival: Arrival | None = None
         self.lost_track_of: PeerId | None = None
-        self.on_objection: Callable[[], None] = lambda: None
         self.refused: dict[PeerId, str] = {}
         self.wants_place = not member.serves
 

@@ -4,7 +4,8 @@ Invariants:
 
 1. A rollback first writes the weights that it abandons.
 2. It begins a new term, so that no record of the abandoned history can be replayed onto it.
-3. On the word of untrusted members, it needs half of those that train, and leaves a finished run alone.
+3. On the word of untrusted members it needs their vote, and undoes nothing that a trusted one vouches for.
+4. Only the founder's order restores a snapshot a second time.
 """
 
 import math
@@ -17,8 +18,8 @@ from p2ptrain.protocol.effects import Note
 from p2ptrain.protocol.types import PeerId, Seconds, remember, short
 from p2ptrain.strategies.diloco._history import evidence
 from p2ptrain.strategies.diloco._history.following import Following
-from p2ptrain.strategies.diloco._history.soundness import Measured, is_spoilt
 from p2ptrain.strategies.diloco._history.states import State
+from p2ptrain.strategies.diloco._history.vote import Vote
 from p2ptrain.strategies.diloco._messages import (
     MEMBERS_MAX,
     Appraisal,
@@ -36,10 +37,6 @@ from p2ptrain.strategies.diloco._rounds.replica import Then
 from p2ptrain.strategies.diloco._state.ancestry import Label
 from p2ptrain.strategies.diloco._state.member import Rank
 from p2ptrain.strategies.diloco._state.register import Kept, Mark, Register, Report, Rollback
-from p2ptrain.strategies.diloco._state.rises import BEARABLE
-
-OBJECTION_S: Seconds = 900.0
-"""An objection counts this long, while the keeper waits for others."""
 
 TELL_AGAIN_S: Seconds = 60.0
 """A member that was paused or starting has missed the register."""
@@ -50,8 +47,6 @@ whose disk was restored."""
 
 LATE_CYCLES = 2
 """Members that were in the rounds at a rollback lag behind by less than this."""
-
-PENDING_MAX = 4
 
 
 class Keeper:
@@ -64,8 +59,10 @@ class Keeper:
         self._out = own.member.out
         # A server that was set up anew has nothing to go back to, so it does not wait for its first one.
         self._asked_at = 0.0 if self._member.serves else self._member.unix_time
-        self._pending: dict[bytes, Report] = {}
-        self._objectors: dict[PeerId, Seconds] = {}
+        self._pending: dict[PeerId, Appraisal] = {}
+        self._vote = Vote(own.member)
+        self._is_in_doubt = False
+        self._doubted_at: Seconds = -math.inf
         self._told: dict[PeerId, Seconds] = {}
         self._heard_at: Seconds = -math.inf
 
@@ -134,7 +131,8 @@ class Keeper:
             self.tell(peer)
 
     def _with(self, register: Register, kept: Kept) -> Register:
-        return register.with_kept(kept, _wear.SNAPSHOTS_ROOM * self._ctx.board.brief.keep_bytes)
+        room_bytes = _wear.SNAPSHOTS_ROOM * self._ctx.board.brief.keep_bytes
+        return register.with_kept(kept, room_bytes, self._member.settled_work)
 
     # -- keeping snapshots -----------------------------------------------------------------------------
 
@@ -145,7 +143,7 @@ class Keeper:
             return False
         last = max(self._asked_at, newest.kept_at if newest else 0.0)
         # The absolute value, because the clock may have been put back.
-        return abs(member.unix_time - last) >= _wear.snapshots_apart_s(member.parameters)
+        return self._is_in_doubt or abs(member.unix_time - last) >= _wear.snapshots_apart_s(member.parameters)
 
     def _ask_for_snapshot(self) -> None:
         """A snapshot is kept once a member has measured its loss."""
@@ -163,22 +161,35 @@ class Keeper:
         else:
             return
         self._asked_at = member.unix_time
+        self._is_in_doubt = False
 
     def on_appraisal(self, peer: PeerId, appraisal: Appraisal) -> None:
-        if not self.is_in_office:
-            return
-        report = Report(peer, appraisal.loss, bool(self._member.rank(peer)))
-        if kept := self._register.find(appraisal.snapshot):
-            if all(one.peer != peer for one in kept.reports):  # each change is sent to everybody
-                self._publish(self._with(self._register, kept.with_report(report)))
-        else:  # the keeper may still be writing it
-            remember(self._pending, appraisal.snapshot, report, PENDING_MAX)
+        """Hold a member's latest report until the snapshot is written, and the member has a say."""
+        if self.is_in_office:
+            remember(self._pending, peer, appraisal, 2 * MEMBERS_MAX)
+            self._keep_appraised()
 
     def _keep_appraised(self) -> None:
-        for offer in self._own.snapshots.usable() if self._pending else ():
-            if report := self._pending.pop(offer.position.digest, None):
-                self._out.add(Note("kept_snapshot", {"round": offer.position.round, "loss": report.loss}))
-                self._publish(self._with(self._register, Kept(offer, self._member.unix_time, (report,))))
+        member = self._member
+        for peer, appraisal in list(self._pending.items()):
+            kept = self._appraised(appraisal.snapshot) if member.has_say(peer) else None
+            if kept is None:
+                continue
+            del self._pending[peer]
+            if kept not in self._register.kept:
+                round_ = kept.offer.position.round
+                self._out.add(Note("kept_snapshot", {"round": round_, "loss": appraisal.loss}))
+            if all(one.peer != peer for one in kept.reports):  # each change is sent to everybody
+                report = Report(peer, appraisal.loss, bool(member.rank(peer)))
+                self._publish(self._with(self._register, kept.with_report(report)))
+
+    def _appraised(self, digest: bytes) -> Kept | None:
+        """Return the snapshot that a report is about. A restored one has a new position and the old parts."""
+        for offer in self._own.snapshots.usable():
+            if offer.position.digest == digest:
+                same = (one for one in self._register.kept if one.offer.parts == offer.parts)
+                return next(same, Kept(offer, self._member.unix_time))
+        return self._register.find(digest)
 
     def offer(self, peer: PeerId, said: Ready) -> None:
         """Answer a member that wants to compare its weights with a kept snapshot."""
@@ -191,40 +202,44 @@ class Keeper:
     # -- rolling back ----------------------------------------------------------------------------------
 
     def on_objection(self, peer: PeerId, objection: Objection) -> None:
-        """A server cannot evaluate, so it goes by its members' word."""
+        """Roll back on a server, if the objection is upheld. Otherwise keep a snapshot for the founder."""
         member = self._member
+        register = self._register
         if not member.label.is_on_line(objection.term, objection.round):
             return
-        if not (member.rank(peer) or self._is_carried(peer)):
-            return
-        if good := self.good_instead(objection):
+        is_upheld = bool(member.rank(peer)) or self._vote.is_carried_by(peer)
+        # A server that was set up anew may have been handed spoilt weights, and has no better ones.
+        may_replace = member.rank(peer) or not (register.vouched_work or register.was_replaced)
+        if is_upheld and (good := self.good_instead(objection, peer)):
             self.restore(good, peer)
-        elif member.rank(peer) or not any(one.is_vouched_for for one in self._register.kept):
+        elif is_upheld and may_replace and not self._has_better(objection):
             self.keep_abandoned()
             self._own.yield_to(peer)
+        elif member.has_say(peer):
+            self._doubt(peer)
 
-    def _is_carried(self, objector: PeerId) -> bool:
-        """Whoever has half of a round can spoil its mean anyway, so this gives a liar no new power."""
-        now = self._ctx.now
-        remember(self._objectors, objector, now, MEMBERS_MAX)
-        objectors = [peer for peer, at in self._objectors.items() if now - at < OBJECTION_S]
-        record = self._own.record
-        others = [peer for peer in (record.members if record else ()) if peer not in objectors]
-        return len(objectors) >= len(others) and not self._member.has_ended
+    def _doubt(self, objector: PeerId) -> None:
+        if self._ctx.now - self._doubted_at >= _wear.snapshots_apart_s(self._member.parameters):
+            self._doubted_at = self._ctx.now
+            self._is_in_doubt = True
+            self._out.add(Note("rollback_declined", {"peer": short(objector)}))
 
-    def good_instead(self, objection: Objection) -> Kept | None:
-        """Return the snapshot to go back to, unless the loss that is objected to is bearable."""
-        best = self._register.best()
-        if best is None or not self.is_in_office:
+    def _has_better(self, objection: Objection) -> bool:
+        loss = math.nan if objection.loss is None else objection.loss
+        return self.is_in_office and self._member.better_snapshot(loss) is not None
+
+    def good_instead(self, objection: Objection, objector: PeerId) -> Kept | None:
+        """Return the snapshot to go back to, if this member's objection may have one restored."""
+        member = self._member
+        register = self._register
+        if not self._has_better(objection):
             return None
+        since = max(member.settled_work, 0 if member.rank(objector) else register.vouched_work)
         if self._ctx.manifest.learns_from_all and objection.loss is None:
-            return self._register.newest()  # the snapshots' losses are of different members' data
-        is_upheld = objection.loss is None or self._is_unbearable(objection.loss, best)
-        return self._register.last_good() if is_upheld else None
-
-    def _is_unbearable(self, loss: float, best: Kept) -> bool:
-        found = Measured(loss, self._member.label.position.work)
-        return is_spoilt(self._ctx.manifest, found, Measured(best.loss, best.work), BEARABLE)
+            good = register.newest(since)  # the snapshots' losses are of different members' data
+        else:
+            good = register.last_good(since)
+        return None if good is None or register.was_restored(good) else good
 
     def _obey_the_founder(self) -> None:
         number, digest = self._ctx.board.brief.restore
@@ -298,7 +313,7 @@ class Keeper:
             steps = rollback.lost // self._member.work.batch
             by = {"peer": short(rollback.by)} if rollback.by else {}
             self._out.add(Note("rolled_back", {"steps": steps} | by))
-            self._objectors = {}
+            self._vote.clear()
             self._member.set_register(self._register.with_rollback(rollback))
             self._reinstate()
             for peer in followers:

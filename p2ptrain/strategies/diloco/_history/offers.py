@@ -1,11 +1,13 @@
 """Moves a member to a history that it cannot replay: weighs the offer, and takes its snapshot."""
 
 import math
+from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
 from p2ptrain.coordination.contract import PeerMessage
 from p2ptrain.protocol.effects import Note
+from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import PeerId, Seconds, short
 from p2ptrain.strategies.diloco._history import evidence, limits
 from p2ptrain.strategies.diloco._history.arrival import Arrival, Outcome
@@ -13,10 +15,9 @@ from p2ptrain.strategies.diloco._history.election import SHUN_UNSENT_S
 from p2ptrain.strategies.diloco._history.evidence import Ground
 from p2ptrain.strategies.diloco._history.following import Following
 from p2ptrain.strategies.diloco._history.keeper import Keeper
-from p2ptrain.strategies.diloco._history.soundness import MISCOMPUTES
 from p2ptrain.strategies.diloco._history.states import State, Tie
 from p2ptrain.strategies.diloco._messages import Holders, Objection, Referral, Ruling, SnapshotOffer
-from p2ptrain.strategies.diloco._state.member import Rank
+from p2ptrain.strategies.diloco._state.health import MISCOMPUTES
 
 UNDO_MAX = 6
 """Records that the trainer can undo."""
@@ -54,7 +55,8 @@ class Case(NamedTuple):
 class Offers:
     """is_too_large: a server has turned the model down, because of the founder's limit."""
 
-    def __init__(self, own: Following, keeper: Keeper) -> None:
+    def __init__(self, own: Following, keeper: Keeper, best: Callable[[], Offer | None]) -> None:
+        self._best = best
         self._own = own
         self._keeper = keeper
         self._member = own.member
@@ -117,6 +119,7 @@ class Offers:
         is_ancestor = member.label.descends_from(theirs) and theirs.position != member.label.position
         is_older = is_ancestor or offer.position.work < tie.own_work
         may_be_older = tie.ground is Ground.OVERRULED or tie.is_challenge or member.is_abandoned
+        may_be_older &= bool(member.rank(tie.peer)) or offer.position.work >= member.register.vouched_work
         if not evidence.is_possible(member, offer) or (is_older and not may_be_older):
             return own.give_up(shuns=True)
         signers = evidence.witnesses(member, tie.peer, offer, incoming.carried, tie.own_work)
@@ -128,7 +131,7 @@ class Offers:
         if is_certain or (ground is Ground.WITNESSED and not own.election.has_failed(tie.peer)):
             own.pass_followers(tie.peer)  # their further rounds would be lost
         then = partial(self._on_tested, tie, offer, signers)
-        return own.load(tie, Arrival(member, own.gpu, tie.peer, offer, ground, then))
+        return own.load(tie, Arrival(member, self._best, tie.peer, offer, ground, then))
 
     def _ground(self, tie: Tie, offer: SnapshotOffer, signers: int) -> Ground:
         """Return why the offer's work is believed. That sets the loss which its snapshot must reach."""
@@ -167,7 +170,7 @@ class Offers:
             own.election.pardon(tie.peer)
         self._unsent_since = math.inf
         if outcome is Outcome.FAULTY:
-            own.gpu.stop(MISCOMPUTES)
+            member.stop(MISCOMPUTES)
             return own.give_up()
         # Its rounds have gone on during the download. The next bids tell who is ahead now.
         is_overtaken = own.leader.is_active and member.standing > max(offer.position.work, tie.work)
@@ -227,6 +230,8 @@ class Offers:
         elif lost:
             self._keeper.on_displaced(lost)
         tie.work = 0  # the snapshot has been tested in place of the bid
+        if tie.ground is Ground.OVERRULED:  # a late record of the abandoned history has a higher round
+            own.replica.newest = offer.position.round
         own.follow(tie)
         return own.ask()
 
@@ -310,11 +315,9 @@ class Offers:
             return self._keeper.on_objection(sender, objection)
         if not member.label.is_on_line(objection.term, objection.round) or own.state is State.LOADING:
             return None
-        own.on_objection()
         # A server rolls back for everybody. Without one, a leader looks first, and its followers train on.
-        has_server = any(member.rank(one) is Rank.TRUSTED_SERVER for one in member.present())
         is_heeded = own.state is State.LEADING and self._ctx.now - self._challenged_at > CHALLENGE_S
-        if (member.rank(sender) or is_heeded) and not (has_server and own.record is not None):
+        if (member.rank(sender) or is_heeded) and not (member.has_trusted_server and own.record is not None):
             self._challenged_at = self._ctx.now
             own.challenge(sender)
         return None

@@ -115,7 +115,8 @@ class Reading:
     def on_message(self, sender: PeerId, message: DataRead) -> None:
         member = self._member
         both = ranges.union([*self.read, *message.read])
-        if ranges.size(both) <= WORK_FACTOR * member.history.tip.work + UNSENT_STEPS * member.work.batch:
+        work = member.history.tip.work + member.register.lost  # what a rollback has undone was still read
+        if ranges.size(both) <= WORK_FACTOR * work + UNSENT_STEPS * member.work.batch:
             self.read = both
         if not message.is_reply:
             member.out.send(sender, DataRead(self.read, is_reply=True))

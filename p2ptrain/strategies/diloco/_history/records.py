@@ -90,10 +90,18 @@ class Records:
         member.added_at = self._ctx.now
         for peer in record.members if is_current else ():
             remember(member.together, peer, self._ctx.now, 2 * MEMBERS_MAX)
+        if is_current:
+            self._book_workers(incoming, record)
         if len(record.members) > 1:
             self._own.election.seniors = record.members
         if is_current:
             self._take_part(record)
+
+    def _book_workers(self, incoming: PeerMessage, record: Record) -> None:
+        """Book whose work a record counts. A leader's own has no claims, so its tally does that."""
+        counts = zip(incoming.carried, record.counted, strict=False)
+        workers = [claim.sender for claim, count in counts if count]
+        self._member.book_workers([*workers, record.author] if record.own else workers)
 
     def _on_followed(self, tie: Tie, record: Record, *, is_current: bool) -> None:
         member = self._member

@@ -10,6 +10,7 @@ from p2ptrain.strategies.diloco._history.following import Following
 from p2ptrain.strategies.diloco._history.states import State
 from p2ptrain.strategies.diloco._rounds import allowance
 from p2ptrain.strategies.diloco._rounds.contributor import Contributor
+from p2ptrain.strategies.diloco._state.health import APART
 
 USELESS = 0.1
 REVIEWS = 6
@@ -54,8 +55,7 @@ class Resting:
         member = self._member
         # With nobody to send to, training costs no traffic. A goal in steps, or a script, cannot wait a day.
         is_spent = bool(allowance.is_spent(member) and member.goal_work and member.present())
-        is_doubted = bool(own.gpu.fault) or own.gpu.is_on_probation
-        must_rest = ctx.paused or ctx.now < self._until or is_spent or is_doubted
+        must_rest = ctx.paused or ctx.now < self._until or is_spent or member.health in APART
         if must_rest and own.state not in (State.RESTING, State.OPENING, State.FINISHED):
             if is_spent:
                 self._member.out.add(Note("resting", {"reason": "its traffic for today is used up"}))

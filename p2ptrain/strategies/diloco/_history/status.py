@@ -7,6 +7,7 @@ from p2ptrain.strategies.diloco._history.following import Following
 from p2ptrain.strategies.diloco._history.states import State
 from p2ptrain.strategies.diloco._rounds import allowance
 from p2ptrain.strategies.diloco._rounds.contributor import Contributor
+from p2ptrain.strategies.diloco._state.health import Health
 from p2ptrain.strategies.diloco._state.member import Member
 
 DELIVERED_LOW = 0.75
@@ -22,7 +23,15 @@ FAULTY = (
 )
 ON_PROBATION = (
     "the work done here is not reaching the model for now, because this computer's loss has risen; it trains "
-    "apart and returns by itself once the loss is steady; if that happens often, undo any overclocking"
+    "apart at a lower learning rate, and returns by itself once its steps no longer raise the loss"
+)
+LOWERED = (
+    "training has diverged here, so the learning rate is {:g} times the swarm's for now; if other members "
+    "see this too, the founder has set it too high"
+)
+RISEN = (
+    "the model's loss has risen from {:.2f} to {:.2f}, and training goes on; a high learning rate does that, "
+    "and so does a text that is too short; the founder can go back, see `p2ptrain swarm snapshots`"
 )
 REFUSES = (
     "the work done here is not reaching the swarm's model: this computer has refused the others' weights, "
@@ -58,10 +67,10 @@ def activity(own: Following) -> str:
         return (
             "downloading the shared weights" if own.arrival.is_downloading else "testing the shared weights"
         )
-    if own.gpu.is_on_probation:
+    if member.health is Health.PROBATION:
         return "training apart until its loss is steady"
     if own.state is State.RESTING:
-        return "stopped until its GPU passes a test" if own.gpu.fault else "resting"
+        return "stopped until its GPU passes a test" if member.fault else "resting"
     if own.state is State.SEEKING and own.election.awaited_s():
         return "waiting for a member that has newer weights"
     if own.state in (State.OPENING, State.SEEKING):
@@ -74,7 +83,7 @@ def activity(own: Following) -> str:
 
 
 def server_warnings(member: Member, *, is_too_large: bool) -> tuple[str, ...]:
-    return (TOO_LARGE,) if is_too_large else tuple(_recent_rollback(member))
+    return (TOO_LARGE,) if is_too_large else (*_recent_rollback(member), *_risen_loss(member))
 
 
 def is_apart(own: Following) -> bool:
@@ -92,15 +101,16 @@ def is_apart(own: Following) -> bool:
 
 def warnings(own: Following, contributor: Contributor, apart_s: Seconds) -> tuple[str, ...]:
     """`apart_s` is the time for which `is_apart` has held."""
-    if own.gpu.fault:
-        return (FAULTY.format(own.gpu.fault),)
+    if own.member.fault:
+        return (FAULTY.format(own.member.fault),)
     if own.state is State.RESTING:
         if own.member.ctx.paused:
             return ()
-        if own.gpu.is_on_probation:
-            return (ON_PROBATION,)
+        if own.member.health is Health.PROBATION:
+            return (ON_PROBATION, *_lowered_rate(own.member))
         return (SPENT if allowance.is_spent(own.member) else RESTS,)
-    found = [*_shortage(own), *_recent_rollback(own.member)]
+    found = [*_shortage(own), *_recent_rollback(own.member), *_risen_loss(own.member)]
+    found += _lowered_rate(own.member)
     if apart_s > APART_S:
         found.insert(0, REFUSES.format(list(own.refused.values())[-1]) if own.refused else NOT_TAKEN)
     if own.record is not None and contributor.delivered[3:] and fmean(contributor.delivered) < DELIVERED_LOW:
@@ -128,6 +138,19 @@ def _recent_rollback(member: Member) -> list[str]:
     cause = f"because {short(last.by)} found it spoilt" if last.by else "by the founder"
     steps = plural(last.lost // member.work.batch, "step")
     return [f"the model was rolled back by {steps} {cause}; see `p2ptrain swarm snapshots`"]
+
+
+def _lowered_rate(member: Member) -> list[str]:
+    return [LOWERED.format(member.lr_scale)] if member.lr_scale < 1 else []
+
+
+def _risen_loss(member: Member) -> list[str]:
+    """Tell of a rise that was not rolled back. The snapshots show it to a founder who was away, too."""
+    newest = member.register.newest()
+    if newest is None or not member.ctx.manifest.has_comparable_losses:
+        return []
+    best = member.better_snapshot(newest.loss)
+    return [RISEN.format(best.loss, newest.loss)] if best else []
 
 
 def _shortage(own: Following) -> list[str]:

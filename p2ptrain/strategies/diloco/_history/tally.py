@@ -52,6 +52,7 @@ class Tally:
             if count := round(held_share(means, index) * min(claimed, most)):
                 counts[peer] = count
         effective_members = _effective_members([claims[peer][0] for peer in counts], opening.planned_examples)
+        member.book_workers(list(counts))
         own = counts.pop(member.ctx.me, 0)
         return Count(
             tuple(claims[peer][1] for peer in counts), tuple(counts.values()), own, effective_members

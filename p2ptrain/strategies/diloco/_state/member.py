@@ -8,17 +8,19 @@ from functools import cached_property
 from typing import Protocol
 
 from p2ptrain.coordination.contract import Context
-from p2ptrain.protocol.effects import StoreRegister
+from p2ptrain.protocol.effects import Note, StoreRegister
 from p2ptrain.protocol.inputs import TrainerReady
 from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.shared_effects import WHOLE
-from p2ptrain.protocol.types import BlobId, PeerId, Seconds
-from p2ptrain.strategies.diloco._messages import Record, Slice
+from p2ptrain.protocol.types import BlobId, PeerId, Seconds, remember
+from p2ptrain.strategies.diloco._messages import MEMBERS_MAX, Record, Slice
 from p2ptrain.strategies.diloco._state.ancestry import LONG_AGO, Label
+from p2ptrain.strategies.diloco._state.health import NEXT, Health
 from p2ptrain.strategies.diloco._state.history import History
 from p2ptrain.strategies.diloco._state.outbox import Outbox
 from p2ptrain.strategies.diloco._state.pieces import Pieces
-from p2ptrain.strategies.diloco._state.register import Register
+from p2ptrain.strategies.diloco._state.register import Kept, Register
+from p2ptrain.strategies.diloco._state.rises import Measured, has_rate_risen, has_risen
 
 REPLAY_CYCLES = 32
 """Means are kept this long: 8 bytes per parameter, a little more than a snapshot."""
@@ -43,6 +45,9 @@ SNAPSHOT_CYCLES = 8
 """The means of this many cycles take about as long as a snapshot and the replay after it."""
 
 STALLED_CYCLES = 3
+
+LATELY_S: Seconds = 600.0
+"""Work in a round gives a vote for this long, beside the time to the next round."""
 
 
 class Rank(IntEnum):
@@ -115,6 +120,9 @@ class Member:
     followed: `Work.samples` when it was last in touch with others.
     register: its own if it is the keeper, and otherwise the last that the keeper has sent.
     together: when each member was last in a round of its history.
+    worked_at: when a record last counted each member's work.
+    fault, stopped_at: why its GPU is blamed, usually empty; and when it last failed a test.
+    lr_scale: the factor on its learning rate, for the status.
     believed_until: the Unix time up to which other branches have been believed for the time that they had.
     """
 
@@ -148,6 +156,11 @@ class Member:
     register: Register = field(default_factory=Register)
     together: dict[PeerId, Seconds] = field(default_factory=dict)
     believed_until: Seconds = LONG_AGO
+    worked_at: dict[PeerId, Seconds] = field(default_factory=dict)
+    health: Health = Health.TRAINING
+    fault: str = ""
+    stopped_at: Seconds = 0.0
+    lr_scale: float = 1.0
 
     @classmethod
     def of(cls, ctx: Context, rule: Rule, ready: TrainerReady) -> "Member":
@@ -220,11 +233,40 @@ class Member:
         """Return whether a piece is about the size of its slice, so that a peer cannot clog the uplink."""
         return piece.size_bytes <= self.fragment_bytes * (2 * (slice_.end - slice_.begin) / WHOLE + 0.05) + 64
 
+    # -- its health ------------------------------------------------------------------------------------
+
+    def enter(self, health: Health) -> None:
+        assert health is self.health or health in NEXT[self.health], (self.health, health)
+        self.health = health
+
+    def stop(self, fault: str) -> None:
+        """Blame the GPU. The member rests and judges nobody until that passes a test."""
+        if not self.fault:
+            self.out.add(Note("gpu_stopped", {"reason": fault}))
+        self.fault = fault
+        self.stopped_at = self.ctx.now
+        self.enter(Health.STOPPED)
+
     # -- the shared weights ------------------------------------------------------------------------------
 
     @property
     def is_abandoned(self) -> bool:
         return self.register.abandons(self.label)
+
+    @property
+    def settled_work(self) -> int:
+        """The work of the first snapshot since which the learning rate has not risen; 0 if there is none."""
+        works = (one.work for one in self.register.usable())
+        now = self.label.position.work
+        return min((work for work in works if not has_rate_risen(self.ctx.manifest, work, now)), default=0)
+
+    def better_snapshot(self, loss: float) -> Kept | None:
+        """Return the best kept snapshot, if shared weights with this loss are spoilt beside it."""
+        best = self.register.best(self.settled_work)
+        found = Measured(loss, self.label.position.work)
+        if best is None or best.work > found.work:
+            return None
+        return best if has_risen(self.ctx.manifest, found, Measured(best.loss, best.work)) else None
 
     def set_register(self, register: Register) -> None:
         board = self.ctx.board
@@ -324,6 +366,23 @@ class Member:
         if self.is_server(peer):
             return peer != ctx.me and ctx.membership.reachable(peer, ctx.now) and ctx.trusts(peer)
         return ctx.is_trusted_partner(peer)
+
+    def book_workers(self, workers: list[PeerId]) -> None:
+        for peer in workers:
+            remember(self.worked_at, peer, self.ctx.now, 2 * MEMBERS_MAX)
+
+    def has_worked_lately(self, peer: PeerId) -> bool:
+        round_s = self.history.latest.round_s if self.history.latest else 0.0
+        return self.ctx.now - self.worked_at.get(peer, -math.inf) < LATELY_S + round_s
+
+    def has_say(self, peer: PeerId) -> bool:
+        """Return whether the keeper heeds what a member says about losses."""
+        return bool(self.rank(peer)) or self.has_worked_lately(peer)
+
+    @property
+    def has_trusted_server(self) -> bool:
+        """Whether one is in reach."""
+        return Rank.TRUSTED_SERVER in map(self.rank, self.present())
 
     def present(self) -> list[PeerId]:
         return list(filter(self.is_present, self.ctx.membership.members))

@@ -11,6 +11,7 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from p2ptrain.coordination._decline import is_ruined
 from p2ptrain.protocol.messages import Message, Natural, Number, PeerName
 from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.strategies.diloco._messages import SnapshotOffer, TermId
@@ -150,30 +151,58 @@ class Register(Message, frozen=True):
         """Return whether the founder has given these weights up, so that their loss is no yardstick."""
         return any(one.by is None and one.abandons(label) for one in self.rollbacks)
 
-    def best(self) -> Kept | None:
-        """Return the snapshot with the lowest loss, against which weights are judged."""
-        return min(self._usable(), key=lambda one: (one.loss, -one.work), default=None)
+    def usable(self) -> list[Kept]:
+        """Return the snapshots that a rollback may go to.
 
-    def last_good(self) -> Kept | None:
+        No untrusted report counts against a later snapshot that trusted members have found the best.
+        """
+        vouched = _lowest(self._vouched())
+        since = vouched.work if vouched else -1
+        measured = (one for one in self.kept if one.reports and not one.is_abandoned)
+        return [one for one in measured if one.is_vouched_for or one.work > since]
+
+    def best(self, since: int = 0) -> Kept | None:
+        """Return the snapshot with the lowest loss, of those with at least this work."""
+        return _lowest([one for one in self.usable() if one.work >= since])
+
+    def last_good(self, since: int = 0) -> Kept | None:
         """Return the snapshot that a rollback would go to: the one with the most work and a bearable loss."""
-        if (best := self.best()) is None:
+        if (best := self.best(since)) is None:
             return None
-        good = [one for one in self._usable() if one.loss <= raised(best.loss, BEARABLE)]
-        return max(good, key=lambda one: one.work)
+        return _latest([one for one in self.usable() if one.loss <= raised(best.loss, BEARABLE)])
 
-    def newest(self) -> Kept | None:
+    def newest(self, since: int = 0) -> Kept | None:
         """Return the snapshot with the most work among those that had a finite loss."""
-        return max(self._usable(), key=lambda one: one.work, default=None)
+        return _latest([one for one in self.usable() if one.work >= since])
 
-    def _usable(self) -> list[Kept]:
-        return [one for one in self.kept if one.reports and not one.is_abandoned]
+    @property
+    def vouched_work(self) -> int:
+        """The work that untrusted members cannot undo: a trusted one has evaluated or restored it."""
+        ordered = [one.work for one in self.rollbacks if one.by is None]
+        return max([*(one.work for one in self._vouched()), *ordered[-1:]], default=0)
 
-    def with_kept(self, kept: Kept, room_bytes: int) -> "Register":
-        """Add or update a snapshot, and drop others until the rest fit."""
+    def _vouched(self) -> list[Kept]:
+        """Return the snapshots that a trusted member has evaluated, and has not found ruined."""
+        measured = [one for one in self.kept if one.is_vouched_for and not one.is_abandoned]
+        return [one for one in measured if not any(_is_ruined_since(one, other) for other in measured)]
+
+    def was_restored(self, kept: Kept) -> bool:
+        """Return whether members have had a snapshot restored, or may have in a rollback no longer listed."""
+        if self.count > len(self.rollbacks) > 0 and kept.kept_at < self.rollbacks[0].at:
+            return True
+        return any(one.by is not None and one.work == kept.work for one in self.rollbacks)
+
+    @property
+    def was_replaced(self) -> bool:
+        """Whether a rollback has gone to a member's weights in place of a snapshot, or may have."""
+        return self.count > len(self.rollbacks) or any(one.late == Mark() for one in self.rollbacks)
+
+    def with_kept(self, kept: Kept, room_bytes: int, since: int = 0) -> "Register":
+        """Add or update a snapshot, and drop others until the rest fit. `since` is as for `best`."""
         others = [one for one in self.kept if one.digest != kept.digest]
         register = replace(self, kept=tuple(sorted([*others, kept], key=lambda one: one.kept_at)))
         while len(register.kept) > KEPT_MAX or sum(one.size_bytes for one in register.kept) > room_bytes:
-            if (spare := register._least_needed()) is None:
+            if (spare := register._least_needed(since)) is None:
                 break
             register = replace(register, kept=tuple(one for one in register.kept if one is not spare))
         return register
@@ -182,16 +211,17 @@ class Register(Message, frozen=True):
         rollbacks = (*self.rollbacks, rollback)[-ROLLBACKS_MAX:]
         return replace(self, rollbacks=rollbacks, count=self.count + 1, lost=self.lost + rollback.lost)
 
-    def _least_needed(self) -> Kept | None:
+    def _least_needed(self, since: int) -> Kept | None:
         """Drop where snapshots lie closest for their age, so that the gaps grow into the past.
 
+        Abandoned ones go first, so that rollbacks cannot crowd out the rest.
         The best goes last, or each slight rise would become the measure for the next.
         """
         kept = self.kept
         newest = kept[-1]
         abandoned = [one for one in kept if one.is_abandoned]
-        vouched = [one for one in kept if one.is_vouched_for and not one.is_abandoned]
-        needed = [newest, self.last_good(), *abandoned[-1:], *vouched[-1:]]
+        vouched = self._vouched()
+        needed = [newest, self.last_good(since), *abandoned[-1:], _latest(vouched), _lowest(vouched)]
 
         def worth(at: int) -> float:
             if at == 0:
@@ -200,5 +230,18 @@ class Register(Message, frozen=True):
             return gap_s / (newest.kept_at - kept[at].kept_at + 1)
 
         spare = [at for at, one in enumerate(kept) if one not in needed]
-        best = self.best()
-        return kept[min(spare, key=lambda at: (kept[at] is best, worth(at)))] if spare else None
+        best = self.best(since)
+        spare.sort(key=lambda at: (not kept[at].is_abandoned, kept[at] is best, worth(at)))
+        return kept[spare[0]] if spare else None
+
+
+def _lowest(snapshots: list[Kept]) -> Kept | None:
+    return min(snapshots, key=lambda one: (one.loss, -one.work), default=None)
+
+
+def _latest(snapshots: list[Kept]) -> Kept | None:
+    return max(snapshots, key=lambda one: one.work, default=None)
+
+
+def _is_ruined_since(kept: Kept, earlier: Kept) -> bool:
+    return earlier.work < kept.work and is_ruined(kept.loss, earlier.loss)

@@ -1,0 +1,121 @@
+"""Sets up short runs of `benchmarks.days`, looks into their members, and makes some of those misbehave.
+
+Times are in hours. The visits "0:0-0.1,1..2:0.15-0.7" have the founder for the first tenth of an hour, and
+members 1 and 2 later. The mishap "nan:1:0.4-0.5" gives member 1 a GPU that computes NaN for a while.
+"""
+
+from msgspec.structs import replace
+
+from benchmarks.days.learner import RUINED_AT
+from benchmarks.days.run import Run, Settings
+from p2ptrain.protocol import effects
+from p2ptrain.sim._history_checks import engine_of
+from p2ptrain.strategies.diloco._messages import Objection, Ruling
+
+SETBACKS = "diverged", "found_spoilt", "rolled_back", "overruled", "gpu_stopped", "left_history"
+
+NEVER = "nan:0:99-100"
+"""Any mishap lets the weights be damaged."""
+
+
+def days(visits, **settings):
+    return Run(Settings(visits=visits, **settings))
+
+
+def view(host):
+    return host.node.view(host.world.now)
+
+
+def requests(host, kind):
+    """Return a list that collects a host's effects of one kind from now on."""
+    found = []
+    host.world.observers.append(
+        lambda one, _: one is host and found.extend(it for it in one.effects if isinstance(it, kind))
+    )
+    return found
+
+
+def leader(run):
+    engines = {host: engine_of(host) for host in run.world.hosts.values() if host.alive}
+    (found,) = [host for host, engine in engines.items() if engine and engine.own.leader.is_active]
+    return found
+
+
+def make_liar(host):
+    host.lies = True
+    host.world.faults = replace(host.world.faults, role="contributor")  # quietly
+    return host
+
+
+def alter(host, kind, change):
+    send = host.world.handlers[effects.Send]
+
+    def altered(one, effect):
+        if one is host and isinstance(effect.message, kind):
+            effect = replace(effect, message=replace(effect.message, **change(effect.message)))
+        send(one, effect)
+
+    make_liar(host).world.handlers[effects.Send] = altered
+
+
+def overlooks_faults(host):
+    """Until its next start, it neither leaves the rounds, goes back nor objects."""
+    host.node.strategy._run._recovery._measure = lambda: None
+    return host
+
+
+def claim(host, work, parent=None, ended=0):
+    """Have a member pass its copy of the weights off as having this work, and stand by that."""
+    engine = engine_of(make_liar(host))
+    engine._offers.on_ruling = lambda *_: None
+    engine.own.branch_from(parent or engine.member.label, work, ended)
+
+
+def late(visits, mishaps=NEVER, **settings):
+    """Return a run that is so far on that the loss hardly falls."""
+    return days(visits, done=6e9, plan="alone", mishaps=mishaps, **settings)
+
+
+def small(visits, **settings):
+    """Return a run whose server keeps a snapshot every five minutes."""
+    return days(visits, parameters=20e6, step_s=(6.0,), **settings)
+
+
+def count(host, event):
+    return host.note_counts.get(event, 0)
+
+
+def register(host):
+    return engine_of(host).member.register
+
+
+def damage(host):
+    return host.learner._damage(host.learner.own)
+
+
+def raise_loss(host, share):
+    host.learner.own[:] += RUINED_AT * share**0.5 * host.learner._harmful
+
+
+def spoil(host):
+    """Its steps ruin the weights within minutes, and it does not notice."""
+    overlooks_faults(host).learner.harm = 1.0
+
+
+def standing(host):
+    return engine_of(host).member.standing
+
+
+def send(host, to, message):
+    host.world.handlers[effects.Send](host, effects.Send(to.peer, message))
+
+
+def objection_to(host, loss=None):
+    label = engine_of(host).member.label
+    return Ruling(host.peer, False, 0, Objection(label.terms[-1].id, label.position.round, loss))
+
+
+def order(run, number, kept):
+    for host in run.world.hosts.values():
+        host.settings[0] = replace(host.settings[0], restore=(number, kept.digest))
+        host.feed(host.settings[0])

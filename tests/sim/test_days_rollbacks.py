@@ -1,0 +1,159 @@
+"""Who can have the model rolled back, and how far. UNTRUSTED.md states the bounds."""
+
+import pytest
+from msgspec.structs import replace
+
+from p2ptrain.protocol import inputs
+from p2ptrain.sim._history_checks import engine_of
+from p2ptrain.strategies.diloco._messages import Appraisal
+from p2ptrain.strategies.diloco._state.register import Register
+from tests.helpers import first_of
+from tests.sim.days import count, days, late, make_liar, objection_to, order, register, send, small, standing
+
+
+def rollbacks_after_objections(run, *numbers, loss=None):
+    """Have members object to sound weights, and return the server's rollbacks so far."""
+    assert register(run.server).last_good(), "there must be something to go back to"
+    for number in numbers:
+        make_liar(run.members[number])
+        run.world.run(run.world.now + 2)  # so that the checker of invariants sees a liar
+        send(run.members[number], run.server, objection_to(run.server, loss))
+    run.world.run(run.world.now + 30)
+    return count(run.server, "rolled_back")
+
+
+# -- the vote ------------------------------------------------------------------------------------------
+
+
+@pytest.mark.byzantine
+def test_a_rollback_needs_half_of_those_who_train():
+    run = small("0:0-0.05,1..3:0.01-1").until(0.2)
+    assert rollbacks_after_objections(run, 3, 3) == 0
+    assert count(run.server, "rollback_declined") == 1
+    assert rollbacks_after_objections(run, 2) == 1
+
+
+@pytest.mark.byzantine
+def test_an_objection_expires():
+    run = small("0:0-0.05,1..3:0.01-1").until(0.15)
+    rollbacks_after_objections(run, 3)
+    assert rollbacks_after_objections(run.until(0.45), 2) == 0
+
+
+@pytest.mark.byzantine
+def test_members_that_do_not_train_neither_vote_nor_report():
+    run = small("0:0-0.05,1..3:0.01-1").until(0.06)
+    for host in run.members[2:]:
+        host.feed(inputs.Paused("outside its hours"))
+    newest = register(run.until(0.3).server).kept[-1]
+    send(run.members[2], run.server, Appraisal(newest.digest, 9.0))
+    assert rollbacks_after_objections(run, 2, 3) == 0
+    assert register(run.server).find(newest.digest).loss == newest.loss
+    assert rollbacks_after_objections(run, 1) == 1, "nor do they block a repair"
+
+
+@pytest.mark.byzantine
+def test_a_trusted_member_that_trains_is_never_outvoted():
+    assert rollbacks_after_objections(small("0..2:0-1").until(0.2), 1, 2) == 0
+
+
+@pytest.mark.byzantine
+@pytest.mark.parametrize(("factor", "rollbacks"), [(1.03, 0), (1.07, 1)])
+def test_an_objection_needs_a_loss_that_has_risen(factor, rollbacks):
+    run = small("0:0-0.1,1:0.01-1").until(0.25)
+    assert rollbacks_after_objections(run, 1, loss=factor * register(run.server).best().loss) == rollbacks
+
+
+@pytest.mark.byzantine
+@pytest.mark.parametrize(("tokens", "rollbacks"), [(10e9, 1), (5e6, 0)], ids=["running", "finished"])
+def test_a_lone_liar_cannot_roll_back_a_finished_run(tokens, rollbacks):
+    run = small("0:0-0.05,1:0.01-1", tokens=tokens)
+    run.world.run_until(lambda: engine_of(run.server) and engine_of(run.server).member.has_ended, 0.4 * 3600)
+    assert engine_of(run.server).member.has_ended == (not rollbacks)
+    assert rollbacks_after_objections(run, 1) == rollbacks
+
+
+@pytest.mark.byzantine
+def test_only_the_founder_has_a_snapshot_restored_twice():
+    run = late("0:0-0.05,1:0.1-1").until(0.2)
+    assert rollbacks_after_objections(run, 1) == 1
+    assert rollbacks_after_objections(run.until(0.35), 1) == 1
+    order(run, 1, register(run.server).kept[0])
+    assert count(run.until(0.37).server, "rolled_back") == 2
+
+
+@pytest.mark.byzantine
+@pytest.mark.parametrize("early_loss", [0.1, 9.0])
+def test_a_lone_liar_cannot_go_behind_a_snapshot_that_the_founder_has_measured(early_loss):
+    run = small("0:0-0.02,1:0.01-2,0:0.25-0.5").until(0.52)
+    vouched = [one for one in register(run.server).kept if one.is_vouched_for][-1]
+    for _ in range(12):
+        for kept in register(run.server).kept:
+            loss = early_loss if kept.work < vouched.work else 9.0
+            send(run.members[1], run.server, Appraisal(kept.digest, loss))
+        run.world.run(run.world.now + 200)
+        rollbacks_after_objections(run, 1)
+        assert standing(run.server) >= vouched.work
+    assert count(run.server, "rolled_back")
+    assert register(run.server).find(vouched.digest).loss == vouched.loss
+
+
+@pytest.mark.byzantine
+def test_only_a_trusted_members_register_counts():
+    run = small("0:0-0.05,1..2:0.01-1").until(0.1)
+    _, host, liar = run.members
+    for keeper in (liar, run.server):
+        send(liar, host, Register(keeper.peer, count=7))
+        run.world.run(run.world.now + 1)
+        assert register(host).count == 0
+
+
+@pytest.mark.byzantine
+def test_a_false_objection_costs_a_member_without_a_server_no_work():
+    run = late("0:0-0.1,1..2:0.05-0.2,1:0.3-0.8,2:0.6-0.8", server=0).until(0.61)
+    liar, victim = make_liar(run.members[2]), run.members[1]
+    send(liar, victim, objection_to(victim))
+    assert run.finish().share(1) > 0.85
+
+
+# -- the founder's snapshots ---------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("server", first_of([0, 100], 1))
+def test_the_founder_restores_an_early_snapshot_and_can_undo_that(server):
+    """The loss is much higher there, and member 2 is away with better weights."""
+    run = days("0..1:0-1.9,2:0.6-1.15,2:1.35-1.9", plan="alone", server=server).until(1.2)
+    keeper = run.server or run.members[0]
+    early = next(one for one in register(keeper).kept if one.work > 100 * 32)
+    before = engine_of(keeper).member.standing
+    order(run, 1, early)
+    run.until(1.55)
+    assert len({engine_of(host).record.term for host in run.members}) == 1
+    assert early.work < engine_of(keeper).member.standing < early.work + 0.35 * 3 * 2000 * 32
+    assert [count(host, "found_spoilt") + count(host, "diverged") for host in run.members] == [0, 0, 0]
+    order(run, 2, max((one for one in register(keeper).kept if one.is_abandoned), key=lambda one: one.work))
+    run.until(1.85)
+    assert min(engine_of(host).member.standing for host in run.members) > before
+    assert count(keeper, "rolled_back") == 2
+
+
+def test_an_overtaken_register_does_not_hide_a_rollback_but_a_restored_keeper_is_heard():
+    run = late("0:0-0.05,1:0.01-0.3").until(0.1)
+    host = run.members[1]
+    keeper = engine_of(host)._keeper
+    older = Register(run.server.peer)
+    keeper.on_register(run.server.peer, replace(older, count=1))
+    keeper.on_register(run.server.peer, older)
+    assert register(host).count == 1
+    run.until(0.12)
+    keeper.on_register(run.server.peer, older)
+    assert register(host).count == 0
+
+
+def test_a_founder_that_trains_alone_keeps_snapshots_across_a_restart():
+    run = late("0:0-1.2,0:1.25-1.3", server=0).until(1.28)
+    founder = run.members[0]
+    assert [one.loss for one in register(founder).kept] == [pytest.approx(3.157, abs=0.01)] * 2
+    assert all(
+        piece.blob in founder.learner.pieces for one in register(founder).kept for piece in one.offer.parts
+    )
