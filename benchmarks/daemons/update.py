@@ -3,6 +3,7 @@
 python -m benchmarks.daemons.update --data my.txt --released OTHER_ENVIRONMENT/bin/python
 """
 
+import json
 import sys
 from pathlib import Path
 
@@ -27,6 +28,11 @@ def observe(life: Life, updated: str) -> dict[str, object]:
     }
 
 
+def snapshots(founder: User) -> list[str]:
+    founder.run("swarm", "snapshots", "--json", "snapshots.json")
+    return [one["id"] for one in json.loads((founder.folder / "snapshots.json").read_text())["snapshots"]]
+
+
 def update(user: User) -> None:
     user.run("stop")
     user.program = sys.executable, "-m", "p2ptrain"
@@ -47,12 +53,21 @@ def main(data: Path, released: str, order: str) -> None:
         life = Life(*users.values())
         life.join(found_in_public(life.founder, life.server, *words, "--set=size=1m", "--set=context=64")[1])
         stages = [observe(life, "nobody")]
+        has_snapshots = "snapshots" in life.founder.run("swarm", "--help")
+        if has_snapshots:
+            life.server.until(lambda it: it.notes.get("kept_snapshot"))
+        earlier = snapshots(life.founder) if has_snapshots else []
         for name in order.split(","):
             update(users[name])
             stages.append(observe(life, name))
-        life.server.until(lambda it: it.notes.get("kept_snapshot"))
-        life.founder.run("swarm", "snapshots")
-    store({"stages": stages})
+        if not earlier:
+            life.server.until(lambda it: it.notes.get("kept_snapshot"))
+        kept = [one for one in snapshots(life.founder) if one in earlier]
+        if kept:
+            life.founder.run("swarm", "restore", kept[0], "--yes")
+            life.server.until(lambda it: it.notes.get("rolled_back"))
+            life.exchange(ROUNDS)
+    store({"stages": stages, "snapshots": len(earlier), "kept": len(kept), "restored": bool(kept)})
 
 
 if __name__ == "__main__":

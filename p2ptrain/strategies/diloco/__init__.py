@@ -29,7 +29,7 @@ Use it when the model is too large for `gossip` to exchange often.
 #     TRYING     it asks a member with more work for the records that continue its own
 #     LOADING    there are none, so it downloads and tests that member's snapshot
 #     FOLLOWING  it checks and applies its leader's records
-#     RESTING    it is paused, its GPU is in doubt, its uplink cannot deliver, or its traffic is used up
+#     RESTING    it is paused, its steps are in doubt, its uplink cannot deliver, or its traffic is used up
 #     FINISHED   it only serves the result
 #
 # Who leads: the member whose history has the most work that the others can believe.
@@ -38,10 +38,9 @@ Use it when the model is too large for `gossip` to exchange often.
 # If not, it takes a snapshot (LOADING). Then it is FOLLOWING; or LEADING, if nobody has more work.
 #
 #     _strategy.py                 steps and rates
-#     _recovery.py                 a member finds that its training has gone wrong, and why
-#     _alarm.py                    a rise of the training loss calls for an evaluation
-#     _probation.py                a member whose loss climbs stays out of the rounds
-#     _trial.py                    a GPU that has stopped shows that it is sound again
+#     _recovery.py                 a member finds out why its loss has risen; see _state/health.py
+#     _alarm.py                    which rise is worth looking into
+#     _backoff.py                  the learning rate after a divergence
 #     _config.py                   the settings, and the outer rate and momentum
 #     _evaluation.py               evaluations, and the best weights
 #     _gauges.py                   a member's speed, its batch and its gain
@@ -53,8 +52,8 @@ Use it when the model is too large for `gossip` to exchange often.
 #       what a leader does                 leader.py, pace.py, tally.py, ending.py
 #       what members check in a record     checks.py, limits.py
 #       when another history is believed   evidence.py
-#       when weights are spoilt            soundness.py, with the limits in ../_state/rises.py
-#       dated snapshots and rollbacks      keeper.py, appraiser.py
+#       when weights are spoilt            losses.py, with the limits in ../_state/rises.py
+#       dated snapshots and rollbacks      keeper.py, appraiser.py, vote.py
 #       a member returns                   records.py, or offers.py and arrival.py; answers.py, snapshots.py
 #       who reads which examples           reading.py
 #       a member leaves, or rests          hand_over.py, resting.py

@@ -232,7 +232,7 @@ class Recovery:
             self._conclude(found, loss)
         else:
             self._member.out.add(Note("probation_began", {"loss": loss}))
-            self._judge_probation(self._begin_probation(failures=0), found)
+            self._begin_probation(failures=0)  # it measures anew, since a last record may be on its way
 
     def _judge_probation(self, probation: Probation, found: Losses) -> None:
         loss = found.own.validation
@@ -302,14 +302,13 @@ class Recovery:
 
     # -- acting ----------------------------------------------------------------------------------------
 
-    def _begin_probation(self, failures: int) -> Probation:
+    def _begin_probation(self, failures: int) -> None:
         others = {peer: self._ctx.step_of(peer) for peer in self._ctx.active_partners()}
         if self._probation is not None:
             others = {peer: self._probation.others.get(peer, step) for peer, step in others.items()}
         self._probation = Probation(others, failures, self._own.step, bool(self._member.long_work))
         self._member.enter(Health.PROBATION)
         self._member.out.add(Adopt("rate", OWN, lr_scale=PROBATION_RATE * self._own.lr_scale))
-        return self._probation
 
     def _on_retest_passed(self) -> None:
         """An evaluation says nothing about the backward pass, so a probation that was owed still is."""
