@@ -155,7 +155,7 @@ def link_in(printed: str) -> str:
 
 def found_in_public(founder: User, server: User, *words: object) -> tuple[dict[str, float], str]:
     """Run the two commands, and return the founder's first step and the link."""
-    code = re.findall(r"--server (\S+)", server.run("bootstrap", "--pair", "-d"))[-1]
+    code = re.findall(r"publish --server (\S+)", server.run("bootstrap", "--pair", "-d"))[-1]
     measured = founder.first_step("start", "-d", *words, "--server", code, answers="y\ny\n")
     return measured, link_in(founder.printed)
 

@@ -36,7 +36,7 @@ def come(user: User, link: str) -> None:
 
 def pair(server: User, founder: User) -> str:
     """Return the public link."""
-    code = re.findall(r"--server (\S+)", server.run("bootstrap", "--pair", "-d"))[-1]
+    code = re.findall(r"publish --server (\S+)", server.run("bootstrap", "--pair", "-d"))[-1]
     return link_in(founder.run("publish", "--server", code, "--yes"))
 
 

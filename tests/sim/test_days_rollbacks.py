@@ -8,7 +8,21 @@ from p2ptrain.sim._history_checks import engine_of
 from p2ptrain.strategies.diloco._messages import Appraisal
 from p2ptrain.strategies.diloco._state.register import Register
 from tests.helpers import first_of
-from tests.sim.days import count, days, late, make_liar, objection_to, order, register, send, small, standing
+from tests.sim.days import (
+    claim,
+    count,
+    days,
+    late,
+    make_liar,
+    objection_to,
+    order,
+    overlooks_faults,
+    raise_loss,
+    register,
+    send,
+    small,
+    standing,
+)
 
 
 def rollbacks_after_objections(run, *numbers, loss=None):
@@ -41,10 +55,14 @@ def test_an_objection_expires():
 
 
 @pytest.mark.byzantine
-def test_members_that_do_not_train_neither_vote_nor_report():
+@pytest.mark.parametrize("idle", ["paused", "stopped"])
+def test_members_that_do_not_train_neither_vote_nor_report(idle):
     run = small("0:0-0.05,1..3:0.01-1").until(0.06)
     for host in run.members[2:]:
-        host.feed(inputs.Paused("outside its hours"))
+        if idle == "paused":
+            host.feed(inputs.Paused("outside its hours"))
+        else:
+            host.learner.gives_nan = True
     newest = register(run.until(0.3).server).kept[-1]
     send(run.members[2], run.server, Appraisal(newest.digest, 9.0))
     assert rollbacks_after_objections(run, 2, 3) == 0
@@ -99,6 +117,32 @@ def test_a_lone_liar_cannot_go_behind_a_snapshot_that_the_founder_has_measured(e
 
 
 @pytest.mark.byzantine
+@pytest.mark.parametrize("server", [100, 0])
+def test_not_even_if_an_earlier_model_is_better(server):
+    """The founder's loss has risen by a tenth, and member 1 returns with the weights from before."""
+    founder_leaves = 0.5 if server else 0.8
+    run = late(f"0:0-{founder_leaves},1:0.02-0.15,1:0.55-0.8", parameters=20e6, server=server).until(0.2)
+    keeper = run.server or run.members[0]
+    raise_loss(overlooks_faults(run.members[0]), 0.1)
+    assert register(run.until(0.49).members[0]).newest().loss > 1.05 * register(keeper).best().loss
+    run.until(0.78)
+    assert count(run.members[1], "found_spoilt")
+    assert count(keeper, "rolled_back") == 0
+    assert "the founder can go back" in " ".join(keeper.node.warnings())
+
+
+@pytest.mark.byzantine
+def test_a_lone_liar_cannot_put_a_shorter_branch_in_place_of_the_servers():
+    run = small("0:0-0.15,1:0.01-1").until(0.4)
+    liar, before = run.members[1], standing(run.server)
+    objection = objection_to(run.server, register(run.server).best().loss)
+    claim(liar, register(run.server).vouched_work + 32)
+    run.world.run(run.world.now + 2)
+    send(liar, run.server, objection)
+    assert standing(run.until(0.45).server) >= before
+
+
+@pytest.mark.byzantine
 def test_only_a_trusted_members_register_counts():
     run = small("0:0-0.05,1..2:0.01-1").until(0.1)
     _, host, liar = run.members
@@ -131,7 +175,9 @@ def test_the_founder_restores_an_early_snapshot_and_can_undo_that(server):
     assert len({engine_of(host).record.term for host in run.members}) == 1
     assert early.work < engine_of(keeper).member.standing < early.work + 0.35 * 3 * 2000 * 32
     assert [count(host, "found_spoilt") + count(host, "diverged") for host in run.members] == [0, 0, 0]
-    order(run, 2, max((one for one in register(keeper).kept if one.is_abandoned), key=lambda one: one.work))
+    given_up = max((one for one in register(keeper).kept if one.is_abandoned), key=lambda one: one.work)
+    assert given_up.work >= before
+    order(run, 2, given_up)
     run.until(1.85)
     assert min(engine_of(host).member.standing for host in run.members) > before
     assert count(keeper, "rolled_back") == 2

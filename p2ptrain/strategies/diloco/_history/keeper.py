@@ -224,17 +224,17 @@ class Keeper:
             self._is_in_doubt = True
             self._out.add(Note("rollback_declined", {"peer": short(objector)}))
 
-    def _has_better(self, objection: Objection) -> bool:
+    def _has_better(self, objection: Objection, since: int = 0) -> bool:
         loss = math.nan if objection.loss is None else objection.loss
-        return self.is_in_office and self._member.better_snapshot(loss) is not None
+        return self.is_in_office and self._member.better_snapshot(loss, since) is not None
 
     def good_instead(self, objection: Objection, objector: PeerId) -> Kept | None:
         """Return the snapshot to go back to, if this member's objection may have one restored."""
         member = self._member
         register = self._register
-        if not self._has_better(objection):
-            return None
         since = max(member.settled_work, 0 if member.rank(objector) else register.vouched_work)
+        if not self._has_better(objection, since):
+            return None
         if self._ctx.manifest.learns_from_all and objection.loss is None:
             good = register.newest(since)  # the snapshots' losses are of different members' data
         else:

@@ -119,8 +119,9 @@ class Offers:
         is_ancestor = member.label.descends_from(theirs) and theirs.position != member.label.position
         is_older = is_ancestor or offer.position.work < tie.own_work
         may_be_older = tie.ground is Ground.OVERRULED or tie.is_challenge or member.is_abandoned
-        may_be_older &= bool(member.rank(tie.peer)) or offer.position.work >= member.register.vouched_work
-        if not evidence.is_possible(member, offer) or (is_older and not may_be_older):
+        undoes_vouched = offer.position.work < member.register.vouched_work <= member.standing
+        is_too_old = (is_older and not may_be_older) or (undoes_vouched and not member.rank(tie.peer))
+        if is_too_old or not evidence.is_possible(member, offer):
             return own.give_up(shuns=True)
         signers = evidence.witnesses(member, tie.peer, offer, incoming.carried, tie.own_work)
         ground = self._ground(tie, offer, signers)

@@ -260,9 +260,9 @@ class Member:
         now = self.label.position.work
         return min((work for work in works if not has_rate_risen(self.ctx.manifest, work, now)), default=0)
 
-    def better_snapshot(self, loss: float) -> Kept | None:
-        """Return the best kept snapshot, if shared weights with this loss are spoilt beside it."""
-        best = self.register.best(self.settled_work)
+    def better_snapshot(self, loss: float, since: int = 0) -> Kept | None:
+        """Return the best snapshot with at least that work, if this loss is spoilt beside it."""
+        best = self.register.best(max(since, self.settled_work))
         found = Measured(loss, self.label.position.work)
         if best is None or best.work > found.work:
             return None
