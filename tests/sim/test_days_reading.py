@@ -81,9 +81,9 @@ def test_a_claim_to_have_read_far_more_than_the_work_is_ignored():
 def test_members_still_learn_what_the_others_have_read_after_a_restore(monkeypatch):
     monkeypatch.setattr("p2ptrain.strategies.diloco._history.reading.UNSENT_STEPS", 100)  # for so short a run
     run = ReadingRun("0:0-1,1:0.05-1", passes=4, step_s=(0.5,)).until(0.4)
-    read = ranges.size(engine_of(run.server)._reading.read)
     order_restore(run, 1, register(run.server).kept[0])
-    run.until(0.44)
+    read = ranges.size(engine_of(run.until(0.42).server)._reading.read)
+    run.until(0.45)
     assert standing(run.server) < read / 4
     assert ranges.size(engine_of(run.server)._reading.read) > read
 

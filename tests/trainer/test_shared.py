@@ -110,6 +110,12 @@ def test_a_scaled_update_is_bounded_by_the_median_norm():
     assert rule.norm(mean - np.mean(updates, 0)) < 0.07 * rule.norm(updates[7])
 
 
+def test_a_claim_of_many_examples_counts_for_four_times_the_median():
+    updates = honest(4)
+    mean, _ = rule.robust_mean(updates, [1, 1, 1, 10**6])
+    assert mean == pytest.approx(np.average(updates, 0, [1, 1, 1, 4]), abs=1e-5)
+
+
 def test_unrelated_updates_are_all_used():
     assert all(rule.robust_mean([normal(4096, seed) for seed in range(8)], [1] * 8)[1])
 
