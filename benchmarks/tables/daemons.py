@@ -146,11 +146,10 @@ def plan() -> Rows:
 
 @table
 def top() -> Rows:
-    yield "screen", "share of a core", "memory"
-    for screen in ("overview", "peers", "network"):
-        runs = {one["peers"]: one for one in stored("daemons.top_cost") if one["screen"] == screen}.values()
-        cores, sizes = [100 * one["cores"] for one in runs], [one["memory_mb"] for one in runs]
-        yield screen, f"{span(cores, 1)} %", f"{span(sizes)} MB"
+    yield "other members", "screen", "opens in", "share of a core", "memory"
+    for one in {(one["peers"], one["screen"]): one for one in stored("daemons.top_cost")}.values():
+        costs = f"{one['opens_s']:.1f} s", f"{100 * one['cores']:.1f} %", f"{one['memory_mb']:.0f} MB"
+        yield one["peers"], one["screen"], *costs
 
 
 @table

@@ -291,6 +291,7 @@ def _terms(config: Config, identity: Identity, profile: Profile | None, traffic:
         f"               traffic: {traffic}; see `p2ptrain config list`",
         f"  you get      the model that all members train{licence}: `p2ptrain try`, `p2ptrain export`",
         f"  others see   your IP address, the name {name}, your training results; never files or programs",
+        "               your GPU's model and speed, p2ptrain's version, when you train, and kinds of failure",
     ]
     if profile is not None:
         lines.append(

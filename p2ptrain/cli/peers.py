@@ -1,11 +1,14 @@
 """`peers`: list, ban or rename peers. Bans and aliases apply to this node only."""
 
+from datetime import datetime
+
 import click
 
 from p2ptrain.cli.context import connect, find_swarm, pass_home
 from p2ptrain.cli.main import DefaultGroup
 from p2ptrain.cli.output import json_option, say, table, write_json
-from p2ptrain.control.api import PeerCommand
+from p2ptrain.control import _roster
+from p2ptrain.control.api import Account, PeerCommand, Status
 from p2ptrain.control.formatting import human_bytes, human_seconds, number, percent, round_trip
 from p2ptrain.control.progress import perplexity, progress_of
 from p2ptrain.daemon.storage.home import Home
@@ -26,14 +29,34 @@ def peers() -> None:
 @json_option
 @pass_home
 def list_(home: Home, json_file: str | None) -> None:
-    """List the peers known to the running daemon."""
+    """List the peers' connections, and every member's state and last visit."""
     status = connect(home).status()
+    roster = _roster.members(status)
     if json_file is not None:
-        write_json({"peers": status.node.peers, "traffic": status.traffic}, json_file)
+        write_json({"peers": status.node.peers, "traffic": status.traffic, "members": roster}, json_file)
         return
-    if not status.node.peers:
+    if not (status.node.peers or roster[1:]):
         say("no peers yet; run `p2ptrain invite` to let others join")
         return
+    if status.node.peers:
+        _print_connections(status)
+    if status.account is not None:
+        click.echo(("\n" if status.node.peers else "") + table(_roster_rows(status.account), right="    r"))
+
+
+def _roster_rows(account: Account) -> list[list[str]]:
+    unit = _roster.unit(account.example_tokens).upper()
+    rows = [["MEMBER", "NAME", "STATE", "DEVICE", f"{unit}/S", "VERSION", "LAST VISIT"]]
+    for one in account.members[1:]:
+        speed = _roster.speed(one, account.example_tokens)
+        visit = _roster.last_visit(one, datetime.now().timestamp())
+        rows.append(
+            [one.peer[:8], one.name, _roster.described(one), one.device or "—", speed, one.version, visit]
+        )
+    return rows
+
+
+def _print_connections(status: Status) -> None:
     traffic = {entry.peer: entry for entry in status.traffic}
     is_text = progress_of(status).is_text
     second = "PERPLEXITY" if is_text else "ACCURACY"

@@ -15,7 +15,17 @@ from p2ptrain.cli import _streams
 from p2ptrain.cli.context import connect, pass_home
 from p2ptrain.cli.output import LINE_CHARS_MAX, Exit, json_option, paint, say, write_json
 from p2ptrain.cli.progress import status_line_hidden, waiting
-from p2ptrain.control import _build, _history, _scores, claims, formatting, progress
+from p2ptrain.control import (
+    _account,
+    _build,
+    _curve,
+    _history,
+    _roster,
+    _scores,
+    claims,
+    formatting,
+    progress,
+)
 from p2ptrain.control.api import Contribution, DeviceView, Status
 from p2ptrain.control.client import Client
 from p2ptrain.control.formatting import clock, human_bytes, human_seconds
@@ -109,7 +119,8 @@ def format_status(status: Status, now: float | None = None) -> str:
     admits = "admitting, " if node.state == "serving" and status.swarm.issuer else ""
     lines = [
         ("why", f"{admits}{node.reason}{_until(node.until)}"),
-        *(("warning", entry) for entry in status.warnings),
+        *(("warning", one.text) for one in _account.warnings(status)),
+        ("members", _roster.head_count(roster) if len(roster := _roster.members(status)) > 1 else ""),
         ("this PC", "   ".join([status.name, *map(_device, status.devices)])),
         ("role", status.role.why and f"{status.role.name}: {status.role.why}"),
         ("advice", status.role.advice),
@@ -128,7 +139,7 @@ def format_status(status: Status, now: float | None = None) -> str:
             ("contributed", _contribution(status)),
             ("saved", f"step {node.saved_step}"),
         ]
-    lines[1:1] = [("now", node.activity), ("download", _history.download(status))]
+    lines[1:1] = [("now", _account.activity(status)), ("download", _history.download(status))]
     if lost := _history.lost(status):
         lines.append(("lost", f"{lost} that were in this computer's weights are not in the model"))
     if node.test_accuracy is not None or node.test_loss is not None:
@@ -136,7 +147,11 @@ def format_status(status: Status, now: float | None = None) -> str:
             node.test_loss, node.test_accuracy, is_text=run.is_text, token_bytes=run.test_token_bytes
         )
         lines.append(("result", f"{measured} on {_scores.tested_on(node)}"))
-    lines.insert(0, ("progress", progress.sentence(run, now)))
+    lines[:0] = [
+        ("work", _account.work(status, now)),
+        ("progress", progress.sentence(run, now)),
+        ("model", _curve.trend(status.account)),
+    ]
     lines.insert(0, ("overall", _scores.overall(node, is_text=run.is_text)))
     lines.append(("credit", formatting.credit(status.credit)))
     lines += [("milestone", formatting.milestone(one)) for one in status.milestones[-1:]]
@@ -194,7 +209,7 @@ def _network(status: Status) -> str:
     peers, line = status.node.peers, status.line
     connected = sum(peer.connected for peer in peers)
     servers = sum(peer.connected and not peer.trains for peer in peers)
-    among = f", including {plural(servers, 'bootstrap')}" if servers else ""
+    among = f", including {plural(servers, 'server')}" if servers else ""
     relayed = sum(entry.path.startswith("relay") for entry in status.traffic)
     through = f", {relayed} through a relay" if relayed else ""
     now = f"now ↑ {human_bytes(line.up)}/s  ↓ {human_bytes(line.down)}/s   " if line.up or line.down else ""

@@ -1,6 +1,16 @@
 """The parts of a status that describe the run. `api.py` exports them."""
 
-from msgspec import Struct
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+# Members pass the curve and the roster on to each other, so their values are bounded.
+UnixTime = Annotated[float, Meta(ge=0, le=2**34)]
+Count = Annotated[int, Meta(ge=0, le=2**62)]
+Stage = Annotated[int, Meta(ge=1, le=255)]
+Words = Annotated[str, Meta(max_length=80)]
+
+LOSS_MAX = 1e30
 
 
 class Progress(Struct, frozen=True, kw_only=True):
@@ -17,6 +27,10 @@ class Progress(Struct, frozen=True, kw_only=True):
     token_bytes, test_token_bytes: the text in a token of the validation and the test data; 0 if unknown. A
         loss divided by this and by ln 2 is in bits per byte.
     stage: see `p2ptrain swarm next`.
+    ends_by: what `ends` goes by: the current `pace`, the last `days`, the last pace for the planned `hours`,
+        the `plan` alone, or the founder's `date`.
+    planned_hours, ends_in_hours: the plan's hours a day, and the end if the current pace is kept only for
+        those. That is given on the first day, when the members' real hours are not known.
     """
 
     steps: int = 0
@@ -34,6 +48,9 @@ class Progress(Struct, frozen=True, kw_only=True):
     token_bytes: float = 0.0
     test_token_bytes: float = 0.0
     stage: int = 1
+    ends_by: str = ""
+    planned_hours: float = 0.0
+    ends_in_hours: float | None = None
 
 
 class RecentSample(Struct, frozen=True):
@@ -42,3 +59,62 @@ class RecentSample(Struct, frozen=True):
     time: float
     step: int
     text: str
+
+
+class RunPoint(Struct, frozen=True):
+    """The validation loss of the swarm's model at a Unix time, after some work in a stage."""
+
+    time: UnixTime
+    stage: Stage
+    work: Count
+    loss: Annotated[float, Meta(ge=-LOSS_MAX, le=LOSS_MAX)]
+
+
+class RunRollback(Struct, frozen=True):
+    """At a Unix time, the model went back to this work. `is_ordered` says that the founder chose that."""
+
+    time: UnixTime
+    stage: Stage
+    work: Count
+    lost: Count
+    is_ordered: bool
+
+
+class Member(Struct, frozen=True, kw_only=True):
+    """A row of the roster. Apart from its id and when it was seen, it is the member's own word.
+
+    state: a code such as `training`, `paused` or `no_device`; of one that is offline, its last.
+    seen: the Unix time at which it was last known to be online.
+    samples: the examples that it has trained on in this stage.
+    """
+
+    peer: Annotated[str, Meta(pattern=r"^[a-z2-7]{52}\Z")]
+    name: Words = ""
+    version: Words = ""
+    device: Words = ""
+    examples_per_s: Annotated[float, Meta(ge=0, le=1e9)] = 0.0
+    state: Words = ""
+    is_online: bool = False
+    seen: UnixTime = 0.0
+    samples: Count = 0
+
+
+class Account(Struct, frozen=True, kw_only=True):
+    """The run as a whole, including what happened while this computer was away.
+
+    curve, rollbacks: of all stages, oldest first. Work is in tokens, or in examples without `example_tokens`.
+    members: this one first.
+    delivered, reached_server: the Unix time at which this member's work last went into an exchange, and
+        whether a server has that.
+    keeps_history: whether the swarm has one shared model with snapshots, as under `diloco`.
+    """
+
+    curve: tuple[RunPoint, ...] = ()
+    rollbacks: tuple[RunRollback, ...] = ()
+    members: tuple[Member, ...] = ()
+    delivered: UnixTime | None = None
+    reached_server: bool = False
+    stage: Stage = 1
+    example_tokens: Count = 0
+    keeps_history: bool = False
+    is_founder: bool = False

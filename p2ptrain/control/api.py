@@ -4,6 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
+from p2ptrain.control._run import Account as Account
 from p2ptrain.control._run import Progress as Progress
 from p2ptrain.control._run import RecentSample as RecentSample
 from p2ptrain.node.lifecycle import NodeView
@@ -235,6 +236,7 @@ class Status(Struct, frozen=True):
     contribution: Contribution | None = None
     is_stalled: bool = False
     build: str = ""
+    account: Account | None = None
 
 
 class Done(Struct, frozen=True):

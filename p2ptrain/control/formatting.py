@@ -145,7 +145,11 @@ def credit(own: OwnCredit | None, facts_max: int = 3) -> str:
         return "peers have taken in your work; figures follow" if own.taken_in else ""
     total = own.row.total
     facts = [f"{checked(total)} checked"] if total.checked else []
-    facts += [f"{human_seconds(total.training_s)} of training"] if total.training_s else []
+    facts += (
+        [f"{human_seconds(total.training_s)} of training"]
+        if total.training_s and not is_helper(own.row)
+        else []
+    )
     facts += [f"{human_bytes(total.served_bytes)} served"] if total.served_bytes else []
     facts.append(f"{human_seconds(total.online_s)} online")
     return ", ".join(facts[:facts_max]) + ("" if own.row.confirmed else " (unconfirmed)")
@@ -169,7 +173,7 @@ def rounded(count: int) -> str:
 
 def is_helper(row: CreditRow) -> bool:
     """Return whether a member has only ever helped without training, as a server does."""
-    return row.card == "none" and not (row.total.training_s or row.total.examples)
+    return row.card == "none" and not row.total.examples  # the rounds that it leads count as training time
 
 
 def exchanges(node: NodeView) -> str:

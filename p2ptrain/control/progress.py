@@ -83,9 +83,24 @@ def sentence(progress: Progress, now: float) -> str:
     if not (text := done(progress)) or progress.is_finished:
         return text
     if progress.ends is not None:
-        return f"{text}, ends {end(progress.ends, datetime.fromtimestamp(now))}"
+        local = datetime.fromtimestamp(now)
+        return f"{text}, ends {end(progress.ends, local)}{_basis(progress, local)}"
     last = ago(progress.advanced, now)
     return f"{text}, last advanced {last}" if last else text
+
+
+def _basis(progress: Progress, now: datetime) -> str:
+    """Say what the end goes by, with a leading space; empty for an older daemon."""
+    hours = f"at the planned {progress.planned_hours:g} h a day"
+    if progress.ends_in_hours is not None:
+        return f" at this pace nonstop, or {end(progress.ends_in_hours, now)} {hours}"
+    return {
+        "pace": " at this pace",
+        "days": " at its daily pace",
+        "hours": f" {hours}",
+        "plan": " by the plan",
+        "date": " as the founder has set",
+    }.get(progress.ends_by, "")
 
 
 def ago(time: float | None, now: float) -> str:

@@ -42,6 +42,8 @@ class Board:
     register: the kept snapshots and the rollbacks, encoded. The node recalls it at the start.
     rollbacks, rolled_back_steps: the sums in it.
     awaits_turn: the member takes no steps until members with other data have.
+    is_apart: its steps are kept out of the rounds.
+    delivered_at, reached_server: when a round last counted its work, and whether a server has that round.
     """
 
     brief: Briefed = field(default_factory=Briefed)
@@ -63,6 +65,9 @@ class Board:
     rollbacks: int = 0
     rolled_back_steps: int = 0
     awaits_turn: bool = False
+    is_apart: bool = False
+    delivered_at: Seconds | None = None
+    reached_server: bool = False
 
 
 class ModelCount(StepCount):

@@ -24,6 +24,7 @@ from p2ptrain.daemon.peers.peer_book import PeerBook
 from p2ptrain.daemon.peers.reachability import given_addresses
 from p2ptrain.daemon.peers.uplink import UplinkMeter
 from p2ptrain.daemon.public.credit import CreditService
+from p2ptrain.daemon.reporting._account.service import AccountService
 from p2ptrain.daemon.reporting.highlights import Highlights
 from p2ptrain.daemon.reporting.logs import log_loop_error, logger
 from p2ptrain.daemon.reporting.progress import ProgressTracker
@@ -144,9 +145,8 @@ class Daemon:
                 self._driver.feed(inputs.Recalled(_snapshots.stored(self._folder)))
             self._driver.feed(inputs.Started(self._network.known(), self._folder.held_blobs()))
             if self._manifest.has_history:
-                briefing = Briefing(self._network, self._driver.feed)
-                briefing.update()
-                self._background.start(briefing.run())
+                self._briefing.update()
+                self._background.start(self._briefing.run())
             if self._mode is StartMode.PAUSED:
                 self._enforcer.pause(PauseCommand())
             self._enforcer.start()
@@ -157,6 +157,8 @@ class Daemon:
             self._credit.start()
             self._background.start(self._highlights.run())
             self._background.start(self._progress.run())
+            self._background.start(self._account.watch())
+            self._background.start(self._account.listen())
             self._background.start(self._page.run())
             self._background.start(self._shards.run())
             self._background.start(self._stop_when_lost())
@@ -258,7 +260,7 @@ class Daemon:
         self._credit.enabled = self._config.credit
         self._build_resources()
         self._build_roles()
-        self._build_control()
+        self._build_control(meter)
         self._recorder = ProgressRecorder(
             self._reporter.node,
             self._network.transport,
@@ -332,7 +334,7 @@ class Daemon:
         self._shards.make_room()
         self._driver.feed(inputs.Crowded())
 
-    def _build_control(self) -> None:
+    def _build_control(self, meter: TrainingMeter) -> None:
         self._progress = ProgressTracker(self._folder.path, self._driver.node, self._trainer, self._stage)
         parts = Components(
             home=self._home,
@@ -354,6 +356,8 @@ class Daemon:
             highlights=self._highlights,
             progress=self._progress,
         )
+        self._briefing = Briefing(self._network, self._driver.feed)
+        self._account = AccountService(parts, self._briefing.trusted, lambda: meter.exchanges)
         self._page = SwarmPage(parts, self._identity)
         self._page.configure(self._config)
         self._notes.name_of = self._network.name_of

@@ -140,6 +140,18 @@ class News(Message, frozen=True):
     hops: Annotated[int, Meta(ge=0, le=16)] = 0
 
 
+class MemberStatus(Struct, frozen=True, array_like=True, gc=False):
+    """What a member says about itself, only for display. Fields may only be appended.
+
+    state: a code from the fixed list in `control/_roster.py`, so that no path or program's name can leak.
+    device: the model of its GPU, or `CPU`.
+    """
+
+    state: Annotated[str, Meta(max_length=16)]
+    device: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] = ""
+    examples_per_s: Annotated[float, Meta(ge=0, le=1e9)] = 0.0
+
+
 class Contact(Message, frozen=True):
     """A member's statement of its addresses, with its membership certificate.
 
@@ -153,6 +165,7 @@ class Contact(Message, frozen=True):
     version: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] = ""
     trains: bool = True
     data: Annotated[str, Meta(max_length=limits.SUMMARY_CHARS_MAX)] = ""
+    status: MemberStatus | None = None
 
 
 class Contacts(Message, frozen=True):

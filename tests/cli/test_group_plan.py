@@ -224,11 +224,20 @@ def test_the_end_follows_the_plan_on_the_first_day_and_then_the_days_before():
     for now in (day * DAY + 60 * minute for day in range(10) for minute in range(240)):
         steps += 60
         marks = _daily_pace.marked(marks, now, steps)
-        found.append(_daily_pace.steps_per_day(marks, now, steps, DOZEN))
+        found.append(
+            _daily_pace.measured_per_day(marks, now, steps) or _daily_pace.planned_per_day(DOZEN.plan)
+        )
     assert set(found[:240]) == {12 * 4 * 3600}
     assert found[240:] == pytest.approx([4 * 3600] * 9 * 240, rel=0.15)
-    assert _daily_pace.ends(8 * 3600, 4 * 3600, 8 * 3600, 0) == 2 * DAY
-    assert _daily_pace.ends(600, 4 * 3600, 600, 0) == 600
+    assert _daily_pace.end(0, 8 * 3600, 8 * 3600, daily=4 * 3600) == (2 * DAY, "days", None)
+    assert _daily_pace.end(0, 600, 600, daily=4 * 3600) == (600, "pace", None)
+
+
+def test_the_plans_speed_gives_the_end_only_until_one_is_measured():
+    left = 48 * 3600
+    assert _daily_pace.end(0, left, None, plan=DOZEN.plan) == (DAY, "plan", None)
+    assert _daily_pace.end(0, left, 2 * DAY, plan=DOZEN.plan) == (2 * DAY, "pace", 12 * DAY)
+    assert _daily_pace.end(0, left, None, last_per_s=1.0, plan=DOZEN.plan) == (12 * DAY, "hours", None)
 
 
 @pytest.mark.parametrize(("words", "steps"), [((), 50_000), (("--by", "1h"), 43_240)])

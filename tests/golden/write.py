@@ -14,6 +14,7 @@ from p2ptrain.protocol.messages import (
     Have,
     Leave,
     Link,
+    MemberStatus,
     Message,
     News,
     Offer,
@@ -53,6 +54,7 @@ STATEMENTS: dict[str, Message] = {
     "report": REPORT,
     "report-shortest": Report(0, 0, -1e30),
     "contact": CONTACT,
+    "contact-status": Contact(b"member", status=MemberStatus("training", "RTX 4060", 4.5)),
     "contact-bootstrap": Contact(b"member", ("192.0.2.7:7070",), trains=False),
 }
 """Signed statements, which other messages carry."""

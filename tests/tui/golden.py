@@ -14,7 +14,7 @@ from p2ptrain.control.milestones import sentence_of
 from p2ptrain.daemon.reporting.highlights import Tally, summarise
 from p2ptrain.daemon.training.roles import DUTIES
 from p2ptrain.swarm.credit import CreditRow, Figures, OwnCredit
-from tests.tui.made import GUEST, HOSTILE, FakeNode, frames
+from tests.tui.made import GUEST, HOSTILE, FakeNode, fortnight, frames
 from tests.tui.showing import SIZES, opened, press
 
 FOLDER = Path(__file__).parent / "golden"
@@ -85,6 +85,7 @@ def writing() -> list[Frame]:
 
 
 TOURS = {
+    "run": Tour(lambda: fortnight(names=HOSTILE), {"run": (), "roster": ("2",), "chat": ("v",)}),
     "writing": Tour(writing, {"writing": ()}),
     "back": Tour(back, {"back": (), "milestones": ("3",)}),
     "usual": Tour(

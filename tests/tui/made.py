@@ -4,6 +4,9 @@ import math
 import random
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
+from p2ptrain.control._run import Account, Member, Progress, RunPoint, RunRollback
 from p2ptrain.control.api import (
     DeviceView,
     DiskView,
@@ -17,6 +20,7 @@ from p2ptrain.control.api import (
     Point,
     Requests,
     RuleView,
+    Sample,
     Setting,
     Settings,
     Status,
@@ -25,6 +29,7 @@ from p2ptrain.control.api import (
 )
 from p2ptrain.coordination.pacing import TogetherView
 from p2ptrain.node.lifecycle import NodeView, PeerView
+from p2ptrain.protocol.errors import ControlError
 
 STARTED = 1_766_000_000.0
 """17 December 2025, 19:33:20 UTC."""
@@ -44,6 +49,9 @@ ROUTES = (
     "relay through k2q9fm3a",
     "reverse",
 )
+
+SNAPSHOTS = """{"snapshots": [{"id": "3fa85f64", "kept_at": "2025-12-17T19:00:00+00:00", "examples": 5,
+    "tokens": 5000, "loss": 3.5, "is_abandoned": false}]}"""
 
 
 class FakeNode:
@@ -80,9 +88,20 @@ class FakeNode:
     def log_tail(self, lines: int) -> list[str]:
         return []
 
+    def sample(self, prompt: str = "") -> Sample:
+        self.asked.append(prompt)
+        return Sample(7, f"reply {len(self.asked)} [b]\x1b")
+
+    async def converse(self, words, ask) -> str:
+        """Print long terms, and act only on a yes."""
+        if await ask("  you give     much time\n" * 40 + "Go on? [y/N]:") != "y":
+            raise ControlError("aborted")
+        self.asked.append(words)
+        return "it is done"
+
     def command(self, *words: str) -> str:
         self.asked.append(words)
-        return "done"
+        return SNAPSHOTS if "snapshots" in words else "done"
 
 
 GUEST = JoinRequest("417 093", "b" * 52, "coral-lynx", "192.168.1.31", 12.0)
@@ -110,6 +129,33 @@ def frames(peers: int = 3, seconds: int = 6, seed: int = 0, names: tuple[str, ..
             points=points,
             turns=_turns(labels) if second == 0 else (),
         )
+
+
+def fortnight(peers: int = 11, seconds: int = 2, names: tuple[str, ...] = (), **account) -> list[Frame]:
+    """Return the founder's frames near the end of a long run of `text`."""
+    began = STARTED - 13 * 86_400
+    curve = [RunPoint(began + 8850 * at, 1, 50_000_000 * at, 2.8 + 8 / (1 + at) ** 0.7) for at in range(128)]
+    rollback = RunRollback(began + 400_000, 1, 2_200_000_000, 30_000_000, False)
+    run = Progress(steps=193_800, goal=220_000, is_joint=True, step_tokens=32_768, is_text=True)
+    run = replace(run, ends=STARTED + 140_000, ends_by="days")
+    found = []
+    for frame in frames(peers, seconds, names=names):
+        status = frame.status
+        own = Member(peer=status.peer, name=status.name, version="0.3.0", device="RTX 3060", state="training")
+        own = replace(own, examples_per_s=4.6, is_online=True, seen=STARTED - 7200)
+        others = [
+            replace(own, peer=one.peer, name=one.name[:40], is_online=one.connected)
+            for one in status.node.peers
+        ]
+        others[-1] = replace(others[-1], state="no_device")
+        told = Account(curve=tuple(curve), rollbacks=(rollback,), members=(own, *others), example_tokens=1024)
+        told = replace(
+            told, delivered=STARTED + 560, reached_server=True, keeps_history=True, is_founder=True
+        )
+        status = replace(status, swarm=replace(status.swarm, name="bard", task="text", strategy="diloco"))
+        status = replace(status, node=replace(status.node, partners=peers, steps=0))
+        found.append(replace(frame, status=replace(status, progress=run, account=replace(told, **account))))
+    return found
 
 
 def _point(t: int, rng: random.Random, peers: int) -> Point:

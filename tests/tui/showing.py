@@ -1,5 +1,6 @@
 """Runs the terminal UI headless, and reads its screen as text."""
 
+import time
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from typing import Any
@@ -8,6 +9,7 @@ from p2ptrain_tui.app import Top
 from textual.pilot import Pilot
 
 from p2ptrain.control.api import Frame
+from tests.daemon.helpers import PATIENCE_S
 
 SIZES = ((120, 36), (80, 24), (60, 20))
 
@@ -39,6 +41,15 @@ async def press(pilot: Pilot[None], *keys: str) -> str:
     await pilot.app.workers.wait_for_complete()
     await pilot.pause()
     return seen(pilot)
+
+
+async def shows(pilot: Pilot[None], words: str) -> str:
+    """Wait until words are on the screen."""
+    ends = time.monotonic() + PATIENCE_S
+    while words not in (shown := seen(pilot)):
+        assert time.monotonic() < ends, f"waited for `{words}`:\n{shown}"
+        await pilot.pause(0.1)
+    return shown
 
 
 def seen(pilot: Pilot[None]) -> str:

@@ -2,26 +2,17 @@
 
 import os
 import signal
-import time
 from pathlib import Path
 
 import pytest
 from p2ptrain_tui.app import Top
 from p2ptrain_tui.connection import Node, live
-from textual.pilot import Pilot
+from textual.events import Paste
 
+from p2ptrain.control.api import InviteCommand
 from tests.daemon.conftest import forked_trainers, homes_in, own_tasks  # noqa: F401
-from tests.daemon.helpers import MARK, PATIENCE_S
-from tests.tui.showing import seen
-
-
-async def shows(pilot: Pilot[None], words: str) -> str:
-    """Wait until words are on the screen."""
-    ends = time.monotonic() + PATIENCE_S
-    while words not in (shown := seen(pilot)):
-        assert time.monotonic() < ends, f"waited for `{words}`:\n{shown}"
-        await pilot.pause(0.25)
-    return shown
+from tests.daemon.helpers import MARK
+from tests.tui.showing import shows
 
 
 @pytest.mark.usefixtures("forked_trainers")
@@ -54,3 +45,27 @@ async def test_a_daemon_is_watched_paused_killed_and_started_again(
             await shows(pilot, "● TRAINING")
             await pilot.press("S", "y")
             await shows(pilot, "p2ptrain is not running")
+
+
+@pytest.mark.usefixtures("forked_trainers")
+async def test_a_real_join_happens_only_after_a_yes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with homes_in(tmp_path) as make:
+        founder, guest = make("founder"), make("guest")
+        monkeypatch.setenv(MARK, str(guest.home))
+        founder.found()
+        founder.start("start", "--paused")
+        invite = Node(founder.home, founder.control).client.invite(InviteCommand()).invite
+        node = Node(guest.home, guest.control)
+        app = Top(live(node, 0.2), node)
+        async with app.run_test(size=(80, 24)) as pilot:
+            for answer in "ny":
+                await shows(pilot, "join with an invite")
+                await pilot.press("j")
+                app.post_message(Paste(invite))
+                await pilot.press("enter")
+                assert "you give" in await shows(pilot, "Join?   y yes   n no")
+                assert not list(guest.home.glob("swarms/*"))
+                await pilot.press(answer)
+            await shows(pilot, "Do you know this module")
+            await pilot.press("y")
+            await shows(pilot, "● TRAINING")

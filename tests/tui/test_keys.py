@@ -13,7 +13,7 @@ from textual.events import Paste
 from textual.pilot import Pilot
 
 from tests.tui.made import GUEST, HOSTILE, FakeNode, frames
-from tests.tui.showing import SIZES, opened, press, seen
+from tests.tui.showing import SIZES, opened, press, seen, shows
 
 RECORDING = "this is a recording"
 LARGE, _, SMALL = SIZES
@@ -221,9 +221,12 @@ async def test_without_a_daemon_the_user_can_join_or_quit() -> None:
         assert "try later" in await press(pilot)
         assert "IP address" in await press(pilot, "j")
         app.post_message(Paste("join us:\nx"))
-        assert "start training" in await press(pilot, "enter")
-        assert node.asked == [("join", "--yes", "--no-start", "--", "join us: x")]
-        await pilot.press("n", "q")
+        await pilot.press("enter")
+        await shows(pilot, "y yes   n no")
+        assert node.asked == []
+        await press(pilot, "y")
+        assert node.asked == [("join", "--no-start", "--", "join us: x"), ("start", "-d")]
+        await pilot.press("q")
         assert app.return_code == 0
 
 

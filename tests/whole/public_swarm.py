@@ -51,8 +51,8 @@ class PublicSwarm:
 
     async def found(self, rules: dict[str, Any] | None, period_s: Seconds = 10.0, **fields: Any) -> Invite:
         """Start the founder, with succession unless `rules` is None, and return a public invite."""
-        fields = {"task": "toy"} | fields
-        manifest = Manifest(name="public", steps=2**40, spread_config={"period_s": period_s}, **fields)
+        fields = {"task": "toy", "steps": 2**40} | fields
+        manifest = Manifest(name="public", spread_config={"period_s": period_s}, **fields)
 
         async def create() -> None:
             folder = Swarms(self.founder.home.swarms).create(manifest, self.founder.identity, 1)

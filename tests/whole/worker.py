@@ -107,7 +107,7 @@ class _Learner(ToyLearner):
 
     def ready(self) -> TrainerReady:
         ready = super().ready()
-        return TrainerReady(ready.step, ready.step * BATCH, SIZE, BLOB_BYTES, ready.memory)
+        return TrainerReady(ready.step, ready.step * BATCH, SIZE, BLOB_BYTES, ready.memory, batch=BATCH)
 
     def refusal(self, blob: BlobId) -> str:
         vector = self._files.get(blob)

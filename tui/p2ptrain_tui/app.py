@@ -10,9 +10,11 @@ from textual.binding import Binding, BindingType
 from textual.filter import LineFilter
 from textual.screen import Screen
 
+from p2ptrain.control import _account
 from p2ptrain.control.api import Frame, Point
+from p2ptrain.control.progress import progress_of
 from p2ptrain.protocol.errors import ControlError
-from p2ptrain_tui.connection import DaemonCall, Disconnected, Node, ViewModel, live
+from p2ptrain_tui.connection import CommandCall, DaemonCall, Disconnected, Node, ViewModel, live
 from p2ptrain_tui.dialogs import (
     LOG_LINES,
     ConfirmDialog,
@@ -21,10 +23,14 @@ from p2ptrain_tui.dialogs import (
     InviteDialog,
     KeysDialog,
     NotRunningDialog,
+    SampleDialog,
+    _run,
     join_requests,
 )
+from p2ptrain_tui.dialogs._command import CommandDialog
 from p2ptrain_tui.dialogs.schedule import pause_menu
 from p2ptrain_tui.screens import BaseScreen
+from p2ptrain_tui.screens._chat import ChatScreen
 from p2ptrain_tui.screens.logs import LogsScreen
 from p2ptrain_tui.screens.peers import NetworkScreen, PeersScreen
 from p2ptrain_tui.screens.settings import SettingsScreen
@@ -60,6 +66,8 @@ class Top(App[None]):
     DEFAULT_MODE = "overview"
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("p", "pause", "Pause", tooltip="Pause or resume training"),
+        Binding("v", "sample", "Try", tooltip="Try the model while it trains"),
+        Binding("e", "export", "Export", tooltip="Save the model to a file"),
         Binding("i", "invite", "Invite", tooltip="Invite others by text or QR code"),
         Binding("d", "doctor", "Doctor", tooltip="Check for problems"),
         Binding("a", "admit", "Admit", show=False, tooltip="Answer local join requests"),
@@ -72,6 +80,9 @@ class Top(App[None]):
         ),
         Binding("question_mark,f1", "keys", "Keys", key_display="?", tooltip="List this screen's keys"),
         Binding("q", "quit", "Quit", tooltip="Close this view; training continues"),
+        Binding("F", "finish", "Finish", tooltip="End the run early"),
+        Binding("R", "restore", "Restore", tooltip="Go back to an earlier snapshot"),
+        Binding("exclamation_mark", "warnings", "Warnings", show=False, key_display="!", tooltip="List them"),
         Binding("ctrl+c", "quit", show=False, priority=True),  # in dialogs too
     ]
 
@@ -103,6 +114,7 @@ class Top(App[None]):
         )
         for name, screen in zip(SCREEN_NAMES, screens, strict=True):
             self.add_mode(name, cast("Callable[[], BaseScreen]", screen))
+        self.add_mode(ChatScreen.NAME, cast("Callable[[], BaseScreen]", partial(ChatScreen, node)))
 
     def on_mount(self) -> None:
         self.run_worker(self._follow(), group="frames", exclusive=True)
@@ -116,6 +128,8 @@ class Top(App[None]):
 
     def _show_disconnected(self, disconnected: Disconnected) -> None:
         self._model = None
+        if isinstance(self.screen, NotRunningDialog) and self.screen.is_waiting != disconnected.is_running:
+            self.pop_screen()
         if not any(isinstance(screen, NotRunningDialog) for screen in self.screen_stack):
             last = self._node.log_tail(LOG_LINES) if self._node else []
             self.push_screen(NotRunningDialog(disconnected, last))
@@ -177,6 +191,30 @@ class Top(App[None]):
         if not isinstance(receiver, Dialog) or receiver in self.screen_stack:
             callback(*result)
 
+    def on_command_call(self, request: CommandCall) -> None:
+        if self._node is None:
+            self._notify_error(*RECORDING)
+        else:
+            self.run_worker(self._run_command(self._node, request))
+
+    async def _run_command(self, node: Node, request: CommandCall) -> None:
+        dialog = CommandDialog(request.title)
+        await self.push_screen(dialog)
+        try:
+            output, has_failed = await node.converse(request.words, dialog.ask), False
+        except ControlError as error:
+            output, has_failed = error.message, True
+        if dialog.was_declined:
+            return
+        if request.then is not None and not has_failed:
+            self.post_message(request.then)
+            if self.screen is dialog:
+                await self.pop_screen()
+        elif dialog.is_closed:
+            self._notify_result("; ".join(output.splitlines()))
+        else:
+            dialog.show_result(output, has_failed=has_failed)
+
     def _notify_result(self, result: object) -> None:
         self.notify(safe_text(str(getattr(result, "message", result))).plain, markup=False)
 
@@ -188,11 +226,45 @@ class Top(App[None]):
             await self.switch_mode(name)
             self.show()
 
+    def check_action(self, action: str, parameters: tuple[object, ...]) -> bool:
+        """Offer the founder's keys only where they can work."""
+        if action not in ("finish", "restore"):
+            return True
+        status = self._model.status if self._model else None
+        if status is None or status.account is None or not status.account.is_founder:
+            return False
+        return status.account.keeps_history if action == "restore" else progress_of(status).is_joint
+
     def action_pause(self) -> None:
-        if self._model is not None and self._model.status.node.state == "paused":
-            self.post_message(DaemonCall(lambda node: node.client.resume()))
-        else:
+        model = self._model
+        if model is None or model.status.node.state != "paused":
             self.push_screen(pause_menu())
+        elif _account.situation(model.status, model.time).remedy == "agree":
+            self.post_message(CommandCall("the new stage", ("resume",)))
+        else:
+            self.post_message(DaemonCall(lambda node: node.client.resume()))
+
+    async def action_sample(self) -> None:
+        if self._model is not None and self._model.status.swarm.task == "text":
+            await self.action_go(ChatScreen.NAME)
+        else:
+            self.push_screen(SampleDialog())
+
+    def action_export(self) -> None:
+        if self._model is not None:
+            self.push_screen(_run.export(self._model.status))
+
+    def action_finish(self) -> None:
+        if self._model is not None:
+            self.push_screen(_run.finish(self._model.status))
+
+    def action_restore(self) -> None:
+        if self._model is not None:
+            self.post_message(_run.restore(self._model.status, self.push_screen))
+
+    def action_warnings(self) -> None:
+        if self._model is not None:
+            self.push_screen(_run.WarningsDialog(self._model.status))
 
     def action_invite(self) -> None:
         self.push_screen(InviteDialog())

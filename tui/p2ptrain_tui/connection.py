@@ -4,7 +4,7 @@ import asyncio
 import subprocess
 import sys
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -13,13 +13,16 @@ from msgspec import Struct
 from msgspec.structs import replace
 from textual.message import Message
 
-from p2ptrain.control import _build
+from p2ptrain.control import _build, _roster
 from p2ptrain.control.api import Event, Frame, PeerTraffic, Point, Status, Turn
 from p2ptrain.control.client import START_HINT, Client
 from p2ptrain.control.live import watch
-from p2ptrain.protocol.errors import ControlError
+from p2ptrain.protocol.errors import ControlError, NoAnswerError, NotRunningError
+from p2ptrain_tui import _conversation
 
-COMMAND_TIMEOUT_S = 60.0
+COMMAND_TIMEOUT_S = 300.0
+"""`doctor` waits for torch, and `try` loads a model."""
+
 RECONNECT_S = 0.5
 
 GAP_MAX_S = 5.0
@@ -69,6 +72,10 @@ class Node:
             raise ControlError(done.stderr.strip()[-500:] or f"`p2ptrain {args[0]}` failed")
         return done.stdout or done.stderr
 
+    async def converse(self, words: Sequence[str], ask: _conversation.Ask) -> str:
+        """Run a command that may ask, or take long; see `_conversation.converse`."""
+        return await _conversation.converse(self.home, words, ask)
+
     def log_tail(self, lines: int) -> list[str]:
         try:
             with (self.home / "daemon.log").open("rb") as file:
@@ -92,22 +99,38 @@ class DaemonCall(Message):
     on_error: Callable[[str, str], None] | None = None
 
 
+@dataclass
+class CommandCall(Message):
+    """Asks the application to run a command in a dialog with this title, and to post `then` if it works."""
+
+    title: str
+    words: tuple[str, ...]
+    then: DaemonCall | None = None
+
+
 class Disconnected(Struct, frozen=True):
-    """Takes the place of a frame while the daemon is unreachable."""
+    """Takes the place of a frame while the daemon is unreachable, or runs but has no swarm yet."""
 
     message: str
     hint: str
+    is_running: bool = False
 
 
 async def live(node: Node, every_s: float = 1.0) -> AsyncIterator[Frame | Disconnected]:
     """Yield a frame every `every_s` seconds, reconnecting indefinitely."""
     while True:
         try:
+            has_frames = False
             async for frame in watch(node.client.endpoint, every_s):
+                has_frames = True
                 yield replace(frame, status=_build.with_warning(frame.status))
+            if not has_frames:  # a server that waits for its founder says so in its refusal
+                await asyncio.to_thread(node.client.status)
             yield Disconnected("the daemon has stopped", START_HINT)
-        except ControlError as error:
+        except (NotRunningError, NoAnswerError) as error:
             yield Disconnected(error.message, error.hint)
+        except ControlError as error:
+            yield Disconnected(error.message, error.hint, is_running=True)
         await asyncio.sleep(RECONNECT_S)
 
 
@@ -151,6 +174,8 @@ class ViewModel:
         self.turns.extend(frame.turns)
         self.events.extend(frame.events)
         self.names = {peer.short: peer.name for peer in frame.status.node.peers if peer.name}
+        self.members = {one.peer: one for one in _roster.members(frame.status)}
+        self.names |= {peer[:8]: one.name for peer, one in self.members.items() if one.name}
         self.traffic: dict[str, PeerTraffic] = {one.peer: one for one in frame.status.traffic}
         self.rates.append(self._rate(frame.status))
 

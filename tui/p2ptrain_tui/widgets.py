@@ -14,7 +14,7 @@ from textual.widgets import DataTable
 
 from p2ptrain_tui.connection import ViewModel
 from p2ptrain_tui.theme import DIM, GOOD
-from p2ptrain_tui.views.peers import PeerColumn, PeerRow, columns_for, format_header, format_row
+from p2ptrain_tui.views.peers import COLUMNS, PeerColumn, PeerRow, columns_for, format_header, format_row
 
 SCREEN_NAMES = ("overview", "peers", "training", "network", "logs", "settings")
 """The screens, in the order of their number keys."""
@@ -201,6 +201,7 @@ class PeerTable(DataTable[Text]):
         super().__init__(cursor_type="row")
         self._peer_columns: tuple[PeerColumn, ...] = ()
         self._peers: list[PeerRow] = []
+        self.useful: tuple[PeerColumn, ...] = COLUMNS
 
     @property
     def selected(self) -> PeerRow | None:
@@ -231,7 +232,7 @@ class PeerTable(DataTable[Text]):
 
     def _fit_columns(self) -> None:
         width = self.size.width - MARGIN
-        columns = columns_for(width)
+        columns = columns_for(width, self.useful)
         if columns != self._peer_columns and width > 0:
             self._peer_columns = columns
             self.clear(columns=True)

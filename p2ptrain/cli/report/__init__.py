@@ -20,7 +20,7 @@ from p2ptrain.cli.demo import DemoResult, comparison_chart
 from p2ptrain.cli.options import DURATION
 from p2ptrain.cli.output import json_option, say, write_json
 from p2ptrain.cli.plots import draw_report
-from p2ptrain.cli.report import charts
+from p2ptrain.cli.report import _run, charts
 from p2ptrain.cli.report.charts import ReportLink, curves
 from p2ptrain.cli.report.data import (
     PeerActivity,
@@ -30,11 +30,12 @@ from p2ptrain.cli.report.data import (
     since_last_step,
     with_totals,
 )
-from p2ptrain.control import claims, svg
-from p2ptrain.control.api import PeerTraffic, Status
+from p2ptrain.control import _curve, claims, svg
+from p2ptrain.control.api import PeerTraffic, Point, Status
 from p2ptrain.control.formatting import human_bytes, human_seconds, lasting, number, percent
 from p2ptrain.control.progress import TEXT_TASKS, perplexity, shown_bits_per_byte
 from p2ptrain.control.svg import STYLE
+from p2ptrain.daemon.storage import _account
 from p2ptrain.daemon.storage.history import read, read_sightings
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.daemon.storage.swarms import SwarmFolder
@@ -81,23 +82,29 @@ def report(
     demo = _read_demo(demo_file) if demo_file else None
     status = daemon_status(home, folder)
     after = (now - timedelta(seconds=since)).timestamp() if since else 0.0
-    points = [point for point in read(folder.path) if point.time >= after]
+    account = (status.account if status else None) or _account.read(folder)
+    points = [point for point in read(folder.path, or_empty=_curve.can_draw(account)) if point.time >= after]
+    history = read_sightings(folder.path) if points else []
+    if not (points or since) and _curve.can_draw(account):  # a server records no training of its own
+        times = account.curve[0].time, now.timestamp()
+        points = [Point(time=time, boot=0, state="serving", step=0, samples=0) for time in times]
     if not points:
         raise ConfigError("nothing was recorded in that period", "leave out --since, or use a longer period")
     name, peer = (status.name, status.peer) if status else node_identity(home)
-    history = read_sightings(folder.path)
     sightings = [item for item in history if item.time >= after]
     data = with_totals(build_report_data(points, sightings, name, peer), history, status)
     if folder.manifest().has_own_data:  # older versions recorded a speedup whatever the data
         data = msgspec.structs.replace(data, speed=None)
     metadata = collect_metadata(folder, status, data.peers[0])
     if json_file is not None:
-        write_json({"swarm": folder.swarm.hex(), "facts": metadata, "story": data}, json_file)
+        write_json(
+            {"swarm": folder.swarm.hex(), "facts": metadata, "story": data, "account": account}, json_file
+        )
         return
     if png:
         draw_report(Path(png), metadata.title, curves(data.moments))
         say(f"wrote {png}")
-    page = render(data, metadata, demo, now.astimezone(UTC))
+    page = render(data, metadata, demo, now.astimezone(UTC), _run.section(account, status, now.timestamp()))
     with writing(output):
         Path(output).write_text(page, encoding="utf-8")
     say(f"wrote {output} ({len(page.encode()) / 1000:.0f} kB)")
@@ -140,7 +147,13 @@ class ReportSection(Struct, frozen=True):
     figures: list[tuple[str, Markup]] = []
 
 
-def render(data: ReportData, metadata: ReportMetadata, demo: DemoResult | None, now: datetime) -> str:
+def render(
+    data: ReportData,
+    metadata: ReportMetadata,
+    demo: DemoResult | None,
+    now: datetime,
+    run: _run.RunSection | None = None,
+) -> str:
     """Return the page as self-contained HTML without scripts."""
     pages = Environment(
         loader=PackageLoader("p2ptrain.cli.report", ""), autoescape=True, undefined=StrictUndefined
@@ -149,18 +162,22 @@ def render(data: ReportData, metadata: ReportMetadata, demo: DemoResult | None, 
     started = datetime.fromtimestamp(data.began, UTC)
     others = sum(peer.trains and bool(peer.peer) for peer in data.peers) - 1
     with_ = f"with {plural(others, 'peer')}" if others > 0 else "alone so far"
+    has_only_run = run is not None and bool(run.chart) and not data.peers[0].samples
+    with_ = "without training here" if has_only_run else with_
+    sections = [
+        _progress(data, metadata),
+        _comparison(data, metadata, demo),
+        _contributions(data, metadata),
+        _time(data),
+    ]
     return pages.get_template("page.html").render(
         title=metadata.title,
         subtitle=f"{metadata.task} using {metadata.strategy}, {with_}; {human_seconds(data.seconds)}, "
         f"started {started:%Y-%m-%d %H:%M} UTC",
         style=Markup(STYLE),  # noqa: S704 - a constant
-        numbers=_key_figures(data, metadata),
-        sections=[
-            _progress(data, metadata),
-            _comparison(data, metadata, demo),
-            _contributions(data, metadata),
-            _time(data),
-        ],
+        numbers=[] if has_only_run else _key_figures(data, metadata),
+        run=run,
+        sections=[] if has_only_run else sections,
         card=[(CARD_LABELS.get(name, name), text) for name, text in metadata.card],
         date=f"{now:%Y-%m-%d %H:%M} UTC",
     )
@@ -199,7 +216,8 @@ def _progress(data: ReportData, metadata: ReportMetadata) -> ReportSection:
     )
     if metadata.is_personal:
         sentence += " Each member has its own model, trained for and tested on data like its own."
-    figures = [(chart.title, svg.draw(chart)) for chart in curves(data.moments)]
+    shown = curves(data.moments)[: len(charts.AXES) if metadata.task in TEXT_TASKS else None]  # no accuracy
+    figures = [(chart.title, svg.draw(chart)) for chart in shown]
     return ReportSection("Training progress", [sentence], figures)
 
 

@@ -19,6 +19,7 @@ from aiohttp import web
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from p2ptrain.control.api import Account
 from p2ptrain.control.svg import badge
 from p2ptrain.daemon.page._health import Health
 from p2ptrain.daemon.page.server import VISITORS_MIN, PageServer, WebResource, WebSite, room_for_visitors
@@ -276,6 +277,9 @@ class SwarmPage:
             progress=progress,
             sample_by=next(map(short, senders), "") if progress.sample else "",
             lost=content.lost_work(_snapshots.read(self._parts.folder), manifest.example_tokens),
+            account=replace(
+                self._parts.progress.account or Account(), members=(), delivered=None, is_founder=False
+            ),
         )
         entry_points = self._network.entry_points()
         bodies = {f"/j/{facts.id}/entry-points": encode_entry_points(entry_points, facts.invite)}

@@ -3,6 +3,7 @@
 import base64
 import hashlib
 import math
+import re
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from functools import cache, partial
@@ -13,8 +14,8 @@ import msgspec
 from markupsafe import Markup, escape
 from msgspec import Struct
 
-from p2ptrain.control import formatting, invites, progress, svg
-from p2ptrain.control.api import Progress
+from p2ptrain.control import _curve, _curve_svg, formatting, invites, progress, svg
+from p2ptrain.control.api import Account, Progress
 from p2ptrain.control.milestones import sentence_of
 from p2ptrain.daemon.page.server import WebResource
 from p2ptrain.daemon.page.summary import AgreedProgress, CurvePoint, measurements
@@ -69,6 +70,7 @@ class PageFacts(Struct, frozen=True, kw_only=True):
     run: how far the run has come, as the member that serves the page sees it at the Unix `time`.
     credit: the leading members of the `credited` ones.
     sample_by: the short id of the member that sent the sample, so that an owner can revoke it.
+    account: the curve and its rollbacks. The roster is not public.
     """
 
     id: str
@@ -95,6 +97,7 @@ class PageFacts(Struct, frozen=True, kw_only=True):
     run: Progress = Progress()
     time: int = 0
     lost: LostWork = LostWork()
+    account: Account = Account()
 
 
 def lost_work(register: Register, example_tokens: int) -> LostWork:
@@ -113,6 +116,7 @@ def render(facts: PageFacts, *, is_preview: bool = False) -> tuple[dict[str, Web
     """Return the replies by path, and the stream's events. Links are relative, to work behind a proxy."""
     template, values = _template(), {**msgspec.structs.asdict(facts), "is_preview": is_preview}
     values["curve"] = measurements(facts.progress.curve)
+    values["latest"] = _curve.latest(facts.account)
     replies = {"/page.json": WebResource(msgspec.json.encode(facts), "application/json")}
     for path, root in (("/", "./"), (f"/j/{facts.id}", "../")):
         replies[path] = WebResource(template.render(values, root=root).encode(), "text/html")
@@ -166,7 +170,13 @@ def _template() -> jinja2.Template:
         duration=formatting.human_seconds,
     )
     environment.tests["helper"] = formatting.is_helper
-    words = {"install": invites, "words": progress, "ending": _ending}
+    words = {
+        "install": invites,
+        "words": progress,
+        "ending": _ending,
+        "basis": _basis,
+        "run_chart": _curve_svg.draw,
+    }
     return environment.from_string(_static("page.html"), {"style": _style(), "chart": _chart, **words})
 
 
@@ -181,6 +191,11 @@ def _ending(ends: float, now: int) -> Markup:
         return escape(text)
     at = progress.round_end(ends, datetime.fromtimestamp(now, UTC))
     return Markup('<time datetime="{}">{} UTC</time>').format(at.isoformat(timespec="minutes"), text)
+
+
+def _basis(run: Progress, now: int) -> str:
+    text = progress._basis(run, datetime.fromtimestamp(now, UTC))
+    return re.sub(r"\d\d:\d\d", r"\g<0> UTC", text)
 
 
 def _image_url(jpeg: bytes) -> str:

@@ -34,12 +34,12 @@ class Briefing:
             clock_s = self._last.clock_s
         keep_bytes = rules.weights_bytes if rules else Briefed().keep_bytes
         relayed = tuple(sorted(self._network.transport.relayed_peers()))
-        brief = Briefed(self._trusted(), clock_s, keep_bytes, relayed, self._network.manager.state.restore)
+        brief = Briefed(self.trusted(), clock_s, keep_bytes, relayed, self._network.manager.state.restore)
         if brief != self._last:
             self._last = brief
             self._feed(brief)
 
-    def _trusted(self) -> tuple[PeerId, ...]:
+    def trusted(self) -> tuple[PeerId, ...]:
         """Return the founder, the owners, and those that may admit members, such as a paired server."""
         manager = self._network.manager
         named = [*manager.state.delegates, *manager.stewardship.tally.owners]

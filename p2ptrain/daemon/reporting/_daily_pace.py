@@ -1,7 +1,9 @@
 """A swarm's pace from day to day. People who give their evenings are far slower than any one evening."""
 
+from typing import NamedTuple
+
 from p2ptrain.coordination.budget import DAY_S
-from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.manifest import Plan
 from p2ptrain.protocol.types import Seconds
 
 Marks = list[tuple[float, int]]
@@ -23,21 +25,51 @@ def marked(marks: Marks, now: float, steps: int) -> Marks:
     return [*(one for one in marks if 0 < now - one[0] < KEPT_DAYS * DAY_S + ALIKE_S), (now, steps)]
 
 
-def steps_per_day(marks: Marks, now: float, steps: int, manifest: Manifest) -> float | None:
-    """Measure over as many whole days as are known. On the first day, the plan must do."""
+class End(NamedTuple):
+    """The fields `ends`, `ends_by` and `ends_in_hours` of `Progress`."""
+
+    at: float | None = None
+    by: str = ""
+    in_hours: float | None = None
+
+
+def measured_per_day(marks: Marks, now: float, steps: int) -> float | None:
+    """Return the steps a day over as many whole days as are known; None on the first."""
     for days in range(KEPT_DAYS, 0, -1):
         off_s, before = min(
             ((abs(now - days * DAY_S - at), count) for at, count in marks), default=(DAY_S, 0)
         )
         if off_s <= ALIKE_S and steps > before:
             return (steps - before) / days
-    plan = manifest.plan
+    return None
+
+
+def planned_per_day(plan: Plan | None) -> float | None:
     return (plan.people * plan.hours * 3600 / plan.step_s or None) if plan else None
 
 
-def ends(at_this_pace: float | None, daily: float | None, steps_left: int, now: float) -> float | None:
-    """Return the Unix time at which a run will end."""
-    is_soon = at_this_pace is not None and at_this_pace - now < SOON_S
-    if is_soon or not daily or steps_left <= 0:
-        return at_this_pace
-    return now + DAY_S * steps_left / daily
+def end(
+    now: float,
+    steps_left: int,
+    at_this_pace: float | None,
+    *,
+    daily: float | None = None,
+    last_per_s: float = 0.0,
+    plan: Plan | None = None,
+) -> End:
+    """Estimate the end from the best that was measured. The plan's speed counts only if nothing was."""
+    if steps_left <= 0:
+        return End()
+    if at_this_pace is not None and at_this_pace - now < SOON_S:
+        return End(at_this_pace, "pace")
+    if daily:
+        return End(now + DAY_S * steps_left / daily, "days")
+    evening_s = 3600 * plan.hours if plan and plan.people else 0.0
+    if at_this_pace is not None:
+        needs_more_days = 0 < evening_s < min(DAY_S, at_this_pace - now)
+        in_hours = now + DAY_S * (at_this_pace - now) / evening_s if needs_more_days else None
+        return End(at_this_pace, "pace", in_hours)
+    if last_per_s and evening_s:
+        return End(now + DAY_S * steps_left / (last_per_s * evening_s), "hours")
+    planned = planned_per_day(plan)
+    return End(now + DAY_S * steps_left / planned, "plan") if planned else End()

@@ -15,7 +15,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from p2ptrain import _system
-from p2ptrain.control.api import Contribution, Progress, RecentSample
+from p2ptrain.control.api import Account, Contribution, Progress, RecentSample
 from p2ptrain.control.formatting import percentages
 from p2ptrain.control.progress import DATED_S, OLD_S, TEXT_TASKS
 from p2ptrain.daemon.reporting import _daily_pace
@@ -28,7 +28,7 @@ from p2ptrain.node.lifecycle import NodeView, State
 from p2ptrain.node.node import Node
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.messages import Report
-from p2ptrain.protocol.types import Seconds, clean
+from p2ptrain.protocol.types import Seconds, clean, peer_from_text
 from p2ptrain.swarm.report_store import StoredReport
 from p2ptrain.trainer import _token_bytes
 from p2ptrain.trainer.process.messages import SampleRequest
@@ -52,6 +52,9 @@ QUICK_S: Seconds = 5.0
 """Samples this quick first come at doubling intervals, because the text improves most at the start."""
 
 SAMPLE_CHARS_MAX = 800
+
+_SPEED_MIN = 1e-6
+"""In examples a second. Dividing by a smaller claim could overflow."""
 
 UnixTime = Annotated[float, Meta(ge=0, le=2**34)]
 
@@ -111,6 +114,7 @@ class ProgressRecord(Struct):
     loss: float | None = None
     measured: UnixTime | None = None
     marks: _daily_pace.Marks = []
+    steps_per_s: Annotated[float, Meta(ge=0)] = 0.0
 
 
 class ProgressTracker:
@@ -118,16 +122,19 @@ class ProgressTracker:
 
     Attributes:
         sample: what a language model wrote last.
+        account: the run as a whole, which `AccountService` sets.
     """
 
     def __init__(self, folder: Path, node: Node, trainer: TrainerProcess, stage: int = 1) -> None:
         self._stage = stage
         self.sample: RecentSample | None = None
+        self.account: Account | None = None
         self._file, self._node, self._trainer = folder / FILE, node, trainer
         self._manifest = node.setup.manifest
         self._record = load_record(self._file, "all" if self._manifest.swarm_steps else "each")
         self._written = msgspec.json.encode(self._record)
         self._pace = Pace()
+        self._rollbacks = 0
         self._samples: deque[tuple[Seconds, int]] = deque(maxlen=int(WINDOW_S / EVERY_S))
 
     def view(self) -> Progress:
@@ -140,10 +147,18 @@ class ProgressTracker:
         if manifest.has_history and is_joint and not self._trains:
             is_finished = self._node.context.board.has_ended or (is_finished and record.steps >= goal)
         is_halted = is_finished or (node.state == State.PAUSED and not is_joint)
-        daily = _daily_pace.steps_per_day(record.marks, now, record.steps, manifest) if is_joint else None
-        ends = _daily_pace.ends(self._pace.reaches(goal, now), daily, goal - record.steps, now)
-        if manifest.has_history and manifest.ends_at > now:
-            ends = min(ends or math.inf, manifest.ends_at)
+        plan = manifest.plan if is_joint else None
+        daily = _daily_pace.measured_per_day(record.marks, now, record.steps) if is_joint else None
+        left = 0 if is_halted else goal - record.steps
+        speed = self._members_speed(now)
+        at_this_pace = now + left / speed if speed else self._pace.reaches(goal, now)
+        end = _daily_pace.end(now, left, at_this_pace, daily=daily, last_per_s=record.steps_per_s, plan=plan)
+        if (
+            manifest.has_history
+            and not is_halted
+            and now < manifest.ends_at < (end.in_hours or end.at or math.inf)
+        ):
+            end = _daily_pace.End(manifest.ends_at, "date")
         token_bytes = _token_bytes.read(self._file.with_name("checkpoint")) if manifest.task == "text" else {}
         return Progress(
             steps=record.steps,
@@ -153,9 +168,12 @@ class ProgressTracker:
             is_joint=is_joint,
             is_text=manifest.task in TEXT_TASKS,
             is_finished=is_finished,
-            ends=None if is_halted else ends,
-            steps_per_s=self._pace._rate(now),
-            steps_per_day=daily,
+            ends=end.at,
+            ends_by=end.by,
+            ends_in_hours=end.in_hours,
+            planned_hours=plan.hours if plan else 0.0,
+            steps_per_s=speed or self._pace._rate(now),
+            steps_per_day=daily or _daily_pace.planned_per_day(plan),
             advanced=record.advanced,
             measured=record.measured,
             token_bytes=token_bytes.get("validation", 0.0),
@@ -163,11 +181,32 @@ class ProgressTracker:
             stage=self._stage,
         )
 
+    def _members_speed(self, now: float) -> float | None:
+        """Return the steps a second of all who train now, as each has measured them; None if none has.
+
+        The count of a history is too uneven for that: it lags for a cycle whenever somebody comes.
+        """
+        manifest = self._manifest
+        is_advancing = self._record.advanced is not None and now - self._record.advanced < OLD_S
+        if not (self.account and manifest.has_history and manifest.swarm_steps and is_advancing):
+            return None
+        speeds = [
+            one.examples_per_s for one in self.account.members if one.is_online and one.state == "training"
+        ]
+        known = [one for one in speeds if one >= _SPEED_MIN]
+        batch = manifest.step_tokens / manifest.example_tokens
+        return len(speeds) * fmean(known) / batch if known else None
+
     def contribution(self) -> Contribution:
         """Return this node's share of the samples that members have reported."""
         entries, me = self._node.reports.entries(), self._node.setup.me
-        samples = dict(sorted((one.report.sender, one.report.message.samples) for one in entries))
-        heard = [one.seen for one in self._online() if self._is_training(one.report.message)]
+        roster = self.account.members if self.account else ()
+        samples = {peer_from_text(one.peer): one.samples for one in roster if one.samples}
+        samples |= {one.report.sender: one.report.message.samples for one in entries}
+        samples = dict(sorted(samples.items()))
+        idle = {peer_from_text(one.peer) for one in roster if one.state != "training"}
+        online = [one for one in self._online() if one.report.sender not in idle]
+        heard = [one.seen for one in online if self._is_training(one.report.message)]
         if heard and self._samples and me in samples and self._node.state is State.TRAINING:
             # News of others is late. Against a newer figure of its own, every member would seem to lead.
             then = fmean(heard)
@@ -177,6 +216,8 @@ class ProgressTracker:
 
     def computers(self) -> int:
         """Count the members that train now: no server, and none that is away, paused or finished."""
+        if self.account is not None:
+            return sum(one.is_online and one.state == "training" for one in self.account.members)
         others = sum(map(self._is_training, self._reports()))
         return others + (self._trains and self._node.state is State.TRAINING)
 
@@ -189,7 +230,8 @@ class ProgressTracker:
                 node, now = self._node.view(loop_time(), with_peers=False), wall_clock().timestamp()
                 if counted := self._note(node, now):
                     self._pace.observe(now, *counted)
-                    if self._pace._rate(now):  # a count that stands still may be last night's
+                    if rate := self._pace._rate(now):  # a count that stands still may be last night's
+                        self._record.steps_per_s = self._members_speed(now) or rate
                         self._record.marks = _daily_pace.marked(self._record.marks, now, counted[0])
                 if node.samples:
                     self._samples.append((loop_time(), node.samples))
@@ -230,6 +272,9 @@ class ProgressTracker:
     def _note(self, node: NodeView, now: float) -> tuple[int, int] | None:
         """Record what has changed, and return the count unless nothing is known yet."""
         record, (steps, members) = self._record, self._count(node)
+        if node.rollbacks != self._rollbacks:  # the sample is of weights that were given up
+            self._rollbacks = node.rollbacks
+            self.sample = None
         if node.loss is not None and math.isfinite(node.loss) and node.loss != record.loss:
             record.loss, record.measured = node.loss, now  # reports repeat a loss until the next evaluation
         if steps and steps != record.steps:

@@ -84,6 +84,10 @@ class TrainingMeter:
         self._turns: list[Note] = []
         self._time = TimeSplit()
 
+    @property
+    def exchanges(self) -> int:
+        return self._rounds
+
     def record(self, at: Seconds, event: Input, effects: list[Effect]) -> None:
         kind = type(event)
         if kind in _ROUTINE_INPUTS and _ROUTINE_EFFECTS.issuperset(map(type, effects)):
@@ -191,7 +195,7 @@ def _mixes(effect: Effect) -> bool:
     """Return whether an effect brings peers' weights into the local ones. A rollback does not."""
     if isinstance(effect, shared_effects.Apply):
         return effect.fragment == 0  # a cycle of fragments counts once
-    own = ("fresh", "back")
+    own = ("fresh", "back", "rate")
     return (isinstance(effect, effects.Combine) and effect.out == OWN) or (
         isinstance(effect, effects.Adopt) and effect.tag not in own
     )

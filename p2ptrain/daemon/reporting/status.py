@@ -12,8 +12,10 @@ from datetime import datetime
 from msgspec.structs import replace
 
 from p2ptrain import __version__
+from p2ptrain.control import _roster
 from p2ptrain.control._build import build
-from p2ptrain.control.api import SCHEMA, Finding, PeerTraffic, Point, Status, SwarmView
+from p2ptrain.control._run import Member
+from p2ptrain.control.api import SCHEMA, Account, Finding, PeerTraffic, Point, Status, SwarmView
 from p2ptrain.coordination.pacing import TogetherView
 from p2ptrain.daemon.driver import Driver
 from p2ptrain.daemon.peers.network import SwarmNetwork
@@ -130,7 +132,17 @@ class StatusReporter:
             contribution=parts.progress.contribution(),
             is_stalled=self._is_stalled(node),
             build=self._build,
+            account=self._account(),
         )
+
+    def _account(self) -> Account | None:
+        """Return the account with the user's aliases, which stay on this computer."""
+        account = self._parts.progress.account
+        aliases = self._parts.book.aliases
+        if account is None or not aliases:
+            return account
+        members = tuple(replace(one, name=aliases.get(one.peer) or one.name) for one in account.members)
+        return replace(account, members=members)
 
     def troubles(self) -> list[Finding]:
         """Return what is wrong with this computer or its connections, for `status` and `doctor` alike."""
@@ -211,7 +223,9 @@ class StatusReporter:
             node = replace(
                 node, reason=node.gpu_fault or self._parts.trainer.stall, partners=None, activity=""
             )
-        return replace(node, peers=tuple(map(self._peer, node.peers)))
+        account = self._parts.progress.account
+        roster = {one.peer: one for one in account.members} if account and node.peers else {}
+        return replace(node, peers=tuple(self._peer(one, roster.get(one.peer)) for one in node.peers))
 
     def _with_role(self, node: NodeView) -> NodeView:
         """A trainer that is absent because of the role is not a failure."""
@@ -223,7 +237,11 @@ class StatusReporter:
             return replace(node, together=TogetherView())
         return node
 
-    def _peer(self, peer: PeerView) -> PeerView:
+    def _peer(self, peer: PeerView, member: Member | None) -> PeerView:
+        state = _roster.state_of(member) if member else None
+        # Without a trainer it sends no report.
+        if state and (state.word == _roster.FAILING or (state.word == "paused" and peer.step is None)):
+            peer = replace(peer, paused=True, trouble=peer.trouble or state.reason)
         if peer.connected and not peer.trouble and self._has_other_data(peer):
             peer = replace(peer, trouble=f"its data differ: {peer.data}")
         alias = self._parts.book.aliases.get(peer.peer)

@@ -274,9 +274,14 @@ class ResourceEnforcer:
         self.enforce()
         return until.astimezone() if until else None
 
+    @property
+    def awaits_consent(self) -> bool:
+        """Whether it pauses until the user has agreed to a stage."""
+        return self._objection is not str
+
     def resume(self) -> bool:
         """Lift the user's pause and return whether there was one."""
-        was_paused = self._state.pause is not None or self._objection is not str
+        was_paused = self._state.pause is not None or self.awaits_consent
         self._set_pause(None)
         self.enforce()
         return was_paused

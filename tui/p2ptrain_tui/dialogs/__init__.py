@@ -17,7 +17,7 @@ from textual.widgets import Input, OptionList, Static
 from p2ptrain.control.api import Finding, InviteCommand, Invited, JoinRequest, Requests, Sample
 from p2ptrain.control.client import NOT_RUNNING, START_HINT
 from p2ptrain.control.invites import draw_qr
-from p2ptrain_tui.connection import DaemonCall, Disconnected, Node
+from p2ptrain_tui.connection import CommandCall, DaemonCall, Disconnected, Node
 from p2ptrain_tui.theme import BAD, DIM, GOOD, WARN
 from p2ptrain_tui.views import end_time, lines, safe_text
 from p2ptrain_tui.widgets import Shortcut
@@ -50,11 +50,15 @@ class Dialog(ModalScreen[None]):
 
     TITLE = ""
     HINT = "esc close"
-    BINDINGS: ClassVar[list[BindingType]] = [Binding("escape,q", "close", "Close")]
+    BINDINGS: ClassVar[list[BindingType]] = [
+        Binding("escape,q", "close", "Close"),
+        Binding("down", "scroll(1)"),
+        Binding("up", "scroll(-1)"),
+    ]
 
     def compose(self) -> ComposeResult:
         with VerticalScroll(id="box", can_focus=False) as box:
-            box.border_title = self.title or ""
+            box.border_title = safe_text(self.title or "")
             box.border_subtitle = self.HINT
             yield from self.body()
 
@@ -68,6 +72,9 @@ class Dialog(ModalScreen[None]):
     def show_error(self, message: str, hint: str) -> None:
         rows = [safe_text(row, BAD) for row in message.splitlines()]
         self.show(Text("\n").join(rows + [safe_text(row, DIM) for row in hint.splitlines()]))
+
+    def action_scroll(self, rows: int) -> None:
+        self.query(VerticalScroll).last().scroll_relative(y=rows, animate=False)
 
     def action_close(self) -> None:
         self.dismiss()
@@ -106,7 +113,7 @@ class InputDialog(Dialog):
     BINDINGS: ClassVar[list[BindingType]] = [Binding("escape", "close", "Close")]
 
     def __init__(
-        self, question: str, value: str, make: Callable[[str], DaemonCall | str], hint: str = ""
+        self, question: str, value: str, make: Callable[[str], DaemonCall | CommandCall | str], hint: str = ""
     ) -> None:
         super().__init__()
         self.title = question
@@ -123,21 +130,25 @@ class InputDialog(Dialog):
         if isinstance(result, str):
             self.show(Text(result))
             return
-        self.app.post_message(result)
         self.dismiss()
+        self.app.post_message(result)
 
 
 class ChoiceDialog(Dialog):
     """A numbered menu. Each option posts a request or opens another dialog."""
 
-    def __init__(self, question: str, options: Sequence[tuple[str, DaemonCall | Dialog]]) -> None:
+    def __init__(
+        self, question: str, options: Sequence[tuple[str, DaemonCall | CommandCall | Dialog]]
+    ) -> None:
         super().__init__()
         self.title = question
         self._options = options
 
     def body(self) -> ComposeResult:
         rows = [Text.assemble((f"{number} ", DIM), text) for number, (text, _) in enumerate(self._options, 1)]
-        yield OptionList(*rows, compact=True)
+        options = OptionList(*rows, compact=True)
+        options.styles.width = min(self.app.size.width - MARGIN, max(36, *(row.cell_len for row in rows)))
+        yield options
 
     def on_option_list_option_selected(self, event: OptionList.OptionSelected) -> None:
         self._choose(event.option_index)
@@ -150,7 +161,7 @@ class ChoiceDialog(Dialog):
     def _choose(self, number: int) -> None:
         _, selected = self._options[number]
         self.dismiss()
-        if isinstance(selected, DaemonCall):
+        if not isinstance(selected, Dialog):
             self.app.post_message(selected)
         else:
             self.app.push_screen(selected)
@@ -192,14 +203,20 @@ class NotRunningDialog(Dialog):
         )
         if disconnected.hint != START_HINT:
             self._why += f"; {disconnected.hint}"
-        self._log_lines = log_lines
+        self.is_waiting = disconnected.is_running
+        self.title = "p2ptrain is running" if self.is_waiting else NOT_RUNNING
+        self._log_lines = [] if self.is_waiting else log_lines
+
+    def check_action(self, action: str, parameters: tuple[object, ...]) -> bool:
+        return not (self.is_waiting and action in ("start", "join"))
 
     def body(self) -> ComposeResult:
         yield Static(safe_text(self._why), id="text")
         if self._log_lines:
             yield Static(Text("\nend of the log", DIM))
             yield Static(Text("\n").join(safe_text(line, DIM, 160) for line in self._log_lines), id="log")
-        yield key_hints({"enter": "start", "j": "join with an invite", "q": "quit"})
+        ways_in = {} if self.is_waiting else {"enter": "start", "j": "join with an invite"}
+        yield key_hints(ways_in | {"q": "quit"})
 
     def action_start(self) -> None:
         self.show(Text("starting …", GOOD))
@@ -211,14 +228,11 @@ class NotRunningDialog(Dialog):
         )
         self.app.push_screen(InputDialog("paste an invite", "", self._join, hint))
 
-    def _join(self, invite: str) -> DaemonCall:
-        self.show(Text("checking the invite …", GOOD))
-        args = ("join", "--yes", "--no-start", "--", invite)  # the command has no terminal to ask in
-        return DaemonCall(lambda node: node.command(*args), self._joined, self.show_error)
-
-    def _joined(self, description: str) -> None:
-        text = Text("\n").join(safe_text(row) for row in description.splitlines())
-        self.app.push_screen(ConfirmDialog("start training with this swarm?", text, DaemonCall(start)))
+    def _join(self, invite: str) -> CommandCall | str:
+        if not invite:
+            return "paste the link, or press Escape"
+        then = DaemonCall(start, lambda _: None, self.show_error)
+        return CommandCall("join, and start training", ("join", "--no-start", "--", invite), then)
 
 
 def start(node: Node) -> str:
@@ -236,7 +250,7 @@ class DoctorDialog(Dialog):
     TITLE = "doctor"
 
     def body(self) -> ComposeResult:
-        yield Static(Text("checking torch, files and network; this takes up to 10 s …", DIM), id="text")
+        yield Static(Text("checking torch, files and network; this can take a minute …", DIM), id="text")
 
     def on_mount(self) -> None:
         self.app.post_message(DaemonCall(run_doctor, self._show_findings, self.show_error))

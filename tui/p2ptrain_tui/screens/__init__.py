@@ -2,20 +2,26 @@
 
 from typing import ClassVar
 
+from rich.text import Text
 from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
 from textual.containers import Container
 from textual.screen import Screen
 from textual.widgets import Input
 
+from p2ptrain.control import _account
 from p2ptrain_tui.connection import ViewModel
+from p2ptrain_tui.views import _run
 from p2ptrain_tui.views.computer import greeting, headline, notice
 from p2ptrain_tui.views.training import goal
 from p2ptrain_tui.widgets import KeyBar, Panel, TabBar
 
+OTHER_ROWS = 14
+"""Warnings may take all rows but these."""
+
 
 class BaseScreen(Screen[None]):
-    """A screen with two status lines and tabs at the top, keys at the bottom, and `body` in between."""
+    """A screen with the account of the run and tabs at the top, keys at the bottom, and `body` in between."""
 
     NAME: ClassVar[str]
     AUTO_FOCUS = ""
@@ -30,9 +36,10 @@ class BaseScreen(Screen[None]):
 
     def compose(self) -> ComposeResult:
         yield Panel(lambda model, width, _: headline(model, width), id="headline")
-        yield Panel(goal, id="goal")
-        yield Panel(lambda model, width, _: notice(model, width), id="notice")
-        yield Panel(greeting, rows_max=6, id="greeting")
+        yield Panel(_run.work, rows_max=2, id="counts")
+        yield Panel(goal, rows_max=3, id="goal")
+        yield Panel(lambda model, width, _: notice(model, width), rows_max=1, id="notice")
+        yield Panel(self._greeting, rows_max=1, id="greeting")
         yield TabBar(self.NAME)
         with Container(id="body"):
             yield from self.body()
@@ -42,10 +49,20 @@ class BaseScreen(Screen[None]):
         raise NotImplementedError
 
     def show(self, model: ViewModel) -> None:
+        if model is not self.model:
+            self.call_after_refresh(self.refresh_bindings)  # some keys are only the founder's
         self.model = model
-        self.query_one("#greeting").display = bool(model.away or model.status.role.advice)
+        status = model.status
+        self.query_one("#counts").display = status.account is not None
+        self.query_one("#notice").display = bool(_account.situation(status, model.time).text)
+        self.query_one("#greeting").display = bool(
+            model.away or status.role.advice or _account.warnings(status)
+        )
         for panel in self.query(Panel):
             panel.show(model)
+
+    def _greeting(self, model: ViewModel, width: int, height: int) -> Text:
+        return greeting(model, width, max(3, self.app.size.height - OTHER_ROWS))
 
     def redraw(self) -> None:
         if self.model is not None:
@@ -62,7 +79,7 @@ class BaseScreen(Screen[None]):
     async def action_back(self) -> None:
         if self.maximized is not None:
             self.minimize()
-        else:
+        elif isinstance(self.focused, Panel):  # a table needs the focus for its keys
             self.set_focus(None)
 
 

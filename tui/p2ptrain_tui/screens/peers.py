@@ -9,15 +9,15 @@ from textual.containers import Horizontal
 from textual.widgets import Tree
 from textual.widgets.tree import TreeNode
 
+from p2ptrain.control import _roster
 from p2ptrain.control.api import PeerCommand
 from p2ptrain_tui.connection import DaemonCall, ViewModel
-from p2ptrain_tui.dialogs import ConfirmDialog, InputDialog
+from p2ptrain_tui.dialogs import ConfirmDialog, InputDialog, _run
 from p2ptrain_tui.screens import BaseScreen, FilteredScreen
 from p2ptrain_tui.theme import DIM, GOOD
 from p2ptrain_tui.views import lines, safe_text
 from p2ptrain_tui.views.peers import (
     BRANCHES,
-    COLUMNS,
     PeerRow,
     branches,
     details,
@@ -25,6 +25,7 @@ from p2ptrain_tui.views.peers import (
     reachability,
     rows,
     traffic,
+    useful_columns,
 )
 from p2ptrain_tui.widgets import Panel, PeerTable
 
@@ -39,6 +40,7 @@ class PeersScreen(FilteredScreen):
         Binding("enter", "details", "Details"),
         Binding("n", "alias", "Name", show=False, tooltip="Rename this peer on this computer"),
         Binding("B", "ban", "Ban", show=False, tooltip="Disconnect and ignore this peer"),
+        Binding("X", "revoke", "Revoke", tooltip="Remove this member from the swarm"),
     ]
 
     def __init__(self) -> None:
@@ -48,21 +50,25 @@ class PeersScreen(FilteredScreen):
 
     def body(self) -> ComposeResult:
         yield PeerTable()
-        yield Panel(self._details, "details", id="details")
+        yield Panel(self._details, "details", rows_max=9, id="details")
 
     def on_mount(self) -> None:
         self.query_one("#details").display = self.app.size.height >= DETAILS_HEIGHT_MIN
         self.query_one(PeerTable).focus()
 
     def show(self, model: ViewModel) -> None:
-        column = COLUMNS[self._column].name
+        columns = useful_columns(model)
+        column = columns[self._column % len(columns)].name
         peers = rows(model)
         found = filter_and_sort(peers, column, reverse=self._reverse, search=self.search)
         table = self.query_one(PeerTable)
+        table.useful = columns
         table.show(found)
         symbol = "▼" if self._reverse else "▲"
         table.border_title = f"{len(found)} of {len(peers)}, by {column} {symbol}"
-        table.border_subtitle = "esc shows all" if self.search else ""
+        account = model.status.account
+        unit = f"speed in {_roster.unit(account.example_tokens)}/s" if account else ""
+        table.border_subtitle = "esc shows all" if self.search else unit
         super().show(model)
 
     def on_data_table_row_highlighted(self) -> None:
@@ -74,7 +80,7 @@ class PeersScreen(FilteredScreen):
         self.action_details()
 
     def action_sort(self) -> None:
-        self._column = (self._column + 1) % len(COLUMNS)
+        self._column += 1
         self.redraw()
 
     def action_reverse(self) -> None:
@@ -95,6 +101,15 @@ class PeersScreen(FilteredScreen):
         row = self.query_one(PeerTable).selected
         if row is not None and not row.you:
             self.app.push_screen(_ban(row))
+
+    def action_revoke(self) -> None:
+        row = self.query_one(PeerTable).selected
+        if row is not None and not row.you and self.model is not None:
+            self.post_message(_run.revoke(self.model.status, row.peer, row.name))
+
+    def check_action(self, action: str, parameters: tuple[object, ...]) -> bool:
+        account = self.model.status.account if self.model else None
+        return action != "revoke" or bool(account and account.is_founder)
 
     def _details(self, model: ViewModel, width: int, height: int) -> Text:
         row = self.query_one(PeerTable).selected

@@ -8,6 +8,7 @@ from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
 from textual.widgets import DataTable
 
+from p2ptrain.control._account import Notice
 from p2ptrain.control.api import Done, Setting, Settings
 from p2ptrain.control.formatting import setting_value
 from p2ptrain_tui.connection import DaemonCall, ViewModel
@@ -15,11 +16,14 @@ from p2ptrain_tui.dialogs import ChoiceDialog, InputDialog
 from p2ptrain_tui.dialogs.schedule import ScheduleDialog
 from p2ptrain_tui.screens import BaseScreen
 from p2ptrain_tui.theme import DIM, GOOD
-from p2ptrain_tui.views import lines, safe_text
+from p2ptrain_tui.views import _run, lines, safe_text
 from p2ptrain_tui.views.computer import rules
 from p2ptrain_tui.widgets import Panel
 
 HOURS = "when.hours"
+
+FIRST = ("name", "limits.duty", "limits.in_use.duty", HOURS, "limits.upload", "limits.budget")
+"""The settings that people change most."""
 
 
 class SettingsTable(DataTable[Text]):
@@ -62,9 +66,11 @@ class SettingsScreen(BaseScreen):
     def _show_settings(self, settings: Settings) -> None:
         table = self.query_one(DataTable)
         table.border_title = safe_text(settings.path)
-        for setting in settings.settings:
+        by_name = {one.name: one for one in settings.settings}
+        first = [by_name.pop(name) for name in FIRST if name in by_name]
+        for setting in (*first, *by_name.values()):
             cells = (
-                safe_text(setting.name),
+                safe_text(setting.name, "bold" if setting.name in FIRST else DIM),
                 safe_text(setting_value(setting), GOOD if setting.origin != "default" else ""),
                 safe_text(setting.origin, DIM),
             )
@@ -110,7 +116,7 @@ class SettingsScreen(BaseScreen):
     def _help(self, _: ViewModel, width: int, height: int) -> Text:
         if self._selected_setting is None:
             return Text("waiting for the daemon's settings", DIM)
-        rows = [safe_text(self._selected_setting.help)]
+        rows = _run.wrapped(Notice(self._selected_setting.help), "", width)
         if self._selected_setting.choices:
             rows.append(safe_text(f"one of: {', '.join(self._selected_setting.choices)}", DIM))
         return lines(*rows[:height], width=width)

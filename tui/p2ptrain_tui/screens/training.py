@@ -1,22 +1,23 @@
 """The screens with learning curves: training in detail, and the overview with peers and resource use."""
 
-from functools import partial
 from typing import ClassVar
 
 from rich.text import Text
 from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
-from textual.containers import Vertical
+from textual.containers import Container, Vertical
 
-from p2ptrain.control.api import Point
+from p2ptrain.control import _account, _curve, _roster
+from p2ptrain.control.api import Account, Point
+from p2ptrain.control.progress import progress_of
 from p2ptrain_tui.connection import ViewModel
-from p2ptrain_tui.dialogs import SampleDialog
 from p2ptrain_tui.screens import BaseScreen
 from p2ptrain_tui.theme import DIM
-from p2ptrain_tui.views import recent_events
+from p2ptrain_tui.views import _run, fit, recent_events
 from p2ptrain_tui.views.computer import computer, computer_title, rules
 from p2ptrain_tui.views.peers import leaderboard
 from p2ptrain_tui.views.training import (
+    ACCURACY,
     METRICS,
     TRAINING,
     WINDOWS,
@@ -33,13 +34,14 @@ from p2ptrain_tui.views.training import (
 )
 from p2ptrain_tui.widgets import Panel
 
+_BODY_ROWS_MIN = 14
+
 
 class TrainingScreen(BaseScreen):
     NAME = "training"
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("t", "window", "Time", tooltip="Change the time range"),
         Binding("l", "metric", "Metric", tooltip="Loss, accuracy or training loss"),
-        Binding("v", "sample", "Try the model", tooltip="Run the current model on an example"),
     ]
 
     def __init__(self, alone: list[Point]) -> None:
@@ -69,11 +71,8 @@ class TrainingScreen(BaseScreen):
         self.redraw()
 
     def action_metric(self) -> None:
-        self._metric = (self._metric + 1) % len(METRICS)
+        self._metric += 1
         self.redraw()
-
-    def action_sample(self) -> None:
-        self.app.push_screen(SampleDialog())
 
     def _first(self, model: ViewModel, width: int, height: int) -> Text:
         return progress(
@@ -95,8 +94,8 @@ class TrainingScreen(BaseScreen):
         return list(WINDOWS.values())[self._window]
 
     def _shown(self, model: ViewModel) -> ChartMetric:
-        first = METRICS.index(default_metric(model))
-        return METRICS[(first + self._metric) % len(METRICS)]
+        metrics = [one for one in METRICS if one is not ACCURACY or not progress_of(model.status).is_text]
+        return metrics[(metrics.index(default_metric(model)) + self._metric) % len(metrics)]
 
 
 class OverviewScreen(BaseScreen):
@@ -104,18 +103,51 @@ class OverviewScreen(BaseScreen):
 
     def __init__(self, alone: list[Point]) -> None:
         super().__init__()
-        self._draw = partial(progress, alone=alone)
+        self._alone = alone
 
     def body(self) -> ComposeResult:
-        yield Panel(self._draw, trend, id="progress")
+        with Vertical(id="run"):
+            yield Panel(self._curve, self._curve_title, id="progress")
+            with Container(id="swarm"):
+                yield Panel(self._members, self._members_title, rows_max=9, id="leaderboard")
+                yield Panel(sample, sample_title, rows_max=4, id="sample")
+                yield Panel(computer, computer_title, id="brief")
         with Vertical(id="own"):
             yield Panel(computer, computer_title, rows_max=12, id="computer")
             yield Panel(rules, "your rules", rows_max=10, id="rules")
             yield Panel(recent_events, "events", id="events")
-        with Vertical(id="swarm"):
-            yield Panel(sample, sample_title, rows_max=3, id="sample")
-            yield Panel(leaderboard, "peers", rows_max=9, id="leaderboard")
 
     def show(self, model: ViewModel) -> None:
         self.set_class(model.status.sample is not None, "-writes")
         super().show(model)
+        self.call_after_refresh(self._make_room)
+
+    def _make_room(self) -> None:
+        """Below long warnings, only the curve is left."""
+        if self.maximized is None:
+            self.query_one("#swarm").display = self.query_one("#body").size.height >= _BODY_ROWS_MIN
+
+    def _charted(self, model: ViewModel) -> Account | None:
+        """Return None for a chart of this computer's steps: beside a solo run, or of an older daemon."""
+        return None if self._alone else model.status.account
+
+    def _curve(self, model: ViewModel, width: int, height: int) -> Text:
+        if (account := self._charted(model)) is None:
+            return progress(model, width, height, alone=self._alone)
+        if not _curve.can_draw(account):
+            return Text("the chart appears after two evaluations", DIM)
+        return _run.curve(account, width, height)
+
+    def _curve_title(self, model: ViewModel, width: int) -> Text:
+        account = self._charted(model)
+        return _run.curve_title(model, account, width) if account else trend(model, width)
+
+    def _members(self, model: ViewModel, width: int, height: int) -> Text:
+        account = model.status.account
+        if account is None or model.status.swarm.strategy in _account.SEARCHES:
+            return leaderboard(model, width, height)
+        return _run.roster(model, account, width, height)
+
+    def _members_title(self, model: ViewModel, width: int) -> Text:
+        counted = _roster.head_count(_roster.members(model.status))
+        return fit([(0, Text("members")), (1, Text(counted, DIM))], width, "  ") if counted else Text("peers")

@@ -26,8 +26,8 @@ STYLES = {"debug": DIM, "info": "", "warning": WARN, "error": BAD}
 SYMBOLS = {"debug": " ", "info": " ", "warning": "▲", "error": "✖"}
 LEVELS = tuple(STYLES)
 
-ROUTINE_EVENTS = ("exchange_failed", "refused", "saved")
-"""These events are too frequent to be useful on the overview."""
+ROUTINE_EVENTS = ("exchange_failed", "refused", "saved", "shared", "swarm_state", "members_expired")
+"""These events are too frequent or too technical for the overview."""
 
 EXCHANGE_EVENTS = (
     "averaged", "given", "moved", "chain_begun", "chain_met", "chain_broken", "joined", "round", "applied",

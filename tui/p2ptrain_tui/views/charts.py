@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from rich.text import Text
 
-from p2ptrain_tui.theme import BRAILLE, DIM, FAINT
+from p2ptrain_tui.theme import BRAILLE, DIM, FAINT, WARN
 
 _DOTS = ((0x01, 0x02, 0x04, 0x40), (0x08, 0x10, 0x20, 0x80))
 """The bits of a braille character, by column and then from the top."""
@@ -66,8 +66,14 @@ class BrailleCanvas:
         return text
 
 
-def chart(curves: Sequence[ChartLine], width: int, height: int, format: Callable[[float], str]) -> Text:
-    """Draw curves with axes. `format` makes the y-axis labels."""
+def chart(
+    curves: Sequence[ChartLine],
+    width: int,
+    height: int,
+    format: Callable[[float], str],
+    marks: Sequence[tuple[float, str]] = (),
+) -> Text:
+    """Draw curves with axes. `format` makes the y-axis labels, and `marks` name places on the x-axis."""
     drawn = [curve.points for curve in curves if curve.points]
     if not drawn or height < 3 or width < 12:
         return Text()
@@ -75,7 +81,7 @@ def chart(curves: Sequence[ChartLine], width: int, height: int, format: Callable
     low, high = _scale(
         [point for points in drawn for point in points], left + WARMUP_FRACTION * (right - left)
     )
-    rows = height - 1
+    rows = height - 1 - bool(marks)
     ticks = {_row(y, low, high, rows): format(y) for y in tick_values(low, high, max(3, rows // 4))}
     margin = max(map(len, ticks.values()), default=0) + 1
     canvas = BrailleCanvas(width - margin, rows)
@@ -86,6 +92,8 @@ def chart(curves: Sequence[ChartLine], width: int, height: int, format: Callable
             canvas.draw([None if y is None or y < 0 else y for y in shares], curve.shade, filled=True)
         canvas.draw([None if y is None or not 0 <= y <= 1 else y for y in shares], curve.style)
     text = Text(no_wrap=True)
+    if marks:
+        text.append(f"{'':{margin}}{_marks(marks, left, right, width - margin)}\n", WARN)
     for number in range(rows):
         text.append(f"{ticks.get(number, ''):>{margin - 1}} ", DIM)
         text.append_text(canvas.row(number, "┈" if number in ticks else " "))
@@ -161,9 +169,32 @@ def _x_axis(left: float, right: float, width: int) -> str:
     if right <= left:
         return "".join(line)
     for x in tick_values(left, right, max(1, width // TICK_CELLS)):
-        label = f"{x:.0f}"
+        label = _short(x) if x == round(x) else ""
         at = min(
             width - len(label), max(0, round((x - left) / (right - left) * (width - 1)) - len(label) // 2)
         )
         line[at : at + len(label)] = label
+    return "".join(line)
+
+
+def _short(count: float) -> str:
+    for size, least, letter in ((1e9, 1e9, "B"), (1e6, 1e6, "M"), (1e3, 1e4, "k")):
+        if count >= least:
+            return f"{count / size:g}{letter}"
+    return f"{count:.0f}"
+
+
+def _marks(marks: Sequence[tuple[float, str]], left: float, right: float, width: int) -> str:
+    """Point at each place, with its name on whichever side has room."""
+    line = [" "] * width
+    shares = [(min(1.0, max(0.0, (x - left) / (right - left or 1))), name) for x, name in marks]
+    columns = {round(share * (width - 1)): name for share, name in shares}
+    for at in columns:
+        line[at] = "▼"
+    for at, name in sorted(columns.items(), reverse=True):
+        label = f" {name} "
+        for begin in (at + 1, at - len(label)):
+            if begin >= 0 and line[begin : begin + len(label)] == [" "] * len(label):
+                line[begin : begin + len(label)] = label
+                break
     return "".join(line)

@@ -1,15 +1,14 @@
 """Views of this computer: the status lines above every screen, resource use and resource rules."""
 
-import textwrap
-
 from rich.text import Text
 
-from p2ptrain.control import _history, _scores, claims, formatting, progress
+from p2ptrain.control import _account, _curve, _history, formatting, progress
 from p2ptrain.control.api import DeviceView, LineView, RuleView, Status
 from p2ptrain.control.formatting import human_bytes, human_seconds, number, percent
+from p2ptrain.protocol.types import plural
 from p2ptrain_tui.connection import ViewModel
 from p2ptrain_tui.theme import BACKGROUND, BAD, DIM, GOOD, OTHER, WARN
-from p2ptrain_tui.views import count, end_time, fit, labelled, lines, safe_text, truncated, with_names
+from p2ptrain_tui.views import _run, count, fit, labelled, lines, safe_text, truncated, with_names
 from p2ptrain_tui.views.charts import bar, sparkline
 
 BAR_WIDTH = 16
@@ -33,10 +32,15 @@ def computer(model: ViewModel, width: int, height: int) -> Text:
     """Show the resources that training uses."""
     status, now = model.status, model.rates[-1]
     bar_width = max(4, min(BAR_WIDTH, width - 31))
-    rows = [safe_text(warning, WARN) for warning in status.warnings]
-    rows += [row for device in status.devices for row in _device(device, bar_width)]
+    tokens = status.account.example_tokens if status.account else 0
+    unit = "tokens" if tokens else "samples"
+    trains = status.node.state != "serving"
+    own = model.members.get(status.peer)
+    # A large model takes too few steps for the speed of the last seconds.
+    speed = own.examples_per_s if own and own.state == "training" and own.examples_per_s else now.samples
+    rows = [row for device in status.devices for row in _device(device, bar_width)]
     for label, field, style, value in (
-        ("samples", "samples", GOOD, f"{count(now.samples)} /s"),
+        *([(unit, "samples", GOOD, f"{count(speed * (tokens or 1))} /s")] if trains else []),
         ("upload", "up", OTHER, _rate(now.up, status.line.up_max)),
         ("download", "down", OTHER, _rate(now.down, status.line.down_max)),
     ):
@@ -44,7 +48,8 @@ def computer(model: ViewModel, width: int, height: int) -> Text:
         rows.append(labelled(label, sparkline(history, bar_width, style).append(f" {value}")))
     if status.disk is not None:
         rows.append(labelled("disk", human_bytes(status.disk.used)))
-    rows.append(labelled("trained", f"{count(status.node.samples)} samples"))
+    if trains:
+        rows.append(labelled("trained", f"{formatting.rounded(status.node.samples * (tokens or 1))} {unit}"))
     if lost := _history.lost(status):
         rows.append(labelled("lost", lost))
     earned = [labelled("credit", credit)] if (credit := formatting.credit(status.credit, facts_max=1)) else []
@@ -57,20 +62,41 @@ def computer_title(model: ViewModel, width: int) -> Text:
 
 def greeting(model: ViewModel, width: int, height: int) -> Text:
     """Show the warnings with their remedies, what happened while the user was away, and any advice."""
-    warnings = ((one, WARN) for one in model.status.warnings)
-    texts = *warnings, (model.away, GOOD), (model.status.role.advice, WARN)
-    rows = [safe_text(row, style) for text, style in texts for row in textwrap.wrap(text, max(10, width))]
-    return lines(*rows[:height], width=width)
+    notices = [*_account.warnings(model.status), _account.Notice(model.status.role.advice)]
+    notices = [one._replace(text=f"▲ {with_names(one.text, model)}") for one in notices if one.text]
+    rows: list[Text] = []
+    for at, one in enumerate(notices):
+        more = _run.wrapped(one, WARN, width)
+        left = len(notices) - at
+        if len(rows) + len(more) + (left > 1) > height:
+            rows.append(Text.assemble((f"▲ {plural(left, 'more warning')}", WARN), ("   ! read all", GOOD)))
+            break
+        rows += more
+    away = _run.wrapped(_account.Notice(model.away), GOOD, width)
+    return lines(*rows, *(away if len(rows) + len(away) <= height else []), width=width)
 
 
 def rules(model: ViewModel, width: int, height: int, *, with_unknown: bool = False) -> Text:
     """Show the next scheduled change and each rule's verdict, by default only of rules with a reading."""
     policy = model.status.manners
     shown = [rule for rule in policy.rules if with_unknown or rule.verdict != "unknown"]
-    rows = [_rule(rule) for rule in shown] or [Text("no limits; press 6 for settings", DIM)]
+    rows = [*map(_rule, shown), *map(Text, _limits(model.status))]
+    rows = rows or [Text("no rule applies now; press 6 for settings", DIM)]
     if policy.next:
         rows.insert(0, safe_text(policy.next))
     return lines(*rows[:height], width=width)
+
+
+def _limits(status: Status) -> list[str]:
+    line = status.line
+    found = [f"trains {100 * one.duty:.0f} % of the time" for one in status.devices[:1] if 0 < one.duty < 1]
+    sizes = {
+        "uploads at most {}/s": line.up_max,
+        "downloads at most {}/s": line.down_max,
+        "at most {} of traffic a day": line.today_max,
+        "at most {} on disk": status.disk.used_max if status.disk else None,
+    }
+    return found + [text.format(human_bytes(size)) for text, size in sizes.items() if size]
 
 
 def quota(line: LineView, width: int) -> Text:
@@ -127,6 +153,8 @@ def headline(model: ViewModel, width: int) -> Text:
         on, run = "test " if tested else "", progress.progress_of(status)
         on = f"your {on}" if node.has_own_data and node.peers else on
         measured = progress.measured(run)
+        if not on and (latest := _curve.latest(status.account)):  # the chart below shows the same
+            loss, measured = latest.loss, latest.time
         style = DIM if progress.is_old(measured, model.time) else ""
         shown = _named(f"{on}loss", number(loss), style)
         if loss is not None and (age := progress.ago(measured, model.time)):
@@ -142,54 +170,19 @@ def headline(model: ViewModel, width: int) -> Text:
     servers = sum(peer.connected and not peer.trains for peer in node.peers)
     pieces += [
         (2, _named("peers", str(connected - servers))),
-        (6, _named("bootstraps", str(servers or "—"))),
+        (6, _named("servers", str(servers or "—"))),
         (5, _named("up", human_seconds(status.uptime_s))),
     ]
     return fit([piece for piece in pieces if not piece[1].plain.endswith("—")], width)
 
 
 def notice(model: ViewModel, width: int) -> Text:
-    """Explain the state in one line, and suggest a key."""
-    why, key = _explanation(model.status, model.time)
-    why = with_names(why, model)
-    hint = Text(f"   {key}", GOOD) if key else Text()
+    """Explain the state in full, and suggest a key."""
+    why = _account.situation(model.status, model.time)
     _, style = STATES.get(formatting.state(model.status), STATES["training"])
-    text = safe_text(why, DIM if style == GOOD else style)
-    return truncated(text, width - hint.cell_len - 1).append_text(hint)
-
-
-def _explanation(status: Status, now: float) -> tuple[str, str]:
-    """Return the explanation and the suggested key."""
-    node, policy = status.node, status.manners
-    if node.state == "paused":
-        until = policy.until or node.until
-        more = f" until {end_time(until, now)}" if until else ""
-        return (policy.sentence or node.reason) + more, "p resume"
-    if node.state == "recovering":
-        return node.reason, "5 logs"
-    if status.asking:
-        return "a computer on the local network wants to join", "a admit"
-    if node.download:
-        return f"shared weights {_history.download(status)}", ""
-    if status.is_stalled:
-        return node.reason, "5 logs"
-    others = [peer for peer in node.peers if peer.trains or node.state == "serving"]
-    if node.state in ("training", "serving") and not others:
-        return "no peers yet; others can train with you", "i invite"
-    if node.state == "training" and not any(peer.connected for peer in others):
-        return "no other member is reachable; training continues alone", "d doctor"
-    if status.role.why and status.role.name != "trainer":
-        return status.role.why, ""
-    if overall := _scores.overall(node, is_text=progress.progress_of(status).is_text):
-        return "; ".join(filter(None, (f"overall {overall}", policy.reason and policy.sentence))), ""
-    if node.state == "training" and (speed := claims.speed(node)):
-        more = policy.sentence if policy.reason else claims.limit(node.together)
-        return f"{speed}; {more}" if more else speed, ""
-    if policy.reason:
-        return policy.sentence, ""
-    if node.state == "training" and node.activity:
-        return f"{node.reason}: {node.activity}", ""
-    return node.reason, ""
+    if style == GOOD:
+        style = WARN if why.remedy == "doctor" else DIM
+    return lines(*_run.wrapped(why._replace(text=with_names(why.text, model)), style, width), width=width)
 
 
 def _named(name: str, value: str, style: str = "") -> Text:

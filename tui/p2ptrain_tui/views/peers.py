@@ -7,6 +7,8 @@ from typing import Any, NamedTuple
 from rich.cells import set_cell_size
 from rich.text import Text
 
+from p2ptrain.control import _roster
+from p2ptrain.control._account import SEARCHES as SEARCHES
 from p2ptrain.control.api import PeerTraffic
 from p2ptrain.control.formatting import human_bytes, human_seconds, number, percent, round_trip
 from p2ptrain.control.progress import OLD_S, perplexity, progress_of, quality
@@ -15,16 +17,17 @@ from p2ptrain.protocol.types import clean
 from p2ptrain_tui.connection import ViewModel
 from p2ptrain_tui.theme import BAD, DIM, GOOD, OTHER, WARN
 from p2ptrain_tui.views import count, labelled, lines, paragraph, safe_text
+from p2ptrain_tui.views._run import LOOKS
 from p2ptrain_tui.views.computer import quota
 
 QUIET_S = 60.0
 """A peer is shown as quiet after this long without a report."""
 
-ORDER = ("you", "training", "relayed", "done", "helping", "standby", "quiet", "away", "refused")
+ORDER = (
+    "you", "failing", "training", "relayed", "finished", "done", "waiting", "starting", "paused", "helping",
+    "server", "standby", "quiet", "unknown", "away", "refused",
+)  # fmt: skip
 """Peer states in sort order."""
-
-SEARCHES = ("restart", "polytope")
-"""Under these strategies members compete, so the leaderboard says who leads and what the others did."""
 
 GAP = "  "
 NAME_WIDTH = 18
@@ -52,6 +55,10 @@ class PeerRow(NamedTuple):
     error: str
     trains: bool = True
     last_move: str = ""
+    device: str = ""
+    speed: float | None = None
+    version: str = ""
+    note: str = ""
 
     @property
     def order(self) -> tuple[int, str]:
@@ -66,7 +73,30 @@ def rows(model: ViewModel) -> list[PeerRow]:
         "", None, model.rates[-1].up, model.rates[-1].down, None, "", node.state != "serving", node.last_move,
     )  # fmt: skip
     own = own if own.trains else own._replace(step=None)
-    return [own, *(_row(peer, model.traffic.get(peer.peer)) for peer in node.peers)]
+    peers = {peer.peer: peer for peer in node.peers}
+    for peer in sorted(model.members.keys() - {own.peer, *peers}):  # the node has forgotten those that left
+        one = model.members[peer]
+        peers[peer] = PeerView(peer, peer[:8], one.name, False, "", trains=one.state != "serving")
+    found = [own, *(_row(peer, model.traffic.get(peer.peer)) for peer in peers.values())]
+    return [_with_roster(row, model) for row in found]
+
+
+def _with_roster(row: PeerRow, model: ViewModel) -> PeerRow:
+    member = model.members.get(row.peer)
+    account = model.status.account
+    if member is None or account is None:
+        return row
+    state = _roster.state_of(member)
+    if row.label not in ("you", "refused"):
+        symbol, style = LOOKS[state.word]
+        row = row._replace(symbol=symbol, label=state.word, style=style)
+    visit = f"left {_roster.last_visit(member, model.time)}" if member.seen and not member.is_online else ""
+    return row._replace(
+        device=member.device,
+        speed=member.examples_per_s * (account.example_tokens or 1) or None,
+        version=member.version,
+        note="; ".join(filter(None, (visit, state.reason))) or row.error,
+    )
 
 
 def leaderboard(model: ViewModel, width: int, height: int) -> Text:
@@ -100,9 +130,17 @@ def details(row: PeerRow, model: ViewModel) -> list[Text]:
         labelled("traffic", exchanged),
         labelled("result", quality(row.loss, row.accuracy, is_text=progress_of(model.status).is_text)),
     ]
+    if (member := model.members.get(row.peer)) and (account := model.status.account):
+        speed = f"{_roster.speed(member, account.example_tokens)} {_roster.unit(account.example_tokens)}/s"
+        facts = member.device, speed if member.examples_per_s else "", f"version {member.version}"
+        seen = "others see this too" if row.you else f"last visit {_roster.last_visit(member, model.time)}"
+        found[2:3] = [
+            labelled("state", safe_text(_roster.described(member), row.style).append(f"; {seen}", DIM)),
+            labelled("computer", safe_text(", ".join(filter(None, facts)))),
+        ]
     if row.last_move:
         found.append(labelled("weights", safe_text(row.last_move)))
-    if row.error:
+    if row.error and not (member and row.error == _roster.state_of(member).reason):
         found.append(labelled("error", safe_text(row.error, WARN)))
     return found
 
@@ -225,23 +263,41 @@ def _rate(value: float) -> str:
     return human_bytes(value) if value >= 1 else "—"
 
 
+def _words(name: str, width: int, rank: int) -> PeerColumn:
+    def text(row: PeerRow) -> str:
+        return clean(getattr(row, name), 200)
+
+    return PeerColumn(name, width, rank, lambda row: (text(row), ""), text, right=False)
+
+
 COLUMNS = (
     PeerColumn("state", 10, 0, _state_cell, lambda row: row.order, right=False),
     PeerColumn("peer", 16, 0, _name_cell, lambda row: row.name.lower(), right=False),
-    _numeric("loss", 7, 0, "loss", number),
-    _numeric("accuracy", 8, 3, "accuracy", partial(percent, digits=1), descending=True),
-    _numeric("step", 8, 3, "step", count, descending=True),
-    _numeric("RTT", 7, 1, "rtt_s", round_trip),
-    _numeric("↑ /s", 8, 4, "up", _rate, descending=True),
-    _numeric("↓ /s", 8, 4, "down", _rate, descending=True),
-    _numeric("heard", 6, 5, "age_s", age),
-    PeerColumn("path", 12, 2, _path, lambda row: row.path, right=False),
+    _numeric("loss", 7, 4, "loss", number),
+    _numeric("accuracy", 8, 7, "accuracy", partial(percent, digits=1), descending=True),
+    _words("device", 9, 1),
+    _numeric("speed", 7, 2, "speed", lambda rate: f"{float(f'{rate:.2g}'):,.10g}", descending=True),
+    _words("version", 10, 3),
+    _numeric("step", 8, 7, "step", count, descending=True),
+    _numeric("RTT", 7, 5, "rtt_s", round_trip),
+    _numeric("↑ /s", 8, 8, "up", _rate, descending=True),
+    _numeric("↓ /s", 8, 8, "down", _rate, descending=True),
+    _numeric("heard", 6, 9, "age_s", age),
+    PeerColumn("path", 12, 6, _path, lambda row: row.path, right=False),
+    _words("note", 24, 0),
 )
 
 
-def columns_for(width: int) -> tuple[PeerColumn, ...]:
+def useful_columns(model: ViewModel) -> tuple[PeerColumn, ...]:
+    """Leave out a language model's accuracy, and what an older daemon does not know."""
+    unused = ["accuracy"] if progress_of(model.status).is_text else []
+    unused += ["↑ /s", "↓ /s", "heard"] if model.members else ["device", "speed", "version", "note"]
+    return tuple(column for column in COLUMNS if column.name not in unused)
+
+
+def columns_for(width: int, columns: tuple[PeerColumn, ...] = COLUMNS) -> tuple[PeerColumn, ...]:
     """Return the columns that fit. A left-aligned last column takes the remaining width."""
-    kept = list(COLUMNS)
+    kept = list(columns)
     while (left := width - sum(column.width + len(GAP) for column in kept)) < 0 and len(kept) > 3:
         kept.remove(max(reversed(kept), key=lambda column: column.rank))
     last = kept.pop()
@@ -266,7 +322,9 @@ def filter_and_sort(rows: list[PeerRow], column: str, *, reverse: bool, search: 
     found = [
         row
         for row in rows
-        if all(term in f"{row.name} {row.label} {row.path} {row.peer}".lower() for term in wanted)
+        if all(
+            term in f"{row.name} {row.label} {row.path} {row.peer} {row.device}".lower() for term in wanted
+        )
     ]
     order = next(one.order for one in COLUMNS if one.name == column)
     return sorted(found, key=order, reverse=reverse)

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 from rich.text import Text
 
+from p2ptrain.control._account import Notice
 from p2ptrain.control.api import Event, Point, Turn
 from p2ptrain.control.formatting import milestone, number, percent, percentages
 from p2ptrain.control.progress import ago, is_old, measured, progress_of, quality, sample_age, sentence
@@ -15,6 +16,7 @@ from p2ptrain_tui.connection import ViewModel
 from p2ptrain_tui.theme import ALONE, DIM, FAINT, GOOD, OTHER, SHADE, WARN
 from p2ptrain_tui.views import (
     EXCHANGE_EVENTS,
+    _run,
     count,
     fit,
     labelled,
@@ -42,13 +44,13 @@ WINDOWS: dict[str, float | None] = {"all": None, "6 h": 6 * 3600.0, "1 h": 3600.
 
 
 def goal(model: ViewModel, width: int, height: int) -> Text:
-    """Show how far the run has come and when it will end, in one line."""
+    """Show how far the run has come and when it will end."""
     run = progress_of(model.status)
     is_stale = not run.is_finished and run.ends is None and is_old(run.advanced, model.time)
     text = Text().append(sentence(run, model.time), DIM if is_stale else "")
     room = min(GOAL_BAR_WIDTH, width - text.cell_len - 1)
     if not run.goal or room < 4:
-        return lines(text, width=width)
+        return lines(*_run.wrapped(Notice(text.plain), DIM if is_stale else "", width), width=width)
     return bar(run.steps / run.goal, room, DIM if is_stale else GOOD).append(" ").append_text(text)
 
 
@@ -76,6 +78,8 @@ def run_details(model: ViewModel, width: int, height: int) -> Text:
         labelled("best", f"loss {number(node.best_loss)}"),
         labelled("saved", f"step {node.saved_step}"),
     ]
+    if node.state == "serving":  # it has no trainer to know the rest
+        del rows[2:]
     if node.test_loss is not None or node.test_accuracy is not None:
         run = progress_of(model.status)
         result = quality(

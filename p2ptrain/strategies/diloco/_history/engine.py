@@ -366,6 +366,7 @@ class Engine:
         too_late = member.local_work if member.has_ended else 0
         board.lost_steps = int((member.lost + too_late) / member.work.batch)
         board.gpu_fault = member.fault
+        board.is_apart = own.state is State.RESTING
         board.rollbacks = member.register.count
         board.rolled_back_steps = member.register.lost // member.work.batch
         board.transfer = own.arrival.transfer() if own.arrival else None

@@ -101,7 +101,11 @@ class Records:
         """Book whose work a record counts. A leader's own has no claims, so its tally does that."""
         counts = zip(incoming.carried, record.counted, strict=False)
         workers = [claim.sender for claim, count in counts if count]
-        self._member.book_workers([*workers, record.author] if record.own else workers)
+        workers += [record.author] if record.own else []
+        self._member.book_workers(workers)
+        if self._ctx.me in workers:
+            self._ctx.board.delivered_at = self._ctx.now
+            self._ctx.board.reached_server = bool(record.servers)
 
     def _on_followed(self, tie: Tie, record: Record, *, is_current: bool) -> None:
         member = self._member

@@ -1,0 +1,29 @@
+"""The account of a swarm's run on disk. It outlasts stages, and members refill a lost one."""
+
+from contextlib import suppress
+
+import msgspec
+
+from p2ptrain import _system
+from p2ptrain.control.api import Account
+from p2ptrain.daemon.reporting.logs import logger
+from p2ptrain.daemon.storage.swarms import SwarmFolder
+from p2ptrain.net.trust.identity import write_private
+
+FILE = "account.json"
+
+
+def read(folder: SwarmFolder) -> Account:
+    file = folder.path / FILE
+    try:
+        return msgspec.json.decode(_system.patiently(file.read_bytes), type=Account)
+    except FileNotFoundError:
+        return Account()
+    except (OSError, msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        logger.warning("%s cannot be read, and will be fetched from members: %s", file, error)
+        return Account()
+
+
+def store(folder: SwarmFolder, account: Account) -> None:
+    with suppress(OSError):  # the resource policy reports a full disk
+        write_private(folder.path / FILE, msgspec.json.encode(account))
