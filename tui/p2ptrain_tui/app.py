@@ -10,7 +10,7 @@ from textual.binding import Binding, BindingType
 from textual.filter import LineFilter
 from textual.screen import Screen
 
-from p2ptrain.control import _account
+from p2ptrain.control import _account, _roster
 from p2ptrain.control.api import Frame, Point
 from p2ptrain.control.progress import progress_of
 from p2ptrain.protocol.errors import ControlError
@@ -227,10 +227,12 @@ class Top(App[None]):
             self.show()
 
     def check_action(self, action: str, parameters: tuple[object, ...]) -> bool:
-        """Offer the founder's keys only where they can work."""
+        """Offer keys only where they can work."""
+        status = self._model.status if self._model else None
+        if action in ("sample", "export", "pause"):
+            return status is None or not any(one.state == "serving" for one in _roster.members(status)[:1])
         if action not in ("finish", "restore"):
             return True
-        status = self._model.status if self._model else None
         if status is None or status.account is None or not status.account.is_founder:
             return False
         return status.account.keeps_history if action == "restore" else progress_of(status).is_joint

@@ -74,7 +74,7 @@ class ChatScreen(BaseScreen):
         self._add(text, style)
 
     async def _sample(self, turns: str, status: Status) -> str:
-        """Ask the trainer. During a pause, at the end and on a server, `try` loads the model instead."""
+        """Ask the trainer. During a pause and at the end, `try` loads the model instead."""
         node = self._node
         if node is None:
             raise ControlError("this is a recording")

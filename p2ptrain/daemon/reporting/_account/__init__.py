@@ -1,6 +1,6 @@
 """Keeps the one account of the run that `top`, `status`, the page and `report` show.
 
-It is only for display: nothing here decides anything about training.
+It is only for display: the node never reads it.
 
     own_status.py    what this member tells the others about itself, in its contact
     roster.py        every member's last status, also once it has left

@@ -145,11 +145,12 @@ class AccountService:
         is_current = view.state != State.TRAINING or view.is_current or not self._manifest.has_history
         if self._losses.observe(reported) and is_current and (work := self._work(view)):
             point = RunPoint(unix_time, self._stage, work, self._loss(view))
-        elif is_first and self._account.is_founder and view.measured_step == 0 and view.loss is not None:
+        elif is_first and self._account.is_founder and not view.saved_step and view.loss is not None:
             point = RunPoint(unix_time, self._stage, 0, view.loss)
         else:
             return
-        if abs(point.loss) <= LOSS_MAX:
+        is_repeat = not is_first and point.loss == self._curve.points[-1].loss  # it would draw a plateau
+        if abs(point.loss) <= LOSS_MAX and not is_repeat:
             self._curve.add(point)
 
     def _loss(self, view: NodeView) -> float:
