@@ -1,7 +1,7 @@
 """Renders the README's screenshots from a recording of a real swarm: `python -m tests.tui.pictures`.
 
-The recording shows four daemons training `fashion` by gossip on one computer. It was made with
-`p2ptrain status --watch --json fashion.jsonl`, and gzip.
+The recording shows two members and a server, on one computer, training `140k` on Shakespeare by `diloco`.
+It was made with `p2ptrain status --watch --json text.jsonl`, and gzip. Its home folder was renamed.
 """
 
 import asyncio
@@ -15,15 +15,15 @@ from p2ptrain.control.recording import frames_of
 from tests.tui.showing import opened, press
 
 HERE = Path(__file__).parent
-RECORDING = HERE / "recordings" / "fashion.jsonl.gz"
+RECORDING = HERE / "recordings" / "text.jsonl.gz"
 PICTURES = HERE.parents[1] / "docs" / "pictures"
 
 SIZE = (110, 32)
-SHOWN = {"overview": "1", "peers": "2", "training": "3"}
+SHOWN = {"overview": "1", "peers": "2"}
 
 
-def recorded() -> list[Frame]:
-    with gzip.open(RECORDING) as lines:
+def recorded(file: Path = RECORDING) -> list[Frame]:
+    with gzip.open(file) as lines:
         return list(frames_of(lines))
 
 

@@ -6,8 +6,8 @@
 import pytest
 
 from tests.tui.golden import TOURS, run_tour
-from tests.tui.pictures import draw
-from tests.tui.showing import SIZES
+from tests.tui.pictures import RECORDING, draw, recorded
+from tests.tui.showing import SIZES, opened, press
 
 # The usual tour covers the layouts, so the other tours need only one size by default.
 CASES = [
@@ -31,3 +31,9 @@ async def test_screens_match_the_golden_files(tour: str, size: tuple[int, int]) 
 async def test_the_readme_screenshots_are_current() -> None:
     for path, picture in (await draw()).items():
         assert picture == path.read_text(), f"{path.name}: regenerate with `python -m tests.tui.pictures`"
+
+
+async def test_a_recording_of_an_earlier_version_opens() -> None:
+    async with opened(recorded(RECORDING.with_name("fashion.jsonl.gz"))) as pilot:
+        assert "─ loss " in await press(pilot)
+        assert "4 of 4" in await press(pilot, "2")

@@ -147,3 +147,18 @@ def played():
         scenes, errors = play(story)
     assert errors == []
     return scenes
+
+
+def latecomer(strategy):
+    """Return a frame of the second member of a swarm without a server."""
+
+    async def pair(swarm):
+        invite = await swarm.found(None, strategy=strategy)
+        await asyncio.sleep(40)
+        friend = await swarm.enter(invite)
+        await asyncio.sleep(80)
+        return (await look(friend)).frame
+
+    frame, errors = play(pair)
+    assert errors == []
+    return frame

@@ -3,6 +3,7 @@
 import asyncio
 import html
 import re
+from itertools import pairwise
 
 import click
 import pytest
@@ -41,7 +42,7 @@ ON_SCREEN = {
         "friend",
     ): r"last reached the server [78] min ago.* neither the server .* may be lost d doctor",
     ("return", "founder"): r"friend away 17 min ago",
-    ("failing", "founder"): rf"friend is {FAILING} 2 peers",
+    ("failing", "founder"): rf"friend is {FAILING} press 2",
     ("failing", "friend"): r"last reached the server.* undo any overclocking",
     ("restore", "friend"): r"rolled back by \d+ steps by the founder.* restored",
     ("stage", "server"): r"keeps the model; 2 training.* in stage 2.* restored.* stage 2",
@@ -143,3 +144,19 @@ def test_ten_times_below_the_plan_the_time_left_is_right_after_ten_minutes(cycle
         print(f"shown by true time left: {ratio:.3f}")  # noqa: T201
         assert ratio == pytest.approx(1, abs=0.25)
         assert run.ends_in_hours - frame.time == pytest.approx(6 * (run.ends - frame.time))
+
+
+@pytest.mark.parametrize(
+    ("strategy", "said"),
+    [("gossip", r"You exchanged weights \d+ s ago"), ("restart", "lead the search|behind 1 other")],
+)
+def test_other_strategies_have_an_account_too(strategy, said):
+    frame = fortnight.latecomer(strategy)
+    account = frame.status.account
+    assert re.search(said, asyncio.run(top(frame, (80, 24))))
+    assert account.curve[0].work == 0
+    losses = [one.loss for one in account.curve]
+    assert all(later < earlier + 0.05 for earlier, later in pairwise(losses)), (
+        "the latecomer's own is not in it"
+    )
+    assert "down from" in _curve.trend(account)

@@ -356,7 +356,7 @@ class MembershipManager:
             asyncio.get_running_loop().call_soon(self._announce_saved_state)
 
     def _state_changed(self) -> None:
-        logger.info("%s", self._state_store.describe(), extra={"event": "swarm_state"})
+        logger.info("%s", self._state_store.describe())
         self.stewardship.on_state()
         self._apply_decisions()
         self.changed.set()

@@ -26,7 +26,7 @@ STYLES = {"debug": DIM, "info": "", "warning": WARN, "error": BAD}
 SYMBOLS = {"debug": " ", "info": " ", "warning": "▲", "error": "✖"}
 LEVELS = tuple(STYLES)
 
-ROUTINE_EVENTS = ("exchange_failed", "refused", "saved", "shared", "swarm_state", "members_expired")
+ROUTINE_EVENTS = ("exchange_failed", "refused", "saved", "shared", "members_expired")
 """These events are too frequent or too technical for the overview."""
 
 EXCHANGE_EVENTS = (
@@ -95,11 +95,7 @@ def paragraph(label: str, message: str, width: int) -> list[Text]:
 
 def recent_events(model: ViewModel, width: int, height: int) -> Text:
     """Show the latest events, newest last, collapsing repeats."""
-    listed = [
-        event
-        for event in model.events
-        if event.name not in ROUTINE_EVENTS and (event.level != "debug" or event.name in EXCHANGE_EVENTS)
-    ]
+    listed = filter(_is_for_people, model.events)
     rows = []
     for is_exchange, group in groupby(listed, key=lambda event: event.name in EXCHANGE_EVENTS):
         for message, times in tally(group) if is_exchange else ((event.text, [event]) for event in group):
@@ -109,6 +105,13 @@ def recent_events(model: ViewModel, width: int, height: int) -> Text:
             text.append_text(safe_text(with_names(message, model), style))
             rows.append(text.append(repeat_count(times), DIM))
     return lines(*rows[-height:], width=width)
+
+
+def _is_for_people(event: Event) -> bool:
+    """Lines without a name are the daemon's housekeeping, unless they warn."""
+    if not event.name:
+        return event.level in ("warning", "error")
+    return event.name not in ROUTINE_EVENTS and (event.level != "debug" or event.name in EXCHANGE_EVENTS)
 
 
 def tally(events: Iterable[Event]) -> list[tuple[str, list[Event]]]:

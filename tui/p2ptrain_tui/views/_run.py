@@ -23,7 +23,7 @@ KEYS = {
     "doctor": "d doctor",
     "admit": "a admit",
     "invite": "i invite",
-    "members": "2 peers",
+    "members": "press 2",
     "restore": "R restore",
     "export": "e export",
 }

@@ -53,6 +53,7 @@ def computer(model: ViewModel, width: int, height: int) -> Text:
     if lost := _history.lost(status):
         rows.append(labelled("lost", lost))
     earned = [labelled("credit", credit)] if (credit := formatting.credit(status.credit, facts_max=1)) else []
+    earned = [row for row in earned if row.cell_len <= width]  # a cut would hide that it is unconfirmed
     return lines(*rows[: max(1, height - len(earned))], *earned, width=width)
 
 
@@ -81,7 +82,7 @@ def rules(model: ViewModel, width: int, height: int, *, with_unknown: bool = Fal
     policy = model.status.manners
     shown = [rule for rule in policy.rules if with_unknown or rule.verdict != "unknown"]
     rows = [*map(_rule, shown), *map(Text, _limits(model.status))]
-    rows = rows or [Text("no rule applies now; press 6 for settings", DIM)]
+    rows = rows or [Text("none applies now; press 6", DIM)]
     if policy.next:
         rows.insert(0, safe_text(policy.next))
     return lines(*rows[:height], width=width)

@@ -37,6 +37,7 @@ class AccountService:
         self._parts = parts
         self._node = parts.driver.node
         self._manifest = manifest = self._node.setup.manifest
+        self._is_search = manifest.strategy in SEARCHES
         self._trusted = trusted
         self._exchanges = exchanges
         self._stage = parts.folder.stage()
@@ -55,6 +56,7 @@ class AccountService:
         self._curve = curve.Curve(self._stage, saved.curve, saved.rollbacks)
         self._losses = curve.Losses()
         self._slots = {parts.here: parts.network.membership.member.slot}
+        self._sees_the_start = self._account.is_founder and not parts.progress.view().steps
         self._rollbacks = 0
         self._delivery: object = None if manifest.has_history else 0
         self._exchange = exchange.Exchange(parts.network.transport, self._past)
@@ -140,12 +142,13 @@ class AccountService:
         for peer, row in self._roster.rows.items():
             entry = self._node.reports.of(peer)
             if entry and row.is_online and row.state in ("training", "finished"):
-                reported[peer] = entry.report.message.loss
+                report = entry.report.message
+                reported[peer] = report.offer.loss if self._is_search and report.offer else report.loss
         is_first = not any(one.stage == self._stage for one in self._curve.points)
         is_current = view.state != State.TRAINING or view.is_current or not self._manifest.has_history
         if self._losses.observe(reported) and is_current and (work := self._work(view)):
-            point = RunPoint(unix_time, self._stage, work, self._loss(view))
-        elif is_first and self._account.is_founder and not view.saved_step and view.loss is not None:
+            point = RunPoint(unix_time, self._stage, work, self._loss(view, reported))
+        elif is_first and self._sees_the_start and view.loss is not None:
             point = RunPoint(unix_time, self._stage, 0, view.loss)
         else:
             return
@@ -153,13 +156,13 @@ class AccountService:
         if abs(point.loss) <= LOSS_MAX and not is_repeat:
             self._curve.add(point)
 
-    def _loss(self, view: NodeView) -> float:
-        losses = self._losses.current
+    def _loss(self, view: NodeView, reported: dict[PeerId, float]) -> float:
+        """Without a history a newcomer has its own weights at first, so seniority must decide, not news."""
+        losses = self._losses.current if self._manifest.has_history else reported
         if view.overall is not None:
             return view.overall.loss
         by_seniority = [losses[peer] for peer in sorted(losses, key=self._seniority)]
-        is_search = self._manifest.strategy in SEARCHES
-        return min(by_seniority[: curve.WITNESSES_MAX]) if is_search else curve.agreed(by_seniority)
+        return min(by_seniority[: curve.WITNESSES_MAX]) if self._is_search else curve.agreed(by_seniority)
 
     def _work(self, view: NodeView) -> int:
         manifest = self._manifest
