@@ -36,18 +36,27 @@ def days() -> Rows:
 @table
 def troubled() -> Rows:
     by_seed = {one["seed"]: one for one in stored("days.troubled")}
-    yield "seeds", "kept, % of the limit: mean", "least", "days below 90 %", "most damage, %", "rollbacks"
-    for first in (1, 2001, 2031):
-        runs = [by_seed[seed] for seed in range(first, first + 30)]
-        kept = sorted(100 * one["kept"] for one in runs)
-        yield (
-            f"{first}-{first + 29}",
-            f"{fmean(kept):.1f}",
-            f"{kept[0]:.1f}",
-            sum(one < 90 for one in kept),
-            f"{100 * max(one['damage'] for one in runs):.1f}",
-            sum(one["rollbacks"] for one in runs),
-        )
+    kept = sorted(100 * one["kept"] for one in by_seed.values())
+    yield "seeds", "kept, % of the limit: mean", "least", "most damage, %", "rollbacks"
+    yield (
+        f"{min(by_seed)}-{max(by_seed)}",
+        f"{fmean(kept):.1f}",
+        f"{kept[0]:.1f}",
+        f"{100 * max(one['damage'] for one in by_seed.values()):.1f}",
+        sum(one["rollbacks"] for one in by_seed.values()),
+    )
+
+
+@table
+def sound() -> Rows:
+    by_story: dict[tuple[str, str], dict[int, dict]] = {}
+    for one in stored("days.sound"):
+        by_story.setdefault((one["story"], one["model"]), {})[one["seed"]] = one
+    yield "story", "model", "largest rise of a member's loss, %", "probations", "alarms", "steps kept, %"
+    for (story, model), runs in by_story.items():
+        rise, kept = (span([100 * one[name] for one in runs.values()], 1) for name in ("rise", "kept"))
+        counts = (sum(one[name] for one in runs.values()) for name in ("probations", "alarms"))
+        yield f"`{story}`", f"`{model}`", rise, *counts, kept
 
 
 @table

@@ -95,7 +95,7 @@ def _with_roster(row: PeerRow, model: ViewModel) -> PeerRow:
         device=member.device,
         speed=member.examples_per_s * (account.example_tokens or 1) or None,
         version=member.version,
-        note="; ".join(filter(None, (visit, state.reason))) or row.error,
+        note="; ".join(filter(None, (visit, state.reason))) or row.error or row.path.partition(" ")[0],
     )
 
 
@@ -291,7 +291,7 @@ COLUMNS = (
 def useful_columns(model: ViewModel) -> tuple[PeerColumn, ...]:
     """Leave out a language model's accuracy, and what an older daemon does not know."""
     unused = ["accuracy"] if progress_of(model.status).is_text else []
-    unused += ["↑ /s", "↓ /s", "heard"] if model.members else ["device", "speed", "version", "note"]
+    unused += ["↑ /s", "↓ /s", "heard", "path"] if model.members else ["device", "speed", "version", "note"]
     return tuple(column for column in COLUMNS if column.name not in unused)
 
 
