@@ -33,7 +33,7 @@ def list_(home: Home, json_file: str | None) -> None:
     status = connect(home).status()
     roster = _roster.members(status)
     if json_file is not None:
-        write_json({"peers": status.node.peers, "traffic": status.traffic, "members": roster}, json_file)
+        write_json({"peers": status.node.peers, "traffic": status.traffic}, json_file)
         return
     if not (status.node.peers or roster[1:]):
         say("no peers yet; run `p2ptrain invite` to let others join")

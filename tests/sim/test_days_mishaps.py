@@ -202,8 +202,9 @@ def test_a_high_but_steady_loss_costs_one_probation_and_a_lone_member_no_work():
 def test_members_that_pass_a_probation_together_go_on_with_one_history():
     run = days("0..2:0-0.4", done=6e9, mishaps=NEVER).until(0.15)
     downloads = [count(host, "caught_up") for host in run.members]
-    for host in run.members:
-        raise_loss(host, 0.03)
+    model = run.server.learner._model
+    usual = model.loss
+    model.loss = lambda batches: 1.035 * usual(batches)  # the outer step would enlarge damage to the weights
     run.until(0.35)
     assert all(count(host, "probation_ended") for host in run.members)
     assert downloads == [count(host, "caught_up") for host in run.members]

@@ -232,7 +232,9 @@ class Recovery:
             self._conclude(found, loss)
         else:
             self._member.out.add(Note("probation_began", {"loss": loss}))
-            self._begin_probation(failures=0)  # it measures anew, since a last record may be on its way
+            probation = self._begin_probation(failures=0)
+            if not probation.others:  # or it measures anew, since a last mean of theirs may be on its way
+                self._judge_probation(probation, found)
 
     def _judge_probation(self, probation: Probation, found: Losses) -> None:
         loss = found.own.validation
@@ -302,13 +304,14 @@ class Recovery:
 
     # -- acting ----------------------------------------------------------------------------------------
 
-    def _begin_probation(self, failures: int) -> None:
+    def _begin_probation(self, failures: int) -> Probation:
         others = {peer: self._ctx.step_of(peer) for peer in self._ctx.active_partners()}
         if self._probation is not None:
             others = {peer: self._probation.others.get(peer, step) for peer, step in others.items()}
         self._probation = Probation(others, failures, self._own.step, bool(self._member.long_work))
         self._member.enter(Health.PROBATION)
         self._member.out.add(Adopt("rate", OWN, lr_scale=PROBATION_RATE * self._own.lr_scale))
+        return self._probation
 
     def _on_retest_passed(self) -> None:
         """An evaluation says nothing about the backward pass, so a probation that was owed still is."""
