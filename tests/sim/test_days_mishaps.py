@@ -203,8 +203,9 @@ def test_members_that_pass_a_probation_together_go_on_with_one_history():
     run = days("0..2:0-0.4", done=6e9, mishaps=NEVER).until(0.15)
     downloads = [count(host, "caught_up") for host in run.members]
     model = run.server.learner._model
-    usual = model.loss
-    model.loss = lambda batches: 1.035 * usual(batches)  # the outer step would enlarge damage to the weights
+    usual, so_far = model.loss, model.done + model.issued
+    # All later weights have a higher loss. Damage to the values would be enlarged by the outer step.
+    model.loss = lambda batches: usual(batches) * (1.035 if batches > so_far else 1.0)
     run.until(0.35)
     assert all(count(host, "probation_ended") for host in run.members)
     assert downloads == [count(host, "caught_up") for host in run.members]
