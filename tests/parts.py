@@ -20,7 +20,7 @@ QUICK_ONLY = {
 SLOW = {
     "net": "fuzz_live lan_computers long_queue nat_lab nat_matrix portmap_routers resources streams",
     "page": "browser whole_page",
-    "tasks": "continuing conversations hub_data hub_failures large_tables text_gossip",
+    "tasks": "bases continuing conversations hub_data hub_failures large_tables text_gossip",
     "trainer": "check data_parallel lean_step sound_learning split tuned_step",
     "tui": "keys run",
 }

@@ -17,22 +17,22 @@ if TYPE_CHECKING:
     from p2ptrain.planning._bases import Recommendation
 
 
-def base_command(base: "Recommendation", manifest: Manifest, options: dict[str, Any]) -> str:
+def base_command(base: "Recommendation", options: dict[str, Any], verb: str = "start -d") -> str:
     from p2ptrain.cli._next_stage import OF_THE_FILES
-    from p2ptrain.planning._bases import GENERAL_SHARE, GENERAL_TEXT
+    from p2ptrain.planning._bases import GENERAL_SHARE, GENERAL_TEXT, mixes_in_general_text
 
     data = resolve_data_path(options["data"])
-    words = ["p2ptrain", "start", "-d", "--task", "text", *_data_option.flags(data)]
-    if manifest.task_config.get("data") == SHARED:
-        if not _mix.is_mix(data) and GENERAL_TEXT not in data:
-            words += ["--data", str(_mix.Choice(GENERAL_TEXT, GENERAL_SHARE))]
+    words = ["p2ptrain", *verb.split(), "--task", "text", *_data_option.flags(data)]
+    if mixes_in_general_text(base.manifest.task_config):
+        words += ["--data", str(_mix.Choice(GENERAL_TEXT, GENERAL_SHARE))]
+    if base.manifest.task_config.get("data") == SHARED:
         words += ["--share-data"] * (not _mix.is_on_hub(data))
-    pairs = [one for one in options["task_set"] if parse_settings((one,)).keys() & OF_THE_FILES]
+    pairs = [one for one in options["task_set"] if parse_settings((one,)).keys() & {*OF_THE_FILES, "data"}]
     pairs += [f"model={base.model}", "recipe=continue", *[f"lora={base.lora}"] * bool(base.lora)]
     return shell_line([*words, *(word for pair in pairs for word in ("--set", pair)), *_group.flags(options)])
 
 
-def base_lines(base: "Recommendation", manifest: Manifest, options: dict[str, Any]) -> list[str]:
+def base_lines(base: "Recommendation", last_row: tuple[str, str]) -> list[str]:
     filled = f"{in_hours(base.scratch_seconds)} of {in_hours(base.available_seconds)}"
     trained = f"adapters of rank {base.lora}" if base.lora else "all weights"
     rows = [
@@ -42,7 +42,8 @@ def base_lines(base: "Recommendation", manifest: Manifest, options: dict[str, An
         ),
         ("base", f"{base.model}: {rounded(base.parameters)} parameters, licence {base.licence}"),
         ("trains", f"{trained}, in about {in_hours(base.seconds)} of computing; all need the extra `models`"),
-        ("command", base_command(base, manifest, options)),
+        *[("", "tokens and times are rough: the base's tokeniser was not fetched")] * (not base.is_counted),
+        last_row,
     ]
     return ["recommended: continue an open model, rather than train from scratch", *indented(rows)]
 

@@ -1,5 +1,6 @@
 """`swarm next`: move a swarm on to another stage."""
 
+import gc
 import math
 import secrets
 from contextlib import suppress
@@ -47,12 +48,25 @@ OF_THE_MODEL = (
     "base",
     "base_bytes",
     "licence",
+    "licence_link",
     "lora",
     "new_tokens",
+    "marks",
+    "own_head",
 )
 """Settings that no stage can change."""
 
-OF_THE_RECIPE = ("optimizer", "momentum", "weight_decay", "clip", "bits", "data", "context", "recipe")
+OF_THE_RECIPE = (
+    "optimizer",
+    "momentum",
+    "weight_decay",
+    "clip",
+    "bits",
+    "data",
+    "context",
+    "recipe",
+    "chat_format",
+)
 OF_THE_FILES = ("field", "fields", "encoding", "header", "quotes", "sheet", "splits", "subset", "train_on")
 """These stay only if the data does. All other settings are derived anew."""
 
@@ -79,7 +93,7 @@ def next_stage(home: Home, /, name: str | None, yes: bool, **options: Any) -> No
 
     Members keep their link and credit. If their costs rise, they pause until they agree.
     """
-    from p2ptrain.cli import _data_stamp, own_data, plan, results
+    from p2ptrain.cli import _data_stamp, own_data, plan
 
     folder = find_swarm(home, name)
     _check(folder)
@@ -92,14 +106,14 @@ def next_stage(home: Home, /, name: str | None, yes: bool, **options: Any) -> No
     if folder.manifest().has_history and folder.has_others():
         _catch_up(home, folder, yes)
     _warn_unless_finished(home, folder)
-    result = results.trained_result(home, folder, "cpu")
-    warn(f"stage {stage} begins with {results.choose_weights(result)}")
     with (
         _full_disk.filling(home.path, "--home"),
         TemporaryDirectory(prefix="founding-", dir=home.path) as new,
     ):
+        start, here = _take_over(home, folder, Path(new))
+        gc.collect()  # a model has cycles, and planning may load the base again
         folders.set_user_data(path)
-        manifest = _planned(home, folder, result, settings, options, Path(new))
+        manifest = _planned(home, folder, here, settings | {"start": start}, options, Path(new))
         lines = plan.founder_lines(manifest, settings_or_defaults(home), is_brief=True)
         warn("\n".join(["the plan:", *lines]))
         confirm(f"Begin stage {stage}?", yes)
@@ -191,22 +205,15 @@ def _warn_unless_finished(home: Home, folder: "SwarmFolder") -> None:
         warn("this stage has not ended, so what is trained from now on is left behind; see `swarm finish`")
 
 
-def _planned(
-    home: Home,
-    folder: "SwarmFolder",
-    result: "TrainedModel",
-    settings: Settings,
-    options: dict[str, Any],
-    new: Path,
-) -> Manifest:
-    """Plan the stage as a swarm is planned. Its files go into the folder `new`."""
-    from p2ptrain.cli import own_data
+def _take_over(home: Home, folder: "SwarmFolder", new: Path) -> tuple[str, "Hardware | None"]:
+    """Put the trained model's files into the folder `new`. Return the setting `start`, and `_busy_gpu`."""
+    from p2ptrain.cli import results
     from p2ptrain.tasks.models import _start
     from p2ptrain.trainer import swarm_files
 
-    before = folder.manifest()
+    result = results.trained_result(home, folder, "cpu")
+    warn(f"stage {folder.stage() + 1} begins with {results.choose_weights(result)}")
     cfg = result.cfg
-    here = _busy_gpu(home, before, result)
     store = swarm_files.current()
     base = (
         [cfg.base, *store.get_json(cfg.base, "the model's files", dict[str, str]).values()]
@@ -215,11 +222,30 @@ def _planned(
     )
     for file in map(store.path, (cfg.schema, *base)):
         swarm_files.link(file, new / file.name)
+    swarm_files.use(new)
+    try:
+        return _start.save(result.net, cfg.schema), _busy_gpu(home, folder.manifest(), result)
+    finally:
+        swarm_files.use("")
+
+
+def _planned(
+    home: Home,
+    folder: "SwarmFolder",
+    here: "Hardware | None",
+    settings: Settings,
+    options: dict[str, Any],
+    new: Path,
+) -> Manifest:
+    """Plan the stage as a swarm is planned. Its files go into the folder `new`."""
+    from p2ptrain.cli import own_data
+    from p2ptrain.trainer import swarm_files
+
+    before = folder.manifest()
     goal: dict[str, Any] = {"steps": 0, "tokens": 0, "target_loss": None, "corners": (), "ends_at": 0}
     tokens = options["tokens"] and int(options["tokens"])
     swarm_files.use(new)
     try:
-        settings = settings | {"start": _start.save(result.net, cfg.schema)}
         # Another seed gives the same text another order.
         manifest = replace(
             before, task_config=settings, seed=secrets.randbits(32), plan=None, rounds=2, **goal

@@ -34,6 +34,7 @@ from p2ptrain.daemon.training.trainer import local_settings
 from p2ptrain.installation import shell_line
 from p2ptrain.planning import cost_model
 from p2ptrain.planning._group import GroupCosts
+from p2ptrain.planning._needs import needs_of
 from p2ptrain.planning.cost_model import Advice, AdviceInputs, SwarmSpec
 from p2ptrain.planning.costs import Costs, bytes_per_value
 from p2ptrain.protocol.errors import ConfigError
@@ -193,7 +194,8 @@ def _plan_text(home: Home, config: Config, options: dict[str, Any]) -> tuple[dic
     flags = ["--tokens", str(Count(manifest.tokens))] if manifest.tokens else []
     flags += ["--plan", "--steps", str(manifest.steps)] if manifest.steps else []
     flags += ["--strategy", manifest.strategy] if named or manifest.strategy != "gossip" else []
-    flags += ["--up", f"{8 * uplink / 1e6:g}Mbit"] if uplink != UP else []
+    line = ["--up", f"{8 * uplink / 1e6:g}Mbit"] if uplink != UP else []
+    flags += line
     flags += _group.flags(options if wishes.group else {"cycles": options["cycles"]})
     command = _command("text", options | {"data": options["data"] or AMPLE_DATA}, pairs, flags)
     profile = _cost_of(manifest, hardware)
@@ -210,6 +212,16 @@ def _plan_text(home: Home, config: Config, options: dict[str, Any]) -> tuple[dic
     if "model" not in settings:
         result["sizes"] = sizes = _estimate_gpt_sizes(replace(hardware, given_step_s=None), uplink)
         blocks += [] if options["data"] else [_format_gpt_sizes(sizes)]
+    for base in bases:  # its plan and its command take the place of those from scratch
+        instead = "otherwise", f"`--set size={manifest.task_config['size']}` plans a model from scratch"
+        blocks.append("\n".join(_alternatives.base_lines(base, instead)))
+        manifest = base.manifest
+        result["base"] = _base_summary(base, options)
+        result["next_from_scratch"] = command
+        kept = [*line, *(["--strategy", manifest.strategy] if named else [])]
+        kept += ["--codec", options["codec"]] if options["codec"] != AUTO else []
+        command = f"{_alternatives.base_command(base, options, 'swarm create')} {shell_line(kept)}".strip()
+        result["next"] = command
     title = "the plan:" if options["data"] else f"the plan for plenty of text, such as {AMPLE_DATA}:"
     budget = budget_for(home, manifest)
     lines = [
@@ -218,9 +230,6 @@ def _plan_text(home: Home, config: Config, options: dict[str, Any]) -> tuple[dic
         *_alternatives.crowd_lines(manifest, options),
         *budget_note(manifest, config, is_set=bool(budget)),
     ]
-    for base in bases:
-        result["base"] = asdict(base) | {"next": _alternatives.base_command(base, manifest, options)}
-        blocks.append("\n".join(_alternatives.base_lines(base, manifest, options)))
     return result, "\n\n".join([*blocks, "\n".join([title, *lines, f"next: {command}"])])
 
 
@@ -233,10 +242,19 @@ def _command(task: str, options: dict[str, Any], settings: list[str], flags: lis
     return shell_line(["p2ptrain", "swarm", "create", "--task", task, *data, *pairs, *codec, *flags])
 
 
+def _base_summary(base: "Recommendation", options: dict[str, Any]) -> dict[str, Any]:
+    facts = {name: one for name, one in asdict(base).items() if name != "manifest"}
+    return facts | {
+        "next": _alternatives.base_command(base, options),
+        "plan": _summary(base.manifest, options),
+    }
+
+
 def _summary(manifest: Manifest, options: dict[str, Any]) -> dict[str, Any]:
     """Return the plan for `--json`, in seconds and bytes."""
     assert manifest.plan is not None
     costs = Costs(manifest)
+    needs = needs_of(manifest)
     counts = sorted({1, 2, options["peers"], manifest.plan.people or 1})
     return {
         **asdict(manifest.plan),
@@ -252,6 +270,9 @@ def _summary(manifest: Manifest, options: dict[str, Any]) -> dict[str, Any]:
         "sent_in_pair": costs.sent(2),
         "budget": costs.budget,
         "disk_bytes": costs.disk(CAP_BYTES),
+        "base_bytes": costs.base_bytes,
+        "ram_bytes": needs and needs.ram,
+        "ram_bytes_without_gpu": needs and needs.ram_alone,
         "written_per_day": costs.written_max,
     }
 

@@ -251,6 +251,8 @@ def _write_folder(
     result: "TrainedModel | LoopResult", card: Card, form: str, out: Path
 ) -> tuple[str, list[Path]]:
     """Return a note on using the folder, and its new files. If this fails, an earlier export stays intact."""
+    from p2ptrain.tasks.own_files import _licence
+
     out = out.resolve()
     out.parent.mkdir(parents=True, exist_ok=True)
     with (
@@ -258,6 +260,7 @@ def _write_folder(
         TemporaryDirectory(prefix=".p2ptrain-", dir=out if out.exists() else out.parent) as new,
     ):
         note, readme = _export(result, form, Path(new), card.manifest), Path(new, "README.md")
+        card = replace(card, licence_file=next((one.name for one in _licence.files_in(Path(new))), ""))
         readme.write_text(card.text(form, result.parameters, result.step or 0, note), "utf-8", newline="\n")
         mode = readme.stat().st_mode  # follow the umask; safetensors makes its files private
         out.mkdir(exist_ok=True)

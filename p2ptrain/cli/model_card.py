@@ -43,6 +43,7 @@ class Card:
     """`contributors` has the name and the training time of each member that takes credit.
 
     `history` has further facts: which weights these are, and the data of earlier stages.
+    `licence_file` is the name of the base model's licence, if the export has it.
     """
 
     manifest: Manifest
@@ -50,6 +51,7 @@ class Card:
     contributors: list[tuple[str, float]]
     measured: "Evaluation | None"
     history: dict[str, str] = field(default_factory=dict)
+    licence_file: str = ""
 
     @classmethod
     def of(
@@ -96,14 +98,19 @@ class Card:
         settings = self.manifest.task_config if self.manifest.reads_files else {}
         licence = str(self.profile.licence or settings.get("licence", "")).lower().replace("not stated", "")
         licence = "-".join(licence.split())
+        is_other = licence and not HUB_LICENCES.fullmatch(licence)
+        is_the_bases = self.profile.licence in ("", settings.get("licence"))
         source = str(settings.get("source", "")).removeprefix(HUB_PREFIX).partition("@")[0]
+        mixed = re.findall(r"% ([\w.-]+/[\w.-]+)", str(settings.get("sources", "")))
         return {
             "library_name": LIBRARIES.get(form, form),
             "tags": ["p2ptrain"],
             "pipeline_tag": PIPELINES.get(self.manifest.task),
-            "license": licence and (licence if HUB_LICENCES.fullmatch(licence) else "other"),
+            "license": "other" if is_other else licence,
+            "license_name": is_other and licence != "other" and re.sub("[^a-z0-9.-]+", "-", licence),
+            "license_link": is_other and is_the_bases and (self.licence_file or settings.get("licence_link")),
             "base_model": settings.get("revision") and str(settings.get("model")),
-            "datasets": source and [source],
+            "datasets": [source] if source else mixed,
         }
 
     def _facts(self) -> dict[str, object]:
@@ -115,6 +122,7 @@ class Card:
         if manifest.reads_files and settings.get("model"):
             facts["base model"] = f"{settings['model']} {settings.get('revision', '')}".strip()
             facts["licence of the base model"] = settings.get("licence")
+            facts["its terms"] = self.licence_file or settings.get("licence_link")
         files = "the founder's files" if manifest.reads_files else f"that of the task {manifest.task}"
         named = settings.get("source") or settings.get("sources")
         facts["data"] = named or ("each member's own" if manifest.has_own_data else files)

@@ -50,7 +50,13 @@ def founder_lines(
         rows += _group_rows(manifest)
     else:
         rows += _time_rows(manifest, computers) + _traffic_rows(manifest, config)
+    if costs.base_bytes and not task.get("start"):
+        rows.append(
+            ("download", f"{human_bytes(costs.base_bytes)} for the base model, once on each computer")
+        )
     rows += [*_memory_rows(manifest), ("disk", _disk(costs, config))]
+    if plan.result:
+        rows.append(("result", clean(plan.result, 400)))
     rows += [
         *[("sources", str(task.get("sources")))] * bool(task.get("sources")),
         ("length", _length(manifest)),
@@ -83,7 +89,7 @@ def _continuing_rows(manifest: Manifest) -> _Rows:
     steps = f"{manifest.step_tokens:,} tokens a step, {task.get('warmup')} steps of warm-up"
     return [
         ("continues", f"{task['model']}, licence {task['licence']}{added}"),
-        ("", f"learning rate {task['lr']}, {steps}"),
+        ("", f"learning rate {task['lr'] or 'by the size of its weights'}, {steps}"),
     ]
 
 
@@ -97,6 +103,8 @@ def _memory_rows(manifest: Manifest) -> _Rows:
     if plan.gpu_bytes:
         used = f"{human_bytes(plan.gpu_bytes)}, for micro-batches of {plan.micro_batch}"
         rows.append(("", f"the planned GPU uses {used}"))
+    if manifest.task_config.get("model"):
+        rows.append(("", f"training without a GPU takes about {human_bytes(needs.ram_alone)} of RAM"))
     return rows
 
 
@@ -151,7 +159,7 @@ def _group_rows(manifest: Manifest) -> _Rows:
     return [
         ("end", f"{last:%A} {last.day} {last:%B %Y}: {took} for {who} with {plan.hours:g} h a day"),
         *[("", f"they begin up to {group.apart:g} h apart (--apart)"), ("gain", gain)] * (plan.people > 1),
-        ("each member", f"{sends}; receives {human_bytes(group.received)}, with its data"),
+        ("each member", f"{sends}; receives {human_bytes(group.received)}, with its downloads"),
         *[("", f"you also send the data once: {human_bytes(costs.founders_bytes)}")] * sends_data,
         ("the server", serves),
         ("", f"{human_bytes(_server.disk_bytes(manifest))} of disk for the model"),
@@ -164,9 +172,14 @@ def shortfall(manifest: Manifest, options: dict[str, Any]) -> list[str]:
     group = _group.wishes(options)["group"]
     if group is None or options["tokens"] or GroupCosts(manifest).days > 0.85 * group.days:
         return []
-    return indented(
-        [("note", f"the text is used up before {group.days:g} days; more text gives a better model")]
-    )
+    rows = [("note", f"the text is used up before {group.days:g} days; more text gives a better model")]
+    alone_s = Costs(manifest).seconds(1) or 0.0
+    has_one_text = manifest.task_config.get("data", "own") != "own"
+    if group.people > 1 and has_one_text and alone_s <= 3600 * group.hours * group.days:
+        rows.append(
+            ("", f"one computer is enough: it needs {in_hours(alone_s)}, and a group gets no better model")
+        )
+    return indented(rows)
 
 
 def _text_needed(manifest: Manifest) -> str:

@@ -165,7 +165,8 @@ def create(home: Home, /, task: str, name: str | None, **options: Any) -> None:
         if note := plan.budget_note(folder.manifest(), settings_or_defaults(home)):
             warn(note[0])
         for base in bases:
-            warn("\n".join(_alternatives.base_lines(base, folder.manifest(), options)))
+            command = _alternatives.base_command(base, options)
+            warn("\n".join(_alternatives.base_lines(base, ("command", command))))
     warn_if_judged_by_own_data(folder.manifest())
     say(f"created the swarm `{manifest.name}` ({folder.swarm.hex()[:8]}): task {task}, strategy {strategy}")
     say("next: `p2ptrain start`, then `p2ptrain invite` to let others join")

@@ -1,5 +1,6 @@
 """Recommends an open model to continue, where a text is too short to fill the hours from scratch."""
 
+from collections.abc import Callable
 from typing import NamedTuple
 
 from msgspec import Struct
@@ -7,13 +8,19 @@ from msgspec import Struct
 from p2ptrain.planning import _continuing
 from p2ptrain.planning._footprint import Dimensions, Footprint, of_dimensions
 from p2ptrain.planning.hardware import Hardware
-from p2ptrain.planning.text import GROUP_CONTEXT, TUNING_EPOCHS
+from p2ptrain.planning.text import GROUP_CONTEXT, TUNING_EPOCHS, Amount, amount
+from p2ptrain.protocol.errors import P2PTrainError
+from p2ptrain.protocol.manifest import SHARED, Manifest, Settings
 from p2ptrain.protocol.types import Seconds
+from p2ptrain.tasks._data.shards.text import Survey
+from p2ptrain.tasks._data.tokens import extension
+from p2ptrain.tasks._data.tokens.corpus import read_tokenizer
+from p2ptrain.tasks.own_files import hub
 from p2ptrain.tasks.text import TUNING_CONTEXT, Config
 
 
 class Base(NamedTuple):
-    """From its `config.json`, so that a plan needs neither the hub nor transformers. All are tied."""
+    """From its `config.json`, so that a plan needs no transformers. All are tied, and stored in 16 bits."""
 
     name: str
     layers: int
@@ -25,7 +32,7 @@ class Base(NamedTuple):
     qk_norm: bool
     licence: str = "Apache-2.0"
 
-    def footprint(self, lora: int, context: int) -> Footprint:
+    def footprint(self, lora: int, context: int, new_tokens: int = _continuing.NEW_TOKENS) -> Footprint:
         sides = 2 * self.queries + 2 * self.keys + 3 * self.hidden  # of a layer's seven matrices
         in_layers = self.layers * self.width * sides
         dimensions = Dimensions(
@@ -41,7 +48,7 @@ class Base(NamedTuple):
             qk_norm=self.qk_norm,
             is_tied=True,
         )
-        cfg = Config(model=self.name, lora=lora, context=context, new_tokens=_continuing.NEW_TOKENS)
+        cfg = Config(model=self.name, lora=lora, context=context, new_tokens=new_tokens)
         return of_dimensions(dimensions, cfg)
 
 
@@ -56,6 +63,11 @@ BASES = (
 RANK = 64
 """A new language needs far larger adapters than a new style does (guess)."""
 
+HIGHER_RANKS = (96, 128, 192, 256)
+TOKENS_PER_VALUE = 20
+"""A run with more tokens for each trained value gets a higher rank, as a model from scratch gets a larger
+size. At 48, twice the rank closed nearly half of the gap to all weights (measured on a tiny model)."""
+
 GENERAL_TEXT = "fineweb-edu"
 GENERAL_SHARE = 0.1
 """Text like that which the base was trained on, so that it forgets less."""
@@ -64,8 +76,25 @@ PASSES_MIN = 2
 STEP_EXAMPLES = 8
 
 
+class Text(NamedTuple):
+    """A text as a base reads it. Unless `is_counted`, the base's tokeniser was not at hand."""
+
+    amount: Amount
+    new_tokens: int = _continuing.NEW_TOKENS
+    is_counted: bool = False
+
+
+class Choice(NamedTuple):
+    """`lora` is 0 for all weights."""
+
+    base: Base
+    lora: int
+    text: Text
+    model: Footprint
+
+
 class Recommendation(Struct, frozen=True):
-    """`lora` is 0 for all weights. Times are those of all members added up."""
+    """Times are those of all members added up. `manifest` has the plan, and pins no files."""
 
     model: str
     licence: str
@@ -74,22 +103,68 @@ class Recommendation(Struct, frozen=True):
     seconds: Seconds
     scratch_seconds: Seconds
     available_seconds: Seconds
+    is_counted: bool
+    manifest: Manifest
 
 
-def recommend(
-    hardware: Hardware, text_tokens: float, scratch_s: Seconds, available_s: Seconds
-) -> Recommendation | None:
+def choose(hardware: Hardware, read: Callable[[Base], Text], available_s: Seconds) -> Choice | None:
     """Return the largest base that fits, and that can read the text twice. A CPU gets only the smallest."""
+    context = GROUP_CONTEXT if hardware.is_gpu else TUNING_CONTEXT
+    texts: dict[int, Text] = {}  # the bases of a family have one tokeniser
     for base in reversed(BASES if hardware.is_gpu else BASES[:1]):
         for lora in (0, RANK):
-            model = base.footprint(lora, GROUP_CONTEXT if hardware.is_gpu else TUNING_CONTEXT)
-            pass_s = text_tokens / (1 - GENERAL_SHARE) * token_s(model, hardware)
-            if hardware.layout(model, 1) is not None and PASSES_MIN * pass_s <= available_s:
-                seconds = min(TUNING_EPOCHS * pass_s, available_s)
-                return Recommendation(
-                    base.name, base.licence, model.parameters, lora, seconds, scratch_s, available_s
-                )
+            if hardware.layout(base.footprint(lora, context), 1) is None:
+                continue
+            text = texts[base.vocabulary] = texts.get(base.vocabulary) or read(base)
+            model = base.footprint(lora, context, text.new_tokens)
+            once = text.amount.text_bytes / text.amount.token_bytes / (1 - GENERAL_SHARE)
+            possible = available_s / token_s(model, hardware)
+            if PASSES_MIN * once <= possible:
+                choice = Choice(base, lora, text, model)
+                return _with_rank(choice, hardware, min(TUNING_EPOCHS * once, possible)) if lora else choice
     return None
+
+
+def _with_rank(choice: Choice, hardware: Hardware, tokens: float) -> Choice:
+    """Raise the rank while the run has more tokens than the adapters can hold, and the GPU has room."""
+    for rank in HIGHER_RANKS:
+        model = choice.base.footprint(rank, choice.model.context, choice.text.new_tokens)
+        if tokens <= TOKENS_PER_VALUE * choice.model.adapters or hardware.layout(model, 1) is None:
+            break
+        choice = choice._replace(lora=rank, model=model)
+    return choice
+
+
+def counted(base: Base, survey: Survey) -> Text | None:
+    """Count a text with a base's tokeniser, extended as a swarm's would be. None if the hub fails."""
+    try:
+        tokenizer = read_tokenizer(hub.config_folder(Config(model=base.name)) / "tokenizer.json")
+    except P2PTrainError:
+        return None
+    samples = [one.survey.sample for one in survey.sources]
+    found = extension.for_texts(tokenizer, samples, _continuing.NEW_TOKENS)
+    extended = found.tokenizer if found else tokenizer
+    return Text(amount(survey, extended), extended.get_vocab_size() - tokenizer.get_vocab_size(), True)
+
+
+def mixes_in_general_text(settings: Settings) -> bool:
+    is_alone = not settings.get("sources") and GENERAL_TEXT not in str(settings.get("source"))
+    return is_alone and settings.get("data") == SHARED
+
+
+def settings_of(choice: Choice, scratch: Settings) -> Settings:
+    """Return the settings that a plan needs, for the data of a swarm with the settings `scratch`."""
+    base = choice.base
+    of_the_data = ("data", "source", "sources", "founders_bytes", "data_bytes")
+    return {name: one for name, one in scratch.items() if name in of_the_data} | {
+        "model": base.name,
+        "licence": base.licence,
+        "base_bytes": 2 * base.footprint(0, 1, 0).parameters,
+        "recipe": "continue",
+        "lora": choice.lora,
+        "new_tokens": choice.text.new_tokens,
+        "context": choice.model.context,
+    }
 
 
 def token_s(model: Footprint, hardware: Hardware) -> Seconds:

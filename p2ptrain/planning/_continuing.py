@@ -1,13 +1,12 @@
 """The recipe for continuing an open model on plain text. That of a short fine-tune would barely move it."""
 
-from math import log2, sqrt
-from pathlib import Path
+from math import log2
 from statistics import median
 
 import safetensors
 
 from p2ptrain.protocol.manifest import Settings
-from p2ptrain.tasks.models import pretrained
+from p2ptrain.tasks.models import _rates, pretrained
 from p2ptrain.tasks.own_files import hub
 from p2ptrain.tasks.text import Config, survey
 
@@ -21,9 +20,6 @@ RATE_PER_WEIGHT = 0.002
 """AdamW moves a weight by about the learning rate, so that is a share of the weights' usual size. Those of
 SmolLM2 are ten times as large as the customary 0.02. Twice this rate learnt a little faster, and forgot far
 more (measured on SmolLM2-135M)."""
-
-ADAPTER_RATE = 3e-3
-"""Divided by the root of the rank. At rank 8 this is the rate of a fine-tune."""
 
 WARM_UP_SHARE = 0.05
 WARM_UP_MAX = 200
@@ -41,7 +37,7 @@ def applies(cfg: Config, *, has_group: bool) -> bool:
 
 
 def settings(cfg: Config, member_tokens: float) -> Settings:
-    """Return the recipe for a pinned model, of which each member trains so many tokens.
+    """Return the recipe by which each member trains so many tokens. `lr` is 0 if it needs absent weights.
 
     A run has about as many steps as a step has tokens. A longer run wants a lower learning rate and a larger
     batch a higher one, so the rate stays.
@@ -49,7 +45,7 @@ def settings(cfg: Config, member_tokens: float) -> Settings:
     step_tokens = min(2 ** round(log2(max(1.0, member_tokens)) / 2), STEP_TOKENS_MAX)
     batch = max(cfg.accumulate, step_tokens // cfg.context)
     warm_up = round(WARM_UP_SHARE * member_tokens / (batch * cfg.context))
-    rate = ADAPTER_RATE / sqrt(cfg.lora) if cfg.lora else RATE_PER_WEIGHT * _weight_size(hub.folder_of(cfg))
+    rate = _rates.for_adapters(cfg.lora) if cfg.lora else RATE_PER_WEIGHT * _weight_size(cfg)
     return {
         "batch_size": batch,
         "warmup": min(max(cfg.warmup, warm_up), WARM_UP_MAX),
@@ -58,11 +54,11 @@ def settings(cfg: Config, member_tokens: float) -> Settings:
     }
 
 
-def _weight_size(folder: Path) -> float:
+def _weight_size(cfg: Config) -> float:
     """Return the median root mean square of a model's matrices, by the first row of each."""
     sizes = []
-    for path in folder.glob("*.safetensors"):
+    for path in hub.folder_of(cfg).glob("*.safetensors") if cfg.base else ():
         with safetensors.safe_open(path, framework="pt") as file:
             matrices = (one for one in map(file.get_slice, file.keys()) if len(one.get_shape()) == 2)
             sizes += [float(one[:1].float().square().mean().sqrt()) for one in matrices]
-    return median(sizes)
+    return median(sizes or [0.0])

@@ -10,7 +10,8 @@ import torch
 from msgspec import Struct
 from msgspec.structs import replace
 
-from p2ptrain.tasks.models import pretrained
+from p2ptrain.tasks._data.vocabulary import new_tokens
+from p2ptrain.tasks.models import _new_tokens, _token_rows, pretrained
 from p2ptrain.tasks.models.gpt import LlamaSize
 from p2ptrain.tasks.text import Config
 from p2ptrain.trainer.losses import LOGITS_AT_ONCE
@@ -168,7 +169,7 @@ class Dimensions(Struct, frozen=True, kw_only=True):
 
 def of_pretrained(folder: Path, cfg: Config) -> Footprint | None:
     """Count from a model's config alone. Return None if it has no repeated layers. Raises ConfigError."""
-    net = pretrained.skeleton(folder)
+    net = pretrained.skeleton(folder, cfg.own_head)
     layers = decoder_layers(net.get_decoder())
     config = net.config.get_text_config()
     if not layers or not hasattr(config, "num_attention_heads"):
@@ -195,6 +196,21 @@ def of_pretrained(folder: Path, cfg: Config) -> Footprint | None:
         is_tied=net.get_input_embeddings().weight is net.get_output_embeddings().weight,
     )
     return of_dimensions(dimensions, cfg)
+
+
+def values_of(folder: Path, cfg: Config) -> tuple[int, int]:
+    """Count a pinned model's trained values and all its values, without its weights."""
+    net = pretrained.prepared(pretrained.skeleton(folder, cfg.own_head), cfg, None)
+    tables = len({one.weight for one in _token_rows.tables(net)})
+    rows, width = net.get_input_embeddings().weight.shape
+    new = new_tokens(cfg)
+    added = _new_tokens.rows_with(new, rows) - rows if new else 0
+    values = net.num_parameters() + tables * width * added
+    if cfg.lora:
+        added = cfg.new_tokens
+        with torch.device("meta"):
+            net = pretrained.with_adapters(net, cfg, cfg.lora)
+    return sum(one.numel() for one in net.parameters() if one.requires_grad) + tables * width * added, values
 
 
 def of_dimensions(model: Dimensions, cfg: Config) -> Footprint:

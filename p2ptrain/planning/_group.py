@@ -98,7 +98,7 @@ class GroupCosts:
 
     days: of training; the last may be a part.
     sent: by each member. It does not depend on who else is online.
-    received: by the average member, with its data. It is less for one that often trains alone.
+    received: by the average member, with its data and any base. It is less for one that often trains alone.
     server_received, server_received_max: at the plan's hours, and if no two members ever meet.
     """
 
@@ -119,9 +119,10 @@ class GroupCosts:
         visits = self.whole_days if self.hours < 24 else 1
         arriving = visits * ARRIVAL_BYTES * plan.parameters
         data = costs.downloaded_data(self.people)
+        base = 0 if manifest.task_config.get("start") else costs.base_bytes
         # Nothing comes back for what goes to the server.
         for_server = self.sent * _server_share(self.people, self.hours, self.apart)
-        self.received = self.sent - for_server + arriving + data
+        self.received = self.sent - for_server + arriving + data + base
 
         fragments = int(manifest.strategy_config.get("fragments") or rounds.FRAGMENTS)
         records = self.cycles * fragments * RECORD_BYTES * self.people

@@ -3,6 +3,7 @@
 from typing import NamedTuple
 
 from p2ptrain.planning import rounds
+from p2ptrain.planning.costs import Costs
 from p2ptrain.protocol.manifest import Manifest
 
 PROGRAM_BYTES = 1.5e9
@@ -29,4 +30,6 @@ def needs_of(manifest: Manifest) -> Needs | None:
     gpu = plan.gpu_bytes_min or (16 if manifest.task_config.get("model") else 11) * plan.parameters
     shared = rounds.MEMORY_BYTES * (manifest.strategy == "diloco")
     ram = round(PROGRAM_BYTES + (shared + COPY_BYTES) * plan.parameters)
-    return Needs(gpu, ram, ram + gpu)
+    # A frozen base passes through RAM on its way to the GPU, and `export` and `swarm next` hold it there.
+    base = Costs(manifest).base_bytes * bool(manifest.task_config.get("lora"))
+    return Needs(gpu, ram + base, ram + base + gpu)

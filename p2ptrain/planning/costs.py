@@ -80,6 +80,11 @@ class Costs:
             return 4 * self._plan.parameters
         return self._plan.parameters * (rounds.CATCH_UP_BYTES if self._has_rounds else 4)
 
+    @property
+    def base_bytes(self) -> int:
+        """The files of a pretrained model, which each member downloads once."""
+        return _number(self._manifest, "base_bytes")
+
     def steps(self, computers: int) -> float | None:
         """Each member's steps; None if the run has no planned length."""
         return self._manifest.steps or self._manifest.swarm_steps / computers or None
@@ -241,7 +246,7 @@ class Costs:
         data = min(self.downloaded_data(1), data_cap_bytes or inf)
         return (
             (ROUNDS_COPIES if self._has_rounds else WEIGHT_COPIES) * 4 * self._plan.parameters
-            + _number(self._manifest, "base_bytes")
+            + self.base_bytes
             + data
             + LOGS_BYTES
         )

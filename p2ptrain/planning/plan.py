@@ -3,6 +3,7 @@
 import time
 from collections.abc import Callable
 from dataclasses import replace as replace_settings
+from pathlib import Path
 from statistics import median
 
 from msgspec import Struct
@@ -27,6 +28,7 @@ from p2ptrain.tasks import text
 from p2ptrain.tasks._data import vocabulary
 from p2ptrain.tasks._data.shards import mixture
 from p2ptrain.tasks._data.shards.text import Survey
+from p2ptrain.tasks.gguf_export import _outlook
 from p2ptrain.tasks.models import pretrained
 from p2ptrain.tasks.own_files import hub
 from p2ptrain.trainer import device
@@ -110,6 +112,18 @@ def with_plan(manifest: Manifest, hardware: Hardware, local: Setup, wishes: Wish
     may_recommend = wishes.has_text and wishes.tokens is None and not (cfg.model or cfg.size)
     planner = _pretrained if cfg.model else _from_scratch
     manifest, plan, text_bytes = planner(manifest, cfg, hardware, local, wishes)
+    planned = _with_length(manifest, plan, text_bytes, hardware, wishes)
+    if may_recommend and wishes.on_base and not hardware.given_step_s:
+        amount = Amount(text_bytes, plan.token_bytes)
+        if base := _recommended(manifest, planned, text.survey(cfg), amount, hardware, wishes):
+            wishes.on_base(base)
+    return planned
+
+
+def _with_length(
+    manifest: Manifest, plan: Plan, text_bytes: float, hardware: Hardware, wishes: Wishes
+) -> Manifest:
+    """Choose the length, the strategy and the exchanges for a model whose step is known."""
     cfg, tokens = read_settings(text.Config, manifest.task_config, "the task text"), wishes.tokens
     token_bytes = plan.token_bytes or text_plan.BYTES_PER_TOKEN
     text_bytes *= _texts(cfg, wishes)
@@ -124,8 +138,6 @@ def with_plan(manifest: Manifest, hardware: Hardware, local: Setup, wishes: Wish
         manifest = replace(manifest, task_config=manifest.task_config | {"data_bytes": stored})
         share = STORED_SHARE if cfg.sources else stored / text_bytes  # a mix reads only a part of its data
         plan = replace(plan, step_bytes=share * token_bytes * manifest.step_tokens)
-    if may_recommend and not hardware.given_step_s:
-        _recommend(hardware, wishes, text_bytes / token_bytes, tokens, plan.step_s / manifest.step_tokens)
     is_free = not (wishes.has_strategy or manifest.strategy_config or cfg.data == "own")
     is_large = rounds.is_large(plan.parameters, plan.step_s, wishes.uplink, is_pretrained=bool(cfg.model))
     if group or wishes.cycles or (is_free and is_large):
@@ -140,13 +152,52 @@ def with_plan(manifest: Manifest, hardware: Hardware, local: Setup, wishes: Wish
     return manifest
 
 
-def _recommend(hardware: Hardware, wishes: Wishes, text_tokens: float, tokens: int, token_s: Seconds) -> None:
+def _recommended(
+    manifest: Manifest, scratch: Manifest, survey: Survey, amount: Amount, hardware: Hardware, wishes: Wishes
+) -> _bases.Recommendation | None:
+    """Plan for an open model, if the text is too short to fill the hours with the run `scratch`."""
+    assert scratch.plan is not None
+    texts = _texts(read_settings(text.Config, manifest.task_config, "the task text"), wishes)
     available_s = text_plan.available_s(hardware, wishes.group)
-    fills_hours = text_plan.EPOCHS_MAX * text_tokens * token_s >= FILLED_SHARE * available_s
-    if wishes.on_base is None or fills_hours:
-        return
-    if base := _bases.recommend(hardware, text_tokens, tokens * token_s, available_s):
-        wishes.on_base(base)
+    pass_s = texts * amount.text_bytes / amount.token_bytes * scratch.plan.step_s / scratch.step_tokens
+    if text_plan.EPOCHS_MAX * pass_s >= FILLED_SHARE * available_s:
+        return None
+
+    def read(base: _bases.Base) -> _bases.Text:
+        is_first_try = wishes.is_final and wishes.group is None  # that should not wait for the hub
+        found = (None if is_first_try else _bases.counted(base, survey)) or _bases.Text(amount)
+        return found._replace(amount=found.amount._replace(text_bytes=texts * found.amount.text_bytes))
+
+    choice = _bases.choose(hardware, read, available_s)
+    if choice is None:
+        return None
+    settings = _bases.settings_of(choice, scratch.task_config)
+    text_bytes, token_bytes = choice.text.amount
+    if _bases.mixes_in_general_text(settings):
+        text_bytes /= 1 - _bases.GENERAL_SHARE
+    member_tokens = _member_tokens(text_bytes / token_bytes, choice.model, hardware, wishes)
+    settings |= _continuing.settings(read_settings(text.Config, settings, "the task text"), member_tokens)
+    manifest = replace(manifest, task_config=settings)
+    plan = Plan(
+        parameters=choice.model.trained,
+        device=hardware.name,
+        step_s=_step_s(manifest, choice.model, hardware),
+        token_bytes=token_bytes,
+        result=_outlook.YES,
+    )
+    plan = _with_memory(plan, choice.model, hardware, manifest.step_tokens // manifest.example_tokens)
+    manifest = _with_length(manifest, plan, text_bytes / texts, hardware, wishes)
+    return _bases.Recommendation(
+        model=choice.base.name,
+        licence=choice.base.licence,
+        parameters=choice.model.parameters,
+        lora=choice.lora,
+        seconds=(manifest.steps or manifest.swarm_steps) * plan.step_s,
+        scratch_seconds=(scratch.steps or scratch.swarm_steps) * scratch.plan.step_s,
+        available_seconds=available_s,
+        is_counted=choice.text.is_counted,
+        manifest=manifest,
+    )
 
 
 def _check_group(manifest: Manifest, cfg: text.Config, wishes: Wishes) -> None:
@@ -223,6 +274,7 @@ def _from_scratch(
     if is_timed:
         plan = _trial(manifest, hardware, local)
     plan = replace(plan, token_bytes=token_bytes, critical_tokens=_gain.critical_tokens(plan.parameters))
+    plan = replace(plan, result=_outlook.of(cfg))
     return manifest, _with_memory(plan, model, hardware, cfg.batch_size), text_bytes
 
 
@@ -277,13 +329,22 @@ def _pretrained(
     if continues and not cfg.start:
         settings = {"recipe": "continue", "new_tokens": _continuing.NEW_TOKENS, **settings}
     if hardware.is_gpu:  # before gigabytes are downloaded
-        _counted(replace_settings(cfg, context=int(settings["context"] or 0)), hardware)
+        _counted(
+            hub.config_folder(cfg), replace_settings(cfg, context=int(settings["context"] or 0)), hardware
+        )
+    if not wishes.is_final:
+        text.survey(cfg)  # a bad file is refused before any download
+        settings |= hub.pin(cfg, pretrained.check_supported, with_weights=False)
     manifest = _completed(replace(manifest, task_config=settings))
     pinned = read_settings(text.Config, manifest.task_config, "the task text")
     survey = text.survey(replace_settings(pinned, source=cfg.source))
     text_bytes, token_bytes = text_plan.amount(survey, vocabulary.text_encoder(pinned).tokenizer)
     counted = survey.records * pinned.example_tokens * token_bytes  # with the template
-    model = _counted(pinned, hardware)
+    trained, values = _footprint.values_of(hub.folder_of(pinned), pinned)
+    base_bytes = pinned.base_bytes
+    if not wishes.is_final:
+        base_bytes += hub.weights_bytes(cfg) or values * pretrained.stored_dtype(pinned).itemsize
+    model = _counted(hub.folder_of(pinned), replace_settings(pinned, base_bytes=base_bytes), hardware)
     if continues:
         recipe = _continuing.settings(
             pinned, _member_tokens(_texts(cfg, wishes) * text_bytes / token_bytes, model, hardware, wishes)
@@ -291,13 +352,26 @@ def _pretrained(
         chosen = {name: one for name, one in recipe.items() if name not in typed}
         manifest = replace(manifest, task_config=manifest.task_config | chosen)
         pinned = replace_settings(pinned, **chosen)
-    plan = replace(_trial(manifest, hardware, local), token_bytes=token_bytes)
+    rough_s = 6 * values * manifest.step_tokens / (TUNING_SHARE * hardware.flops)
+    step_s = hardware.given_step_s or (_step_s(manifest, model, hardware) if model else rough_s)
+    plan = Plan(parameters=trained, device=hardware.name, step_s=max(step_s, 1e-6))
+    if wishes.is_final and hardware.is_here and not hardware.given_step_s and step_s <= TRIAL_STEP_MAX_S:
+        plan = _trial(manifest, hardware, local)
+    elif wishes.is_final:
+        text.data(pinned, "validation")  # refuses a text that is too short, as the trial does
+    plan = replace(plan, token_bytes=token_bytes, result=_outlook.of(pinned))
     if model is not None:
         plan = _with_memory(plan, model, hardware, pinned.batch_size)
-        if hardware.is_gpu and not (hardware.is_here or hardware.given_step_s):
-            usual = replace(model, context=manifest.example_tokens)
-            plan = replace(plan, step_s=hardware.gradient_s(usual, pinned.batch_size))
+    manifest = replace(manifest, task_config=manifest.task_config | {"base_bytes": base_bytes})
     return manifest, plan, counted or text_bytes
+
+
+def _step_s(manifest: Manifest, model: Footprint, hardware: Hardware) -> Seconds:
+    """Estimate the step of a pretrained model from its dimensions."""
+    usual = replace(model, context=manifest.example_tokens)
+    if hardware.is_gpu:
+        return hardware.gradient_s(usual, manifest.step_tokens // manifest.example_tokens)
+    return manifest.step_tokens * _bases.token_s(usual, hardware)
 
 
 def _pretrained_context(cfg: text.Config, hardware: Hardware, wishes: Wishes, *, continues: bool) -> int:
@@ -318,9 +392,9 @@ def _member_tokens(text_tokens: float, model: Footprint | None, hardware: Hardwa
     return (wishes.tokens or tokens) / (wishes.group.people if wishes.group else 1)
 
 
-def _counted(cfg: text.Config, hardware: Hardware) -> Footprint | None:
+def _counted(folder: Path, cfg: text.Config, hardware: Hardware) -> Footprint | None:
     """Count a pretrained model from its config. Raises ConfigError if it does not fit the GPU."""
-    model = _footprint.of_pretrained(hub.config_folder(cfg), cfg)
+    model = _footprint.of_pretrained(folder, cfg)
     if model is None:
         return None
     remedy = "choose a smaller model or `--set context=`"

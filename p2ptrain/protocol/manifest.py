@@ -38,6 +38,7 @@ _NEWER_IN_PLAN = (
     "gpu_bytes",
     "gpu_bytes_min",
     "days",
+    "result",
 )
 
 
@@ -57,6 +58,7 @@ class Plan(Struct, frozen=True, kw_only=True):
     micro_batch, gpu_bytes: the examples that the planned GPU takes at once, and its memory for them; or 0.
     gpu_bytes_min: the least GPU memory with which a member can train, if more slowly; 0 if it is not known.
     days: that a group with its own files may take; otherwise 0.
+    result: where a language model can be run, in words.
     """
 
     parameters: Annotated[int, Meta(ge=0, le=limits.BLOB_BYTES_MAX)]
@@ -75,6 +77,7 @@ class Plan(Struct, frozen=True, kw_only=True):
     gpu_bytes: Natural = 0
     gpu_bytes_min: Natural = 0
     days: Annotated[float, Meta(ge=0, le=1e4)] = 0.0
+    result: Annotated[str, Meta(max_length=400)] = ""
 
 
 class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):

@@ -1,5 +1,6 @@
 """Your own texts: a GPT from scratch, or a pretrained language model with LoRA."""
 
+import gc
 import os
 import shutil
 from dataclasses import replace
@@ -17,7 +18,7 @@ from p2ptrain.control.formatting import human_bytes
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import SHARED, Settings
 from p2ptrain.protocol.types import TURN
-from p2ptrain.tasks._data import reader, vocabulary
+from p2ptrain.tasks._data import marks, reader, vocabulary
 from p2ptrain.tasks._data.config import EDITION as EDITION
 from p2ptrain.tasks._data.config import Config as Config
 from p2ptrain.tasks._data.records.kinds import Conversation
@@ -27,7 +28,16 @@ from p2ptrain.tasks._data.sources import hub_files
 from p2ptrain.tasks._data.tokens import new_tokenizer, scripts
 from p2ptrain.tasks._data.tokens.corpus import BYTES_PER_TOKEN, Corpus, read_tokenizer
 from p2ptrain.tasks._data.tokens.examples import Example
-from p2ptrain.tasks.models import _loss, _new_tokens, _packing, _scoring, _start, pretrained
+from p2ptrain.tasks.models import (
+    _base_check,
+    _loss,
+    _packing,
+    _rates,
+    _scoring,
+    _start,
+    _token_rows,
+    pretrained,
+)
 from p2ptrain.tasks.models.gpt import KvCache, Llama, size_named
 from p2ptrain.tasks.models.pretrained import config_of as config_of
 from p2ptrain.tasks.own_files import (
@@ -42,6 +52,9 @@ from p2ptrain.trainer.task import Task
 
 SHORT_BYTES = 5 * 10**6
 TUNING_CONTEXT = 128
+
+_FREED_BYTES = 10**8
+"""A model has cycles. One of this size is collected after its check, since the caller may load it again."""
 
 _LAST_RATE = 0.01
 """From edition 3 on. A learning rate that decays almost to nothing removes the most noise."""
@@ -69,7 +82,7 @@ def inspect(cfg: Config) -> Settings:
         found["form"] = form
     if cfg.model:
         _check_libraries(cfg)
-        found |= {} if cfg.start else hub.pin(cfg, pretrained.check_supported)
+        found |= {} if cfg.base else hub.pin(cfg, pretrained.check_supported)
         cfg = replace(cfg, **found)
         own = pretrained.own_size(hub.folder_of(cfg))
         if own is None:  # ours has rotary positions, which training extends
@@ -80,16 +93,30 @@ def inspect(cfg: Config) -> Settings:
             "schema": _start.read(cfg.start).schema if cfg.start else vocabulary.pin_tokenizer(cfg),
             "about": f"LoRA of rank {cfg.lora}" if cfg.lora else "all weights of a pretrained language model",
             "context": cfg.context or (0 if cfg.form else usual_context),
-            "lr": cfg.lr or (1e-3 if cfg.lora else _LATER_RATE * own.lr if own else 5e-5),
+            "lr": cfg.lr or (_LATER_RATE * own.lr if own and not cfg.lora else _rates.for_tuning(cfg)),
         }
         if cfg.new_tokens and not cfg.start:
             found |= vocabulary.pin_extended(replace(cfg, **found), survey(cfg))
+        found |= marks.pin_format(replace(cfg, **found))
+        if hub.has_weights(cfg):
+            found |= _checked(replace(cfg, **found), survey(cfg))
     else:
         found |= _from_scratch(cfg)
     found |= _reader(cfg).found(replace(cfg, **found), context_max)
     notify(f"{human_bytes(survey(cfg).text_bytes)} of text: {found['about']}")
     found |= hub_files.settings_of(cfg.source) if cfg.source else {}
     return found | ({"digest": _reader(cfg).digest(cfg)} if cfg.data == "same" else {})
+
+
+def _checked(cfg: Config, surveyed: Survey) -> Settings:
+    from p2ptrain.tasks.gguf_export import _outlook
+
+    found = _base_check.checked(cfg, surveyed)
+    if cfg.base_bytes > _FREED_BYTES:
+        gc.collect()
+    if (outlook := _outlook.of(cfg)).startswith(_outlook.NO):
+        notify(f"the result {outlook}")
+    return found
 
 
 def _from_scratch(cfg: Config) -> dict[str, Any]:
@@ -166,8 +193,11 @@ def _gpt(cfg: Config) -> nn.Module:
 
 def _pretrained(cfg: Config) -> nn.Module:
     net = pretrained.load(cfg, cfg.lora, cfg.bits, vocabulary.new_tokens(cfg))
+    unknown = [slice(at, at + 1) for at in cfg.mark_ids]
     if net.new_tokens and not cfg.start:
-        _new_tokens.quicken(net, net.new_tokens, cfg.rate)
+        unknown.append(net.new_tokens.ids)
+    if unknown:
+        _token_rows.quicken(net, unknown, cfg.rate)
     if pretrained.own_size(hub.folder_of(cfg)):
         net.config.max_position_embeddings = max(net.config.max_position_embeddings, cfg.context)
     if (end := vocabulary.end_of_turn(cfg)) is not None:  # a base model knows only the end of a text
@@ -243,12 +273,15 @@ def export(net: nn.Module, cfg: Config, form: str, folder: Path) -> str:
         generation.eos_token_id = sampling.stop_tokens(net, vocabulary.text_encoder(cfg).end)
         pretrained.export(net, cfg, form, folder)
         generation.save_pretrained(folder)
+        for file in hub.licence_files(cfg):
+            shutil.copyfile(file, folder / file.name)
     shutil.copyfile(vocabulary.tokenizer_file(cfg), folder / "tokenizer.json")
     usual = {
         "tokenizer_class": "PreTrainedTokenizerFast",
         "model_input_names": ["input_ids", "attention_mask"],
+        "clean_up_tokenization_spaces": False,
     }
-    export_files.write_json(usual | vocabulary.settings(cfg), folder / "tokenizer_config.json")
+    export_files.write_json(usual | vocabulary.for_prompts(cfg), folder / "tokenizer_config.json")
     return ""
 
 
@@ -259,7 +292,8 @@ def _export_gguf(net: Any, cfg: Config, folder: Path, *, keeps_adapters: bool) -
         export(net, cfg, "peft" if keeps_adapters else "transformers", Path(staging))
         if cfg.model:
             net.config.to_json_file(Path(staging, "config.json"), use_diff=False)
-        return gguf_export.convert(Path(staging), folder, hub.folder_of(cfg) if keeps_adapters else None)
+        base = hub.folder_of(cfg) if keeps_adapters else None
+        return gguf_export.convert(Path(staging), folder, base, cfg if cfg.model else None)
 
 
 task = Task(

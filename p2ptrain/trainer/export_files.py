@@ -30,10 +30,23 @@ def cpu_copies(state: Mapping[str, Any]) -> dict[str, Tensor]:
     }
 
 
+def storable(state: Mapping[str, Any]) -> dict[str, Tensor]:
+    """Return the tensors as `cpu_copies` does, but copy only those that safetensors would refuse."""
+    tensors = {
+        name: one.detach().cpu().contiguous() for name, one in state.items() if isinstance(one, Tensor)
+    }
+    end = 0
+    for name, one in sorted(tensors.items(), key=lambda pair: pair[1].data_ptr()):
+        if one.data_ptr() < end:  # it overlaps another, as tied weights do
+            tensors[name] = one.clone()
+        end = max(end, one.data_ptr() + one.nbytes)
+    return tensors
+
+
 def write_weights(tensors: Mapping[str, Any], folder: Path, form: str = STATE_DICT) -> None:
     """Write tensors under the file name that the library expects."""
     name = "adapter_model.safetensors" if form == "peft" else "model.safetensors"
-    save_file(cpu_copies(tensors), folder / name, {"format": "pt"})
+    save_file(storable(tensors), folder / name, {"format": "pt"})
 
 
 def write_json(value: object, file: Path) -> None:

@@ -40,7 +40,7 @@ def smoothed(labels: Tensor, classes: int, share: float) -> Tensor:
 class TrainedRows(NamedTuple):
     """The rows of a frozen output layer that are trained all the same."""
 
-    ids: slice
+    ids: slice | Tensor
     values: Tensor
 
 
@@ -65,7 +65,7 @@ def next_token(
         hidden = hidden.to(dtype)
         values = (lean.values if lean else weight.detach()).to(dtype)
         if rows is not None:
-            values.data[rows.ids] = rows.values.data
+            values.data[rows.ids] = rows.values.data.to(dtype)
         if torch.is_grad_enabled():
             ids, trained = rows or (None, weight)
             total = lean.gradient if lean else None
@@ -119,7 +119,7 @@ class _NextToken(torch.autograd.Function):
         targets: Tensor,
         values: Tensor,
         total: Tensor | None,
-        ids: slice | None,
+        ids: slice | Tensor | None,
     ) -> Tensor:
         losses, slopes, errors = [], [], []
         for part in _chunks(hidden, values):

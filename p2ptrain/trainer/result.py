@@ -26,7 +26,7 @@ from p2ptrain.trainer.activity import doing
 from p2ptrain.trainer.data import loader
 from p2ptrain.trainer.data.loader import BatchLoader, Selection
 from p2ptrain.trainer.device import choose_all, release_gpu_memory
-from p2ptrain.trainer.export_files import check_form, cpu_copies, write_json, write_weights
+from p2ptrain.trainer.export_files import check_form, storable, write_json, write_weights
 from p2ptrain.trainer.process.hardware import torch_names
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.room import room_for
@@ -200,7 +200,7 @@ class TrainedModel:
 
     def save(self, path: Path) -> str:
         """Write the state dict and return the file's SHA-256. Raises ConfigError on failure."""
-        tensors = cpu_copies(self.net.state_dict())
+        tensors = storable(self.net.state_dict())
         part = path.with_name(f"{path.name}.part")
         try:
             path.parent.mkdir(parents=True, exist_ok=True)

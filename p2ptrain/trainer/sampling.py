@@ -1,5 +1,6 @@
 """A model's output, for `try`, `status` and the page."""
 
+import re
 import time
 from collections.abc import Callable
 from typing import Any
@@ -58,6 +59,7 @@ def generate_text(net: Any, tokenizer: Any, prompt: str) -> str:
     stops = stop_tokens(net, None)  # the end of a turn need not be marked as special
     new = [one for one in written[0, seen.shape[1] :].tolist() if one not in stops]
     reply: str = tokenizer.decode(new, skip_special_tokens=True)
+    reply = re.sub(r"^\s*<think>\s*</think>", "", reply)  # Qwen3's template puts this before every answer
     return reply.strip() if chats else reply if prompt.startswith(TURN) else prompt + reply
 
 

@@ -93,6 +93,41 @@ GEMMA3 = {
 }
 
 
+LLAMA3 = {"rope_type": "llama3", "rope_theta": 1e4, "factor": 8.0, "original_max_position_embeddings": 64}
+LINEAR_ROPE = {"rope_type": "linear", "rope_theta": 1e6, "factor": 8.0}
+GEMMA_ROPE = {"full_attention": LINEAR_ROPE, "sliding_attention": {"rope_type": "default", "rope_theta": 1e4}}
+MODELS = {
+    "llama3": {
+        "family": "llama3",
+        "rope_parameters": LLAMA3 | {"low_freq_factor": 1.0, "high_freq_factor": 4.0},
+    },
+    "mistral": {"family": "llama2", "kind": "mistral"},
+    "qwen2": {"family": "qwen", "kind": "qwen2"},
+    "qwen3": {"family": "qwen", "kind": "qwen3", "head_dim": 64},
+    "qwen3.5": {"family": "qwen", **QWEN35},
+    "gemma2": {"family": "gemma", "kind": "gemma2", "query_pre_attn_scalar": 32, "sliding_window": 16},
+    "gemma3": {
+        "family": "gemma",
+        "num_hidden_layers": 6,
+        "sliding_window": 16,
+        "rope_parameters": GEMMA_ROPE,
+        **GEMMA3,
+    },
+    "phi3": {"family": "llama2", "kind": "phi3"},
+    "smollm3": {"family": "llama3", "kind": "smollm3", "num_hidden_layers": 4},
+    "gpt2": {"kind": "gpt2"},
+}
+
+
+def disturbed(cfg):
+    """With its small first weights, a model would score alike even if tensors were mixed up."""
+    torch.manual_seed(0)
+    net = text.model(cfg)
+    for one in (one for one in net.parameters() if one.requires_grad):
+        one.data += 0.1 * torch.randn_like(one)
+    return net
+
+
 def talk(*contents):
     return [{"role": ("user", "assistant")[at % 2], "content": one} for at, one in enumerate(contents)]
 

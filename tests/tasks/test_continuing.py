@@ -1,7 +1,5 @@
 """Continuing an open model: its new tokens, its recipe, and the choice of a base."""
 
-from random import Random
-
 import pytest
 import torch
 from tokenizers import Tokenizer
@@ -9,6 +7,7 @@ from torch.nn.functional import cross_entropy
 
 from p2ptrain.planning import _bases, _continuing, _footprint
 from p2ptrain.planning.hardware import named_card
+from p2ptrain.planning.text import Amount
 from p2ptrain.protocol.effects import Train
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest
@@ -20,16 +19,13 @@ from p2ptrain.tasks.models import _start
 from p2ptrain.trainer.libraries import require
 from p2ptrain.trainer.task import settings_of
 from tests.own_files import own_cache, story, write_story  # noqa: F401
+from tests.tasks.bases import georgian
 from tests.tasks.language_models import configured, save_model, tokenizer
 from tests.tasks.test_gguf import compare, disturbed
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # the libraries warn about each other
 
 FORTNIGHT_S = 12 * 14 * 4 * 3600
-
-
-def georgian(words=3000, seed=0):
-    return " ".join(Random(seed).choices(["კატა", "ძაღლი", "სახლი", "წიგნი", "მზე", "და", "არის."], k=words))
 
 
 def extended(tmp_path, *, tied=True, family="gpt2", **settings):
@@ -121,15 +117,17 @@ def test_a_longer_run_gets_larger_steps_and_more_warm_up(tmp_path):
     ("card", "tokens", "expected"),
     [
         ("RTX 4060", 14e6, ("Qwen/Qwen3-1.7B-Base", 64)),
-        ("RTX 4060", 2.5e9, ("Qwen/Qwen3-0.6B-Base", 64)),
+        ("RTX 4060", 140e6, ("Qwen/Qwen3-1.7B-Base", 64)),
+        ("RTX 4060", 1.4e9, ("Qwen/Qwen3-1.7B-Base", 96)),
+        ("RTX 4060", 2.5e9, ("Qwen/Qwen3-0.6B-Base", 256)),
         ("RTX 4060", 8e9, ("HuggingFaceTB/SmolLM2-135M", 0)),
         ("RTX 4090", 12e9, ("Qwen/Qwen3-0.6B-Base", 0)),
         ("RTX 4060", 1e11, None),
     ],
 )
 def test_the_base_is_the_largest_that_fits_the_gpu_and_the_hours(card, tokens, expected):
-    base = _bases.recommend(named_card(card), tokens, 1.0, FORTNIGHT_S)
-    assert (base and (base.model, base.lora)) == expected
+    choice = _bases.choose(named_card(card), lambda _: _bases.Text(Amount(4 * tokens, 4)), FORTNIGHT_S)
+    assert (choice and (choice.base.name, choice.lora)) == expected
 
 
 def test_a_base_is_counted_as_its_config_would_be(tmp_path):

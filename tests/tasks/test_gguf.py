@@ -11,43 +11,17 @@ from p2ptrain.tasks import text
 from p2ptrain.tasks._data import vocabulary
 from p2ptrain.trainer.libraries import require
 from tests.own_files import own_cache, story, write_story  # noqa: F401
-from tests.tasks.language_models import CHATML, GEMMA3, QWEN35, configured, save_model, talks, write_records
+from tests.tasks.language_models import (
+    CHATML,
+    MODELS,
+    configured,
+    disturbed,
+    save_model,
+    talks,
+    write_records,
+)
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # the libraries warn about each other
-
-LLAMA3 = {"rope_type": "llama3", "rope_theta": 1e4, "factor": 8.0, "original_max_position_embeddings": 64}
-LINEAR = {"rope_type": "linear", "rope_theta": 1e6, "factor": 8.0}
-GEMMA_ROPE = {"full_attention": LINEAR, "sliding_attention": {"rope_type": "default", "rope_theta": 1e4}}
-MODELS = {
-    "llama3": {
-        "family": "llama3",
-        "rope_parameters": LLAMA3 | {"low_freq_factor": 1.0, "high_freq_factor": 4.0},
-    },
-    "mistral": {"family": "llama2", "kind": "mistral"},
-    "qwen2": {"family": "qwen", "kind": "qwen2"},
-    "qwen3": {"family": "qwen", "kind": "qwen3", "head_dim": 64},
-    "qwen3.5": {"family": "qwen", **QWEN35},
-    "gemma2": {"family": "gemma", "kind": "gemma2", "query_pre_attn_scalar": 32, "sliding_window": 16},
-    "gemma3": {
-        "family": "gemma",
-        "num_hidden_layers": 6,
-        "sliding_window": 16,
-        "rope_parameters": GEMMA_ROPE,
-        **GEMMA3,
-    },
-    "phi3": {"family": "llama2", "kind": "phi3"},
-    "smollm3": {"family": "llama3", "kind": "smollm3", "num_hidden_layers": 4},
-    "gpt2": {"kind": "gpt2"},
-}
-
-
-def disturbed(cfg):
-    """With its small first weights, a model would score alike even if tensors were mixed up."""
-    torch.manual_seed(0)
-    net = text.model(cfg)
-    for one in (one for one in net.parameters() if one.requires_grad):
-        one.data += 0.1 * torch.randn_like(one)
-    return net
 
 
 def compare(tmp_path, forms, content="", **settings):
@@ -76,6 +50,13 @@ def test_llama_cpp_runs_a_model_from_scratch(tmp_path, settings):
 def test_llama_cpp_runs_separate_and_merged_adapters(tmp_path, name):
     model = save_model(tmp_path / "m", initializer_range=0.15, **MODELS[name])
     compare(tmp_path, ["gguf-adapter", "gguf"], model=model, lora=2)
+
+
+@pytest.mark.parametrize("tied", [True, False])
+def test_llama_cpp_gets_the_marks_that_were_trained_beside_adapters(tmp_path, tied):
+    model = save_model(tmp_path / "m", initializer_range=0.15, tie_word_embeddings=tied)
+    marks = " ".join(map(str, range(260, 340)))  # so many that they bear on the score
+    compare(tmp_path, ["gguf-adapter", "gguf"], model=model, lora=2, marks=marks)
 
 
 def test_transformers_reads_the_same_model_back(tmp_path):

@@ -2,12 +2,8 @@
 
 # ruff: noqa: F811 - the fixture `hindi` is imported
 
-import json
-import os
 import re
 import shutil
-import subprocess
-from urllib.request import ProxyHandler, build_opener
 
 import pytest
 import torch
@@ -17,9 +13,10 @@ from p2ptrain.tasks import text
 from p2ptrain.tasks._data import vocabulary
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.process.messages import Setup
-from tests.daemon.helpers import free_port, until
 from tests.own_files import own_cache, write_story  # noqa: F401
+from tests.tasks import bases
 from tests.tasks.language_models import configured, save_model, talk, write_records
+from tests.tasks.ollama import serving
 from tests.tasks.test_own_model import exported, hindi  # noqa: F401
 from tests.trainer.helpers import InspectedEngine
 
@@ -28,43 +25,12 @@ pytestmark = pytest.mark.filterwarnings("ignore")  # the libraries warn about ea
 NEEDS = r"needs Ollama (\d+)\.(\d+)"
 
 
-class Ollama:
-    def __init__(self, home):
-        self._address = f"127.0.0.1:{free_port()}"
-        own = {"HOME": str(home), "OLLAMA_HOST": self._address, "OLLAMA_NO_CLOUD": "1"}
-        self.environment = {"PATH": os.environ["PATH"]} | own
-
-    def call(self, route, **fields):
-        body = json.dumps(fields).encode() if fields else None
-        with build_opener(ProxyHandler({})).open(f"http://{self._address}/api/{route}", body, 120) as reply:
-            return json.load(reply)
-
-    def version(self):
-        try:
-            return tuple(map(int, self.call("version")["version"].split(".")[:2]))
-        except OSError:
-            return None
-
-    def create(self, folder):
-        command = "ollama", "create", "ours", "-f", "Modelfile"
-        subprocess.run(command, cwd=folder, env=self.environment, check=True, capture_output=True)
-
-    def ask(self, route, tokens, **fields):
-        options = {"temperature": 0, "repeat_penalty": 1, "num_predict": tokens, "num_thread": 1}
-        return self.call(route, model="ours", stream=False, keep_alive=0, options=options, **fields)
-
-
 @pytest.fixture
 def ollama(tmp_path):
     if not shutil.which("ollama"):
         pytest.skip("Ollama is not installed")
-    one = Ollama(tmp_path)
-    with subprocess.Popen(["ollama", "serve"], env=one.environment, stderr=subprocess.DEVNULL) as server:
-        try:
-            until(one.version, "Ollama does not start")
-            yield one
-        finally:
-            server.terminate()
+    with serving(tmp_path) as one:
+        yield one
 
 
 def test_ollama_gives_the_answers_of_a_trained_chat_model_and_stops(ollama, tmp_path):
@@ -79,6 +45,28 @@ def test_ollama_gives_the_answers_of_a_trained_chat_model_and_stops(ollama, tmp_
     for asked, answer in answers.items():
         reply = ollama.ask("chat", 20, messages=talk(f"7 {asked}"))
         assert (reply["message"]["content"].strip(), reply["done_reason"]) == (answer, "stop")
+
+
+@pytest.mark.parametrize("family", bases.FAMILIES)
+def test_ollama_ends_the_answers_of_a_continued_base_and_shows_its_licence(ollama, tmp_path, family):
+    cfg, net = bases.chat_model(tmp_path, family)
+    ollama.create(exported(cfg, tmp_path / "out", "gguf", net))
+    options = {"num_predict": 40, "num_thread": 1}
+    replies = [
+        ollama.call(
+            "chat", model="ours", stream=False, options=options | {"seed": seed}, messages=talk(asked)
+        )
+        for seed, asked in enumerate(bases.UNSEEN)
+    ]
+    assert sum(one["done_reason"] == "stop" for one in replies) >= 18
+    assert ollama.ask("chat", 20, messages=talk(bases.UNSEEN[0]))["message"]["content"] == bases.ANSWER
+    cue = vocabulary.for_transformers(cfg).apply_chat_template(
+        talk(bases.UNSEEN[0]), add_generation_prompt=True
+    )
+    assert replies[0]["prompt_eval_count"] == len(cue["input_ids"])
+    shown = ollama.call("show", model="ours")
+    assert "SYSTEM is a word of these terms" in shown["license"]
+    assert not shown.get("system")
 
 
 @pytest.mark.parametrize("model", ["ours", "first edition", "qwen3"])

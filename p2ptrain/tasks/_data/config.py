@@ -1,5 +1,6 @@
 """The settings of the task `text`."""
 
+import re
 from dataclasses import dataclass, replace
 
 from p2ptrain.protocol.errors import ManifestError
@@ -45,6 +46,9 @@ class Config(PretrainedConfig, DialectConfig):
         quicker Muon; 3, the default, has better initial weights, learning rates and weight decay.
     recipe: for a `model`: `continue` for a long run on plain text, or `tune`; by default the plan chooses.
     new_tokens: the most by which a `model`'s tokeniser is extended, if that saves a quarter of the tokens.
+    chat_format: how a `model` reads conversations: `own`, `chatml` or `plain`; by default its own template.
+    marks, own_head: derived from a `model`: the ids of special tokens that it must learn, and whether it has
+        an output layer of its own although its config calls that tied.
     sources, founders_bytes: derived from several `--data`.
     start: the weights with which a later stage begins; see `p2ptrain swarm next`.
     form, template, example_tokens, answer_tokens: derived from the founder's conversations: how the model is
@@ -73,6 +77,9 @@ class Config(PretrainedConfig, DialectConfig):
     new_tokens: int = added_setting(0)
     sources: str = added_setting("")
     founders_bytes: int = added_setting(0)
+    chat_format: str = added_setting("")
+    marks: str = added_setting("")
+    own_head: bool = added_setting(False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "optimizer", self.optimizer or ("adamw" if self.model else "muon"))
@@ -91,6 +98,11 @@ class Config(PretrainedConfig, DialectConfig):
         check_range("new_tokens", self.new_tokens, 0, NEW_TOKENS_MAX)
         if (self.recipe or self.new_tokens) and not self.model:
             raise ManifestError("`recipe` and `new_tokens` need a pretrained model", "add `--set model=NAME`")
+        check_choice("chat_format", self.chat_format, ("", "own", "chatml", "plain"))
+        if self.chat_format and not self.model:
+            raise ManifestError("`chat_format` needs a pretrained model", "add `--set model=NAME`")
+        if not re.fullmatch(r"([0-9]{1,7}( [0-9]{1,7})*)?", self.marks):
+            raise ManifestError("the setting `marks` is no list of token ids", "leave it out")
         if self.bits and not self.lora:
             raise ManifestError("only the frozen base of `lora` can have fewer `bits`", "add `--set lora=16`")
         if self.lora and not self.model:
@@ -99,6 +111,10 @@ class Config(PretrainedConfig, DialectConfig):
             raise ManifestError("the task `text` does not support `label_smoothing`", "leave it out")
         if self.size and self.model:
             raise ManifestError("`size` is for a GPT from scratch", "leave out `size` or `model`")
+
+    @property
+    def mark_ids(self) -> list[int]:
+        return list(dict.fromkeys(map(int, self.marks.split())))
 
     @property
     def chosen_edition(self) -> int:

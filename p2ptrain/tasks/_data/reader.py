@@ -90,7 +90,7 @@ def _texts(collection: Collection) -> dict[str, documents.Text]:
 
 
 def _examples(cfg: Config, collection: Collection, context_max: int = CONTEXT_MAX) -> Examples:
-    name = cache_key(cfg.base, cfg.schema, cfg.template, cfg.train_on)
+    name = cache_key(cfg.base, cfg.schema, cfg.template or cfg.chat_format, cfg.train_on)
     found = Examples(collection, vocabulary.chat_encoder(cfg), name, cfg.context, context_max)
     title = "{:,} examples for training, {:,} for validation, {:,} for testing".format(
         *map(len, found.spans.values())

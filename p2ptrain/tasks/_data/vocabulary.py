@@ -1,10 +1,13 @@
 """A swarm's tokeniser, special tokens and chat template, for training, `try` and `export` alike."""
 
 import importlib.util
+import re
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import Any
+
+from tokenizers import Tokenizer
 
 from p2ptrain.protocol.manifest import Settings
 from p2ptrain.tasks._data.config import Config
@@ -16,12 +19,22 @@ from p2ptrain.tasks._data.tokens.corpus import read_tokenizer
 from p2ptrain.tasks._data.tokens.encoder import TextEncoder
 from p2ptrain.tasks._data.tokens.template import ChatEncoder, render
 from p2ptrain.tasks.models._new_tokens import NewTokens
-from p2ptrain.tasks.models.pretrained import tokenizer_settings
+from p2ptrain.tasks.models.pretrained import config_of, tokenizer_settings
 from p2ptrain.tasks.own_files import hub, notify
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.libraries import require
 
 PROBE = "It's 2026,  12345 é 日本\n\n  x\t1  2"
+
+CHATML_MARKS = ("<|im_start|>", "<|im_end|>")
+CHATML = (
+    "{% for message in messages %}"
+    "{{ '<|im_start|>' + message.role + '\\n' + message.content + '<|im_end|>\\n' }}"
+    "{% endfor %}"
+    "{% if add_generation_prompt %}{{ '<|im_start|>assistant\\n' }}{% endif %}"
+)
+
+_ANSWER = "p2ptrainAnswer"
 
 
 def tokenizer_file(cfg: Config) -> Path:
@@ -50,16 +63,51 @@ def _text_encoder(file: Path, end: str) -> TextEncoder:
 
 
 def settings(cfg: Config, form: str = "") -> dict[str, str]:
-    """Return the special tokens, and the template if the model is asked with one."""
+    """Return the special tokens, and the template if the model is asked with one.
+
+    After plain text, only a model that could chat before is. A base may have a template that it never saw.
+    """
     found = dict(_special_tokens(cfg))
+    own = found.pop("chat_template", "")
     form = form or cfg.form
-    if form == "conversation" and "chat_template" not in found:
-        encoder = text_encoder(cfg)
-        if encoder.begin:
-            found["bos_token"] = str(encoder.tokenizer.id_to_token(encoder.begin[0]))
-        begin = "{{ bos_token }}" if encoder.begin else ""
-        found["chat_template"] = begin + PLAIN
-    return {name: one for name, one in found.items() if (name, form) != ("chat_template", "completion")}
+    if form != "conversation":
+        return found | ({"chat_template": own} if not form and is_chat_model(cfg) else {})
+    if own and cfg.chat_format in ("", "own"):
+        return found | {"chat_template": own}
+    encoder = text_encoder(cfg)
+    if encoder.begin:
+        found["bos_token"] = str(encoder.tokenizer.id_to_token(encoder.begin[0]))
+    begin = "{{ bos_token }}" if encoder.begin else ""
+    return found | {"chat_template": begin + (CHATML if cfg.chat_format == "chatml" else PLAIN)}
+
+
+def for_prompts(cfg: Config) -> dict[str, str]:
+    """Return `settings` for `try` and exports.
+
+    A base that learnt its marks here knows only TRL's version of its template, which may write earlier turns
+    otherwise. Its tags around answers are replaced, since only transformers reads them.
+    """
+    if not (cfg.template and cfg.marks and cfg.train_on == "answers") or is_chat_model(cfg):
+        return settings(cfg)
+    marked = swarm_files.current().get_json(cfg.template, "the chat template", str)
+    for tag, neutral in (("generation", "if true"), ("endgeneration", "endif")):
+        marked = re.sub(rf"(?<=\{{%)(-?)\s*{tag}\s*(?=-?%\}})", rf"\1 {neutral} ", marked)
+    return settings(cfg) | {"chat_template": marked}
+
+
+def is_chat_model(cfg: Config) -> bool:
+    """Return whether the base knows its template: it stops at the token with which that ends an answer."""
+    special = _special_tokens(cfg)
+    if "chat_template" not in special:
+        return False
+    end = _end_of_turn(cfg, special)
+    if end is None:
+        return cfg.recipe != "continue"
+    stops: list[Any] = [text_encoder(cfg).end]
+    for name in ("config.json", hub.GENERATION):
+        named = hub.read_json(hub.folder_of(cfg) / name).get("eos_token_id")
+        stops += named if isinstance(named, list) else [named]
+    return end in stops and end not in cfg.mark_ids
 
 
 def chat_encoder(cfg: Config) -> ChatEncoder:
@@ -71,34 +119,52 @@ def chat_encoder(cfg: Config) -> ChatEncoder:
 
 def end_of_turn(cfg: Config) -> int | None:
     """Return the added token with which the chat template ends an answer, if it has one."""
-    special = settings(cfg)
-    answer = "p2ptrainAnswer"
-    if "chat_template" not in special:
-        return None
-    talk = Conversation([{"role": "user", "content": "?"}, {"role": "assistant", "content": answer}])
-    try:
-        text = render(special.pop("chat_template"), special, talk)[0]
-    except BadRecordError:
-        return None
+    return _end_of_turn(cfg, settings(cfg))
+
+
+def _end_of_turn(cfg: Config, special: dict[str, str]) -> int | None:
     tokenizer = text_encoder(cfg).tokenizer
     added = tokenizer.get_added_tokens_decoder()
-    after = tokenizer.encode(text.partition(answer)[2], add_special_tokens=False).ids
+    after = tokenizer.encode(short_chat(special).partition(_ANSWER)[2], add_special_tokens=False).ids
     return next((one for one in after if one in added and added[one].content.strip()), None)
+
+
+def short_chat(special: dict[str, str]) -> str:
+    """Write a question and its answer with the template in `settings`; "" if there is none that can."""
+    tokens = dict(special)
+    template = tokens.pop("chat_template", "")
+    talk = Conversation([{"role": "user", "content": "?"}, {"role": "assistant", "content": _ANSWER}])
+    try:
+        return template and render(template, tokens, talk)[0]
+    except BadRecordError:
+        return ""
 
 
 def for_transformers(cfg: Config) -> Any:
     fast = require("transformers").PreTrainedTokenizerFast
-    return fast(tokenizer_object=text_encoder(cfg).tokenizer, **settings(cfg))
+    return fast(tokenizer_object=text_encoder(cfg).tokenizer, **for_prompts(cfg))
+
+
+def file_is_right(stored: Tokenizer, model_type: str) -> bool:
+    """Return whether a `tokenizer.json` counts, rather than what transformers 5 builds from its class.
+
+    Models borrow classes, so SmolLM2 would get GPT-2's way to split words. But the classes mend files that
+    were converted from SentencePiece, and transformers lists Qwen 3.5's tokeniser as wrongly described.
+    """
+    return extension.is_extensible(stored) and not model_type.startswith("qwen3_5")
 
 
 def pin_tokenizer(cfg: Config) -> str:
-    """Return the reference of a model's tokeniser. transformers' class for it may differ from its file."""
+    """Return the reference of a model's tokeniser."""
     folder = hub.folder_of(cfg)
-    if not cfg.has_first_reader and "tokenizer_class" in hub.read_json(folder / "tokenizer_config.json"):
+    stored = read_tokenizer(folder / "tokenizer.json")
+    has_class = not cfg.has_first_reader and "tokenizer_class" in hub.read_json(
+        folder / "tokenizer_config.json"
+    )
+    if has_class and not file_is_right(stored, str(config_of(folder)["model_type"])):
         with suppress(ValueError, TypeError, KeyError, OSError, ImportError, AttributeError):
             load = require("transformers").AutoTokenizer.from_pretrained
             built = load(folder, trust_remote_code=False, local_files_only=True).backend_tokenizer
-            stored = read_tokenizer(folder / "tokenizer.json")
             end = _special_tokens(cfg)["eos_token"]
             ids, others = (one.encode(f"{PROBE}{end}{PROBE}").ids for one in (built, stored))
             if ids != others and built.decode(built.encode(PROBE).ids) == PROBE:
@@ -133,6 +199,7 @@ def pin_template(cfg: Config) -> dict[str, str]:
     """Pin TRL's version of the template, if it has one, so that members need not have the same TRL."""
     if (
         cfg.form == "conversation"
+        and cfg.chat_format in ("", "own")
         and "chat_template" in _special_tokens(cfg)
         and importlib.util.find_spec("trl")
     ):

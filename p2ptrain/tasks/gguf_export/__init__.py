@@ -14,18 +14,24 @@ from p2ptrain.tasks._data.sources.account import notify
 from p2ptrain.tasks.gguf_export import modelfile
 from p2ptrain.tasks.gguf_export.architectures import Architecture
 from p2ptrain.tasks.gguf_export.vocabulary import Vocabulary
+from p2ptrain.tasks.models._token_rows import IN_PEFT
+from p2ptrain.tasks.own_files import PretrainedConfig, _licence
 from p2ptrain.tasks.own_files.hub import GENERATION, read_json
 from p2ptrain.trainer.activity import doing
+from p2ptrain.trainer.losses import TrainedRows
 
 MODEL, ADAPTER = "model.gguf", "adapter.gguf"
 
 Tensors = Iterator[tuple[str, Tensor]]
 
 
-def convert(exported: Path, out: Path, base: Path | None = None) -> str:
+def convert(
+    exported: Path, out: Path, base: Path | None = None, origin: PretrainedConfig | None = None
+) -> str:
     """Write the model and a Modelfile, and return a note on running them.
 
     `exported` has the configs, the tokeniser and the weights; or adapters, if the weights are in `base`.
+    `origin` names the model that was continued, and its licence.
 
     Raises:
         ConfigError: this architecture or tokeniser cannot be converted.
@@ -37,7 +43,10 @@ def convert(exported: Path, out: Path, base: Path | None = None) -> str:
     writer = gguf.GGUFWriter(out / MODEL, architecture.name)
     architecture.describe(writer)
     vocabulary.describe(writer, architecture.config["vocab_size"])
-    _write(writer, base or exported, architecture.weights)
+    terms = _licence.files_in(exported)
+    _describe_origin(writer, origin, terms)
+    rows = _trained_rows(exported, architecture) if base else {}
+    _write(writer, base or exported, lambda stored: _with_rows(architecture.weights(stored), rows))
     if base:
         writer = gguf.GGUFWriter(out / ADAPTER, architecture.name)
         writer.add_type(gguf.GGUFType.ADAPTER)
@@ -45,13 +54,52 @@ def convert(exported: Path, out: Path, base: Path | None = None) -> str:
         writer.add_float32(
             gguf.Keys.Adapter.LORA_ALPHA, read_json(exported / "adapter_config.json")["lora_alpha"]
         )
+        _describe_origin(writer, origin, terms)
         _write(writer, exported, architecture.adapters)
     lines = [f"FROM ./{MODEL}", *[f"ADAPTER ./{ADAPTER}"] * bool(base), *modelfile.lines(vocabulary)]
     if needed := modelfile.version_note(architecture.name, vocabulary):
         notify(needed)
         lines.append(f"# {needed}")
+    for file in terms:
+        (out / file.name).write_bytes(file.read_bytes())
+        lines.append(modelfile.licence(file.read_text("utf-8-sig", "replace")))
     (out / "Modelfile").write_bytes("\n".join([*lines, ""]).encode())
     return f"With llama.cpp: `llama-cli -m {MODEL}{f' --lora {ADAPTER}' * bool(base)}`\n\n{needed}".strip()
+
+
+def _describe_origin(writer: Any, origin: PretrainedConfig | None, terms: list[Path]) -> None:
+    if origin is None:
+        return
+    if origin.licence != _licence.NOT_STATED:
+        writer.add_license(origin.licence)
+    writer.add_license_link(origin.licence_link or (terms[0].name if terms else ""))
+    writer.add_base_model_count(1)
+    writer.add_base_model_name(0, origin.model)
+    if origin.revision:
+        writer.add_base_model_repo_url(0, f"https://huggingface.co/{origin.model}")
+
+
+def _trained_rows(adapters: Path, architecture: Architecture) -> dict[str, TrainedRows]:
+    """Return the rows that were trained beside adapters, by GGUF's name of their table."""
+    ids = read_json(adapters / "adapter_config.json").get("trainable_token_indices") or {}
+    found = {}
+    for name, values in _stored(adapters, "cpu"):
+        if name.endswith(IN_PEFT):
+            table = name.removeprefix("base_model.model.").removesuffix(f".{IN_PEFT}")
+            rows = TrainedRows(torch.tensor(ids[table.rpartition(".")[2]]), values)
+            found[architecture.name_of(f"{table}.weight")] = rows
+    return found
+
+
+def _with_rows(tensors: Tensors, trained: dict[str, TrainedRows]) -> Tensors:
+    """Put trained rows into the base's tables, since GGUF's adapters have no place for them."""
+    for name, tensor in tensors:
+        if name in trained:
+            changed = tensor.clone()
+            changed[trained[name].ids] = trained[name].values.to(tensor)
+            yield name, changed
+        else:
+            yield name, tensor
 
 
 def _stored(folder: Path, device: str) -> Tensors:

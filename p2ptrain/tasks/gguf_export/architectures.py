@@ -45,6 +45,9 @@ class Architecture:
         if config.get("model_type") not in NAMES:
             raise unsupported(f"a model of the type `{config.get('model_type')}`")
         self.name = NAMES[config["model_type"]]
+        activation = config.get("hidden_act") or "silu"
+        if not self.name.startswith(("gemma", "gpt2")) and activation not in ("silu", "swish"):
+            raise unsupported(f"the activation `{activation}`")
         rope = config.get("rope_parameters") or {"rope_theta": config.get("rope_theta")}
         self._rope, self._local_rope = rope.get("full_attention", rope), rope.get("sliding_attention")
         self._scaling = self._rope.get("rope_type", "default")
@@ -93,18 +96,20 @@ class Architecture:
         is_tied = self.config.get("tie_word_embeddings")
         for name, tensor in stored:
             if not (UNUSED.search(name) or (is_tied and name.endswith("lm_head.weight"))):
-                yield self._name(name), self._columns(name, self._rows(name, self._values(name, tensor)))
+                yield self.name_of(name), self._columns(name, self._rows(name, self._values(name, tensor)))
         if self._scaling == "llama3":
             yield "rope_freqs.weight", self._slowdowns()
 
     def adapters(self, stored: Iterator[tuple[str, Tensor]]) -> Iterator[tuple[str, Tensor]]:
         """The change of a matrix is B times A, so B has its rows and A its columns."""
         for name, tensor in stored:
+            if ".lora_" not in name:
+                continue
             layer, _, side = name.removeprefix("base_model.model.").removesuffix(".weight").rpartition(".")
             arranged = self._columns if side == "lora_A" else self._rows
-            yield f"{self._name(f'{layer}.weight')}.{side.lower()}", arranged(name, tensor)
+            yield f"{self.name_of(f'{layer}.weight')}.{side.lower()}", arranged(name, tensor)
 
-    def _name(self, name: str) -> str:
+    def name_of(self, name: str) -> str:
         plain = name.replace("language_model.", "").replace("dt_bias", "dt_proj.bias")
         if (found := self._names.get_name(plain, try_suffixes=(".weight", ".bias"))) is None:
             raise unsupported(f"the tensor `{name}`")

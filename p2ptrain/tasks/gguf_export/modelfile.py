@@ -13,6 +13,10 @@ CONTENT = "p2ptrainContent"
 """Stands for each message's text."""
 
 
+_THINKING = "{{ if and $last .Thinking }}<think>{{ .Thinking }}</think>{{ end }}"
+"""Tells Ollama the tags around a model's reasoning. Without it, they would be shown before every answer."""
+
+
 def lines(vocabulary: Vocabulary) -> list[str]:
     stops = [f'PARAMETER stop "{one}"' for one in vocabulary.stops if re.fullmatch(r'[^"\s]+', one)]
     try:
@@ -21,6 +25,16 @@ def lines(vocabulary: Vocabulary) -> list[str]:
         notify(f"the Modelfile has no TEMPLATE, so Ollama will choose one: {error}")
         return stops
     return [f'TEMPLATE """{template}"""', *stops]
+
+
+def licence(terms: str) -> str:
+    """Return the command that carries a licence's text. Three quotes in it would end the text."""
+    text = re.sub('"{3,}', '"', "\n".join("".join(filter(_is_shown, one)) for one in terms.splitlines()))
+    return f'LICENSE """\n{text}\n"""'
+
+
+def _is_shown(letter: str) -> bool:
+    return letter.isprintable() or letter in "\t\xa0"
 
 
 def version_note(architecture: str, vocabulary: Vocabulary) -> str:
@@ -41,12 +55,14 @@ def _template(vocabulary: Vocabulary) -> str:
         before, after, _ = _between(vocabulary, "system", "user")
     except BadRecordError:  # as in training
         before, after = start, _literal("\n\n")
+    thinks = "</think>" in vocabulary.settings["chat_template"]
     return "".join(
         [
             *("{{ if .System }}", before, "{{ .System }}", after, "{{ else }}", start, "{{ end }}"),
             "{{ range $i, $_ := .Messages }}{{ $last := eq (len (slice $.Messages $i)) 1 }}",
             *('{{ if eq .Role "user" }}{{ .Content }}{{ if $last }}', cue, "{{ else }}", asked, "{{ end }}"),
-            *('{{ else if eq .Role "assistant" }}{{ .Content }}{{ if not $last }}', answered, "{{ end }}"),
+            *('{{ else if eq .Role "assistant" }}', _THINKING * thinks),
+            *("{{ .Content }}{{ if not $last }}", answered, "{{ end }}"),
             "{{ end }}{{ end }}",
         ]
     )

@@ -6,7 +6,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import cross_entropy
 
-from p2ptrain.tasks.models import _new_tokens, pretrained
+from p2ptrain.tasks.models import _token_rows, pretrained
 from p2ptrain.tasks.models.gpt import Llama
 from p2ptrain.trainer import losses
 from p2ptrain.trainer.layers import ModelProxy
@@ -27,4 +27,4 @@ def next_token(net: Any, inputs: Tensor, targets: Tensor) -> tuple[Tensor, Tenso
 
 def through_head(net: Any, hidden: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
     head = net.get_output_embeddings()
-    return losses.next_token(hidden, head.weight, targets, _new_tokens.trained_rows(head))
+    return losses.next_token(hidden, head.weight, targets, _token_rows.trained_rows(head))

@@ -30,6 +30,7 @@ from p2ptrain.tasks._data.records.collection import Reader, collect
 from p2ptrain.tasks._data.records.kinds import TYPED, BadRecordError
 from p2ptrain.tasks._data.shards.conversations import usable_tokens
 from p2ptrain.tasks._data.sources.account import Account
+from p2ptrain.tasks._data.tokens.corpus import read_tokenizer
 from p2ptrain.tasks._data.tokens.documents import MARGIN_BYTES, passages
 from p2ptrain.tasks._data.tokens.encoder import TextEncoder
 from p2ptrain.tasks._data.tokens.examples import IGNORED, example_of
@@ -82,7 +83,8 @@ def load(name: str, context: int, device: torch.device) -> Model:
     try:
         net = transformers.AutoModelForCausalLM.from_pretrained(source, dtype=dtype, trust_remote_code=False)
         tokenizer = transformers.AutoTokenizer.from_pretrained(source, trust_remote_code=False)
-        encoder = TextEncoder(tokenizer.backend_tokenizer, tokenizer.eos_token or "\n")
+        inner = _own_tokenizer(source, net.config.model_type) or tokenizer.backend_tokenizer
+        encoder = TextEncoder(inner, tokenizer.eos_token or "\n")
     except (OSError, ValueError, AttributeError, ImportError) as error:
         hint = "name a causal language model on Hugging Face, or the folder of `export --as transformers`"
         raise ConfigError(f"the model {name} cannot be loaded: {clean(str(error), 300)}", hint) from None
@@ -93,6 +95,16 @@ def load(name: str, context: int, device: torch.device) -> Model:
     _check_context(name, context, limit)
     first = encoder.end if tokenizer.bos_token_id is None else tokenizer.bos_token_id
     return Model(net.to(device), encoder, first, context or min(limit, USUAL_CONTEXT))
+
+
+def _own_tokenizer(source: str, model_type: str) -> Tokenizer | None:
+    """Return a model's `tokenizer.json`, if it has one that counts."""
+    try:
+        file = require("transformers.utils").cached_file(source, "tokenizer.json")
+    except OSError:
+        return None
+    stored = read_tokenizer(Path(file))
+    return stored if vocabulary.file_is_right(stored, model_type) else None
 
 
 def _check_context(name: str, context: int, limit: int) -> None:

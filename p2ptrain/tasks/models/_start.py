@@ -8,6 +8,7 @@ from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from p2ptrain.protocol.errors import ManifestError
+from p2ptrain.tasks.models import _token_rows
 from p2ptrain.trainer import swarm_files
 
 
@@ -38,8 +39,13 @@ def load_into(net: nn.Module, reference: str) -> None:
     path = swarm_files.current().get(read(reference).weights, "the weights of the last stage")
     try:
         with safetensors.safe_open(path, framework="pt") as file:
-            for name, parameter in (_trained(net) | _statistics(net)).items():
+            for name, whole in (_trained(net) | _statistics(net)).items():
+                # A later stage may train further tokens, whose rows come last.
+                has_rows = name.endswith(_token_rows.PARAMETER)
+                if has_rows and name not in file.keys():  # noqa: SIM118
+                    continue
                 stored = file.get_tensor(name)
+                parameter = whole[: len(stored)] if has_rows and stored.ndim else whole
                 if stored.shape != parameter.shape or not stored.isfinite().all():
                     raise ManifestError(f"the last stage's `{name}` does not fit, or is not finite")
                 parameter.copy_(stored)

@@ -14,16 +14,19 @@ from torch import Tensor, nn
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import clean
 from p2ptrain.tasks._data.tokens.corpus import read_tokenizer
-from p2ptrain.tasks.models import _new_tokens
+from p2ptrain.tasks.models import _new_tokens, _token_rows, _widened
 from p2ptrain.tasks.models._new_tokens import NewTokens
 from p2ptrain.tasks.models.gpt import SCALE_SIZE, SIZES, LlamaSize
 from p2ptrain.tasks.own_files import PretrainedConfig, hub, listed, notify
-from p2ptrain.trainer import export_files, room
+from p2ptrain.trainer import _older_readers, export_files, room
 from p2ptrain.trainer.libraries import require
 from p2ptrain.trainer.room import Room
 
 F32_BYTES_MAX = 10**9
 """A base model with smaller files is always float32. A larger one has the type that the device uses."""
+
+CPU_F32_BYTES_MAX = 4 * 10**9
+"""A CPU keeps a base in 16 bits that would take more than this in float32; see `_widened.py`."""
 
 BASE_SHARE = 0.75
 """A base model that would take more than this share of the memory is quantised."""
@@ -97,17 +100,26 @@ def load(cfg: PretrainedConfig, rank: int, bits: int, new: NewTokens | None = No
     """
     here, is_large = room.current(), bool(rank) and cfg.base_bytes > F32_BYTES_MAX
     dtype = here.dtype if is_large else torch.float32
-    size_bytes = _count_values(hub.folder_of(cfg)) * dtype.itemsize
+    values = _count_values(hub.folder_of(cfg))
+    is_widened = is_large and here.device.type == "cpu" and dtype == torch.float32
+    is_widened &= 4 * values > CPU_F32_BYTES_MAX and stored_dtype(cfg) != dtype
+    size_bytes = values * (2 if is_widened else dtype.itemsize)
     if rank and not bits and size_bytes > BASE_SHARE * here.memory_bytes:
         notify(f"the base model is held in 4 bits, because {size_bytes / 1e9:.1f} GB would not fit")
         bits = 4
     with torch.random.fork_rng(devices=[]):  # the adapters start alike however the base is loaded
-        net = _base(cfg, dtype, here if bits == 4 else None, new)
+        if bits == 4:
+            net = _base(cfg, dtype, here, new)
+        elif is_widened:
+            net = _base(cfg, stored_dtype(cfg), new=new)
+            _widened.widen(net)
+        else:
+            net = _base(cfg, dtype, new=new)
     if is_large:
-        _restore_buffer_types(net, _stored_dtype(cfg))
+        _restore_buffer_types(net, stored_dtype(cfg))
     net.has_plain_head = has_plain_head(net)
     net.separates_examples = bool(getattr(cfg, "form", "")) and _separates_examples(net)
-    return _with_adapters(net, cfg, rank) if rank else net
+    return with_adapters(net, cfg, rank) if rank else net
 
 
 def _count_values(folder: Path) -> int:
@@ -118,14 +130,17 @@ def _count_values(folder: Path) -> int:
     return count
 
 
-def _stored_dtype(cfg: PretrainedConfig) -> torch.dtype:
+def stored_dtype(cfg: PretrainedConfig) -> torch.dtype:
     settings = config_of(hub.folder_of(cfg))
     name = settings.get("dtype") or settings.get("torch_dtype")
     return torch.bfloat16 if name == "bfloat16" else torch.float16 if name == "float16" else torch.float32
 
 
-def _config(folder: Path) -> Any:
+def _config(folder: Path, own_head: bool) -> Any:
     transformers, settings = require("transformers"), config_of(folder)
+    if own_head:
+        for part in (settings, settings.get("text_config") or {}):
+            part["tie_word_embeddings"] = False
     if settings["model_type"] not in transformers.CONFIG_MAPPING:
         raise ConfigError(
             f"transformers lacks `{clean(str(settings['model_type']))}`, and a model's own code is never run",
@@ -134,9 +149,9 @@ def _config(folder: Path) -> Any:
     return transformers.CONFIG_MAPPING[settings["model_type"]].from_dict(settings)
 
 
-def skeleton(folder: Path) -> Any:
+def skeleton(folder: Path, own_head: bool = False) -> Any:
     """Build a model whose tensors have shapes and no values. The folder needs no weights."""
-    config = _config(folder)
+    config = _config(folder, own_head)
     with torch.device("meta"):
         return require("transformers").AutoModelForCausalLM.from_config(config, trust_remote_code=False)
 
@@ -144,8 +159,14 @@ def skeleton(folder: Path) -> Any:
 def _base(
     cfg: PretrainedConfig, dtype: torch.dtype, quantised_in: Room | None = None, new: NewTokens | None = None
 ) -> Any:
+    return prepared(read_base(cfg, dtype, quantised_in)[0], cfg, new)
+
+
+def read_base(
+    cfg: PretrainedConfig, dtype: torch.dtype, quantised_in: Room | None = None, **options: Any
+) -> tuple[Any, dict[str, Any]]:
+    """Return the model as transformers loads it with these options, and its report on the tensors."""
     folder, transformers = hub.folder_of(cfg), require("transformers")
-    settings, options = config_of(folder), {}
     if quantised_in is not None:
         require("bitsandbytes")
         options["device_map"] = {"": quantised_in.device}  # it is quantised on its way there
@@ -160,9 +181,10 @@ def _base(
         known |= {name: stored[name] for name in SAMPLING_KEYS if name in stored and stored.get("do_sample")}
         options["generation_config"] = transformers.GenerationConfig(**known)
     transformers.logging.disable_progress_bar()
-    net = transformers.AutoModelForCausalLM.from_pretrained(
+    net, report = transformers.AutoModelForCausalLM.from_pretrained(
         folder,
-        config=_config(folder),
+        config=_config(folder, getattr(cfg, "own_head", False)),
+        output_loading_info=True,
         dtype=dtype,
         use_safetensors=True,
         trust_remote_code=False,
@@ -173,13 +195,21 @@ def _base(
         # With such a CPU, bitsandbytes 0.51 repacks a layer at its first evaluation, for inference only.
         if hasattr(module, "support_avx512bf16_for_cpu"):
             module.support_avx512bf16_for_cpu = False
+    return net, report
+
+
+def prepared(net: Any, cfg: PretrainedConfig, new: NewTokens | None) -> Any:
+    """Give a base its new tokens, and freeze what text never reaches."""
     net.new_tokens = new
     if new is not None:
         _new_tokens.add(net, new)
-    if "text_config" in settings:  # text never reaches the parts that see or hear
+    if "text_config" in config_of(hub.folder_of(cfg)):  # it has parts that see or hear
         used = {*net.get_decoder().parameters(), *net.get_output_embeddings().parameters()}
         for parameter in set(net.parameters()) - used:
             parameter.requires_grad_(False)
+    table, head = _token_rows.tables(net)
+    if head is not None and head.weight is not table.weight:  # a config may call it tied all the same
+        net.config.tie_word_embeddings = net.config.get_text_config().tie_word_embeddings = False
     net.name_or_path = net.config.name_or_path = cfg.model
     return net
 
@@ -226,7 +256,8 @@ def hidden_states(net: Any, tokens: Tensor, **options: Tensor) -> Tensor:
     return states
 
 
-def _with_adapters(net: Any, cfg: PretrainedConfig, rank: int) -> Any:
+def with_adapters(net: Any, cfg: PretrainedConfig, rank: int) -> Any:
+    """Freeze a prepared base, add adapters, and let it learn its new tokens and marks."""
     peft = require("peft")
     lora = peft.LoraConfig(r=rank, lora_alpha=2 * rank, target_modules="all-linear", task_type="CAUSAL_LM")
     if hasattr(net.config, "text_config"):
@@ -234,8 +265,9 @@ def _with_adapters(net: Any, cfg: PretrainedConfig, rank: int) -> Any:
         lora.exclude_modules = rf"(?!{re.escape(decoder)}\.).*"
     with warnings.catch_warnings(action="ignore"):  # peft warns when it adjusts to GPT-2's layers
         adapted = peft.get_peft_model(net, lora, revision=cfg.revision or None)
-    if net.new_tokens is not None:
-        _new_tokens.train_beside_adapters(net, net.new_tokens)
+    new = range(net.new_tokens.first, net.new_tokens.ids.stop) if net.new_tokens else ()
+    if ids := [*new, *getattr(cfg, "mark_ids", ())]:
+        _token_rows.train_beside_adapters(net, ids)
     return adapted
 
 
@@ -277,21 +309,24 @@ def export(net: Any, cfg: PretrainedConfig, form: str, folder: Path) -> None:
         if not cfg.revision:  # the base model is not on the hub, so point peft to the local copy
             net.active_peft_config.base_model_name_or_path = str(hub.folder_of(cfg))
         net.save_pretrained(folder, save_embedding_layers=False)
+        _token_rows.add_to_adapters(net, folder)
         return
     whole = _merged(net, cfg) if has_adapters else net
     if form == export_files.STATE_DICT:
         export_files.write_weights(whole.state_dict(), folder)
     else:
         whole.save_pretrained(folder)
+        _older_readers.add_settings(folder, config_of(hub.folder_of(cfg)))
 
 
 def _merged(net: Any, cfg: PretrainedConfig) -> Any:
     """Add the adapters to the original weights, whatever form those had in this member's training."""
-    dtype = _stored_dtype(cfg) if cfg.base_bytes > F32_BYTES_MAX else torch.float32
-    if getattr(net, "is_loaded_in_4bit", False) or net.dtype != dtype:
+    dtype = stored_dtype(cfg) if cfg.base_bytes > F32_BYTES_MAX else torch.float32
+    if getattr(net, "is_loaded_in_4bit", False) or net.dtype not in (dtype, torch.float32):  # it was rounded
         adapters = {name: one.detach() for name, one in net.named_parameters() if one.requires_grad}
-        net = _with_adapters(_base(cfg, dtype, new=net.new_tokens), cfg, net.active_peft_config.r)
+        net = with_adapters(_base(cfg, dtype, new=net.new_tokens), cfg, net.active_peft_config.r)
         net.load_state_dict(adapters, strict=False)
-    if net.new_tokens is not None:
-        _new_tokens.merge(net)
-    return net.merge_and_unload()
+    _token_rows.merge(net)
+    is_wider = net.dtype != dtype
+    whole = net.merge_and_unload()
+    return whole.to(dtype) if is_wider else whole

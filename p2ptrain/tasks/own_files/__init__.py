@@ -103,7 +103,7 @@ class PretrainedConfig(OwnFilesConfig):
 
     model: a Hugging Face repository or a folder.
     revision: the repository's revision; the manifest pins the commit.
-    base, base_bytes, licence: derived from the model's files when the swarm is created.
+    base, base_bytes, licence, licence_link: derived from the model's files when the swarm is created.
     """
 
     model: str = ""
@@ -111,6 +111,7 @@ class PretrainedConfig(OwnFilesConfig):
     base: str = ""
     base_bytes: int = 0
     licence: str = ""
+    licence_link: str = added_setting("")
 
     @property
     def evaluated_at_once(self) -> int:

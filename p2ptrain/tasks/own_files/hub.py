@@ -1,13 +1,14 @@
 """Shares a pretrained model from Hugging Face or a local folder as swarm files.
 
 The founder pins each file by its digest. Members download it from the hub, or failing that from each other.
-Only JSON, safetensors and a chat template are read.
+Only JSON, safetensors, a chat template and the licence are read.
 """
 
 import json
 import os
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +18,7 @@ from p2ptrain import _full_disk, _proxies
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.tasks.loaders import files
 from p2ptrain.tasks.loaders.download import OFFLINE
-from p2ptrain.tasks.own_files import PretrainedConfig, notify
+from p2ptrain.tasks.own_files import PretrainedConfig, _licence, notify
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data.folders import parse_path
 
@@ -30,11 +31,15 @@ LATER = (GENERATION, "special_tokens_map.json", "chat_template.json")
 
 REPOSITORY = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?")
 CARD = "README.md"
-LICENCE = re.compile(r"^license:\s*(?:- *)?['\"]?([\w.+-]{1,60})", re.M)
+LICENCE = _licence.LICENCE
 
 
-def pin(cfg: PretrainedConfig, check: Callable[[dict[str, Any]], None] | None = None) -> dict[str, Any]:
+def pin(
+    cfg: PretrainedConfig, check: Callable[[dict[str, Any]], None] | None = None, *, with_weights: bool = True
+) -> dict[str, Any]:
     """Fetch the configured model, and return the settings that pin it. `check` sees its config first.
+
+    Without its weights, it can only be planned for.
 
     Raises:
         ConfigError: the model is unavailable or has no safetensors.
@@ -45,29 +50,68 @@ def pin(cfg: PretrainedConfig, check: Callable[[dict[str, Any]], None] | None = 
     others = (*OTHERS, *LATER * (not cfg.has_first_reader))
     if check and not is_local:  # before gigabytes are downloaded
         check(read_json(_snapshot(repository, cfg.revision, ["config.json"]) / "config.json"))
-    wanted = [*others, CARD, "model.safetensors", "model*-*-of-*.safetensors"]
+    has_terms = getattr(cfg, "has_fourth_reader", False)  # an older reader is named to admit older members
+    weights = ["model.safetensors", "model*-*-of-*.safetensors"] * with_weights
+    wanted = [*others, CARD, *_licence.PATTERNS * has_terms, *weights]
     folder = local if is_local else _snapshot(repository, cfg.revision, wanted)
     names = sorted(one.name for one in folder.iterdir() if one.name in others or WEIGHTS.fullmatch(one.name))
-    if "config.json" not in names or not any(map(WEIGHTS.fullmatch, names)):
+    if "config.json" not in names or ((with_weights or is_local) and not any(map(WEIGHTS.fullmatch, names))):
         raise ConfigError(
             f"the model {cfg.model} lacks config.json or model.safetensors",
             "only safetensors are supported: save the model with `save_pretrained` and use that folder",
         )
+    if not with_weights:
+        names = [name for name in names if name != INDEX and not WEIGHTS.fullmatch(name)]
+    stated = _licence.stated_in(folder / CARD)
+    if has_terms:
+        names += [one.name for one in _licence.files_in(folder)]
+    else:
+        stated.pop("licence_link", None)
     index = {}
     for name in names:
         pieces = swarm_files.pieces_of(folder / name)
         index[name] = store.put(pieces) if is_local else swarm_files.reference_of(pieces)
         if not is_local:  # files in the hub's cache never change, unlike the user's
             swarm_files.link(folder / name, store.path(index[name]))
-    card = folder / CARD
-    stated = LICENCE.search(card.read_text("utf-8", "replace")) if card.is_file() else None
     return {
         "model": local.resolve().name if is_local else repository,
         "revision": "" if is_local else folder.name,
         "base": store.put_json(index),
         "base_bytes": sum(swarm_files.parse(one)[1] for one in index.values()),
-        "licence": stated[1] if stated else "not stated",
+        **stated,
     }
+
+
+def has_weights(cfg: PretrainedConfig) -> bool:
+    return any(folder_of(cfg).glob("*.safetensors"))
+
+
+def weights_bytes(cfg: PretrainedConfig) -> int:
+    """Return the size of a model's weights without downloading them, or 0 if the hub does not tell."""
+    from huggingface_hub import get_hf_file_metadata, hf_hub_url
+
+    folder = config_folder(cfg)
+    if stated := read_json(folder / INDEX).get("metadata", {}).get("total_size"):
+        return int(stated)
+    if size := sum(one.stat().st_size for one in folder.iterdir() if WEIGHTS.fullmatch(one.name)):
+        return size
+    if not os.environ.get(OFFLINE):
+        with suppress(Exception):  # huggingface_hub lets its HTTP client's errors through
+            address = hf_hub_url(cfg.model, "model.safetensors", revision=folder.name)
+            return get_hf_file_metadata(address).size or 0
+    return 0
+
+
+def licence_files(cfg: PretrainedConfig) -> list[Path]:
+    """Return the terms of a pinned model. If its swarm has pinned none, the hub is asked."""
+    found = _licence.files_in(folder_of(cfg))
+    if found or not cfg.revision:
+        return found
+    try:
+        return _licence.files_in(_snapshot(cfg.model, cfg.revision, ["config.json", *_licence.PATTERNS]))
+    except ConfigError:
+        notify(f"the hub cannot be asked whether {cfg.model} has a licence file; look before you publish")
+        return []
 
 
 def config_folder(cfg: PretrainedConfig) -> Path:
@@ -87,7 +131,10 @@ def folder_of(cfg: PretrainedConfig) -> Path:
     """
     store = swarm_files.current()
     index = store.get_json(cfg.base, "the list of the model's files", dict[str, str])
-    is_known = all(name in (*OTHERS, *LATER) or WEIGHTS.fullmatch(name) for name in index)
+    is_known = all(
+        name in (*OTHERS, *LATER) or WEIGHTS.fullmatch(name) or _licence.FILES.fullmatch(name)
+        for name in index
+    )
     if not is_known or sum(swarm_files.parse(one)[1] for one in index.values()) != cfg.base_bytes:
         raise ManifestError("the model's files do not match the swarm's manifest")
     folder, asks_hub = store.folder / f"model-{swarm_files.parse(cfg.base)[0][:16]}", bool(cfg.revision)
@@ -118,7 +165,7 @@ def _snapshot(repository: str, revision: str, wanted: list[str]) -> Path:
 
     if not REPOSITORY.fullmatch(repository):
         raise ConfigError(f"there is no folder {repository}", "give a model folder or a repository name")
-    if len(wanted) > 2:
+    if "model.safetensors" in wanted:
         notify(f"downloading {repository} from Hugging Face")
     _proxies.prepare()
     try:
@@ -131,7 +178,9 @@ def _snapshot(repository: str, revision: str, wanted: list[str]) -> Path:
             raise _full_disk.DiskFullError(Path(constants.HF_HUB_CACHE), "HF_HOME") from error
         if type(error).__name__ == "IncompleteSnapshotError" and CARD in wanted:  # transformers caches none
             notify(f"the hub is offline, so the licence of {repository} may be unknown")
-            return _snapshot(repository, revision, [name for name in wanted if name != CARD])
+            return _snapshot(
+                repository, revision, [name for name in wanted if name not in (CARD, *_licence.PATTERNS)]
+            )
         why, hint = explain(error, repository)
         raise ConfigError(
             f"the model {repository} cannot be fetched from Hugging Face: {why}",

@@ -18,7 +18,7 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.inputs import Evaluated
 from p2ptrain.protocol.limits import MIB
 from p2ptrain.protocol.types import clean
-from p2ptrain.trainer import export_files
+from p2ptrain.trainer import _older_readers, export_files
 from p2ptrain.trainer.libraries import require
 from p2ptrain.trainer.loop import UserLoop, fingerprint_of, logger
 from p2ptrain.trainer.process.messages import Setup
@@ -186,8 +186,10 @@ class LoopResult:
         if form != export_files.STATE_DICT:
             left_out = shutil.ignore_patterns("adapter_*") if form != own else None
             shutil.copytree(self._folder / CONFIGS, folder, ignore=left_out, dirs_exist_ok=True)
+            _older_readers.add_settings(folder)
         if form not in self.layout.names:
             self.rebuild()[0].merge_and_unload().save_pretrained(folder)
+            _older_readers.add_settings(folder)
             return ""
         tensors, names = self._tensors(), self.layout.names[form]
         found = {key: tensors[name] for key, name in names.items() if name in tensors}

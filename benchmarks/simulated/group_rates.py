@@ -1,0 +1,43 @@
+"""Does a learning rate that suits one computer suit a group that trains adapters under `diloco`?
+
+    python -m benchmarks.simulated.group_rates english.txt other.txt --members 1,12 --rates 0.002,0.01
+
+The base is the scale model, trained on the first text. It is continued on the second, with new tokens.
+"""
+
+from pathlib import Path
+
+from p2ptrain.cli.context import use_data
+from p2ptrain.cli.simulated import swarm_of
+from p2ptrain.planning.costs import UPLINK
+from p2ptrain.protocol.effects import Train
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.sim import scale_speedup
+from p2ptrain.sim.faults import Faults
+from p2ptrain.sim.scenario import Scenario
+from p2ptrain.sim.torch_learner import TorchLearner
+from p2ptrain.tasks import text
+
+BASE_STEPS = 1500
+TASK = {"data": "same", "lora": 4, "new_tokens": 256, "context": 32, "batch_size": 2, "lr_final": 0.02}
+ROUNDS = {"fragments": 1, "interval": 8, "scale_batch": False}
+
+
+def save_base(english: Path, folder: Path) -> None:
+    use_data(str(english))
+    settings = text.task.completed({"size": "140k", "edition": 2, "reader": 4, "batch_size": 8})
+    learner = TorchLearner(Manifest(name="base", task="text", task_config=settings, steps=BASE_STEPS), 0)
+    learner.perform(Train(BASE_STEPS))
+    text.export(learner._engine._trainer.net, text.task.configure(settings), "transformers", folder)
+
+
+def loss_of(manifest: Manifest, members: int) -> float:
+    if members == 1:
+        learner = TorchLearner(manifest, 0)
+        learner.perform(Train(manifest.steps, members=1))
+        return learner.score()[0]
+    faults = Faults(upload=UPLINK, latency_s=0.025)
+    scenario = Scenario(
+        manifest=manifest, peers=1, for_s=0, step_s=6, checks=False, like=10**7, budget=0, faults=faults
+    )
+    return scale_speedup.run(swarm_of(scenario, members), manifest.seed).loss

@@ -1,0 +1,36 @@
+"""Says before a run whether Ollama will be able to run its result. Needs no weights."""
+
+import shutil
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.tasks._data import vocabulary
+from p2ptrain.tasks._data.config import Config
+from p2ptrain.tasks.gguf_export import modelfile
+from p2ptrain.tasks.gguf_export.architectures import Architecture
+from p2ptrain.tasks.gguf_export.vocabulary import Vocabulary
+from p2ptrain.tasks.models import pretrained
+from p2ptrain.tasks.own_files import hub
+from p2ptrain.trainer.export_files import write_json
+
+YES = "runs in Ollama, llama.cpp and transformers"
+NEWER = "runs in Ollama 0.30 or newer, llama.cpp and transformers"
+NO = "runs in transformers, but not in Ollama"
+
+
+def of(cfg: Config) -> str:
+    """Convert a model's description as `export` would, and return one of the phrases above."""
+    if not cfg.model:
+        return NEWER if cfg.has_third_reader or cfg.has_quick_muon else YES
+    net = pretrained.skeleton(hub.folder_of(cfg))
+    try:
+        architecture = Architecture(net.config.to_dict())
+        list(architecture.weights(iter(net.state_dict().items())))
+        with TemporaryDirectory() as folder:
+            shutil.copyfile(vocabulary.tokenizer_file(cfg), Path(folder, "tokenizer.json"))
+            write_json(vocabulary.settings(cfg), Path(folder, "tokenizer_config.json"))
+            needs_newer = modelfile.version_note(architecture.name, Vocabulary(Path(folder), []))
+    except ConfigError as error:
+        return f"{NO}: {error.message}"
+    return NEWER if needs_newer else YES

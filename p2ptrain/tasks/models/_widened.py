@@ -1,0 +1,48 @@
+"""Lets a CPU without fast 16-bit products compute in float32 from frozen weights that stay in 16 bits.
+
+The results are those of a float32 copy, in half the memory. Each product converts its matrix anew.
+"""
+
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.functional import linear
+
+ROWS_AT_ONCE = 256
+"""So many converted rows are still in the processor's cache when they are multiplied."""
+
+
+class _Product(torch.autograd.Function):
+    """Autograd's own product would keep the converted matrix for the backward pass."""
+
+    @staticmethod
+    def forward(ctx: Any, inputs: Tensor, weight: Tensor) -> Tensor:
+        ctx.save_for_backward(weight)
+        return torch.cat([linear(inputs, rows.to(inputs.dtype)) for rows in weight.split(ROWS_AT_ONCE)], -1)
+
+    @staticmethod
+    def backward(ctx: Any, *slopes: Tensor) -> tuple[Tensor, None]:
+        (weight,) = ctx.saved_tensors
+        flat = slopes[0].flatten(0, -2)
+        total = flat.new_zeros(len(flat), weight.shape[1])
+        for part, rows in zip(flat.split(ROWS_AT_ONCE, 1), weight.split(ROWS_AT_ONCE), strict=True):
+            total.addmm_(part, rows.to(flat.dtype))
+        return total.view(*slopes[0].shape[:-1], -1), None
+
+
+class WidenedLinear(nn.Linear):
+    def forward(self, input: Tensor) -> Tensor:
+        product: Tensor = _Product.apply(input, self.weight)  # type: ignore[no-untyped-call]
+        return product if self.bias is None else product + self.bias
+
+
+def widen(net: Any) -> None:
+    """Convert a base to float32, except for the matrices of its linear layers before the output layer."""
+    narrow = set()
+    for layer in net.modules():
+        if type(layer) is nn.Linear and layer is not net.get_output_embeddings():
+            layer.__class__ = WidenedLinear
+            narrow.add(layer.weight)
+    for parameter in set(net.parameters()) - narrow:
+        parameter.data = parameter.data.float()
