@@ -239,6 +239,7 @@ def _planned(
 ) -> Manifest:
     """Plan the stage as a swarm is planned. Its files go into the folder `new`."""
     from p2ptrain.cli import own_data
+    from p2ptrain.planning import _momentum
     from p2ptrain.trainer import swarm_files
 
     before = folder.manifest()
@@ -251,9 +252,12 @@ def _planned(
             before, task_config=settings, seed=secrets.randbits(32), plan=None, rounds=2, **goal
         )
         group = _same_group(before) | _group.given(options)
-        return own_data.planned(
+        manifest = own_data.planned(
             manifest, settings_or_defaults(home), tokens, UPLINK, has_strategy=True, group=group, here=here
         )
+        # The last stage's limit was for its own learning rate.
+        rule = {name: one for name, one in before.strategy_config.items() if name != _momentum.SETTING}
+        return own_data.with_safe_momentum(replace(manifest, strategy_config=rule))
     finally:
         swarm_files.use("")
 

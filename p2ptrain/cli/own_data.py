@@ -198,7 +198,7 @@ def create_swarm(
         swarm_files.use(files := Path(staging, "files"))
         try:
             derive = _with_pipeline_settings if manifest.strategy == "pipeline" else _with_derived_settings
-            manifest = with_steps(derive(manifest, own, plan), epochs)
+            manifest = with_safe_momentum(with_steps(derive(manifest, own, plan), epochs))
         finally:
             swarm_files.use("")
         node_setup(manifest, identity.peer)
@@ -209,6 +209,15 @@ def create_swarm(
         folder.save_own_data(own)
         _data_stamp.save(folder)
     return folder
+
+
+def with_safe_momentum(manifest: Manifest) -> Manifest:
+    """Guard a completed manifest against a high learning rate; see `planning/_momentum.py`."""
+    if not (manifest.has_history and manifest.task == "text" and manifest.task_config.get("model")):
+        return manifest
+    from p2ptrain.planning import _momentum
+
+    return _momentum.limited(manifest)
 
 
 def _reading_ahead(manifest: Manifest, own: OwnData) -> AbstractContextManager[None]:

@@ -139,7 +139,11 @@ def format_status(status: Status, now: float | None = None) -> str:
             ("contributed", _contribution(status)),
             ("saved", f"step {node.saved_step}"),
         ]
-    lines[1:1] = [("now", _account.activity(status)), ("download", _history.download(status))]
+    lines[1:1] = [
+        ("now", _account.activity(status)),
+        ("race", node.race),
+        ("download", _history.download(status)),
+    ]
     if lost := _history.lost(status):
         lines.append(("lost", f"{lost} that were in this computer's weights are not in the model"))
     if node.test_accuracy is not None or node.test_loss is not None:

@@ -98,6 +98,8 @@ def warnings(status: Status) -> list[Notice]:
 
 def _remedy(warning: str, *, is_founder: bool) -> Remedy:
     """Return the way to do what a warning names. The doctor explains all the others."""
+    if "`--set " in warning:  # it takes a new swarm
+        return ""
     if "`p2ptrain swarm snapshots`" in warning:
         return "restore" if is_founder else ""
     return "settings" if re.search(r"`(limits|when|training)\.", warning) else "doctor"

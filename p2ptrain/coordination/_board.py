@@ -1,4 +1,4 @@
-"""What a node and its history tell each other. It outlives the trainer, and so the strategy."""
+"""What a node and its strategy tell each other. It outlives the trainer, and so the strategy."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -27,7 +27,7 @@ class Transfer(Struct, frozen=True):
 
 @dataclass
 class Board:
-    """The node writes the first three fields, and the history the others.
+    """The node writes the first three fields, and the strategy the others.
 
     is_leaving: the user has asked for a stop or a pause.
     owes: the member should stay for now, because work that only it has is on its way to another.
@@ -44,6 +44,7 @@ class Board:
     awaits_turn: the member takes no steps until members with other data have.
     is_apart: its steps are kept out of the rounds.
     delivered_at, reached_server: when a round last counted its work, and whether a server has that round.
+    race: how the race for the learning rate stands, or what it chose; usually empty.
     """
 
     brief: Briefed = field(default_factory=Briefed)
@@ -68,6 +69,7 @@ class Board:
     is_apart: bool = False
     delivered_at: Seconds | None = None
     reached_server: bool = False
+    race: str = ""
 
 
 class ModelCount(StepCount):

@@ -21,6 +21,7 @@ from p2ptrain.protocol.effects import (
     Train,
 )
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published, Staged, Trained, TrainerReady
+from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import Offer, Report
 from p2ptrain.protocol.types import OWN, Ref, Seconds
 from p2ptrain.protocol.types import SNAPSHOT as SNAPSHOT
@@ -41,6 +42,11 @@ LR_SCALE_MIN = 1 / 64
 
 _STATISTICS_STEPS = 100
 """A new model's batch norm follows its batches for so long, even if members' data differ."""
+
+
+def steps_in_proportion(manifest: Manifest) -> bool:
+    """Return whether members that have partners set `Train.is_proportional`."""
+    return manifest.task == "table" and manifest.learns_from_all and not manifest.task_config.get("lr")
 
 
 class BestCheckpoint:
@@ -101,8 +107,11 @@ class Progress:
 
     step, samples: this node's totals.
     loss: the last validation loss of the local weights; inf before the first evaluation.
+    training_loss: the mean of the last steps; NaN before the first.
     accuracy: evaluated with the loss; None if the task has none.
     lr_scale: multiplies the task's learning rate.
+    chosen_scale: what that was before any divergence.
+    discarded: the first steps, which went into a race and not into the weights.
     keep: the best local weights.
     """
 
@@ -110,9 +119,10 @@ class Progress:
         self.step = self.samples = 0
         self.loss = math.inf
         self.accuracy: float | None = None
-        self.lr_scale = 1.0
+        self.lr_scale = self.chosen_scale = 1.0
+        self.discarded = 0
         self.keep = BestCheckpoint()
-        self._training_loss = math.nan
+        self.training_loss = math.nan
         self._began: Seconds = 0.0
         self._reported: Seconds | None = None
         self._measuring_s: Seconds = 0.0
@@ -122,7 +132,7 @@ class Progress:
         """Record the trainer's position."""
         self.step, self.samples = event.step, event.samples
         if isinstance(event, Trained):
-            self._training_loss = event.loss
+            self.training_loss = event.loss
 
     def has_diverged(self, ctx: Context) -> bool:
         """Return whether a language model is ruined though its loss is finite, and not merely overfitted."""
@@ -130,14 +140,18 @@ class Progress:
         # Others' data can raise this member's loss by any amount.
         if best is None or ctx.manifest.task != "text" or ctx.scores.others:
             return False
-        return is_ruined(self.loss, best.loss) and is_ruined(self._training_loss, best.loss)
+        return is_ruined(self.loss, best.loss) and is_ruined(self.training_loss, best.loss)
 
     @property
     def setbacks_note(self) -> str:
         """What to add to the reason for finishing."""
         if not math.isfinite(self.loss) and self.keep.offer is not None:
             return "; it diverged at the end, so `export` takes the best weights"
-        return "; it diverged on the way, and was rolled back to good weights" if self.lr_scale < 1 else ""
+        return (
+            "; it diverged on the way, and was rolled back to good weights"
+            if self.lr_scale < self.chosen_scale
+            else ""
+        )
 
     def is_due(self, now: Seconds, every_s: Seconds, share: float = MEASURING_SHARE) -> bool:
         """Return whether to evaluate again: every `every_s`, as long as that takes under `share` of the time.
@@ -226,9 +240,17 @@ class Progress:
             return []
         return [SendReport(Report(self.step, self.samples, self.loss, self.accuracy, self.keep.offer))]
 
+    def choose_scale(self, scale: float) -> list[Effect]:
+        """Change the learning rate, and keep any halvings after divergence."""
+        if scale == self.chosen_scale:
+            return []
+        self.lr_scale = scale * (self.lr_scale / self.chosen_scale)
+        self.chosen_scale = scale
+        return [Adopt("rate", OWN, lr_scale=self.lr_scale)]
+
     def diverge(self) -> Note:
         """Halve the learning rate after divergence, and return the event to log."""
-        self.lr_scale = max(LR_SCALE_MIN, 0.5 * self.lr_scale)
+        self.lr_scale = max(LR_SCALE_MIN * self.chosen_scale, 0.5 * self.lr_scale)
         return Note("diverged", {"step": self.step, "lr_scale": self.lr_scale})
 
     def recover(self, ctx: Context, seed: int | None = None, *, is_good: bool = True) -> list[Effect]:
@@ -268,13 +290,13 @@ class Progress:
     def train_together(self, ctx: Context, steps: int, *, scales: bool = True) -> Train:
         """Like `train`, with the gain that averaging with peers allows."""
         gain, apart = ctx.pacing.gain_in(ctx, scales=scales), round(ctx.pacing.gauges.steps_apart or 0)
-        is_usual_table = ctx.manifest.task == "table" and not ctx.manifest.task_config.get("lr")
         return msgspec.structs.replace(
             self.train(ctx, steps),
             gain=gain,
             apart=apart,
             freezes_statistics=self._freezes_statistics(ctx),
-            is_proportional=is_usual_table and bool(ctx.scores.others),
+            is_proportional=steps_in_proportion(ctx.manifest) and bool(ctx.scores.others),
+            discarded=self.discarded,
         )
 
     def _freezes_statistics(self, ctx: Context) -> bool:
@@ -286,4 +308,5 @@ class Progress:
             return False
         settings = ctx.manifest.task_config
         is_trained = bool(settings.get("model") or settings.get("start"))
-        return is_trained or max(self.step, *map(ctx.step_of, ctx.scores.others)) >= _STATISTICS_STEPS
+        furthest = max(self.step, *map(ctx.step_of, ctx.scores.others))
+        return is_trained or furthest - self.discarded >= _STATISTICS_STEPS

@@ -144,7 +144,7 @@ class Daemon:
             if self._manifest.has_history:
                 self._driver.feed(inputs.Recalled(_snapshots.stored(self._folder)))
             self._driver.feed(inputs.Started(self._network.known(), self._folder.held_blobs()))
-            if self._manifest.has_history:
+            if self._manifest.has_history or self._manifest.has_race:
                 self._briefing.update()
                 self._background.start(self._briefing.run())
             if self._mode is StartMode.PAUSED:

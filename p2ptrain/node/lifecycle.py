@@ -155,6 +155,7 @@ class NodeView(Struct, frozen=True):
     last_move: the last jump to other weights, such as "restarted at step 350"; empty if there was none.
     has_own_data: whether each member brings its data, so that all those figures are of this one's.
     overall: the common model's score on all members' held-out data, if that differs.
+    race: how the race for the learning rate stands, or what it chose; empty without one.
     """
 
     state: str
@@ -188,3 +189,4 @@ class NodeView(Struct, frozen=True):
     last_move: str = ""
     has_own_data: bool = False
     overall: Overall | None = None
+    race: str = ""

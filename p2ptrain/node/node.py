@@ -136,6 +136,7 @@ class Node(StrategyRunner):
             last_move=_describe(self._last_move),
             overall=self.context.scores.overall(now),
             has_own_data=self._setup.manifest.has_own_data,
+            race=self.context.board.race,
         )
 
     @property
@@ -147,7 +148,8 @@ class Node(StrategyRunner):
     def warnings(self) -> tuple[str, ...]:
         """Describe what keeps this node and the others from training one model."""
         late = late_warning(self.context, self._position[0])
-        return (*self._exchange_warnings(), *filter(None, [late]))
+        rate = () if self._setup.manifest.has_history else self.context.board.warnings
+        return (*rate, *self._exchange_warnings(), *filter(None, [late]))
 
     def _exchange_warnings(self) -> tuple[str, ...]:
         context = self.context

@@ -45,13 +45,18 @@ def settings(cfg: Config, member_tokens: float) -> Settings:
     step_tokens = min(2 ** round(log2(max(1.0, member_tokens)) / 2), STEP_TOKENS_MAX)
     batch = max(cfg.accumulate, step_tokens // cfg.context)
     warm_up = round(WARM_UP_SHARE * member_tokens / (batch * cfg.context))
-    rate = _rates.for_adapters(cfg.lora) if cfg.lora else RATE_PER_WEIGHT * _weight_size(cfg)
     return {
         "batch_size": batch,
         "warmup": min(max(cfg.warmup, warm_up), WARM_UP_MAX),
-        "lr": float(f"{rate:.2g}"),
+        "lr": rate(cfg),
         "lr_final": LAST_RATE,
     }
+
+
+def rate(cfg: Config) -> float:
+    if cfg.lora:
+        return _rates.for_adapters(cfg.lora)
+    return float(f"{RATE_PER_WEIGHT * _weight_size(cfg):.2g}")
 
 
 def _weight_size(cfg: Config) -> float:

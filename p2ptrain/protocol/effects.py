@@ -176,6 +176,7 @@ class Train(Effect, frozen=True, omit_defaults=True):
     skip: the position in the member's order of examples, less the examples that it has trained on.
     freezes_statistics: batch norm uses its running statistics, and leaves them as they are.
     is_proportional: Adam's steps grow with the gradient. See `take_proportional_step`.
+    discarded: the first steps, whose weights were given up. The schedule and its warm-up begin after them.
     """
 
     steps: int
@@ -190,6 +191,7 @@ class Train(Effect, frozen=True, omit_defaults=True):
     skip: int = 0
     freezes_statistics: bool = False
     is_proportional: bool = False
+    discarded: int = 0
 
 
 class Halt(Effect, frozen=True):

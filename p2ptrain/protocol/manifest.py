@@ -144,6 +144,11 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         return self.strategy == "diloco" and self.rounds == 2
 
     @property
+    def has_race(self) -> bool:
+        """Whether the run opens with a search for the learning rate; see `strategies/gossip/_race`."""
+        return self.strategy == "gossip" and bool(self.strategy_config.get("race"))
+
+    @property
     def step_tokens(self) -> int:
         """Tokens in one member's step; 0 unless the task is `text` and its settings say so."""
         return self.example_tokens and self.example_tokens * int(self.task_config["batch_size"] or 0)
@@ -270,6 +275,10 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         if self.tokens and not (self.step_tokens and self.strategy in ("gossip", "diloco")):
             raise ManifestError(
                 "`tokens` needs the task `text` and the strategy `gossip` or `diloco`", "use `steps`"
+            )
+        if self.is_attached and self.has_race:
+            raise ManifestError(
+                "a script sets its own schedule, which a race would use up", "leave out `race`"
             )
         if self.shares_data and (self.parts > 1 or self.pool):
             raise ManifestError(

@@ -1,14 +1,18 @@
 """What a plan recommends beside itself, and a swarm that follows such advice."""
 
+import weakref
+
 import pytest
 
 from p2ptrain.planning import _bases
+from p2ptrain.strategies.diloco import Config
+from p2ptrain.tasks.models import pretrained
 from tests.cli.test_stages import finishes
 from tests.own_files import own_cache, records, write_parquet, write_story  # noqa: F401
 from tests.stand_in_hub import running_hub  # noqa: F401
 from tests.systems import shell_words
+from tests.tasks.bases import TERMS, georgian, save_base, write_chats, write_georgian
 from tests.tasks.language_models import save_model
-from tests.tasks.test_continuing import georgian
 from tests.tasks.test_hub_data import small_shards  # noqa: F401
 
 pytestmark = pytest.mark.filterwarnings("ignore")
@@ -18,6 +22,13 @@ def test_a_text_that_cannot_fill_the_hours_gets_a_base_with_its_licence(home, tm
     words = "advise", "text", "--data", write_story(tmp_path / "a.txt"), "--share-data", "--people=12"
     printed = home.call(*words).out
     assert all(one in printed for one in ("Qwen/Qwen3-1.7B-Base", "Apache-2.0", "lora=64", "of 672 h"))
+    assert printed.count("p2ptrain ") == 1
+    assert "model=Qwen/Qwen3-1.7B-Base" in printed.rpartition("next:")[2]
+    assert all(
+        one in printed for one in ("3.4 GB for the base", "6.5 GB of RAM", "runs in Ollama", "are rough")
+    )
+    assert "one computer is enough" in printed
+    assert "one computer is enough" not in home.call(*words[:4], "--people=12").out  # each brings a text
     assert home.call(*words, "--set=size=1m", "--json").json["base"] is None
 
 
@@ -41,6 +52,78 @@ def test_the_recommended_command_trains_and_each_source_gets_a_score(home, tmp_p
     own, general = scores["sources"]
     assert general["source"] == "HuggingFaceFW/fineweb-edu"
     assert own["bits_per_byte"] < scores["bits_per_byte"] < general["bits_per_byte"]
+
+
+def test_advice_counts_with_the_tokeniser_of_the_base_and_loads_no_weights(home, tmp_path, monkeypatch):
+    base = save_base(tmp_path / "base")
+    monkeypatch.setattr(_bases, "BASES", [_bases.BASES[-1]._replace(name=base)])
+    file = write_georgian(tmp_path / "a.txt")
+    file.write_text(file.read_text("utf-8").replace("1987", "किताब"), "utf-8")  # only the base splits this
+    words = "text", "--data", file, "--people=2"
+    with monkeypatch.context() as patch:
+        patch.delattr(pretrained, "read_base")
+        advice = home.call("advise", *words, "--json").json
+        named = home.call("advise", *words, f"--set=model={base}", "--set=lora=64", "--json").json["plan"]
+    assert home.call(*shell_words(advice["next"])[1:], "--set=context=32").code == 0
+    made = home.folder.manifest()
+    assert advice["base"]["plan"]["token_bytes"] == made.plan.token_bytes != advice["plan"]["token_bytes"]
+    assert (named["parameters"], named["base_bytes"]) == (
+        made.plan.parameters,
+        made.task_config["base_bytes"],
+    )
+
+
+@pytest.mark.parametrize(("rate", "momentum"), [(0.0002, 0.66), (0.00038, 0.66), (0.001, 0.57), (0.01, 0.0)])
+def test_a_high_learning_rate_lowers_the_outer_momentum(home, tmp_path, rate, momentum):
+    model = f"--set=model={save_base(tmp_path / 'base')}", "--set=lora=64", f"--set=lr={rate}"
+    made = home.call(
+        "swarm",
+        "create",
+        "--task=text",
+        "--data",
+        write_story(tmp_path / "a.txt"),
+        *model,
+        "--strategy=diloco",
+    )
+    settings = home.folder.manifest().strategy_config
+    assert Config(**settings).outer(12, 1, 1000)[1] == pytest.approx(momentum, abs=0.005)
+    assert ("outer momentum" in made.err) == bool(settings) == (momentum < 0.66)
+
+
+@pytest.mark.usefixtures("forked_trainers")
+def test_a_chat_stage_holds_one_base_and_its_export_has_the_licence(home, tmp_path, monkeypatch):
+    model = (
+        f"--set=model={save_base(tmp_path / 'base')}",
+        "--set=lora=64",
+        "--set=lr=0.01",
+        "--set=context=16",
+    )
+    data = "--data", write_georgian(tmp_path / "a.txt"), "--share-data", "--yes"
+    assert home.call("swarm", "create", "--task=text", *data, *model, "--people=2", "--tokens=100").code == 0
+    home.start()
+    finishes(home)
+    home.call("stop")
+
+    read_base, loaded = pretrained.read_base, []
+
+    def read_alone(*given, **options):
+        assert not any(one() for one in loaded)
+        net, report = read_base(*given, **options)
+        loaded.append(weakref.ref(net))
+        return net, report
+
+    with monkeypatch.context() as patch:
+        patch.setattr(pretrained, "read_base", read_alone)
+        assert home.call("swarm", "next", "--data", write_chats(tmp_path / "b.jsonl"), "--yes").code == 0
+    stage = home.folder.manifest()
+    assert (len(loaded), stage.task_config["lr"], stage.strategy_config) == (2, 0.00038, {})
+    assert stage.task_config["marks"]
+
+    assert home.call("export", "--as=transformers", "-o", tmp_path / "out").code == 0
+    assert (tmp_path / "out" / "LICENSE").read_text() == TERMS
+    assert 'license_name: "study-only"\nlicense_link: "LICENSE"' in (
+        tmp_path / "out" / "README.md"
+    ).read_text("utf-8")
 
 
 def test_a_crowd_is_told_how_many_are_useful(home):

@@ -94,7 +94,7 @@ class Watched:
         return self.chaos.draw()
 
     def _memory(self) -> bytes:
-        strategy = self.chaos.rules.build(settings(self.chaos.rules, Manifest(name="t", task="toy")))
+        strategy = self.chaos.rules.build(self.node.setup.settings)
         return strategy.memory() if self.chaos.rng.random() < 0.5 else b""
 
     def feed(self, event: Input) -> None:
@@ -168,3 +168,9 @@ def test_no_input_breaks_a_node(strategy: str, seed: int) -> None:
     own_seed = 100 * seed + names().index(strategy)  # so that the node's own code sees other inputs each time
     Watched(strategy, own_seed, wild=False).run(INPUTS // 2)
     Watched(strategy, own_seed, wild=True).run(INPUTS // 2)
+
+
+@pytest.mark.parametrize("seed", first_of(SEEDS, 2))
+def test_no_input_breaks_a_race(seed: int) -> None:
+    for wild in (False, True):
+        Watched("gossip", seed, wild=wild, config={"race": True}).run(INPUTS // 2)

@@ -1,4 +1,4 @@
-"""Tells a node of `diloco` whom the founder trusts, what the time is, and which paths are relayed."""
+"""Tells a node whom the founder trusts, what the time is, and which paths are relayed."""
 
 import asyncio
 from collections.abc import Callable

@@ -189,6 +189,14 @@ SENTENCES: Mapping[str, tuple[str, ...]] = {
     "resumed": ("resumed",),
     "finished": ("finished: {reason}",),
     "diverged": ("training diverged at step {step}",),
+    "rate_too_high": ("{hint}",),
+    "race_tried": (
+        "heat {heat}: {lr_scale} times the given learning rate reached a loss of {loss}",
+        "heat {heat}: {lr_scale} times the given learning rate diverged",
+    ),
+    "race_led": ("heat {heat}: {peer} leads, with {lr_scale} times the given learning rate",),
+    "race_refused": ("the race goes on without {peer}: {reason}",),
+    "race_ended": ("the race chose {lr_scale} times the given learning rate at step {step} ({how})",),
     "fixed_interval": (
         "because of {settings}, exchanges come every {steps} steps, ignore the budget and do not discount "
         "stale weights",

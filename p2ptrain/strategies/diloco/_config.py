@@ -14,6 +14,11 @@ HORIZONS = 10
 """These four were measured on the scale model. See `Config.outer`."""
 
 
+def momentum_for(factor: float) -> float:
+    """Return the momentum with which the default outer step multiplies a steady update by this factor."""
+    return max(0.0, (factor - 1) / (factor + RATE_GAIN))
+
+
 class Config(Struct, frozen=True, forbid_unknown_fields=True):
     """Settings of `diloco`.
 
@@ -23,6 +28,7 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True):
     outer_rate, outer_momentum: by default they follow from the members and the interval.
     scale_lr: whether more members get a higher learning rate.
     scale_batch: whether a member's batch follows its speed, and halves in a large group.
+    momentum_max: limits the default momentum. A swarm gets it if its learning rate is unusually high.
     """
 
     fragments: Annotated[int, Meta(ge=1, le=64)] = 32
@@ -31,6 +37,7 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True):
     outer_momentum: Annotated[float, Meta(ge=0, le=0.99)] | None = None
     scale_lr: bool = True
     scale_batch: bool = True
+    momentum_max: Annotated[float, Meta(ge=0, le=1)] = 1.0
 
     def server(self) -> Server:
         """Return what a node without a trainer runs in place of the strategy."""
@@ -47,5 +54,5 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True):
         if momentum is None:
             by_noise = MOMENTUM_MAX - MOMENTUM_SLOPE / members
             by_length = 1 - HORIZONS * interval / steps
-            momentum = max(0.0, min(by_noise, by_length))
+            momentum = max(0.0, min(by_noise, by_length, self.momentum_max))
         return self.outer_rate or 1 + RATE_GAIN * momentum, momentum

@@ -12,6 +12,8 @@ and a member that is ahead waits for its partners.
 Settings add outer momentum (NoLoCo), exchanges of one fragment per turn, random partners, or one-way
 push-sum: own <- (w own + m theirs) / (w + m) and w <- w + m, where m is half of the sender's mass w.
 
+With `race`, the run opens with a search for the learning rate; see `_race/`.
+
 Sources: D-PSGD, Lian 2017; the pairing follows Ying 2021.
 """
 
@@ -50,6 +52,9 @@ from p2ptrain.protocol.messages import Message
 from p2ptrain.protocol.types import PeerId, peer_text, short
 from p2ptrain.strategies.gossip import _different_data, slow_line
 from p2ptrain.strategies.gossip._different_data import DifferentData
+from p2ptrain.strategies.gossip._race.hint import RateHint
+from p2ptrain.strategies.gossip._race.opening import Opening
+from p2ptrain.strategies.gossip._race.team import Standing
 from p2ptrain.strategies.gossip.averaging import Averaging, Staleness
 from p2ptrain.strategies.gossip.config import Config
 from p2ptrain.strategies.gossip.ending import PHASES, Ending, Phase
@@ -63,7 +68,11 @@ FAILURES_MAX = 3
 
 _POLL_S = 0.5
 
-MESSAGES: tuple[type[Message], ...] = (Swap, Answer, Busy, Give, Took, Receipt)
+MESSAGES: tuple[type[Message], ...] = (Swap, Answer, Busy, Give, Took, Receipt, Standing)
+
+
+def build(config: Config) -> "Strategy | Opening":
+    return Opening(Strategy(config)) if config.race else Strategy(config)
 
 
 class Strategy:
@@ -73,6 +82,7 @@ class Strategy:
         self._config = config
         self._phase = Phase.RUN
         self._own = Progress()
+        self._hint = RateHint()
         self._turns = PairSchedule()
         self._is_push_sum = config.mode == "push_sum"
         self._exchange = Exchange(
@@ -93,7 +103,7 @@ class Strategy:
         self._own.update(ready)
         self._ending.began = ctx.now
         self._timing = ExchangeTimer() if self._config.is_paced and manifest.formation == "static" else None
-        self._catch_up.may_join = ready.step == 0
+        self._catch_up.may_join = ready.step == self._own.discarded
         if self._config.partners == "random":
             self._turns = RandomSchedule(ctx.rng)
         elif self._is_push_sum:
@@ -113,6 +123,16 @@ class Strategy:
             self._catch_up.compares = False
             begun += self._different.on_new_weights()
         return [*begun, *self._next_round(ctx)]
+
+    def follow_race(self, steps: int, lr_scale: float) -> None:
+        """Take on a race's rate, and leave out its steps. Call this before `start`."""
+        self._own.discarded = steps
+        self._own.lr_scale = self._own.chosen_scale = lr_scale
+        self._averaging.age.offset = -steps
+
+    def change_rate(self, lr_scale: float) -> list[Effect]:
+        """Go on at the rate that further results of the race agree on."""
+        return self._own.choose_scale(lr_scale) if self._phase is Phase.RUN else []
 
     def memory(self) -> bytes:
         aside = self._exchange.meeting.mass if self._exchange.meeting else 0.0
@@ -204,7 +224,7 @@ class Strategy:
         if self._own.is_done(ctx):
             return self._begin_settling(ctx)
         effects = [] if self._scores_mixtures(ctx) else self._own.evaluate_if_due(ctx, self._config.report_s)
-        measured = self._own.step > 0 and math.isfinite(self._own.loss)
+        measured = self._own.step > self._own.discarded and math.isfinite(self._own.loss)
         # A compressed snapshot serves a newcomer too, and the full weights would crowd it off a slow uplink.
         is_compressed = self._timing is not None and ctx.manifest.codec == AUTO
         effects += [] if is_compressed else self._catch_up.fetch_furthest(ctx, self._far_ahead)
@@ -225,7 +245,7 @@ class Strategy:
                 return [*effects, SetTimer("steps", _POLL_S)]
         train = self._own.train_together(ctx, steps, scales=config.scale_lr and not config.outer)
         if self._timing is not None:
-            lag = ctx.pacing.align(ctx, self._averaging.age.at(self._own.step))
+            lag = ctx.pacing.align(ctx, self._averaging.age.at(self._own.step) + self._own.discarded)
             is_late = slow_line.is_late(ctx, self._exchange.usual_s)
             train = replace(train, round=0, ahead=train.ahead if ctx.count.goal else lag, is_late=is_late)
         return [*effects, train]
@@ -244,13 +264,16 @@ class Strategy:
         return self._own.step + AHEAD_ROUNDS * self._config.round_steps
 
     def _on_own_loss(self, ctx: Context, event: inputs.Evaluated) -> list[Effect]:
-        if not self._own.measure(event) or (self._phase is Phase.RUN and self._own.has_diverged(ctx)):
-            return [*self._recover(ctx), *self._finish()]
+        is_finite = self._own.measure(event)
+        can_race = not (self._config.race or ctx.manifest.is_attached)
+        hint = self._hint.on_loss(ctx, self._own) if can_race else []
+        if not is_finite or (self._phase is Phase.RUN and self._own.has_diverged(ctx)):
+            return [*hint, *self._recover(ctx), *self._finish()]
         if event.tag == "common":
             kept = self._own.propose_common(ctx, is_result=self._phase is Phase.DONE)
         else:
             kept = [] if ctx.scores.has_mixed else self._own.propose()
-        return kept or [*self._own.report(), *self._finish()]
+        return hint + (kept or [*self._own.report(), *self._finish()])
 
     def _finish(self) -> list[Effect]:
         how = "averaged with the others" if self._has_averaged else "trained alone"
@@ -430,7 +453,7 @@ class Strategy:
             return self._measure(ctx, exchange, meeting)
         step, examples = self._own.step, self._config.examples(ctx)
         is_first = not averaging.mixing.knows(peer_text(meeting.partner))
-        is_young = self._is_paced and self._youth.lasts(ctx, step, meeting.age)
+        is_young = self._is_paced and self._youth.lasts(ctx, step - self._own.discarded, meeting.age)
         accepted = self._verdict.accepts(ctx, meeting, event, is_young=is_young, usual_s=exchange.usual_s)
         # The final exchanges converge, so their effect says nothing, unless it keeps the models apart.
         if self._phase is Phase.RUN or (ctx.manifest.has_own_data and not accepted):

@@ -46,6 +46,7 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     alike_from: two peers count equally if one has at least this share of the other's steps or is at most
         four rounds behind; otherwise they are weighted by steps. Stale weights count far less; see
         SPEED.md. With 0 all count equally (guess).
+    race: begin with a short race between learning rates, from a hundredth to fifty times the task's.
     """
 
     exchange_steps: Annotated[int, Meta(ge=0)] = 0
@@ -65,6 +66,7 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     alike_from: Annotated[float, Meta(ge=0, le=1)] = 0.5
     scale_lr: bool = True
     unlike: Annotated[float, Meta(ge=0)] = 0.0
+    race: bool = False
 
     @property
     def round_steps(self) -> int:

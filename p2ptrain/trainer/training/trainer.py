@@ -317,7 +317,8 @@ class Trainer:
         self._prefetch()
 
     def _rate_factor(self) -> float:
-        when = self.step, self._setup.steps, self.request.ahead
+        discarded = self.request.discarded
+        when = max(0, self.step - discarded), max(0, self._setup.steps - discarded), self.request.ahead
         members = self.request.members
         if not getattr(self._cfg, "has_third_recipe", False):
             return learning_rate.schedule_factor(self._recipe, *when, members)

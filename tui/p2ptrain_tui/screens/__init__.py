@@ -36,7 +36,7 @@ class BaseScreen(Screen[None]):
 
     def compose(self) -> ComposeResult:
         yield Panel(lambda model, width, _: headline(model, width), id="headline")
-        yield Panel(_run.work, rows_max=2, id="counts")
+        yield Panel(_run.work, rows_max=3, id="counts")
         yield Panel(goal, rows_max=3, id="goal")
         yield Panel(lambda model, width, _: notice(model, width), rows_max=1, id="notice")
         yield Panel(self._greeting, rows_max=1, id="greeting")

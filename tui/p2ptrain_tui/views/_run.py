@@ -61,7 +61,10 @@ def wrapped(notice: _account.Notice, style: str, width: int) -> list[Text]:
 
 def work(model: ViewModel, width: int, height: int) -> Text:
     sentence = _account.Notice(_account.work(model.status, model.time))
-    return lines(*wrapped(sentence, "bold", width), width=width)
+    rows = wrapped(sentence, "bold", width)
+    if race := model.status.node.race:
+        rows += wrapped(_account.Notice(f"Race: {race}"), GOOD, width)
+    return lines(*rows, width=width)
 
 
 def curve(account: Account, width: int, height: int) -> Text:

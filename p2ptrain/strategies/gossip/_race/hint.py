@@ -1,0 +1,51 @@
+"""Names the race to a run without one that goes wrong early."""
+
+import math
+
+from p2ptrain.coordination._decline import is_ruined
+from p2ptrain.coordination.contract import Context
+from p2ptrain.coordination.progress import Progress
+from p2ptrain.protocol.effects import Effect, Note
+from p2ptrain.strategies.gossip._race.rule import UNPLANNED_STEPS
+
+HINT = "the learning rate seems too high: a new swarm with `--set race=true` finds one by itself"
+
+EARLY_SHARE = 0.5
+
+DEAD_STEPS = 100
+"""A network that a high rate has killed guesses no better than an untrained one, after so many steps too."""
+
+RECOVERED = 0.9
+
+
+class RateHint:
+    """Watches a member's evaluations. The hint stands until the loss is clearly below its earlier best."""
+
+    def __init__(self) -> None:
+        self._untrained = math.inf
+        self._best = math.inf
+        self._last_step = 0
+        self.text = ""
+
+    def on_loss(self, ctx: Context, own: Progress) -> list[Effect]:
+        manifest = ctx.manifest
+        is_trained = manifest.task_config.get("model") and manifest.reads_files
+        if not own.step and not (is_trained or manifest.task_config.get("start")):
+            self._untrained = own.loss
+        # The training loss must agree, or the model may only overfit, or be drawn to others' data.
+        losses = own.loss, own.training_loss
+        is_dead = own.step >= DEAD_STEPS and min(losses) >= self._untrained
+        has_risen = (
+            own.step > 0 and all(is_ruined(one, self._best) for one in losses) and not ctx.scores.others
+        )
+        is_early = self._last_step <= EARLY_SHARE * (manifest.steps or ctx.count.goal or UNPLANNED_STEPS)
+        self._last_step = own.step
+        had_hint = bool(self.text)
+        if is_early and own.step and (is_dead or has_risen or not math.isfinite(own.loss)):
+            self.text = HINT
+        elif own.loss < RECOVERED * self._best:
+            self.text = ""
+        if not self.text:
+            self._best = min(self._best, own.loss)
+        ctx.board.warnings = (self.text,) if self.text else ()
+        return [Note("rate_too_high", {"hint": HINT})] if self.text and not had_hint else []
