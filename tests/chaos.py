@@ -28,6 +28,7 @@ from p2ptrain.protocol.messages import Contact, Contacts, Leave, Message, News, 
 from p2ptrain.protocol.shared_effects import OpenShared
 from p2ptrain.protocol.types import BlobId
 from p2ptrain.strategies.allreduce.protocol import RingMember, RingOutcome, ShownWeights
+from p2ptrain.strategies.gossip._race.team import Entry
 from p2ptrain.strategies.parameter_server.protocol import SHARDS_MAX, ShardBlob
 from p2ptrain.strategies.pipeline.stage_assignment import Pipeline, PipelineMember
 from p2ptrain.strategies.polytope import Met
@@ -278,10 +279,18 @@ class Chaos:
             "given": lambda: rng.choice((None, self._blob())),
             "given_bytes": lambda: rng.choice((1, 64, 2**34)),
             "heard": lambda: rng.choice(NATURALS),
+            "path": self._path,
+            "entries": lambda: tuple(
+                Entry(self._path(), draw["newest"](), -rng.choice(NUMBERS)) for _ in range(rng.randrange(13))
+            ),
+            "has_ended": lambda: rng.random() < 0.1,
             "met": lambda: tuple(Met(peer(n), rng.choice(NUMBERS)) for n in range(rng.randrange(33))),
         }
         message: Message = type_(**{name: draw[name]() for name in type_.__struct_fields__})
         return self._author().sends(message)
+
+    def _path(self) -> tuple[int, ...]:
+        return tuple(self.rng.choices(range(4), k=self.rng.randrange(4)))
 
     def _pipeline(self) -> Pipeline:
         rng = self.rng

@@ -156,7 +156,7 @@ def _format_summary(summary: SimSummary) -> str:
         "  notes      " + ", ".join(f"{name} {count}" for name, count in summary.notes.items()),
         f"  trace      {summary.trace_digest}",
     ]
-    if "rate_too_high" in summary.notes:
+    if "rate_too_high" in summary.notes and "race_ended" not in summary.notes:
         from p2ptrain.strategies.gossip._race.hint import HINT
 
         lines.append(f"  warning    {HINT}")

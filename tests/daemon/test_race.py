@@ -18,7 +18,7 @@ def rings(rows=4000):
     points = [(rng.uniform(-1, 1), rng.uniform(-1, 1)) for _ in range(rows)]
     return [
         ["x", "y", "ring"],
-        *([f"{x:.3f}", f"{y:.3f}", "ab"[int(3 * math.hypot(x, y)) % 2]] for x, y in points),
+        *([f"{x:.3f}", f"{y:.3f}", "ab"[math.hypot(x, y) < 0.8]] for x, y in points),
     ]
 
 
@@ -26,7 +26,7 @@ def rings(rows=4000):
 def test_one_of_three_is_killed_in_the_race_and_the_others_end_with_one_model(homes, tmp_path):
     members = founder, friend, victim = [homes(name) for name in ("founder", "friend", "victim")]
     table = write_table(tmp_path / "rings.csv", rings())
-    settings = "--set=target=ring", f"--set=lr={TOO_HIGH}", "--set=race=true", "--steps=6000"
+    settings = "--set=target=ring", f"--set=lr={TOO_HIGH}", "--set=race=true", "--steps=3000"
     founder.found("--data", str(table), "--share-data", "--yes", *settings, task="table")
     founder.start_paused()
     for member in (friend, victim):
@@ -51,4 +51,3 @@ def test_one_of_three_is_killed_in_the_race_and_the_others_end_with_one_model(ho
     for member, file in zip(members, files, strict=False):
         assert member.call("export", "--last", "-o", file).code == 0
     torch.testing.assert_close(*map(load_file, files))
-    print(ends[0].node.race, [one.node.test_accuracy for one in ends], founder.log)

@@ -265,8 +265,7 @@ class Strategy:
 
     def _on_own_loss(self, ctx: Context, event: inputs.Evaluated) -> list[Effect]:
         is_finite = self._own.measure(event)
-        can_race = not (self._config.race or ctx.manifest.is_attached)
-        hint = self._hint.on_loss(ctx, self._own) if can_race else []
+        hint = [] if ctx.manifest.is_attached else self._hint.on_loss(ctx, self._own)
         if not is_finite or (self._phase is Phase.RUN and self._own.has_diverged(ctx)):
             return [*hint, *self._recover(ctx), *self._finish()]
         if event.tag == "common":

@@ -64,7 +64,7 @@ def _added(cfg: Config) -> dict[int, str]:
 
 def _untrained(head: Tensor, ids: list[int]) -> list[int]:
     own = head[ids].float()
-    distances = torch.cat([torch.cdist(own, rows.float()) for rows in head.split(ROWS_AT_ONCE)], 1)
+    distances = torch.cat([torch.cdist(own, rows.float()) for rows in torch.split(head, ROWS_AT_ONCE)], 1)
     nearest = distances.kthvalue(2, 1).values  # the first is the token itself
     has_twin = nearest < TWIN_SHARE * distances.median(1).values
     return [at for at, found in zip(ids, has_twin.tolist(), strict=True) if found]

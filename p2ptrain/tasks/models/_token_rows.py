@@ -99,7 +99,7 @@ def merge(net: Any) -> None:
 def add_to_adapters(net: Any, folder: Path) -> None:
     """Add any trained rows to the adapters that peft has saved, as its `trainable_token_indices`."""
     table, head = tables(net)
-    if not (rows := trained_rows(table)):
+    if not hasattr(table, PARAMETER):
         return
     layers = {name: one for name, one in net.named_modules() if one in (table, head)}
     tensors = safetensors.torch.load((folder / "adapter_model.safetensors").read_bytes())
@@ -107,7 +107,7 @@ def add_to_adapters(net: Any, folder: Path) -> None:
     for name, layer in layers.items():
         if layer is table or head.weight is not table.weight:
             tensors[f"{name}.{IN_PEFT}"] = layer.new_rows
-            ids[name.rpartition(".")[2]] = rows.ids.tolist()
+            ids[name.rpartition(".")[2]] = layer.new_ids.tolist()
     export_files.write_weights(tensors, folder, "peft")
     config = folder / "adapter_config.json"
     export_files.write_json(json.loads(config.read_bytes()) | {"trainable_token_indices": ids}, config)

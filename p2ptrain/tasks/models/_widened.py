@@ -19,14 +19,18 @@ class _Product(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, inputs: Tensor, weight: Tensor) -> Tensor:
         ctx.save_for_backward(weight)
-        return torch.cat([linear(inputs, rows.to(inputs.dtype)) for rows in weight.split(ROWS_AT_ONCE)], -1)
+        return torch.cat(
+            [linear(inputs, rows.to(inputs.dtype)) for rows in torch.split(weight, ROWS_AT_ONCE)], -1
+        )
 
     @staticmethod
     def backward(ctx: Any, *slopes: Tensor) -> tuple[Tensor, None]:
         (weight,) = ctx.saved_tensors
         flat = slopes[0].flatten(0, -2)
         total = flat.new_zeros(len(flat), weight.shape[1])
-        for part, rows in zip(flat.split(ROWS_AT_ONCE, 1), weight.split(ROWS_AT_ONCE), strict=True):
+        for part, rows in zip(
+            torch.split(flat, ROWS_AT_ONCE, 1), torch.split(weight, ROWS_AT_ONCE), strict=True
+        ):
             total.addmm_(part, rows.to(flat.dtype))
         return total.view(*slopes[0].shape[:-1], -1), None
 

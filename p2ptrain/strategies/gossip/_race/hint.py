@@ -1,4 +1,4 @@
-"""Names the race to a run without one that goes wrong early."""
+"""Warns of a run that goes wrong early, and names the race."""
 
 import math
 
@@ -8,7 +8,9 @@ from p2ptrain.coordination.progress import Progress
 from p2ptrain.protocol.effects import Effect, Note
 from p2ptrain.strategies.gossip._race.rule import UNPLANNED_STEPS
 
-HINT = "the learning rate seems too high: a new swarm with `--set race=true` finds one by itself"
+_SEEN = "the loss has risen or does not fall, so the learning rate may be too high"
+HINT = f"{_SEEN}: a new swarm with `--set race=true` searches for one"
+AFTER_RACE = f"{_SEEN} despite the race: give a new swarm a tenth of it, with `--set lr=`"
 
 EARLY_SHARE = 0.5
 
@@ -30,22 +32,21 @@ class RateHint:
     def on_loss(self, ctx: Context, own: Progress) -> list[Effect]:
         manifest = ctx.manifest
         is_trained = manifest.task_config.get("model") and manifest.reads_files
-        if not own.step and not (is_trained or manifest.task_config.get("start")):
+        steps = own.step - own.discarded
+        if not steps and not (is_trained or manifest.task_config.get("start")):
             self._untrained = own.loss
         # The training loss must agree, or the model may only overfit, or be drawn to others' data.
         losses = own.loss, own.training_loss
-        is_dead = own.step >= DEAD_STEPS and min(losses) >= self._untrained
-        has_risen = (
-            own.step > 0 and all(is_ruined(one, self._best) for one in losses) and not ctx.scores.others
-        )
+        is_dead = steps >= DEAD_STEPS and min(losses) >= self._untrained
+        has_risen = steps > 0 and all(is_ruined(one, self._best) for one in losses) and not ctx.scores.others
         is_early = self._last_step <= EARLY_SHARE * (manifest.steps or ctx.count.goal or UNPLANNED_STEPS)
-        self._last_step = own.step
+        self._last_step = steps
         had_hint = bool(self.text)
-        if is_early and own.step and (is_dead or has_risen or not math.isfinite(own.loss)):
-            self.text = HINT
+        if is_early and steps and (is_dead or has_risen or not math.isfinite(own.loss)):
+            self.text = AFTER_RACE if manifest.has_race else HINT
         elif own.loss < RECOVERED * self._best:
             self.text = ""
         if not self.text:
             self._best = min(self._best, own.loss)
         ctx.board.warnings = (self.text,) if self.text else ()
-        return [Note("rate_too_high", {"hint": HINT})] if self.text and not had_hint else []
+        return [Note("rate_too_high", {"hint": self.text})] if self.text and not had_hint else []
