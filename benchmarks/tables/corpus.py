@@ -1,6 +1,6 @@
 """Tables of the way from a corpus to a model, and of a member's disk."""
 
-from benchmarks.tables.rows import Rows, latest, table
+from benchmarks.tables.rows import Rows, latest, listed, table
 
 
 @table
@@ -32,3 +32,33 @@ def stages() -> Rows:
     yield "after stage", "bits per byte of unseen text", "of unseen conversations"
     for stage, one in enumerate(latest("training.corpus", "stages")[-1]["stages"], 1):
         yield stage, *one["bits_per_byte"].values()
+
+
+@table
+def large_base() -> Rows:
+    run = latest("daemons.large_base")[-1]
+    planned = run["planned"]
+    yield "GB", "planned", "measured"
+    yield "the base's files", f"{planned['base_bytes'] / 1e9:.2f}", f"{run['base_bytes'] / 1e9:.2f}"
+    for command, peak in run["peak_bytes"].items():
+        stated = planned["ram_bytes_without_gpu" if command == "start" else "ram_bytes"]
+        yield f"RAM of `{command}`", "" if command == "advise" else f"{stated / 1e9:.1f}", f"{peak / 1e9:.1f}"
+
+
+@table
+def chat() -> Rows:
+    run = latest("daemons.chat")[-1]
+    yield "new tokens", "each member's steps on text", "on chats", "answers in Ollama that end by themselves"
+    steps = listed(run["first"]["steps"], 0), listed(run["chat_steps"], 0)
+    yield run["new_tokens"], *steps, f"{run['ended']} of {run['prompts']}"
+
+
+@table
+def group_rates() -> Rows:
+    run = latest("simulated.group_rates")[-1]
+    best = run["best_rate"]
+    yield "who", "learning rate", "test loss"
+    yield "one computer, at its best rate", best, f"{run['alone'][str(best)]:.3f}"
+    yield "twelve, with the usual momentum", best, f"{run['unguarded']:.3f}"
+    yield "twelve, with the limit on momentum", best, f"{run['guarded']:.3f}"
+    yield "twelve, at our rate", run["our_rate"], f"{run['ours']:.3f}"

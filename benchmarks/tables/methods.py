@@ -6,6 +6,7 @@ from statistics import median
 from benchmarks.methods import layerwise, one_computer, optimisers, restarts
 from benchmarks.methods.common import Row, mean_of, select, values_of
 from benchmarks.methods.experiments import reported
+from benchmarks.store import stored
 from benchmarks.tables.rows import Rows, table
 
 PUBLISHED_OPTIMISERS = {
@@ -121,3 +122,27 @@ def formations() -> Rows:
     yield "`--formation`", *kinds
     for name in values_of(rows, "formation"):
         yield f"`{name}`", *(_accuracy(select(rows, formation=name, classes=kind)) for kind in kinds)
+
+
+@table
+def race() -> Rows:
+    runs = {(one["task"], one["members"], one["lr"], one["race"]): one for one in stored("simulated.race")}
+
+    def score(run: dict) -> str:
+        return f"{100 * run['accuracy']:.1f} %, {run['loss']:.3f}"
+
+    yield (
+        "task",
+        "members",
+        "given rate",
+        "seeds",
+        "plain `gossip`",
+        "with the race",
+        "its factor",
+        "its share of the time",
+    )
+    for (task, members, rate, has_race), run in sorted(runs.items()):
+        if has_race:
+            scores = score(runs[task, members, rate, False]), score(run)
+            about = f"`{task}`", members, rate or "its own", len(run["accuracies"])
+            yield *about, *scores, f"{run['lr_scale']:.2g}", f"{100 * run['share']:.0f} %"

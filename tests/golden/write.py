@@ -36,6 +36,8 @@ from p2ptrain.strategies.diloco._history.reading import DataRead
 from p2ptrain.strategies.diloco._state import register
 from p2ptrain.strategies.federated.protocol import Columns, Known, Task, Update
 from p2ptrain.strategies.gossip import Answer, Busy, Give, Receipt, Swap, Took
+from p2ptrain.strategies.gossip._race.team import Entry as RaceEntry
+from p2ptrain.strategies.gossip._race.team import Standing
 from p2ptrain.strategies.layerwise.protocol import Assign, Here, Lead, Result
 from p2ptrain.strategies.parameter_server.protocol import Grad, Params, Servers, ShardBlob, Silent
 from p2ptrain.strategies.pipeline.protocol import Elsewhere, Ready, Round
@@ -210,6 +212,9 @@ STRATEGIES: dict[str, dict[str, Message]] = {
         "gossip-give": Give(17, BLOB, 407_080, 0.5, 12, 600),
         "gossip-took": Took(17, 0.25),
         "gossip-receipt": Receipt(BLOB, 1),
+        "gossip-standing": Standing(
+            (2,), (RaceEntry((2,), Offer(BLOB, 4096, 0.5), -1.75), RaceEntry((2, 3)))
+        ),
     },
     "layerwise": {
         "layerwise-lead": Lead(2),

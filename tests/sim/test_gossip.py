@@ -3,7 +3,10 @@
 import math
 
 import pytest
+from msgspec.structs import replace
 
+from p2ptrain.coordination.contract import PeerMessage
+from p2ptrain.coordination.pair_exchange import Answer, Busy, Swap
 from p2ptrain.coordination.robust_mixing import RobustMixing
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.conformance import SimSwarm
@@ -51,6 +54,21 @@ def test_other_swarm_sizes_reach_approximate_consensus(peers: int, accept_all: N
         return max(math.dist(one, other) for one in weights(them) for other in weights(them))
 
     assert width(together) < 0.05 * width(alone)
+
+
+def test_a_finished_member_does_not_offer_its_partner_weights_from_before_their_last_exchange() -> None:
+    them = swarm(2)
+    one, other = them.hosts
+    them.world.run(10.0)
+    kept = one.node.strategy._own.keep
+    kept.offer = replace(kept.offer, loss=-1.0)  # so that the result does not replace it
+    assert them.finish()
+
+    def reply_to(peer):
+        (sent,) = one.node.strategy.handle(one.node.context, PeerMessage(peer, Swap(99, kept.offer.blob, 64)))
+        return type(sent.message)
+
+    assert (reply_to(other.peer), reply_to(bytes(32))) == (Busy, Answer)
 
 
 def test_averaging_keeps_the_sum(accept_all: None) -> None:

@@ -384,7 +384,7 @@ class Strategy:
     def _answer_when_done(self, sender: PeerId, swap: Swap) -> list[Effect]:
         """Offer the result to a late peer without changing it."""
         offer = self._own.keep.offer
-        if offer is None:
+        if offer is None or self._ending.would_part(sender, offer):
             return [Send(sender, Busy(swap.number))]
         age = self._averaging.age.at(self._own.step)
         return [Send(sender, Answer(swap.number, offer.blob, offer.size_bytes, age))]
@@ -519,6 +519,8 @@ class Strategy:
         if meeting is None:
             return []
         ctx.pacing.budget.spend(ctx.now, meeting.mine_bytes)
+        if succeeded and self._phase is Phase.CONSENSUS:
+            self._ending.on_averaged(meeting.partner, self._own.keep.offer)
         if self._is_push_sum:
             refused = [] if succeeded else [self._push_sum.accept_mass(meeting, 0.0)[1]]
             return [*refused, *self._wake()]

@@ -4,7 +4,8 @@ from enum import StrEnum
 
 from p2ptrain.coordination.contract import Context
 from p2ptrain.coordination.stragglers import awaits_stragglers, wait_until
-from p2ptrain.protocol.types import Seconds
+from p2ptrain.protocol.messages import Offer
+from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.strategies.gossip.config import Config
 from p2ptrain.swarm import report_gossip
 
@@ -39,6 +40,7 @@ class Ending:
         self.has_result = False
         self._until: Seconds = 0.0
         self._tries_left = 0
+        self._best_before: dict[PeerId, Offer | None] = {}
 
     def begin_waiting(self, ctx: Context) -> None:
         self._until = wait_until(ctx, self._config.settle_s, self.began)
@@ -59,3 +61,11 @@ class Ending:
         """Count an attempt to average, and return whether it is worth making."""
         self._tries_left -= 1
         return self._tries_left >= 0 and not self.has_result and bool(ctx.partners())
+
+    def on_averaged(self, partner: PeerId, best: Offer | None) -> None:
+        """Record a final exchange, and the best weights that this node had kept before it."""
+        self._best_before[partner] = best
+
+    def would_part(self, partner: PeerId, best: Offer) -> bool:
+        """Return whether the best weights predate a final exchange with a partner, and would undo it."""
+        return self._best_before.get(partner) == best

@@ -105,7 +105,10 @@ def _with_rows(tensors: Tensors, trained: dict[str, TrainedRows]) -> Tensors:
 def _stored(folder: Path, device: str) -> Tensors:
     for path in sorted(folder.glob("*.safetensors")):
         with safetensors.safe_open(path, framework="pt") as file:
-            yield from ((name, file.get_tensor(name).to(device)) for name in file.keys())  # noqa: SIM118
+            names = file.keys()
+        for name in names:  # an open file keeps all that has been read of it in memory
+            with safetensors.safe_open(path, framework="pt") as file:
+                yield name, file.get_tensor(name).to(device)
 
 
 def _write(writer: Any, folder: Path, converted: Callable[[Tensors], Tensors]) -> None:
