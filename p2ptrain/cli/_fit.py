@@ -63,7 +63,7 @@ def compare(needs: Needs, gpus: Sequence[GpuInfo], config: Config) -> list[str]:
     if not gpus and 0 < limits.memory < room:
         room = limits.memory
         owner = "limits.memory allows"
-    needed = needs.ram if gpus else needs.ram_alone
+    needed = needs.ram - needs.base if gpus else needs.ram_alone
     if room < needed:
         found.append(f"training needs about {human_bytes(needed)} of RAM, and {owner} {human_bytes(room)}")
     return found

@@ -169,7 +169,8 @@ def create(home: Home, /, task: str, name: str | None, **options: Any) -> None:
             warn("\n".join(_alternatives.base_lines(base, ("command", command))))
     warn_if_judged_by_own_data(folder.manifest())
     say(f"created the swarm `{manifest.name}` ({folder.swarm.hex()[:8]}): task {task}, strategy {strategy}")
-    say("next: `p2ptrain start`, then `p2ptrain invite` to let others join")
+    start = "the recommended command, or `p2ptrain start` all the same" if bases else "`p2ptrain start`"
+    say(f"next: {start}, then `p2ptrain invite` to let others join")
 
 
 def _planner(

@@ -14,11 +14,15 @@ COPY_BYTES = 8
 
 
 class Needs(NamedTuple):
-    """In bytes: the least GPU memory, the RAM beside it, and the RAM for training without a GPU."""
+    """In bytes: the least GPU memory, the RAM beside it, and the RAM for training without a GPU.
+
+    base: the part of `ram` that a frozen base takes. Training on a GPU can do without it.
+    """
 
     gpu: int
     ram: int
     ram_alone: int
+    base: int = 0
 
 
 def needs_of(manifest: Manifest) -> Needs | None:
@@ -32,4 +36,4 @@ def needs_of(manifest: Manifest) -> Needs | None:
     ram = round(PROGRAM_BYTES + (shared + COPY_BYTES) * plan.parameters)
     # A frozen base passes through RAM on its way to the GPU, and `export` and `swarm next` hold it there.
     base = Costs(manifest).base_bytes * bool(manifest.task_config.get("lora"))
-    return Needs(gpu, ram + base, ram + base + gpu)
+    return Needs(gpu, ram + base, ram + base + gpu, base)

@@ -102,19 +102,23 @@ def test_a_team_with_spare_members_ends_with_one_model(best):
     assert not any("diverged" in one["reason"] for one in race.notes["finished"].values())
 
 
-def test_averaging_begins_at_the_initial_weights_with_a_new_schedule():
+@pytest.mark.parametrize("restarts", [False, True])
+def test_averaging_begins_at_the_initial_weights_with_a_new_schedule(restarts):
     race = Race(1)
     learner = race.hosts[0].learner
     initial, perform, seen = learner.weights(), learner.perform, []
 
     def watched(effect):
-        if isinstance(effect, Train) and learner.step == 4 * ONE_LINE:
+        if isinstance(effect, Train) and effect.discarded == learner.step:
             seen.append((learner.weights(), effect.discarded))
         return perform(effect)
 
     learner.perform = watched
+    if restarts:
+        race.world.run(6)
+        race.hosts[0].lose_trainer("out of memory", 1)
     assert race.finish()
-    assert seen == [(initial, 4 * ONE_LINE)]
+    assert seen[-1] == (initial, *race.race_steps())
 
 
 def test_an_easier_validation_set_does_not_win_a_heat():

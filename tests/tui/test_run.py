@@ -124,3 +124,11 @@ async def test_a_server_that_waits_for_its_founder_is_not_started_again():
     async with Top(waiting(), node).run_test(size=(80, 24)) as pilot:
         assert "p2ptrain is running" in await press(pilot, "enter")
     assert node.asked == []
+
+
+@pytest.mark.parametrize(
+    "race", ["heat 2 of 3, checking the leader's weights", "chose 0.112 times the given learning rate: 0.056"]
+)
+async def test_the_overview_shows_the_race_and_its_result(race):
+    async with opened(changed(node=replace(FRAME.status.node, race=race)), (80, 24)) as pilot:
+        assert f"Race: {race}" in seen(pilot)

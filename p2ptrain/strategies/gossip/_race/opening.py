@@ -9,13 +9,16 @@ from msgspec.structs import replace
 from p2ptrain.coordination.contract import Context, Event, PeerMessage, Strategy
 from p2ptrain.coordination.pair_exchange import Busy, Swap
 from p2ptrain.protocol import inputs
-from p2ptrain.protocol.effects import Effect, Fresh, Send
+from p2ptrain.protocol.effects import Adopt, Effect, OptimizerState, Send
 from p2ptrain.protocol.types import PeerId
 from p2ptrain.strategies.gossip._race import rule
-from p2ptrain.strategies.gossip._race.racer import TICK_S, Racer, State
+from p2ptrain.strategies.gossip._race.racer import INITIAL, TAG, TICK_S, Racer, State
 from p2ptrain.strategies.gossip._race.rule import Path
 from p2ptrain.strategies.gossip._race.team import HEARD_MAX, Standing, mates_of
 from p2ptrain.strategies.gossip.push_sum import Give
+
+RACING = b"racing"
+"""The memory of a member whose weights are a candidate's."""
 
 
 class Gossip(Strategy, Protocol):
@@ -39,7 +42,7 @@ class Result(Struct, frozen=True):
 class Opening:
     """Passes events to the race until that has a result, and then to `gossip`.
 
-    A checkpoint holds nothing of an unfinished race, so a trainer that restarts begins it again.
+    A checkpoint holds only the first weights of an unfinished race, so a restart begins it again.
     """
 
     def __init__(self, gossip: Gossip) -> None:
@@ -50,14 +53,14 @@ class Opening:
 
     def start(self, ctx: Context, ready: inputs.TrainerReady) -> list[Effect]:
         self._ready = ready
-        if not ready.memory:
-            return self._after(ctx, self._racer.start(ctx, ready))
+        if ready.memory in (b"", RACING):
+            return self._after(ctx, self._racer.start(ctx, ready, is_repeated=bool(ready.memory)))
         result, memory = msgspec.msgpack.decode(ready.memory, type=tuple[Result, bytes])
         self._others = result.others
         return self._begin_averaging(ctx, result, replace(ready, memory=memory))
 
     def memory(self) -> bytes:
-        return msgspec.msgpack.encode((self._result, self._gossip.memory())) if self._result else b""
+        return msgspec.msgpack.encode((self._result, self._gossip.memory())) if self._result else RACING
 
     def activity(self) -> str:
         return self._gossip.activity() if self._result else "racing for the learning rate"
@@ -92,7 +95,8 @@ class Opening:
             return raced
         result = Result(racer.standing(ctx), racer.own.step, self._others)
         ready = replace(self._ready, step=racer.own.step, samples=racer.own.samples)
-        return [*raced, Fresh(ctx.manifest.seed, result.lr_scale), *self._begin_averaging(ctx, result, ready)]
+        back = Adopt(TAG, INITIAL, OptimizerState.RESET, result.lr_scale)
+        return [*raced, back, *self._begin_averaging(ctx, result, ready)]
 
     def _begin_averaging(self, ctx: Context, result: Result, ready: inputs.TrainerReady) -> list[Effect]:
         self._result = result

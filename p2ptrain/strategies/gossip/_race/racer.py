@@ -24,7 +24,6 @@ from p2ptrain.protocol.effects import (
     Combine,
     Effect,
     Evaluate,
-    Fresh,
     Note,
     OptimizerState,
     Publish,
@@ -37,10 +36,10 @@ from p2ptrain.protocol.types import OWN, PeerId, Ref, Seconds, short
 from p2ptrain.strategies.gossip._race import rule
 from p2ptrain.strategies.gossip._race.rule import CANDIDATES, HEATS, Path
 from p2ptrain.strategies.gossip._race.team import Entry, Standing, Team, mates_of
-from p2ptrain.strategies.gossip.averaging import MINE, MIX
+from p2ptrain.strategies.gossip.averaging import ALONE, MINE, MIX
 
-START, MEAN = MINE, MIX
-"""The heat's first weights, and a candidate's mean. Averaging reuses the slots, so they cost no memory."""
+INITIAL, START, MEAN = ALONE, MINE, MIX
+"""The race's first weights, the heat's, and a candidate's mean. Averaging reuses the slots."""
 
 TAG = "race"
 ENTRY = "race:entry"
@@ -81,11 +80,12 @@ class Racer:
         self._snapshots = 0
         self._losses = (math.inf, math.inf)
 
-    def start(self, ctx: Context, ready: inputs.TrainerReady) -> list[Effect]:
+    def start(self, ctx: Context, ready: inputs.TrainerReady, *, is_repeated: bool) -> list[Effect]:
+        """Race from the present weights, which may come from a server, or again from the saved ones."""
         self.own.update(ready)
         self._deadline = ctx.now + GRACE_S
-        again = [Fresh(ctx.manifest.seed)] if ready.step else []
-        return [*again, copy_to(TAG, START, OWN), *self._tick(ctx)]
+        kept = [] if is_repeated else [copy_to(TAG, INITIAL, OWN)]
+        return [*kept, copy_to(TAG, START, INITIAL), *self._tick(ctx)]
 
     def standing(self, ctx: Context) -> Standing:
         entries = tuple(self._entries.values()) if ctx.manifest.has_comparable_losses else ()
