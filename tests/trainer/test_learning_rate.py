@@ -14,6 +14,7 @@ from torch import nn
 from p2ptrain.coordination.error_feedback import ErrorFeedback
 from p2ptrain.protocol.effects import Checkpoint, Fresh, Train
 from p2ptrain.protocol.manifest import Manifest, decode_manifest
+from p2ptrain.sim.torch_learner import TorchLearner
 from p2ptrain.trainer.recipe import SCHEDULES, Recipe
 from p2ptrain.trainer.task import find
 from p2ptrain.trainer.training import gradients, learning_rate, slow_momentum
@@ -217,3 +218,11 @@ def test_steps_of_peers_advance_the_decay_but_not_the_warmup() -> None:
     recipe = Recipe(warmup=10)
     assert schedule_factor(recipe, 20, 100, ahead=50) == schedule_factor(recipe, 70, 100)
     assert schedule_factor(recipe, 1, 100, ahead=69) < schedule_factor(recipe, 70, 100) / 4
+
+
+def test_the_warm_up_begins_again_after_discarded_steps() -> None:
+    settings = {"optimizer": "sgd", "lr": 0.1, "warmup": 10}
+    learner = TorchLearner(Manifest(name="t", task="digits", task_config=settings, steps=100), 0)
+    learner.perform(Train(50))
+    learner.perform(Train(1, discarded=50))
+    assert learner._engine._trainer._optimizer.param_groups[0]["lr"] == pytest.approx(0.01)

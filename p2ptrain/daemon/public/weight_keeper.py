@@ -319,7 +319,8 @@ class WeightKeeper:
                     # At step 0, a strategy may draw new weights and rely on catching up with a peer.
                     others = filter(None, map(self._reported, self.driver.transport.connected))
                     can_catch_up = any(one.loss <= kept for one in others)
-                    ready = replace(ready, step=ready.step or int(not can_catch_up), memory=b"")
+                    memory = ready.memory if self._manifest.has_race else b""  # it has the chosen rate
+                    ready = replace(ready, step=ready.step or int(not can_catch_up), memory=memory)
         self.driver.feed(ready)
 
     async def _collect(self) -> None:

@@ -94,7 +94,7 @@ class Opening:
             ctx.board.race = racer.describe()
             return raced
         result = Result(racer.standing(ctx), racer.own.step, self._others)
-        ready = replace(self._ready, step=racer.own.step, samples=racer.own.samples)
+        ready = replace(self._ready, step=racer.own.step, samples=racer.own.samples, memory=b"")
         back = Adopt(TAG, INITIAL, OptimizerState.RESET, result.lr_scale)
         return [*raced, back, *self._begin_averaging(ctx, result, ready)]
 

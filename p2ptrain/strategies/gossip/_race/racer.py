@@ -52,8 +52,8 @@ JUDGED_BATCHES = 8
 TOLERANCE = 0.1
 """As in `restart`."""
 
-SPENT_MAX = 0.5
-"""After this share of the run the race ends where it is, as it can after many restarts of the trainer."""
+RESERVED_SHARE = 0.5
+"""Of the steps that were left at its start. The race ends where it is rather than use them."""
 
 
 class State(Enum):
@@ -77,6 +77,7 @@ class Racer:
         self._deadline: Seconds = math.inf
         self._candidate: Path = ()
         self._began_step = 0
+        self._reserved = 0.0
         self._snapshots = 0
         self._losses = (math.inf, math.inf)
 
@@ -84,6 +85,7 @@ class Racer:
         """Race from the present weights, which may come from a server, or again from the saved ones."""
         self.own.update(ready)
         self._deadline = ctx.now + GRACE_S
+        self._reserved = RESERVED_SHARE * self.own.steps_left(ctx, 0)
         kept = [] if is_repeated else [copy_to(TAG, INITIAL, OWN)]
         return [*kept, copy_to(TAG, START, INITIAL), *self._tick(ctx)]
 
@@ -183,8 +185,7 @@ class Racer:
         result = self._team.result(ctx, is_new=not self.path)
         if result is not None:
             return self._end(result, "taken from other members")
-        planned = ctx.manifest.steps or ctx.count.goal
-        is_spent = self.own.steps_left(ctx, 1) <= (1 - SPENT_MAX) * planned
+        is_spent = self.own.steps_left(ctx, 1) <= self._reserved
         return self._end(self.path, "cut short") if is_spent else []
 
     def _end(self, result: Path, how: str) -> list[Effect]:
