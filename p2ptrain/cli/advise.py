@@ -212,16 +212,14 @@ def _plan_text(home: Home, config: Config, options: dict[str, Any]) -> tuple[dic
     if "model" not in settings:
         result["sizes"] = sizes = _estimate_gpt_sizes(replace(hardware, given_step_s=None), uplink)
         blocks += [] if options["data"] else [_format_gpt_sizes(sizes)]
-    for base in bases:  # its plan and its command take the place of those from scratch
+    for base in bases:  # only its plan is printed; the JSON has both
         instead = "otherwise", f"`--set size={manifest.task_config['size']}` plans a model from scratch"
         blocks.append("\n".join(_alternatives.base_lines(base, instead)))
         manifest = base.manifest
         result["base"] = _base_summary(base, options)
-        result["next_from_scratch"] = command
         kept = [*line, *(["--strategy", manifest.strategy] if named else [])]
         kept += ["--codec", options["codec"]] if options["codec"] != AUTO else []
         command = f"{_alternatives.base_command(base, options, 'swarm create')} {shell_line(kept)}".strip()
-        result["next"] = command
     title = "the plan:" if options["data"] else f"the plan for plenty of text, such as {AMPLE_DATA}:"
     budget = budget_for(home, manifest)
     lines = [

@@ -63,8 +63,9 @@ def test_advice_counts_with_the_tokeniser_of_the_base_and_loads_no_weights(home,
     with monkeypatch.context() as patch:
         patch.delattr(pretrained, "read_base")
         advice = home.call("advise", *words, "--json").json
+        printed = home.call("advise", *words).out
         named = home.call("advise", *words, f"--set=model={base}", "--set=lora=64", "--json").json["plan"]
-    assert home.call(*shell_words(advice["next"])[1:], "--set=context=32").code == 0
+    assert home.call(*shell_words(printed.rpartition("next: ")[2].strip())[1:], "--set=context=32").code == 0
     made = home.folder.manifest()
     assert advice["base"]["plan"]["token_bytes"] == made.plan.token_bytes != advice["plan"]["token_bytes"]
     assert (named["parameters"], named["base_bytes"]) == (
