@@ -55,10 +55,14 @@ def chat() -> Rows:
 
 @table
 def group_rates() -> Rows:
-    run = latest("simulated.group_rates")[-1]
-    best = run["best_rate"]
-    yield "who", "learning rate", "test loss"
-    yield "one computer, at its best rate", best, f"{run['alone'][str(best)]:.3f}"
-    yield "twelve, with the usual momentum", best, f"{run['unguarded']:.3f}"
-    yield "twelve, with the limit on momentum", best, f"{run['guarded']:.3f}"
-    yield "twelve, at our rate", run["our_rate"], f"{run['ours']:.3f}"
+    yield (
+        "text",
+        "one computer's best rate",
+        "its loss",
+        "twelve at that rate",
+        "with the limit on momentum",
+        "twelve at our rate",
+    )
+    for run in latest("simulated.group_rates"):
+        losses = min(run["alone"].values()), run["unguarded"], run["guarded"], run["ours"]
+        yield run["text"], run["best_rate"], *(f"{one:.3f}" for one in losses)

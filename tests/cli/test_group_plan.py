@@ -111,7 +111,7 @@ def test_66_mb_of_text_get_more_than_the_smallest_model():
 
 def test_the_command_that_advise_ends_in_founds_the_groups_swarm(home, tmp_path):
     words = "--data", write_story(tmp_path / "a.txt"), "--share-data", "--people", "5", "--hours", "2,5"
-    advised = home.call("advise", "text", *words).out
+    advised = home.call("advise", "text", *words, "--set=size=1m").out
     created = home.call(*shell_words(advised.rpartition("next: p2ptrain")[2]), "--yes")
     manifest = home.folder.manifest()
     assert (manifest.plan.people, manifest.plan.hours, manifest.strategy) == (5, 2.5, "diloco"), created.err

@@ -220,7 +220,9 @@ def test_cycles_of_diloco_cost_a_pair_half_and_end_with_one_more():
 @pytest.mark.usefixtures("laptop")
 def test_the_command_that_advise_ends_in_creates_the_swarm_of_its_plan(home, tmp_path):
     file = write_story(tmp_path / "my notes.txt")
-    advised = home.call("advise", "text", "--data", file, "--set", "batch_size=2", "--up", "8Mbit").out
+    advised = home.call(
+        "advise", "text", "--data", file, "--set=size=1m", "--set", "batch_size=2", "--up", "8Mbit"
+    ).out
     created = home.call(*shell_words(advised.rpartition("next: p2ptrain")[2]))
     assert created.code == 0, created.err
     brief = advised[advised.index("the plan:") :].partition("  exchanges")[0]  # `advise` goes on from there
