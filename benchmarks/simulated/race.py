@@ -60,6 +60,7 @@ def run(manifest: Manifest, members: int) -> dict[str, float]:
 @click.option("--members", default="4")
 @click.option("--steps", default=1000)
 @click.option("--seeds", default="1,2,3,4,5")
+@click.option("--only-race", is_flag=True, help="Leave out plain `gossip`.")
 @click.option("--store", "stores", is_flag=True, help="Add the figures to benchmarks/results.")
 def main(
     task: str,
@@ -69,12 +70,13 @@ def main(
     members: str,
     steps: int,
     seeds: str,
+    only_race: bool,
     stores: bool,
 ) -> None:
     torch.set_flush_denormal(True)
     use_data(str(data))
     for count, rate, race in product(
-        map(int, members.split(",")), map(float, rates.split(",")), (False, True)
+        map(int, members.split(",")), map(float, rates.split(",")), [True] if only_race else [False, True]
     ):
         settings = find(task).completed(parse_settings(changes) | ({"lr": rate} if rate else {}))
         fields = {"task_config": settings, "strategy_config": {"race": race}, "steps": steps, "codec": "auto"}

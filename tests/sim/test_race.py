@@ -121,6 +121,15 @@ def test_averaging_begins_at_the_initial_weights_with_a_new_schedule(restarts):
     assert seen[-1] == (initial, *race.race_steps())
 
 
+def test_the_waits_of_a_race_do_not_count_as_the_cost_of_an_exchange():
+    def first_cost(race):
+        (*_, host) = race.hosts
+        race.world.run_until(lambda: host.number in race.notes["averaged"], 60, 0.05)
+        return host.node.context.pacing.gauges.exchange_cost
+
+    assert first_cost(Race(4)) <= first_cost(Race(4, race=False)) + 0.5
+
+
 def test_an_easier_validation_set_does_not_win_a_heat():
     race = Race(4)
     for host in race.hosts:

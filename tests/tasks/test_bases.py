@@ -241,6 +241,8 @@ def test_a_cpu_gets_the_gradient_of_float32_from_a_base_in_16_bits(tmp_path, mon
         text.loss(net, TOKENS)[0].sum().backward()
     torch.testing.assert_close(*([one.grad for one in net.parameters()] for net in (wide, narrow)))
     expected = wide(TOKENS).logits
+    with torch.no_grad():
+        assert (narrow(TOKENS[:, :1]).logits - expected[:, :1]).norm() < 0.02 * expected[:, :1].norm()
     found = opened(exported(cfg, narrow, tmp_path / "out"))[0](TOKENS).logits
     assert (found - expected).norm() < 0.02 * expected.norm()
     assert json.loads((tmp_path / "out" / "config.json").read_text())["torch_dtype"] == "bfloat16"

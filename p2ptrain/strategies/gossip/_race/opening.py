@@ -7,6 +7,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from p2ptrain.coordination.contract import Context, Event, PeerMessage, Strategy
+from p2ptrain.coordination.gauges import Gauges
 from p2ptrain.coordination.pair_exchange import Busy, Swap
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Adopt, Effect, OptimizerState, Send
@@ -95,6 +96,7 @@ class Opening:
             return raced
         result = Result(racer.standing(ctx), racer.own.step, self._others)
         ready = replace(self._ready, step=racer.own.step, samples=racer.own.samples, memory=b"")
+        ctx.pacing.gauges = Gauges(ready)  # or the race's waits would count as the cost of an exchange
         back = Adopt(TAG, INITIAL, OptimizerState.RESET, result.lr_scale)
         return [*raced, back, *self._begin_averaging(ctx, result, ready)]
 
