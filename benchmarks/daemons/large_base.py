@@ -16,6 +16,7 @@ import torch
 
 from benchmarks.daemons.continuing import EXISTING, PATIENCE_S, answer, pair
 from benchmarks.daemons.joining import User, laboratory, size_of
+from benchmarks.daemons.long_run import has_finished
 from benchmarks.store import store
 from p2ptrain._bench.text import resident_peak
 from p2ptrain.control.api import Status
@@ -70,7 +71,7 @@ def peak_of_training(user: User) -> int:
     def has_ended(status: Status) -> bool:
         if status.trainer_pid:
             peaks.append(resident_peak(status.pid) + resident_peak(status.trainer_pid))
-        return status.node.test_loss is not None and status.node.saved_step == status.node.step
+        return has_finished(status)
 
     user.run("start", "-d")
     user.until(has_ended, PATIENCE_S)

@@ -57,6 +57,7 @@ def chat() -> Rows:
 def group_rates() -> Rows:
     yield (
         "text",
+        "seed",
         "one computer's best rate",
         "its loss",
         "twelve at that rate",
@@ -65,4 +66,4 @@ def group_rates() -> Rows:
     )
     for run in latest("simulated.group_rates"):
         losses = min(run["alone"].values()), run["unguarded"], run["guarded"], run["ours"]
-        yield run["text"], run["best_rate"], *(f"{one:.3f}" for one in losses)
+        yield run["text"], run["arguments"].split()[-1], run["best_rate"], *(f"{one:.3f}" for one in losses)
