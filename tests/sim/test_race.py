@@ -201,7 +201,9 @@ def test_with_own_files_each_member_compares_only_its_own_losses():
         host.learner.best = best
     assert race.finds_the_rate(race.hosts)
     assert min(race.race_steps()) > 3.5 * ONE_LINE
-    assert race.world.now < 0.1 * 4 * ONE_LINE + 3  # nobody has waited for another
+    alone = Race(1)
+    alone.until_ended(alone.hosts)
+    assert race.world.now <= alone.world.now + 1  # nobody has waited for another
 
 
 @pytest.mark.parametrize("at", [8, 60])
