@@ -103,6 +103,9 @@ def test_a_newcomer_retries_while_the_introducer_is_down(strategy: str) -> None:
 
 
 FIELDS = {
+    "path": (1,),
+    "entries": (),
+    "has_ended": False,
     "counted": 0,
     "number": 1,
     "blob": "0" * 64,
