@@ -280,7 +280,7 @@ if os.path.isdir(os.environ["PYTHONPATH"]):  # these are made for the newest ver
     sys.modules.update(dict.fromkeys(["peft", "timm", "kernels"]))
 import torch, transformers
 for folder in sys.argv[1:]:
-    words, ids, logits = torch.load(f"{folder}/ours.pt")
+    words, ids, logits = torch.load(f"{folder}/ours.pt", weights_only=True)
     tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
     given = tokenizer(words, return_tensors="pt")
     assert given["input_ids"].tolist() == ids.tolist(), folder
