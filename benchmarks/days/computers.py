@@ -46,7 +46,7 @@ class Computer(Host):
         super().answer(delay + LOAD_S * isinstance(event, inputs.TrainerReady), event)
 
     def disk(self) -> object:
-        return self.learner.disk(), dict(self.blobs), self.register
+        return self.learner.disk(), dict(self.blobs), self.catalogue
 
     def restore(self, disk: object) -> None:
         """Put a backup in place of all that is stored. A computer that was on starts again."""
@@ -55,7 +55,7 @@ class Computer(Host):
             self.crash()
         self._frozen = None
         self.world.on_sleep()
-        saved, blobs, self.register = disk
+        saved, blobs, self.catalogue = disk
         self.blobs = dict(blobs)
         self.learner.restore(saved)
         if was_on and (self.is_in_visit or self.number == len(self.world.hosts) - 1):

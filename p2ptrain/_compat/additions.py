@@ -26,7 +26,9 @@ SPLIT: dict[str, list[str]] = {
     "strategies.diloco": [
         "strategies.diloco._config",
         "strategies.diloco._evaluation",
+        "strategies.diloco._memory",
         "strategies.diloco._result",
+        "strategies.diloco._steps",
         "strategies.diloco._strategy",
     ],
     "strategies.gossip": [],
@@ -80,6 +82,7 @@ METHODS = {
     },
     "coordination.stragglers": {"Stragglers": {"look": "update"}},
     "coordination.terms.failover": {"Failover": {"hear": "on_idle"}},
+    "daemon.driver": {"Driver": {"store_register": "store_catalogue"}},
     "daemon.reporting.recorder": {"NoteLog": {"take": "add"}},
     "net.blobs.chunks": {"ChunkScheduler": {"take": "assign"}},
     "net.channel.link": {"PendingFrames": {"take": "pop"}},
@@ -94,8 +97,10 @@ METHODS = {
     "node.node": {"Node": {"ledger": "reports"}},
     "protocol.manifest": {"Manifest": {"has_common_measure": "has_comparable_losses"}},
     "sim.collectives": {"StageHost": {"take": "on_trained"}},
+    "sim.host": {"Host": {"register": "catalogue"}},
     "strategies.allreduce.coordinator": {"RingPlanner": {"take": "on_ready"}},
     "strategies.allreduce.inspection": {"Inspection": {"hear": "on_shown"}},
+    "strategies.diloco._state.member": {"Member": {"register": "catalogue"}},
     "strategies.federated.client": {"FederatedClient": {"take": "start_job"}},
     "strategies.federated.participants": {"Participants": {"hear": "on_update"}},
     "strategies.federated.vertical.row_matching": {
@@ -131,7 +136,17 @@ PROPERTIES = {
 }
 """The released name, and its function in `former_properties.py`, by class."""
 
-CLASSES = {"coordination.contract": {"Told": "PeerMessage"}, "protocol.effects": {"Tell": "SendReport"}}
+CLASSES = {
+    "coordination.contract": {"Told": "PeerMessage"},
+    "protocol.effects": {"Tell": "SendReport", "StoreRegister": "StoreCatalogue"},
+    "strategies.diloco._messages": {
+        "Appraisal": "LossReport",
+        "Appraise": "LossRequest",
+        "Bid": "Candidacy",
+        "Referral": "VerifyRequest",
+        "Ruling": "HistoryVerdict",
+    },
+}
 
 CONSTANTS: dict[str, dict[str, object]] = {
     "strategies.allreduce": {"FAILED_ROUNDS_MAX": 3},

@@ -23,11 +23,11 @@ from p2ptrain.protocol.types import hash_blob, short
 if TYPE_CHECKING:
     from p2ptrain.daemon.storage.swarms import SwarmFolder
     from p2ptrain.net.members.swarm_state import SwarmState
-    from p2ptrain.strategies.diloco._state.register import Kept, Register
+    from p2ptrain.strategies.diloco._state.catalogue import Catalogue, KeptSnapshot
     from p2ptrain.trainer._diloco.rule import Values
 
 RESTORE_S = 20.0
-"""How long `restore` waits to see the keeper act. A large model takes longer, since it is written first."""
+"""How long `restore` waits to see the archiver act. A large model takes longer, since it is written first."""
 
 
 class Snapshot(Struct, frozen=True):
@@ -51,7 +51,7 @@ class PastRollback(Struct, frozen=True):
     lost_tokens: int
 
 
-def _register(folder: "SwarmFolder") -> "Register":
+def _catalogue(folder: "SwarmFolder") -> "Catalogue":
     from p2ptrain.daemon.storage import _snapshots
 
     if not folder.manifest().has_history:
@@ -66,7 +66,7 @@ def _local_time(unix_s: float) -> str:
     return datetime.fromtimestamp(unix_s).astimezone().isoformat(timespec="seconds")
 
 
-def _described(kept: "Kept", manifest: Manifest) -> Snapshot:
+def _described(kept: "KeptSnapshot", manifest: Manifest) -> Snapshot:
     from p2ptrain.daemon.storage._snapshots import id_of
 
     return Snapshot(
@@ -96,8 +96,8 @@ def _work(examples: int, manifest: Manifest) -> str:
 def snapshots(home: Home, name: str | None, json_file: str | None) -> None:
     """List the model's dated snapshots and its rollbacks. The server keeps them, or else the founder."""
     folder = find_swarm(home, name)
-    manifest, register = folder.manifest(), _register(folder)
-    kept = [_described(one, manifest) for one in register.kept]
+    manifest, catalogue = folder.manifest(), _catalogue(folder)
+    kept = [_described(one, manifest) for one in catalogue.kept]
     rollbacks = [
         PastRollback(
             _local_time(one.at),
@@ -105,7 +105,7 @@ def snapshots(home: Home, name: str | None, json_file: str | None) -> None:
             one.lost,
             one.lost * manifest.example_tokens,
         )
-        for one in register.rollbacks
+        for one in catalogue.rollbacks
     ]
     rows = [["ID", "KEPT", "TRAINED ON", "LOSS", "SIZE", ""]]
     for one in kept:
@@ -133,7 +133,7 @@ def restore(home: Home, snapshot: str, name: str | None, yes: bool) -> None:
 
     folder = find_swarm(home, name)
     folder.need_root()
-    manifest, before = folder.manifest(), _register(folder)
+    manifest, before = folder.manifest(), _catalogue(folder)
     kept = _snapshots.find(before, snapshot)
     status = daemon_status(home, folder)
     if status is None:  # an order that waited would later undo work that the founder has never seen
@@ -159,16 +159,16 @@ def restore(home: Home, snapshot: str, name: str | None, yes: bool) -> None:
         say("the order is on its way; keep p2ptrain running, and check with `p2ptrain swarm snapshots`")
 
 
-def find_kept(folder: "SwarmFolder", name: str) -> tuple["Kept", str]:
+def find_kept(folder: "SwarmFolder", name: str) -> tuple["KeptSnapshot", str]:
     """Return a snapshot, and how to call it. Raises ConfigError."""
     from p2ptrain.daemon.storage import _snapshots
 
-    kept = _snapshots.find(_register(folder), name)
+    kept = _snapshots.find(_catalogue(folder), name)
     one = _described(kept, folder.manifest())
     return kept, f"the snapshot {one.id} of {_date(one.kept_at)}"
 
 
-def fragments_of(home: Home, folder: "SwarmFolder", kept: "Kept") -> Iterator["Values"]:
+def fragments_of(home: Home, folder: "SwarmFolder", kept: "KeptSnapshot") -> Iterator["Values"]:
     """Yield a snapshot's weights, after the daemon has downloaded them. Raises P2PTrainError."""
     from p2ptrain.daemon.storage import _snapshots
     from p2ptrain.trainer._diloco import _snapshot
@@ -188,7 +188,7 @@ def fragments_of(home: Home, folder: "SwarmFolder", kept: "Kept") -> Iterator["V
         shutil.rmtree(_snapshots.downloads(folder), ignore_errors=True)
 
 
-def _download(home: Home, folder: "SwarmFolder", kept: "Kept") -> None:
+def _download(home: Home, folder: "SwarmFolder", kept: "KeptSnapshot") -> None:
     if daemon_status(home, folder) is None:
         raise ConfigError(
             "the snapshot is on the server", "run `p2ptrain start -d`, so that it can be fetched"

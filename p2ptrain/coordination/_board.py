@@ -39,7 +39,7 @@ class Board:
     lost_steps: work that was in the weights here and no longer is.
     heard: the steps that each neighbour says are in its weights.
     gpu_fault: why the member has stopped training; usually empty.
-    register: the kept snapshots and the rollbacks, encoded. The node recalls it at the start.
+    catalogue: the kept snapshots and the rollbacks, encoded. The node recalls it at the start.
     rollbacks, rolled_back_steps: the sums in it.
     awaits_turn: the member takes no steps until members with other data have.
     is_apart: its steps are kept out of the rounds.
@@ -62,7 +62,7 @@ class Board:
     warnings: tuple[str, ...] = ()
     heard: dict[PeerId, int] = field(default_factory=dict)
     gpu_fault: str = ""
-    register: bytes = b""
+    catalogue: bytes = b""
     rollbacks: int = 0
     rolled_back_steps: int = 0
     awaits_turn: bool = False

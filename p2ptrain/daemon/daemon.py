@@ -242,7 +242,7 @@ class Daemon:
             self._network.contacts.remember,
             self._notes.add,
         )
-        self._driver.store_register = partial(_snapshots.store, folder)
+        self._driver.store_catalogue = partial(_snapshots.store, folder)
         self._driver.observers += self._journal.record, meter.record
         options = trainer_setup(self._manifest, self._config, folder)
         options = replace(options, costs=weighs_layers(setup.settings))

@@ -37,7 +37,7 @@ from p2ptrain.protocol.effects import (
     SetTimer,
     Sign,
     Stage,
-    StoreRegister,
+    StoreCatalogue,
     Throttle,
 )
 from p2ptrain.protocol.errors import Offence, P2PTrainError, RemoteProtocolError, WeightsError
@@ -63,7 +63,7 @@ class Driver:
         on_connect: called when a peer connects.
         on_disconnect: called with the reason when a connection closes or a dial fails.
         slot_of: returns the slot in a peer's certificate, if that is known.
-        store_register: keeps the list of snapshots and rollbacks.
+        store_catalogue: keeps the list of snapshots and rollbacks.
         observers: each is called with every input and its effects.
     """
 
@@ -82,7 +82,7 @@ class Driver:
         self.on_connect: Callable[[PeerId], None] = lambda _: None
         self.on_disconnect: Callable[[PeerId, str], None] = lambda *_: None
         self.slot_of: Callable[[PeerId], int | None] = lambda _: None
-        self.store_register: Callable[[bytes], None] = lambda _: None
+        self.store_catalogue: Callable[[bytes], None] = lambda _: None
         self.observers: list[Callable[[Seconds, Input, list[Effect]], None]] = []
         self._sealer = sealer
         self._opener = opener
@@ -121,7 +121,7 @@ class Driver:
             Halt: self._halt,
             Drop: self._drop,
             Remember: self._store_contact,
-            StoreRegister: lambda effect: self.store_register(effect.register),
+            StoreCatalogue: lambda effect: self.store_catalogue(effect.register),
             SetTimer: self._set_timer,
             Note: self._note,
             SpotCheck: lambda effect: self._to_trainer(effect.with_slots(self.slot_of)),

@@ -430,7 +430,7 @@ class Node(StrategyRunner):
         return []
 
     def _on_recalled(self, event: inputs.Recalled) -> list[Effect]:
-        self.context.board.register = event.register
+        self.context.board.catalogue = event.register
         return []
 
     def _on_metered(self, event: inputs.Metered) -> list[Effect]:

@@ -103,8 +103,8 @@ class Throttle(Effect, frozen=True):
     bytes_per_s: float
 
 
-class StoreRegister(Effect, frozen=True, tag="_StoreRegister"):
-    """Store the list of kept snapshots and rollbacks, for commands and for the next start."""
+class StoreCatalogue(Effect, frozen=True, tag="_StoreRegister"):
+    """Store the encoded catalogue of `diloco`'s snapshots and rollbacks. Journals fix the field's name."""
 
     register: bytes
 

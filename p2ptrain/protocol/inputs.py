@@ -373,7 +373,7 @@ class Briefed(Input, frozen=True, tag="_Briefed"):
 
 
 class Recalled(Input, frozen=True, tag="_Recalled"):
-    """What the last `StoreRegister` has stored. It comes before `Started`."""
+    """What the last `StoreCatalogue` has stored. It comes before `Started`."""
 
     register: bytes
 

@@ -53,7 +53,7 @@ def _is_cause(event: inputs.Input) -> bool:
 def was_ordered_back(host: Host) -> bool:
     """Return whether a member knows that the founder has restored a snapshot."""
     engine = engine_of(host)
-    return engine is not None and any(one.by is None for one in engine.member.register.rollbacks)
+    return engine is not None and any(one.by is None for one in engine.member.catalogue.rollbacks)
 
 
 class HistoryChecks:
@@ -80,7 +80,7 @@ class HistoryChecks:
         asked = seen.asked.pop(getattr(event, "tag", ""), None)
         if asked is not None and isinstance(event, inputs.Shared):
             self._on_shared(host, seen, asked[0], event)
-        if engine.own.state not in (State.TRYING, State.LOADING, State.OPENING) and seen.label:
+        if engine.following.state not in (State.TRYING, State.LOADING, State.OPENING) and seen.label:
             seen.free_work = seen.label.position.work
         for effect in host.effects:
             self._on_effect(host, seen, effect)
@@ -103,12 +103,16 @@ class HistoryChecks:
         seen.may_go_back |= note.event in GOING_BACK
 
     def _check_may_train(self, host: Host, engine: Engine) -> None:
-        own = engine.own
-        if own.state is State.RESTING and own.member.health is Health.PROBATION:
+        following = engine.following
+        if following.state is State.RESTING and following.member.health is Health.PROBATION:
             return
-        if own.state in (State.OPENING, State.SEEKING, State.RESTING):
-            self._fail(host, f"trains while it is {own.state.name.lower()}")
-        if own.state is State.LOADING and own.tie is not None and own.tie.ground is not None:
+        if following.state in (State.OPENING, State.SEEKING, State.RESTING):
+            self._fail(host, f"trains while it is {following.state.name.lower()}")
+        if (
+            following.state is State.LOADING
+            and following.upstream is not None
+            and following.upstream.evidence is not None
+        ):
             self._fail(host, "trains while it downloads a trusted member's weights")
 
     def _check_signed(self, host: Host, engine: Engine, label: Label) -> None:
@@ -134,7 +138,7 @@ class HistoryChecks:
         if isinstance(effect, OpenShared):
             if effect.rewinds and before.position.round - after.position.round <= UNDO_MAX:
                 return
-            if self._has_cause and (seen.may_go_back or seen.engine.member.register.abandons(before)):
+            if self._has_cause and (seen.may_go_back or seen.engine.member.catalogue.abandons(before)):
                 seen.may_go_back = False
                 return
             if effect.snapshot is None and gained > seen.engine.member.work.samples:

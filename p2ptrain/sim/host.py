@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from p2ptrain.node.node import Node, NodeSetup
 from p2ptrain.protocol import inputs
-from p2ptrain.protocol.effects import Drop, Effect, Fetch, Note, Remember, SetTimer, Sign, StoreRegister
+from p2ptrain.protocol.effects import Drop, Effect, Fetch, Note, Remember, SetTimer, Sign, StoreCatalogue
 from p2ptrain.protocol.errors import Offence, RemoteProtocolError
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.messages import Message, Report
@@ -107,6 +107,7 @@ class Host:
         "blobs",
         "boot",
         "bytes_sent",
+        "catalogue",
         "downloads",
         "effects",
         "event",
@@ -121,7 +122,6 @@ class Host:
         "number",
         "opener",
         "peer",
-        "register",
         "scale",
         "setup",
         "step_s",
@@ -145,7 +145,7 @@ class Host:
         self.lies = False
         self.boot = 0
         self.blobs: dict[BlobId, None] = {}
-        self.register = b""
+        self.catalogue = b""
         self.notes: list[tuple[Seconds, Note]] = []
         self.note_counts: dict[str, int] = {}
         self.bytes_sent = self.messages_sent = self.frames_received = 0
@@ -183,8 +183,8 @@ class Host:
         self.opener = Opener(SimVerifier(), SWARM, world.codec, world.opened)
         self._replays = ReplayGuard() if world.has_duplicates else None
         ready = self._start_trainer()
-        if self.register:
-            self.feed(inputs.Recalled(self.register))
+        if self.catalogue:
+            self.feed(inputs.Recalled(self.catalogue))
         self.feed(inputs.Started(tuple(self._contacts.values()), tuple(self.blobs)))
         if world.budgeted is not None:
             self.feed(world.budgeted)
@@ -329,8 +329,8 @@ class Host:
         """Sign a message that its receiver may forward. It is numbered like the unsigned ones."""
         return replace(self._sealer.seal(message), sequence=self.messages_sent)
 
-    def _store_register(self, effect: StoreRegister) -> None:
-        self.register = effect.register
+    def _store_catalogue(self, effect: StoreCatalogue) -> None:
+        self.catalogue = effect.register
 
     def _drop(self, effect: Drop) -> None:
         self.blobs.pop(effect.blob, None)
@@ -358,7 +358,7 @@ LOCAL_HANDLERS: Handlers = {
     Note: Host._note,
     Sign: Host._sign,
     Drop: Host._drop,
-    StoreRegister: Host._store_register,
+    StoreCatalogue: Host._store_catalogue,
     Vouch: lambda *_: None,
     Remember: Host._remember,
 }

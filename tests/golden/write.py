@@ -33,7 +33,7 @@ from p2ptrain.strategies import load
 from p2ptrain.strategies.allreduce import protocol as words
 from p2ptrain.strategies.diloco import _messages as rounds
 from p2ptrain.strategies.diloco._history.reading import DataRead
-from p2ptrain.strategies.diloco._state import register
+from p2ptrain.strategies.diloco._state import catalogue
 from p2ptrain.strategies.federated.protocol import Columns, Known, Task, Update
 from p2ptrain.strategies.gossip import Answer, Busy, Give, Receipt, Swap, Took
 from p2ptrain.strategies.gossip._race.team import Entry as RaceEntry
@@ -147,7 +147,7 @@ STRATEGIES: dict[str, dict[str, Message]] = {
             servers=1,
         ),
         "diloco-work-claim": rounds.WorkClaim(9, bytes(32), 1280, 112),
-        "diloco-candidacy": rounds.Bid(True, 1280, 9, False, False, 1, True),
+        "diloco-candidacy": rounds.Candidacy(True, 1280, 9, False, False, 1, True),
         "diloco-attendance": rounds.Ready(
             *(9, bytes(32), 8, True, False, 2e6, 1.0, 40, False),
             *(2.1e6, True, False, 60.0, True, 1280, bytes(32), b"\x05"),
@@ -156,22 +156,22 @@ STRATEGIES: dict[str, dict[str, Message]] = {
             rounds.Position(9, bytes(32), 1280, 0), (rounds.Term(bytes(8), 1, 0),), 160_000, (PIECE,), ()
         ),
         "diloco-holders": rounds.Holders(bytes(32), (rounds.Holder(AUTHOR, b"\x05"),)),
-        "diloco-referral": rounds.Referral(AUTHOR),
-        "diloco-ruling": rounds.Ruling(AUTHOR, True, 1280),
-        "diloco-objection": rounds.Ruling(AUTHOR, False, 1280, rounds.Objection(bytes(8), 9, 7.5)),
+        "diloco-referral": rounds.VerifyRequest(AUTHOR),
+        "diloco-ruling": rounds.HistoryVerdict(AUTHOR, True, 1280),
+        "diloco-objection": rounds.HistoryVerdict(AUTHOR, False, 1280, rounds.Objection(bytes(8), 9, 7.5)),
         "diloco-data-read": DataRead(((0, 640), (5000, 5128)), False),
-        "diloco-appraise": rounds.Appraise(),
-        "diloco-appraisal": rounds.Appraisal(bytes(32), 3.25),
-        "diloco-register": register.Register(
+        "diloco-appraise": rounds.LossRequest(),
+        "diloco-appraisal": rounds.LossReport(bytes(32), 3.25),
+        "diloco-register": catalogue.Catalogue(
             AUTHOR,
             (
-                register.Kept(
+                catalogue.KeptSnapshot(
                     rounds.SnapshotOffer(rounds.Position(9, bytes(32), 1280, 0), (), 160_000, (PIECE,), ()),
                     1.8e9,
-                    (register.Report(AUTHOR, 3.25, True),),
+                    (catalogue.Report(AUTHOR, 3.25, True),),
                 ),
             ),
-            (register.Rollback(1.8e9, AUTHOR, 1280, 640, register.Mark(bytes(8), 10)),),
+            (catalogue.Rollback(1.8e9, AUTHOR, 1280, 640, catalogue.Mark(bytes(8), 10)),),
             count=1,
             lost=640,
         ),

@@ -10,7 +10,7 @@ from benchmarks.days.learner import RUINED_AT
 from benchmarks.days.run import Run, Settings
 from p2ptrain.protocol import effects
 from p2ptrain.sim._history_checks import engine_of
-from p2ptrain.strategies.diloco._messages import Objection, Ruling
+from p2ptrain.strategies.diloco._messages import HistoryVerdict, Objection
 
 SETBACKS = "diverged", "found_spoilt", "rolled_back", "overruled", "gpu_stopped", "left_history"
 
@@ -37,7 +37,7 @@ def requests(host, kind):
 
 def leader(run):
     engines = {host: engine_of(host) for host in run.world.hosts.values() if host.alive}
-    (found,) = [host for host, engine in engines.items() if engine and engine.own.leader.is_active]
+    (found,) = [host for host, engine in engines.items() if engine and engine.following.leader.is_active]
     return found
 
 
@@ -67,8 +67,8 @@ def overlooks_faults(host):
 def claim(host, work, parent=None, ended=0):
     """Have a member pass its copy of the weights off as having this work, and stand by that."""
     engine = engine_of(make_liar(host))
-    engine._offers.on_ruling = lambda *_: None
-    engine.own.branch_from(parent or engine.member.label, work, ended)
+    engine._offers.on_verdict = lambda *_: None
+    engine.following.branch_from(parent or engine.member.label, work, ended)
 
 
 def late(visits, mishaps=NEVER, **settings):
@@ -85,8 +85,8 @@ def count(host, event):
     return host.note_counts.get(event, 0)
 
 
-def register(host):
-    return engine_of(host).member.register
+def catalogue(host):
+    return engine_of(host).member.catalogue
 
 
 def damage(host):
@@ -112,7 +112,7 @@ def send(host, to, message):
 
 def objection_to(host, loss=None):
     label = engine_of(host).member.label
-    return Ruling(host.peer, False, 0, Objection(label.terms[-1].id, label.position.round, loss))
+    return HistoryVerdict(host.peer, False, 0, Objection(label.terms[-1].id, label.position.round, loss))
 
 
 def order(run, number, kept):

@@ -11,7 +11,7 @@ from p2ptrain.sim._history_checks import engine_of
 from p2ptrain.sim.faults import Poison
 from p2ptrain.sim.invariants import BrokenInvariantError
 from p2ptrain.strategies.diloco._history import limits
-from p2ptrain.strategies.diloco._messages import Bid, Position, Record, WorkClaim
+from p2ptrain.strategies.diloco._messages import Candidacy, Position, Record, WorkClaim
 from p2ptrain.strategies.diloco._state.ancestry import Label
 from tests.sim.days import alter, claim, days, leader, make_liar, overlooks_faults, view
 
@@ -70,9 +70,9 @@ def test_a_server_that_leads_finds_a_false_mean(poison):
     assert set(engine_of(run.server).record.members) == {host.peer for host in honest(run)}
 
 
-def test_a_bid_that_no_records_bear_out_does_not_win_an_election():
+def test_a_candidacy_that_no_records_bear_out_does_not_win_an_election():
     run = days("0:0-0.1,1..3:0.01-0.3", server=0).until(0.09)
-    alter(run.members[3], Bid, lambda bid: {"work": bid.work + 10**6})
+    alter(run.members[3], Candidacy, lambda candidacy: {"work": candidacy.work + 10**6})
     run.until(0.25)
     authors = {engine_of(host).record.author for host in honest(run)}
     assert len(authors) == 1
@@ -156,11 +156,11 @@ def break_bits(engine, host):
 
 
 def go_back(engine, host):
-    engine.own.branch_from(engine.member.label, 0)
+    engine.following.branch_from(engine.member.label, 0)
 
 
 def invent(engine, host):
-    engine.own.branch_from(engine.member.label, 10**6)
+    engine.following.branch_from(engine.member.label, 10**6)
 
 
 def delete_early(engine, host):
@@ -168,7 +168,7 @@ def delete_early(engine, host):
 
 
 def train_early(engine, host):
-    engine.own.seek()
+    engine.following.seek()
     engine.member.out.add(effects.Train(1))
 
 

@@ -10,9 +10,9 @@ from p2ptrain.sim._history_checks import engine_of
 from p2ptrain.strategies.diloco import _messages as messages
 from p2ptrain.strategies.diloco._history import limits
 from p2ptrain.strategies.diloco._history.reading import DataRead
-from p2ptrain.strategies.diloco._state.register import Mark, Rollback
+from p2ptrain.strategies.diloco._state.catalogue import Mark, Rollback
 from tests.helpers import first_of
-from tests.sim.days import count, make_liar, objection_to, register, send, small, standing
+from tests.sim.days import catalogue, count, make_liar, objection_to, send, small, standing
 
 pytestmark = pytest.mark.byzantine
 
@@ -25,7 +25,7 @@ LIES_UNTIL_H = 1.19
 
 def draw_lie(rng, run, liar):
     """Return a message about real snapshots and rounds, since one about others is simply dropped."""
-    known = register(run.server)
+    known = catalogue(run.server)
     kept = rng.choice(known.kept)
     label = engine_of(run.server).member.label
     round_ = label.position.round
@@ -36,15 +36,15 @@ def draw_lie(rng, run, liar):
     early = Mark.at(label, kept.offer.position.round)
     rolled_back = known.with_rollback(Rollback(0.0, None, kept.work, work, early, early))
     about_losses = [
-        messages.Appraisal(rng.choice([kept, known.kept[-1]]).digest, loss),
+        messages.LossReport(rng.choice([kept, known.kept[-1]]).digest, loss),
         objection_to(run.server, rng.choice([None, loss])),
     ]
     others = [
-        replace(rolled_back, keeper=rng.choice([liar.peer, run.server.peer])),
-        messages.Ruling(somebody, flags[0], work),
-        messages.Referral(somebody, flags[0]),
-        messages.Appraise(),
-        messages.Bid(True, work, round_, flags[0], flags[1], 0, flags[2]),
+        replace(rolled_back, archiver=rng.choice([liar.peer, run.server.peer])),
+        messages.HistoryVerdict(somebody, flags[0], work),
+        messages.VerifyRequest(somebody, flags[0]),
+        messages.LossRequest(),
+        messages.Candidacy(True, work, round_, flags[0], flags[1], 0, flags[2]),
         messages.Redirect(somebody),
         messages.Complaint(round_, somebody),
         messages.WorkClaim(round_, label.position.digest, work, rng.choice([0, 1000])),
@@ -63,7 +63,7 @@ class Bounds:
 
     def check(self):
         run = self._run
-        known = register(run.server)
+        known = catalogue(run.server)
         member = engine_of(run.server).member
         for kept in known.kept:
             is_later = self.vouched is None or kept.work > self.vouched.work
@@ -79,7 +79,7 @@ class Bounds:
         for host in run.members[:2]:
             assert count(host, "gpu_stopped") == count(host, "diverged") == 0
             if host.alive and engine_of(host):
-                assert register(host).count <= known.count, "it believes in a rollback that was not made"
+                assert catalogue(host).count <= known.count, "it believes in a rollback that was not made"
 
 
 @pytest.mark.parametrize("seed", first_of(range(1, 21), 2))

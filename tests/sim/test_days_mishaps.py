@@ -14,6 +14,7 @@ from tests.helpers import first_of
 from tests.sim.days import (
     NEVER,
     SETBACKS,
+    catalogue,
     claim,
     count,
     damage,
@@ -21,7 +22,6 @@ from tests.sim.days import (
     late,
     overlooks_faults,
     raise_loss,
-    register,
     requests,
     spoil,
     view,
@@ -297,7 +297,7 @@ def test_the_next_member_repairs_what_a_lone_gpu_has_spoilt(next_member):
     run.until(1.3)
     assert "rolled back by" in run.server.node.warnings()[0]
     assert view(run.members[next_member]).rollbacks == 1
-    abandoned = [one for one in register(run.server).kept if one.is_abandoned]
+    abandoned = [one for one in catalogue(run.server).kept if one.is_abandoned]
     assert all(piece.blob in run.server.learner.pieces for piece in abandoned[-1].offer.parts)
     run.finish()
     assert run.server.learner.shared_damage() < 0.001
@@ -375,6 +375,6 @@ def test_among_sound_members_no_note_excuses_lost_work():
     run = days("0..1:0-0.1", server=0).until(0.06)
     engine = engine_of(run.members[1])
     engine.member.out.add(effects.Note("overruled"))
-    engine.own.branch_from(engine.member.label, 0)
+    engine.following.branch_from(engine.member.label, 0)
     with pytest.raises(BrokenInvariantError, match="goes back"):
         run.until(0.09)

@@ -14,8 +14,8 @@ from p2ptrain.strategies.diloco._history.reading import DataRead, next_stretch
 from p2ptrain.strategies.diloco._rounds import ranges
 from p2ptrain.tasks._data.batches.order import ShardOrder
 from p2ptrain.trainer.seeds import start_of
+from tests.sim.days import catalogue, standing
 from tests.sim.days import order as order_restore
-from tests.sim.days import register, standing
 
 COUNTS = [200] * 336
 EXAMPLES = sum(COUNTS)
@@ -81,7 +81,7 @@ def test_a_claim_to_have_read_far_more_than_the_work_is_ignored():
 def test_members_still_learn_what_the_others_have_read_after_a_restore(monkeypatch):
     monkeypatch.setattr("p2ptrain.strategies.diloco._history.reading.UNSENT_STEPS", 100)  # for so short a run
     run = ReadingRun("0:0-1,1:0.05-1", passes=4, step_s=(0.5,)).until(0.4)
-    order_restore(run, 1, register(run.server).kept[0])
+    order_restore(run, 1, catalogue(run.server).kept[0])
     read = ranges.size(engine_of(run.until(0.42).server)._reading.read)
     run.until(0.45)
     assert standing(run.server) < read / 4

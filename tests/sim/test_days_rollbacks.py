@@ -5,10 +5,11 @@ from msgspec.structs import replace
 
 from p2ptrain.protocol import inputs
 from p2ptrain.sim._history_checks import engine_of
-from p2ptrain.strategies.diloco._messages import Appraisal
-from p2ptrain.strategies.diloco._state.register import Register
+from p2ptrain.strategies.diloco._messages import LossReport
+from p2ptrain.strategies.diloco._state.catalogue import Catalogue
 from tests.helpers import first_of
 from tests.sim.days import (
+    catalogue,
     claim,
     count,
     days,
@@ -18,7 +19,6 @@ from tests.sim.days import (
     order,
     overlooks_faults,
     raise_loss,
-    register,
     send,
     small,
     standing,
@@ -27,7 +27,7 @@ from tests.sim.days import (
 
 def rollbacks_after_objections(run, *numbers, loss=None):
     """Have members object to sound weights, and return the server's rollbacks so far."""
-    assert register(run.server).last_good(), "there must be something to go back to"
+    assert catalogue(run.server).last_good(), "there must be something to go back to"
     for number in numbers:
         make_liar(run.members[number])
         run.world.run(run.world.now + 2)  # so that the checker of invariants sees a liar
@@ -63,10 +63,10 @@ def test_members_that_do_not_train_neither_vote_nor_report(idle):
             host.feed(inputs.Paused("outside its hours"))
         else:
             host.learner.gives_nan = True
-    newest = register(run.until(0.3).server).kept[-1]
-    send(run.members[2], run.server, Appraisal(newest.digest, 9.0))
+    newest = catalogue(run.until(0.3).server).kept[-1]
+    send(run.members[2], run.server, LossReport(newest.digest, 9.0))
     assert rollbacks_after_objections(run, 2, 3) == 0
-    assert register(run.server).find(newest.digest).loss == newest.loss
+    assert catalogue(run.server).find(newest.digest).loss == newest.loss
     assert rollbacks_after_objections(run, 1) == 1, "nor do they block a repair"
 
 
@@ -79,7 +79,7 @@ def test_a_trusted_member_that_trains_is_never_outvoted():
 @pytest.mark.parametrize(("factor", "rollbacks"), [(1.03, 0), (1.07, 1)])
 def test_an_objection_needs_a_loss_that_has_risen(factor, rollbacks):
     run = small("0:0-0.1,1:0.01-1").until(0.25)
-    assert rollbacks_after_objections(run, 1, loss=factor * register(run.server).best().loss) == rollbacks
+    assert rollbacks_after_objections(run, 1, loss=factor * catalogue(run.server).best().loss) == rollbacks
 
 
 @pytest.mark.byzantine
@@ -96,7 +96,7 @@ def test_only_the_founder_has_a_snapshot_restored_twice():
     run = late("0:0-0.05,1:0.1-1").until(0.2)
     assert rollbacks_after_objections(run, 1) == 1
     assert rollbacks_after_objections(run.until(0.35), 1) == 1
-    order(run, 1, register(run.server).kept[0])
+    order(run, 1, catalogue(run.server).kept[0])
     assert count(run.until(0.37).server, "rolled_back") == 2
 
 
@@ -104,16 +104,16 @@ def test_only_the_founder_has_a_snapshot_restored_twice():
 @pytest.mark.parametrize("early_loss", [0.1, 9.0])
 def test_a_lone_liar_cannot_go_behind_a_snapshot_that_the_founder_has_measured(early_loss):
     run = small("0:0-0.02,1:0.01-2,0:0.25-0.5").until(0.52)
-    vouched = [one for one in register(run.server).kept if one.is_vouched_for][-1]
+    vouched = [one for one in catalogue(run.server).kept if one.is_vouched_for][-1]
     for _ in range(12):
-        for kept in register(run.server).kept:
+        for kept in catalogue(run.server).kept:
             loss = early_loss if kept.work < vouched.work else 9.0
-            send(run.members[1], run.server, Appraisal(kept.digest, loss))
+            send(run.members[1], run.server, LossReport(kept.digest, loss))
         run.world.run(run.world.now + 200)
         rollbacks_after_objections(run, 1)
         assert standing(run.server) >= vouched.work
     assert count(run.server, "rolled_back")
-    assert register(run.server).find(vouched.digest).loss == vouched.loss
+    assert catalogue(run.server).find(vouched.digest).loss == vouched.loss
 
 
 @pytest.mark.byzantine
@@ -122,34 +122,34 @@ def test_not_even_if_an_earlier_model_is_better(server):
     """The founder's loss has risen by a tenth, and member 1 returns with the weights from before."""
     founder_leaves = 0.5 if server else 0.8
     run = late(f"0:0-{founder_leaves},1:0.02-0.15,1:0.55-0.8", parameters=20e6, server=server).until(0.2)
-    keeper = run.server or run.members[0]
+    archiver = run.server or run.members[0]
     raise_loss(overlooks_faults(run.members[0]), 0.1)
-    assert register(run.until(0.49).members[0]).newest().loss > 1.05 * register(keeper).best().loss
+    assert catalogue(run.until(0.49).members[0]).newest().loss > 1.05 * catalogue(archiver).best().loss
     run.until(0.78)
     assert count(run.members[1], "found_spoilt")
-    assert count(keeper, "rolled_back") == 0
-    assert "the founder can go back" in " ".join(keeper.node.warnings())
+    assert count(archiver, "rolled_back") == 0
+    assert "the founder can go back" in " ".join(archiver.node.warnings())
 
 
 @pytest.mark.byzantine
 def test_a_lone_liar_cannot_put_a_shorter_branch_in_place_of_the_servers():
     run = small("0:0-0.15,1:0.01-1").until(0.4)
     liar, before = run.members[1], standing(run.server)
-    objection = objection_to(run.server, register(run.server).best().loss)
-    claim(liar, register(run.server).vouched_work + 32)
+    objection = objection_to(run.server, catalogue(run.server).best().loss)
+    claim(liar, catalogue(run.server).vouched_work + 32)
     run.world.run(run.world.now + 2)
     send(liar, run.server, objection)
     assert standing(run.until(0.45).server) >= before
 
 
 @pytest.mark.byzantine
-def test_only_a_trusted_members_register_counts():
+def test_only_a_trusted_members_catalogue_counts():
     run = small("0:0-0.05,1..2:0.01-1").until(0.1)
     _, host, liar = run.members
-    for keeper in (liar, run.server):
-        send(liar, host, Register(keeper.peer, count=7))
+    for archiver in (liar, run.server):
+        send(liar, host, Catalogue(archiver.peer, count=7))
         run.world.run(run.world.now + 1)
-        assert register(host).count == 0
+        assert catalogue(host).count == 0
 
 
 @pytest.mark.byzantine
@@ -167,39 +167,39 @@ def test_a_false_objection_costs_a_member_without_a_server_no_work():
 def test_the_founder_restores_an_early_snapshot_and_can_undo_that(server):
     """The loss is much higher there, and member 2 is away with better weights."""
     run = days("0..1:0-1.9,2:0.6-1.15,2:1.35-1.9", plan="alone", server=server).until(1.2)
-    keeper = run.server or run.members[0]
-    early = next(one for one in register(keeper).kept if one.work > 100 * 32)
-    before = engine_of(keeper).member.standing
+    archiver = run.server or run.members[0]
+    early = next(one for one in catalogue(archiver).kept if one.work > 100 * 32)
+    before = engine_of(archiver).member.standing
     order(run, 1, early)
     run.until(1.55)
     assert len({engine_of(host).record.term for host in run.members}) == 1
-    assert early.work < engine_of(keeper).member.standing < early.work + 0.35 * 3 * 2000 * 32
+    assert early.work < engine_of(archiver).member.standing < early.work + 0.35 * 3 * 2000 * 32
     assert [count(host, "found_spoilt") + count(host, "diverged") for host in run.members] == [0, 0, 0]
-    given_up = max((one for one in register(keeper).kept if one.is_abandoned), key=lambda one: one.work)
+    given_up = max((one for one in catalogue(archiver).kept if one.is_abandoned), key=lambda one: one.work)
     assert given_up.work >= before
     order(run, 2, given_up)
     run.until(1.85)
     assert min(engine_of(host).member.standing for host in run.members) > before
-    assert count(keeper, "rolled_back") == 2
+    assert count(archiver, "rolled_back") == 2
 
 
-def test_an_overtaken_register_does_not_hide_a_rollback_but_a_restored_keeper_is_heard():
+def test_an_overtaken_catalogue_does_not_hide_a_rollback_but_a_restored_archiver_is_heard():
     run = late("0:0-0.05,1:0.01-0.3").until(0.1)
     host = run.members[1]
-    keeper = engine_of(host)._keeper
-    older = Register(run.server.peer)
-    keeper.on_register(run.server.peer, replace(older, count=1))
-    keeper.on_register(run.server.peer, older)
-    assert register(host).count == 1
+    archiver = engine_of(host)._archiver
+    older = Catalogue(run.server.peer)
+    archiver.on_catalogue(run.server.peer, replace(older, count=1))
+    archiver.on_catalogue(run.server.peer, older)
+    assert catalogue(host).count == 1
     run.until(0.12)
-    keeper.on_register(run.server.peer, older)
-    assert register(host).count == 0
+    archiver.on_catalogue(run.server.peer, older)
+    assert catalogue(host).count == 0
 
 
 def test_a_founder_that_trains_alone_keeps_snapshots_across_a_restart():
     run = late("0:0-1.2,0:1.25-1.3", server=0).until(1.28)
     founder = run.members[0]
-    assert [one.loss for one in register(founder).kept] == [pytest.approx(3.157, abs=0.01)] * 2
+    assert [one.loss for one in catalogue(founder).kept] == [pytest.approx(3.157, abs=0.01)] * 2
     assert all(
-        piece.blob in founder.learner.pieces for one in register(founder).kept for piece in one.offer.parts
+        piece.blob in founder.learner.pieces for one in catalogue(founder).kept for piece in one.offer.parts
     )

@@ -1,11 +1,9 @@
 """Answers the members that report to this one with the records they lack, a snapshot, or another leader."""
 
-from typing import cast
-
 from p2ptrain._compat.rounds1.following import RECORDS_AT_ONCE, Following
-from p2ptrain._compat.rounds1.messages import FirstReady
+from p2ptrain._compat.rounds1.messages import FirstReady, FirstRecord
 from p2ptrain.protocol.types import PeerId
-from p2ptrain.strategies.diloco._messages import Ready, Redirect
+from p2ptrain.strategies.diloco._messages import Redirect
 
 
 def answer(own: Following, sender: PeerId, ready: FirstReady) -> None:
@@ -13,7 +11,7 @@ def answer(own: Following, sender: PeerId, ready: FirstReady) -> None:
     if other is not None and not leader.is_active:
         return member.out.send(sender, Redirect(other))
     is_linked = history.digest(ready.round) == ready.digest
-    if not leader.followers.on_ready(sender, cast("Ready", ready), is_linked=is_linked):
+    if not leader.followers.on_ready(sender, ready.as_ready(), is_linked=is_linked):
         return None
     if is_linked:
         resend(own, sender, ready)
@@ -29,7 +27,7 @@ def resend(own: Following, peer: PeerId, ready: FirstReady) -> None:
     if ready.wants and history.digest(ready.round) == ready.digest:
         for round_ in range(ready.round + 1, ready.round + 1 + RECORDS_AT_ONCE):
             if record := history.record(round_):
-                own.member.out.send(peer, record)
+                own.member.out.send(peer, FirstRecord.of(record))
 
 
 def _offer_snapshot(own: Following, peer: PeerId) -> None:

@@ -3,7 +3,6 @@
 import math
 from collections.abc import Callable
 from itertools import accumulate
-from typing import cast
 
 from msgspec import Struct
 
@@ -76,7 +75,7 @@ class Rounds:
         self._out.after("tick", TICK_S, self._on_tick)
 
     def memory(self) -> RoundsMemory:
-        records = cast("list[FirstRecord]", self._history.records[::-1])
+        records = [FirstRecord.of(one) for one in reversed(self._history.records)]
         sizes = accumulate(
             120 * len(one.means) + 45 * len(one.slices) + 35 * len(one.members) + 150 for one in records
         )

@@ -1,7 +1,5 @@
 """A leader's followers in the first protocol. All of them train, and so does the leader."""
 
-from typing import cast
-
 from p2ptrain._compat.rounds1.messages import FirstReady
 from p2ptrain.protocol.types import PeerId
 from p2ptrain.strategies.diloco._messages import MEMBERS_MAX
@@ -11,7 +9,7 @@ from p2ptrain.strategies.diloco._rounds.followers import Followers
 class FirstFollowers(Followers):
     def ready(self, peer: PeerId) -> FirstReady | None:
         follower = self._known.get(peer)
-        return cast("FirstReady", follower.ready) if follower else None
+        return FirstReady.of(follower.ready) if follower else None
 
     def _is_present(self, peer: PeerId) -> bool:
         return self._ctx.can_take_part(peer)

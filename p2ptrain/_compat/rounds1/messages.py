@@ -1,7 +1,7 @@
 """The messages that only the first protocol sends. Their fields are explained at today's `_messages.py`."""
 
 import hashlib
-from typing import Annotated, cast
+from typing import Annotated
 
 import msgspec
 from msgspec import Meta
@@ -55,8 +55,32 @@ class FirstRecord(Message, frozen=True):
         )
 
     def as_record(self) -> today.Record:
-        """It has all that the parts which both protocols use read of a record."""
-        return cast("today.Record", self)
+        """Convert it for the parts that both protocols use."""
+        return ConvertedRecord(**msgspec.structs.asdict(self))
+
+    @classmethod
+    def of(cls, record: today.Record) -> "FirstRecord":
+        """Convert a record back, for the wire or a checkpoint."""
+        return cls(**{name: getattr(record, name) for name in cls.__struct_fields__})
+
+
+class ConvertedRecord(today.Record, frozen=True):
+    """A `FirstRecord` with today's fields. It keeps its hash and its rules, and is never sent."""
+
+    @property
+    def leader(self) -> PeerId:
+        return self.members[0]
+
+    @property
+    def planned_examples(self) -> int:
+        return 0
+
+    def position(self) -> Position:
+        return FirstRecord.of(self).position()
+
+    @property
+    def is_sound(self) -> bool:
+        return FirstRecord.of(self).is_sound
 
 
 class FirstBid(Message, frozen=True):
@@ -82,6 +106,24 @@ class FirstReady(Message, frozen=True):
     step_s: Duration
     step: Natural
     is_done: bool
+
+    def as_ready(self) -> today.Ready:
+        """Convert it for the parts that both protocols use, which read none of the added fields."""
+        return today.Ready(
+            **msgspec.structs.asdict(self),
+            line=self.rate,
+            trains=True,
+            is_leaving=False,
+            left_s=0.0,
+            wants_snapshot=False,
+            work=0,
+            snapshot=b"",
+            parts=b"",
+        )
+
+    @classmethod
+    def of(cls, ready: today.Ready) -> "FirstReady":
+        return cls(**{name: getattr(ready, name) for name in cls.__struct_fields__})
 
 
 class Snapshot(Message, frozen=True):

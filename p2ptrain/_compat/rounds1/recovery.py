@@ -2,7 +2,7 @@
 
 import math
 
-from p2ptrain._compat.rounds1.adapter import FirstRounds
+from p2ptrain._compat.rounds1.engine import Rounds
 from p2ptrain.coordination.progress import Progress
 from p2ptrain.protocol.effects import Adopt, Effect, OptimizerState
 from p2ptrain.protocol.inputs import Evaluated, Trained
@@ -47,11 +47,7 @@ class LossWatch:
 
 
 class FirstRecovery:
-    is_measuring = False
-    is_on_probation = False
-    setbacks = None
-
-    def __init__(self, own: Progress, rounds: FirstRounds, first_loss: float | None) -> None:
+    def __init__(self, own: Progress, rounds: Rounds, first_loss: float | None) -> None:
         self._own = own
         self._rounds = rounds
         self._ctx = rounds.member.ctx
@@ -62,9 +58,6 @@ class FirstRecovery:
 
     def on_evaluated(self, event: Evaluated) -> None:
         self._has_failed = not math.isfinite(event.losses[0])
-
-    def go_on(self) -> None:
-        """It waits for no measurement."""
 
     def on_trained(self, event: Trained, steps: int) -> list[Effect]:
         """Return the way back to good weights, if these steps show that it is needed."""

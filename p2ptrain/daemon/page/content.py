@@ -20,7 +20,7 @@ from p2ptrain.control.milestones import sentence_of
 from p2ptrain.daemon.page.server import WebResource
 from p2ptrain.daemon.page.summary import AgreedProgress, CurvePoint, measurements
 from p2ptrain.protocol.types import clean
-from p2ptrain.strategies.diloco._state.register import Register
+from p2ptrain.strategies.diloco._state.catalogue import Catalogue
 from p2ptrain.swarm.credit import CreditTable
 from p2ptrain.trainer.process.messages import IMAGE_SIDE_MAX
 
@@ -100,7 +100,7 @@ class PageFacts(Struct, frozen=True, kw_only=True):
     account: Account = Account()
 
 
-def lost_work(register: Register, example_tokens: int) -> LostWork:
+def lost_work(register: Catalogue, example_tokens: int) -> LostWork:
     unit = example_tokens or 1
     latest = register.rollbacks[-ROLLBACKS_SHOWN:]
     rollbacks = tuple(PageRollback(int(one.at), one.lost * unit, one.by is None) for one in latest)

@@ -1,4 +1,4 @@
-"""The register of a swarm's dated snapshots and rollbacks on disk, and where their parts are."""
+"""The catalogue of a swarm's dated snapshots and rollbacks on disk, and where their parts are."""
 
 from pathlib import Path
 
@@ -10,7 +10,7 @@ from p2ptrain.net.trust.identity import write_private
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.types import clean
-from p2ptrain.strategies.diloco._state.register import Kept, Register
+from p2ptrain.strategies.diloco._state.catalogue import Catalogue, KeptSnapshot
 
 ID_CHARS = 8
 
@@ -26,8 +26,8 @@ def stored(folder: SwarmFolder) -> bytes:
         return b""
 
 
-def read(folder: SwarmFolder) -> Register:
-    return Register.decode(stored(folder))
+def read(folder: SwarmFolder) -> Catalogue:
+    return Catalogue.decode(stored(folder))
 
 
 def store(folder: SwarmFolder, data: bytes) -> None:
@@ -37,14 +37,14 @@ def store(folder: SwarmFolder, data: bytes) -> None:
         logger.warning("the list of snapshots could not be stored: %s", error)
 
 
-def id_of(kept: Kept) -> str:
+def id_of(kept: KeptSnapshot) -> str:
     return kept.digest.hex()[:ID_CHARS]
 
 
-def find(register: Register, name: str) -> Kept:
+def find(catalogue: Catalogue, name: str) -> KeptSnapshot:
     """Return the snapshot whose id starts so. Raises ConfigError unless there is exactly one."""
     start = name.strip().lower()
-    found = [one for one in register.kept if start and one.digest.hex().startswith(start)]
+    found = [one for one in catalogue.kept if start and one.digest.hex().startswith(start)]
     if len(found) != 1:
         problem = "more than one snapshot" if found else "no snapshot"
         raise ConfigError(f"{problem} has the id `{clean(name)}`", "`p2ptrain swarm snapshots` lists them")

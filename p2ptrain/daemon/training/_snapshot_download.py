@@ -1,4 +1,4 @@
-"""Downloads one of the keeper's dated snapshots, for `export --snapshot`. The node knows nothing of it."""
+"""Downloads one of the archiver's dated snapshots, for `export --snapshot`. The node knows nothing of it."""
 
 import asyncio
 
@@ -11,7 +11,7 @@ from p2ptrain.net.transport import Transport
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.limits import UPLOAD_MIN
 from p2ptrain.protocol.types import PeerId
-from p2ptrain.strategies.diloco._state.register import Kept
+from p2ptrain.strategies.diloco._state.catalogue import KeptSnapshot
 
 
 class SnapshotDownloads:
@@ -24,8 +24,8 @@ class SnapshotDownloads:
 
     def advance(self, name: str) -> SnapshotDownload:
         """Begin a download unless it is running, and say how far it is. Raises P2PTrainError if it failed."""
-        register = _snapshots.read(self._folder)
-        kept = _snapshots.find(register, name)
+        catalogue = _snapshots.read(self._folder)
+        kept = _snapshots.find(catalogue, name)
         if failure := self._failure:
             self._failure = ""
             hint = "check that the server is online, with `p2ptrain peers`, and try again"
@@ -33,14 +33,14 @@ class SnapshotDownloads:
         done = sum(one.size_bytes for one in kept.offer.parts if _snapshots.file_of(self._folder, one))
         self._tasks = {digest: task for digest, task in self._tasks.items() if not task.done()}
         if done < kept.size_bytes and kept.digest not in self._tasks:
-            self._tasks[kept.digest] = self._background.start(self._download(kept, register.keeper))
+            self._tasks[kept.digest] = self._background.start(self._download(kept, catalogue.archiver))
         return SnapshotDownload(done, kept.size_bytes)
 
-    async def _download(self, kept: Kept, keeper: PeerId) -> None:
+    async def _download(self, kept: KeptSnapshot, archiver: PeerId) -> None:
         puller = Puller(self._transport, _snapshots.downloads(self._folder))
         try:
             for part in kept.offer.parts:
                 timeout_s = 30 + part.size_bytes / UPLOAD_MIN
-                await puller.pull([keeper], part.blob, part.size_bytes, timeout_s, lambda *_: None)
+                await puller.pull([archiver], part.blob, part.size_bytes, timeout_s, lambda *_: None)
         except P2PTrainError as error:
             self._failure = error.message

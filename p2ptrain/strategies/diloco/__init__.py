@@ -8,8 +8,16 @@ step with Nesterov momentum. Slower members take the same steps with smaller bat
 Use it when the model is too large for `gossip` to exchange often.
 """
 
-# A *history* is a chain of records, each signed by a leader. A *server* is a member without a trainer:
-# it follows or leads like any other, but is in no round.
+# Words:
+#
+#     record       a leader's signed message that closes one round and opens another, like an entry of a log
+#     history      a chain of records; a *term* is a stretch of it that one leader wrote
+#     work         the examples that weights have been trained on
+#     snapshot     the shared weights at one record, for a member that cannot replay the records
+#     server       a member without a trainer: it follows or leads like any other, but is in no round
+#     candidacy    how a member that follows nobody announces its work in an election
+#     upstream     the member that one tries or follows
+#     archiver     the member that keeps dated snapshots, lists them in its *catalogue*, and rolls back
 #
 # Invariants. `sim/_history_checks.py` tests them after every event.
 #
@@ -37,7 +45,10 @@ Use it when the model is too large for `gossip` to exchange often.
 # A member that returns is SEEKING. If the records since its checkpoint still exist, it replays them (TRYING).
 # If not, it takes a snapshot (LOADING). Then it is FOLLOWING; or LEADING, if nobody has more work.
 #
-#     _strategy.py                 steps and rates
+#     _strategy.py                 what the node loads
+#     _run.py                      routes the trainer's replies, and decides what comes next
+#     _memory.py                   what a checkpoint keeps
+#     _steps.py                    the next steps, with their batch and learning rate
 #     _recovery.py                 a member finds out why its loss has risen; see _state/health.py
 #     _alarm.py                    which rise is worth looking into
 #     _backoff.py                  the learning rate after a divergence
@@ -50,18 +61,18 @@ Use it when the model is too large for `gossip` to exchange often.
 #       who leads                          election.py
 #       a member's states                  following.py
 #       what a leader does                 leader.py, pace.py, tally.py, ending.py
-#       what members check in a record     checks.py, limits.py
+#       what members check in a record     checks.py, limits.py, audits.py
 #       when another history is believed   evidence.py
 #       when weights are spoilt            losses.py, with the limits in ../_state/rises.py
-#       dated snapshots and rollbacks      keeper.py, appraiser.py, vote.py
-#       a member returns                   records.py, or offers.py and arrival.py; answers.py, snapshots.py
+#       dated snapshots and rollbacks      archiver.py, loss_reporter.py, vote.py
+#       a member returns                   records.py, or offers.py and download.py; answers.py, snapshots.py
 #       who reads which examples           reading.py
 #       a member leaves, or rests          hand_over.py, resting.py
 #     _rounds/                     one round: contribute, average, test, apply
-#     _state/                      what a member knows: its records, their ancestry, the keeper's register
+#     _state/                      what a member knows: its records, their ancestry, the archiver's catalogue
 #     _messages.py                 what members say to each other
 #
-# Imports point down this list. The first protocol, in `_compat/rounds1/`, adapts these parts to older swarms.
+# Imports point down this list. Older swarms run the strategy in `_compat/rounds1/`.
 #
 # This folder is pure. Its effects are carried out elsewhere:
 #

@@ -18,7 +18,7 @@ QUIET_STEPS = 2000
 
 
 class TrainingAlarm:
-    """The training loss is free but noisy, so its rise only calls for an evaluation."""
+    """Calls for an evaluation when the training loss rises. That loss is free, but too noisy to act on."""
 
     def __init__(self) -> None:
         self._smoothed = math.nan
@@ -51,6 +51,7 @@ class ValidationAlarm:
         self._accepted_until = 0
 
     def rings(self, found: Measured, best: Measured | None, step: int) -> bool:
+        """Take in a validation loss, and return whether it has risen enough to be looked into."""
         manifest = self._manifest
         if self._accepted is not None and step < self._accepted_until:
             return has_risen(manifest, found, self._accepted, DOUBTFUL)

@@ -1,6 +1,6 @@
 """Halves a member's learning rate when its training diverges, and doubles it again after sound steps."""
 
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from p2ptrain.coordination.progress import Progress
@@ -16,12 +16,12 @@ class Setbacks(Struct, frozen=True):
 
     count: of those in a row. The row ends once the full learning rate has lasted for one wait.
     changed_at: the step at which the learning rate last changed.
-    owes_trial: a probation has yet to be passed, so a restart must not let the member into the rounds.
+    owes_probation: a probation has yet to be passed, so a restart must not let the member into the rounds.
     """
 
     count: int = 0
     changed_at: int = 0
-    owes_trial: bool = False
+    owes_probation: bool = field(default=False, name="owes_trial")
 
 
 class Backoff:
@@ -30,7 +30,10 @@ class Backoff:
         self.setbacks = saved
 
     def halve(self, *, is_new: bool) -> Note:
-        """Return the event to log. A probation that fails again is no new divergence."""
+        """Halve the learning rate, and return the event to log.
+
+        A probation that fails again is no new divergence.
+        """
         self.setbacks = Setbacks(self.setbacks.count + is_new, self._own.step)
         note = self._own.diverge()
         return note if is_new else replace(note, event="trial_failed")

@@ -1,6 +1,7 @@
 """Evaluates a member's local weights now and then, and keeps the best to go back to."""
 
 import math
+from collections.abc import Callable
 
 from p2ptrain.coordination import _wear
 from p2ptrain.coordination._decline import is_clearly_worse
@@ -10,20 +11,25 @@ from p2ptrain.protocol.effects import Drop, Effect, Evaluate
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published
 from p2ptrain.protocol.shared_effects import ReadShared
 from p2ptrain.protocol.types import OWN, SNAPSHOT, Seconds
-from p2ptrain.strategies.diloco._history.engine import Engine
+from p2ptrain.strategies.diloco._rounds.view import RoundsView
 
 REPORT_S: Seconds = 5.0
 
 
 class Evaluation:
-    """Only weights that were copied for their evaluation can be kept, because training goes on meanwhile.
+    """Runs a member's evaluations. `on_best` is called when the weights of one are kept as its best.
+
+    Only weights that were copied for their evaluation can be kept, because training goes on meanwhile.
 
     A large model's copy is written to disk, so most evaluations make none.
 
     tag: of the evaluation whose result counts; "" if none does.
     """
 
-    def __init__(self, ctx: Context, own: Progress, rounds: Engine) -> None:
+    def __init__(
+        self, ctx: Context, own: Progress, rounds: RoundsView, on_best: Callable[[], None] = lambda: None
+    ) -> None:
+        self._on_best = on_best
         self._ctx = ctx
         self._own = own
         self._rounds = rounds
@@ -46,6 +52,7 @@ class Evaluation:
         return self.start("own") if is_due else []
 
     def start(self, tag: str) -> list[Effect]:
+        """Request an evaluation, in place of any that is under way."""
         self._member.has_borrowed_slot = False
         self.tag = tag
         self._has_copy = tag == "last" or self._wants_copy()
@@ -64,6 +71,7 @@ class Evaluation:
         return self._ctx.now + REPORT_S >= self._may_keep_at
 
     def on_evaluated(self, event: Evaluated) -> list[Effect]:
+        """Report the loss, and keep the weights if they are the best so far."""
         if not self._own.measure(event):
             return []
         if self._ctx.scores.others:
@@ -93,10 +101,15 @@ class Evaluation:
             return []
         # With a target loss or without a goal, the best weights are the result, so none may be skipped.
         if member.goal and not self._ctx.manifest.target_loss:
-            apart_s = _wear.apart_s(member.parameters, is_shared=self._rounds.is_backed_up)
+            apart_s = _wear.apart_s(member.parameters, is_shared=self._is_backed_up())
             self._may_keep_at = self._ctx.now + apart_s
-        self._rounds.on_best()
+        self._on_best()
         return effects
+
+    def _is_backed_up(self) -> bool:
+        """Return whether other members could give this one its weights back."""
+        latest = self._member.history.latest
+        return latest is not None and len(latest.members) > 1
 
     def _propose_common(self) -> list[Effect]:
         """Keep the best common model.
@@ -110,7 +123,7 @@ class Evaluation:
         return self._own.propose_common(self._ctx)
 
     def forget_best(self) -> None:
-        """Its file goes once the next best weights are offered in its place."""
+        """Forget the best weights. Its file goes once the next best weights are offered in its place."""
         if best := self._own.keep.offer:
             self._forgotten = [Drop(best.blob)]
         self._own.keep = BestCheckpoint()

@@ -101,7 +101,10 @@ class Gauges:
             self._estimate(steps, len(record.members))
 
     def _estimate(self, steps: int, members: int) -> None:
-        """Only the noise in a gradient shrinks with more examples; see `coordination/speedup.py`."""
+        """Update the estimate of the speedup, from the group's work in the last cycles.
+
+        Only the noise in a gradient shrinks with more examples; see `coordination/speedup.py`.
+        """
         began, work_then = self._marks[0]
         now, work_now = self._marks[-1]
         work = self._work
@@ -119,7 +122,10 @@ class Gauges:
             self._ctx.pacing.speedup.add_factor(self._ctx.now, steps, min(factor, batches), members)
 
     def _factor(self, batches: float, pace: float, cycles: float) -> float | None:
-        """The group takes `pace` steps on `batches` batches while this member alone would take one on one."""
+        """Return the group's speedup over this member alone; None if it is not known yet.
+
+        The group takes `pace` steps on `batches` batches while this member alone would take one on one.
+        """
         if self._critical_tokens:
             planned = _gain.signal_share(self._ctx.manifest.step_tokens, self._critical_tokens)
             return pace * _gain.speedup(batches / pace, planned, cycles or math.inf)

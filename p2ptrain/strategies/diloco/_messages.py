@@ -266,8 +266,8 @@ class Complaint(Message, frozen=True):
 # -- who leads, and how a member catches up --------------------------------------------------------------
 
 
-class Bid(Message, frozen=True):
-    """The sender follows nobody. It is only a hint: records or a snapshot must bear its work out.
+class Candidacy(Message, frozen=True):
+    """A member that follows nobody announces its work. Records or a snapshot must bear that out.
 
     has_weights: false for a server that has none yet.
     is_active: it runs rounds.
@@ -363,8 +363,8 @@ class Holders(Message, frozen=True):
 # -- judging weights -------------------------------------------------------------------------------------
 
 
-class Referral(Message, frozen=True):
-    """A server cannot evaluate, so it asks one of its followers to test this member's history.
+class VerifyRequest(Message, frozen=True):
+    """A server asks one of its followers to test this member's history, since it cannot evaluate.
 
     is_believed: there was time for that history's work, so its loss need only be no worse.
     """
@@ -381,13 +381,13 @@ class Objection(Struct, frozen=True, array_like=True, gc=False):
     loss: Number | None
 
 
-class Ruling(Message, frozen=True):
+class HistoryVerdict(Message, frozen=True):
     """The sender has tested this member's history, with this work.
 
     With an `objection`, anybody may send it: a member then measures for itself, and a server counts the
-    objectors. Without one, it is an order to follow the sender, who must be trusted; or a referee's answer.
+    objectors. Without one, it is an order to follow the sender, who must be trusted; or a verifier's answer.
 
-    is_unproven: the referee has found it neither good nor spoilt.
+    is_unproven: the verifier has found it neither good nor spoilt.
     """
 
     peer: PeerName
@@ -397,11 +397,11 @@ class Ruling(Message, frozen=True):
     is_unproven: bool = False
 
 
-class Appraise(Message, frozen=True):
-    """The keeper asks a member of its rounds for the validation loss of the next keyframe."""
+class LossRequest(Message, frozen=True):
+    """The archiver asks a member of its rounds for the validation loss of the next keyframe."""
 
 
-class Appraisal(Message, frozen=True):
+class LossReport(Message, frozen=True):
     """The validation loss that the sender has measured for the snapshot with this position's digest."""
 
     snapshot: Digest

@@ -31,8 +31,8 @@ from p2ptrain.strategies.diloco._backoff import Backoff, Setbacks
 from p2ptrain.strategies.diloco._evaluation import Evaluation
 from p2ptrain.strategies.diloco._history.engine import Engine
 from p2ptrain.strategies.diloco._history.losses import Loss, Losses, is_repeated, measure
+from p2ptrain.strategies.diloco._state.catalogue import KeptSnapshot
 from p2ptrain.strategies.diloco._state.health import DIFFERS, MISCOMPUTES, NOT_FINITE, Health
-from p2ptrain.strategies.diloco._state.register import Kept
 from p2ptrain.strategies.diloco._state.rises import NOTICEABLE, Measured, has_risen, raised
 
 PROBATION_RATE = 0.25
@@ -45,7 +45,9 @@ RETEST_S: Seconds = 300.0
 
 @dataclass
 class Probation:
-    """others: the steps of the other members when the first probation of a row began.
+    """A stretch of steps at a lower rate, outside the rounds.
+
+    others: the steps of the other members when the first probation of a row began.
 
     failures: the probations that this one follows.
     began: the member's step then.
@@ -63,12 +65,18 @@ class Probation:
 
     @property
     def steps(self) -> int:
-        """After a failure it begins with good weights, on which slow harm takes longer to show."""
+        """The length of the probation.
+
+        After a failure it begins with good weights, on which slow harm takes longer to show.
+        """
         return 2 * PROBATION_STEPS if self.failures else PROBATION_STEPS
 
 
 class Recovery:
-    """is_measuring: the member takes no steps, until it knows from which weights to go on."""
+    """Moves a member between the states of `Health`, by the losses that it measures.
+
+    is_measuring: the member takes no steps, until it knows from which weights to go on.
+    """
 
     def __init__(self, own: Progress, rounds: Engine, evaluation: Evaluation, saved: Setbacks | None) -> None:
         self._own = own
@@ -82,15 +90,15 @@ class Recovery:
         self._probation: Probation | None = None
         self._compared = b""
         self._changes = 0
-        self._rollbacks = member.register.count
+        self._rollbacks = member.catalogue.count
         self._took_part = False
         self.is_measuring = False
-        if saved and saved.owes_trial:
+        if saved and saved.owes_probation:
             self._begin_probation(failures=saved.count)
 
     @property
     def setbacks(self) -> Setbacks:
-        return replace(self._backoff.setbacks, owes_trial=self._probation is not None)
+        return replace(self._backoff.setbacks, owes_probation=self._probation is not None)
 
     @property
     def is_on_probation(self) -> bool:
@@ -112,6 +120,7 @@ class Recovery:
         return self._backoff.recover()
 
     def on_evaluated(self, event: Evaluated) -> None:
+        """Measure all of the member's weights if this validation loss gives cause."""
         loss = event.losses[0]
         self._training_alarm.on_evaluated(event.seconds)
         self._follow_history()
@@ -148,8 +157,8 @@ class Recovery:
         if self._changes != changes:
             self._changes = changes
             self._alarm.forget_lowest()
-        if self._rollbacks != member.register.count and not member.is_abandoned:
-            self._rollbacks = member.register.count
+        if self._rollbacks != member.catalogue.count and not member.is_abandoned:
+            self._rollbacks = member.catalogue.count
             self._alarm = ValidationAlarm(self._ctx.manifest)
 
     def _has_taken(self, probation: Probation, steps: int) -> bool:
@@ -178,11 +187,14 @@ class Recovery:
         return has_risen(self._ctx.manifest, self._now(loss.validation), self._best)
 
     def _are_shared_spoilt(self, found: Losses) -> bool:
-        """Shared weights that the best ones were trained from are merely old."""
+        """Return whether the shared weights are spoilt.
+
+        Shared weights that the best ones were trained from are merely old.
+        """
         return not self._rounds.is_best_unshared and self._is_spoilt(found.shared, found)
 
-    def _better_snapshot(self, loss: float) -> Kept | None:
-        """Return the keeper's best snapshot if it is said to be much better, and was not compared yet.
+    def _better_snapshot(self, loss: float) -> KeptSnapshot | None:
+        """Return the archiver's best snapshot if it is said to be much better, and was not compared yet.
 
         A newcomer has nothing else to go by.
         """
@@ -198,6 +210,7 @@ class Recovery:
             measure(self._member, best, partial(self._on_measured, best, self._ctx.board.changes))
 
     def _on_measured(self, best: Offer | None, changes: int, found: Losses | None) -> None:
+        """Pass the losses to the rule of the present state, unless they are out of date or the GPU errs."""
         member = self._member
         self.is_measuring = False
         if changes != self._ctx.board.changes:  # the weights have been replaced anyway
@@ -223,6 +236,7 @@ class Recovery:
             self._judge_rise(found)
 
     def _judge_rise(self, found: Losses) -> None:
+        """Accept a new rise as overfitting, act on it at once if it is ruinous, or begin a probation."""
         loss = found.own.validation
         self._took_part = self._alarm.has_seen_lower(self._now(loss))
         good = self._better_snapshot(loss) or self._best
@@ -237,6 +251,7 @@ class Recovery:
                 self._judge_probation(probation, found)
 
     def _judge_probation(self, probation: Probation, found: Losses) -> None:
+        """Let a probation go on, fail it, or conclude it."""
         loss = found.own.validation
         start = probation.start = probation.start or found.own
         has_fallen = raised(loss, NOTICEABLE) < start.validation
@@ -261,6 +276,7 @@ class Recovery:
             self._return_to_rounds(Health.TRAINING)
 
     def _confirm(self, found: Losses) -> None:
+        """Object to the shared weights if this second evaluation finds them spoilt too."""
         kept = self._better_snapshot(found.shared.validation)
         self._accept(found.own.validation)
         if self._are_shared_spoilt(found):
@@ -314,7 +330,10 @@ class Recovery:
         return self._probation
 
     def _on_retest_passed(self) -> None:
-        """An evaluation says nothing about the backward pass, so a probation that was owed still is."""
+        """Let a stopped member train again.
+
+        An evaluation says nothing about the backward pass, so a probation that was owed still is.
+        """
         if self._probation is None:
             self._return_to_rounds(Health.TRAINING)
         else:
@@ -325,7 +344,8 @@ class Recovery:
         if member.fault or self._probation is not None:
             member.out.add(Note("gpu_passed" if member.fault else "probation_ended"))
         if self._probation and self._probation.others and member.long_work and not self._probation.had_branch:
-            self._back_to_shared()  # or each would bid with a branch, and all but one download a snapshot
+            # Otherwise each would campaign with a branch, and all but one would download a snapshot.
+            self._back_to_shared()
         self._probation = None
         member.fault = ""
         member.enter(state)

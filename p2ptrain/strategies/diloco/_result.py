@@ -23,8 +23,8 @@ from p2ptrain.protocol.inputs import Evaluated, LearnFailed
 from p2ptrain.protocol.shared_effects import ReadShared
 from p2ptrain.protocol.types import OWN
 from p2ptrain.strategies.diloco._evaluation import Evaluation
-from p2ptrain.strategies.diloco._history.engine import Engine
 from p2ptrain.strategies.diloco._messages import Record
+from p2ptrain.strategies.diloco._rounds.view import RoundsView
 
 TOLERANCE = 0.1
 """A claimed loss may be off by this share. Without a goal in tokens, so may a result from the best."""
@@ -46,8 +46,13 @@ class Phase(Enum):
     FINISHED = auto()
 
 
+def exceeds_tolerance(loss: float, good_loss: float) -> bool:
+    """Return whether a loss is NaN, or above a good one by more than `TOLERANCE`."""
+    return not loss <= claim_limit(good_loss, TOLERANCE, 0.0)
+
+
 class Result:
-    def __init__(self, ctx: Context, own: Progress, rounds: Engine, evaluation: Evaluation) -> None:
+    def __init__(self, ctx: Context, own: Progress, rounds: RoundsView, evaluation: Evaluation) -> None:
         self._ctx = ctx
         self._own = own
         self._rounds = rounds
@@ -61,18 +66,17 @@ class Result:
     # -- while training --------------------------------------------------------------------------------
 
     def on_applied(self, record: Record) -> None:
-        """The result lacks the steps of the last cycle, so it is compared with weights from before that."""
+        """Remember the best loss before the last cycle. The result lacks that cycle's steps too."""
         best = self._own.keep.offer
-        if best is not None and self._rounds.precedes_last_cycle(record):
+        if best is not None and not record.final:
             self._settled_loss = best.loss
 
-    def watch_for_end(self) -> None:
-        """Accept the end of a run that takes little from this member, even if it has a few steps left."""
+    def watch_for_end(self) -> bool:
+        """Return whether to accept the run's end, which a member does even with a few steps left."""
         rounds = self._rounds
         if rounds.has_ended and rounds.member.is_near_end and not rounds.has_gone_on:
             self._accepts_end = True
-        if self._accepts_end:
-            rounds.accept_end()
+        return self._accepts_end
 
     def on_steps_done(self) -> list[Effect]:
         """Leave TRAINING if the rounds are over too. Until then, the member still averages for the others."""
@@ -108,29 +112,35 @@ class Result:
     # -- events ----------------------------------------------------------------------------------------
 
     def refuse_if_poor(self, event: Evaluated) -> None:
-        """A run can end among too few members to outvote a liar, with no steps left to notice it."""
+        """Turn to the members' own results if the shared one has a poor loss.
+
+        A run can end among too few members to outvote a liar, with no steps left to notice it.
+        """
         best = self._own.keep.offer
         last = self._rounds.member.history.latest
         if self.phase is not Phase.MEASURING or event.tag != "last" or best is None or last is None:
             return
         if self._is_agreed(last) or (self._ctx.scores.others and math.isfinite(event.losses[0])):
             return
-        good_loss = self._settled_loss or best.loss
-        if isinstance(self._rounds, Engine) and self._ctx.manifest.tokens:
-            is_worse = is_clearly_worse if self._ctx.manifest.has_comparable_losses else is_ruined
-            is_poor = is_worse(event.losses[0], good_loss)
-        else:
-            is_poor = not event.losses[0] <= claim_limit(good_loss, TOLERANCE, 0.0)  # true of NaN too
-        if is_poor:
+        if self._is_poor(event.losses[0], self._settled_loss or best.loss):
             self.phase = Phase.CHOOSING
+
+    def _is_poor(self, loss: float, good_loss: float) -> bool:
+        manifest = self._ctx.manifest
+        if not manifest.tokens:
+            return exceeds_tolerance(loss, good_loss)
+        is_worse = is_clearly_worse if manifest.has_comparable_losses else is_ruined
+        return is_worse(loss, good_loss)
+
+    def _have_most_contributed(self, last: Record) -> bool:
+        """Return whether most of the last round's members sent updates. One without steps left sends none."""
+        return 2 * self._rounds.member.effective_members > len(last.members)
 
     def _is_agreed(self, last: Record) -> bool:
         """Return whether the whole swarm has made the result, so that all should end with it."""
         known = self._ctx.reports.ranked(self._ctx.now, math.inf, self._ctx.me)
         are_all_here = all(signed.sender in last.members for signed, _ in known)
-        # A member without steps left is in the round, but sends nothing.
-        have_most_voted = 2 * self._rounds.effective_members(last) > len(last.members)
-        return are_all_here and have_most_voted
+        return are_all_here and self._have_most_contributed(last)
 
     def handle(self, event: Event) -> list[Effect]:
         """Handle an event after TRAINING."""

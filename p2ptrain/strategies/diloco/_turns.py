@@ -27,7 +27,7 @@ class Turn(Struct, frozen=True):
 
 
 class Turns:
-    """`batch` is the task's examples in a step."""
+    """Counts a member's steps against its turn. `batch` is the task's examples in a step."""
 
     def __init__(self, ctx: Context, batch: int, saved: Turn | None) -> None:
         self._ctx = ctx

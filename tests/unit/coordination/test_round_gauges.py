@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from p2ptrain._compat.rounds1.adapter import FirstGauges
+from p2ptrain._compat.rounds1.strategy import FirstGauges
 from p2ptrain.protocol.inputs import Trained, TrainerReady
 from p2ptrain.strategies.diloco._state.member import Work
 

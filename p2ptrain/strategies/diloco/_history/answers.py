@@ -27,26 +27,27 @@ it."""
 
 
 class Answers:
-    def __init__(self, own: Following) -> None:
-        self._own = own
-        self._member = own.member
-        self._leader = own.leader
-        self._snapshots = own.snapshots
+    def __init__(self, following: Following) -> None:
+        self._following = following
+        self._member = following.member
+        self._leader = following.leader
+        self._snapshots = following.snapshots
         self._begun: dict[PeerId, bytes] = {}
 
     def answer(self, peer: PeerId, said: Ready) -> None:
-        own = self._own
+        """Send a member what it needs in order to follow: records, a snapshot, or the leader's name."""
+        following = self._following
         member = self._member
         leader = self._leader
-        if own.other is not None and not leader.is_active:
-            return member.out.send(peer, Redirect(own.other))
+        if following.other is not None and not leader.is_active:
+            return member.out.send(peer, Redirect(following.other))
         has_nothing = not member.has_weights or member.is_abandoned
-        if has_nothing or (own.state is State.FINISHED and not member.has_ended):
+        if has_nothing or (following.state is State.FINISHED and not member.has_ended):
             return None
-        own.election.on_answer(peer)
-        # Its bid has counted work done alone, so that must be in the history before anybody follows.
-        if member.long_work and not leader.is_active and own.state is not State.FINISHED:
-            return own.branch()  # the peer asks again
+        following.election.on_answer(peer)
+        # Its candidacy has counted work done alone, so that must be in the history before anybody follows.
+        if member.long_work and not leader.is_active and following.state is not State.FINISHED:
+            return following.branch()  # the peer asks again
         is_linked = self._can_replay(said)
         if not leader.followers.on_ready(peer, said, is_linked=is_linked):
             return None
@@ -54,10 +55,10 @@ class Answers:
             self._resend(peer, said)
         elif not said.is_trying or said.work > member.history.tip.work:
             # Their histories have parted, or the peer has more work. An election decides who yields.
-            own.election.bid_to(peer)
+            following.election.announce_to(peer)
         elif said.wants:
             self._offer(peer, said)
-        return own.lead_on()
+        return following.lead_on()
 
     def _can_replay(self, said: Ready) -> bool:
         history = self._member.history
@@ -91,7 +92,10 @@ class Answers:
         return member.out.send(peer, SnapshotOffer(label.position, label.terms, member.parameters, (), ()))
 
     def _choose(self, peer: PeerId, said: Ready) -> SnapshotOffer | None:
-        """Prefer a snapshot that this peer has begun, or that others download: they can share its parts."""
+        """Return a snapshot to offer; None if none is recent enough.
+
+        Prefer a snapshot that this peer has begun, or that others download: they can share its parts.
+        """
         followers = self._leader.followers
         loading = [one.snapshot for one in map(followers.said, followers.audience()) if one.wants_snapshot]
         for offer in self._snapshots.usable():
@@ -115,7 +119,7 @@ class Answers:
             return snapshots.write()
         # Each keyframe rounds the weights, so no peer can ask for more than one in a cycle.
         first = history.tip.round - member.fragments if self._leader.is_active else history.tip.round
-        first = min(first, self._own.replica.check[0])
+        first = min(first, self._following.replica.check[0])
         recent = map(history.record, range(first + 1, history.tip.round + 1))
         self._leader.wants_keyframe = not any(one and one.is_keyframe for one in recent)
 

@@ -60,7 +60,10 @@ def fault(member: Member, record: Record, claims: Sequence[SignedClaim], *, is_t
 
 
 def ends_early(member: Member, ended: int, work: int) -> bool:
-    """Another goal than today's may have ended the history once, and means nothing now."""
+    """Return whether a history claims to have ended, with less work than the goal asks for.
+
+    Another goal than today's may have ended the history once, and means nothing now.
+    """
     return 0 < member.ctx.count.goal == ended and work < member.goal_work and not member.is_overdue(CLOCKS_S)
 
 

@@ -1,9 +1,9 @@
 """Finds the member to follow.
 
-Members that follow nobody exchange bids, and the weaker tries the stronger. That one rule starts a swarm,
-admits a newcomer, replaces a lost leader and heals a partition. More work is stronger, then a later round,
-so a descendant wins over its ancestor. With the same weights, those whom the founder trusts are stronger; a
-leader also hands over to such a follower once that has caught up.
+Members that follow nobody exchange candidacies, and the weaker tries the stronger. That one rule starts a
+swarm, admits a newcomer, replaces a lost leader and heals a partition. More work is stronger, then a later
+round, so a descendant wins over its ancestor. With the same weights, those whom the founder trusts are
+stronger; a leader also hands over to such a follower once that has caught up.
 """
 
 import math
@@ -13,16 +13,16 @@ from p2ptrain.protocol.limits import PEERS_MAX
 from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.types import PeerId, Seconds, remember
 from p2ptrain.strategies.diloco._history import limits
-from p2ptrain.strategies.diloco._messages import MEMBERS_MAX, Bid
+from p2ptrain.strategies.diloco._messages import MEMBERS_MAX, Candidacy
 from p2ptrain.strategies.diloco._state.member import Member, Rank
 
-BIDS = 6
-"""A member bids to this many random members in a tick, and to as many servers."""
+FAN_OUT = 6
+"""A member announces itself to this many random members in a tick, and to as many servers."""
 
-BID_AGAIN_S: Seconds = 1.0
+ANNOUNCE_AGAIN_S: Seconds = 1.0
 
 CALL_SERVER_S: Seconds = 15.0
-"""A server that seems to be away gets a bid this often. The next dial could be many minutes off."""
+"""A server that seems to be away gets a candidacy this often. The next dial could be many minutes off."""
 
 SHUN_FIRST_S = 10.0
 SHUN_MAX_S = 3600.0
@@ -43,18 +43,20 @@ bounds. Their holder may never return."""
 
 
 class Election:
-    """Args: `own_bid` returns this member's bid, given whether it is a reply.
+    """Exchanges candidacies, and remembers who has answered and who has failed this member.
+
+    `own_candidacy` returns this member's, given whether it is a reply.
 
     servers: those that it knows, also after the swarm's directory has forgotten them.
     unmet: the members that have not been in touch since this one came, and so may have newer weights.
     """
 
-    def __init__(self, member: Member, own_bid: Callable[[bool], Bid]) -> None:
+    def __init__(self, member: Member, own_candidacy: Callable[[bool], Candidacy]) -> None:
         self._member = member
         self._ctx = member.ctx
-        self._own_bid = own_bid
+        self._own_candidacy = own_candidacy
         self.seniors: tuple[PeerId, ...] = ()
-        self._bid_at: dict[PeerId, Seconds] = {}
+        self._announced_at: dict[PeerId, Seconds] = {}
         self._shunned: dict[PeerId, tuple[int, Seconds]] = {}
         self._claimed: dict[PeerId, int] = {}
         self.servers: list[PeerId] = []
@@ -64,57 +66,61 @@ class Election:
     def seniority(self) -> int:
         return self.seniors.index(self._ctx.me) if self._ctx.me in self.seniors else MEMBERS_MAX
 
-    def is_stronger(self, peer: PeerId, bid: Bid) -> bool:
-        own = self._own_bid(True)
-        if not bid.has_weights or limits.is_invented(bid.round, bid.work, 2):
+    def is_stronger(self, peer: PeerId, candidacy: Candidacy) -> bool:
+        """Return whether this member should try to follow that one."""
+        own = self._own_candidacy(True)
+        if not candidacy.has_weights or limits.is_invented(candidacy.round, candidacy.work, 2):
             return False
-        if bid.is_over and own.has_weights:  # it has only records or a snapshot to give
-            return (bid.work, bid.round) > (own.work, own.round)
-        return self._strength(peer, bid) > self._strength(self._ctx.me, own)
+        if candidacy.is_over and own.has_weights:  # it has only records or a snapshot to give
+            return (candidacy.work, candidacy.round) > (own.work, own.round)
+        return self._strength(peer, candidacy) > self._strength(self._ctx.me, own)
 
-    def _strength(self, peer: PeerId, bid: Bid) -> tuple[int, ...]:
+    def _strength(self, peer: PeerId, candidacy: Candidacy) -> tuple[int, ...]:
         """Return what is compared, in order. Both sides compute the same, so only one of them yields."""
         return (
-            bid.has_weights,  # a new server has none
-            bid.work,  # invariant 3
-            bid.round,  # a record may add no work, and still descends from the one before
-            bid.is_active,  # rounds that are running need not stop
+            candidacy.has_weights,  # a new server has none
+            candidacy.work,  # invariant 3
+            candidacy.round,  # a record may add no work, and still descends from the one before
+            candidacy.is_active,  # rounds that are running need not stop
             self._member.rank(peer),
-            -bid.seniority,  # the order in the last round, so all expect the same successor
+            -candidacy.seniority,  # the order in the last round, so all expect the same successor
             -int.from_bytes(peer),
         )
 
-    # -- bids ------------------------------------------------------------------------------------------
+    # -- campaigning------------------------------------------------------------------------------------
 
-    def send_bids(self, followers: Collection[PeerId], *, is_settled: bool) -> None:
-        """Bid to a random outsider. Before a first round, bid to many, so that no two histories begin."""
+    def campaign(self, followers: Collection[PeerId], *, is_settled: bool) -> None:
+        """Announce this member to a random outsider.
+
+        Before a first round it tells many, so that no two histories begin.
+        """
         member = self._member
         ctx = self._ctx
         for peer in self.servers:
             if peer not in followers and not self.is_shunned(peer):
                 is_urgent = member.is_present(peer) and not is_settled
-                self.bid_to(peer, BID_AGAIN_S if is_urgent else CALL_SERVER_S)
+                self.announce_to(peer, ANNOUNCE_AGAIN_S if is_urgent else CALL_SERVER_S)
         outsiders = [one for one in ctx.trusted_partners() if not (one in followers or self.is_shunned(one))]
         if not outsiders:
             return
         if is_settled:
-            return self.bid_to(ctx.rng.choice(outsiders))
-        # Everybody bids to the likely winner, so that nobody has to find it by chance.
+            return self.announce_to(ctx.rng.choice(outsiders))
+        # Everybody tells the likely winner, so that nobody has to find it by chance.
         obvious = [*(peer for peer in self.seniors if peer in outsiders), outsiders[0]]
         drawn = ctx.rng.sample(outsiders, len(outsiders))
         drawn.sort(key=lambda peer: peer in self._answered)
-        for peer in (*obvious[:2], *drawn[:BIDS]):
-            self.bid_to(peer)
+        for peer in (*obvious[:2], *drawn[:FAN_OUT]):
+            self.announce_to(peer)
 
-    def bid_to(self, peer: PeerId, again_s: Seconds = BID_AGAIN_S) -> None:
-        """Bid, unless that was just done: many may name the same leader."""
-        if peer != self._ctx.me and self._ctx.now - self._bid_at.get(peer, -math.inf) >= again_s:
-            remember(self._bid_at, peer, self._ctx.now, MEMBERS_MAX)
-            self._member.out.send(peer, self._own_bid(False))
+    def announce_to(self, peer: PeerId, again_s: Seconds = ANNOUNCE_AGAIN_S) -> None:
+        """Send this member's candidacy, unless that was just done: many may name the same leader."""
+        if peer != self._ctx.me and self._ctx.now - self._announced_at.get(peer, -math.inf) >= again_s:
+            remember(self._announced_at, peer, self._ctx.now, MEMBERS_MAX)
+            self._member.out.send(peer, self._own_candidacy(False))
 
-    def on_bid(self, peer: PeerId, bid: Bid) -> None:
+    def on_candidacy(self, peer: PeerId, candidacy: Candidacy) -> None:
         self.on_answer(peer)
-        remember(self._claimed, peer, bid.work, MEMBERS_MAX)
+        remember(self._claimed, peer, candidacy.work, MEMBERS_MAX)
 
     def on_answer(self, peer: PeerId) -> None:
         remember(self._answered, peer, None, MEMBERS_MAX)
@@ -122,6 +128,7 @@ class Election:
     # -- members that have failed this one -------------------------------------------------------------
 
     def shun(self, peer: PeerId, most_s: Seconds = SHUN_MAX_S) -> None:
+        """Do not try a member again for a while, which grows with each failure."""
         count, _ = self._shunned.get(peer, (0, 0.0))
         until = self._ctx.now + backoff(count, SHUN_FIRST_S, most_s)
         remember(self._shunned, peer, (count + 1, until), PEERS_MAX)
@@ -182,7 +189,7 @@ class Election:
         # The directory forgets a server that is away for long, but it may still have the newest weights.
         gone = [peer for peer in self.servers if peer not in self._ctx.membership.members]
         known = [*member.servers(), *gone]
-        self.servers = sorted(known, key=lambda peer: not member.rank(peer))[:BIDS]
+        self.servers = sorted(known, key=lambda peer: not member.rank(peer))[:FAN_OUT]
         in_rounds = (
             member.history.latest.members
             if member.history.latest and member.added_at >= self._sought_at

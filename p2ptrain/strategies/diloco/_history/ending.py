@@ -40,7 +40,10 @@ class Ending:
         return rounds >= cycles * member.fragments and has_work
 
     def is_due(self, members: Members, *, is_anyone_behind: bool) -> bool:
-        """End once most members are done: the few that are left would pull the result towards their own."""
+        """Return whether the last cycle should begin.
+
+        It does once most members are done, or the few that are left would pull the result towards their own.
+        """
         if not members or not self._member.goal:
             return False
         if self._member.goal_work:

@@ -18,10 +18,11 @@ from p2ptrain.protocol.types import Seconds
 from p2ptrain.strategies.diloco import _messages as messages
 from p2ptrain.strategies.diloco._history import status
 from p2ptrain.strategies.diloco._history.answers import Answers
+from p2ptrain.strategies.diloco._history.archiver import Archiver
+from p2ptrain.strategies.diloco._history.audits import Audits
 from p2ptrain.strategies.diloco._history.checks import CLOCKS_S
 from p2ptrain.strategies.diloco._history.following import Following
 from p2ptrain.strategies.diloco._history.hand_over import HandOver
-from p2ptrain.strategies.diloco._history.keeper import Keeper
 from p2ptrain.strategies.diloco._history.offers import Offers
 from p2ptrain.strategies.diloco._history.reading import DataRead, Reading, ReadingMemory
 from p2ptrain.strategies.diloco._history.records import Records
@@ -34,9 +35,9 @@ from p2ptrain.strategies.diloco._rounds.aggregator import Aggregator
 from p2ptrain.strategies.diloco._rounds.auditor import Auditor
 from p2ptrain.strategies.diloco._rounds.contributor import Contributor
 from p2ptrain.strategies.diloco._state.ancestry import Label
+from p2ptrain.strategies.diloco._state.catalogue import Catalogue, KeptSnapshot
 from p2ptrain.strategies.diloco._state.health import Health
 from p2ptrain.strategies.diloco._state.member import Member, Rule
-from p2ptrain.strategies.diloco._state.register import Kept, Register
 
 TICK_S: Seconds = 1.5
 
@@ -75,9 +76,6 @@ class Engine:
     `best` returns the member's best weights, whose known loss tests its GPU.
     """
 
-    MEMORY_FIELD = "history"
-    """Where the strategy's `Memory` keeps what `memory` returns."""
-
     def __init__(
         self,
         ctx: Context,
@@ -88,10 +86,7 @@ class Engine:
         serves: bool = False,
         best: Callable[[], Offer | None] = lambda: None,
     ) -> None:
-        member = self.member = Member.of(ctx, rule, ready)
-        member.serves = serves
-        member.register = Register.decode(ctx.board.register)
-        member.has_buffers = ready.numbers > ready.parameters and not ctx.count.goal
+        member = self.member = Member.of(ctx, rule, ready, serves=serves)
         ctx.membership.allow_busy(CONNECTIONS)
         self._ctx = ctx
         self._out = member.out
@@ -99,18 +94,19 @@ class Engine:
         self._contributor = Contributor(member, self._reading.stretch)
         self._aggregator = Aggregator(member)
         self._auditor = Auditor(member)
-        self._watch = Watch(member, self._contributor, self._auditor, on_applied)
-        self.own = self._watch.own = Following(member, self._contributor, self._auditor, self._watch)
-        self._records = Records(self.own, self._take_part)
-        self._keeper = Keeper(self.own)
-        self._offers = Offers(self.own, self._keeper, best)
-        self._answers = Answers(self.own)
-        self._hand_over = HandOver(self.own, self._contributor)
+        watch = partial(Watch, contributor=self._contributor, auditor=self._auditor, notify=on_applied)
+        self.following = Following(member, self._contributor, self._auditor, watch)
+        self._audits = Audits(self.following, self._auditor)
+        self._records = Records(self.following, self._take_part)
+        self._archiver = Archiver(self.following)
+        self._offers = Offers(self.following, self._archiver, best)
+        self._answers = Answers(self.following)
+        self._hand_over = HandOver(self.following, self._contributor)
         self._best = Best()
         self._ticked_at = member.unix_time
         self._alone_at = math.inf
         self._apart_since = ctx.now
-        self._resting = Resting(self.own, self._contributor)
+        self._resting = Resting(self.following, self._contributor)
 
     def start(self, memory: HistoryMemory | None) -> None:
         member = self.member
@@ -129,15 +125,18 @@ class Engine:
     def _resume(self, records: list[Record]) -> None:
         def on_opened(has_worked: bool) -> None:
             if has_worked:
-                self._keeper.resume()
-                self.own.seek()
+                self._archiver.resume()
+                self.following.seek()
             else:
                 self._out.after("resume", 10 * TICK_S, partial(self._resume, records))
 
-        self.own.open(partial(self.own.replica.resume, records), on_opened)
+        self.following.open(partial(self.following.replica.resume, records), on_opened)
 
     def memory(self) -> HistoryMemory:
-        """The last records go along, so that the member can redo them and others can replay them."""
+        """Return what a checkpoint keeps.
+
+        The last records go along, so that the member can redo them and others can replay them.
+        """
         member = self.member
         room = MEMORY_BYTES_MAX * 3 // 4
         records: list[Record] = []
@@ -166,8 +165,8 @@ class Engine:
             case PeerDown():
                 self._aggregator.on_peer_down(event.peer)
                 if not self.member.is_present(event.peer):
-                    self.own.leader.collector.on_left(event.peer)
-                self.own.watch_leader()
+                    self.following.leader.collector.on_left(event.peer)
+                self.following.watch_leader()
             case _ if event is not None:
                 self._out.deliver(event)
         self._resting.enforce()
@@ -185,22 +184,22 @@ class Engine:
     @property
     def record(self) -> Record | None:
         """The current round's record; None if this member is in no rounds."""
-        record = self.own.record
+        record = self.following.record
         return record if record and record.members else None
 
     @property
     def is_catching_up(self) -> bool:
         """Whether steps would be lost now. Those of a GPU that is being tested are wanted even so."""
         if self.member.health is Health.PROBATION:
-            return self.own.state is not State.RESTING or self._ctx.board.is_leaving
+            return self.following.state is not State.RESTING or self._ctx.board.is_leaving
         record = self.record
         has_no_place = record and len(record.members) == MEMBERS_MAX and self._ctx.me not in record.members
-        return self.own.is_outdated or bool(has_no_place) or self._ctx.board.is_leaving
+        return self.following.is_outdated or bool(has_no_place) or self._ctx.board.is_leaving
 
     @property
     def has_ended(self) -> bool:
         """Whether the shared weights are the result of the run."""
-        replica = self.own.replica
+        replica = self.following.replica
         is_applied = replica.is_open and replica.check[0] == self.member.history.applied.round
         return is_applied and self.member.has_ended
 
@@ -225,48 +224,31 @@ class Engine:
         rate = max(self._contributor.rate, schedule.USUAL_RATE)
         return max(size_bytes / rate, schedule.CYCLE_S_PER_MEMBER * members)
 
-    @property
-    def is_backed_up(self) -> bool:
-        """Whether other members could give this one its weights back."""
-        latest = self.member.history.latest
-        return latest is not None and len(latest.members) > 1
-
     def direct(self, train: Train) -> list[Effect]:
         """Ask for these steps, on examples that nobody has read."""
-        return [self._reading.direct(train, self.own.other), *self._out.drain()]
-
-    def effective_members(self, record: Record) -> int:
-        """Count the members by their examples. A laptop removes little noise, so it holds no rate up."""
-        return self.member.effective_members
-
-    def precedes_last_cycle(self, record: Record) -> bool:
-        return not record.final
-
-    def accept_end(self) -> None:
-        """Stop now, or the member's remaining steps would become a branch."""
-        self.stop_if_over()
+        return [self._reading.direct(train, self.following.other), *self._out.drain()]
 
     def stop_if_over(self) -> bool:
         """Stop a member without steps left, once the run has ended or nobody has come to end it with."""
-        own = self.own
+        following = self.following
         now = self._ctx.now
-        if own.state is State.FINISHED:
+        if following.state is State.FINISHED:
             return True
-        is_followed = own.leader.is_active or own.leader.followers.audience()
-        is_alone = own.state is State.LEADING and not is_followed
+        is_followed = following.leader.is_active or following.leader.followers.audience()
+        is_alone = following.state is State.LEADING and not is_followed
         self._alone_at = min(self._alone_at, now) if is_alone else now
         may_come = any(not self._ctx.has_finished(peer) for peer in self.member.present())
         is_lonely = is_alone and (not may_come or now - self._alone_at > LONELY_S)
         if self.has_ended or (is_lonely and not self.member.goal_work):
-            own.finish()
+            following.finish()
             return True
         if is_lonely:
             # With a goal in tokens, its weights are the result for all, so the history must say so.
-            own.branch(ended=self.member.goal)
+            following.branch(ended=self.member.goal)
         return False
 
     def describe(self) -> str:
-        return status.activity(self.own)
+        return status.activity(self.following)
 
     def on_best(self) -> None:
         """Note that the local weights are being kept as the member's best."""
@@ -278,7 +260,7 @@ class Engine:
 
     def forget_ordered_best(self) -> bool:
         """Return whether the best weights are of a history that the founder has given up. True only once."""
-        is_ordered_out = self.member.register.is_ordered_out(self._best.label)
+        is_ordered_out = self.member.catalogue.is_ordered_out(self._best.label)
         if is_ordered_out:
             self._best = Best()
         return is_ordered_out
@@ -295,161 +277,161 @@ class Engine:
 
     @property
     def is_opening(self) -> bool:
-        return self.own.state is State.OPENING
+        return self.following.state is State.OPENING
 
     @property
     def would_be_heard(self) -> bool:
         """Whether the member has the newest weights, and a server would count its objection to them."""
         member = self.member
-        if self.own.is_outdated or self.own.state not in (State.LEADING, State.FOLLOWING):
+        if self.following.is_outdated or self.following.state not in (State.LEADING, State.FOLLOWING):
             return False
         return not member.has_trusted_server or (self.record is not None and member.has_say(self._ctx.me))
 
-    def better_snapshot(self, loss: float) -> Kept | None:
+    def better_snapshot(self, loss: float) -> KeptSnapshot | None:
         """Return a snapshot beside which this loss is spoilt, if a server in reach keeps one."""
         member = self.member
-        keeper = member.register.keeper
-        is_in_reach = member.is_present(keeper) and member.is_server(keeper)
+        archiver = member.catalogue.archiver
+        is_in_reach = member.is_present(archiver) and member.is_server(archiver)
         if is_in_reach and self._ctx.manifest.has_comparable_losses:
             return member.better_snapshot(loss)
         return None
 
     def compare_with_kept(self, digest: bytes) -> None:
-        if self.own.state in (State.LEADING, State.FOLLOWING):
-            self.own.challenge(self.member.register.keeper, digest)
+        if self.following.state in (State.LEADING, State.FOLLOWING):
+            self.following.compare_with(self.member.catalogue.archiver, digest)
 
     def drop_local_work(self) -> None:
         """Book that the strategy has put the shared weights in place of the local ones."""
         self._contributor.drop_all()
 
     def object_(self, loss: float) -> None:
-        """Say that the shared weights are spoilt, and leave the rest to the keeper."""
-        self.own.object_to(self.own.other or self._ctx.me, self.member.label, loss)
+        """Say that the shared weights are spoilt, and leave the rest to the archiver."""
+        self.following.object_to(self.following.other or self._ctx.me, self.member.label, loss)
 
     def roll_back(self, spoilt_loss: float | None) -> None:
         """Branch from the best weights, which the strategy has put back; or from a newer kept snapshot.
 
         `spoilt_loss` is that of the shared weights, or None if only work done alone since them is spoilt.
         """
-        own = self.own
+        following = self.following
         member = self.member
-        if own.state in (State.OPENING, State.FINISHED):
+        if following.state in (State.OPENING, State.FINISHED):
             return None
         self._out.add(Note("left_history", {"reason": "the loss has risen far above its best"}))
         held = member.history.applied.work + member.local_work
         if spoilt_loss is not None:
-            objection = own.object_to(own.other or self._ctx.me, member.label, spoilt_loss)
-            good = self._keeper.good_instead(objection, self._ctx.me)
+            objection = following.object_to(following.other or self._ctx.me, member.label, spoilt_loss)
+            good = self._archiver.good_instead(objection, self._ctx.me)
             if good is not None and good.work > self.best_work:
                 member.lost += max(0, held - good.work)
-                return self._keeper.restore(good, self._ctx.me)
-            self._keeper.keep_abandoned()
-            if own.other is not None:  # until it has had time to roll back
-                own.election.shun(own.other)
+                return self._archiver.restore(good, self._ctx.me)
+            self._archiver.keep_abandoned()
+            if following.other is not None:  # until it has had time to roll back
+                following.election.shun(following.other)
         member.lost += max(0, held - self.best_work)
-        return own.branch_from(self._best.label, self.best_work)
+        return following.branch_from(self._best.label, self.best_work)
 
     def count(self) -> None:
         """Tell the node what is in the weights. In a group, work counts once it is in a record."""
-        own = self.own
+        following = self.following
         member = self.member
         board = self._ctx.board
-        record = own.record
+        record = following.record
         work = member.history.applied.work
         is_in_group = record is not None and len(record.members) > 1
         if not (is_in_group or member.has_ended):
             work += member.local_work
         board.steps = work // member.work.batch if member.has_weights else board.steps
-        board.is_current = member.has_weights and not own.is_outdated
+        board.is_current = member.has_weights and not following.is_outdated
         board.is_shared = record is not None and self._ctx.me in record.members and not member.is_stalled
         board.has_ended = member.has_ended
         too_late = member.local_work if member.has_ended else 0
         board.lost_steps = int((member.lost + too_late) / member.work.batch)
         board.gpu_fault = member.fault
-        board.is_apart = own.state is State.RESTING
-        board.rollbacks = member.register.count
-        board.rolled_back_steps = member.register.lost // member.work.batch
-        board.transfer = own.arrival.transfer() if own.arrival else None
+        board.is_apart = following.state is State.RESTING
+        board.rollbacks = member.catalogue.count
+        board.rolled_back_steps = member.catalogue.lost // member.work.batch
+        board.transfer = following.download.transfer() if following.download else None
         cast("ModelCount", self._ctx.count).refresh()
 
     # -- events ----------------------------------------------------------------------------------------
 
     def _on_tick(self) -> None:
-        own = self.own
+        following = self.following
         member = self.member
-        if own.state is State.FINISHED:
+        if following.state is State.FINISHED:
             return
         self._out.after("tick", TICK_S, self._on_tick)
         has_slept = member.unix_time - self._ticked_at > ASLEEP_S
         self._ticked_at = member.unix_time
-        if own.state not in (State.OPENING, State.RESTING):
+        if following.state not in (State.OPENING, State.RESTING):
             if has_slept:
-                own.seek()
+                following.seek()
             self._contributor.spare_the_line()
             self._offers.leave_abandoned()
-            own.on_tick()
-            self._keeper.on_tick()
-        if (own.tie is not None or own.leader.followers.audience()) and not member.long_work:
+            following.on_tick()
+            self._archiver.on_tick()
+        if (following.upstream is not None or following.leader.followers.audience()) and not member.long_work:
             member.followed = member.work.samples  # the steps during an election fit into the next update
         self._resting.review()
         if member.is_done:
             self._contributor.hurry()
-        if not status.is_apart(own):
+        if not status.is_apart(following):
             self._apart_since = self._ctx.now
         if member.serves:
             self._ctx.board.warnings = status.server_warnings(member, is_too_large=self._offers.is_too_large)
         else:
             self._ctx.board.warnings = status.warnings(
-                own, self._contributor, self._ctx.now - self._apart_since
+                following, self._contributor, self._ctx.now - self._apart_since
             )
 
     def _on_peer_message(self, incoming: PeerMessage) -> None:
-        own = self.own
+        following = self.following
         peer = incoming.sender
         message = incoming.message
         if peer != self._ctx.me and not self._ctx.trusts(peer):
             return
         match message:
-            case Register():
-                self._keeper.on_register(peer, message)
+            case Catalogue():
+                self._archiver.on_catalogue(peer, message)
             case DataRead() if self._ctx.manifest.divides_data:
                 self._reading.on_message(peer, message)
-            case messages.Appraisal():
-                self._keeper.on_appraisal(peer, message)
-            case _ if own.state in (State.OPENING, State.RESTING):
+            case messages.LossReport():
+                self._archiver.on_loss_report(peer, message)
+            case _ if following.state in (State.OPENING, State.RESTING):
                 pass
             case messages.Ready() if message.kept:
-                self._keeper.offer(peer, message)
+                self._archiver.offer(peer, message)
             case messages.Ready():
                 if message.is_trying:
-                    self._keeper.tell(peer)
+                    self._archiver.tell(peer)
                 self._offers.on_ready(peer)
                 self._answers.answer(peer, message)
-            case messages.Bid():
-                self._keeper.tell(peer)
-                own.on_bid(peer, message)
-            case _ if own.state is State.FINISHED:
+            case messages.Candidacy():
+                self._archiver.tell(peer)
+                following.on_candidacy(peer, message)
+            case _ if following.state is State.FINISHED:
                 pass
             case messages.Contribution():
                 self._aggregator.on_contribution(incoming, message)
             case Record():
                 self._records.on_record(incoming, message)
             case messages.WorkClaim():
-                own.leader.tally.on_claim(incoming, message)
+                following.leader.tally.on_claim(incoming, message)
             case messages.Aggregated():
-                own.leader.collector.on_aggregated(peer, message)
+                following.leader.collector.on_aggregated(peer, message)
             case messages.Redirect():
-                own.on_redirect(peer, message)
+                following.on_redirect(peer, message)
             case messages.SnapshotOffer():
                 self._offers.on_offer(incoming, message)
             case messages.Holders():
                 self._offers.on_holders(peer, message)
-            case messages.Referral():
-                self._offers.on_referral(peer, message)
-            case messages.Ruling():
-                self._offers.on_ruling(peer, message)
-            case messages.Appraise():
-                own.appraiser.is_asked |= peer in (own.other, self._ctx.me) and bool(self.member.rank(peer))
+            case messages.VerifyRequest():
+                self._offers.on_verify_request(peer, message)
+            case messages.HistoryVerdict():
+                self._offers.on_verdict(peer, message)
+            case messages.LossRequest() if peer in (following.other, self._ctx.me) and self.member.rank(peer):
+                following.loss_reporter.request()
             case messages.Recall():
                 self._aggregator.on_recall(peer, message)
             case messages.Challenge():
@@ -457,7 +439,7 @@ class Engine:
             case messages.Proof():
                 self._auditor.on_proof(incoming, message)
             case messages.Complaint():
-                self._watch.on_complaint(peer, message)
+                self._audits.on_complaint(peer, message)
 
     def _take_part(self, record: Record) -> None:
         if not self.member.serves:

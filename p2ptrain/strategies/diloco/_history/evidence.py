@@ -35,7 +35,7 @@ BYTES_PER_VALUE_MAX = 8
 """A part takes 6 at most, and a head."""
 
 
-class Ground(Enum):
+class Evidence(Enum):
     """Why a claim is believed."""
 
     TRUSTED = auto()
@@ -47,7 +47,7 @@ class Ground(Enum):
     PLAUSIBLE = auto()
     """There was time for the work, or one untrusted member claims at most twice as much as another."""
     NONE = auto()
-    CHALLENGE = auto()
+    COMPARISON = auto()
     """Its work does not matter. It is taken if the member's own weights are spoilt beside it."""
 
 
@@ -111,42 +111,42 @@ def use_time(member: Member, sender: PeerId, offer: SnapshotOffer, signers: int)
         member.believed_until = max(member.believed_until, member.unix_time - APART_MAX_S) + seconds
 
 
-def ground_of(
+def evidence_for(
     member: Member, sender: PeerId, offer: SnapshotOffer, signers: int, company: int, *, is_at_tip: bool
-) -> Ground:
+) -> Evidence:
     """Judge an untrusted member's offer. `company` counts those that have lately been in rounds here.
 
     `is_at_tip` says that the member's history still grows here, so that nobody else can have a descendant.
     """
     had_time = needed_s(member, offer, signers) <= limits.unused_s(member) + limits.SLACK_S
     if not member.has_weights or (not member.standing and not member.serves):
-        return Ground.PLAUSIBLE  # there is nothing to lose
+        return Evidence.PLAUSIBLE  # there is nothing to lose
     is_other_branch = had_time_apart(member, sender, offer, signers)
     if member.serves:
-        return Ground.PLAUSIBLE if (had_time or is_other_branch) and not company else Ground.NONE
+        return Evidence.PLAUSIBLE if (had_time or is_other_branch) and not company else Evidence.NONE
     is_untrusted = not member.rank(member.ctx.me)
     if is_untrusted and signers >= max(2, company):
-        return Ground.WITNESSED
+        return Evidence.WITNESSED
     is_descendant = label_of(offer).descends_from(member.label) and not is_at_tip
     if had_time and is_descendant and (signers > 1 or not member.has_stake):
-        return Ground.PLAUSIBLE
+        return Evidence.PLAUSIBLE
     if is_untrusted and company <= 1 and offer.position.work <= 2 * member.standing:
-        return Ground.PLAUSIBLE
-    return Ground.PLAUSIBLE if is_other_branch else Ground.NONE
+        return Evidence.PLAUSIBLE
+    return Evidence.PLAUSIBLE if is_other_branch else Evidence.NONE
 
 
-def loss_limit(ground: Ground, own: Sequence[float], error: float, growth: float) -> float:
+def loss_limit(evidence: Evidence, own: Sequence[float], error: float, growth: float) -> float:
     """Return the highest loss with which a snapshot that is not spoilt bears its work out.
 
     Args:
-        ground: why its work is believed.
+        evidence: why its work is believed.
         own: the losses of the member's weights.
         error: their standard error.
         growth: its work, as a multiple of the member's.
     """
-    if ground is Ground.NONE:
+    if evidence is Evidence.NONE:
         gain = GAIN_MIN + GAIN_PER_E_FOLD * math.log(max(growth, 1.0))
         return min(own) - gain * abs(min(own))
-    if ground in (Ground.TRUSTED, Ground.OVERRULED):
+    if evidence in (Evidence.TRUSTED, Evidence.OVERRULED):
         return math.inf
     return claim_limit(max(own), TOLERANCE, error)

@@ -3,7 +3,7 @@
 A member that returns goes this way:
 
 1. OPENING: the trainer loads the shared weights from its checkpoint.
-2. SEEKING: it bids with the work in them, and does not train. If no stronger bid comes, it is LEADING.
+2. SEEKING: it campaigns with the work in them, and does not train. If nobody is stronger, it is LEADING.
 3. TRYING: it tells the stronger member its last record. That one sends the records since (`answers.py`).
 4. LOADING, if those are gone or too many, or if its own weights have gone another way: it downloads and
    tests a snapshot (`offers.py`).
@@ -17,22 +17,22 @@ from functools import partial
 from p2ptrain.protocol.effects import Note
 from p2ptrain.protocol.types import PeerId, Seconds, remember, short
 from p2ptrain.strategies.diloco._history import limits
-from p2ptrain.strategies.diloco._history.appraiser import Appraiser
-from p2ptrain.strategies.diloco._history.arrival import Arrival
+from p2ptrain.strategies.diloco._history.download import SnapshotDownload
 from p2ptrain.strategies.diloco._history.election import Election
-from p2ptrain.strategies.diloco._history.evidence import Ground
+from p2ptrain.strategies.diloco._history.evidence import Evidence
 from p2ptrain.strategies.diloco._history.leader import Leader
+from p2ptrain.strategies.diloco._history.loss_reporter import LossReporter
 from p2ptrain.strategies.diloco._history.snapshots import Snapshots
-from p2ptrain.strategies.diloco._history.states import FREE, NEXT, State, Tie
+from p2ptrain.strategies.diloco._history.states import FREE, NEXT, State, Upstream
 from p2ptrain.strategies.diloco._messages import (
     MEMBERS_MAX,
     WAIT_MAX_S,
-    Bid,
+    Candidacy,
+    HistoryVerdict,
     Objection,
     Ready,
     Record,
     Redirect,
-    Ruling,
     bits_of,
 )
 from p2ptrain.strategies.diloco._rounds.auditor import Auditor
@@ -57,36 +57,48 @@ YIELD_S: Seconds = 60.0
 
 
 class Following:
-    """tie: set while TRYING, LOADING or FOLLOWING. In the first two, a leader may keep its own rounds going.
+    """Holds a member's state, and the parts that act on it. `listener_for` makes the replica's listener.
 
-    arrival: set while LOADING.
+    upstream: set while TRYING, LOADING or FOLLOWING. In the first two, a leader may keep its rounds going.
+
+    download: set while LOADING.
     lost_track_of: a leader whose records did not give its weights here, so that only a snapshot helps.
     refused: why it last turned a member's weights down, by that member.
     wants_place: false for a server, and for a member that has handed over all its work.
     """
 
     def __init__(
-        self, member: Member, contributor: Contributor, auditor: Auditor, listener: Listener
+        self,
+        member: Member,
+        contributor: Contributor,
+        auditor: Auditor,
+        listener_for: Callable[["Following"], Listener],
     ) -> None:
         self.member = member
         self._ctx = member.ctx
         self._out = member.out
         self._contributor = contributor
         self.snapshots = Snapshots(member)
-        self.appraiser = Appraiser(member)
-        self.replica = Replica(member, contributor, auditor, listener)
+        self.loss_reporter = LossReporter(member)
+        self.replica = Replica(member, contributor, auditor, listener_for(self))
         self.leader = Leader(member, self.replica, auditor, self.ready)
-        self.election = Election(member, self._bid)
+        self.election = Election(member, self._candidacy)
         self.state = State.OPENING
-        self.tie: Tie | None = None
-        self.arrival: Arrival | None = None
+        self.upstream: Upstream | None = None
+        self.download: SnapshotDownload | None = None
         self.lost_track_of: PeerId | None = None
         self.refused: dict[PeerId, str] = {}
         self.wants_place = not member.serves
 
     @property
     def other(self) -> PeerId | None:
-        return self.tie.peer if self.tie else None
+        """The upstream's id, if there is one."""
+        return self.upstream.peer if self.upstream else None
+
+    @property
+    def followed(self) -> PeerId | None:
+        """The leader whose records this member applies; None unless it is FOLLOWING."""
+        return self.other if self.state is State.FOLLOWING else None
 
     @property
     def record(self) -> Record | None:
@@ -97,30 +109,30 @@ class Following:
     def is_outdated(self) -> bool:
         """Whether newer weights are sought or on their way, so that steps would be lost."""
         member = self.member
-        tie = self.tie
-        if tie is None:
+        upstream = self.upstream
+        if upstream is None:
             return self.state not in (State.LEADING, State.FINISHED)
         if self.state is State.FOLLOWING:
             behind = max(self.replica.newest, member.history.tip.round) - member.history.applied.round
             # A member with a place in the rounds trains on through a slow download.
-            slack = 2 * member.fragments if tie.takes_part else 0
+            slack = 2 * member.fragments if upstream.takes_part else 0
             return behind > member.overlap + slack
         # An untrusted member's word stops no rounds, and stops a lone member only until it has proved false.
-        if tie.ground is None and (self.leader.is_active or self.election.has_failed(tie.peer)):
+        if upstream.evidence is None and (self.leader.is_active or self.election.has_failed(upstream.peer)):
             return False
-        return tie.wants_snapshot or tie.work > tie.own_work
+        return upstream.wants_snapshot or upstream.work > upstream.own_work
 
     # -- entering a state ------------------------------------------------------------------------------
 
-    def _enter(self, state: State, tie: Tie | None = None) -> None:
+    def _enter(self, state: State, upstream: Upstream | None = None) -> None:
         assert state in NEXT[self.state], (self.state, state)
         if self.state is State.FOLLOWING:
             self.replica.drop_unapplied()  # another leader may not continue them
-        if self.arrival is not None:
-            self.arrival.cancel()
+        if self.download is not None:
+            self.download.cancel()
         self.state = state
-        self.tie = tie
-        self.arrival = None
+        self.upstream = upstream
+        self.download = None
 
     def open(self, request: Callable[[Then], None], then: Then) -> None:
         """Have the replica set up other shared weights. `then` must enter the next state."""
@@ -130,78 +142,84 @@ class Following:
         request(then)
 
     def seek(self) -> None:
+        """Enter SEEKING: ask who has newer weights."""
         self._enter(State.SEEKING)
         self.leader.resign()
         self.election.begin_seeking()
         self.replica.redo()
-        self._send_bids()
+        self._campaign()
         self.lead_on()
 
     def lead(self) -> None:
+        """Enter LEADING: follow nobody, and campaign."""
         self._enter(State.LEADING)
         self.replica.redo()
-        self._send_bids()
+        self._campaign()
 
-    def try_(self, tie: Tie) -> None:
-        self._enter(State.TRYING, tie)
-        self.replica.newest = tie.round
+    def try_(self, upstream: Upstream) -> None:
+        """Enter TRYING: ask a stronger member for its records."""
+        self._enter(State.TRYING, upstream)
+        self.replica.newest = upstream.round
         self.ask()
-        self._contributor.repeat_claims(tie.peer)
+        self._contributor.repeat_claims(upstream.peer)
 
-    def load(self, tie: Tie, arrival: Arrival) -> None:
-        self._enter(State.LOADING, tie)
-        self.arrival = arrival
-        self.snapshots.add(arrival.offer)
-        arrival.start()
+    def load(self, upstream: Upstream, download: SnapshotDownload) -> None:
+        """Enter LOADING: download and test the upstream's snapshot."""
+        self._enter(State.LOADING, upstream)
+        self.download = download
+        self.snapshots.add(download.offer)
+        download.start()
 
-    def follow(self, tie: Tie) -> None:
-        self.pass_followers(tie.peer)
-        self._enter(State.FOLLOWING, tie)
-        self.replica.leader = tie.peer
+    def follow(self, upstream: Upstream) -> None:
+        """Enter FOLLOWING, and send this member's followers to the new leader."""
+        self.pass_followers(upstream.peer)
+        self._enter(State.FOLLOWING, upstream)
+        self.replica.leader = upstream.peer
         self.lost_track_of = None
         self.refused = {}
-        tie.began = tie.heard = self._ctx.now
-        tie.wants_snapshot = False
+        upstream.began = upstream.heard = self._ctx.now
+        upstream.wants_snapshot = False
 
     def rest(self) -> None:
+        """Enter RESTING, and tell the leader or the followers."""
         if self.other is not None:
-            self.election.bid_to(self.other, 0.0)  # so that it does not wait
+            self.election.announce_to(self.other, 0.0)  # so that it does not wait
         self.pass_followers(next(iter(self.leader.followers.audience()), self._ctx.me))
         self._enter(State.RESTING)
 
     def finish(self) -> None:
-        """The trainer soon exits, so the result is written now for those who come later."""
+        """Enter FINISHED, and write the result for those who come later, before the trainer exits."""
         self._enter(State.FINISHED)
         if self.member.has_ended:
             self.snapshots.write()
 
     # -- ways to those states --------------------------------------------------------------------------
 
-    def tie_to(self, peer: PeerId, round_: int = 0, work: int = 0) -> Tie:
+    def upstream_for(self, peer: PeerId, round_: int = 0, work: int = 0) -> Upstream:
         member = self.member
         now = self._ctx.now
-        tie = Tie(peer, round_, work, member.standing, now, now)
+        upstream = Upstream(peer, round_, work, member.standing, now, now)
         # Records are not evaluated, so they must not replace weights with much work of their own.
-        tie.wants_snapshot = self.leader.is_active or member.has_stake or not member.has_weights
-        tie.wants_snapshot |= peer == self.lost_track_of or member.is_abandoned
+        upstream.wants_snapshot = self.leader.is_active or member.has_stake or not member.has_weights
+        upstream.wants_snapshot |= peer == self.lost_track_of or member.is_abandoned
         if member.rank(peer) and not self.election.has_failed(peer):
-            tie.ground = Ground.TRUSTED
-        return tie
+            upstream.evidence = Evidence.TRUSTED
+        return upstream
 
     def yield_to(self, peer: PeerId) -> None:
         """Take that member's weights, whatever their work."""
-        tie = self.tie_to(peer)
-        tie.ground = Ground.OVERRULED
-        tie.own_work = 0
-        self.try_(tie)
+        upstream = self.upstream_for(peer)
+        upstream.evidence = Evidence.OVERRULED
+        upstream.own_work = 0
+        self.try_(upstream)
 
-    def challenge(self, peer: PeerId, kept: bytes = b"") -> None:
+    def compare_with(self, peer: PeerId, kept: bytes = b"") -> None:
         """Find out whether the weights here are spoilt, beside that member's or a snapshot that it keeps."""
-        tie = self.tie_to(peer)
-        tie.is_challenge = tie.wants_snapshot = True
-        tie.own_work = 0
-        tie.kept = kept
-        self.try_(tie)
+        upstream = self.upstream_for(peer)
+        upstream.is_comparison = upstream.wants_snapshot = True
+        upstream.own_work = 0
+        upstream.kept = kept
+        self.try_(upstream)
 
     def branch(self, *, ended: int = 0) -> None:
         """Put work that this member has done alone into the history."""
@@ -213,7 +231,7 @@ class Following:
         def on_opened(has_worked: bool) -> None:
             if has_worked and not ended:
                 self.snapshots.write()
-                self.appraiser.on_keyframe(self._ctx.me)
+                self.loss_reporter.on_keyframe(self._ctx.me)
             self.lead()
 
         self.open(partial(self.replica.branch, parent, work, ended), on_opened)
@@ -235,15 +253,15 @@ class Following:
 
     def refuse(self, event: str, reason: str) -> None:
         """Give up a leader that has done wrong."""
-        if self.tie is not None:
-            self.overrule(self.tie.peer)
+        if self.upstream is not None:
+            self.overrule(self.upstream.peer)
         self.turn_down(event, reason)
 
     def turn_down(self, event: str, reason: str) -> None:
         """Give up a leader or candidate, and leave its history to others."""
-        if self.tie is not None:
-            self._out.add(Note(event, {"leader": short(self.tie.peer), "reason": reason}))
-            remember(self.refused, self.tie.peer, reason, MEMBERS_MAX)
+        if self.upstream is not None:
+            self._out.add(Note(event, {"leader": short(self.upstream.peer), "reason": reason}))
+            remember(self.refused, self.upstream.peer, reason, MEMBERS_MAX)
         self.give_up(shuns=True)
 
     def object_to(self, holder: PeerId, label: Label, loss: float) -> Objection:
@@ -252,14 +270,14 @@ class Following:
         self._out.add(Note("found_spoilt", {"loss": loss} if math.isfinite(loss) else {}))
         for other in dict.fromkeys([holder, *self.member.present()[:MEMBERS_MAX]]):
             if other != self._ctx.me:
-                self._out.send(other, Ruling(holder, False, label.position.work, objection))
+                self._out.send(other, HistoryVerdict(holder, False, label.position.work, objection))
         return objection
 
     def overrule(self, peer: PeerId) -> None:
         """If this member is trusted, call that leader and its followers over."""
         if self.member.rank(self._ctx.me) and self.member.has_weights:
             for other in dict.fromkeys([peer, *self.member.present()[:MEMBERS_MAX]]):
-                self._out.send(other, Ruling(peer, is_good=False))
+                self._out.send(other, HistoryVerdict(peer, is_good=False))
 
     def lead_on(self) -> None:
         """Do what is due for a member that follows nobody."""
@@ -269,14 +287,16 @@ class Following:
         leader.collector.go_on()
         if self.state is not State.LEADING or leader.is_active:
             return
-        heir = leader.followers.heir()
+        successor = leader.followers.successor()
         tip = self.member.history.tip
         if limits.is_invented(tip.round, tip.work) and not self.member.serves:
             self._out.add(Note("left_history", {"reason": "an earlier leader has invented its rounds"}))
             self.branch_from(Label(), min(tip.work, limits.WORK_MAX // 2))
-        elif heir is not None and leader.followers.has_everything(heir) and not self.member.has_ended:
-            self.pass_followers(heir)
-            self.try_(self.tie_to(heir))
+        elif (
+            successor is not None and leader.followers.has_everything(successor) and not self.member.has_ended
+        ):
+            self.pass_followers(successor)
+            self.try_(self.upstream_for(successor))
         else:
             leader.start_if_due()
 
@@ -287,64 +307,69 @@ class Following:
         self.replica.advance()
         self.watch_leader()
         self.lead_on()
-        tie = self.tie
+        upstream = self.upstream
         record = self.record
-        if tie is None:
-            return self._send_bids()
+        if upstream is None:
+            return self._campaign()
         # Records come unasked. Asking repairs a lost one, and shows that this member is still there.
-        is_steady = record is not None and tie.takes_part and self.state is State.FOLLOWING
+        is_steady = record is not None and upstream.takes_part and self.state is State.FOLLOWING
         usual_s = record.wait_s + record.deadline_s / 2 if record and is_steady else 0.0
-        if self._ctx.now - tie.heard >= usual_s:
+        if self._ctx.now - upstream.heard >= usual_s:
             self.ask()
         return None
 
     def watch_leader(self) -> None:
         """Give up a leader or candidate that is gone, silent or of no use."""
         member = self.member
-        tie = self.tie
+        upstream = self.upstream
         now = self._ctx.now
-        if tie is None or (self.arrival is not None and not self.arrival.is_downloading):
+        if upstream is None or (self.download is not None and not self.download.is_downloading):
             return
         is_following = self.state is State.FOLLOWING
         record = self.record if is_following else None
         allowed_s = SILENT_S + (record.wait_s + 1.5 * record.deadline_s if record else 0.0)
-        heard = max(tie.heard, self.replica.moved_at) if is_following else tie.heard
-        is_untrusted = not member.rank(tie.peer)
+        heard = max(upstream.heard, self.replica.moved_at) if is_following else upstream.heard
+        is_untrusted = not member.rank(upstream.peer)
         # A leader that answers could still hold a member for ever.
-        is_put_off = self.state is State.TRYING and now - tie.began > TRYING_MAX_S
-        is_left_out = is_following and now - tie.began > LEFT_OUT_S + 8 * allowed_s
-        if not member.is_present(tie.peer):
+        is_put_off = self.state is State.TRYING and now - upstream.began > TRYING_MAX_S
+        is_left_out = is_following and now - upstream.began > LEFT_OUT_S + 8 * allowed_s
+        if not member.is_present(upstream.peer):
             self.give_up()
         elif now - heard > allowed_s:
             # A claim of more work has stopped this member, and must not do so again at once.
-            self.give_up(shuns=is_untrusted and not is_following and tie.work > tie.own_work)
+            self.give_up(shuns=is_untrusted and not is_following and upstream.work > upstream.own_work)
         elif is_put_off or is_left_out:
             self.give_up(shuns=is_untrusted)
-        elif now - tie.outranks_since > YIELD_S + 2 * allowed_s:
+        elif now - upstream.outranks_since > YIELD_S + 2 * allowed_s:
             self.refuse("refused_round", "it does not hand over to a trusted member")
 
-    def on_bid(self, peer: PeerId, bid: Bid) -> None:
+    def on_candidacy(self, peer: PeerId, candidacy: Candidacy) -> None:
+        """Try a stronger sender. Answer any other with this member's candidacy, or with its leader."""
         election = self.election
-        election.on_bid(peer, bid)
-        # Only those who follow nobody begin an exchange of bids, so no round should wait for this one.
-        if not bid.is_reply:
+        election.on_candidacy(peer, candidacy)
+        # Only those who follow nobody begin an exchange of candidacies, so no round should wait for this one.
+        if not candidacy.is_reply:
             self.leader.collector.on_left(peer)
-        if self.tie is not None and peer == self.tie.peer and self._has_lost_its_claim(self.tie, bid):
+        if (
+            self.upstream is not None
+            and peer == self.upstream.peer
+            and self._has_lost_its_claim(self.upstream, candidacy)
+        ):
             self.give_up()
-        if self.tie is not None and not self.leader.is_active:
-            # A follower does not compete. It passes the bidder on to its leader.
-            if not bid.is_reply and peer != self.tie.peer:
-                self._out.send(peer, Redirect(self.tie.peer))
-        elif self.state in FREE and election.is_stronger(peer, bid) and self._may_try(peer):
-            self.try_(self.tie_to(peer, bid.round, bid.work))
-        elif not bid.is_reply:
-            self._out.send(peer, self._bid(True))
+        if self.upstream is not None and not self.leader.is_active:
+            # A follower does not compete. It passes the sender on to its leader.
+            if not candidacy.is_reply and peer != self.upstream.peer:
+                self._out.send(peer, Redirect(self.upstream.peer))
+        elif self.state in FREE and election.is_stronger(peer, candidacy) and self._may_try(peer):
+            self.try_(self.upstream_for(peer, candidacy.round, candidacy.work))
+        elif not candidacy.is_reply:
+            self._out.send(peer, self._candidacy(True))
         self.lead_on()
 
-    def _has_lost_its_claim(self, tie: Tie, bid: Bid) -> bool:
+    def _has_lost_its_claim(self, upstream: Upstream, candidacy: Candidacy) -> bool:
         if self.state is State.FOLLOWING:
-            return not bid.is_reply  # it has restarted, or lost this member
-        return bid.work < tie.own_work
+            return not candidacy.is_reply  # it has restarted, or lost this member
+        return candidacy.work < upstream.own_work
 
     def _may_try(self, peer: PeerId) -> bool:
         member = self.member
@@ -355,7 +380,10 @@ class Following:
         return member.is_present(peer) and not self.election.is_shunned(peer)
 
     def on_redirect(self, peer: PeerId, redirect: Redirect) -> None:
-        """Bid even to a leader that seems to be away: after a partition, its next dial can be minutes off."""
+        """Announce this member to the leader that a peer names.
+
+        It does so even if that one seems to be away: after a partition, its next dial can be minutes off.
+        """
         if redirect.leader != self._ctx.me:
             self.leader.collector.on_left(peer)
         if peer == self.other:
@@ -363,18 +391,18 @@ class Following:
         self.election.on_answer(peer)
         leader = redirect.leader
         if self.state in FREE and self._ctx.trusts(leader) and not self.election.is_shunned(leader):
-            self.election.bid_to(leader)
+            self.election.announce_to(leader)
 
     # -- what it says ----------------------------------------------------------------------------------
 
-    def _send_bids(self) -> None:
+    def _campaign(self) -> None:
         if self.state in FREE and not self._ctx.paused:
-            self.election.send_bids(self.leader.followers.audience(), is_settled=self.leader.is_active)
+            self.election.campaign(self.leader.followers.audience(), is_settled=self.leader.is_active)
 
-    def _bid(self, is_reply: bool) -> Bid:
+    def _candidacy(self, is_reply: bool) -> Candidacy:
         member = self.member
         is_finished = self.state is State.FINISHED
-        return Bid(
+        return Candidacy(
             has_weights=member.has_ended if is_finished else member.has_weights,
             work=member.history.tip.work if is_finished else member.standing,
             round=member.history.tip.round,
@@ -386,14 +414,15 @@ class Following:
 
     def ask(self) -> None:
         """Ask the leader or the candidate for the next records, or for what stands in for them."""
-        if self.tie is not None:
-            self.tie.expected = self.member.history.tip.round + RECORDS_AT_ONCE
-            self._out.send(self.tie.peer, self.ready(wants=True))
+        if self.upstream is not None:
+            self.upstream.expected = self.member.history.tip.round + RECORDS_AT_ONCE
+            self._out.send(self.upstream.peer, self.ready(wants=True))
 
     def ready(self, *, wants: bool = False) -> Ready:
+        """Return this member's report to its upstream. With `wants`, it asks for the next records."""
         member = self.member
         work = self.member.work
-        tie = self.tie
+        upstream = self.upstream
         snapshot, parts = self._held_parts()
         members = member.history.latest.members if member.history.latest else ()
         return Ready(
@@ -410,17 +439,17 @@ class Following:
             trains=self.wants_place,
             is_leaving=self._ctx.board.is_leaving,
             left_s=min(max(work.done_at - self._ctx.now, 0.0), WAIT_MAX_S),
-            wants_snapshot=tie is not None and tie.wants_snapshot,
-            work=tie.own_work if tie else 0,
+            wants_snapshot=upstream is not None and upstream.wants_snapshot,
+            work=upstream.own_work if upstream else 0,
             snapshot=snapshot,
             parts=parts,
             relayed=sum(peer in members for peer in self._ctx.board.brief.relayed),
-            kept=tie.kept if tie else b"",
+            kept=upstream.kept if upstream else b"",
         )
 
     def _held_parts(self) -> tuple[bytes, bytes]:
-        if self.arrival is not None:
-            return self.arrival.offer.position.digest, self.arrival.held
+        if self.download is not None:
+            return self.download.offer.position.digest, self.download.held
         if self.state is State.FOLLOWING and (usable := self.snapshots.usable()):
             return usable[-1].position.digest, bits_of(list(range(len(usable[-1].parts))))
         return b"", b""

@@ -28,21 +28,21 @@ class Stage(Enum):
 
 
 class HandOver:
-    def __init__(self, own: Following, contributor: Contributor) -> None:
-        self._own = own
-        self._member = own.member
+    def __init__(self, following: Following, contributor: Contributor) -> None:
+        self._following = following
+        self._member = following.member
         self._contributor = contributor
         self._stage = Stage.STAYING
         self._in_touch_at = -math.inf
 
     def owes(self) -> bool:
         """Move on, and return whether the member should stay."""
-        own = self._own
+        following = self._following
         member = self._member
         ctx = self._member.ctx
         if member.serves or not ctx.board.is_leaving:
             self._stage = Stage.STAYING
-            own.wants_place = not (member.serves or self._has_sent_its_turn())
+            following.wants_place = not (member.serves or self._has_sent_its_turn())
             return False
         if self._is_in_touch():
             self._in_touch_at = ctx.now
@@ -53,12 +53,12 @@ class HandOver:
             is_ending = member.is_done and member.goal > 0  # the last cycle takes in everything
             if member.has_ended or (self._contributor.settled >= CYCLES * member.fragments and not is_ending):
                 self._stage = Stage.SERVING
-            elif ctx.now - self._in_touch_at > GRACE_S or own.state is State.LOADING:
+            elif ctx.now - self._in_touch_at > GRACE_S or following.state is State.LOADING:
                 self._stage = Stage.DONE
         if self._stage is Stage.SERVING and self._is_fetched():
             self._stage = Stage.DONE
             ctx.board.is_stranded &= not self._is_in_touch()
-        own.wants_place = self._stage is Stage.SENDING
+        following.wants_place = self._stage is Stage.SENDING
         return self._stage is not Stage.DONE
 
     def _has_sent_its_turn(self) -> bool:
@@ -68,28 +68,32 @@ class HandOver:
         return member.ctx.board.awaits_turn and not is_needed
 
     def _begin(self) -> None:
-        own = self._own
+        following = self._following
         ctx = self._member.ctx
-        members = own.record.members if own.record else ()
+        members = following.record.members if following.record else ()
         has_company = any(peer != ctx.me and ctx.can_take_part(peer) for peer in members)
         ctx.board.is_stranded = False
-        if own.state is State.FINISHED:
+        if following.state is State.FINISHED:
             self._stage = Stage.SERVING
             ctx.board.is_stranded = not self._is_fetched()
-        elif has_company or own.is_outdated:
+        elif has_company or following.is_outdated:
             self._stage = Stage.DONE
         else:
             self._stage = Stage.SENDING
-            ctx.board.is_stranded = self._is_in_touch() or bool(own.election.servers)
+            ctx.board.is_stranded = self._is_in_touch() or bool(following.election.servers)
             self._contributor.settled = 0
-            own.ask()  # the leader hurries once it knows
+            following.ask()  # the leader hurries once it knows
 
     def _is_in_touch(self) -> bool:
-        own = self._own
-        return own.tie is not None or own.state is State.OPENING or bool(own.leader.followers.audience())
+        following = self._following
+        return (
+            following.upstream is not None
+            or following.state is State.OPENING
+            or bool(following.leader.followers.audience())
+        )
 
     def _is_fetched(self) -> bool:
-        """One other member is enough, but a server stays through the night."""
-        leader = self._own.leader
+        """Return whether a follower has all the records. If a server follows, it must be that one."""
+        leader = self._following.leader
         takers = leader.followers.servers() or leader.followers.audience()
         return not takers or (not leader.is_active and any(map(leader.followers.has_everything, takers)))

@@ -28,7 +28,7 @@ could come faster than a crowd gets the old ones. A server's uplink is enough fo
 
 
 class Leader:
-    """Args: `ready` describes this member as its followers describe themselves.
+    """Opens and closes rounds. `ready` describes this member as its followers describe themselves.
 
     wants_keyframe: the next record is to be one, because somebody needs a snapshot.
     """
@@ -84,7 +84,7 @@ class Leader:
         member = self._member
         if member.history.applied != member.history.tip or not self.followers.audience():
             return False
-        if self.followers.heir() is not None:
+        if self.followers.successor() is not None:
             return False
         members = self._members()
         if member.has_ended:  # only members with many steps of their own left go on
@@ -118,7 +118,7 @@ class Leader:
         is_complete = self._ending.is_complete(members, final)
         is_final = final > 0 or self._ending.is_due(members, is_anyone_behind=behind > 0)
         # A leader that hands over first closes its rounds, so that nothing is lost.
-        hands_over = not is_final and followers.heir() is not None
+        hands_over = not is_final and followers.successor() is not None
         opens = members and followers.audience() and not (is_complete or hands_over)
         servers = len(followers.servers()) + member.serves
         slices = followers.slices(slice_rates(member, members, servers)) if opens else ()

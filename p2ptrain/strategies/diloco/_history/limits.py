@@ -45,7 +45,10 @@ def planned_speed(member: Member) -> float:
 
 
 def speed_limit(member: Member) -> float:
-    """It is inf unless the goal is in tokens, since only then does work set the rate and end the run."""
+    """Return the most examples a second that count for one member.
+
+    It is inf unless the goal is in tokens, since only then does work set the rate and end the run.
+    """
     if not member.goal_work:
         return math.inf
     flops = 6 * max(1, member.parameters) * member.ctx.manifest.example_tokens

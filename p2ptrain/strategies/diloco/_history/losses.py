@@ -18,7 +18,7 @@ TRAINING_EXAMPLES = 64
 
 
 class Loss(NamedTuple):
-    """Of some weights, on each split. `training` is NaN if it could not be measured."""
+    """The loss of some weights on each split. `training` is NaN if it could not be measured."""
 
     validation: float
     training: float
@@ -29,7 +29,7 @@ class Loss(NamedTuple):
 
 
 class Losses(NamedTuple):
-    """A member without best weights has the shared ones in their place."""
+    """The losses of a member's three sets of weights. Without best ones, the shared ones stand in."""
 
     own: Loss
     shared: Loss

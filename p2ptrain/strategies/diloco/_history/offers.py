@@ -9,14 +9,28 @@ from p2ptrain.coordination.contract import PeerMessage
 from p2ptrain.protocol.effects import Note
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import PeerId, Seconds, short
-from p2ptrain.strategies.diloco._history import evidence, limits
-from p2ptrain.strategies.diloco._history.arrival import Arrival, Outcome
+from p2ptrain.strategies.diloco._history import limits
+from p2ptrain.strategies.diloco._history.archiver import Archiver
+from p2ptrain.strategies.diloco._history.download import Outcome, SnapshotDownload
 from p2ptrain.strategies.diloco._history.election import SHUN_UNSENT_S
-from p2ptrain.strategies.diloco._history.evidence import Ground
+from p2ptrain.strategies.diloco._history.evidence import (
+    Evidence,
+    evidence_for,
+    had_time_apart,
+    is_possible,
+    label_of,
+    use_time,
+    witnesses,
+)
 from p2ptrain.strategies.diloco._history.following import Following
-from p2ptrain.strategies.diloco._history.keeper import Keeper
-from p2ptrain.strategies.diloco._history.states import State, Tie
-from p2ptrain.strategies.diloco._messages import Holders, Objection, Referral, Ruling, SnapshotOffer
+from p2ptrain.strategies.diloco._history.states import State, Upstream
+from p2ptrain.strategies.diloco._messages import (
+    HistoryVerdict,
+    Holders,
+    Objection,
+    SnapshotOffer,
+    VerifyRequest,
+)
 from p2ptrain.strategies.diloco._state.health import MISCOMPUTES
 
 UNDO_MAX = 6
@@ -25,13 +39,13 @@ UNDO_MAX = 6
 COMPANY_S: Seconds = 300.0
 """A member's last round still counts for this long, or a liar need only wait for a change of leader."""
 
-REFERRAL_S: Seconds = 900.0
-"""A server waits this long for a ruling, and asks for no other meanwhile."""
+VERIFY_S: Seconds = 900.0
+"""A server waits this long for a verdict, and asks for no other meanwhile."""
 
 LEAVING_S: Seconds = 5.0
-"""What a referee has sent before it was asked may still arrive for this long."""
+"""What a verifier has sent before it was asked may still arrive for this long."""
 
-CHALLENGE_S: Seconds = 900.0
+COMPARISON_S: Seconds = 900.0
 """An untrusted objection costs a download, so a member looks into only one in this time."""
 
 UNSENT_S: Seconds = 300.0
@@ -41,284 +55,341 @@ SNAPSHOT_BYTES = 1.55
 """For each parameter."""
 
 
-class Case(NamedTuple):
-    """A server has asked the `referee` about a peer that claims this work."""
+class Verification(NamedTuple):
+    """A server's request to a `verifier` about a peer that claims this work, and the answer to it."""
 
     peer: PeerId
-    referee: PeerId
+    verifier: PeerId
     work: int
     asked_at: Seconds
     is_good: bool = False
-    is_ruled: bool = False
+    is_answered: bool = False
 
 
 class Offers:
-    """is_too_large: a server has turned the model down, because of the founder's limit."""
+    """Handles offers of snapshots, and other members' verdicts on histories.
 
-    def __init__(self, own: Following, keeper: Keeper, best: Callable[[], Offer | None]) -> None:
+    is_too_large: a server has turned the model down, because of the founder's limit.
+    """
+
+    def __init__(self, following: Following, archiver: Archiver, best: Callable[[], Offer | None]) -> None:
         self._best = best
-        self._own = own
-        self._keeper = keeper
-        self._member = own.member
-        self._ctx = own.member.ctx
-        self._out = own.member.out
-        self._case: Case | None = None
-        self._challenged_at = -math.inf
+        self._following = following
+        self._archiver = archiver
+        self._member = following.member
+        self._ctx = following.member.ctx
+        self._out = following.member.out
+        self._verification: Verification | None = None
+        self._compared_at = -math.inf
         self._unsent_since: Seconds = math.inf
         self.is_too_large = False
 
     def on_offer(self, incoming: PeerMessage, offer: SnapshotOffer) -> None:
-        own = self._own
+        following = self._following
         member = self._member
-        tie = self._own.tie
-        if tie is None or tie.peer != incoming.sender or own.state is State.FOLLOWING:
+        upstream = self._following.upstream
+        if upstream is None or upstream.peer != incoming.sender or following.state is State.FOLLOWING:
             return
         # An offer is repeated whenever the member asks, and must not restart a download or its test.
-        if own.arrival and (own.arrival.offer.position == offer.position or not own.arrival.is_downloading):
+        if following.download and (
+            following.download.offer.position == offer.position or not following.download.is_downloading
+        ):
             return
-        tie.heard = self._ctx.now
+        upstream.heard = self._ctx.now
         self.is_too_large = (
             member.serves and SNAPSHOT_BYTES * offer.parameters > self._ctx.board.brief.keep_bytes
         )
         if self.is_too_large:
-            own.give_up(shuns=True)
-        elif not tie.wants_snapshot:
-            self._on_unlinked(tie, offer)
+            following.give_up(shuns=True)
+        elif not upstream.wants_snapshot:
+            self._on_unlinked(upstream, offer)
         elif offer.parts:
-            self._weigh(tie, incoming, offer)
-        elif own.state is State.LOADING:  # the snapshot has become too old
-            own.give_up(shuns=not member.rank(tie.peer))
+            self._weigh(upstream, incoming, offer)
+        elif following.state is State.LOADING:  # the snapshot has become too old
+            following.give_up(shuns=not member.rank(upstream.peer))
 
     def on_holders(self, peer: PeerId, message: Holders) -> None:
-        own = self._own
-        if own.tie is not None and own.tie.peer == peer and own.arrival is not None:
-            own.tie.heard = self._ctx.now
-            own.arrival.on_holders(message)
+        following = self._following
+        if (
+            following.upstream is not None
+            and following.upstream.peer == peer
+            and following.download is not None
+        ):
+            following.upstream.heard = self._ctx.now
+            following.download.on_holders(message)
 
-    def _on_unlinked(self, tie: Tie, offer: SnapshotOffer) -> None:
-        """The histories differ. If only their last records do, go back instead of downloading."""
-        own = self._own
+    def _on_unlinked(self, upstream: Upstream, offer: SnapshotOffer) -> None:
+        """Undo the last few records if the histories differ only in those, or else ask for a snapshot."""
+        following = self._following
         history = self._member.history
         if history.applied != history.tip:
             return  # it is still redoing its checkpoint's records
-        fork = self._member.label.fork(evidence.label_of(offer))
-        if fork is not None and 0 < history.applied.round - fork.round <= UNDO_MAX and not tie.has_rewound:
-            tie.has_rewound = True
-            own.open(own.replica.rewind, lambda _: own.try_(tie))
+        fork = self._member.label.fork(label_of(offer))
+        if (
+            fork is not None
+            and 0 < history.applied.round - fork.round <= UNDO_MAX
+            and not upstream.has_rewound
+        ):
+            upstream.has_rewound = True
+            following.open(following.replica.rewind, lambda _: following.try_(upstream))
         else:
-            tie.wants_snapshot = True
-            own.ask()
+            upstream.wants_snapshot = True
+            following.ask()
 
-    def _weigh(self, tie: Tie, incoming: PeerMessage, offer: SnapshotOffer) -> None:
-        own = self._own
+    def _weigh(self, upstream: Upstream, incoming: PeerMessage, offer: SnapshotOffer) -> None:
+        """Refuse an offer that is too old or impossible, have it verified, or begin its download."""
+        following = self._following
         member = self._member
-        theirs = evidence.label_of(offer)
-        if member.register.abandons(theirs) and not (member.serves and tie.ground is Ground.OVERRULED):
-            return own.refuse("refused_snapshot", "a rollback has abandoned them")
+        theirs = label_of(offer)
+        if member.catalogue.abandons(theirs) and not (
+            member.serves and upstream.evidence is Evidence.OVERRULED
+        ):
+            return following.refuse("refused_snapshot", "a rollback has abandoned them")
         # Invariant 3.
         is_ancestor = member.label.descends_from(theirs) and theirs.position != member.label.position
-        is_older = is_ancestor or offer.position.work < tie.own_work
-        may_be_older = tie.ground is Ground.OVERRULED or tie.is_challenge or member.is_abandoned
-        undoes_vouched = offer.position.work < member.register.vouched_work <= member.standing
-        is_too_old = (is_older and not may_be_older) or (undoes_vouched and not member.rank(tie.peer))
-        if is_too_old or not evidence.is_possible(member, offer):
-            return own.give_up(shuns=True)
-        signers = evidence.witnesses(member, tie.peer, offer, incoming.carried, tie.own_work)
-        ground = self._ground(tie, offer, signers)
+        is_older = is_ancestor or offer.position.work < upstream.own_work
+        may_be_older = (
+            upstream.evidence is Evidence.OVERRULED or upstream.is_comparison or member.is_abandoned
+        )
+        undoes_vouched = offer.position.work < member.catalogue.vouched_work <= member.standing
+        is_too_old = (is_older and not may_be_older) or (undoes_vouched and not member.rank(upstream.peer))
+        if is_too_old or not is_possible(member, offer):
+            return following.give_up(shuns=True)
+        signers = witnesses(member, upstream.peer, offer, incoming.carried, upstream.own_work)
+        evidence = self._evidence(upstream, offer, signers)
         # Only an evaluation could decide, and a server has no trainer for one.
-        if ground is Ground.NONE and member.serves:
-            return self._refer(tie, offer, signers)
-        is_certain = tie.ground is not None and not tie.is_challenge
-        if is_certain or (ground is Ground.WITNESSED and not own.election.has_failed(tie.peer)):
-            own.pass_followers(tie.peer)  # their further rounds would be lost
-        then = partial(self._on_tested, tie, offer, signers)
-        return own.load(tie, Arrival(member, self._best, tie.peer, offer, ground, then))
+        if evidence is Evidence.NONE and member.serves:
+            return self._request_verification(upstream, offer, signers)
+        is_certain = upstream.evidence is not None and not upstream.is_comparison
+        if is_certain or (
+            evidence is Evidence.WITNESSED and not following.election.has_failed(upstream.peer)
+        ):
+            following.pass_followers(upstream.peer)  # their further rounds would be lost
+        then = partial(self._on_tested, upstream, offer, signers)
+        return following.load(
+            upstream, SnapshotDownload(member, self._best, upstream.peer, offer, evidence, then)
+        )
 
-    def _ground(self, tie: Tie, offer: SnapshotOffer, signers: int) -> Ground:
+    def _evidence(self, upstream: Upstream, offer: SnapshotOffer, signers: int) -> Evidence:
         """Return why the offer's work is believed. That sets the loss which its snapshot must reach."""
         member = self._member
-        case = self._open_case()
-        if tie.is_challenge:
-            return Ground.CHALLENGE
-        if tie.ground is not None or member.rank(tie.peer):
-            return tie.ground or Ground.TRUSTED
-        # A referee judges by the loss alone: only the server knows how long the branches were apart.
-        if tie.asker is not None:
-            return Ground.PLAUSIBLE if tie.is_believed else Ground.NONE
-        if case is not None and case.peer == tie.peer:
-            # The referee has tested an earlier snapshot. The ruling covers only what could be trained since.
-            grown = limits.speed_limit(member) * signers * (self._ctx.now - case.asked_at + 1)
-            is_as_tested = case.is_good and offer.position.work <= case.work + grown
-            return Ground.PLAUSIBLE if is_as_tested else Ground.NONE
+        verification = self._open_verification()
+        if upstream.is_comparison:
+            return Evidence.COMPARISON
+        if upstream.evidence is not None or member.rank(upstream.peer):
+            return upstream.evidence or Evidence.TRUSTED
+        # A verifier judges by the loss alone: only the server knows how long the branches were apart.
+        if upstream.asker is not None:
+            return Evidence.PLAUSIBLE if upstream.is_believed else Evidence.NONE
+        if verification is not None and verification.peer == upstream.peer:
+            # The verdict was on an earlier snapshot, so it covers only what could be trained since.
+            grown = limits.speed_limit(member) * signers * (self._ctx.now - verification.asked_at + 1)
+            is_as_tested = verification.is_good and offer.position.work <= verification.work + grown
+            return Evidence.PLAUSIBLE if is_as_tested else Evidence.NONE
         is_recent = self._ctx.now - member.added_at < COMPANY_S
         members = member.history.latest.members if member.history.latest and is_recent else ()
         company = list(filter(self._ctx.is_available, members))
-        if member.serves and company == [tie.peer]:  # nobody else could test it, or has anything to lose
+        if member.serves and company == [upstream.peer]:  # nobody else could test it, or has anything to lose
             company = []
         # Had the others of its last round gone on with that peer, they would have signed.
-        has_partner = signers == 1 and any(peer not in (self._ctx.me, tie.peer) for peer in company)
-        is_at_tip = self._own.leader.is_active or has_partner
-        return evidence.ground_of(member, tie.peer, offer, signers, len(company), is_at_tip=is_at_tip)
+        has_partner = signers == 1 and any(peer not in (self._ctx.me, upstream.peer) for peer in company)
+        is_at_tip = self._following.leader.is_active or has_partner
+        return evidence_for(member, upstream.peer, offer, signers, len(company), is_at_tip=is_at_tip)
 
-    def _on_tested(self, tie: Tie, offer: SnapshotOffer, signers: int, outcome: Outcome) -> None:
-        own = self._own
+    def _on_tested(self, upstream: Upstream, offer: SnapshotOffer, signers: int, outcome: Outcome) -> None:
+        """Report what a snapshot's test has found, and take the snapshot if it is good."""
+        following = self._following
         member = self._member
-        arrival = own.arrival
-        assert arrival is not None
+        download = following.download
+        assert download is not None
         if outcome is Outcome.NOT_SENT:
-            return self._on_unsent(tie.peer)
-        if self._unsent_since < math.inf and member.rank(tie.peer):
-            own.election.pardon(tie.peer)
+            return self._on_unsent(upstream.peer)
+        if self._unsent_since < math.inf and member.rank(upstream.peer):
+            following.election.pardon(upstream.peer)
         self._unsent_since = math.inf
         if outcome is Outcome.FAULTY:
             member.stop(MISCOMPUTES)
-            return own.give_up()
-        # Its rounds have gone on during the download. The next bids tell who is ahead now.
-        is_overtaken = own.leader.is_active and member.standing > max(offer.position.work, tie.work)
-        if outcome is Outcome.GOOD and is_overtaken and tie.ground is None and not tie.is_challenge:
-            return own.give_up()
-        own.appraiser.report(tie.peer, offer.position.digest, arrival.loss)
+            return following.give_up()
+        # Its rounds have gone on during the download. The next candidacies tell who is ahead now.
+        is_overtaken = following.leader.is_active and member.standing > max(
+            offer.position.work, upstream.work
+        )
+        if (
+            outcome is Outcome.GOOD
+            and is_overtaken
+            and upstream.evidence is None
+            and not upstream.is_comparison
+        ):
+            return following.give_up()
+        following.loss_reporter.report(upstream.peer, offer.position.digest, download.loss)
         objection = None
         if outcome is Outcome.SPOILT:
-            objection = own.object_to(tie.peer, evidence.label_of(offer), arrival.loss)
-        if tie.asker is not None:
+            objection = following.object_to(upstream.peer, label_of(offer), download.loss)
+        if upstream.asker is not None:
             is_good, is_unproven = outcome is Outcome.GOOD, outcome is Outcome.UNPROVEN
-            self._out.send(tie.asker, Ruling(tie.peer, is_good, offer.position.work, objection, is_unproven))
-        if tie.is_challenge and outcome is Outcome.GOOD:
-            own.object_to(tie.peer if tie.kept else self._ctx.me, member.label, arrival.own_loss)
-            self._keeper.keep_abandoned()
-        if tie.kept or (tie.is_challenge and outcome is Outcome.UNPROVEN):  # the keeper decides on a rollback
-            return own.give_up()
+            self._out.send(
+                upstream.asker,
+                HistoryVerdict(upstream.peer, is_good, offer.position.work, objection, is_unproven),
+            )
+        if upstream.is_comparison and outcome is Outcome.GOOD:
+            following.object_to(
+                upstream.peer if upstream.kept else self._ctx.me, member.label, download.own_loss
+            )
+            self._archiver.keep_abandoned()
+        if upstream.kept or (
+            upstream.is_comparison and outcome is Outcome.UNPROVEN
+        ):  # the archiver decides on a rollback
+            return following.give_up()
         if outcome is not Outcome.GOOD:
-            own.snapshots.drop(offer)
+            following.snapshots.drop(offer)
             reason = "they are spoilt" if objection else "their loss does not bear their work out"
-            return own.turn_down("refused_snapshot", reason)
-        own.pass_followers(tie.peer)
-        evidence.use_time(member, tie.peer, offer, signers)
-        then = partial(self._on_taken, tie, offer, self._left_behind(offer))
-        return own.open(partial(own.replica.take, offer), then)
+            return following.turn_down("refused_snapshot", reason)
+        following.pass_followers(upstream.peer)
+        use_time(member, upstream.peer, offer, signers)
+        then = partial(self._on_taken, upstream, offer, self._left_behind(offer))
+        return following.open(partial(following.replica.take, offer), then)
 
     def _on_unsent(self, peer: PeerId) -> None:
-        """The parts stay for the next attempt. A member that has given up waiting trains during it."""
-        own = self._own
+        """Give up a download that has failed.
+
+        The parts stay for the next attempt. A member that has given up waiting trains during it.
+        """
+        following = self._following
         now = self._ctx.now
         self._unsent_since = min(self._unsent_since, now)
         if not self._member.rank(peer) or now - self._unsent_since > UNSENT_S:
-            own.election.shun(peer, SHUN_UNSENT_S)
-        own.give_up()
+            following.election.shun(peer, SHUN_UNSENT_S)
+        following.give_up()
 
     def _left_behind(self, offer: SnapshotOffer) -> int:
         """Return the work in the weights here that is not in an offer's."""
         member = self._member
-        fork = member.label.fork(evidence.label_of(offer))
+        fork = member.label.fork(label_of(offer))
         if fork is None and offer.terms[0].round > 0:
             return member.local_work  # its ancestry does not go back far enough to tell
         return member.local_work + max(0, member.label.position.work - (fork.work if fork else 0))
 
-    def _on_taken(self, tie: Tie, offer: SnapshotOffer, lost: int, has_worked: bool) -> None:
-        own = self._own
+    def _on_taken(self, upstream: Upstream, offer: SnapshotOffer, lost: int, has_worked: bool) -> None:
+        following = self._following
         member = self._member
         if not has_worked:
-            own.snapshots.drop(offer)
-            own.election.shun(tie.peer)
-            return own.seek()
+            following.snapshots.drop(offer)
+            following.election.shun(upstream.peer)
+            return following.seek()
         member.lost += lost
-        self._out.add(Note("caught_up", {"from": short(tie.peer), "round": offer.position.round}))
+        self._out.add(Note("caught_up", {"from": short(upstream.peer), "round": offer.position.round}))
         if steps := lost // member.work.batch:
             self._out.add(Note("lost_work", {"steps": steps}))
-        if lost and (tie.ground is Ground.OVERRULED or tie.is_challenge):
-            self._keeper.on_replaced(tie.peer, lost)
+        if lost and (upstream.evidence is Evidence.OVERRULED or upstream.is_comparison):
+            self._archiver.on_replaced(upstream.peer, lost)
         elif lost:
-            self._keeper.on_displaced(lost)
-        tie.work = 0  # the snapshot has been tested in place of the bid
-        if tie.ground is Ground.OVERRULED:  # a late record of the abandoned history has a higher round
-            own.replica.newest = offer.position.round
-        own.follow(tie)
-        return own.ask()
+            self._archiver.on_displaced(lost)
+        upstream.work = 0  # the snapshot has been tested in place of the candidacy
+        if (
+            upstream.evidence is Evidence.OVERRULED
+        ):  # a late record of the abandoned history has a higher round
+            following.replica.newest = offer.position.round
+        following.follow(upstream)
+        return following.ask()
 
-    # -- rulings ---------------------------------------------------------------------------------------
+    # -- verdicts ---------------------------------------------------------------------------------------
 
-    def _open_case(self) -> Case | None:
-        case = self._case
-        if case is None or self._ctx.now - case.asked_at >= REFERRAL_S:
+    def _open_verification(self) -> Verification | None:
+        verification = self._verification
+        if verification is None or self._ctx.now - verification.asked_at >= VERIFY_S:
             return None
-        return case if case.is_ruled or self._member.is_present(case.referee) else None
+        return (
+            verification
+            if verification.is_answered or self._member.is_present(verification.verifier)
+            else None
+        )
 
-    def _refer(self, tie: Tie, offer: SnapshotOffer, signers: int) -> None:
+    def _request_verification(self, upstream: Upstream, offer: SnapshotOffer, signers: int) -> None:
         member = self._member
-        latest = self._own.record
-        others = [peer for peer in (latest.members if latest else ()) if peer != tie.peer]
-        if others and self._open_case() is None:
-            referee = max(others, key=member.rank)  # or else the most senior
-            self._case = Case(tie.peer, referee, offer.position.work, self._ctx.now)
+        latest = self._following.record
+        others = [peer for peer in (latest.members if latest else ()) if peer != upstream.peer]
+        if others and self._open_verification() is None:
+            verifier = max(others, key=member.rank)  # or else the most senior
+            self._verification = Verification(upstream.peer, verifier, offer.position.work, self._ctx.now)
             self._out.send(
-                referee, Referral(tie.peer, evidence.had_time_apart(member, tie.peer, offer, signers))
+                verifier, VerifyRequest(upstream.peer, had_time_apart(member, upstream.peer, offer, signers))
             )
-        self._own.give_up(shuns=True)
+        self._following.give_up(shuns=True)
 
     def on_ready(self, peer: PeerId) -> None:
-        """A referee that is back without a ruling has found nobody to test, so another can be asked about."""
-        case = self._case
-        if case and case.referee == peer and not case.is_ruled and self._ctx.now - case.asked_at > LEAVING_S:
-            self._case = None
+        """Close a verification whose verifier is back without a verdict: it has found nobody to test."""
+        verification = self._verification
+        if (
+            verification
+            and verification.verifier == peer
+            and not verification.is_answered
+            and self._ctx.now - verification.asked_at > LEAVING_S
+        ):
+            self._verification = None
 
-    def on_referral(self, server: PeerId, message: Referral) -> None:
-        own = self._own
+    def on_verify_request(self, server: PeerId, message: VerifyRequest) -> None:
+        following = self._following
         member = self._member
-        is_asked = own.state is State.FOLLOWING and server == own.other and member.is_server(server)
+        is_asked = (
+            following.state is State.FOLLOWING and server == following.other and member.is_server(server)
+        )
         if is_asked and not member.serves and message.peer not in (server, self._ctx.me):
-            tie = own.tie_to(message.peer)
-            tie.asker = server
-            tie.is_believed = message.is_believed
-            tie.wants_snapshot = True
-            own.try_(tie)
+            upstream = following.upstream_for(message.peer)
+            upstream.asker = server
+            upstream.is_believed = message.is_believed
+            upstream.wants_snapshot = True
+            following.try_(upstream)
 
-    def on_ruling(self, sender: PeerId, ruling: Ruling) -> None:
-        own = self._own
+    def on_verdict(self, sender: PeerId, verdict: HistoryVerdict) -> None:
+        following = self._following
         member = self._member
-        case = self._open_case()
-        if case is not None and (sender, ruling.peer) == (case.referee, case.peer):
-            self._case = case._replace(is_good=ruling.is_good, is_ruled=True, work=ruling.work)
-            if ruling.is_good:
-                own.election.pardon(case.peer)
-            elif ruling.objection is not None:  # its holder heeds a trusted member sooner
-                self._out.send(case.peer, ruling)
-        elif ruling.objection is not None:
-            self._on_objection(sender, ruling.objection)
-        elif member.rank(sender) and not ruling.is_good and ruling.peer in (self._ctx.me, own.other):
-            self._obey(sender, ruling.peer)
+        verification = self._open_verification()
+        if verification is not None and (sender, verdict.peer) == (verification.verifier, verification.peer):
+            self._verification = verification._replace(
+                is_good=verdict.is_good, is_answered=True, work=verdict.work
+            )
+            if verdict.is_good:
+                following.election.pardon(verification.peer)
+            elif verdict.objection is not None:  # its holder heeds a trusted member sooner
+                self._out.send(verification.peer, verdict)
+        elif verdict.objection is not None:
+            self._on_objection(sender, verdict.objection)
+        elif member.rank(sender) and not verdict.is_good and verdict.peer in (self._ctx.me, following.other):
+            self._obey(sender, verdict.peer)
 
     def _obey(self, sender: PeerId, leader: PeerId) -> None:
-        own = self._own
-        tie = own.tie if own.state is not State.FOLLOWING else None
-        if tie is not None and tie.peer == sender and tie.ground is Ground.OVERRULED:
+        following = self._following
+        upstream = following.upstream if following.state is not State.FOLLOWING else None
+        if upstream is not None and upstream.peer == sender and upstream.evidence is Evidence.OVERRULED:
             return  # it is on its way already
         self._out.add(Note("overruled", {"peer": short(sender), "leader": short(leader)}))
         if leader != sender:
-            own.election.shun(leader)
-        self._keeper.keep_abandoned()
-        own.yield_to(sender)
+            following.election.shun(leader)
+        self._archiver.keep_abandoned()
+        following.yield_to(sender)
 
     def leave_abandoned(self) -> None:
-        """Go to the keeper's weights, if a rollback has abandoned those here."""
-        own = self._own
+        """Go to the archiver's weights, if a rollback has abandoned those here."""
+        following = self._following
         member = self._member
-        keeper = member.register.keeper
-        if own.state not in (State.LEADING, State.FOLLOWING, State.SEEKING) or not member.is_abandoned:
+        archiver = member.catalogue.archiver
+        if following.state not in (State.LEADING, State.FOLLOWING, State.SEEKING) or not member.is_abandoned:
             return
-        if member.is_present(keeper) and not own.election.is_shunned(keeper):
-            self._obey(keeper, keeper)
+        if member.is_present(archiver) and not following.election.is_shunned(archiver):
+            self._obey(archiver, archiver)
 
     def _on_objection(self, sender: PeerId, objection: Objection) -> None:
-        own = self._own
+        following = self._following
         member = self._member
         if member.serves:
-            return self._keeper.on_objection(sender, objection)
-        if not member.label.is_on_line(objection.term, objection.round) or own.state is State.LOADING:
+            return self._archiver.on_objection(sender, objection)
+        if not member.label.is_on_line(objection.term, objection.round) or following.state is State.LOADING:
             return None
         # A server rolls back for everybody. Without one, a leader looks first, and its followers train on.
-        is_heeded = own.state is State.LEADING and self._ctx.now - self._challenged_at > CHALLENGE_S
-        if (member.rank(sender) or is_heeded) and not (member.has_trusted_server and own.record is not None):
-            self._challenged_at = self._ctx.now
-            own.challenge(sender)
+        is_heeded = following.state is State.LEADING and self._ctx.now - self._compared_at > COMPARISON_S
+        if (member.rank(sender) or is_heeded) and not (
+            member.has_trusted_server and following.record is not None
+        ):
+            self._compared_at = self._ctx.now
+            following.compare_with(sender)
         return None

@@ -26,7 +26,9 @@ SENDING_SHARE = 0.25
 
 
 class Pace(NamedTuple):
-    """step_s, deadline_s: see `Record`.
+    """The times of a leader's next round.
+
+    step_s, deadline_s: see `Record`.
 
     round_s: the usual time between rounds.
     least_s: the same if nobody trains any more, so that only the uplink counts.
@@ -56,7 +58,10 @@ def planned_round_s(member: Member, members: Collection[Ready], servers: int) ->
 
 
 def _share(members: int, listeners: int) -> float:
-    """The plan's cycle is that of a large swarm. Fewer members send less in each, and take more of them."""
+    """Return the length of a cycle, as a share of the plan's.
+
+    The plan's cycle is that of a large swarm. Fewer members send less in each, and take more of them.
+    """
     return (members - 1 + listeners / 2) / max(1, members)
 
 
@@ -77,7 +82,10 @@ def slice_rates(member: Member, members: Members, servers: int) -> dict[PeerId, 
 
 
 def pace_of(member: Member, members: Collection[Ready], servers: int, served: int, slices: int) -> Pace:
-    """`servers` download the means beside the round's `members`, and `served` others twice as many."""
+    """Return the times for a round of these members.
+
+    `servers` download the means beside the round's `members`, and `served` others twice as many.
+    """
     listeners = servers + 2 * served
     chosen_s = planned_round_s(member, members, servers)
     step_s = min((one.step_s for one in members if one.step_s > 1e-9), default=0.0)
@@ -108,7 +116,10 @@ def pace_of(member: Member, members: Collection[Ready], servers: int, served: in
 
 
 def _usual_step_s(members: Collection[Ready], common_s: Seconds) -> Seconds:
-    """An update waits for the end of a step, and a batch cannot always shrink until that is as asked."""
+    """Return how long a usual member's step takes.
+
+    An update waits for the end of a step, and a batch cannot always shrink until that is as asked.
+    """
     return max(common_s, schedule.usual([one.step_s for one in members]))
 
 

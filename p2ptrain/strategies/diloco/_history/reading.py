@@ -115,7 +115,7 @@ class Reading:
     def on_message(self, sender: PeerId, message: DataRead) -> None:
         member = self._member
         both = ranges.union([*self.read, *message.read])
-        work = member.history.tip.work + member.register.lost  # what a rollback has undone was still read
+        work = member.history.tip.work + member.catalogue.lost  # what a rollback has undone was still read
         if ranges.size(both) <= WORK_FACTOR * work + UNSENT_STEPS * member.work.batch:
             self.read = both
         if not message.is_reply:

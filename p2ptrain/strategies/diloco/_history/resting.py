@@ -25,16 +25,16 @@ SERVER_REST_S: Seconds = 120.0
 
 
 class Resting:
-    def __init__(self, own: Following, contributor: Contributor) -> None:
-        self._own = own
-        self._member = own.member
+    def __init__(self, following: Following, contributor: Contributor) -> None:
+        self._following = following
+        self._member = following.member
         self._contributor = contributor
         self._rests = 0
         self._until = -math.inf
 
     def review(self) -> None:
         """Begin a rest if the member's part in the rounds is in vain, and end it once nobody else trains."""
-        own = self._own
+        following = self._following
         member = self._member
         ctx = self._member.ctx
         delivered = self._contributor.delivered[-REVIEWS:]
@@ -43,26 +43,26 @@ class Resting:
             self._rest(backoff(self._rests, REST_FIRST_S, REST_MAX_S), "its updates do not arrive in time")
             self._rests += 1
             self._contributor.forget_delivery()
-        elif member.serves and member.is_stalled and own.leader.is_active:  # its disk may be full
+        elif member.serves and member.is_stalled and following.leader.is_active:  # its disk may be full
             self._rest(SERVER_REST_S, "it gets none of the members' work")
             member.empty_rounds = 0
         if ctx.now < self._until and not ctx.active_partners():
             self._until = -math.inf
 
     def enforce(self) -> None:
-        own = self._own
+        following = self._following
         ctx = self._member.ctx
         member = self._member
         # With nobody to send to, training costs no traffic. A goal in steps, or a script, cannot wait a day.
         is_spent = bool(allowance.is_spent(member) and member.goal_work and member.present())
         must_rest = ctx.paused or ctx.now < self._until or is_spent or member.health in APART
-        if must_rest and own.state not in (State.RESTING, State.OPENING, State.FINISHED):
+        if must_rest and following.state not in (State.RESTING, State.OPENING, State.FINISHED):
             if is_spent:
                 self._member.out.add(Note("resting", {"reason": "its traffic for today is used up"}))
-            own.rest()
-        elif own.state is State.RESTING and not must_rest:
+            following.rest()
+        elif following.state is State.RESTING and not must_rest:
             ctx.board.warnings = ()
-            own.seek()
+            following.seek()
 
     def _rest(self, seconds: Seconds, reason: str) -> None:
         self._until = self._member.ctx.now + seconds

@@ -15,7 +15,7 @@ SAVE_S: Seconds = 30.0
 
 
 class Server:
-    """It needs no memory of its own: the label of the weights says everything."""
+    """Follows or leads the history, and saves it. The label of the weights is all the memory it needs."""
 
     def __init__(self, rule: Rule) -> None:
         self._rule = rule

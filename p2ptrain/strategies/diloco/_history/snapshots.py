@@ -9,7 +9,7 @@ from p2ptrain.protocol.shared_effects import WriteSnapshot
 from p2ptrain.strategies.diloco._messages import SnapshotOffer
 from p2ptrain.strategies.diloco._state.member import Member
 
-KEPT_MAX = 2
+RECENT_MAX = 2
 """The one before the last may still be downloading."""
 
 FOR_EVER = 2**40
@@ -19,7 +19,7 @@ FOR_EVER = 2**40
 class Snapshots:
     def __init__(self, member: Member) -> None:
         self._member = member
-        self._kept: list[SnapshotOffer] = []
+        self._recent: list[SnapshotOffer] = []
         self._archived: list[SnapshotOffer] = []
         self._writing = 0
 
@@ -32,7 +32,7 @@ class Snapshots:
         member = self._member
         return [
             one
-            for one in self._kept
+            for one in self._recent
             if member.history.digest(one.position.round) == one.position.digest
             and all(map(member.pieces.holds, one.parts))
         ]
@@ -43,12 +43,12 @@ class Snapshots:
 
     def add(self, offer: SnapshotOffer) -> None:
         """Own a snapshot, whether or not its parts have arrived."""
-        self._kept = [*(one for one in self._kept if one.parts != offer.parts), offer]
-        if len(self._kept) > KEPT_MAX:
-            self.drop(self._kept[0])
+        self._recent = [*(one for one in self._recent if one.parts != offer.parts), offer]
+        if len(self._recent) > RECENT_MAX:
+            self.drop(self._recent[0])
 
     def drop(self, offer: SnapshotOffer) -> None:
-        self._kept = [one for one in self._kept if one is not offer]
+        self._recent = [one for one in self._recent if one is not offer]
         self._release(offer)
 
     def archive(self, offers: list[SnapshotOffer]) -> None:
@@ -62,7 +62,7 @@ class Snapshots:
 
     def _release(self, offer: SnapshotOffer) -> None:
         for piece in offer.parts:
-            if all(piece not in one.parts for one in (*self._kept, *self._archived)):
+            if all(piece not in one.parts for one in (*self._recent, *self._archived)):
                 self._member.pieces.drop(piece.blob)
 
     def write(self, then: Callable[[SnapshotOffer | None], None] = lambda _: None) -> None:

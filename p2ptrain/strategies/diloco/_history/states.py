@@ -6,7 +6,7 @@ from enum import Enum, auto
 
 from p2ptrain.coordination.contract import PeerMessage
 from p2ptrain.protocol.types import PeerId, Seconds
-from p2ptrain.strategies.diloco._history.evidence import Ground
+from p2ptrain.strategies.diloco._history.evidence import Evidence
 
 
 class State(Enum):
@@ -21,7 +21,7 @@ class State(Enum):
 
 
 FREE = (State.SEEKING, State.LEADING)
-"""In these, a member bids."""
+"""In these, a member campaigns."""
 
 _ALWAYS = (*FREE, State.OPENING, State.TRYING, State.RESTING, State.FINISHED)
 
@@ -38,18 +38,18 @@ NEXT = {
 
 
 @dataclass
-class Tie:
-    """A member's tie to its candidate or leader.
+class Upstream:
+    """The member that this one tries or follows, and how far it has got with it.
 
-    round, work: what that one has bid. Its records must bear it out.
+    round, work: what that one has claimed. Its records must bear it out.
     own_work: this member's work then. A snapshot must have as much.
-    began: when the trial began, or when the member last had a place in a round.
+    began: when it was first tried, or when the member last had a place in a round.
     heard: when the other last showed progress.
-    ground: why its snapshot would be believed, if that is known already.
+    evidence: why its snapshot would be believed, if that is known already.
     asker: a server that wants to know what this member thinks of that snapshot.
     is_believed: the asker believes the work of that snapshot.
     kept: the digest of a kept snapshot, if the member asks for that one.
-    is_challenge: the member wants to know whether its own weights are spoilt beside that snapshot.
+    is_comparison: the member wants to know whether its own weights are spoilt beside that snapshot.
     takes_part: whether the member has had a place in an open round of that leader.
     outranks_since: since when the member could lead in its place, and should.
     early: records that have overtaken an earlier one.
@@ -62,11 +62,11 @@ class Tie:
     own_work: int
     began: Seconds
     heard: Seconds
-    ground: Ground | None = None
+    evidence: Evidence | None = None
     asker: PeerId | None = None
     is_believed: bool = False
     kept: bytes = b""
-    is_challenge: bool = False
+    is_comparison: bool = False
     wants_snapshot: bool = False
     has_rewound: bool = False
     takes_part: bool = False

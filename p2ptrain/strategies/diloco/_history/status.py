@@ -13,7 +13,7 @@ from p2ptrain.strategies.diloco._state.member import Member
 DELIVERED_LOW = 0.75
 
 APART_S: Seconds = 300.0
-"""An election, or a referee's test of a snapshot, seldom takes longer."""
+"""An election, or a verifier's test of a snapshot, seldom takes longer."""
 
 RECENT_S: Seconds = 3600.0
 
@@ -57,27 +57,29 @@ STALLED = "no work is reaching the shared weights; run `p2ptrain doctor` here an
 TOO_LARGE = "the model is too large to keep here; the founder can raise `p2ptrain swarm succession --keep`"
 
 
-def activity(own: Following) -> str:
-    """Return an empty string for a member that trains alone."""
-    member = own.member
-    round_, digest = own.replica.check
+def activity(following: Following) -> str:
+    """Return what the member is doing, in words; empty if it trains alone."""
+    member = following.member
+    round_, digest = following.replica.check
     if member.ctx.board.owes:
         return "handing over its work"
-    if own.arrival is not None:
+    if following.download is not None:
         return (
-            "downloading the shared weights" if own.arrival.is_downloading else "testing the shared weights"
+            "downloading the shared weights"
+            if following.download.is_downloading
+            else "testing the shared weights"
         )
     if member.health is Health.PROBATION:
         return "training apart until its loss is steady"
-    if own.state is State.RESTING:
+    if following.state is State.RESTING:
         return "stopped until its GPU passes a test" if member.fault else "resting"
-    if own.state is State.SEEKING and own.election.awaited_s():
+    if following.state is State.SEEKING and following.election.awaited_s():
         return "waiting for a member that has newer weights"
-    if own.state in (State.OPENING, State.SEEKING):
+    if following.state in (State.OPENING, State.SEEKING):
         return "looking for the newest weights"
-    if own.is_outdated:
+    if following.is_outdated:
         return f"catching up with the swarm, at round {round_:,}"
-    if own.record is not None or member.has_ended or (member.serves and member.has_weights):
+    if following.record is not None or member.has_ended or (member.serves and member.has_weights):
         return f"round {round_:,}, shared weights {digest.hex()[:8]}" if digest else f"round {round_:,}"
     return ""
 
@@ -86,52 +88,65 @@ def server_warnings(member: Member, *, is_too_large: bool) -> tuple[str, ...]:
     return (TOO_LARGE,) if is_too_large else (*_recent_rollback(member), *_risen_loss(member))
 
 
-def is_apart(own: Following) -> bool:
+def is_apart(following: Following) -> bool:
     """Return whether a member is in no rounds, though somebody is there to be in rounds with."""
-    member = own.member
-    is_downloading = own.arrival is not None and own.arrival.is_downloading and not own.refused
-    if own.state in (State.RESTING, State.FINISHED) or is_downloading or member.has_ended:
+    member = following.member
+    is_downloading = (
+        following.download is not None and following.download.is_downloading and not following.refused
+    )
+    if following.state in (State.RESTING, State.FINISHED) or is_downloading or member.has_ended:
         return False
-    servers = [peer for peer in own.election.servers if member.rank(peer) and member.is_present(peer)]
-    if own.record is not None:
-        is_kept = own.leader.followers.is_kept if own.leader.is_active else own.record.servers
+    servers = [peer for peer in following.election.servers if member.rank(peer) and member.is_present(peer)]
+    if following.record is not None:
+        is_kept = (
+            following.leader.followers.is_kept if following.leader.is_active else following.record.servers
+        )
         return bool(servers) and not is_kept
-    return bool(servers or own.refused.keys() & member.present())
+    return bool(servers or following.refused.keys() & member.present())
 
 
-def warnings(own: Following, contributor: Contributor, apart_s: Seconds) -> tuple[str, ...]:
-    """`apart_s` is the time for which `is_apart` has held."""
-    if own.member.fault:
-        return (FAULTY.format(own.member.fault),)
-    if own.state is State.RESTING:
-        if own.member.ctx.paused:
+def warnings(following: Following, contributor: Contributor, apart_s: Seconds) -> tuple[str, ...]:
+    """Return a sentence for each thing that may cost work.
+
+    `apart_s` is the time for which `is_apart` has held.
+    """
+    if following.member.fault:
+        return (FAULTY.format(following.member.fault),)
+    if following.state is State.RESTING:
+        if following.member.ctx.paused:
             return ()
-        if own.member.health is Health.PROBATION:
-            return (ON_PROBATION, *_lowered_rate(own.member))
-        return (SPENT if allowance.is_spent(own.member) else RESTS,)
-    found = [*_shortage(own), *_recent_rollback(own.member), *_risen_loss(own.member)]
-    found += _lowered_rate(own.member)
+        if following.member.health is Health.PROBATION:
+            return (ON_PROBATION, *_lowered_rate(following.member))
+        return (SPENT if allowance.is_spent(following.member) else RESTS,)
+    found = [*_shortage(following), *_recent_rollback(following.member), *_risen_loss(following.member)]
+    found += _lowered_rate(following.member)
     if apart_s > APART_S:
-        found.insert(0, REFUSES.format(list(own.refused.values())[-1]) if own.refused else NOT_TAKEN)
-    if own.record is not None and contributor.delivered[3:] and fmean(contributor.delivered) < DELIVERED_LOW:
+        found.insert(
+            0, REFUSES.format(list(following.refused.values())[-1]) if following.refused else NOT_TAKEN
+        )
+    if (
+        following.record is not None
+        and contributor.delivered[3:]
+        and fmean(contributor.delivered) < DELIVERED_LOW
+    ):
         percent = round(100 * fmean(contributor.delivered), -1)
         found.append(
             f"about {percent:.0f} % of this computer's work reaches the model, probably because its upload "
             "is below the others'"
         )
-    if own.record is not None and own.member.is_stalled:
+    if following.record is not None and following.member.is_stalled:
         found.append(STALLED)
-    if own.is_outdated or (own.record is not None and own.record.servers):
+    if following.is_outdated or (following.record is not None and following.record.servers):
         return tuple(found)
-    if own.record is None and own.election.awaited_s():
+    if following.record is None and following.election.awaited_s():
         found.append(OUT_OF_REACH)
-    elif _cannot_know(own):
+    elif _cannot_know(following):
         found.append(CANNOT_KNOW)
     return tuple(found)
 
 
 def _recent_rollback(member: Member) -> list[str]:
-    recent = [one for one in member.register.rollbacks if 0 <= member.unix_time - one.at < RECENT_S]
+    recent = [one for one in member.catalogue.rollbacks if 0 <= member.unix_time - one.at < RECENT_S]
     if not recent:
         return []
     last = recent[-1]
@@ -146,17 +161,17 @@ def _lowered_rate(member: Member) -> list[str]:
 
 def _risen_loss(member: Member) -> list[str]:
     """Tell of a rise that was not rolled back. The snapshots show it to a founder who was away, too."""
-    newest = member.register.newest()
+    newest = member.catalogue.newest()
     if newest is None or not member.ctx.manifest.has_comparable_losses:
         return []
     best = member.better_snapshot(newest.loss)
     return [RISEN.format(best.loss, newest.loss)] if best else []
 
 
-def _shortage(own: Following) -> list[str]:
+def _shortage(following: Following) -> list[str]:
     """Say how far a member takes part whose traffic will not last, even without a slice."""
-    member = own.member
-    record = own.record
+    member = following.member
+    record = following.record
     if record is not None and allowance.is_spent(member):
         return [SPENT]
     if record is None or not 0 < allowance.rate(member) * record.round_s < member.fragment_bytes / 1.2:
@@ -165,8 +180,8 @@ def _shortage(own: Following) -> list[str]:
     return [f"today's traffic lasts about {hours:.1f} h more; see {LIMITS}"]
 
 
-def _cannot_know(own: Following) -> bool:
-    servers = own.election.servers
+def _cannot_know(following: Following) -> bool:
+    servers = following.election.servers
     if servers:
-        return not any(map(own.member.is_present, servers))
-    return bool(own.election.unmet)
+        return not any(map(following.member.is_present, servers))
+    return bool(following.election.unmet)

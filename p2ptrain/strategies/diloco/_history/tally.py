@@ -13,7 +13,7 @@ from p2ptrain.strategies.diloco._state.member import Member
 
 
 class Count(NamedTuple):
-    """The fields of an `Record` with these names."""
+    """The work in one round, as the fields of `Record` with these names."""
 
     carried: tuple[bytes, ...] = ()
     counted: tuple[int, ...] = ()

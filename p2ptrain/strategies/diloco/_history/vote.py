@@ -5,11 +5,11 @@ from p2ptrain.strategies.diloco._messages import MEMBERS_MAX
 from p2ptrain.strategies.diloco._state.member import Member
 
 OBJECTION_S: Seconds = 900.0
-"""An objection counts this long, while the keeper waits for others."""
+"""An objection counts this long, while the archiver waits for others."""
 
 
 class Vote:
-    """The voters are the members that are online and have work in recent rounds."""
+    """A vote on a rollback, among the members that are online and have work in recent rounds."""
 
     def __init__(self, member: Member) -> None:
         self._member = member

@@ -31,7 +31,10 @@ class Verdict(Enum):
 
 @dataclass
 class Audit:
-    """opening: the record that opened the mean's round, with this `digest`."""
+    """The recomputation of one mean.
+
+    opening: the record that opened the mean's round, with this `digest`.
+    """
 
     opening: Record
     digest: bytes

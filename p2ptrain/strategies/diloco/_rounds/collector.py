@@ -62,7 +62,9 @@ class OpenRound:
 
 
 class Collector:
-    """`offered` returns the examples behind this member's update for a round. `publish` sends a record.
+    """Tracks a leader's open rounds.
+
+    `offered` returns the examples behind this member's update for a round. `publish` sends a record.
 
     open: the rounds that no record has closed, by their number.
     patience: the factor on deadlines.

@@ -52,13 +52,16 @@ class Review:
 
 
 class Contributor:
-    """delivered: the share of its work that got into the means, at each of the last few reviews.
+    """Encodes and sends a member's updates.
+
+    `stretch` gives the positions in the data that it has read, up to a count of its examples.
+
+    delivered: the share of its work that got into the means, at each of the last few reviews.
 
     settled: the rounds in a row that have taken in all that the member had trained.
     """
 
     def __init__(self, member: Member, stretch: Callable[[int], Range | None]) -> None:
-        """`stretch` gives the positions in the data that it has read, up to a count of its examples."""
         self._member = member
         self._ctx = member.ctx
         self._out = member.out
@@ -104,7 +107,7 @@ class Contributor:
         self._effort = 1.0
 
     def spare_the_line(self) -> None:
-        """A newcomer serves parts of a snapshot before its first round."""
+        """Throttle uploads even before a first round, since a newcomer serves parts of a snapshot."""
         throttle = LINE_SHARE * self._ctx.pacing.budget.line
         if throttle != self._throttle and not self._member.serves:
             self._throttle = throttle
@@ -126,13 +129,13 @@ class Contributor:
             self._on_due(record)
 
     def repeat_claims(self, leader: PeerId) -> None:
-        """A new leader closes the open rounds of the last, so it must count them."""
+        """Send the claims of open rounds to a new leader, which will close and count them."""
         for update in self._updates.values():
             if update.claim.round > self._member.history.tip.round - self._member.overlap:
                 self._out.send(leader, update.claim)
 
     def _on_due(self, record: Record) -> None:
-        """Rounds close in order, so a round that is due makes the earlier ones due."""
+        """Contribute to a round that is due, and to the earlier ones, since rounds close in order."""
         self._due += [one for one in self._waiting if one.round <= record.round]
         self._waiting = [one for one in self._waiting if one.round > record.round]
         self.contribute()
@@ -250,7 +253,10 @@ class Contributor:
             self.on_dropped(fragment)
 
     def _add_to_review(self, covered: float, sent: float, held: float) -> None:
-        """An uplink can be slower than measured. If most pieces come too late, fewer may be in time."""
+        """Count what has arrived of a round, and adjust how much the member sends.
+
+        An uplink can be slower than measured. If most pieces come too late, fewer may be in time.
+        """
         review = self._review
         review.rounds += 1
         review.covered += covered

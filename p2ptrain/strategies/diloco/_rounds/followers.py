@@ -35,7 +35,10 @@ AWAITED_S: Seconds = 600.0
 
 @dataclass
 class Follower:
-    """is_linked: whether its last record is part of the leader's history."""
+    """A follower's last report, and when it came.
+
+    is_linked: whether its last record is part of the leader's history.
+    """
 
     ready: Ready
     heard: Seconds
@@ -121,7 +124,7 @@ class Followers:
         tip = self._member.history.tip
         return self.said(peer).digest == tip.digest and self.said(peer).applied == tip.round
 
-    def heir(self) -> PeerId | None:
+    def successor(self) -> PeerId | None:
         """Return the follower that should lead in place of this member, if any."""
         rank = self._member.rank
         if not self._ctx.board.brief.trusted:

@@ -223,7 +223,10 @@ class Replica:
         )
 
     def _sources(self, record: Record, mean: Mean, count: int) -> list[PeerId]:
-        """A round's aggregators serve its members. Latecomers ask a server, or those with an idle uplink."""
+        """Return the members to ask for a mean, in order.
+
+        A round's aggregators serve its members. Latecomers ask a server, or those with an idle uplink.
+        """
         member = self._member
         ctx = self._ctx
         if count > 1:  # ask widely: a crowd may have filled those uplinks
@@ -277,7 +280,10 @@ class Replica:
             self.advance()
 
     def _trusts_leader(self) -> bool:
-        """A trusted leader has bounded the mean itself. Leaving it would only split the history."""
+        """Return whether to apply the leader's means even if they fail their test.
+
+        A trusted leader has bounded the mean itself. Leaving it would only split the history.
+        """
         return bool(self._member.rank(self.leader))
 
     def _apply(self, record: Record) -> None:
@@ -308,7 +314,10 @@ class Replica:
         self._contributor.contribute()
 
     def _change(self, record: Record, round_: int) -> LocalChange:
-        """Work that missed its round points where the mean does. Keeping both would overshoot (measured)."""
+        """Return what a record does to the local change of its fragment.
+
+        Work that missed its round points where the mean does. Keeping both would overshoot (measured).
+        """
         member = self._member
         history = self._member.history
         # After a rewind the record comes again, but the local weights have already moved.
@@ -319,7 +328,10 @@ class Replica:
         return LocalChange.DROP
 
     def _differs(self, record: Record) -> bool:
-        """A server of a large model knows its hash only after a keyframe."""
+        """Return whether the leader's hash of the shared weights differs from this member's.
+
+        A server of a large model knows its hash only after a keyframe.
+        """
         own = self._hashes.get(record.checked)
         return bool(record.check and own) and own != record.check
 

@@ -19,7 +19,7 @@ class Fork(NamedTuple):
 
 
 class Label(Struct, frozen=True, array_like=True):
-    """It is stored with the shared weights. Fields may only be appended.
+    """Places the shared weights in their history, and is stored with them. Fields may only be appended.
 
     terms: the ancestry, oldest first. A term has one author and no branches, so this places every ancestor.
     accounted: the Unix time up to which their work has used up the speed limit; see `limits.py`.
@@ -61,7 +61,7 @@ class Label(Struct, frozen=True, array_like=True):
         return any(one.id == term and one.round <= round_ <= end.round for one, end in self._ends().items())
 
     def is_on_line(self, term: bytes, round_: int) -> bool:
-        """Like `contains`, but also true of weights that have yet to reach that round of their own term."""
+        """Return whether these weights contain a term's round, or are in that term and before it."""
         return self.contains(term, min(round_, self.position.round))
 
     def term_at(self, round_: int) -> bytes:

@@ -8,18 +8,18 @@ from functools import cached_property
 from typing import Protocol
 
 from p2ptrain.coordination.contract import Context
-from p2ptrain.protocol.effects import Note, StoreRegister
+from p2ptrain.protocol.effects import Note, StoreCatalogue
 from p2ptrain.protocol.inputs import TrainerReady
 from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.shared_effects import WHOLE
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds, remember
 from p2ptrain.strategies.diloco._messages import MEMBERS_MAX, Record, Slice
 from p2ptrain.strategies.diloco._state.ancestry import LONG_AGO, Label
+from p2ptrain.strategies.diloco._state.catalogue import Catalogue, KeptSnapshot
 from p2ptrain.strategies.diloco._state.health import NEXT, Health
 from p2ptrain.strategies.diloco._state.history import History
 from p2ptrain.strategies.diloco._state.outbox import Outbox
 from p2ptrain.strategies.diloco._state.pieces import Pieces
-from p2ptrain.strategies.diloco._state.register import Kept, Register
 from p2ptrain.strategies.diloco._state.rises import Measured, has_rate_risen, has_risen
 
 REPLAY_CYCLES = 32
@@ -51,7 +51,10 @@ LATELY_S: Seconds = 600.0
 
 
 class Rank(IntEnum):
-    """Of members with the same weights, the highest leads. A server is the least likely to leave."""
+    """How far a member is trusted.
+
+    Of members with the same weights, the highest leads. A server is the least likely to leave.
+    """
 
     STRANGER = 0
     TRUSTED = 1
@@ -93,7 +96,7 @@ class Work:
     done_at: Seconds = math.inf
 
     def expect_end(self, now: Seconds, left_s: Seconds) -> None:
-        """`left_s` is the time until a last cycle must begin."""
+        """Note that a last cycle must begin in `left_s`."""
         self.is_done = left_s <= 0
         self.done_at = now + left_s
 
@@ -104,7 +107,6 @@ class Member:
 
     since: for each fragment, `Work.samples` when it was last sent or replaced.
     moved: for each fragment, the digest of the last record that has moved its local weights.
-    followed: `Work.samples` when the last record of another leader came.
     round_s: the time between rounds while this member led.
     has_borrowed_slot: whether other weights have replaced those of the last `Progress.evaluate`.
     kept_branches: how many of the board's changes only made a dated snapshot of the local weights.
@@ -118,7 +120,7 @@ class Member:
     empty_rounds: the latest records in a row that had no mean.
     added_at: when its history last grew.
     followed: `Work.samples` when it was last in touch with others.
-    register: its own if it is the keeper, and otherwise the last that the keeper has sent.
+    catalogue: its own if it is the archiver, and otherwise the last that the archiver has sent.
     together: when each member was last in a round of its history.
     worked_at: when a record last counted each member's work.
     fault, stopped_at: why its GPU is blamed, usually empty; and when it last failed a test.
@@ -153,7 +155,7 @@ class Member:
     effective_members: int = 1
     empty_rounds: int = 0
     added_at: Seconds = -math.inf
-    register: Register = field(default_factory=Register)
+    catalogue: Catalogue = field(default_factory=Catalogue)
     together: dict[PeerId, Seconds] = field(default_factory=dict)
     believed_until: Seconds = LONG_AGO
     worked_at: dict[PeerId, Seconds] = field(default_factory=dict)
@@ -163,7 +165,7 @@ class Member:
     lr_scale: float = 1.0
 
     @classmethod
-    def of(cls, ctx: Context, rule: Rule, ready: TrainerReady) -> "Member":
+    def of(cls, ctx: Context, rule: Rule, ready: TrainerReady, *, serves: bool = False) -> "Member":
         fragments = max(1, min(rule.fragments, ready.parameters // FRAGMENT_VALUES_MIN))
         out = Outbox(ctx.me)
         history = History(REPLAY_CYCLES * fragments)
@@ -177,6 +179,9 @@ class Member:
             history,
             since=[0] * fragments,
             can_check=ready.can_check,
+            serves=serves,
+            has_buffers=ready.numbers > ready.parameters and not ctx.count.goal,
+            catalogue=Catalogue.decode(ctx.board.catalogue),
         )
 
     @property
@@ -251,29 +256,30 @@ class Member:
 
     @property
     def is_abandoned(self) -> bool:
-        return self.register.abandons(self.label)
+        """Whether a rollback has given up the shared weights here."""
+        return self.catalogue.abandons(self.label)
 
     @property
     def settled_work(self) -> int:
         """The work of the first snapshot since which the learning rate has not risen; 0 if there is none."""
-        works = (one.work for one in self.register.usable())
+        works = (one.work for one in self.catalogue.usable())
         now = self.label.position.work
         return min((work for work in works if not has_rate_risen(self.ctx.manifest, work, now)), default=0)
 
-    def better_snapshot(self, loss: float, since: int = 0) -> Kept | None:
+    def better_snapshot(self, loss: float, since: int = 0) -> KeptSnapshot | None:
         """Return the best snapshot with at least that work, if this loss is spoilt beside it."""
-        best = self.register.best(max(since, self.settled_work))
+        best = self.catalogue.best(max(since, self.settled_work))
         found = Measured(loss, self.label.position.work)
         if best is None or best.work > found.work:
             return None
         return best if has_risen(self.ctx.manifest, found, Measured(best.loss, best.work)) else None
 
-    def set_register(self, register: Register) -> None:
+    def set_catalogue(self, catalogue: Catalogue) -> None:
         board = self.ctx.board
-        self.register = register
-        if (data := register.encode()) != board.register:
-            board.register = data
-            self.out.add(StoreRegister(data))
+        self.catalogue = catalogue
+        if (data := catalogue.encode()) != board.catalogue:
+            board.catalogue = data
+            self.out.add(StoreCatalogue(data))
 
     @property
     def has_weights(self) -> bool:
@@ -287,7 +293,7 @@ class Member:
         return max(1, min(self.rule.fragments, parameters // FRAGMENT_VALUES_MIN))
 
     def resize(self, parameters: int) -> None:
-        """A server builds no model, so it learns the size from the weights."""
+        """Set the model's size. A server builds no model, so it learns that from the weights."""
         self.parameters = parameters
         self.fragments = self.fragments_for(parameters)
         self.since = [0] * self.fragments
@@ -342,7 +348,7 @@ class Member:
 
     @property
     def standing(self) -> int:
-        """The work with which this member bids."""
+        """The work with which this member campaigns."""
         return 0 if self.is_abandoned else self.history.tip.work + self.long_work
 
     @property
@@ -376,12 +382,12 @@ class Member:
         return self.ctx.now - self.worked_at.get(peer, -math.inf) < LATELY_S + round_s
 
     def has_say(self, peer: PeerId) -> bool:
-        """Return whether the keeper heeds what a member says about losses."""
+        """Return whether the archiver heeds what a member says about losses."""
         return bool(self.rank(peer)) or self.has_worked_lately(peer)
 
     @property
     def has_trusted_server(self) -> bool:
-        """Whether one is in reach."""
+        """Whether a trusted server is in reach."""
         return Rank.TRUSTED_SERVER in map(self.rank, self.present())
 
     def present(self) -> list[PeerId]:

@@ -21,7 +21,10 @@ TAG = "round:"
 
 
 class Outbox:
-    """`own` holds the messages that this node has sent to itself, so that it is a member like any other."""
+    """Queues effects, and the callbacks that wait for replies and timers.
+
+    `own` holds the messages that this node has sent to itself, so that it is a member like any other.
+    """
 
     def __init__(self, me: PeerId) -> None:
         self._me = me
@@ -80,6 +83,7 @@ class Outbox:
         self._unwanted.pop(blob, None)
 
     def drain(self) -> list[Effect]:
+        """Return the effects since the last call."""
         if self._unwanted and not self._writing:  # a new snapshot can have the same bytes as an old one
             needed = {blob: None for blobs in self._reading.values() for blob in blobs}
             if free := tuple(blob for blob in self._unwanted if blob not in needed):

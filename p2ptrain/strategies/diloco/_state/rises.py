@@ -36,6 +36,7 @@ class Measured(NamedTuple):
 
 
 def raised(loss: float, share: float) -> float:
+    """Return the loss that lies this share above another."""
     return loss + share * max(abs(loss), FLOOR_NATS)
 
 

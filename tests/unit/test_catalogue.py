@@ -1,4 +1,4 @@
-"""Which dated snapshots a keeper holds, and which of them a rollback goes to."""
+"""Which dated snapshots an archiver holds, and which of them a rollback goes to."""
 
 from itertools import pairwise
 
@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.types import PeerId, hash_blob
 from p2ptrain.strategies.diloco._messages import Position, SnapshotOffer
-from p2ptrain.strategies.diloco._state.register import KEPT_MAX, Kept, Register, Report
+from p2ptrain.strategies.diloco._state.catalogue import KEPT_MAX, Catalogue, KeptSnapshot, Report
 
 HALF_HOUR_S = 1800
 SIZE = 100
@@ -18,31 +18,31 @@ def kept(number, loss=3.0, *, is_trusted=False, is_abandoned=False):
     digest = number.to_bytes(32, "little")
     offer = SnapshotOffer(Position(number, digest, number), (), 1, (Piece(hash_blob(digest), SIZE),), ())
     report = Report(PeerId(bytes(32)), loss, is_trusted)
-    return Kept(offer, HALF_HOUR_S * number, (report,), is_abandoned)
+    return KeptSnapshot(offer, HALF_HOUR_S * number, (report,), is_abandoned)
 
 
 def holding(snapshots, room_bytes=10 * SIZE):
-    register = Register()
+    catalogue = Catalogue()
     for one in snapshots:
-        register = register.with_kept(one, room_bytes)
-    return register
+        catalogue = catalogue.with_kept(one, room_bytes)
+    return catalogue
 
 
 def test_after_two_weeks_it_has_the_last_hour_and_the_day_before_yesterday():
-    register = holding(map(kept, range(1, 673)))
-    ages = [672 - one.work for one in reversed(register.kept)]
+    catalogue = holding(map(kept, range(1, 673)))
+    ages = [672 - one.work for one in reversed(catalogue.kept)]
     assert (len(ages), ages[0]) == (KEPT_MAX, 0)
     assert ages[1] <= 2
     assert 96 <= ages[-1] <= 300
     assert all(older <= 5 * younger for younger, older in pairwise(ages[1:])), ages
-    assert Register.decode(register.encode()) == register
+    assert Catalogue.decode(catalogue.encode()) == catalogue
 
 
 def test_lack_of_room_never_drops_the_way_back_or_the_way_to_undo_that():
     snapshots = [kept(1, is_trusted=True), kept(2), kept(3, is_abandoned=True), kept(4, 2.5)]
-    register = holding([*snapshots, *(kept(number, 9.0) for number in range(5, 20))], room_bytes=SIZE)
-    assert [one.work for one in register.kept] == [1, 3, 4, 19]
-    assert register.last_good().work == 4
+    catalogue = holding([*snapshots, *(kept(number, 9.0) for number in range(5, 20))], room_bytes=SIZE)
+    assert [one.work for one in catalogue.kept] == [1, 3, 4, 19]
+    assert catalogue.last_good().work == 4
 
 
 def test_a_rollback_goes_to_the_most_work_with_a_bearable_loss():
@@ -52,8 +52,8 @@ def test_a_rollback_goes_to_the_most_work_with_a_bearable_loss():
 def test_thinning_keeps_the_best_snapshot_so_a_creeping_loss_never_becomes_bearable():
     falling = [kept(number, 4.0 - number / 10) for number in range(1, 11)]
     creeping = [kept(10 + number, 3.0 + number / 100) for number in range(1, 200)]
-    register = holding([*falling, *creeping])
-    assert (register.best().work, register.last_good().work) == (10, 21)
+    catalogue = holding([*falling, *creeping])
+    assert (catalogue.best().work, catalogue.last_good().work) == (10, 21)
 
 
 def test_a_trusted_members_loss_overrules_strangers():
@@ -69,19 +69,19 @@ def test_one_low_report_among_strangers_does_not_count():
 
 
 def test_a_strangers_low_loss_does_not_beat_a_later_snapshot_of_a_trusted_member():
-    register = holding([kept(1, 0.1), kept(2, 3.0, is_trusted=True)])
-    assert register.best().work == register.last_good().work == 2
+    catalogue = holding([kept(1, 0.1), kept(2, 3.0, is_trusted=True)])
+    assert catalogue.best().work == catalogue.last_good().work == 2
 
 
 def test_strangers_push_out_neither_the_best_nor_the_latest_that_a_trusted_member_has_measured():
     trusted = [kept(1, 3.0, is_trusted=True), kept(2, 3.2, is_trusted=True)]
-    register = holding([*trusted, *(kept(number, 0.1) for number in range(3, 300))], room_bytes=SIZE)
-    assert ([one.work for one in register.kept], register.vouched_work) == ([1, 2, 299], 2)
+    catalogue = holding([*trusted, *(kept(number, 0.1) for number in range(3, 300))], room_bytes=SIZE)
+    assert ([one.work for one in catalogue.kept], catalogue.vouched_work) == ([1, 2, 299], 2)
 
 
 def test_a_trusted_member_does_not_vouch_for_weights_that_it_has_found_ruined():
     assert holding([kept(1, 3.0, is_trusted=True), kept(2, 9.0, is_trusted=True)]).vouched_work == 1
 
 
-def test_a_damaged_file_reads_as_an_empty_register():
-    assert Register.decode(holding([kept(1)]).encode()[:-9]) == Register()
+def test_a_damaged_file_reads_as_an_empty_catalogue():
+    assert Catalogue.decode(holding([kept(1)]).encode()[:-9]) == Catalogue()

@@ -16,129 +16,136 @@ from msgspec.structs import replace
 from p2ptrain.coordination import _wear
 from p2ptrain.protocol.effects import Note
 from p2ptrain.protocol.types import PeerId, Seconds, remember, short
-from p2ptrain.strategies.diloco._history import evidence
+from p2ptrain.strategies.diloco._history.evidence import label_of
 from p2ptrain.strategies.diloco._history.following import Following
 from p2ptrain.strategies.diloco._history.states import State
 from p2ptrain.strategies.diloco._history.vote import Vote
 from p2ptrain.strategies.diloco._messages import (
     MEMBERS_MAX,
-    Appraisal,
-    Appraise,
+    HistoryVerdict,
     Holder,
     Holders,
+    LossReport,
+    LossRequest,
     Objection,
     Position,
     Ready,
-    Ruling,
     SnapshotOffer,
     bits_of,
 )
 from p2ptrain.strategies.diloco._rounds.replica import Then
 from p2ptrain.strategies.diloco._state.ancestry import Label
+from p2ptrain.strategies.diloco._state.catalogue import Catalogue, KeptSnapshot, Mark, Report, Rollback
 from p2ptrain.strategies.diloco._state.member import Rank
-from p2ptrain.strategies.diloco._state.register import Kept, Mark, Register, Report, Rollback
 
 TELL_AGAIN_S: Seconds = 60.0
-"""A member that was paused or starting has missed the register."""
+"""A member that was paused or starting has missed the catalogue."""
 
 OVERTAKING_S: Seconds = 30.0
-"""Messages can overtake each other within this time. Later, a register with fewer rollbacks is of a keeper
-whose disk was restored."""
+"""Messages can overtake each other within this time. Later, a catalogue with fewer rollbacks is of an
+archiver whose disk was restored."""
 
 LATE_CYCLES = 2
 """Members that were in the rounds at a rollback lag behind by less than this."""
 
 
-class Keeper:
-    """Every member has one. On those that keep nothing, it only takes the keeper's register."""
+class Archiver:
+    """Keeps snapshots and rolls back if this member is the archiver, or else takes that one's catalogue."""
 
-    def __init__(self, own: Following) -> None:
-        self._own = own
-        self._member = own.member
-        self._ctx = own.member.ctx
-        self._out = own.member.out
+    def __init__(self, following: Following) -> None:
+        self._following = following
+        self._member = following.member
+        self._ctx = following.member.ctx
+        self._out = following.member.out
         # A server that was set up anew has nothing to go back to, so it does not wait for its first one.
         self._asked_at = 0.0 if self._member.serves else self._member.unix_time
-        self._pending: dict[PeerId, Appraisal] = {}
-        self._vote = Vote(own.member)
+        self._pending: dict[PeerId, LossReport] = {}
+        self._vote = Vote(following.member)
         self._is_in_doubt = False
         self._doubted_at: Seconds = -math.inf
         self._told: dict[PeerId, Seconds] = {}
         self._heard_at: Seconds = -math.inf
 
     @property
-    def is_in_office(self) -> bool:
+    def is_archiver(self) -> bool:
         member = self._member
         if not member.rank(self._ctx.me):
             return False
-        return member.serves or Rank.TRUSTED_SERVER not in map(member.rank, self._own.election.servers)
+        return member.serves or Rank.TRUSTED_SERVER not in map(member.rank, self._following.election.servers)
 
     @property
-    def _register(self) -> Register:
-        """Another keeper's snapshots are not here, but its rollbacks hold."""
-        register = self._member.register
+    def _catalogue(self) -> Catalogue:
+        """The catalogue as this member would publish it.
+
+        Another archiver's snapshots are not here, but its rollbacks hold.
+        """
+        catalogue = self._member.catalogue
         return (
-            register if register.keeper == self._ctx.me else replace(register, keeper=self._ctx.me, kept=())
+            catalogue
+            if catalogue.archiver == self._ctx.me
+            else replace(catalogue, archiver=self._ctx.me, kept=())
         )
 
     def resume(self) -> None:
         """Take over the snapshots that an earlier run has left whole."""
-        register = self._member.register
-        if register.keeper == self._ctx.me:
+        catalogue = self._member.catalogue
+        if catalogue.archiver == self._ctx.me:
             holds = self._member.pieces.holds
-            whole = tuple(one for one in register.kept if all(map(holds, one.offer.parts)))
-            self._store(replace(register, kept=whole))
+            whole = tuple(one for one in catalogue.kept if all(map(holds, one.offer.parts)))
+            self._store(replace(catalogue, kept=whole))
 
     def on_tick(self) -> None:
-        own = self._own
-        if not (self.is_in_office and self._member.has_weights):
+        following = self._following
+        if not (self.is_archiver and self._member.has_weights):
             return
-        self._keep_appraised()
+        self._keep_reported()
         if self._member.is_abandoned:  # it has taken these weights since
             self._reinstate()
-        if own.state in (State.LEADING, State.FOLLOWING):
+        if following.state in (State.LEADING, State.FOLLOWING):
             self._obey_the_founder()
-        if own.state is State.LEADING and self._is_due():
+        if following.state is State.LEADING and self._is_due():
             self._ask_for_snapshot()
 
-    # -- the register ----------------------------------------------------------------------------------
+    # -- the catalogue ----------------------------------------------------------------------------------
 
-    def on_register(self, peer: PeerId, register: Register) -> None:
-        if register.keeper != peer or not self._member.rank(peer) or self.is_in_office:
+    def on_catalogue(self, peer: PeerId, catalogue: Catalogue) -> None:
+        """Store a trusted archiver's catalogue, unless a later one has overtaken it."""
+        if catalogue.archiver != peer or not self._member.rank(peer) or self.is_archiver:
             return
-        known = self._member.register
-        is_older = known.keeper == peer and register.count < known.count
+        known = self._member.catalogue
+        is_older = known.archiver == peer and catalogue.count < known.count
         if not (is_older and self._ctx.now - self._heard_at < OVERTAKING_S):
             self._heard_at = self._ctx.now
-            self._store(register)
+            self._store(catalogue)
 
     def tell(self, peer: PeerId) -> None:
-        register = self._member.register
+        """Send the catalogue to a member, unless that was done lately."""
+        catalogue = self._member.catalogue
         is_due = self._ctx.now - self._told.get(peer, -math.inf) >= TELL_AGAIN_S
-        if is_due and register.keeper == self._ctx.me != peer:
+        if is_due and catalogue.archiver == self._ctx.me != peer:
             remember(self._told, peer, self._ctx.now, MEMBERS_MAX)
-            self._out.send(peer, register.for_members())
+            self._out.send(peer, catalogue.for_members())
 
-    def _store(self, register: Register) -> None:
-        is_own = register.keeper == self._ctx.me
-        self._own.snapshots.archive([one.offer for one in register.kept] if is_own else [])
-        self._member.set_register(register)
+    def _store(self, catalogue: Catalogue) -> None:
+        is_own = catalogue.archiver == self._ctx.me
+        self._following.snapshots.archive([one.offer for one in catalogue.kept] if is_own else [])
+        self._member.set_catalogue(catalogue)
 
-    def _publish(self, register: Register) -> None:
-        self._store(register)
+    def _publish(self, catalogue: Catalogue) -> None:
+        self._store(catalogue)
         self._told = {}
         for peer in self._member.present()[:MEMBERS_MAX]:
             self.tell(peer)
 
-    def _with(self, register: Register, kept: Kept) -> Register:
+    def _with(self, catalogue: Catalogue, kept: KeptSnapshot) -> Catalogue:
         room_bytes = _wear.SNAPSHOTS_ROOM * self._ctx.board.brief.keep_bytes
-        return register.with_kept(kept, room_bytes, self._member.settled_work)
+        return catalogue.with_kept(kept, room_bytes, self._member.settled_work)
 
     # -- keeping snapshots -----------------------------------------------------------------------------
 
     def _is_due(self) -> bool:
         member = self._member
-        newest = max((one for one in self._register.kept if not one.is_abandoned), key=_work, default=None)
+        newest = max((one for one in self._catalogue.kept if not one.is_abandoned), key=_work, default=None)
         if member.has_ended or member.history.tip.work + member.local_work <= (newest.work if newest else 0):
             return False
         last = max(self._asked_at, newest.kept_at if newest else 0.0)
@@ -146,55 +153,55 @@ class Keeper:
         return self._is_in_doubt or abs(member.unix_time - last) >= _wear.snapshots_apart_s(member.parameters)
 
     def _ask_for_snapshot(self) -> None:
-        """A snapshot is kept once a member has measured its loss."""
-        own = self._own
+        """Have a snapshot written and evaluated. It is kept once its loss has been reported."""
+        following = self._following
         member = self._member
-        record = own.record
+        record = following.record
         if record is not None and record.members and not record.final:
             drawn = self._ctx.rng.sample(record.members, len(record.members))
-            self._out.send(max(drawn, key=member.rank), Appraise())
-            own.leader.wants_keyframe = True
+            self._out.send(max(drawn, key=member.rank), LossRequest())
+            following.leader.wants_keyframe = True
         elif record is None and member.long_work and not self._ctx.board.is_leaving:
-            own.appraiser.is_asked = True
+            following.loss_reporter.request()
             member.kept_branches += 1
-            own.branch()
+            following.branch()
         else:
             return
         self._asked_at = member.unix_time
         self._is_in_doubt = False
 
-    def on_appraisal(self, peer: PeerId, appraisal: Appraisal) -> None:
+    def on_loss_report(self, peer: PeerId, message: LossReport) -> None:
         """Hold a member's latest report until the snapshot is written, and the member has a say."""
-        if self.is_in_office:
-            remember(self._pending, peer, appraisal, 2 * MEMBERS_MAX)
-            self._keep_appraised()
+        if self.is_archiver:
+            remember(self._pending, peer, message, 2 * MEMBERS_MAX)
+            self._keep_reported()
 
-    def _keep_appraised(self) -> None:
+    def _keep_reported(self) -> None:
         member = self._member
-        for peer, appraisal in list(self._pending.items()):
-            kept = self._appraised(appraisal.snapshot) if member.has_say(peer) else None
+        for peer, message in list(self._pending.items()):
+            kept = self._reported(message.snapshot) if member.has_say(peer) else None
             if kept is None:
                 continue
             del self._pending[peer]
-            if kept not in self._register.kept:
+            if kept not in self._catalogue.kept:
                 round_ = kept.offer.position.round
-                self._out.add(Note("kept_snapshot", {"round": round_, "loss": appraisal.loss}))
+                self._out.add(Note("kept_snapshot", {"round": round_, "loss": message.loss}))
             if all(one.peer != peer for one in kept.reports):  # each change is sent to everybody
-                report = Report(peer, appraisal.loss, bool(member.rank(peer)))
-                self._publish(self._with(self._register, kept.with_report(report)))
+                report = Report(peer, message.loss, bool(member.rank(peer)))
+                self._publish(self._with(self._catalogue, kept.with_report(report)))
 
-    def _appraised(self, digest: bytes) -> Kept | None:
+    def _reported(self, digest: bytes) -> KeptSnapshot | None:
         """Return the snapshot that a report is about. A restored one has a new position and the old parts."""
-        for offer in self._own.snapshots.usable():
+        for offer in self._following.snapshots.usable():
             if offer.position.digest == digest:
-                same = (one for one in self._register.kept if one.offer.parts == offer.parts)
-                return next(same, Kept(offer, self._member.unix_time))
-        return self._register.find(digest)
+                same = (one for one in self._catalogue.kept if one.offer.parts == offer.parts)
+                return next(same, KeptSnapshot(offer, self._member.unix_time))
+        return self._catalogue.find(digest)
 
     def offer(self, peer: PeerId, said: Ready) -> None:
         """Answer a member that wants to compare its weights with a kept snapshot."""
-        self._own.leader.collector.on_left(peer)
-        if kept := self._register.find(said.kept):
+        self._following.leader.collector.on_left(peer)
+        if kept := self._catalogue.find(said.kept):
             everything = bits_of(list(range(len(kept.offer.parts))))
             self._out.send(peer, kept.offer)
             self._out.send(peer, Holders(kept.digest, (Holder(self._ctx.me, everything),)))
@@ -204,17 +211,17 @@ class Keeper:
     def on_objection(self, peer: PeerId, objection: Objection) -> None:
         """Roll back on a server, if the objection is upheld. Otherwise keep a snapshot for the founder."""
         member = self._member
-        register = self._register
+        catalogue = self._catalogue
         if not member.label.is_on_line(objection.term, objection.round):
             return
         is_upheld = bool(member.rank(peer)) or self._vote.is_carried_by(peer)
         # A server that was set up anew may have been handed spoilt weights, and has no better ones.
-        may_replace = member.rank(peer) or not (register.vouched_work or register.was_replaced)
+        may_replace = member.rank(peer) or not (catalogue.vouched_work or catalogue.was_replaced)
         if is_upheld and (good := self.good_instead(objection, peer)):
             self.restore(good, peer)
         elif is_upheld and may_replace and not self._has_better(objection):
             self.keep_abandoned()
-            self._own.yield_to(peer)
+            self._following.yield_to(peer)
         elif member.has_say(peer):
             self._doubt(peer)
 
@@ -226,74 +233,77 @@ class Keeper:
 
     def _has_better(self, objection: Objection, since: int = 0) -> bool:
         loss = math.nan if objection.loss is None else objection.loss
-        return self.is_in_office and self._member.better_snapshot(loss, since) is not None
+        return self.is_archiver and self._member.better_snapshot(loss, since) is not None
 
-    def good_instead(self, objection: Objection, objector: PeerId) -> Kept | None:
+    def good_instead(self, objection: Objection, objector: PeerId) -> KeptSnapshot | None:
         """Return the snapshot to go back to, if this member's objection may have one restored."""
         member = self._member
-        register = self._register
-        since = max(member.settled_work, 0 if member.rank(objector) else register.vouched_work)
+        catalogue = self._catalogue
+        since = max(member.settled_work, 0 if member.rank(objector) else catalogue.vouched_work)
         if not self._has_better(objection, since):
             return None
         if self._ctx.manifest.learns_from_all and objection.loss is None:
-            good = register.newest(since)  # the snapshots' losses are of different members' data
+            good = catalogue.newest(since)  # the snapshots' losses are of different members' data
         else:
-            good = register.last_good(since)
-        return None if good is None or register.was_restored(good) else good
+            good = catalogue.last_good(since)
+        return None if good is None or catalogue.was_restored(good) else good
 
     def _obey_the_founder(self) -> None:
         number, digest = self._ctx.board.brief.restore
-        register = self._register
-        if number <= register.order:
+        catalogue = self._catalogue
+        if number <= catalogue.order:
             return
-        self._store(replace(register, order=number))
-        if kept := register.find(digest):
+        self._store(replace(catalogue, order=number))
+        if kept := catalogue.find(digest):
             self.restore(kept, None)
 
     def keep_abandoned(self) -> None:
         """Keep the shared weights, which are about to be replaced by a member's."""
-        if self.is_in_office and self._member.has_weights:
-            self._own.snapshots.write(self._on_abandoned)
+        if self.is_archiver and self._member.has_weights:
+            self._following.snapshots.write(self._on_abandoned)
 
     def on_replaced(self, by: PeerId, lost: int) -> None:
-        """List that as a rollback too. It rules nothing out, since no kept snapshot vouches for it."""
+        """List a change to a member's weights as a rollback.
+
+        It rules nothing out, since no kept snapshot vouches for it.
+        """
         member = self._member
-        if self.is_in_office:
+        if self.is_archiver:
             rollback = Rollback(member.unix_time, by, member.label.position.work, lost)
             self._out.add(Note("rolled_back", {"steps": lost // member.work.batch, "peer": short(by)}))
-            self._publish(self._register.with_rollback(rollback))
+            self._publish(self._catalogue.with_rollback(rollback))
 
     def on_displaced(self, lost: int) -> None:
-        if self.is_in_office:
-            self._publish(replace(self._register, displaced=self._register.displaced + lost))
+        if self.is_archiver:
+            self._publish(replace(self._catalogue, displaced=self._catalogue.displaced + lost))
 
     def _on_abandoned(self, offer: SnapshotOffer | None) -> None:
         if offer is not None:
-            kept = self._register.find(offer.position.digest) or Kept(offer, self._member.unix_time)
-            self._publish(self._with(self._register, replace(kept, is_abandoned=True)))
+            kept = self._catalogue.find(offer.position.digest) or KeptSnapshot(offer, self._member.unix_time)
+            self._publish(self._with(self._catalogue, replace(kept, is_abandoned=True)))
 
-    def restore(self, kept: Kept, by: PeerId | None) -> None:
+    def restore(self, kept: KeptSnapshot, by: PeerId | None) -> None:
         """Roll back, for the member that has found the weights spoilt, or else on the founder's order."""
-        own = self._own
+        following = self._following
         member = self._member
-        parent = evidence.label_of(kept.offer)
+        parent = label_of(kept.offer)
         digest = member.unique_digest()
         position = Position(parent.position.round + 1, digest, kept.work)
         restored = replace(kept.offer, position=position, terms=parent.terms_with(digest[:8]))
         rollback = self._rollback_to(parent, by)
-        followers = own.leader.followers.audience()
+        followers = following.leader.followers.audience()
 
         def on_written(then: Then, abandoned: SnapshotOffer | None) -> None:
             # Spoilt weights need not be kept at any price, but the founder's order may be a mistake.
             if abandoned is None and by is None:
                 return then(False)
-            own.snapshots.add(restored)  # so that making room cannot delete its parts
+            following.snapshots.add(restored)  # so that making room cannot delete its parts
             self._on_abandoned(abandoned)
-            return own.replica.take(restored, then)
+            return following.replica.take(restored, then)
 
-        own.replica.drop_unapplied()
-        own.open(
-            lambda then: own.snapshots.write(partial(on_written, then)),
+        following.replica.drop_unapplied()
+        following.open(
+            lambda then: following.snapshots.write(partial(on_written, then)),
             partial(self._on_restored, rollback, followers),
         )
 
@@ -314,30 +324,30 @@ class Keeper:
             by = {"peer": short(rollback.by)} if rollback.by else {}
             self._out.add(Note("rolled_back", {"steps": steps} | by))
             self._vote.clear()
-            self._member.set_register(self._register.with_rollback(rollback))
+            self._member.set_catalogue(self._catalogue.with_rollback(rollback))
             self._reinstate()
             for peer in followers:
-                self._out.send(peer, Ruling(self._ctx.me, is_good=False))
+                self._out.send(peer, HistoryVerdict(self._ctx.me, is_good=False))
         else:
             self._out.add(Note("learn_failed", {"what": "the rollback", "reason": "the disk may be full"}))
-        self._own.lead()
+        self._following.lead()
 
     def _reinstate(self) -> None:
         """Lift the rollbacks that abandoned the weights here, and mark the snapshots that are still so."""
         label = self._member.label
-        register = self._register
+        catalogue = self._catalogue
         rollbacks = tuple(
-            replace(one, first=Mark()) if one.abandons(label) else one for one in register.rollbacks
+            replace(one, first=Mark()) if one.abandons(label) else one for one in catalogue.rollbacks
         )
-        register = replace(register, rollbacks=rollbacks)
+        catalogue = replace(catalogue, rollbacks=rollbacks)
 
-        def marked(kept: Kept) -> Kept:
-            theirs = evidence.label_of(kept.offer)
-            is_left = kept.is_abandoned or register.abandons(theirs)
+        def marked(kept: KeptSnapshot) -> KeptSnapshot:
+            theirs = label_of(kept.offer)
+            is_left = kept.is_abandoned or catalogue.abandons(theirs)
             return replace(kept, is_abandoned=is_left and not label.descends_from(theirs))
 
-        self._publish(replace(register, kept=tuple(map(marked, register.kept))))
+        self._publish(replace(catalogue, kept=tuple(map(marked, catalogue.kept))))
 
 
-def _work(kept: Kept) -> int:
+def _work(kept: KeptSnapshot) -> int:
     return kept.work

@@ -18,8 +18,7 @@ from p2ptrain.protocol.limits import UPLOAD_MIN
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.shared_effects import ReadShared
 from p2ptrain.protocol.types import OWN, SNAPSHOT, BlobId, PeerId
-from p2ptrain.strategies.diloco._history import evidence
-from p2ptrain.strategies.diloco._history.evidence import Ground
+from p2ptrain.strategies.diloco._history.evidence import Evidence, loss_limit
 from p2ptrain.strategies.diloco._history.losses import TRAINING_EXAMPLES, is_repeated
 from p2ptrain.strategies.diloco._messages import Holders, SnapshotOffer, bits_of, has_bit
 from p2ptrain.strategies.diloco._state.member import Member, Rank
@@ -36,17 +35,21 @@ BEATEN = 0.1
 
 
 class Outcome(Enum):
+    """What the test of a snapshot has found."""
+
     GOOD = auto()
     UNPROVEN = auto()
-    """It is sound, but nothing bears its work out; or, in a challenge, the member's own are sound too."""
+    """It is sound, but nothing bears its work out; or, in a comparison, the member's own are sound too."""
     SPOILT = auto()
     FAULTY = auto()
     """It seems spoilt, but so do weights that this GPU has found good before."""
     NOT_SENT = auto()
 
 
-class Arrival:
-    """One attempt. `then` learns its outcome, unless it is cancelled. `best` gives the best weights here.
+class SnapshotDownload:
+    """One attempt to fetch and test a snapshot.
+
+    `then` learns its outcome, unless it is cancelled. `best` returns the member's best weights.
 
     loss, own_loss: of the snapshot and of the member's weights; NaN until they have been measured.
     """
@@ -57,11 +60,11 @@ class Arrival:
         best: Callable[[], Offer | None],
         leader: PeerId,
         offer: SnapshotOffer,
-        ground: Ground,
+        evidence: Evidence,
         then: Callable[[Outcome], None],
     ) -> None:
         self.offer = offer
-        self.ground = ground
+        self.evidence = evidence
         self._member = member
         self._best = best
         self._leader = leader
@@ -76,13 +79,13 @@ class Arrival:
         self.is_downloading = True
 
     def start(self) -> None:
-        """The own weights are evaluated first, because they may improve during the download."""
+        """Evaluate the member's own weights, before they can improve during the download."""
         member = self._member
         for piece in filter(member.pieces.holds, self.offer.parts):
             member.pieces.keep(piece.blob, member.history.length)
         # With other data or buffers than the swarm's, the local weights may always look better here.
         is_unfair = not member.ctx.manifest.has_comparable_losses
-        is_unfair |= member.has_buffers and (self.ground is Ground.TRUSTED or not member.standing)
+        is_unfair |= member.has_buffers and (self.evidence is Evidence.TRUSTED or not member.standing)
         if member.serves or is_unfair or member.is_abandoned:
             self._on_own(None)
         elif member.long_work:  # the shared weights are far behind
@@ -164,7 +167,10 @@ class Arrival:
     # -- testing ---------------------------------------------------------------------------------------
 
     def _read(self, parts: tuple[BlobId, ...], then: Callable[[Combined | None], None]) -> None:
-        """The slot is borrowed from `Progress`, so its evaluation must be requested at once."""
+        """Load a snapshot's parts, or else the shared weights, into the slot `SNAPSHOT`.
+
+        The slot is borrowed from `Progress`, so its evaluation must be requested at once.
+        """
         self._member.has_borrowed_slot = True
         self._member.out.ask(ReadShared("", SNAPSHOT, next(iter(parts), None), parts), Combined, then)
 
@@ -172,9 +178,9 @@ class Arrival:
         self._limit = math.inf
         if reply is not None and all(map(math.isfinite, reply.losses)):
             growth = self.offer.position.work / max(1, self._member.standing)
-            self._limit = evidence.loss_limit(self.ground, reply.losses, reply.errors[0], growth)
+            self._limit = loss_limit(self.evidence, reply.losses, reply.errors[0], growth)
             # Each verdict needs all of the member's weights to agree with it.
-            self.own_loss = min(reply.losses) if self.ground is Ground.CHALLENGE else max(reply.losses)
+            self.own_loss = min(reply.losses) if self.evidence is Evidence.COMPARISON else max(reply.losses)
         self._go_on()
 
     def _test(self) -> None:
@@ -203,9 +209,9 @@ class Arrival:
         if not math.isfinite(self.loss):
             return self._end_if_gpu_is_sound(Outcome.SPOILT)
         if math.isnan(own.loss):  # there is nothing to compare with
-            return self._end(Outcome.UNPROVEN if self.ground is Ground.CHALLENGE else Outcome.GOOD)
-        is_challenge = self.ground is Ground.CHALLENGE
-        worse, better = (own, theirs) if is_challenge else (theirs, own)
+            return self._end(Outcome.UNPROVEN if self.evidence is Evidence.COMPARISON else Outcome.GOOD)
+        is_comparison = self.evidence is Evidence.COMPARISON
+        worse, better = (own, theirs) if is_comparison else (theirs, own)
         if self._is_spoilt(worse, better):
             trained = Evaluate("", (SNAPSHOT, OWN), Split.TRAINING, TRAINING_EXAMPLES)
             return self._evaluate(trained, self._on_confirmed)
@@ -219,21 +225,24 @@ class Arrival:
         """
         member = self._member
         manifest = member.ctx.manifest
-        if member.rank(self._leader) is Rank.TRUSTED_SERVER and self.ground is not Ground.CHALLENGE:
+        if member.rank(self._leader) is Rank.TRUSTED_SERVER and self.evidence is not Evidence.COMPARISON:
             return bool(member.rank(member.ctx.me)) and is_ruined(worse.loss, better.loss)
         is_beaten = not manifest.tokens and worse.loss > better.loss + BEATEN * abs(better.loss)
         return is_beaten or has_risen(manifest, worse, better)
 
     def _on_confirmed(self, reply: Evaluated | None) -> None:
-        """Weights that have overfitted are worse only on the validation data."""
+        """End with the outcome that the training losses bear out.
+
+        Weights that have overfitted are worse only on the validation data.
+        """
         theirs, own = reply.losses if reply else (math.nan, math.nan)
-        if self.ground is Ground.CHALLENGE:
+        if self.evidence is Evidence.COMPARISON:
             return self._end_sound() if own < theirs else self._end_if_gpu_is_sound(Outcome.GOOD)
         return self._end_sound() if theirs < own else self._end_if_gpu_is_sound(Outcome.SPOILT)
 
     def _end_sound(self) -> None:
         assert self._limit is not None
-        is_borne_out = self.ground is not Ground.CHALLENGE and self.loss <= self._limit
+        is_borne_out = self.evidence is not Evidence.COMPARISON and self.loss <= self._limit
         self._end(Outcome.GOOD if is_borne_out else Outcome.UNPROVEN)
 
     def _end_if_gpu_is_sound(self, outcome: Outcome) -> None:

@@ -1,6 +1,6 @@
-"""The dated snapshots that a keeper holds, and the rollbacks that it has made. Members get a copy.
+"""The dated snapshots that an archiver holds, and the rollbacks that it has made. Members get a copy.
 
-The *keeper* is a trusted server, or else the founder. The daemon stores the register as it changes.
+The *archiver* is a trusted server, or else the founder. The daemon stores the catalogue as it changes.
 """
 
 import math
@@ -34,7 +34,7 @@ class Report(Struct, frozen=True, array_like=True, gc=False):
     is_trusted: bool
 
 
-class Kept(Struct, frozen=True, array_like=True, gc=False):
+class KeptSnapshot(Struct, frozen=True, array_like=True, gc=False):
     """A snapshot, with the validation losses that members have measured. Fields may only be appended.
 
     is_abandoned: a rollback has left these weights, so only the founder can go back to them.
@@ -63,11 +63,11 @@ class Kept(Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def loss(self) -> float:
-        """Trusted members' reports overrule the others'. It is inf if nobody has reported."""
+        """The median reported loss, or inf without reports. Trusted members' reports overrule the rest."""
         losses = [one.loss for one in self.reports if one.is_trusted or not self.is_vouched_for]
         return median_high(losses) if losses else math.inf
 
-    def with_report(self, report: Report) -> "Kept":
+    def with_report(self, report: Report) -> "KeptSnapshot":
         reports = [*(one for one in self.reports if one.peer != report.peer), report]
         reports.sort(key=lambda one: one.is_trusted)
         return replace(self, reports=tuple(reports[-REPORTS_MAX:]))
@@ -88,7 +88,9 @@ class Mark(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Rollback(Struct, frozen=True, array_like=True, gc=False):
-    """Fields may only be appended.
+    """One return to earlier weights.
+
+    Fields may only be appended.
 
     by: the member that found the weights spoilt; None if the founder has ordered it.
     work, lost: the examples in the restored weights, and those that were given up.
@@ -103,21 +105,24 @@ class Rollback(Struct, frozen=True, array_like=True, gc=False):
     late: Mark = Mark()
 
     def abandons(self, label: Label) -> bool:
-        """A branch that parted early and has more work than what was spoilt would have won anyway."""
+        """Return whether this rollback has given up the weights with that label.
+
+        A branch that parted early and has more work than what was spoilt would have won anyway.
+        """
         is_longer = self.by is not None and label.position.work > self.work + self.lost
         return self.first.is_in(label) and (self.late.is_in(label) or not is_longer)
 
 
-class Register(Message, frozen=True):
-    """A keeper's snapshots and rollbacks, each oldest first. It counts only from a trusted member.
+class Catalogue(Message, frozen=True):
+    """An archiver's snapshots and rollbacks, each oldest first. It counts only from a trusted member.
 
     count, lost: of all rollbacks, also those that are no longer listed.
-    displaced: the examples that the keeper's weights have lost to branches with more work.
-    order: the number of the founder's last order to restore a snapshot that the keeper has seen.
+    displaced: the examples that the archiver's weights have lost to branches with more work.
+    order: the number of the founder's last order to restore a snapshot that the archiver has seen.
     """
 
-    keeper: PeerName = PeerId(bytes(32))
-    kept: Annotated[tuple[Kept, ...], Meta(max_length=KEPT_MAX)] = ()
+    archiver: PeerName = PeerId(bytes(32))
+    kept: Annotated[tuple[KeptSnapshot, ...], Meta(max_length=KEPT_MAX)] = ()
     rollbacks: Annotated[tuple[Rollback, ...], Meta(max_length=ROLLBACKS_MAX)] = ()
     count: Natural = 0
     lost: Natural = 0
@@ -125,8 +130,8 @@ class Register(Message, frozen=True):
     order: Natural = 0
 
     @classmethod
-    def decode(cls, data: bytes) -> "Register":
-        """A damaged file reads as an empty register, which the keeper then fills again."""
+    def decode(cls, data: bytes) -> "Catalogue":
+        """Read a stored catalogue. A damaged one reads as empty, and the archiver fills it again."""
         try:
             return msgspec.msgpack.decode(data, type=cls)
         except (msgspec.DecodeError, UnicodeDecodeError):
@@ -135,13 +140,13 @@ class Register(Message, frozen=True):
     def encode(self) -> bytes:
         return msgspec.msgpack.encode(self)
 
-    def for_members(self) -> "Register":
-        """Leave out the snapshots' ancestry, which could outgrow a frame."""
+    def for_members(self) -> "Catalogue":
+        """Return a copy to send, without the snapshots' ancestry, which could outgrow a frame."""
         return replace(
             self, kept=tuple(replace(one, offer=replace(one.offer, terms=())) for one in self.kept)
         )
 
-    def find(self, digest: bytes) -> Kept | None:
+    def find(self, digest: bytes) -> KeptSnapshot | None:
         return next((one for one in self.kept if one.digest == digest), None)
 
     def abandons(self, label: Label) -> bool:
@@ -151,7 +156,7 @@ class Register(Message, frozen=True):
         """Return whether the founder has given these weights up, so that their loss is no yardstick."""
         return any(one.by is None and one.abandons(label) for one in self.rollbacks)
 
-    def usable(self) -> list[Kept]:
+    def usable(self) -> list[KeptSnapshot]:
         """Return the snapshots that a rollback may go to.
 
         No untrusted report counts against a later snapshot that trusted members have found the best.
@@ -161,17 +166,17 @@ class Register(Message, frozen=True):
         measured = (one for one in self.kept if one.reports and not one.is_abandoned)
         return [one for one in measured if one.is_vouched_for or one.work > since]
 
-    def best(self, since: int = 0) -> Kept | None:
+    def best(self, since: int = 0) -> KeptSnapshot | None:
         """Return the snapshot with the lowest loss, of those with at least this work."""
         return _lowest([one for one in self.usable() if one.work >= since])
 
-    def last_good(self, since: int = 0) -> Kept | None:
+    def last_good(self, since: int = 0) -> KeptSnapshot | None:
         """Return the snapshot that a rollback would go to: the one with the most work and a bearable loss."""
         if (best := self.best(since)) is None:
             return None
         return _latest([one for one in self.usable() if one.loss <= raised(best.loss, BEARABLE)])
 
-    def newest(self, since: int = 0) -> Kept | None:
+    def newest(self, since: int = 0) -> KeptSnapshot | None:
         """Return the snapshot with the most work among those that had a finite loss."""
         return _latest([one for one in self.usable() if one.work >= since])
 
@@ -181,12 +186,12 @@ class Register(Message, frozen=True):
         ordered = [one.work for one in self.rollbacks if one.by is None]
         return max([*(one.work for one in self._vouched()), *ordered[-1:]], default=0)
 
-    def _vouched(self) -> list[Kept]:
+    def _vouched(self) -> list[KeptSnapshot]:
         """Return the snapshots that a trusted member has evaluated, and has not found ruined."""
         measured = [one for one in self.kept if one.is_vouched_for and not one.is_abandoned]
         return [one for one in measured if not any(_is_ruined_since(one, other) for other in measured)]
 
-    def was_restored(self, kept: Kept) -> bool:
+    def was_restored(self, kept: KeptSnapshot) -> bool:
         """Return whether members have had a snapshot restored, or may have in a rollback no longer listed."""
         if self.count > len(self.rollbacks) > 0 and kept.kept_at < self.rollbacks[0].at:
             return True
@@ -197,22 +202,24 @@ class Register(Message, frozen=True):
         """Whether a rollback has gone to a member's weights in place of a snapshot, or may have."""
         return self.count > len(self.rollbacks) or any(one.late == Mark() for one in self.rollbacks)
 
-    def with_kept(self, kept: Kept, room_bytes: int, since: int = 0) -> "Register":
+    def with_kept(self, kept: KeptSnapshot, room_bytes: int, since: int = 0) -> "Catalogue":
         """Add or update a snapshot, and drop others until the rest fit. `since` is as for `best`."""
         others = [one for one in self.kept if one.digest != kept.digest]
-        register = replace(self, kept=tuple(sorted([*others, kept], key=lambda one: one.kept_at)))
-        while len(register.kept) > KEPT_MAX or sum(one.size_bytes for one in register.kept) > room_bytes:
-            if (spare := register._least_needed(since)) is None:
+        catalogue = replace(self, kept=tuple(sorted([*others, kept], key=lambda one: one.kept_at)))
+        while len(catalogue.kept) > KEPT_MAX or sum(one.size_bytes for one in catalogue.kept) > room_bytes:
+            if (spare := catalogue._least_needed(since)) is None:
                 break
-            register = replace(register, kept=tuple(one for one in register.kept if one is not spare))
-        return register
+            catalogue = replace(catalogue, kept=tuple(one for one in catalogue.kept if one is not spare))
+        return catalogue
 
-    def with_rollback(self, rollback: Rollback) -> "Register":
+    def with_rollback(self, rollback: Rollback) -> "Catalogue":
         rollbacks = (*self.rollbacks, rollback)[-ROLLBACKS_MAX:]
         return replace(self, rollbacks=rollbacks, count=self.count + 1, lost=self.lost + rollback.lost)
 
-    def _least_needed(self, since: int) -> Kept | None:
-        """Drop where snapshots lie closest for their age, so that the gaps grow into the past.
+    def _least_needed(self, since: int) -> KeptSnapshot | None:
+        """Return the snapshot to drop next; None if all are needed.
+
+        Drop where snapshots lie closest for their age, so that the gaps grow into the past.
 
         Abandoned ones go first, so that rollbacks cannot crowd out the rest.
         The best goes last, or each slight rise would become the measure for the next.
@@ -235,13 +242,13 @@ class Register(Message, frozen=True):
         return kept[spare[0]] if spare else None
 
 
-def _lowest(snapshots: list[Kept]) -> Kept | None:
+def _lowest(snapshots: list[KeptSnapshot]) -> KeptSnapshot | None:
     return min(snapshots, key=lambda one: (one.loss, -one.work), default=None)
 
 
-def _latest(snapshots: list[Kept]) -> Kept | None:
+def _latest(snapshots: list[KeptSnapshot]) -> KeptSnapshot | None:
     return max(snapshots, key=lambda one: one.work, default=None)
 
 
-def _is_ruined_since(kept: Kept, earlier: Kept) -> bool:
+def _is_ruined_since(kept: KeptSnapshot, earlier: KeptSnapshot) -> bool:
     return earlier.work < kept.work and is_ruined(kept.loss, earlier.loss)
