@@ -131,6 +131,16 @@ METHODS = {
 """The released and today's name of methods and attributes, by class."""
 
 PROPERTIES = {
+    "tasks._data.config": {
+        "Config": {
+            "has_third_reader": "has_third_reader",
+            "has_fourth_reader": "has_fourth_reader",
+            "has_quick_muon": "has_quick_muon",
+            "has_third_recipe": "has_third_recipe",
+            "chosen_edition": "chosen_edition",
+        }
+    },
+    "tasks.own_files": {"OwnFilesConfig": {"has_first_reader": "has_first_reader"}},
     "tasks.own_files.table": {"ParsedColumn": {"texts": "parsed_texts"}},
     "tasks.own_files.table_file": {"RawColumn": {"texts": "raw_texts", "codes": "raw_codes"}},
 }

@@ -29,6 +29,7 @@ from p2ptrain.cli.progress import poll, waiting
 from p2ptrain.control.api import Status
 from p2ptrain.daemon.storage.home import AlreadyRunningError, Home, lock_home
 from p2ptrain.planning.costs import UPLINK
+from p2ptrain.protocol import _features
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import SHARED, Manifest, Settings
 from p2ptrain.protocol.signed_envelope import STAGES_MAX
@@ -167,8 +168,8 @@ def _settings(before: Manifest, options: dict[str, Any], path: str) -> Settings:
         del settings["context"]  # conversations get what they need
     if options["share_data"] or _mix.is_on_hub(path):
         settings["data"] = SHARED
-    # Members of a swarm that began with an earlier reader may lack the fourth.
-    reader = 4 if _mix.is_mix(path) else max(3, int(before.task_config.get("reader") or 0))
+    reader = int(before.task_config.get("reader") or 0)
+    reader = _features.reader_for_stage(reader, mixes_sources=_mix.is_mix(path))
     return settings | {"reader": reader} | typed
 
 

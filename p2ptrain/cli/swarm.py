@@ -60,6 +60,7 @@ from p2ptrain.cli.succession import owner, succession, vote
 from p2ptrain.control.formatting import human_seconds
 from p2ptrain.daemon.storage.home import Home, lock_home
 from p2ptrain.planning.costs import UPLINK
+from p2ptrain.protocol import _features
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import AUTO, SHARED, Manifest
 from p2ptrain.protocol.types import clean, peer_text, short
@@ -141,7 +142,8 @@ def create(home: Home, /, task: str, name: str | None, **options: Any) -> None:
         **manifest_fields(options),
     )
     if "reader" in config and not options["objective"]:  # one is named in order to admit older versions
-        manifest = replace(manifest, objective="own" if config["reader"] in (1, 2, 3) else "all")
+        features = _features.of_reader(config["reader"] or _features.NEWEST_READER)
+        manifest = replace(manifest, objective="all" if features.learns_from_all else "own")
     if options["compatible"]:
         if is_file_task(task):
             raise ConfigError(f"version 0.1.0 has no task `{task}`", "leave out --compatible")

@@ -376,7 +376,7 @@ def _step_s(manifest: Manifest, model: Footprint, hardware: Hardware) -> Seconds
 
 def _pretrained_context(cfg: text.Config, hardware: Hardware, wishes: Wishes, *, continues: bool) -> int:
     """0 leaves it to the task."""
-    if cfg.context or not hardware.is_gpu or (not cfg.has_first_reader and text.survey(cfg).form):
+    if cfg.context or not hardware.is_gpu or (cfg.feature_set.reads_records and text.survey(cfg).form):
         return cfg.context
     wanted = text_plan.GROUP_CONTEXT if wishes.group or continues else text_plan.tuning_context(cfg, hardware)
     folder = hub.config_folder(cfg)

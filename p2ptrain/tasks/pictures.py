@@ -94,7 +94,9 @@ class Preprocessing(Struct, frozen=True):
 
 
 def _find(cfg: Config, root: Path | None = None) -> ImageIndex:
-    return find(root or folders.user_data(), by_name=cfg.splits, is_first=cfg.has_first_reader)
+    return find(
+        root or folders.user_data(), by_name=cfg.splits, is_first=not cfg.feature_set.detects_dialects
+    )
 
 
 def digest(index: ImageIndex) -> str:

@@ -98,7 +98,7 @@ class Config(DialectConfig):
     @property
     def spelling(self) -> Spelling:
         marks = None if self.missing is None else frozenset(map(tidy, str(self.missing).lower().split(",")))
-        return Spelling(DECIMALS[self.decimal], self.day_first, marks, self.has_first_reader)
+        return Spelling(DECIMALS[self.decimal], self.day_first, marks, not self.feature_set.detects_dialects)
 
 
 def _own_files(cfg: Config, account: Account) -> dict[Path, int]:

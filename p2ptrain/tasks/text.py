@@ -66,19 +66,20 @@ _LATER_RATE = 0.5
 def tokenizer_for(cfg: Config, sample: Corpus, size: str) -> Tokenizer:
     if cfg.start:
         return read_tokenizer(swarm_files.current().path(_start.read(cfg.start).schema))
-    train = new_tokenizer.train if cfg.has_third_reader else train_tokenizer
+    train = new_tokenizer.train if cfg.feature_set.keeps_marks_with_letters else train_tokenizer
     return train(sample, size_named(size).vocabulary)
 
 
 def _reader(cfg: Config) -> Any:
-    return first_reader if cfg.has_first_reader else reader
+    return reader if cfg.feature_set.reads_records else first_reader
 
 
 def inspect(cfg: Config) -> Settings:
     """Pin the model, or train a tokeniser; either way the tokeniser is the schema."""
     found: dict[str, Any] = cfg.pinned_reader | {"batch_size": cfg.batch_size}
     context_max = reader.CONTEXT_MAX
-    if not cfg.has_first_reader and (form := survey(cfg).form):  # a bad file is refused before any download
+    # A bad file is refused here, before any download.
+    if cfg.feature_set.reads_records and (form := survey(cfg).form):
         found["form"] = form
     if cfg.model:
         _check_libraries(cfg)
@@ -133,9 +134,9 @@ def _from_scratch(cfg: Config) -> dict[str, Any]:
         "context": cfg.context or size.context,
         "lr": cfg.lr or (rate if cfg.optimizer == "muon" else 0.0),
     }
-    if cfg.has_quick_muon:
-        found["edition"] = cfg.chosen_edition
-    if cfg.has_third_recipe:
+    if cfg.feature_set.edition > 1:  # members that have only the first do not know the setting
+        found["edition"] = cfg.feature_set.edition
+    if cfg.feature_set.has_group_schedule:
         found["lr_final"] = _LAST_RATE
     return found
 
@@ -186,7 +187,7 @@ def model(cfg: Config) -> nn.Module:
 def _gpt(cfg: Config) -> nn.Module:
     tokens = vocabulary.text_encoder(cfg).tokenizer.get_vocab_size()
     net = Llama(cfg.size_named(cfg.size)._replace(vocabulary=tokens, context=cfg.context), tied=cfg.tied)
-    if cfg.has_third_recipe and cfg.tied:
+    if cfg.feature_set.alternates_signs and cfg.tied:
         net.alternate_signs()
     return net
 

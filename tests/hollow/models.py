@@ -6,6 +6,7 @@ from unittest import mock
 
 import torch
 
+from p2ptrain.protocol._features import FeatureSet
 from p2ptrain.protocol.effects import Train
 from p2ptrain.tasks import text
 from p2ptrain.tasks.models import _new_tokens, pretrained
@@ -28,7 +29,7 @@ class Config(Recipe):
     context: int = 1024
     lora: int = 0
     new_tokens: int = 0
-    has_quick_muon = True
+    feature_set = FeatureSet.of(edition=2)
     evaluated_at_once = 16
 
 

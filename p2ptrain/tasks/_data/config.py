@@ -3,6 +3,8 @@
 import re
 from dataclasses import dataclass, replace
 
+from p2ptrain.protocol import _features
+from p2ptrain.protocol._features import FeatureSet
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.tasks._data.records.collection import Reader
 from p2ptrain.tasks._data.storage.hub import SHORT_NAMES
@@ -22,7 +24,7 @@ SCALE_TEST_EXAMPLES = 1024
 EVALUATED_MAX = 16
 """Examples that are evaluated at once."""
 
-EDITION = 3
+EDITION = _features.NEWEST_EDITION
 
 NEW_TOKENS_MAX = 65_536
 
@@ -117,25 +119,20 @@ class Config(PretrainedConfig, DialectConfig):
         return list(dict.fromkeys(map(int, self.marks.split())))
 
     @property
-    def chosen_edition(self) -> int:
-        """A swarm that names none is older, and the scale model stays as it is."""
+    def feature_set(self) -> FeatureSet:
+        return FeatureSet.of(self._chosen_reader, self._chosen_edition)
+
+    @property
+    def _chosen_edition(self) -> int:
+        """The edition in force. An existing swarm that names none has the first, as the scale model does."""
         if self.edition or self.schema or self.model or self.size == SCALE:
             return self.edition or 1
-        return EDITION if self.has_fourth_reader else 2  # an older reader is asked for to admit older members
+        return _features.default_edition(self._chosen_reader)
 
     @property
-    def has_quick_muon(self) -> bool:
-        return self.chosen_edition >= 2
-
-    @property
-    def has_third_recipe(self) -> bool:
-        """See `learning_rate.group_factor`, `optimizer.HIDDEN_DECAY` and `Llama.alternate_signs`."""
-        return self.chosen_edition >= 3
-
-    @property
-    def has_first_reader(self) -> bool:
-        """The scale model keeps it too, so that its figures stay comparable."""
-        return super().has_first_reader or (self.size == SCALE and not self.reader)
+    def _chosen_reader(self) -> int:
+        """The reader in force. The scale model keeps the first, so that its figures stay comparable."""
+        return 1 if self.size == SCALE and not self.reader else super()._chosen_reader
 
     @property
     def record_reader(self) -> Reader:
@@ -143,8 +140,8 @@ class Config(PretrainedConfig, DialectConfig):
         return Reader(
             *usual,
             subset=str(self.subset),
-            by_content=self.has_third_reader,
-            drops_duplicates=self.has_fourth_reader,
+            by_content=self.feature_set.detects_formats,
+            drops_duplicates=self.feature_set.drops_duplicates,
         )
 
     def reader_in_mix(self, place: str) -> Reader:
@@ -161,21 +158,11 @@ class Config(PretrainedConfig, DialectConfig):
     @property
     def knows_answers(self) -> bool:
         """Whether a conversation is an example with answers. A GPT from scratch must learn from all of it."""
-        return bool(self.model or (self.start and self.has_fourth_reader))
+        return bool(self.model or (self.start and self.feature_set.stages_know_answers))
 
     @property
     def _newest_reader(self) -> int:
-        return 4
-
-    @property
-    def has_fourth_reader(self) -> bool:
-        """It drops duplicates and mixes sources; see also `knows_answers` and `Manifest.divides_data`."""
-        return self.has_third_reader and self.reader != 3
-
-    @property
-    def has_third_reader(self) -> bool:
-        """It knows files by their content, holds out text from all over a hub data set, and keeps marks."""
-        return not self.has_first_reader and self.reader != 2
+        return _features.NEWEST_READER
 
     def held_examples(self, split: str) -> int:
         """Return how many examples of the validation or test data are evaluated at most."""
@@ -189,9 +176,9 @@ class Config(PretrainedConfig, DialectConfig):
 
     def size_named(self, name: str) -> LlamaSize:
         """Return a GPT's usual dimensions in this edition."""
-        return size_named(name)._replace(qk_norm=self.has_quick_muon)
+        return size_named(name)._replace(qk_norm=self.feature_set.normalises_queries)
 
     def _usual_batch(self) -> int:
-        size = SIZES.get(self.size) if self.has_quick_muon else None
+        size = SIZES.get(self.size) if self.feature_set.batch_follows_size else None
         usual = 4 if self.model else 16
         return max(usual, size.step_tokens // (self.context or size.context)) if size else usual

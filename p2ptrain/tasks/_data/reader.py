@@ -44,7 +44,7 @@ def _sources(cfg: Config) -> list[Source]:
     choices = folders.mixed_data()
     if not (choices and cfg.data == SHARED):
         return [_on_hub(cfg, cfg.source, cfg.record_reader, 0) if cfg.source else _own(cfg)]
-    if not cfg.has_fourth_reader:
+    if not cfg.feature_set.mixes_sources:
         raise ConfigError("several --data need the newest `reader`", "leave out that setting")
     sources: list[Source] = []
     for number, choice in enumerate(choices):
@@ -58,7 +58,7 @@ def _sources(cfg: Config) -> list[Source]:
 
 
 def _on_hub(cfg: Config, address: str, reader: Reader, number: int) -> Source:
-    sampler = hub_survey.Sampler if cfg.has_third_reader else LastShardSampler
+    sampler = hub_survey.Sampler if cfg.feature_set.holds_out_evenly else LastShardSampler
     found = hub_survey.sample_or_download(address, reader, sampler, number)
     # Only the subset has been downloaded.
     return _collection(found, replace(reader, subset="")) if isinstance(found, Path) else found

@@ -36,7 +36,7 @@ def _source(cfg: Config, index: ShardIndex, split: str) -> Source:
         text = records.text(shard)
         for entry in (one for one in records.contents.account.entries.values() if one.is_left_out):
             notify(f"shard {shard}: {entry}")
-        return holding.without(text, withheld) if cfg.has_third_reader else text
+        return holding.without(text, withheld) if cfg.feature_set.holds_out_evenly else text
 
     return Source(index, _decoder(cfg, index), read)
 

@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from p2ptrain.protocol._features import FeatureSet
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.manifest import SHARED
 from p2ptrain.protocol.types import clean
@@ -15,7 +16,7 @@ from p2ptrain.trainer.recipe import Recipe
 from p2ptrain.trainer.task import added_setting
 
 READER = 2
-"""A swarm keeps the reader that it began with, or its examples and its held-out data would change."""
+"""The newest reader of pictures and tables; see `protocol/_features.py`."""
 
 NAMES_BYTES_MAX = 24_000
 """The limit on all class or column names together, because they must fit in the manifest."""
@@ -54,13 +55,18 @@ class OwnFilesConfig(Recipe):
         check_range("reader", self.reader, 0, self._newest_reader)
 
     @property
-    def has_first_reader(self) -> bool:
-        """A swarm that names no reader is older than the second."""
-        return self.reader == 1 if self.reader else bool(self.schema)
+    def feature_set(self) -> FeatureSet:
+        return FeatureSet.of(self._chosen_reader)
 
     @property
     def pinned_reader(self) -> dict[str, int]:
-        return {} if self.has_first_reader else {"reader": self.reader or self._newest_reader}
+        """The setting for a new swarm's manifest. Members that have only the first reader do not know it."""
+        return {} if self._chosen_reader == 1 else {"reader": self._chosen_reader}
+
+    @property
+    def _chosen_reader(self) -> int:
+        """The reader in force. An existing swarm that names none is older than the second."""
+        return self.reader or (1 if self.schema else self._newest_reader)
 
     @property
     def _newest_reader(self) -> int:
@@ -93,8 +99,9 @@ class DialectConfig(OwnFilesConfig):
 
     @property
     def dialect(self) -> Dialect:
-        encoding = MIXED if self.has_first_reader else self.encoding
-        return Dialect(encoding, self.header, self.quotes, str(self.sheet), self.has_first_reader)
+        is_first = not self.feature_set.detects_dialects
+        encoding = MIXED if is_first else self.encoding
+        return Dialect(encoding, self.header, self.quotes, str(self.sheet), is_first)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -47,10 +47,10 @@ def pin(
     store, local = swarm_files.current(), parse_path(cfg.model)
     repository = cfg.model.removeprefix("https://huggingface.co/").strip("/")
     is_local = local.is_dir()
-    others = (*OTHERS, *LATER * (not cfg.has_first_reader))
+    others = (*OTHERS, *LATER * cfg.feature_set.reads_tokenizer_config)
     if check and not is_local:  # before gigabytes are downloaded
         check(read_json(_snapshot(repository, cfg.revision, ["config.json"]) / "config.json"))
-    has_terms = getattr(cfg, "has_fourth_reader", False)  # an older reader is named to admit older members
+    has_terms = cfg.feature_set.pins_licence
     weights = ["model.safetensors", "model*-*-of-*.safetensors"] * with_weights
     wanted = [*others, CARD, *_licence.PATTERNS * has_terms, *weights]
     folder = local if is_local else _snapshot(repository, cfg.revision, wanted)
