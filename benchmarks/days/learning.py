@@ -20,8 +20,8 @@ from benchmarks.days import schedules
 from benchmarks.days.computers import Internet
 from benchmarks.days.run import Run, Settings, world_of
 from benchmarks.store import store
-from p2ptrain.cli.context import use_data
-from p2ptrain.cli.options import parse_settings
+from p2ptrain.cli._common.context import use_data
+from p2ptrain.cli._common.options import parse_settings
 from p2ptrain.planning._group import CYCLES, with_cycles
 from p2ptrain.planning.costs import TOGETHER_OVERHEAD, UPLINK
 from p2ptrain.planning.rounds import sending_s

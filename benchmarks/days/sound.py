@@ -30,7 +30,7 @@ from benchmarks.days.own_texts import Friend
 from benchmarks.days.run import Run, Settings, world_of
 from benchmarks.days.schedules import HOUR
 from benchmarks.store import store
-from p2ptrain.cli.context import use_data
+from p2ptrain.cli._common.context import use_data
 from p2ptrain.planning._group import with_cycles
 from p2ptrain.protocol.effects import Effect, Evaluate, Train
 from p2ptrain.protocol.inputs import Input

@@ -14,7 +14,7 @@ from matplotlib.figure import Figure
 from benchmarks.methods.common import Form, Row, Run, seeds_of, select, values_of
 from benchmarks.methods.plots import mean_curve
 from benchmarks.methods.swarms import LAN, TASKS, finish, result, swarm
-from p2ptrain.cli.plots import COLOURS, DASHES
+from p2ptrain.cli._common.plots import COLOURS, DASHES
 from p2ptrain.protocol.manifest import Settings
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.scenario import recorded_rounds

@@ -16,7 +16,7 @@ from benchmarks.methods.plots import mean_curve
 from benchmarks.store import stored
 from p2ptrain._bench import ring
 from p2ptrain._bench.throughput import SYNTHETIC, images_per_s
-from p2ptrain.cli.plots import COLOURS
+from p2ptrain.cli._common.plots import COLOURS
 from p2ptrain.protocol.manifest import Settings
 from p2ptrain.sim.faults import Faults
 from p2ptrain.trainer import solo

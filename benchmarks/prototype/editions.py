@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from benchmarks.store import store
-from p2ptrain.cli.context import use_data
+from p2ptrain.cli._common.context import use_data
 from p2ptrain.protocol.effects import Train
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.torch_learner import TorchLearner

@@ -16,7 +16,8 @@ from msgspec.structs import replace
 
 from benchmarks.simulated.credit import TICK_S, Replay, Training
 from benchmarks.store import store
-from p2ptrain.cli import bench, simulated
+from p2ptrain.cli._computer import bench
+from p2ptrain.cli._tasks import simulated
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol.effects import Note
 from p2ptrain.protocol.inputs import Checked

@@ -13,8 +13,8 @@ import click
 import torch
 
 from benchmarks.store import store
-from p2ptrain.cli.context import use_data
-from p2ptrain.cli.simulated import swarm_of
+from p2ptrain.cli._common.context import use_data
+from p2ptrain.cli._tasks.simulated import swarm_of
 from p2ptrain.planning import _momentum
 from p2ptrain.planning.costs import UPLINK
 from p2ptrain.protocol.effects import Train

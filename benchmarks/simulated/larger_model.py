@@ -15,8 +15,8 @@ import click
 from msgspec.structs import replace
 
 from benchmarks.store import commit, store
-from p2ptrain.cli.context import use_data
-from p2ptrain.cli.simulated import swarm_of
+from p2ptrain.cli._common.context import use_data
+from p2ptrain.cli._tasks.simulated import swarm_of
 from p2ptrain.planning.costs import UPLINK
 from p2ptrain.protocol.effects import Train
 from p2ptrain.protocol.manifest import Manifest

@@ -21,7 +21,7 @@ import psutil
 
 from benchmarks.store import store
 from p2ptrain._bench.local_swarm import LocalDaemon
-from p2ptrain.cli.progress import poll
+from p2ptrain.cli._common.progress import poll
 
 
 def write(file: Path, size_bytes: float) -> Path:

@@ -16,52 +16,52 @@ import click
 from click.shell_completion import CompletionItem
 
 from p2ptrain import __version__
-from p2ptrain.cli import _streams
-from p2ptrain.cli.options import HOME_HELP
-from p2ptrain.cli.output import QUIET, Exit, paint, report_error, say
-from p2ptrain.cli.progress import status_line
+from p2ptrain.cli._common import streams
+from p2ptrain.cli._common.options import HOME_HELP
+from p2ptrain.cli._common.output import QUIET, Exit, paint, report_error, say
+from p2ptrain.cli._common.progress import status_line
 from p2ptrain.protocol.errors import ConfigError, ControlError, NotRunningError
 
 COMMANDS = {
-    "start": ("start", "Train in a swarm, or alone until others join."),
-    "bootstrap": ("bootstrap", "Admit, introduce and relay for a swarm, without training."),
-    "stop": ("start", "Save a checkpoint and stop the daemon."),
-    "pause": ("start", "Pause training; the daemon keeps running."),
-    "resume": ("start", "Resume training."),
-    "status": ("status", "Show what the daemon is doing, and why."),
-    "top": ("status", "Open the dashboard: curves, peers, network and settings."),
-    "logs": ("logs", "Show the daemon's log."),
-    "join": ("join", "Join a swarm by link, by invite or on the local network."),
-    "swarms": ("swarms", "Find public swarms."),
-    "invite": ("invite", "Invite others to your swarm."),
-    "publish": ("publish", "Describe your swarm in public, and let anyone join."),
-    "unpublish": ("publish", "Make your swarm private again."),
-    "peers": ("peers", "List, ban or rename peers."),
-    "swarm": ("swarm", "Manage swarms and their members."),
-    "export": ("export", "Export the trained weights with a model card."),
-    "collect": ("collect", "Fetch the final model of a swarm of scripts."),
-    "evaluate": ("results", "Evaluate weights on a task's data."),
-    "try": ("results", "Try the model on a prompt, an image, a table or a folder."),
-    "report": ("report", "Write an HTML report on a swarm."),
-    "page": ("status", "Open the swarm's web page in your browser."),
-    "history": ("logs", "Show the training history."),
-    "credit": ("credit", "Show what members have contributed."),
-    "task": ("task", "List, create, check and run tasks."),
-    "strategies": ("strategy", "Describe the built-in strategies and their settings."),
-    "strategy": ("strategy", "Inspect a strategy, or check your own."),
-    "advise": ("advise", "Recommend a strategy for your task and network."),
-    "demo": ("demo", "Watch several daemons train one model on this computer."),
-    "simulate": ("simulate", "Simulate a swarm in virtual time, with faults."),
-    "service": ("service", "Start p2ptrain automatically with this computer."),
-    "doctor": ("doctor", "Diagnose problems and suggest fixes."),
-    "bench": ("bench", "Run benchmarks."),
-    "config": ("config", "Show and change settings."),
-    "replay": ("simulate", "Replay a run's journal and report any differences."),
-    "identity": ("identity", "Show, back up or restore this computer's identity."),
-    "help": ("about", "Show help for a command, or list the exit codes."),
-    "version": ("about", "Show the versions of p2ptrain and its dependencies."),
-    "update": ("update", "Update p2ptrain."),
-    "completion": ("about", "Set up tab completion for your shell."),
+    "start": ("_everyday.start", "Train in a swarm, or alone until others join."),
+    "bootstrap": ("_everyday.bootstrap", "Admit, introduce and relay for a swarm, without training."),
+    "stop": ("_everyday.start", "Save a checkpoint and stop the daemon."),
+    "pause": ("_everyday.start", "Pause training; the daemon keeps running."),
+    "resume": ("_everyday.start", "Resume training."),
+    "status": ("_everyday.status", "Show what the daemon is doing, and why."),
+    "top": ("_everyday.status", "Open the dashboard: curves, peers, network and settings."),
+    "logs": ("_everyday.logs", "Show the daemon's log."),
+    "join": ("_swarms.join", "Join a swarm by link, by invite or on the local network."),
+    "swarms": ("_swarms.swarms", "Find public swarms."),
+    "invite": ("_swarms.invite", "Invite others to your swarm."),
+    "publish": ("_swarms.publish", "Describe your swarm in public, and let anyone join."),
+    "unpublish": ("_swarms.publish", "Make your swarm private again."),
+    "peers": ("_swarms.peers", "List, ban or rename peers."),
+    "swarm": ("_swarms.swarm", "Manage swarms and their members."),
+    "export": ("_results.export", "Export the trained weights with a model card."),
+    "collect": ("_results.collect", "Fetch the final model of a swarm of scripts."),
+    "evaluate": ("_results.evaluate", "Evaluate weights on a task's data."),
+    "try": ("_results.evaluate", "Try the model on a prompt, an image, a table or a folder."),
+    "report": ("_results.report", "Write an HTML report on a swarm."),
+    "page": ("_everyday.status", "Open the swarm's web page in your browser."),
+    "history": ("_everyday.logs", "Show the training history."),
+    "credit": ("_results.credit", "Show what members have contributed."),
+    "task": ("_tasks.task", "List, create, check and run tasks."),
+    "strategies": ("_tasks.strategy", "Describe the built-in strategies and their settings."),
+    "strategy": ("_tasks.strategy", "Inspect a strategy, or check your own."),
+    "advise": ("_tasks.advise", "Recommend a strategy for your task and network."),
+    "demo": ("_tasks.demo", "Watch several daemons train one model on this computer."),
+    "simulate": ("_tasks.simulate", "Simulate a swarm in virtual time, with faults."),
+    "service": ("_computer.service", "Start p2ptrain automatically with this computer."),
+    "doctor": ("_computer.doctor", "Diagnose problems and suggest fixes."),
+    "bench": ("_computer.bench", "Run benchmarks."),
+    "config": ("_computer.config", "Show and change settings."),
+    "replay": ("_tasks.simulate", "Replay a run's journal and report any differences."),
+    "identity": ("_computer.identity", "Show, back up or restore this computer's identity."),
+    "help": ("_about.about", "Show help for a command, or list the exit codes."),
+    "version": ("_about.about", "Show the versions of p2ptrain and its dependencies."),
+    "update": ("_about.update", "Update p2ptrain."),
+    "completion": ("_about.about", "Set up tab completion for your shell."),
 }
 """The module and summary of each command, in the order of `help --all`."""
 
@@ -204,7 +204,7 @@ class RootGroup(click.Group):
     def invoke(self, ctx: click.Context) -> Any:
         """Run a command with a status line."""
         try:
-            with _streams.closed_pipes(), status_line(ctx):
+            with streams.closed_pipes(), status_line(ctx):
                 return super().invoke(ctx)
         except BrokenPipeError as error:  # click would treat this as a failure
             return report_error(error)
@@ -241,7 +241,7 @@ def cli(ctx: click.Context, home: str | None) -> None:
 
 
 def _daemon_state(home: str | None) -> str:
-    from p2ptrain.cli.status import headline
+    from p2ptrain.cli._everyday.status import headline
     from p2ptrain.control.client import Client
     from p2ptrain.daemon.storage.home import find_home
 
@@ -275,7 +275,7 @@ def enable_escape_codes() -> None:
 
 def main() -> None:
     """Run a command, turning any error into a message and an exit code."""
-    _streams.supply_missing()
+    streams.supply_missing()
     use_utf8()
     enable_escape_codes()
     try:
@@ -284,7 +284,7 @@ def main() -> None:
         sys.stdout.flush()
     except (Exception, KeyboardInterrupt) as error:  # noqa: BLE001 - users never see a traceback
         code = report_error(error)
-        _streams.keep_unseen_error()
+        streams.keep_unseen_error()
     if code in (Exit.USAGE, Exit.REFUSED) and ("--started-by", "launchd") in pairwise(sys.argv):
         code = Exit.OK  # launchd restarts on any other code, but only the user can fix these errors
     sys.exit(code)

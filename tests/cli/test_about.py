@@ -11,9 +11,10 @@ from types import SimpleNamespace
 import click
 import pytest
 
-from p2ptrain.cli import update
+from p2ptrain._operations import updating
+from p2ptrain.cli._about import update
+from p2ptrain.cli._common.output import EXIT_CODES, INTERNAL_ERROR, Exit, report_error
 from p2ptrain.cli.main import COMMANDS, FIRST_COMMANDS
-from p2ptrain.cli.output import EXIT_CODES, INTERNAL_ERROR, Exit, report_error
 from p2ptrain.daemon.processes import command_line
 from p2ptrain.protocol.errors import NoAnswerError, NotRunningError, P2PTrainError, UnreachableError
 from tests.daemon.helpers import Home, p2ptrain
@@ -48,8 +49,10 @@ def test_every_exit_code_is_documented() -> None:
 
 def test_version_works_without_a_clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert p2ptrain("version").code == 0
-    monkeypatch.setattr(update, "origin", dict)
-    monkeypatch.setattr(update, "installation", partial(update.installation, tmp_path, tmp_path / "p2ptrain"))
+    monkeypatch.setattr(updating, "origin", dict)
+    monkeypatch.setattr(
+        updating, "installation", partial(updating.installation, tmp_path, tmp_path / "p2ptrain")
+    )
     reply = p2ptrain("version", "--json").json
     assert (reply["schema"], reply["installed"]) == (1, "pip")
     assert reply["torch"]
@@ -87,7 +90,7 @@ def test_the_tab_key_completes_commands_without_importing_them() -> None:
 def test_a_clone_is_updated_by_git(tmp_path: Path) -> None:
     (tmp_path / ".git").mkdir()
     (tmp_path / "pyproject.toml").touch()
-    assert update.installation(tmp_path, tmp_path / "p2ptrain").update[0] == "git"
+    assert updating.installation(tmp_path, tmp_path / "p2ptrain").update[0] == "git"
 
 
 def test_update_prints_the_command_in_a_script_and_asks_in_a_terminal(
@@ -95,7 +98,7 @@ def test_update_prints_the_command_in_a_script_and_asks_in_a_terminal(
 ) -> None:
     made = tmp_path / "made"
     touch = (sys.executable, "-c", f"open({str(made)!r}, 'w')")
-    monkeypatch.setattr(update, "installation", lambda: update.Installation("hand", touch, touch))
+    monkeypatch.setattr(update, "installation", lambda: updating.Installation("hand", touch, touch))
     assert home.call("update").out == f"{command_line(*touch)}\n"
     assert home.call("update", stdin="n\n").code == (0 if IS_WINDOWS else Exit.INTERRUPTED)
     assert not made.exists()
@@ -108,7 +111,7 @@ def test_a_failed_update_is_reported(home: Home, monkeypatch: pytest.MonkeyPatch
         (("/no/such/uv",), "cannot be run"),
         ((sys.executable, "-c", "exit(1)"), "failed"),
     ):
-        found = update.Installation("hand", command, command)
+        found = updating.Installation("hand", command, command)
         monkeypatch.setattr(update, "installation", lambda found=found: found)
         outcome = home.call("update", "--check")
         assert (outcome.code, problem in outcome.err) == (1, True)
@@ -134,7 +137,7 @@ def test_logs_are_followed_across_a_rotation(home: Home, monkeypatch: pytest.Mon
             raise KeyboardInterrupt
         changes.pop(0)()
 
-    monkeypatch.setattr("p2ptrain.cli.logs.time", SimpleNamespace(sleep=sleep))
+    monkeypatch.setattr("p2ptrain.cli._everyday.logs.time", SimpleNamespace(sleep=sleep))
     assert home.call("logs", "-f").out == "the old file\nthe new one\n"
 
 

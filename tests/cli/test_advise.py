@@ -37,7 +37,7 @@ def test_json_includes_the_measurements() -> None:
 
 
 def test_the_step_time_is_measured_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("p2ptrain.cli.advise.MEASURE_S", 0.2)
+    monkeypatch.setattr("p2ptrain.cli._tasks.advise.MEASURE_S", 0.2)
     outcome = p2ptrain("advise", "digits", "--json")
     assert 0 < outcome.json["measured"]["step_s"] < 0.2
     assert "training digits here" in outcome.err

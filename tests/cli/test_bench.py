@@ -11,7 +11,7 @@ from p2ptrain._bench import codecs, transfer
 from p2ptrain._bench.local_swarm import LocalDaemon
 from p2ptrain._bench.plain_loop import LoopProfile, LoopTurn, PlainLoop
 from p2ptrain._bench.training import MODELS, TASK, DaemonTurn, Workload, read_turns, summarise
-from p2ptrain.cli.options import parse_settings
+from p2ptrain.cli._common.options import parse_settings
 from p2ptrain.daemon.storage.journal import Header, Journal, events
 from p2ptrain.daemon.storage.swarms import Swarms
 from p2ptrain.protocol import inputs

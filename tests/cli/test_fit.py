@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.cli import _fit
+from p2ptrain._operations.plans import fit
 from p2ptrain.daemon.storage.config import Config, LimitSettings
 from p2ptrain.planning._footprint import of_gpt
 from p2ptrain.planning._needs import Needs, needs_of
@@ -69,10 +69,10 @@ def test_a_pretrained_model_that_does_not_fit_gets_no_plan(home, tmp_path, shape
 )
 def test_join_names_the_memory_that_is_too_small(monkeypatch, gpu_mib, ram_gb, limits, found):
     monkeypatch.setattr("psutil.virtual_memory", lambda: SimpleNamespace(total=ram_gb * GB, available=GB))
-    monkeypatch.setattr(_fit, "has_windows_driver", lambda: True)
+    monkeypatch.setattr(fit, "has_windows_driver", lambda: True)
     gpus = [SimpleNamespace(name="RTX", total_bytes=gpu_mib * MIB)] * bool(gpu_mib)
     needs = Needs(gpu=4_200_000_000, ram=7 * GB, ram_alone=11_200_000_000)
-    said = _fit.compare(needs, gpus, Config(limits=LimitSettings(**limits)))
+    said = fit.compare(needs, gpus, Config(limits=LimitSettings(**limits)))
     assert len(said) == len(found)
     assert all(part in one for part, one in zip(found, said, strict=True))
 
@@ -86,7 +86,7 @@ def test_a_computer_that_is_too_small_joins_but_downloads_nothing(homes, monkeyp
     founder, guest = homes("founder"), homes("guest")
     founder.found()
     founder.start("bootstrap")
-    monkeypatch.setattr(_fit, "needs_of", lambda _: Needs(10**15, 10**15, 10**15))
+    monkeypatch.setattr(fit, "needs_of", lambda _: Needs(10**15, 10**15, 10**15))
     joined = guest.call("join", founder.invite(), "--yes", "--trust", founder.folder.manifest().task)
     assert joined.code == 0
     assert "too little memory: training needs" in joined.err

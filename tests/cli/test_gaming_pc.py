@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from p2ptrain.cli import _cards
+from p2ptrain._operations.plans import idle_gpu
 from p2ptrain.daemon.doctor import gpu
 from p2ptrain.installation import Environment
 from p2ptrain.planning import plan
@@ -30,7 +30,7 @@ def test_no_swarm_is_planned_for_the_cpu_beside_an_idle_card(home, founding, mon
     assert re.search("NVIDIA GPU.*\n.*--device cpu", refused.err)
     assert home.call(*founding, "--device=cpu").code == 0
     monkeypatch.setattr(gpu, "is_left_idle", lambda _: False)
-    _cards.offer_new_plan(home.folder)
+    idle_gpu.offer_new_plan(home.folder)
     assert "for a new plan" in capsys.readouterr().err
 
 

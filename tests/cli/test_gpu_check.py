@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from p2ptrain import __version__
 from p2ptrain._bench import text
 from p2ptrain._bench.expected import expected_of
-from p2ptrain.cli.bench import _gpu
+from p2ptrain.cli._computer.bench import gpu_report
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.manifest import Manifest, Plan
 from p2ptrain.trainer.process.messages import Setup
@@ -59,7 +59,7 @@ def test_it_trains_compares_and_says_that_a_cpu_is_no_gpu(home, monkeypatch):
 @pytest.mark.parametrize(("agrees", "code", "state"), [(True, 0, "ok "), (False, 1, "failure")])
 def test_a_gpu_passes_only_if_its_results_agree(home, monkeypatch, agrees, code, state):
     monkeypatch.setattr("p2ptrain.trainer.device.choose_all", lambda _: [torch.device("cuda", 0)])
-    monkeypatch.setattr(_gpu, "measure_text", lambda *_: replace(SOUND, agrees_with_cpu=agrees))
+    monkeypatch.setattr(gpu_report, "measure_text", lambda *_: replace(SOUND, agrees_with_cpu=agrees))
     outcome = home.call("bench", "gpu")
     assert outcome.code == code
     assert f"{state:<8}training" in block_of(outcome)
@@ -77,7 +77,7 @@ def test_a_crash_is_reported_without_the_users_folder(home, monkeypatch):
     def crash(*_):
         raise RuntimeError(f"CUDA error\n```\nin {Path.home()}")
 
-    monkeypatch.setattr(_gpu, "measure_text", crash)
+    monkeypatch.setattr(gpu_report, "measure_text", crash)
     outcome = home.call("bench", "gpu")
     assert outcome.code == 1
     assert block_of(outcome).endswith("CUDA error; ```; in ~")

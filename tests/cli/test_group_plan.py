@@ -11,9 +11,12 @@ from msgspec.structs import replace
 
 from benchmarks import scale
 from benchmarks.tables import learning
-from p2ptrain.cli import _finish, _server_limits, own_data
-from p2ptrain.cli import plan as shown
-from p2ptrain.cli.start import _is_new_goal
+from p2ptrain._operations.plans import plan_text as shown
+from p2ptrain._operations.swarms import server_limits
+from p2ptrain._operations.swarms.finishing import steps_within
+from p2ptrain.cli._everyday import choosing
+from p2ptrain.cli._everyday.start import _is_new_goal
+from p2ptrain.cli._swarms import finish
 from p2ptrain.control.api import Progress
 from p2ptrain.daemon.reporting import _daily_pace
 from p2ptrain.daemon.storage.config import Config, LimitSettings, load_config
@@ -117,7 +120,7 @@ def test_the_command_that_advise_ends_in_founds_the_groups_swarm(home, tmp_path)
     assert (manifest.plan.people, manifest.plan.hours, manifest.strategy) == (5, 2.5, "diloco"), created.err
     assert "more text" in advised
     again = Home(home.home), None, "text", home.folder.own_data().typed, str(words[1]), ["--people", "5"]
-    assert own_data.swarm_for(*again) == home.folder.swarm.hex()
+    assert choosing.swarm_for(*again) == home.folder.swarm.hex()
 
 
 @pytest.mark.parametrize(("limit", "size"), [("budget", 0.3 * GB), ("per_month", 9 * GB)])
@@ -161,7 +164,7 @@ def test_pairing_writes_the_limits_that_the_owner_has_not_set(home):
     home.folder.change(DOZEN)
     server = Home(home.home)
     server.config.write_text('[limits]\nrelay = "2MB/s"\nper_month = "2TB"\n')
-    _server_limits.set_limits(server, home.folder)
+    server_limits.set_limits(server, home.folder)
     limits = load_config(server.config).limits
     assert limits.relay == 2e6
     assert 50 * GB < limits.relay_per_day < 2000 * GB / 28
@@ -204,19 +207,19 @@ def test_a_lone_founder_lengthens_its_finished_run_from_the_last_rate(home):
     ],
 )
 def test_a_date_is_read_as_people_type_it(typed, meant):
-    assert _finish.read_date(typed, THURSDAY) == datetime.fromisoformat(meant)
+    assert finish.read_date(typed, THURSDAY) == datetime.fromisoformat(meant)
 
 
 @pytest.mark.parametrize("typed", ["1/2/2027", "2026-12-30", "soon", "9999-12-31 23:59", "0s"])
 def test_an_unclear_or_past_date_is_refused(typed):
     with pytest.raises(click.BadParameter):
-        _finish.read_date(typed, THURSDAY)
+        finish.read_date(typed, THURSDAY)
 
 
 @pytest.mark.parametrize(("daily_h", "left_h", "worked_h"), [(4, 2, 2), (4, 12, 4), (4, 60, 8), (24, 60, 60)])
 def test_the_cooling_counts_only_on_the_hours_that_people_give(daily_h, left_h, worked_h):
     progress = Progress(steps_per_s=1.0, steps_per_day=3600.0 * daily_h)
-    assert _finish.steps_within(progress, 3600 * left_h) == 3600 * worked_h
+    assert steps_within(progress, 3600 * left_h) == 3600 * worked_h
 
 
 def test_the_end_follows_the_plan_on_the_first_day_and_then_the_days_before():
@@ -247,8 +250,8 @@ def test_finish_cools_from_where_the_run_is_and_the_daily_start_does_not_undo_it
     home.found()
     home.folder.change(DOZEN)
     status = SimpleNamespace(progress=Progress(steps=40_000, steps_per_s=1.0))
-    for module in ("_finish", "_goal"):
-        monkeypatch.setattr(f"p2ptrain.cli.{module}.daemon_status", lambda *_: status)
+    for module in ("finishing", "goal"):
+        monkeypatch.setattr(f"p2ptrain._operations.swarms.{module}.daemon_status", lambda *_: status)
     assert "swarm set tokens=36B" in home.call("swarm", "finish", "--yes", *words).err
     manifest, done = home.folder.manifest(), 40_000 * DOZEN.step_tokens
     assert (manifest.swarm_steps, bool(manifest.ends_at)) == (steps, bool(words))

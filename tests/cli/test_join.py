@@ -13,7 +13,7 @@ from click.testing import CliRunner
 
 from benchmarks.daemons.first_contribution import measure
 from p2ptrain import strategies
-from p2ptrain.cli._joining import confirm_membership, prompt_for_invite, save_membership
+from p2ptrain.cli._swarms.joining import confirm_membership, prompt_for_invite, save_membership
 from p2ptrain.daemon.storage.home import find_home
 from p2ptrain.daemon.storage.swarms import Swarms
 from p2ptrain.net.members.admission import Welcome
@@ -239,7 +239,7 @@ def test_a_missing_strategy_is_reported(issuer: Home, guest: Home, monkeypatch: 
 def started(monkeypatch: pytest.MonkeyPatch) -> list[list[str]]:
     """The commands that would run in the background. `first_contribution.py` runs a real one."""
     commands: list[list[str]] = []
-    monkeypatch.setattr("p2ptrain.cli.start.start_detached", lambda _, args: commands.append(args))
+    monkeypatch.setattr("p2ptrain.cli._everyday.start.start_detached", lambda _, args: commands.append(args))
     return commands
 
 

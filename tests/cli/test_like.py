@@ -7,7 +7,7 @@ from pydoc_data.topics import topics
 import numpy as np
 import pytest
 
-from p2ptrain.cli import simulate
+from p2ptrain.cli._tasks import simulate
 from p2ptrain.tasks import text
 from p2ptrain.tasks.models.gpt import SCALE, SCALE_SIZE, SIZES
 from p2ptrain.trainer._diloco import rule

@@ -8,8 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 from benchmarks.tables.rows import latest
-from p2ptrain.cli import _goal
-from p2ptrain.cli import plan as shown
+from p2ptrain._operations.plans import plan_text as shown
+from p2ptrain._operations.swarms import goal as changing_goal
 from p2ptrain.coordination.budget import Budget
 from p2ptrain.coordination.pacing import Pacing
 from p2ptrain.daemon.storage.config import Config, load_config
@@ -332,9 +332,9 @@ def test_a_run_with_steps_for_each_member_stays_within_the_traffic_stated_for_a_
 def test_a_goal_is_taken_by_a_daemon_that_begins_to_restart_meanwhile(home, monkeypatch):
     home.found()
     home.start_paused()
-    status, calls = _goal.daemon_status, count()
+    status, calls = changing_goal.daemon_status, count()
     monkeypatch.setattr(
-        _goal, "daemon_status", lambda *args: None if next(calls) in (1, 2) else status(*args)
+        changing_goal, "daemon_status", lambda *args: None if next(calls) in (1, 2) else status(*args)
     )
     outcome = home.call("swarm", "set", "steps=70")
     assert outcome.code == 0, outcome.err

@@ -10,7 +10,7 @@ import torch
 from msgspec.structs import replace
 from safetensors.torch import load_file
 
-from p2ptrain.cli import _data_stamp
+from p2ptrain._operations.data import data_stamp
 from p2ptrain.planning._stage import rising
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.manifest import of_stage
@@ -180,7 +180,7 @@ def test_changed_data_is_noticed_but_not_a_copy(home, tmp_path, capsys):
     file = write_story(tmp_path / "a.txt")
     home.found("--data", file, "--share-data", "--yes", "--gpu=RTX 3060", *TINY, task="text")
     file.write_bytes(file.read_bytes())
-    _data_stamp.warn_if_changed(home.folder)
+    data_stamp.warn_if_changed(home.folder)
     assert "changed" not in capsys.readouterr().err
     file.write_bytes(file.read_bytes().replace(b"cat", b"rat", 1))
     home.start_paused()

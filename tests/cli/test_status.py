@@ -6,8 +6,8 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.cli import status as command
-from p2ptrain.cli.status import format_status
+from p2ptrain.cli._everyday import status as command
+from p2ptrain.cli._everyday.status import format_status
 from p2ptrain.control.api import Manners, Progress, RoleView, Status
 from p2ptrain.control.formatting import human_bytes, human_seconds, lasting
 from p2ptrain.coordination._board import Transfer

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from p2ptrain.cli import _sample_text
+from p2ptrain._operations.data import sample_text
 from p2ptrain.trainer import swarm_files
 from tests.daemon.helpers import Home
 from tests.systems import only_linux_has
@@ -16,7 +16,7 @@ def test_what_is_cached_lies_in_a_folder_that_is_named(
 ) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.delenv(swarm_files.VARIABLE, raising=False)
-    _sample_text.resolved(_sample_text.NAME)
+    sample_text.resolved(sample_text.NAME)
     swarm_files.current().put([b"a tokeniser"])
 
     shown = home.call("config", "path", "--json").json

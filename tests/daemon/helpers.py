@@ -24,8 +24,8 @@ import psutil
 from filelock import FileLock
 
 from p2ptrain._bench.local_swarm import CONFIG, LocalDaemon
+from p2ptrain.cli._common.output import INTERNAL_ERROR
 from p2ptrain.cli.main import main
-from p2ptrain.cli.output import INTERNAL_ERROR
 from p2ptrain.control.api import Status
 from p2ptrain.control.client import Client
 from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms
@@ -48,7 +48,7 @@ POLL_FIRST_S, POLL_MAX_S = 0.02, 0.2
 MARK = "P2PTRAIN_TEST_HOME"
 """An environment variable that marks every process a test starts, and their children."""
 
-DAEMON_MODULES = "p2ptrain.cli.main", "p2ptrain.cli.start", "p2ptrain.cli.foreground"
+DAEMON_MODULES = "p2ptrain.cli.main", "p2ptrain.cli._everyday.start", "p2ptrain.cli._everyday.foreground"
 TRAINER_MODULE = "p2ptrain.trainer.engine"
 
 ROOT = Path(__file__).parents[2]

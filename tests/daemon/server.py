@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from p2ptrain.cli.pair_server import is_waiting
+from p2ptrain.cli._everyday.pair_server import is_waiting
 from p2ptrain.daemon.storage.home import Home as HomeFolder
 from tests.daemon.helpers import Home, fork, free_port, until
 

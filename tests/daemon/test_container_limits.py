@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from p2ptrain import _machine
-from p2ptrain.cli import _fit
+from p2ptrain._operations.plans import fit
 from p2ptrain.daemon.doctor import computer
 from p2ptrain.daemon.resources.sensors import cpu
 from p2ptrain.daemon.storage.config import Config
@@ -108,8 +108,8 @@ def test_a_slurm_job_without_groups_keeps_to_its_request(
 def test_joining_compares_a_models_needs_with_the_containers_limit(enter: Enter) -> None:
     enter(*LAYOUTS["v2 in a container"])
     fits, too_large = (Needs(**dict.fromkeys(Needs._fields, size)) for size in (GB, 7 * GB))
-    assert _fit.compare(fits, (), Config()) == []
-    assert "this container or job may use 6" in _fit.compare(too_large, (), Config())[0]
+    assert fit.compare(fits, (), Config()) == []
+    assert "this container or job may use 6" in fit.compare(too_large, (), Config())[0]
 
 
 def test_a_trainer_takes_no_more_threads_than_the_quota(

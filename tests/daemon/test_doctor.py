@@ -17,7 +17,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.cli.doctor import GLYPHS, format_finding, summary
+from p2ptrain.cli._computer.doctor import GLYPHS, format_finding, summary
 from p2ptrain.control.api import Endpoint, Finding
 from p2ptrain.daemon import doctor
 from p2ptrain.daemon.doctor import computer, network, redact

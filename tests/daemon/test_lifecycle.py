@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from p2ptrain.cli import background
+from p2ptrain.cli._everyday import background
 from p2ptrain.daemon.daemon import Daemon, StartMode
 from p2ptrain.daemon.storage import history
 from p2ptrain.daemon.storage.config import load_config

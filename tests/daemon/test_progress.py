@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.cli.status import format_status
+from p2ptrain.cli._everyday.status import format_status
 from p2ptrain.control.api import Progress, RecentSample, Status
 from p2ptrain.control.client import Client
 from p2ptrain.daemon.daemon import StartMode

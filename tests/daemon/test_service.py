@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from p2ptrain.cli.output import is_live, say
+from p2ptrain.cli._common.output import is_live, say
 from p2ptrain.daemon import service as systemd
 from p2ptrain.daemon.service import program_of, service_of
 from p2ptrain.daemon.storage.home import Home

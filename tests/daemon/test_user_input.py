@@ -11,7 +11,8 @@ from pathlib import Path
 import click
 import pytest
 
-from p2ptrain.cli import join, update
+from p2ptrain._operations import updating
+from p2ptrain.cli._swarms import join
 from p2ptrain.daemon.reporting.logs import ConsoleFormatter
 from p2ptrain.net.members.invite import decode_invite
 from p2ptrain.protocol.errors import P2PTrainError
@@ -183,9 +184,9 @@ def test_updates_use_the_original_source_and_never_a_package_name(tmp_path, monk
     clone, package = tmp_path / "my clone", tmp_path / "site-packages" / "p2ptrain"
     (clone / ".git").mkdir(parents=True)
     (tmp_path / marker).touch()
-    monkeypatch.setattr(update, "origin", lambda: {"url": clone.as_uri(), "dir_info": {}})
-    found = update.installation(tmp_path, package)
+    monkeypatch.setattr(updating, "origin", lambda: {"url": clone.as_uri(), "dir_info": {}})
+    found = updating.installation(tmp_path, package)
     assert (found.method, found.first[2:4], found.update[-1]) == (method, (str(clone), "pull"), str(clone))
-    monkeypatch.setattr(update, "origin", dict)
+    monkeypatch.setattr(updating, "origin", dict)
     with pytest.raises(P2PTrainError, match="not from a clone"):
-        update.installation(tmp_path, package)
+        updating.installation(tmp_path, package)

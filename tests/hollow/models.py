@@ -49,7 +49,7 @@ def model(cfg):
         net.to(room.current().dtype)
     net.to_empty(device="cpu")
     net.lm_head.weight = net.model.embed_tokens.weight
-    return pretrained._with_adapters(net, SimpleNamespace(revision=""), cfg.lora) if cfg.lora else net
+    return pretrained.with_adapters(net, SimpleNamespace(revision=""), cfg.lora) if cfg.lora else net
 
 
 def data(cfg, split):

@@ -191,7 +191,7 @@ def test_its_loop_trains_with_a_partner(released, monkeypatch, capfd):
 
 
 def test_names_stay_in_modules_that_were_split(tmp_path, monkeypatch):
-    from p2ptrain.cli.simulate import ATTACKS
+    from p2ptrain.cli._tasks.simulate import ATTACKS
     from p2ptrain.tasks import text
     from p2ptrain.tasks.models import pretrained
     from p2ptrain.tasks.own_files.table import ParsedColumn, read

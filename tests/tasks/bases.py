@@ -15,7 +15,7 @@ import safetensors.torch
 import torch
 from tokenizers import Regex, Tokenizer, decoders, models, normalizers, pre_tokenizers, trainers
 
-from p2ptrain.cli._next_stage import OF_THE_MODEL
+from p2ptrain._operations.swarms.stages import OF_THE_MODEL
 from p2ptrain.protocol.effects import Train
 from p2ptrain.tasks.models import _start
 from p2ptrain.trainer.libraries import require

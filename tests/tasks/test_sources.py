@@ -7,8 +7,8 @@ import pytest
 import torch
 from torch.nn.functional import cross_entropy
 
-from p2ptrain.cli._data_option import mixed
-from p2ptrain.cli.own_data import resolve_data_path
+from p2ptrain._operations.data.files import resolve_data_path
+from p2ptrain.cli._common.data_option import mixed
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.tasks import text
 from p2ptrain.tasks._data import vocabulary

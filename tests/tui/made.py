@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
+from p2ptrain._operations.swarms.snapshots import Snapshot
 from p2ptrain.control._run import Account, Member, Progress, RunPoint, RunRollback
 from p2ptrain.control.api import (
     DeviceView,
@@ -50,8 +51,15 @@ ROUTES = (
     "reverse",
 )
 
-SNAPSHOTS = """{"snapshots": [{"id": "3fa85f64", "kept_at": "2025-12-17T19:00:00+00:00", "examples": 5,
-    "tokens": 5000, "loss": 3.5, "is_abandoned": false}]}"""
+SNAPSHOT = Snapshot(
+    id="3fa85f64",
+    kept_at="2025-12-17T19:00:00+00:00",
+    examples=5,
+    tokens=5000,
+    loss=3.5,
+    size_bytes=1,
+    is_abandoned=False,
+)
 
 
 class FakeNode:
@@ -101,7 +109,10 @@ class FakeNode:
 
     def command(self, *words: str) -> str:
         self.asked.append(words)
-        return SNAPSHOTS if "snapshots" in words else "done"
+        return "done"
+
+    def snapshots(self, swarm):
+        return [SNAPSHOT]
 
 
 GUEST = JoinRequest("417 093", "b" * 52, "coral-lynx", "192.168.1.31", 12.0)

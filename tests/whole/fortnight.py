@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from p2ptrain.cli.report import report
+from p2ptrain.cli._results.report import report
 from p2ptrain.control.api import Frame
 from p2ptrain.daemon.storage import _snapshots
 from p2ptrain.net.trust.certificates import wall_clock
@@ -50,7 +50,7 @@ async def look(computer):
     async def inside():
         status = computer.daemon._reporter.status()
         file = computer.home.path / "report.html"
-        with patch("p2ptrain.cli.report.daemon_status", lambda *_: status):
+        with patch("p2ptrain.cli._results.report.daemon_status", lambda *_: status):
             report.callback.__wrapped__(computer.home, None, str(file), None, None, None, None)
         learner = next((one._learner for one in reversed(computer.process.children)), None)
         engine = engine_of(computer)

@@ -11,7 +11,7 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from p2ptrain.cli.pair_home import name_server, save_server
+from p2ptrain._operations.swarms.pairing import name_server, save_server
 from p2ptrain.daemon.public.unpaired import ServerOptions, save_unpaired, wait_for_founder
 from p2ptrain.daemon.storage import backup
 from p2ptrain.daemon.storage.swarms import SwarmFolder

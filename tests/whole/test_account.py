@@ -8,7 +8,7 @@ from itertools import pairwise
 import click
 import pytest
 
-from p2ptrain.cli.status import format_status
+from p2ptrain.cli._everyday.status import format_status
 from p2ptrain.control import _account, _curve, _roster, progress
 from p2ptrain.control.formatting import number
 from tests.tui.conftest import parsed_once, utc  # noqa: F401 - fixtures

@@ -13,11 +13,14 @@ from msgspec import Struct
 from msgspec.structs import replace
 from textual.message import Message
 
+from p2ptrain._operations import frontend
+from p2ptrain._operations.home import Home, find_swarm
+from p2ptrain._operations.swarms.snapshots import Snapshot, list_snapshots
 from p2ptrain.control import _build, _roster
 from p2ptrain.control.api import Event, Frame, PeerTraffic, Point, Status, Turn
 from p2ptrain.control.client import START_HINT, Client
 from p2ptrain.control.live import watch
-from p2ptrain.protocol.errors import ControlError, NoAnswerError, NotRunningError
+from p2ptrain.protocol.errors import ControlError, NoAnswerError, NotRunningError, P2PTrainError
 from p2ptrain_tui import _conversation
 
 COMMAND_TIMEOUT_S = 300.0
@@ -75,6 +78,14 @@ class Node:
     async def converse(self, words: Sequence[str], ask: _conversation.Ask) -> str:
         """Run a command that may ask, or take long; see `_conversation.converse`."""
         return await _conversation.converse(self.home, words, ask)
+
+    def snapshots(self, swarm: str) -> list[Snapshot]:
+        """Return a swarm's snapshots, oldest first. Raises ControlError if it keeps none."""
+        try:
+            with frontend.using(frontend.Frontend()):  # the terminal's would print over the screen
+                return list_snapshots(find_swarm(Home(self.home), swarm))
+        except P2PTrainError as error:
+            raise ControlError(error.message, error.hint) from None
 
     def log_tail(self, lines: int) -> list[str]:
         try:

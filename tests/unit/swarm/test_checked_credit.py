@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from benchmarks.simulated.credit import codec_of
-from p2ptrain.cli.credit import _show_own
+from p2ptrain.cli._results.credit import _show_own
 from p2ptrain.control import formatting
 from p2ptrain.control.svg import badge
 from p2ptrain.protocol import inputs

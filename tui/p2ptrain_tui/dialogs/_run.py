@@ -6,11 +6,10 @@ from datetime import datetime
 from functools import partial
 from pathlib import Path
 
-import msgspec
-from msgspec import Struct
 from textual.app import ComposeResult
 from textual.widgets import Static
 
+from p2ptrain._operations.swarms.snapshots import Snapshot
 from p2ptrain.control import _account
 from p2ptrain.control.api import Status
 from p2ptrain.control.formatting import number, rounded
@@ -52,24 +51,13 @@ def revoke(status: Status, peer: str, name: str) -> CommandCall:
     return CommandCall(f"revoke {name}", ("swarm", "revoke", "--swarm", status.swarm.id, peer))
 
 
-class Snapshot(Struct):
-    """The fields of `p2ptrain swarm snapshots --json` that the choice needs."""
-
-    id: str
-    kept_at: datetime
-    examples: int
-    tokens: int
-    loss: float | None
-    is_abandoned: bool
-
-    def __str__(self) -> str:
-        work = f"{rounded(self.tokens)} tokens" if self.tokens else f"{rounded(self.examples)} examples"
-        given_up = ", given up" if self.is_abandoned else ""
-        return f"{self.kept_at:%a %d %b %H:%M}  {work}, loss {number(self.loss)}{given_up}"
-
-
-class Snapshots(Struct):
-    snapshots: list[Snapshot]
+def _label(snapshot: Snapshot) -> str:
+    work = (
+        f"{rounded(snapshot.tokens)} tokens" if snapshot.tokens else f"{rounded(snapshot.examples)} examples"
+    )
+    given_up = ", given up" if snapshot.is_abandoned else ""
+    kept_at = datetime.fromisoformat(snapshot.kept_at)
+    return f"{kept_at:%a %d %b %H:%M}  {work}, loss {number(snapshot.loss)}{given_up}"
 
 
 def restore(status: Status, show: Callable[[Dialog], object]) -> DaemonCall:
@@ -77,16 +65,16 @@ def restore(status: Status, show: Callable[[Dialog], object]) -> DaemonCall:
     swarm = "--swarm", status.swarm.id
 
     def fetch(node: Node) -> list[Snapshot]:
-        found = msgspec.json.decode(node.command("swarm", "snapshots", *swarm, "--json"), type=Snapshots)
-        if not found.snapshots:
+        found = node.snapshots(status.swarm.id)
+        if not found:
             raise ControlError(
                 "there are no snapshots yet", "The first is kept within half an hour of training"
             )
-        return found.snapshots[::-1]
+        return found[::-1]
 
     def choose(snapshots: list[Snapshot]) -> None:
         options = [
-            (str(one), CommandCall("restore", ("swarm", "restore", *swarm, one.id))) for one in snapshots
+            (_label(one), CommandCall("restore", ("swarm", "restore", *swarm, one.id))) for one in snapshots
         ]
         show(ChoiceDialog("restore a snapshot", options))
 

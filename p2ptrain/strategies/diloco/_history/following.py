@@ -347,7 +347,7 @@ class Following:
         """Try a stronger sender. Answer any other with this member's candidacy, or with its leader."""
         election = self.election
         election.on_candidacy(peer, candidacy)
-        # Only those who follow nobody begin an exchange of candidacies, so no round should wait for this one.
+        # Only those who follow nobody campaign, so no round should wait for this one.
         if not candidacy.is_reply:
             self.leader.collector.on_left(peer)
         if (

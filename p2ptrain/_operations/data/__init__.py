@@ -1,0 +1,1 @@
+"""Finds the user's files, and checks that they fit a swarm."""

@@ -1,0 +1,30 @@
+"""A member trains only in a stage that costs no more than it has agreed to.
+
+The file `agreed` has the last manifest that the user accepted. Without it, that is the swarm's first.
+"""
+
+from p2ptrain import _system
+from p2ptrain.daemon.storage.swarms import SwarmFolder
+from p2ptrain.net.trust.identity import write_private
+from p2ptrain.planning import _stage
+from p2ptrain.protocol.manifest import decode_manifest
+
+
+def unagreed(folder: SwarmFolder) -> list[str]:
+    """Return the costs that have risen since the user last agreed."""
+    if folder.stage() == 1 or folder.root() is not None:
+        return []
+    file = folder.path / "agreed"
+    current = folder.stage_manifest()
+    agreed = _system.patiently(file.read_bytes) if file.exists() else folder.record().manifest
+    return [] if agreed == current else _stage.rising(decode_manifest(agreed), decode_manifest(current))
+
+
+def agree(folder: SwarmFolder, manifest: bytes) -> None:
+    write_private(folder.path / "agreed", manifest)
+
+
+def objection(folder: SwarmFolder) -> str:
+    """Return why the daemon must pause, or ""."""
+    rising = ", ".join(unagreed(folder))
+    return rising and f"stage {folder.stage()} needs more {rising} than you agreed to"

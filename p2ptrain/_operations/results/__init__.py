@@ -1,0 +1,1 @@
+"""Loads, measures and exports a swarm's model."""

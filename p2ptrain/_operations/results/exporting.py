@@ -1,0 +1,161 @@
+"""Chooses the weights to export, and writes them with their card."""
+
+import re
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, Any
+
+from p2ptrain import __version__, _full_disk, _system
+from p2ptrain._operations.results.model_card import MARK, Card
+from p2ptrain._operations.results.models import (
+    choose_weights,
+    shared_result,
+    trained_result,
+)
+from p2ptrain._operations.swarms.snapshots import find_kept, fragments_of
+from p2ptrain.daemon.storage.home import Home
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.manifest import Manifest
+
+if TYPE_CHECKING:
+    from p2ptrain.daemon.storage.swarms import SwarmFolder
+    from p2ptrain.trainer.loop.result import LoopResult
+    from p2ptrain.trainer.result import Evaluation, TrainedModel
+
+UNKNOWN_LICENCE = "unknown: ask the author of the task's package"
+
+EXPORTED_FILES = re.compile(r"(adapter_|generation_)?(config\.json|model.*\.safetensors(\.index\.json)?)")
+"""Left over from an earlier export, these files would be loaded instead of the new ones."""
+
+GGUF_FILES = re.compile(r"(model|adapter)\.gguf|Modelfile")
+
+
+def weights_to_export(
+    home: Home, folder: "SwarmFolder", device: str, snapshot: str | None, *, last: bool
+) -> tuple["TrainedModel", str]:
+    """Return the model to export, and which weights it has."""
+    from p2ptrain.daemon.storage._stages import PastStage
+
+    if snapshot is not None:
+        kept, name = find_kept(folder, snapshot)
+        parts = fragments_of(home, folder, kept)
+        return shared_result(home, folder, device, kept.work, len(kept.offer.parts), parts), name
+    if isinstance(folder, PastStage) and folder.kept.exists() and not any(folder.checkpoint.glob("*")):
+        from p2ptrain.daemon.training._kept_weights import KeptWeights
+        from p2ptrain.strategies.diloco._state.ancestry import Label
+
+        label, count, parts = KeptWeights(folder.blobs, folder.kept, 0).saved()
+        work = Label.decode(label).position.work
+        return shared_result(home, folder, device, work, count, parts), "the server's last weights"
+    result = trained_result(home, folder, device)
+    return result, "the last weights" if last else choose_weights(result)
+
+
+def at_stage(folder: "SwarmFolder", stage: int | None) -> tuple["SwarmFolder", dict[str, str]]:
+    """Also return what the card says about the stages before, whose data has terms too."""
+    from p2ptrain.daemon.storage._stages import PastStage
+
+    stage, history = stage or folder.stage(), {}
+    for earlier in range(1, min(stage, folder.stage())):
+        history[f"data of stage {earlier}"] = "not known on this computer"
+        with suppress(ConfigError):
+            settings = PastStage(folder, earlier).manifest().task_config
+            source = settings.get("source") or settings.get("sources") or "members' files"
+            licence = settings.get("data_licence")
+            history[f"data of stage {earlier}"] = f"{source}, licence {licence or 'not stated'}"
+    return folder if stage == folder.stage() else PastStage(folder, stage), history
+
+
+def samples_at(folder: "SwarmFolder", step: int) -> int | None:
+    """Return how many samples this node had trained on at a step, or None without a history."""
+    from p2ptrain.daemon.storage.history import read
+
+    last = max(read(folder.checkpoint.parent, or_empty=True), key=lambda point: point.step, default=None)
+    return round(last.samples * step / last.step) if last and last.step else None
+
+
+def save_with_card(result: "TrainedModel", path: Path, measured: "Evaluation | None", **extra: Any) -> str:
+    """Write the weights to `path` and a `.json` card next to them. Return a message for the user.
+
+    `measured` is the result on test data, and `extra` holds further fields of the card.
+
+    Raises:
+        ConfigError: a file cannot be written.
+    """
+    from p2ptrain.net.trust.certificates import wall_clock
+    from p2ptrain.tasks.loaders.catalogue import LICENCES
+    from p2ptrain.trainer.result import ModelCard, write_card
+
+    digest = result.save(path)
+    setup = result.setup
+    card = ModelCard(
+        file=path.name,
+        sha256=digest,
+        date=wall_clock().isoformat(timespec="seconds"),
+        p2ptrain=__version__,
+        task=setup.task,
+        task_version=result.task.version,
+        settings=setup.task_config,
+        parameters=result.parameters,
+        **({"steps": result.step} | extra),
+        loss=measured.loss if measured else None,
+        error=measured.error if measured else None,
+        accuracy=measured.accuracy if measured else None,
+        bits_per_byte=measured.bits_per_byte if measured else None,
+        examples=measured.examples if measured else None,
+        is_personal=result.is_personal,
+        data_licence=str(setup.task_config.get("data_licence") or LICENCES.get(setup.task, UNKNOWN_LICENCE)),
+    )
+    card_path = path.with_suffix(".json" if path.suffix != ".json" else ".json.json")
+    write_card(card, card_path)
+    return f"wrote {path} ({path.stat().st_size / 1e6:.3g} MB) and {card_path}"
+
+
+def check_folder(out: Path) -> None:
+    """Raise ConfigError unless the folder is new, empty or an earlier export."""
+    card = out / "README.md"
+    is_ours = card.is_file() and MARK.encode() in card.read_bytes()
+    if not is_ours and out.exists() and (out.is_file() or any(f.name[0] != "." for f in out.iterdir())):
+        raise ConfigError(f"{out} already exists and is not an earlier export", "choose another path with -o")
+
+
+def write_folder(
+    result: "TrainedModel | LoopResult", card: Card, form: str, out: Path
+) -> tuple[str, list[Path]]:
+    """Return a note on using the folder, and its new files. If this fails, an earlier export stays intact."""
+    from p2ptrain.tasks.own_files import _licence
+
+    out = out.resolve()
+    out.parent.mkdir(parents=True, exist_ok=True)
+    with (
+        _full_disk.filling(out, "-o"),
+        TemporaryDirectory(prefix=".p2ptrain-", dir=out if out.exists() else out.parent) as new,
+    ):
+        note, readme = _export(result, form, Path(new), card.manifest), Path(new, "README.md")
+        card = replace(card, licence_file=next((one.name for one in _licence.files_in(Path(new))), ""))
+        readme.write_text(card.text(form, result.parameters, result.step or 0, note), "utf-8", newline="\n")
+        mode = readme.stat().st_mode  # follow the umask; safetensors makes its files private
+        out.mkdir(exist_ok=True)
+        for old in [entry for entry in out.iterdir() if outdated_files(form).fullmatch(entry.name)]:
+            _system.patiently(old.unlink)
+        for file in (files := [entry for entry in Path(new).iterdir() if entry.is_file()]):
+            if file.stat().st_mode != mode:
+                file.chmod(mode)
+            _system.move(file, out / file.name)
+    return note, [out / file.name for file in files]
+
+
+def outdated_files(form: str) -> re.Pattern[str]:
+    return GGUF_FILES if form.startswith("gguf") else EXPORTED_FILES
+
+
+def _export(result: "TrainedModel | LoopResult", form: str, folder: Path, manifest: Manifest) -> str:
+    if not (form == "gguf" and manifest.is_attached):
+        return result.export(form, folder)
+    from p2ptrain.tasks import gguf_export
+
+    with TemporaryDirectory(dir=folder, ignore_cleanup_errors=True) as staging:
+        result.export("transformers", Path(staging))
+        return gguf_export.convert(Path(staging), folder)

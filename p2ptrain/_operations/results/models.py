@@ -1,0 +1,146 @@
+"""Loads the model that a swarm has trained."""
+
+from collections.abc import Iterable
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from p2ptrain._operations import frontend
+from p2ptrain._operations.data.search import search_in
+from p2ptrain._operations.frontend import waiting, warn
+from p2ptrain._operations.home import connect, daemon_status
+from p2ptrain._operations.tasks import allow_local_import, load_torch
+from p2ptrain.control.formatting import number
+from p2ptrain.coordination._decline import is_clearly_worse
+from p2ptrain.daemon.storage.home import Home
+from p2ptrain.protocol.errors import P2PTrainError
+from p2ptrain.trainer.data import folders
+from p2ptrain.trainer.process.messages import Setup
+
+if TYPE_CHECKING:
+    from p2ptrain.daemon.storage.swarms import SwarmFolder
+    from p2ptrain.trainer._diloco.rule import Values
+    from p2ptrain.trainer.loop.result import LoopResult
+    from p2ptrain.trainer.result import TrainedModel
+
+_LAST = "the last weights"
+
+
+def trains_on_gpu(home: Home) -> bool:
+    status = daemon_status(home)
+    return bool(status and status.trainer_pid and any(one.place != "cpu" for one in status.devices))
+
+
+def spare_device(home: Home, device: str) -> str:
+    """Leave a GPU to the trainer, which fills it, unless the user has named it."""
+    return "cpu" if device == "auto" and trains_on_gpu(home) else device
+
+
+def attached_result(home: Home, folder: "SwarmFolder") -> "LoopResult":
+    load_torch()
+    from p2ptrain.trainer.loop.result import LoopResult
+
+    return LoopResult(setup_of(home, folder, "cpu"))
+
+
+def build_model(setup: Setup) -> "TrainedModel":
+    load_torch()
+    from p2ptrain.trainer.result import build
+
+    with waiting("building the model"):
+        return build(setup)
+
+
+def best_result(home: Home, folder: "SwarmFolder", device: str, *, saves: bool = True) -> "TrainedModel":
+    result = trained_result(home, folder, device, saves=saves)
+    if has_declined(folder) and (chosen := choose_weights(result)) != _LAST:
+        warn(f"using {chosen}")
+    return result
+
+
+def has_checkpoint(folder: "SwarmFolder") -> bool:
+    return any(folder.checkpoint.glob("checkpoint*.safetensors"))
+
+
+def trained_result(home: Home, folder: "SwarmFolder", device: str, *, saves: bool = True) -> "TrainedModel":
+    """Load the last checkpoint. With `saves`, a running daemon first writes a new one."""
+    from p2ptrain.strategies import is_personal
+
+    result = build_model(setup_of(home, folder, device))
+    result.is_personal = is_personal(folder.manifest())
+    if saves:
+        _save_now(home, folder)
+    if result.setup.task_config.get("start") and not has_checkpoint(folder):
+        result.step = 0  # a new stage begins with trained weights
+    else:
+        result.load_checkpoint(folder.checkpoint)
+    return result
+
+
+def shared_result(
+    home: Home, folder: "SwarmFolder", device: str, work: int, count: int, parts: Iterable["Values"]
+) -> "TrainedModel":
+    """Load `count` fragments of shared weights, which have been trained on `work` examples."""
+    result = build_model(setup_of(home, folder, device))
+    if result.vector.spec.count > result.parameters and has_checkpoint(folder):
+        result.load_checkpoint(folder.checkpoint)  # for the buffers, which are not shared
+    result.load_fragments(count, parts)
+    result.step = work // max(1, getattr(result.cfg, "batch_size", 1))
+    return result
+
+
+def has_declined(folder: "SwarmFolder") -> bool:
+    from p2ptrain.daemon.storage.history import read
+
+    losses = [one.loss for one in read(folder.path, or_empty=True) if one.loss is not None]
+    return bool(losses) and is_clearly_worse(losses[-1], min(losses))
+
+
+def choose_weights(result: "TrainedModel") -> str:
+    """Load the run's best weights if its last are clearly worse, and say which the result has."""
+    from p2ptrain.daemon.storage.history import read
+    from p2ptrain.trainer._best import prefer_best
+
+    try:
+        with waiting("comparing the last weights with the best"):
+            losses = None if result.is_personal else prefer_best(result)
+    except P2PTrainError as error:
+        return f"{_LAST}, which cannot be compared with the best: {error.message}"
+    if losses is None:
+        return _LAST
+    points = read(Path(result.setup.checkpoint_folder).parent, or_empty=True)
+    steps = [(abs(one.loss - losses.best), one.measured_step or 0) for one in points if one.loss is not None]
+    result.step = min(steps)[1] if steps else result.step
+    result.memory = b""  # they are no longer those of the checkpoint
+    return (
+        f"the best weights, with validation loss {number(losses.best)}; the last have {number(losses.last)}"
+    )
+
+
+def _save_now(home: Home, folder: "SwarmFolder") -> None:
+    """A large model's last checkpoint can be hours old."""
+    if daemon_status(home, folder) is not None:
+        try:
+            with waiting("saving the current weights"):
+                connect(home).save()
+        except P2PTrainError as error:
+            warn(f"using the last checkpoint, since no new one was saved: {error.message}")
+
+
+def setup_of(home: Home, folder: "SwarmFolder", device: str) -> Setup:
+    """Return the same setup that the swarm's trainer gets."""
+    from p2ptrain.daemon.storage.config import load_config
+    from p2ptrain.daemon.training.trainer import trainer_setup
+    from p2ptrain.trainer import swarm_files
+
+    manifest = folder.manifest()
+    swarm_files.use(folder.files)
+    path = "" if manifest.shares_data else folder.own_data().path
+    if path and not frontend.current().has_named_data():
+        folders.set_user_data(path)
+        if Path(path).exists():
+            search_in(home, path)
+    allow_local_import(manifest.task)
+    config = load_config(home.config)
+    return replace(trainer_setup(manifest, config, folder), device=device)

@@ -1,0 +1,74 @@
+"""Gets answers from a model that is being trained, or that belongs to a script."""
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from p2ptrain._operations.frontend import waiting, warn
+from p2ptrain._operations.home import connect, daemon_status
+from p2ptrain._operations.results.models import (
+    best_result,
+    has_checkpoint,
+    has_declined,
+    spare_device,
+)
+from p2ptrain.daemon.storage.home import Home
+from p2ptrain.protocol.errors import ConfigError, P2PTrainError
+from p2ptrain.trainer.process.messages import Setup
+
+if TYPE_CHECKING:
+    from p2ptrain.daemon.storage.swarms import SwarmFolder
+    from p2ptrain.trainer.result import TrainedModel
+
+Sampler = Callable[[str], str]
+
+
+def trains_text(home: Home, folder: "SwarmFolder") -> bool:
+    manifest = folder.manifest()
+    return manifest.task == "text" and manifest.reads_files and daemon_status(home, folder) is not None
+
+
+def running_sampler(home: Home, folder: "SwarmFolder", device: str) -> Sampler:
+    """Let the trainer answer between two steps. If it cannot, or has overfitted, use what it has saved."""
+    asks_trainer = device == "auto" and not has_declined(folder)
+    saved: TrainedModel | None = None
+
+    def sample(prompt: str) -> str:
+        nonlocal saved
+        status = daemon_status(home, folder)
+        if asks_trainer and saved is None and status is not None and status.trainer_pid:
+            try:
+                return connect(home).sample(prompt).text
+            except P2PTrainError as error:
+                warn(f"using the last checkpoint, since the trainer did not answer: {error.message}")
+        if saved is None:
+            saved = best_result(home, folder, spare_device(home, device), saves=not has_checkpoint(folder))
+        return saved.sample(prompt)
+
+    return sample
+
+
+def loop_sampler(home: Home, folder: "SwarmFolder", setup: Setup) -> tuple[Sampler, bool]:
+    """Return a sampler for the model of an attached training loop, and whether it is a language model.
+
+    Raises:
+        ConfigError: sampling needs the user's script, which is not running.
+    """
+    from p2ptrain.trainer.loop import result as loop_result
+
+    layout = loop_result.read_layout(setup)
+    if layout.shows and daemon_status(home, folder):
+        return lambda prompt: connect(home).sample(prompt).text, layout.talks
+    if not layout.talks and layout.form != "timm":
+        raise ConfigError(
+            "this model can be tried only while its script is running",
+            "pass `sample=function(net, prompt)` to `attach` or the callback (`tokenizer=` for transformers)",
+        )
+    with waiting("building the model"):
+        net, tokenizer = loop_result.LoopResult(setup).rebuild()
+    if layout.talks:
+        from p2ptrain.trainer.sampling import generate_text
+
+        return lambda prompt: generate_text(net, tokenizer, prompt), True
+    from p2ptrain.tasks.pictures import classify_by_timm
+
+    return lambda prompt: classify_by_timm(net, prompt), False

@@ -1,0 +1,1 @@
+"""Creates, joins, publishes and changes swarms."""

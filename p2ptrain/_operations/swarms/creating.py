@@ -1,0 +1,122 @@
+"""Creates a swarm, or recognises the one that the same wishes have created before."""
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from itertools import count
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from p2ptrain import _full_disk, _system
+from p2ptrain._operations.data import data_stamp
+from p2ptrain._operations.plans.planner import with_safe_momentum
+from p2ptrain._operations.swarms.manifests import with_steps
+from p2ptrain._operations.tasks import load_torch, short_name
+from p2ptrain.daemon.storage.home import Home
+from p2ptrain.daemon.storage.swarms import OwnData, SwarmFolder, Swarms, new_seed
+from p2ptrain.net.trust.identity import Identity
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.strategies import node_setup
+from p2ptrain.trainer import swarm_files
+from p2ptrain.trainer.data import _mix, folders
+from p2ptrain.trainer.task import find, is_file_task
+
+if TYPE_CHECKING:
+    pass
+
+
+def is_meant(folder: SwarmFolder, path: str, settings: tuple[str, ...]) -> bool:
+    """Return whether the options refer to this swarm. One that already uses other files never matches."""
+    own = folder.own_data()
+    has_path = not path or path in (own.path, *own.earlier) or not (own.path or folder.manifest().shares_data)
+    if folder.root() is not None:
+        return has_path and sorted(own.typed) == sorted(settings)
+    if _mix.is_on_hub(path) or _mix.is_mix(path):
+        return False
+    agreed = {f"{name}={value}".lower() for name, value in folder.manifest().task_config.items()}
+    return has_path and {pair.lower() for pair in settings} <= agreed
+
+
+def free_name(swarms: Swarms, task: str, wanted: str | None) -> str:
+    """Return the wanted name, or else one after the task. Raise ConfigError if the wanted one is taken."""
+
+    def is_taken(name: str) -> bool:
+        return any(folder.is_called(name) for folder in swarms.all())
+
+    if wanted and is_taken(wanted):
+        raise ConfigError("a swarm with other options has that name", "choose another --name")
+    names = (f"my-{short_name(task)}"[:36] + (f"-{number}" if number > 1 else "") for number in count(1))
+    return wanted or next(name for name in names if not is_taken(name))
+
+
+def create_swarm(
+    home: Home,
+    identity: Identity,
+    manifest: Manifest,
+    own: OwnData,
+    epochs: int | None,
+    plan: Callable[[Manifest], Manifest] | None = None,
+) -> SwarmFolder:
+    """Create a swarm, with the settings that its task derives from the user's files, and any `plan` adds.
+
+    Raises:
+        P2PTrainError: a setting or a file is invalid. Nothing is left on disk.
+    """
+    folders.set_user_data(own.path)
+    if own.path and epochs and not (folders.hub_data() or folders.mixed_data()):
+        folders.use(own.path)
+    with (
+        _full_disk.filling(home.path, "--home"),
+        TemporaryDirectory(prefix="founding-", dir=home.path) as staging,
+        _reading_ahead(manifest, own),
+    ):
+        swarm_files.use(files := Path(staging, "files"))
+        try:
+            derive = _with_pipeline_settings if manifest.strategy == "pipeline" else _with_derived_settings
+            manifest = with_safe_momentum(with_steps(derive(manifest, own, plan), epochs))
+        finally:
+            swarm_files.use("")
+        node_setup(manifest, identity.peer)
+        folder = Swarms(home.swarms).create(manifest, identity, new_seed())
+        if files.exists():
+            _system.move(files, folder.files)
+    if own != OwnData():
+        folder.save_own_data(own)
+        data_stamp.save(folder)
+    return folder
+
+
+def _reading_ahead(manifest: Manifest, own: OwnData) -> AbstractContextManager[None]:
+    if manifest.task != "table":
+        return nullcontext()
+    from p2ptrain.tasks.own_files import table_file
+
+    return table_file.reading_ahead(Path(own.path), str(manifest.task_config.get("target", "")))
+
+
+def _with_pipeline_settings(
+    manifest: Manifest, own: OwnData, plan: Callable[[Manifest], Manifest] | None
+) -> Manifest:
+    load_torch()
+    from p2ptrain.planning.pipeline import with_split, with_untied_embeddings
+
+    return with_split(_with_derived_settings(with_untied_embeddings(manifest), own, plan))
+
+
+def _with_derived_settings(
+    manifest: Manifest, own: OwnData, plan: Callable[[Manifest], Manifest] | None
+) -> Manifest:
+    settings = manifest.task_config
+    if not (settings or own.path or ":" in manifest.task or is_file_task(manifest.task)):
+        return manifest  # nothing to derive or check, so avoid importing torch
+    if is_file_task(manifest.task) and (manifest.parts > 1 or manifest.pool):  # splitting needs equal data
+        settings = {"data": "same", **settings}
+    if plan is not None:
+        return plan(replace(manifest, task_config=settings))
+    task = find(manifest.task, manifest.format)
+    settings = task.completed(settings)
+    task.configure(settings)
+    return replace(manifest, task_config=settings)

@@ -1,0 +1,78 @@
+"""Gives a swarm a new goal, with a learning rate that goes on from where it is."""
+
+from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import asdict, replace
+
+from p2ptrain._operations.frontend import say, warn
+from p2ptrain._operations.home import daemon_status, notify_daemon
+from p2ptrain._operations.swarms.manifests import make_manifest
+from p2ptrain._polling import poll
+from p2ptrain.daemon.storage.home import AlreadyRunningError, Home, lock_home
+from p2ptrain.protocol._schedule import redirected
+from p2ptrain.protocol.errors import ConfigError
+
+if TYPE_CHECKING:
+    from p2ptrain.daemon.storage.swarms import SwarmFolder
+
+GOAL_FIELDS = {"steps", "tokens", "target_loss"}
+
+
+RESTART_S = 20.0
+
+
+def change(home: Home, folder: "SwarmFolder", changes: dict[str, Any]) -> bool:
+    """Change fields of the manifest, and return whether members had to be told."""
+    poll(lambda: not _is_restarting(home), RESTART_S)
+    before = folder.manifest()
+    lengths: dict[str, Any] = {}
+    if changes.keys() & {"steps", "tokens"}:
+        lengths = {"steps": 0, "tokens": 0, "corners": (), "ends_at": 0}
+    manifest = make_manifest(**asdict(before) | lengths | changes)
+    if lengths and before.tokens and manifest.tokens:
+        done = _steps_done(home, folder) * before.step_tokens
+        manifest = replace(manifest, corners=redirected(before.corners, before.tokens, done, manifest.tokens))
+    if manifest.tokens and manifest.plan is None:  # released versions may be members, and count only steps
+        raise ConfigError(f"`{folder.title}` was created without a plan in tokens", "set `steps`")
+    is_goal = changes.keys() <= {*GOAL_FIELDS, "ends_at"}
+    must_tell = is_goal and (folder.has_others() or _is_running(home, folder))
+    if not must_tell:
+        with lock_home(home):  # released versions cannot read a manifest with those two
+            folder.change(replace(manifest, corners=(), ends_at=0))
+    if must_tell or manifest.corners or manifest.ends_at:
+        goal = {name: getattr(manifest, name) for name in ("tokens", "corners", "ends_at")}
+        folder.decide(lambda state: replace(state, aim=(manifest.steps, manifest.target_loss), **goal))
+    if must_tell:
+        say(f"`{folder.title}` has a new goal")
+        notify_daemon(home, folder)
+    return must_tell
+
+
+def _is_running(home: Home, folder: "SwarmFolder") -> bool:
+    """The daemon announces a goal before it restarts for it, so it may fall silent just after an answer."""
+    if daemon_status(home, folder) is not None:
+        return True
+    poll(lambda: not _is_restarting(home), RESTART_S)
+    return daemon_status(home, folder) is not None
+
+
+def _is_restarting(home: Home) -> bool:
+    """After a new goal, the daemon keeps its lock but does not answer for a moment."""
+    try:
+        with lock_home(home):
+            return False
+    except AlreadyRunningError:
+        return daemon_status(home) is None
+
+
+def _steps_done(home: Home, folder: "SwarmFolder") -> int:
+    """Return the steps of all members, as far as this computer knows."""
+    from p2ptrain.daemon.reporting import progress
+
+    status = daemon_status(home, folder)
+    if status is not None and status.progress is not None:
+        return status.progress.steps
+    steps = progress.load_record(folder.path / progress.FILE, "all").steps
+    if folder.has_others() and steps < folder.manifest().swarm_steps:
+        warn("p2ptrain is not running here: if others have trained since, their learning rate will jump")
+    return steps

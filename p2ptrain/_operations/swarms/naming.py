@@ -1,0 +1,50 @@
+"""Checks and changes the name and the description that people see."""
+
+from contextlib import suppress
+
+import msgspec
+from msgspec.structs import replace
+
+from p2ptrain._operations.frontend import LINE_CHARS_MAX, say
+from p2ptrain._operations.home import daemon_status, notify_daemon
+from p2ptrain.daemon.public.profile import set_profile
+from p2ptrain.daemon.storage.home import AlreadyRunningError, Home, lock_home
+from p2ptrain.daemon.storage.swarms import SwarmFolder
+from p2ptrain.net.members.swarm_state import SwarmState
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.manifest import decode_manifest
+from p2ptrain.protocol.types import clean
+from p2ptrain.protocol.validation import explain
+
+
+def checked(field: str, typed: str) -> str:
+    """Return a `name` or an `about` on one line. Raise ConfigError if it is too long, or an empty name."""
+    text = clean(" ".join(typed.split()), LINE_CHARS_MAX)
+    if field == "name" and not text:
+        raise ConfigError("a swarm's name cannot be empty")
+    (kind,) = (one.type for one in msgspec.structs.fields(SwarmState) if one.name == field)
+    try:
+        msgspec.convert(text, kind)
+    except msgspec.ValidationError as error:
+        raise ConfigError(f"`{field}` is too long: {explain(error)}") from None
+    return text
+
+
+def change(home: Home, folder: SwarmFolder, texts: dict[str, str]) -> bool:
+    """Sign `checked` texts, and return whether members had to be told. Only the founder can."""
+    state = folder.decide(lambda before: replace(before, **texts))
+    if state.profile is not None:  # it and the listing repeat them
+        set_profile(folder, replace(state.profile, about=texts.get("about", state.profile.about)))
+    if not (folder.has_others() or daemon_status(home, folder)):
+        _rename_manifest(home, folder, state)
+        return False
+    say(f"changed `{folder.title}`")
+    notify_daemon(home, folder)
+    return True
+
+
+def _rename_manifest(home: Home, folder: SwarmFolder, state: SwarmState) -> None:
+    """Put the name into the manifest, which nobody else has yet. Earlier versions look only there."""
+    if state.name and state.aim is None:  # a new manifest would undo a later goal
+        with suppress(AlreadyRunningError), lock_home(home):
+            folder.change(replace(decode_manifest(folder.stage_manifest()), name=state.name))

@@ -1,0 +1,43 @@
+"""Sets a paired server's limits from the plan, and tells the founder what they are."""
+
+from p2ptrain._operations.frontend import say, warn
+from p2ptrain.daemon.public.owners import set_rules
+from p2ptrain.daemon.public.unpaired import capacity_of
+from p2ptrain.daemon.storage import settings
+from p2ptrain.daemon.storage.home import Home
+from p2ptrain.daemon.storage.swarms import SwarmFolder
+from p2ptrain.net.members.server_pairing import Capacity
+from p2ptrain.planning import _server
+from p2ptrain.protocol.validation import Rate, Size
+
+
+def set_limits(home: Home, folder: SwarmFolder) -> None:
+    """On the server, once it has been paired."""
+    capacity = capacity_of(home)
+    for name, value in _server.fit(folder.manifest(), capacity).limits.items():
+        settings.write(home.config, name, _written(name, value))
+    report(folder, capacity)
+
+
+def report(folder: SwarmFolder, capacity: Capacity | None) -> None:
+    """`capacity` is None for a server of an earlier version, which sets nothing."""
+    if capacity is None:
+        return
+    fit = _server.fit(folder.manifest(), capacity)
+    if fit.limits:
+        allowance = Size(capacity.per_month) or f"an assumed {Size(_server.ALLOWANCE)}"
+        limits = ", ".join(f"{name} = {_written(name, value)}" for name, value in fit.limits.items())
+        say(f"for this plan and {allowance} a month, pairing gave the server {limits}")
+    for problem in fit.problems:
+        warn(f"does not fit: {problem}")
+
+
+def allow_weights(folder: SwarmFolder) -> None:
+    """On the founder's computer: the swarm's rules bound what a server keeps."""
+    rules, needed = folder.swarm_state().succession, _server.kept_bytes(folder.manifest())
+    if rules is not None and 0 < rules.weights_bytes < needed:
+        set_rules(folder, weights_bytes=needed)
+
+
+def _written(name: str, value: int) -> str:
+    return str(Rate(value) if name == "limits.relay" else Size(value))

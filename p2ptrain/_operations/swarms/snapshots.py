@@ -1,0 +1,169 @@
+"""Lists, restores and downloads a swarm's dated snapshots."""
+
+import math
+import shutil
+from collections.abc import Iterator
+from datetime import datetime
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from p2ptrain._operations.frontend import confirm, say, waiting, warn
+from p2ptrain._operations.home import connect, daemon_status, notify_daemon
+from p2ptrain._polling import poll
+from p2ptrain.control.formatting import human_bytes, number, rounded
+from p2ptrain.daemon.storage.home import Home
+from p2ptrain.protocol.errors import ConfigError, WeightsError
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.types import hash_blob
+
+if TYPE_CHECKING:
+    from p2ptrain.daemon.storage.swarms import SwarmFolder
+    from p2ptrain.net.members.swarm_state import SwarmState
+    from p2ptrain.strategies.diloco._state.catalogue import Catalogue, KeptSnapshot
+    from p2ptrain.trainer._diloco.rule import Values
+
+RESTORE_S = 20.0
+"""How long `restore` waits to see the archiver act. A large model takes longer, since it is written first."""
+
+
+class Snapshot(Struct, frozen=True):
+    """`loss` is on validation data, and None if nobody has measured it. `tokens` is 0 for other tasks."""
+
+    id: str
+    kept_at: str
+    examples: int
+    tokens: int
+    loss: float | None
+    size_bytes: int
+    is_abandoned: bool
+
+
+class PastRollback(Struct, frozen=True):
+    """`found_by` is the member that found the model spoilt, or None if the founder has ordered it."""
+
+    at: str
+    found_by: str | None
+    lost_examples: int
+    lost_tokens: int
+
+
+def catalogue_of(folder: "SwarmFolder") -> "Catalogue":
+    from p2ptrain.daemon.storage import _snapshots
+
+    if not folder.manifest().has_history:
+        raise ConfigError(
+            f"`{folder.title}` keeps no snapshots, since they need the strategy `diloco` of 0.3.0 or later",
+            "`p2ptrain export` takes this computer's best weights",
+        )
+    return _snapshots.read(folder)
+
+
+def local_time(unix_s: float) -> str:
+    return datetime.fromtimestamp(unix_s).astimezone().isoformat(timespec="seconds")
+
+
+def _described(kept: "KeptSnapshot", manifest: Manifest) -> Snapshot:
+    from p2ptrain.daemon.storage._snapshots import id_of
+
+    return Snapshot(
+        id=id_of(kept),
+        kept_at=local_time(kept.kept_at),
+        examples=kept.work,
+        tokens=kept.work * manifest.example_tokens,
+        loss=kept.loss if math.isfinite(kept.loss) else None,
+        size_bytes=kept.size_bytes,
+        is_abandoned=kept.is_abandoned,
+    )
+
+
+def list_snapshots(folder: "SwarmFolder") -> list[Snapshot]:
+    """Return the swarm's snapshots, oldest first. Raises ConfigError if its strategy keeps none."""
+    manifest = folder.manifest()
+    return [_described(one, manifest) for one in catalogue_of(folder).kept]
+
+
+def date_text(iso: str) -> str:
+    return f"{datetime.fromisoformat(iso):%Y-%m-%d %H:%M}"
+
+
+def work_text(examples: int, manifest: Manifest) -> str:
+    tokens = examples * manifest.example_tokens
+    return f"{rounded(tokens)} tokens" if manifest.example_tokens else f"{rounded(examples)} examples"
+
+
+def order_rollback(home: Home, folder: "SwarmFolder", snapshot: str, yes: bool) -> None:
+    """Ask, sign the founder's order to restore a snapshot, and wait a while for the rollback."""
+    from p2ptrain.daemon.storage import _snapshots
+
+    folder.need_root()
+    manifest, before = folder.manifest(), catalogue_of(folder)
+    kept = _snapshots.find(before, snapshot)
+    status = daemon_status(home, folder)
+    if status is None:  # an order that waited would later undo work that the founder has never seen
+        raise ConfigError("p2ptrain is not running here", "run `p2ptrain start -d` first")
+    if status.node.state == "finished":
+        hint = f"take the snapshot with `p2ptrain export --snapshot {snapshot}`, or first raise the goal"
+        raise ConfigError("the run has ended, so nobody would train on from there", hint)
+    one = _described(kept, manifest)
+    work = work_text(one.examples, manifest)
+    warn(f"the snapshot of {date_text(one.kept_at)} has {work}, and a loss of {number(one.loss)}")
+    confirm("Give up what all members have trained since?", yes)
+
+    def ordered(state: "SwarmState") -> "SwarmState":
+        return replace(state, restore=(max(state.restore[0], before.order) + 1, kept.digest))
+
+    folder.decide(ordered)
+    notify_daemon(home, folder)
+    with waiting("waiting for the rollback"):
+        has_rolled_back = poll(lambda: _snapshots.read(folder).count > before.count, RESTORE_S)
+    if has_rolled_back:
+        say(f"restored {one.id}; `p2ptrain swarm snapshots` lists the model that was given up")
+    else:
+        say("the order is on its way; keep p2ptrain running, and check with `p2ptrain swarm snapshots`")
+
+
+def find_kept(folder: "SwarmFolder", name: str) -> tuple["KeptSnapshot", str]:
+    """Return a snapshot, and how to call it. Raises ConfigError."""
+    from p2ptrain.daemon.storage import _snapshots
+
+    kept = _snapshots.find(catalogue_of(folder), name)
+    one = _described(kept, folder.manifest())
+    return kept, f"the snapshot {one.id} of {date_text(one.kept_at)}"
+
+
+def fragments_of(home: Home, folder: "SwarmFolder", kept: "KeptSnapshot") -> Iterator["Values"]:
+    """Yield a snapshot's weights, after the daemon has downloaded them. Raises P2PTrainError."""
+    from p2ptrain.daemon.storage import _snapshots
+    from p2ptrain.trainer._diloco import _snapshot
+
+    if not all(_snapshots.file_of(folder, part) for part in kept.offer.parts):
+        _download(home, folder, kept)
+    try:
+        for part in kept.offer.parts:
+            file = _snapshots.file_of(folder, part)
+            data = file.read_bytes() if file else b""
+            if hash_blob(data) != part.blob:
+                raise WeightsError(
+                    "a part of the snapshot is missing or damaged", "try again, or choose another"
+                )
+            yield _snapshot.read(data).weights
+    finally:
+        shutil.rmtree(_snapshots.downloads(folder), ignore_errors=True)
+
+
+def _download(home: Home, folder: "SwarmFolder", kept: "KeptSnapshot") -> None:
+    if daemon_status(home, folder) is None:
+        raise ConfigError(
+            "the snapshot is on the server", "run `p2ptrain start -d`, so that it can be fetched"
+        )
+    with waiting("downloading the snapshot") as activity:
+
+        def is_done() -> bool:
+            download = connect(home).snapshot(kept.digest.hex())
+            done, size = human_bytes(download.done_bytes), human_bytes(download.size_bytes)
+            activity.what = f"downloading the snapshot: {done} of {size}"
+            return download.done_bytes == download.size_bytes
+
+        poll(is_done, math.inf)

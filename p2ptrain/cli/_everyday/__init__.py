@@ -1,0 +1,1 @@
+"""Everyday commands: starting, watching and stopping the daemon."""

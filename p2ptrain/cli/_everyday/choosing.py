@@ -1,0 +1,110 @@
+"""Chooses the swarm that the options of `start` mean, and runs `swarm create` if there is none."""
+
+import subprocess
+import sys
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+import click
+from msgspec.structs import replace
+
+from p2ptrain._operations.data.files import (
+    SENT,
+    SHARING,
+    check_compatible,
+    confirm_sharing,
+    resolve_data_path,
+)
+from p2ptrain._operations.plans.plan_text import member_lines
+from p2ptrain._operations.swarms.creating import free_name, is_meant
+from p2ptrain.cli._common.output import warn
+from p2ptrain.cli._everyday.front_door.first_swarm import HOW_TO_MEET
+from p2ptrain.daemon.storage.config import Config
+from p2ptrain.daemon.storage.home import Home
+from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.trainer.data import _mix
+
+if TYPE_CHECKING:
+    pass
+
+
+def swarm_for(
+    home: Home,
+    swarm: str | None,
+    task: str | None,
+    settings: tuple[str, ...],
+    data: str | None,
+    creating: Sequence[str] = (),
+    strategy: str | None = None,
+    name: str | None = None,
+) -> str:
+    """Return the id of the swarm to start. The same options resume a swarm; different ones create a new one.
+
+    `creating` holds further options for `swarm create`. Without `strategy`, any will do. A new swarm gets
+    `name`, or one after its task.
+
+    Raises:
+        ConfigError: the settings or the data do not fit the swarm.
+    """
+    swarms, path = Swarms(home.swarms), resolve_data_path(data)
+    if swarm is None and task is not None:
+        same_task = [other for other in swarms.all() if other.manifest().task == task]
+        matches = [other for other in same_task if is_meant(other, path, settings)]
+        matches = [other for other in matches if strategy in (None, other.manifest().strategy)]
+        if "--people" in creating:  # a first try alone is not the group's run
+            matches = [other for other in matches if (plan := other.manifest().plan) and plan.people]
+        latest = max(matches, key=lambda other: other.record().joined_at, default=None)
+        named = [f"--strategy={strategy}"] if strategy else []
+        folder = latest or _create(home, task, settings, path, [*creating, *named], name)
+    elif swarm is None and not swarms.all():
+        raise ConfigError("no task was given", "add `--task text`, `--task pictures` or `--task table`")
+    else:
+        folder = swarms.find(swarm)
+        if strategy not in (None, folder.manifest().strategy):
+            raise ConfigError(
+                f"`{folder.manifest().name}` has another strategy, which cannot be changed",
+                "use `--task` without SWARM to create a new swarm",
+            )
+        if settings and sorted(settings) != sorted(folder.own_data().typed):
+            raise ConfigError(
+                "a swarm's settings, and whether it shares its data, cannot be changed",
+                "use `--task` without SWARM to create a new swarm",
+            )
+    if path and path not in (folder.own_data().path, *folder.own_data().earlier):
+        if folder.manifest().shares_data:
+            raise ConfigError(
+                f"`{folder.manifest().name}` has its own data, which cannot be changed",
+                "leave out --data, or use `--task` without SWARM to create a new swarm",
+            )
+        check_compatible(folder.manifest(), path)
+        folder.save_own_data(replace(folder.own_data(), path=path))
+        warn(f"the swarm `{folder.manifest().name}` now trains on {path}")
+    return folder.swarm.hex()
+
+
+def _create(
+    home: Home, task: str, settings: tuple[str, ...], path: str, options: Sequence[str], name: str | None
+) -> SwarmFolder:
+    """Create a swarm in a subprocess: this process may become the daemon, which must not load torch."""
+    swarms = Swarms(home.swarms)
+    name = free_name(swarms, task, name)
+    args = ["swarm", "create", "--quiet", f"--task={task}", f"--name={name}", f"--data={path}", *options]
+    if SHARING in settings and task in SENT and not _mix.is_on_hub(path):
+        confirm_sharing(task, path, "--yes" in options)  # here, since this process draws the status line
+        args.append("--agreed")
+    command = [sys.executable, "-m", "p2ptrain", "--home", str(home.path), *args]
+    piped = None if sys.stderr is sys.__stderr__ else subprocess.PIPE
+    done = subprocess.run([*command, *(f"--set={pair}" for pair in settings)], stderr=piped, check=False)
+    sys.stderr.write((done.stderr or b"").decode(errors="replace"))
+    if done.returncode:
+        raise click.exceptions.Exit(done.returncode)
+    warn(f"created the swarm `{name}`; run `p2ptrain invite` to let others join")
+    warn(HOW_TO_MEET)
+    return swarms.find(name)
+
+
+def describe(manifest: Manifest) -> list[str]:
+    """Return the lines that inform a joining user with the default settings about the model and the data."""
+    return member_lines(manifest, Config())

@@ -1,0 +1,376 @@
+"""`start`, `stop`, `pause` and `resume`."""
+
+from contextlib import suppress
+from datetime import datetime
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from p2ptrain._operations.home import connect, daemon_status, find_swarm
+from p2ptrain._operations.plans import group_wishes
+from p2ptrain.cli._common import group_flags, keyboard
+from p2ptrain.cli._common.context import pass_home, starter
+from p2ptrain.cli._common.options import (
+    DURATION,
+    NATURAL,
+    RATE,
+    objective_option,
+    planned_strategy_option,
+    set_option,
+    share_data_option,
+    swarm_data_option,
+    tokens_option,
+    yes_option,
+)
+from p2ptrain.cli._common.output import is_quiet, say, warn
+from p2ptrain.cli._common.progress import poll, waiting
+from p2ptrain.cli._everyday.background import DETACHED, START_TIMEOUT_S, STARTUP_DISK_BYTES, start_detached  # noqa: F401
+from p2ptrain.cli._everyday.status import require_terminal, show_top
+from p2ptrain.control.api import Status
+from p2ptrain.control.client import Client
+from p2ptrain.control.formatting import seconds_until
+from p2ptrain.daemon.storage.home import Home
+from p2ptrain.protocol.errors import ConfigError, NoAnswerError, P2PTrainError
+from p2ptrain.protocol.validation import Duration
+
+if TYPE_CHECKING:
+    from p2ptrain.daemon.storage.swarms import SwarmFolder
+
+STOP_TIMEOUT_S = 150.0
+"""Longer than a daemon waits for its trainer."""
+
+PAUSE_HINT = "try 15m, 3h, until 22:00 or until resumed"
+
+
+@click.command(
+    epilog="\b\nExamples:\n  p2ptrain start\n  p2ptrain start -d --task digits\n"
+    "  p2ptrain start --task text --data my.txt\n"
+    "  p2ptrain start --task text --data tinystories --tokens 300M\n"
+    "  p2ptrain start --task text --data fineweb-edu --people 12 --days 14\n"
+    "  p2ptrain start --for 8h --upload 2MB/s"
+)
+@click.argument("swarm", required=False)
+@click.option("-d", "--detach", is_flag=True, help="Run in the background.")
+@click.option("--top", is_flag=True, help="Run in the background and open `p2ptrain top`.")
+@click.option("--paused", is_flag=True, help="Start with training paused.")
+@click.option("--task", metavar="TASK", help="Task to train; creates a swarm if none matches.")
+@click.option("--name", metavar="NAME", help="Name for the swarm, if this creates one.")
+@planned_strategy_option
+@swarm_data_option
+@share_data_option
+@objective_option
+@set_option
+@click.option("--steps", type=NATURAL, help="Steps for each member; 0: until the loss stops falling.")
+@tokens_option
+@group_flags.group_options
+@click.option("--server", metavar="[CODE@]HOST", help="Open the swarm to the public; see `p2ptrain publish`.")
+@yes_option
+@click.option("--for", "for_s", type=DURATION, help="Save and stop after this time.")
+@click.option("--device", metavar="NAME", help="auto, cpu, mps, cuda or cuda:<number>, for this run only.")
+@click.option("--upload", type=RATE, help="Upload limit for weights, for this run only.")
+@click.option("-v", "--verbose", is_flag=True, help="Print every log message.")
+@click.option("--started-by", default="", hidden=True, help="Service manager to show in `status`.")
+@pass_home
+def start(
+    home: Home,
+    /,
+    swarm: str | None,
+    detach: bool,
+    top: bool,
+    paused: bool,
+    for_s: float | None,
+    upload: float | None,
+    verbose: bool,
+    started_by: str,
+    **options: Any,
+) -> None:
+    """Train in SWARM (default: the one joined last).
+
+    If you have no swarm yet, this asks whether to join a neighbour, to paste a link or to begin one. With
+    --task, --name or --yes, or without a terminal, it begins one and trains alone until others join. For a
+    text, it chooses the model's size, the run's length and the strategy, and prints that plan.
+    """
+    if top:
+        require_terminal()
+    if not started_by:  # a service also starts a server this way
+        from p2ptrain._server_install import require_torch
+
+        require_torch()
+    home.prepare()
+    running = daemon_status(home)
+    is_leaving = running is not None and running.node.is_handing_over and running.node.state != "paused"
+    if running is not None and (running.node.state == "left" or is_leaving):
+        if is_leaving:
+            _wait_for_hand_over(connect(home), running.pid)
+        with waiting("waiting for the previous daemon to save and stop"):
+            _wait_for_exit(running.pid, STOP_TIMEOUT_S)
+        running = None
+    if not (swarm or running or started_by) and _may_ask(home, options):
+        from p2ptrain.cli._everyday.front_door.menu import Menu
+
+        swarm = Menu(home, is_detached=detach or top).run().swarm.hex()
+    swarm = _prepare_swarm(home, swarm, running, options)
+    task, device, server, yes = (options[name] for name in ("task", "device", "server", "yes"))
+    if not started_by:
+        _mention_changes(home, swarm, yes)
+    if running is not None:
+        _report_running(running, find_swarm(home, swarm), is_explicit=swarm is not None)
+    elif detach or top:
+        flags = {"--task": task, "--device": device, "--started-by": started_by or starter()}
+        flags["--for"] = None if for_s is None else f"{for_s:f}s"
+        flags["--upload"] = None if upload is None else f"{upload:.0f}"
+        args = ["start", *([swarm] if swarm else []), *(["--paused"] if paused else [])]
+        start_detached(
+            home, args + [word for name, value in flags.items() if value for word in (name, value)]
+        )
+    else:
+        from p2ptrain.cli._everyday.foreground import StartOptions, run_trainer_node
+
+        _publish(home, swarm, server, yes)  # the daemon pairs once it runs
+        if not started_by:
+            say("running until you press Ctrl+C or close this terminal; use -d to run in the background")
+        run_trainer_node(home, swarm, StartOptions(paused, task, for_s, device, upload, verbose, started_by))
+        return
+    _publish(home, swarm, server, yes)
+    if top:
+        show_top(home)
+
+
+def _may_ask(home: Home, options: dict[str, Any]) -> bool:
+    """Return whether this is a first start, which says nothing about a swarm, with a person to ask."""
+    has_chosen = _describes_swarm(options) or any(options[name] for name in ("task", "name", "yes"))
+    is_new = not (_has_swarms(home) or home.control.exists())  # a server that waits has no swarm yet
+    return is_new and not (has_chosen or is_quiet()) and keyboard.is_attended()
+
+
+def _has_swarms(home: Home) -> bool:
+    return any(one.is_dir() for one in home.swarms.iterdir())
+
+
+def _describes_swarm(options: dict[str, Any]) -> bool:
+    """Return whether the options say more about a swarm than its task and its name."""
+    names = ("data", "task_set", "share_data", "server", "strategy", "objective", *group_wishes.NAMES)
+    has_goal = options["steps"] is not None or options["tokens"] is not None
+    return has_goal or any(options[name] for name in names)
+
+
+def _prepare_swarm(
+    home: Home, swarm: str | None, running: Status | None, options: dict[str, Any]
+) -> str | None:
+    """Find, create or change the swarm that the options describe. Without such options, return `swarm`."""
+    task, data, device = options["task"], options["data"], options["device"]
+    goal = {name: int(options[name]) for name in ("steps", "tokens") if options[name] is not None}
+    if len(goal) > 1:
+        raise click.UsageError("give --steps or --tokens, not both.")
+    if not _describes_swarm(options) and options["name"] is None:
+        return swarm
+    from p2ptrain._operations.data.files import resolve_data_path, typed_settings
+    from p2ptrain._operations.swarms import naming
+    from p2ptrain.cli._everyday import choosing
+    from p2ptrain.cli._everyday.front_door import first_swarm
+    from p2ptrain.cli._swarms.swarm import change_settings
+
+    new_name = None if options["name"] is None else naming.checked("name", options["name"])
+    if not (swarm or _has_swarms(home)):
+        if not _describes_swarm(options):
+            return first_swarm.create_unasked(home, task, new_name).swarm.hex()
+        if not (task or data or options["task_set"]):
+            task = first_swarm.DEFAULT_TASK
+    before = running and find_swarm(home, running.swarm.id).own_data()
+    path = resolve_data_path(data)
+    typed = typed_settings(options["task_set"], path, shares=options["share_data"])
+    creating = ["--plan", *(f"--{name}={count}" for name, count in goal.items()), *group_flags.flags(options)]
+    creating += [f"--objective={options['objective']}"] if options["objective"] else []
+    known = list(home.swarms.iterdir())
+    creating += [*["--yes"] * options["yes"], *([f"--device={device}"] if device else [])]
+    folder = find_swarm(
+        home, choosing.swarm_for(home, swarm, task, typed, data, creating, options["strategy"], new_name)
+    )
+    if new_name not in (None, folder.manifest().name):
+        say(f"`{folder.title}` keeps its name; `p2ptrain swarm set name=…` changes it")
+    if options["objective"] not in (None, folder.manifest().objective) and folder.path in known:
+        warn(f"`{folder.title}` keeps its objective; `p2ptrain swarm create` makes another swarm")
+    if group_wishes.given(options) and folder.path in known:
+        say(f"`{folder.title}` keeps its plan; `swarm finish` and `swarm set tokens=…` change its length")
+    if goal and _is_new_goal(folder, goal.get("steps", 0), goal.get("tokens", 0)):
+        change_settings(home, folder, goal)
+    if running and before != find_swarm(home, running.swarm.id).own_data():
+        warn("restart to use the new data: `p2ptrain stop`, then `p2ptrain start`")
+    return folder.swarm.hex()
+
+
+def _mention_changes(home: Home, swarm: str | None, yes: bool) -> None:
+    from p2ptrain._operations.data import data_stamp
+    from p2ptrain.cli._everyday import consent
+
+    with suppress(ConfigError):  # there is no swarm yet, or the daemon reports it
+        data_stamp.warn_if_changed(find_swarm(home, swarm))
+        consent.ask_if_costs_rose(home, swarm, yes)
+
+
+def _is_new_goal(folder: "SwarmFolder", steps: int, tokens: int) -> bool:
+    """People repeat their first command every day, and that must not undo `swarm finish`."""
+    from p2ptrain.protocol.manifest import decode_manifest
+
+    manifest = folder.manifest()
+    if (manifest.steps, manifest.tokens) == (steps, tokens):
+        return False
+    # In a swarm that a released version can have, `--tokens` always sets the goal, unless it has a date.
+    is_kept = manifest.corners and (manifest.has_history or manifest.ends_at)
+    first = decode_manifest(folder.record().manifest)
+    if (is_kept and 0 < tokens == first.tokens) or (
+        folder.stage() > 1 and (steps, tokens) == (first.steps, first.tokens)
+    ):
+        say("the goal has been changed since, and stays; `p2ptrain swarm set tokens=…` changes it again")
+        return False
+    return True
+
+
+def _publish(home: Home, swarm: str | None, server: str | None, yes: bool) -> None:
+    if server:
+        from p2ptrain.cli._swarms.publish import publish_swarm
+
+        publish_swarm(home, find_swarm(home, swarm), server=server, yes=yes, may_start=False)
+
+
+def _report_running(running: Status, wanted: "SwarmFolder", *, is_explicit: bool) -> None:
+    """Report the running daemon and how to switch swarms. Fail if the user named a different swarm."""
+    details = f"pid {running.pid}, {running.node.state}, started by {running.started_by}"
+    message = f"already running ({details}) in the swarm `{running.swarm.name}`"
+    if wanted.swarm.hex() == running.swarm.id:
+        say(f"{message}; nothing to do")
+        return
+    change = f"`p2ptrain stop`, then `p2ptrain start {wanted.path.name[:8]}`"
+    if is_explicit:
+        raise P2PTrainError(
+            f"{message}; swarms run one at a time", f"to switch to `{wanted.manifest().name}`: {change}"
+        )
+    say(f"{message}; to switch to `{wanted.manifest().name}`: {change}")
+
+
+@click.command(epilog="\b\nExamples:\n  p2ptrain stop\n  p2ptrain stop --now")
+@click.option("--now", is_flag=True, help="Skip the checkpoint, and kill the daemon if it does not respond.")
+@click.option(
+    "--timeout",
+    "timeout_s",
+    type=DURATION,
+    default=f"{STOP_TIMEOUT_S:.0f}s",
+    show_default=True,
+    help="How long to wait.",
+)
+@pass_home
+def stop(home: Home, now: bool, timeout_s: float) -> None:
+    """Save a checkpoint, notify the peers and stop the daemon."""
+    client = connect(home)
+    pid = client.endpoint.pid
+    home.unsaved.unlink(missing_ok=True)
+    home.unsent.unlink(missing_ok=True)
+    try:
+        client.stop(now=now)
+    except NoAnswerError:
+        if not now:
+            raise P2PTrainError("the daemon is not responding", "`p2ptrain stop --now` kills it") from None
+        timeout_s = 0.0
+    if not now and timeout_s == STOP_TIMEOUT_S:
+        _wait_for_hand_over(client, pid)
+    with waiting("saving and notifying peers"):
+        ended = _wait_for_exit(pid, timeout_s)
+    if not ended and not now:
+        raise P2PTrainError(f"the daemon (pid {pid}) did not stop in time", "`p2ptrain stop --now` kills it")
+    if not ended:
+        _kill(pid)
+        say("the daemon did not respond and was killed; the last checkpoint is kept")
+    if home.unsaved.exists():
+        cause = home.unsaved.read_text("utf-8", "replace") or f"the disk of {home.path} may be full"
+        home.unsaved.unlink()
+        raise P2PTrainError(
+            "stopped, but the last checkpoint was not saved: the steps since the one before are lost",
+            f"{cause}; `p2ptrain logs` has more",
+        )
+    if home.unsent.exists():
+        home.unsent.unlink()
+        say("the latest work has not reached another computer; it is lost if others train before you return")
+    say("stopped")
+
+
+def _wait_for_hand_over(client: Client, pid: int) -> None:
+    """Wait while the daemon sends work that only it has. The daemon limits that time itself."""
+
+    def is_sending() -> bool:
+        try:
+            return not _wait_for_exit(pid, 1.0) and client.status().node.is_handing_over
+        except P2PTrainError:
+            return False
+
+    if is_sending():
+        say("handing over the latest work, which no other computer has yet; `p2ptrain stop --now` skips that")
+        with waiting("handing over"):
+            while is_sending():
+                pass
+
+
+def _wait_for_exit(pid: int, timeout_s: float) -> bool:
+    """Return whether the process exited within the timeout."""
+    import psutil
+
+    def has_exited() -> bool:
+        try:
+            return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
+        except psutil.NoSuchProcess:
+            return True
+
+    return poll(has_exited, timeout_s)
+
+
+def _kill(pid: int) -> None:
+    """Kill the daemon and its trainer, unless another program has reused the pid."""
+    import psutil
+
+    try:
+        daemon = psutil.Process(pid)
+        if "p2ptrain" in " ".join(daemon.cmdline()):
+            for process in [*daemon.children(recursive=True), daemon]:
+                process.kill()
+            daemon.wait()
+    except psutil.NoSuchProcess:
+        pass
+
+
+@click.command(
+    epilog="\b\nExamples:\n  p2ptrain pause\n  p2ptrain pause 15m\n  p2ptrain pause until 22:00\n\n"
+    "A pause survives a restart. When a timed pause ends, the [when] settings apply again."
+)
+@click.argument("time", nargs=-1)
+@pass_home
+def pause(home: Home, time: tuple[str, ...]) -> None:
+    """Pause training for TIME, or until `p2ptrain resume`. The daemon still serves its peers."""
+    seconds = parse_pause(" ".join(time), datetime.now())
+    say(connect(home).pause(seconds=seconds).message)
+
+
+@click.command(epilog="\b\nExample:\n  p2ptrain resume")
+@yes_option
+@pass_home
+def resume(home: Home, yes: bool = False) -> None:
+    """Resume training, as far as the [when] settings allow. This asks if a new stage costs more."""
+    status = daemon_status(home)
+    if status is not None and status.progress is not None and status.progress.stage > 1:
+        from p2ptrain.cli._everyday.consent import ask_if_costs_rose
+
+        ask_if_costs_rose(home, status.swarm.id, yes)
+    say(connect(home).resume().message)
+
+
+def parse_pause(text: str, now: datetime) -> float | None:
+    """Return the seconds that `15m` or `until 22:00` means at local time `now`, or None for no limit."""
+    text = text.strip().lower()
+    if text in ("", "until resumed", "until resume"):
+        return None
+    time = text.removeprefix("until ")
+    try:
+        seconds = float(Duration.read(text)) if time == text else seconds_until(time, now)
+    except ValueError:
+        seconds = 0.0
+    if seconds <= 0:
+        raise click.UsageError(f"`{text}` is not a valid time; {PAUSE_HINT}.")
+    return seconds

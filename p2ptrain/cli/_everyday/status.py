@@ -1,0 +1,323 @@
+"""`status`, `top` and `page`: what the daemon is doing, as text, as a dashboard and in a browser."""
+
+import contextlib
+import os
+import sys
+import textwrap
+import time
+from datetime import datetime
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from p2ptrain._operations.home import connect
+from p2ptrain.cli._common import streams
+from p2ptrain.cli._common.context import pass_home
+from p2ptrain.cli._common.output import LINE_CHARS_MAX, Exit, json_option, paint, say, write_json
+from p2ptrain.cli._common.progress import status_line_hidden, waiting
+from p2ptrain.control import (
+    _account,
+    _build,
+    _curve,
+    _history,
+    _roster,
+    _scores,
+    claims,
+    formatting,
+    progress,
+)
+from p2ptrain.control.api import Contribution, DeviceView, Status
+from p2ptrain.control.client import Client
+from p2ptrain.control.formatting import clock, human_bytes, human_seconds
+from p2ptrain.control.recording import read_recording
+from p2ptrain.daemon.storage.home import Home
+from p2ptrain.protocol.errors import ConfigError, ControlError, writing
+from p2ptrain.protocol.types import clean, plural
+
+if TYPE_CHECKING:
+    from p2ptrain_tui.theme import Graph
+
+GLYPHS = {"waiting": "◌", "starting": "◌", "paused": "◌", "recovering": "✖"}
+"""All other states are healthy."""
+
+COLOURS = {"waiting": "warning", "starting": "warning", "paused": "warning", "recovering": "failure"}
+UNHEALTHY_REASONS = ("disk_full",)
+"""Pause reasons that need the user's attention."""
+
+AWAY_WIDTH, SAMPLE_WIDTH = 79, 63
+WATCH_EVERY_S = 1.0
+FILE = click.Path(dir_okay=False, path_type=Path)
+CLEAR_SCREEN = "\x1b[H\x1b[J"
+
+
+@click.command(
+    epilog="\b\nExamples:\n  p2ptrain status\n  p2ptrain status --watch\n"
+    "  p2ptrain status --json | jq .node.state\n  p2ptrain status --watch --json day.jsonl"
+)
+@click.option("--watch", is_flag=True, help="Refresh every second; with --json, write JSON lines.")
+@json_option
+@pass_home
+def status(home: Home, watch: bool, json_file: str | None) -> None:
+    """Show what the daemon is doing, why, and until when."""
+    client = connect(home)
+    if watch:
+        if json_file is not None:
+            return _record(client, json_file)
+        with contextlib.suppress(KeyboardInterrupt):
+            while True:
+                shown = format_status(_build.with_warning(client.status()))
+                click.echo(f"{CLEAR_SCREEN if sys.stdout.isatty() else ''}{shown}\n")
+                time.sleep(WATCH_EVERY_S)
+        return
+    current = _build.with_warning(client.status())
+    if json_file is not None:
+        write_json(current, json_file)
+    else:
+        click.echo(format_status(current))
+        if sys.stdout.isatty():  # a script must not use up the user's summary
+            with contextlib.suppress(ControlError):  # older daemons have none
+                client.seen()
+    if current.node.state == "recovering" or current.manners.reason in UNHEALTHY_REASONS:
+        raise click.exceptions.Exit(Exit.UNHEALTHY)
+
+
+def _record(client: Client, json_file: str) -> None:
+    """Record until the daemon stops or Ctrl+C, in the format of `read_recording` and `top --recorded`."""
+    with (
+        writing(json_file),
+        streams.closed_pipes(),
+        waiting("recording; press Ctrl+C to stop") if json_file != "-" else status_line_hidden(),
+        contextlib.suppress(KeyboardInterrupt),
+        open(1 if json_file == "-" else json_file, "wb", closefd=json_file != "-") as file,
+    ):
+        for line in client.lines():
+            file.write(line)
+            file.flush()
+
+
+def headline(status: Status, now: float | None = None) -> str:
+    """Return the state, the step and the loss in one line. `now` is Unix time."""
+    node, run, now = status.node, progress.progress_of(status), now or datetime.now().timestamp()
+    shown = formatting.state(status)
+    glyph = paint(GLYPHS.get(shown, "●"), COLOURS.get(shown, "ok"))
+    state = f"{shown} ".ljust(10)
+    if node.state == "serving":
+        return f"{glyph} {state}{status.swarm.name}"
+    of = f" of {node.steps}" if node.steps else ""
+    step = "" if node.measured_step in (None, node.step) else f"step {node.measured_step}"
+    when = ", ".join(filter(None, (step, progress.ago(progress.measured(run), now))))
+    whose = "your held-out data: " if (node.has_own_data and node.peers) or node.overall else "held out: "
+    loss = whose + progress.quality(
+        node.loss, node.accuracy, is_text=run.is_text, token_bytes=run.token_bytes
+    )
+    loss = _aged(f"{loss} ({when})" if when else loss, progress.measured(run), now)
+    return f"{glyph} {state}{status.swarm.name}   step {node.step}{of}   {loss}"
+
+
+def format_status(status: Status, now: float | None = None) -> str:
+    node, run, now = status.node, progress.progress_of(status), now or datetime.now().timestamp()
+    admits = "admitting, " if node.state == "serving" and status.swarm.issuer else ""
+    lines = [
+        ("why", f"{admits}{node.reason}{_until(node.until)}"),
+        *(("warning", one.text) for one in _account.warnings(status)),
+        ("members", _roster.head_count(roster) if len(roster := _roster.members(status)) > 1 else ""),
+        ("this PC", "   ".join([status.name, *map(_device, status.devices)])),
+        ("role", status.role.why and f"{status.role.name}: {status.role.why}"),
+        ("advice", status.role.advice),
+        ("rules", _rules(status)),
+        ("network", _network(status)),
+        ("LAN", status.lan or "unknown"),
+        ("internet", status.outside or "unknown"),
+    ]
+    if node.state != "serving":
+        lines[1:1] = [
+            ("speed" if node.together.speedup else "together", claims.speed(node)),
+            ("", claims.limit(node.together)),
+        ]
+        lines += [
+            ("exchanges", formatting.exchanges(node)),
+            ("contributed", _contribution(status)),
+            ("saved", f"step {node.saved_step}"),
+        ]
+    lines[1:1] = [
+        ("now", _account.activity(status)),
+        ("race", node.race),
+        ("download", _history.download(status)),
+    ]
+    if lost := _history.lost(status):
+        lines.append(("lost", f"{lost} that were in this computer's weights are not in the model"))
+    if node.test_accuracy is not None or node.test_loss is not None:
+        measured = progress.quality(
+            node.test_loss, node.test_accuracy, is_text=run.is_text, token_bytes=run.test_token_bytes
+        )
+        lines.append(("result", f"{measured} on {_scores.tested_on(node)}"))
+    lines[:0] = [
+        ("work", _account.work(status, now)),
+        ("progress", progress.sentence(run, now)),
+        ("model", _curve.trend(status.account)),
+    ]
+    lines.insert(0, ("overall", _scores.overall(node, is_text=run.is_text)))
+    lines.append(("credit", formatting.credit(status.credit)))
+    lines += [("milestone", formatting.milestone(one)) for one in status.milestones[-1:]]
+    away = ["", *textwrap.wrap(clean(status.away, LINE_CHARS_MAX), AWAY_WIDTH)] if status.away else []
+    rest = [f"  {name:<11} {clean(text, LINE_CHARS_MAX)}" for name, text in lines if text]
+    return "\n".join([headline(status, now), *rest, *_sample(status, now), *away])
+
+
+def _aged(text: str, time: float | None, now: float) -> str:
+    """Dim a figure that is old."""
+    return click.style(text, dim=True) if progress.is_old(time, now) else text
+
+
+def _sample(status: Status, now: float) -> list[str]:
+    """Quote the model, behind a bar so that it cannot pass for a line of the status."""
+    if (sample := status.sample) is None or not sample.text:
+        return []
+    rows = textwrap.wrap(
+        clean(" ".join(sample.text.split()), LINE_CHARS_MAX), SAMPLE_WIDTH, max_lines=3, placeholder=" …"
+    )
+    written = None if status.node.state == "finished" else sample.time
+    title = f"  {'sample':<11} at step {sample.step}, {progress.sample_age(sample.time, now)}"
+    return [title, *(f"  {'':<11} | {_aged(row, written, now)}" for row in rows)]
+
+
+def _device(device: DeviceView) -> str:
+    """Format a device, as in `RTX 3060 74 % (at most 80 %), 5.1 GB of 12 GB, 61 °C`."""
+    busy = "" if device.busy is None else f" {100 * device.busy:.0f} %"
+    if device.own is not None:
+        busy = f": p2ptrain uses {100 * device.own:.0f} % of all cores"
+    duty = "" if device.duty >= 1 else f" (at most {100 * device.duty:.0f} %)"
+    if device.own is not None and duty:
+        duty = f" (active {100 * device.duty:.0f} % of the time)" if device.duty else ""
+    facts = [f"{device.name}{busy}{duty}"]
+    if device.own is not None and device.busy is not None:
+        facts.append(f"all programs {100 * max(device.busy, device.own):.0f} %")
+    if device.memory_used is not None and device.memory_total is not None:
+        facts.append(f"{human_bytes(device.memory_used)} of {human_bytes(device.memory_total)}")
+    if device.temperature_c is not None:
+        facts.append(f"{device.temperature_c:.0f} °C")
+    return ", ".join(facts)
+
+
+def _rules(status: Status) -> str:
+    """Describe the resource policy's state, unless the `why` line already does."""
+    policy = status.manners
+    if policy.sentence and policy.sentence in status.node.reason:
+        return ""
+    seen = ", ".join(rule.seen for rule in policy.rules if rule.verdict != "unknown")
+    restriction = f"{policy.sentence}{_until(policy.until)}" if policy.reason else ""
+    return "; ".join(filter(None, [restriction or seen, policy.next]))
+
+
+def _network(status: Status) -> str:
+    peers, line = status.node.peers, status.line
+    connected = sum(peer.connected for peer in peers)
+    servers = sum(peer.connected and not peer.trains for peer in peers)
+    among = f", including {plural(servers, 'server')}" if servers else ""
+    relayed = sum(entry.path.startswith("relay") for entry in status.traffic)
+    through = f", {relayed} through a relay" if relayed else ""
+    now = f"now ↑ {human_bytes(line.up)}/s  ↓ {human_bytes(line.down)}/s   " if line.up or line.down else ""
+    quota = f"   today {human_bytes(line.today)} of {human_bytes(line.today_max)}" if line.today_max else ""
+    return (
+        f"{connected} of {len(peers)} peers connected{among}{through}   {now}"
+        f"since start ↑ {human_bytes(status.bytes_sent)}  ↓ {human_bytes(status.bytes_received)}{quota}"
+    )
+
+
+def _contribution(status: Status) -> str:
+    """Describe this node's samples and their share of the total that members report."""
+    node = status.node
+    part = status.contribution
+    if part is None:  # an older daemon
+        total = node.samples + sum(peer.samples or 0 for peer in node.peers)
+        part = Contribution(node.samples, total, 100 * node.samples / (total or 1))
+    is_unreported = node.samples and not part.samples  # restarted, and not evaluated yet
+    share = (
+        f", {part.percent:.1f} % of the total at the last reports"
+        if part.samples < part.total and not is_unreported
+        else ""
+    )
+    by = f", started by {status.started_by}" if status.started_by else ""
+    return f"{node.samples:,} samples{share}   up {human_seconds(status.uptime_s)}{by}"
+
+
+def _until(when: str) -> str:
+    """Format an ISO time as local time plus the time remaining. Other text is shown unchanged."""
+    if not when:
+        return ""
+    try:
+        moment = datetime.fromisoformat(when)
+    except ValueError:
+        return f" ({when})"
+    now = datetime.now().astimezone()
+    left = (moment.astimezone() - now).total_seconds()
+    more = f", in {human_seconds(left)}" if left > 0 else ""
+    return f" (until {clock(moment.astimezone(), now)}{more})"
+
+
+@click.command(
+    epilog="\b\nExamples:\n  p2ptrain top\n  p2ptrain top --graph ascii\n  p2ptrain top --recorded run.jsonl"
+)
+@click.option(
+    "--graph",
+    type=click.Choice(["braille", "block", "ascii"]),
+    default="braille",
+    show_default=True,
+    envvar="P2PTRAIN_GRAPH",
+    help="Characters for graphs, if your font lacks braille (env: P2PTRAIN_GRAPH).",
+)
+@click.option("--recorded", type=FILE, metavar="FILE", help="Show a recording instead of the daemon.")
+@click.option("--alone", type=FILE, metavar="FILE", help="Recording to plot next to this node's curve.")
+@pass_home
+def top(home: Home, graph: "Graph", recorded: Path | None, alone: Path | None) -> None:
+    """Open a live dashboard of training, peers and resource use."""
+    show_top(home, graph, recorded, alone)
+
+
+def show_top(
+    home: Home, graph: "Graph" = "braille", recorded: Path | None = None, alone: Path | None = None
+) -> None:
+    """Run the terminal UI until the user closes it.
+
+    Raises:
+        ConfigError: a recording does not exist, or there is no terminal.
+        ControlError: a recording comes from an incompatible version.
+    """
+    require_terminal()
+
+    from p2ptrain_tui.app import Top
+    from p2ptrain_tui.connection import Node, live, play
+
+    points = [point for frame in read_recording(alone) for point in frame.points] if alone else []
+    if recorded is not None:
+        played = Top(play(list(read_recording(recorded))), None, graph, points)
+        with status_line_hidden():
+            played.run()
+        return
+    node = Node(home.path, home.control)
+    with status_line_hidden():
+        Top(live(node), node, graph, points).run()
+    if home.control.exists():
+        say("p2ptrain is still running in the background; stop it with `p2ptrain stop`")
+
+
+def require_terminal() -> None:
+    if not sys.stdout.isatty():
+        raise ConfigError("the dashboard needs a terminal", "in scripts, use `p2ptrain status --json`")
+
+
+@click.command(epilog="\b\nExamples:\n  p2ptrain page\n  p2ptrain page --no-open")
+@click.option("--no-open", is_flag=True, help="Only print the address.")
+@pass_home
+def page(home: Home, no_open: bool) -> None:
+    """Open the swarm's web page in your browser.
+
+    Only this computer can see it. To show it to everyone, use `p2ptrain bootstrap --page`.
+    """
+    url = connect(home).page().message
+    click.echo(url)
+    say("this address works on this computer only, until the daemon stops")
+    has_desktop = sys.platform != "linux" or os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY")
+    if has_desktop and sys.stdout.isatty() and not no_open:
+        click.launch(url)

@@ -1,0 +1,1 @@
+"""Commands for results: exports, evaluations, reports and credit."""

@@ -1,0 +1,300 @@
+"""`evaluate` and `try`."""
+
+import os
+import sys
+from typing import TYPE_CHECKING, Any, Literal
+
+import click
+from click.core import ParameterSource
+from msgspec.structs import asdict
+
+from p2ptrain._operations.home import find_swarm
+from p2ptrain._operations.results.models import (
+    attached_result,
+    best_result,
+    build_model,
+    setup_of,
+    spare_device,
+    trains_on_gpu,
+)
+from p2ptrain._operations.results.sampling import Sampler, loop_sampler, running_sampler, trains_text
+from p2ptrain._operations.tasks import allow_local_import, load_torch
+from p2ptrain.cli._common.context import pass_home, use_data
+from p2ptrain.cli._common.options import data_option, device_option, option_group, parse_settings, set_option
+from p2ptrain.cli._common.output import LINE_CHARS_MAX, json_option, print_result, say, warn
+from p2ptrain.cli._common.progress import waiting
+from p2ptrain.cli._results.predictions import write_predictions
+from p2ptrain.control.formatting import lasting, number, percent
+from p2ptrain.daemon.storage.home import Home
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.types import TURN, clean
+from p2ptrain.trainer.data import folders
+from p2ptrain.trainer.data.folders import parse_path
+from p2ptrain.trainer.process.messages import Setup
+
+if TYPE_CHECKING:
+    from p2ptrain.daemon.storage.swarms import SwarmFolder
+    from p2ptrain.trainer.loop.result import LoopResult
+    from p2ptrain.trainer.result import Evaluation, TrainedModel
+
+LINES_MAX = 200
+TURNS_MAX = 20
+SHORT_ID = 8
+
+
+weights_options = option_group(
+    click.option("--task", metavar="TASK", help="Use this task instead of a swarm."),
+    set_option,
+    data_option,
+    click.option("--weights", metavar="FILE", help="A safetensors file or torch checkpoint to load."),
+)
+"""The options that select a model."""
+
+
+@click.command(
+    epilog="\b\nExamples:\n  p2ptrain evaluate\n"
+    "  p2ptrain evaluate --data unseen.txt --beside HuggingFaceTB/SmolLM2-135M\n"
+    "  p2ptrain evaluate --task cifar10 --set model=resnet20 --data DIR --weights FILE --json result.json"
+)
+@click.argument("swarm", required=False)
+@weights_options
+@click.option(
+    "--split",
+    type=click.Choice(["test", "validation"]),
+    default="test",
+    show_default=True,
+    help="Data to use. Without it, all of your own --data is used.",
+)
+@click.option("--model", metavar="NAME", help="Measure this Hugging Face model or folder instead, on --data.")
+@click.option("--beside", metavar="NAME", multiple=True, help="Measure this one too, with the same context.")
+@click.option(
+    "--context", type=click.IntRange(1), help="Tokens that a model sees of --data.  [default: its own]"
+)
+@device_option
+@json_option
+@pass_home
+def evaluate(
+    home: Home,
+    swarm: str | None,
+    task: str | None,
+    task_set: tuple[str, ...],
+    data: str | None,
+    weights: str | None,
+    split: Literal["test", "validation"],
+    device: str,
+    json_file: str | None,
+    model: str | None = None,
+    beside: tuple[str, ...] = (),
+    context: int | None = None,
+) -> None:
+    """Evaluate SWARM's local weights, or weights from a file, on the task's data.
+
+    The figure after ± is the standard error: how much the result may vary by chance alone.
+    """
+    use_data(data)
+    has_split = click.get_current_context().get_parameter_source("split") is not ParameterSource.DEFAULT
+    if (model or beside or context) and (has_split or not data):
+        raise click.UsageError("--model, --beside and --context need --data, and no --split.")
+    if model and (swarm or weights):
+        raise click.UsageError("--model replaces SWARM and --weights; use --beside to see both.")
+    load_torch()
+    from p2ptrain._operations.results import by_source, whole_file
+    from p2ptrain.trainer.task import is_file_task
+
+    cfg: Any = parse_settings(task_set)
+    if model:
+        metrics = {"task": "text", "split": "all", "step": None} | whole_file.measure_other(
+            model, context or 0, cfg, device
+        )
+    elif (attached := _attached_swarm(home, swarm, task or task_set or weights)) is not None:
+        if beside or context:
+            raise ConfigError("a script's model cannot be measured here", "export it, and use --model FOLDER")
+        script = attached_result(home, attached)
+        script.step, measured = script.score()
+        say("this is the script's last evaluation, on its held-out data")
+        metrics = _metrics(script, "validation", measured)
+    else:
+        result = _load_model(home, swarm, task, task_set, weights, device)
+        if (beside or context) and result.task.name != "text":
+            raise ConfigError("--beside and --context need the task `text`", "leave them out")
+        has_file = data and is_file_task(result.setup.task) and not (task and folders.hub_data())
+        if has_file:
+            whole_file.use_users_file(result)
+        cfg = result.cfg
+        if result.device.type == "cpu" and device == "auto" and trains_on_gpu(home):
+            warn("training fills the GPU, so this runs on the CPU; it is faster after `p2ptrain stop`")
+        with waiting("evaluating"):
+            if has_file and not has_split:
+                metrics = _metrics(
+                    result, "all", whole_file.measure(result, context or 0, is_compared=bool(beside))
+                )
+            else:
+                metrics = _metrics(result, split, result.measure(split))
+                if sources := by_source.measure(result, split):
+                    metrics["sources"] = sources
+        if result.task.name == "text":
+            metrics["context"] = context or cfg.context
+    others = [whole_file.measure_other(one, metrics["context"], cfg, device) for one in beside]
+    lines = [*map(_described, [metrics, *others]), *map(by_source.described, metrics.get("sources", ()))]
+    text = "\n".join(lines)
+    if not (data or task or model) and _has_other_files(find_swarm(home, swarm)):
+        say("this is on your own files; `p2ptrain status` has the score on all members' files")
+    print_result(metrics | ({"beside": others} if others else {}), text, json_file)
+
+
+def _has_other_files(folder: "SwarmFolder") -> bool:
+    manifest = folder.manifest()
+    return manifest.has_own_data and manifest.learns_from_all and folder.has_others()
+
+
+def _metrics(result: "TrainedModel | LoopResult", split: str, measured: "Evaluation") -> dict[str, Any]:
+    metrics = {"task": result.setup.task, "split": split, **asdict(measured)}
+    return metrics | {"parameters": result.parameters, "step": result.step}
+
+
+def _described(metrics: dict[str, Any]) -> str:
+    split, step, bits = metrics.get("split", "all"), metrics.get("step"), metrics["bits_per_byte"]
+    title = f"{metrics['model']}: " if "model" in metrics else "" if step is None else f"step {step:,}: "
+    examples = f"{metrics['examples']:,} {split} examples".removeprefix("0 ")
+    if split == "all":
+        examples = f"all {metrics['examples']:,} examples"
+    if "context" in metrics:
+        examples += f" of up to {metrics['context']:,} tokens"
+    examples += personal_suffix(metrics["is_personal"])
+    error = "" if metrics["accuracy_error"] is None else f" ± {100 * metrics['accuracy_error']:.2g}"
+    return (
+        f"{title}{'' if bits is None else f'{bits:.4f} bits per byte, '}"
+        f"loss {number(metrics['loss'])} ± {metrics['error']:.2g}, "
+        f"accuracy {percent(metrics['accuracy'])}{error} on {examples} "
+        f"({lasting(metrics['seconds'])}), {metrics['parameters']:,} parameters"
+    )
+
+
+@click.command(
+    "try",
+    epilog="\b\nExamples:\n  p2ptrain try shoe.jpg\n  p2ptrain try new.csv -o predictions.csv\n"
+    "  p2ptrain try --task fashion --weights model.safetensors shoe.jpg",
+)
+@click.argument("words", nargs=-1, metavar="[SWARM] [PROMPT]")
+@click.option(
+    "-o", "out", metavar="FILE", help="Write the predictions for a table or folder to this CSV file."
+)
+@weights_options
+@device_option
+@pass_home
+def try_(
+    home: Home,
+    words: tuple[str, ...],
+    task: str | None,
+    task_set: tuple[str, ...],
+    data: str | None,
+    weights: str | None,
+    device: str,
+    out: str | None = None,
+) -> None:
+    """Try the model on PROMPT: the start of a text, an image or a folder of them, a row or a whole table.
+
+    Without PROMPT, a language model starts a chat. Training continues in the meantime.
+    """
+    use_data(data)
+    swarm, prompt = _split_swarm_and_prompt(home, list(words)) if task is None else (None, " ".join(words))
+    if (attached := _attached_swarm(home, swarm, task or task_set or weights)) is not None:
+        load_torch()
+        sample, is_language_model = loop_sampler(home, attached, setup_of(home, attached, device))
+    elif not (task or task_set or weights) and trains_text(home, folder := find_swarm(home, swarm)):
+        sample, is_language_model = running_sampler(home, folder, device), True
+    else:
+        result = _load_model(home, swarm, task, task_set, weights, spare_device(home, device))
+        source = parse_path(prompt)
+        is_many = out or os.path.isdir(source) or result.task.name != "pictures"
+        if result.task.predict and prompt and os.path.exists(source) and is_many:
+            return write_predictions(result.predict(source), source, parse_path(out) if out else None)
+        is_language_model = result.task.name == "text" and result.task.inspect is not None
+        sample = result.sample
+    if out:
+        raise ConfigError(
+            f"`{clean(prompt, 200)}` is no table or folder that this model predicts",
+            "check it, or leave out -o",
+        )
+    if is_language_model and not prompt:
+        chat(sample)
+    else:
+        _print_sample(sample, prompt)
+
+
+def _print_sample(sample: Sampler, prompt: str) -> str:
+    with waiting("running the model"):
+        answer = sample(prompt)
+    for line in answer.splitlines()[:LINES_MAX]:
+        click.echo(clean(line, LINE_CHARS_MAX))
+    return answer
+
+
+def chat(sample: Sampler) -> None:
+    """Reply to each line of stdin. The model sees the earlier turns too."""
+    is_interactive, turns, has_asked = sys.stdin.isatty(), list[str](), False
+    if is_interactive:
+        say("Chat models reply; other models continue your text. Type /clear to start over or /bye to quit.")
+    while True:
+        click.echo(">>> " * is_interactive, nl=False, err=True)
+        line = sys.stdin.readline()
+        if not line or line.strip() == "/bye":
+            break
+        if line.strip() == "/clear":
+            turns = []
+        elif line.strip():
+            turns, has_asked = [*turns[-TURNS_MAX:], line.strip().replace(TURN, "")], True
+            turns.append(_print_sample(sample, TURN + TURN.join(turns)).replace(TURN, ""))
+    if not (has_asked or is_interactive):
+        _print_sample(sample, "")
+
+
+def _attached_swarm(home: Home, swarm: str | None, other_model: object) -> "SwarmFolder | None":
+    """Return the selected swarm if an attached training loop trains it."""
+    folder = None if other_model else find_swarm(home, swarm)
+    return folder if folder is not None and folder.manifest().is_attached else None
+
+
+def _split_swarm_and_prompt(home: Home, words: list[str]) -> tuple[str | None, str]:
+    """Take the first word as the swarm if it names one, and the rest as the prompt.
+
+    An id prefix needs at least eight characters, since words such as `a` and `be` are also valid prefixes.
+    """
+    from p2ptrain.daemon.storage.swarms import Swarms
+
+    named = bool(words) and any(
+        entry.is_called(words[0]) and (len(words[0]) >= SHORT_ID or entry.title.startswith(f"{words[0]} ("))
+        for entry in Swarms(home.swarms).all()
+    )
+    return (words[0], " ".join(words[1:])) if named else (None, " ".join(words))
+
+
+def _load_model(
+    home: Home,
+    swarm: str | None,
+    task: str | None,
+    task_set: tuple[str, ...],
+    weights: str | None,
+    device: str,
+) -> "TrainedModel":
+    if task is not None and swarm is not None:
+        raise ConfigError(f"both a swarm (`{swarm}`) and a task were given", "give only one of them")
+    if task is None:
+        if task_set:
+            raise ConfigError("the settings of a swarm's task cannot be changed", "use --set with --task")
+        folder = find_swarm(home, swarm)
+        if weights is None:
+            return best_result(home, folder, device)
+        result = build_model(setup_of(home, folder, device))
+    else:
+        allow_local_import(task)
+        result = build_model(Setup(task=task, task_config=parse_settings(task_set), device=device))
+    if weights is None:
+        say("no --weights given: the model is untrained")
+    else:
+        result.load_file(parse_path(weights), warn)
+    return result
+
+
+def personal_suffix(is_personal: bool) -> str:
+    return " (data like this node's)" if is_personal else ""

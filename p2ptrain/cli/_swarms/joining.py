@@ -1,0 +1,300 @@
+"""The steps of joining a swarm, for `join`, `bootstrap` and the first `start`."""
+
+import asyncio
+import sys
+import time
+from collections.abc import Collection
+from contextlib import suppress
+from functools import partial
+
+import click
+from msgspec.structs import replace
+
+from p2ptrain import strategies
+from p2ptrain._operations.data.files import check_compatible, resolve_data_path
+from p2ptrain._operations.home import settings_or_defaults
+from p2ptrain._operations.plans import fit
+from p2ptrain._operations.plans import plan_text as run_plan
+from p2ptrain._operations.plans.consent import agree
+from p2ptrain._operations.swarms.joining import (
+    current_manifest,
+    current_membership,
+    find_invitation,
+    obstacle_to_start,
+    what_follows,
+)
+from p2ptrain._operations.tasks import warn_if_missing
+from p2ptrain.cli._common import keyboard
+from p2ptrain.cli._common.output import LINE_CHARS_MAX, say, warn
+from p2ptrain.cli._common.progress import waiting
+from p2ptrain.cli._everyday.front_door import neighbours
+from p2ptrain.cli._swarms.invite import validity
+from p2ptrain.cli._tasks.task import catalogue, data_label
+from p2ptrain.control.api import Status
+from p2ptrain.daemon.storage.config import Config, load_config
+from p2ptrain.daemon.storage.home import Home, modules_of, untrusted_module_error
+from p2ptrain.daemon.storage.swarms import OwnData, SwarmFolder, Swarms, new_seed, own_identity
+from p2ptrain.net.addresses import Address, is_dialable
+from p2ptrain.net.interfaces import usable_interfaces
+from p2ptrain.net.members.admission import Welcome
+from p2ptrain.net.members.invite import Invite
+from p2ptrain.net.members.invite_link import TEXT_CHARS_MAX, Invitation, read_invitation
+from p2ptrain.net.members.join import join as join_by_invite
+from p2ptrain.net.members.swarm_state import Profile, read_state
+from p2ptrain.net.members.web import resolve
+from p2ptrain.net.trust.certificates import Role, wall_clock
+from p2ptrain.net.trust.identity import Identity, nickname
+from p2ptrain.protocol.errors import InviteError, UnreachableError
+from p2ptrain.protocol.manifest import decode_manifest
+from p2ptrain.protocol.types import clean
+from p2ptrain.trainer.task import check_known
+
+INVITE_HINT = "ask the swarm's founder to run `p2ptrain invite` and send you the invite"
+
+PASTE_GAP_S = 0.1
+"""Lines that arrive within this time belong to one paste (guess)."""
+
+ADDRESSES_SHOWN = 3
+
+
+class NothingNearbyError(UnreachableError):
+    """No swarm is visible on the local network."""
+
+
+def accept_welcome(
+    home: Home,
+    welcome: Welcome,
+    invite: Invite | None,
+    *,
+    ask: bool = True,
+    data: str = "",
+    trusted: Collection[str] = (),
+    running: Status | None = None,
+    starts: bool = True,
+    insists: bool = False,
+    here: bool = False,
+) -> tuple[SwarmFolder, str]:
+    """Show the terms, and become a member. Also return what the user must do before training, if anything.
+
+    The caller then `starts` training, `here` in the terminal or in the background. If the user `insists`,
+    it does so even with too little memory. Raises as `confirm_membership` and `save_membership` do.
+    """
+    manifest = decode_manifest(current_manifest(welcome))
+    config = settings_or_defaults(home)
+    budget = run_plan.budget_for(home, manifest)
+    lacks = fit.shortages(manifest, config)
+    is_held_back = bool(lacks) and not insists
+    plan = what_follows(running, here=here) if starts and not is_held_back else ""
+    path = confirm_membership(
+        welcome, own_identity(home), ask=ask, data=data, config=config, plan=plan, budget=budget, lacks=lacks
+    )
+    folder = save_membership(home, welcome, invite, trusted, ask=ask)
+    run_plan.set_budget(home, budget)
+    if path:
+        folder.save_own_data(OwnData(path))
+    obstacle = obstacle_to_start(folder, running)
+    if is_held_back and not obstacle:
+        obstacle = "the model was not downloaded; to try in spite of the memory: `p2ptrain start`"
+    return folder, obstacle
+
+
+def join_once(home: Home, text: str, trusted: Collection[str]) -> SwarmFolder:
+    """Return an invite's swarm, redeeming the invite only if this node is not a member yet.
+
+    A service passes the same invite at every start, whether or not an issuer is online.
+    """
+    invitation = find_invitation(home, text)
+    if folder := current_membership(home, invitation):
+        return folder
+    welcome, invite = request_membership(home, own_identity(home), invitation, ask=False)
+    return save_membership(home, welcome, invite, trusted, ask=sys.stdin.isatty())
+
+
+def request_membership(
+    home: Home, identity: Identity, invitation: Invitation | None, *, ask: bool
+) -> tuple[Welcome, Invite | None]:
+    """Return an issuer's reply, and the invite that was used, if any."""
+    if invitation is None:
+        try:
+            return join_nearby(home, identity, ask=ask), None
+        except NothingNearbyError as error:
+            if not ask:
+                raise
+            say(error.message)
+        invitation = prompt_for_invite()
+    return redeem_invitation(invitation, identity)
+
+
+def redeem_invitation(invitation: Invitation, identity: Identity) -> tuple[Welcome, Invite]:
+    """Look up a link's addresses and invite, and go on as `redeem_invite` does. Also return that invite."""
+    if invitation.invite is not None:
+        invitation.invite.check_expiry(wall_clock())
+    with waiting("looking up the swarm's addresses"):
+        invite, entry_points = resolve(invitation)
+    if invitation.invite is None:
+        say("this link holds no complete invite: using the swarm's public one")
+    return redeem_invite(replace(invite, entry_points=entry_points), identity), invite
+
+
+def prompt_for_invite() -> Invitation:
+    """Prompt for a link, an invite or a whole message. Raise InviteError if it is invalid."""
+    text = line = click.prompt("Paste the invite", err=True)
+    while len(text) < TEXT_CHARS_MAX:
+        with suppress(InviteError):
+            if read_invitation(text).invite is not None:
+                break
+        if not line.strip() and not keyboard.has_input(PASTE_GAP_S):
+            break
+        if keyboard.has_input(PASTE_GAP_S):
+            line = sys.stdin.readline()
+        else:
+            line = click.prompt("Paste the rest, or press Enter", default="", show_default=False, err=True)
+        text += f"\n{line}"
+    time.sleep(PASTE_GAP_S)  # for the rest of the paste
+    keyboard.discard_input()
+    return read_invitation(text)
+
+
+def redeem_invite(invite: Invite, identity: Identity) -> Welcome:
+    """Describe an invite and present it to its issuers, which may run on this computer.
+
+    Raises:
+        P2PTrainError: the invite has expired, no issuer replied, or the request was refused.
+    """
+    invite.check_expiry(wall_clock())
+    where = list(dict.fromkeys(str(Address(entry.host, entry.port)) for entry in invite.entry_points))
+    more = f" and {len(where) - ADDRESSES_SHOWN} more" if len(where) > ADDRESSES_SHOWN else ""
+    say(f"  contacting   {', '.join(where[:ADDRESSES_SHOWN])}{more}")
+    say(f"  invite       {validity(invite)}")
+    with waiting("asking to join"):
+        return asyncio.run(join_by_invite(invite, identity, partial(is_dialable, loopback=True)))
+
+
+def confirm_membership(
+    welcome: Welcome,
+    identity: Identity,
+    *,
+    ask: bool,
+    data: str = "",
+    config: Config | None = None,
+    plan: str = "",
+    budget: int = 0,
+    lacks: Collection[str] = (),
+) -> str:
+    """Explain what joining means and let the user decide. Return the data path, prompting for it if needed.
+
+    `plan` says what happens after joining. `budget` is the daily traffic budget that joining sets, if any.
+    `lacks` says which memory is too small here.
+
+    Raises:
+        ManifestError: the task or the strategy is not installed.
+        click.Abort: the user declined.
+    """
+    manifest = decode_manifest(current_manifest(welcome))
+    task, strategy = clean(manifest.task, LINE_CHARS_MAX), clean(manifest.strategy)
+    check_known(manifest.task)
+    strategies.check_known(manifest.strategy)
+    listed = next((entry for entry in catalogue() if entry.name == manifest.task), None)
+    about = f": {listed.title}; data: {data_label(listed.needs)}" if listed else ", a module you must install"
+    about = "" if listed and manifest.shares_data else about
+    show = warn if ask else say  # users must see what they agree to, even with `-q`
+    state = read_state(welcome.membership.root_key, welcome.state)
+    show(f"  swarm        {clean(state.name or manifest.name)} ({welcome.membership.swarm.hex()[:8]})")
+    if state.description:
+        show(f"  about        {clean(state.description, LINE_CHARS_MAX)}")
+    show(f"  trains       {task}{about}")
+    config = config or Config()
+    for line in run_plan.member_lines(manifest, config):
+        show(line)
+    show(f"  strategy     {strategy}: see `p2ptrain strategy show {strategy}`")
+    for line in _terms(config, identity, state.profile, run_plan.traffic(manifest, config, budget)):
+        show(line)
+    if plan:
+        show(f"  then         {plan}")
+    warn_if_missing(manifest.task)
+    for shortage in lacks:
+        warn(f"too little memory: {shortage}")
+    if ask:
+        click.confirm("Join?", default=not lacks, abort=True, err=True)
+    if manifest.shares_data and data:
+        warn(f"{data} is not used: this swarm has its own data")
+        data = ""
+    if ask and manifest.needs_files and not data:
+        data = resolve_data_path(click.prompt("File or folder to train on", "", show_default=False, err=True))
+    check_compatible(manifest, data)
+    return data
+
+
+def _terms(config: Config, identity: Identity, profile: Profile | None, traffic: str) -> list[str]:
+    """Describe what membership takes and gives, under this computer's own limits."""
+    limits = config.limits
+    duty = min(limits.duty, limits.in_use.duty)
+    battery = "" if config.when.on_battery else ", none on battery"
+    if config.network.relay:
+        traffic += (
+            f", and {f'up to {limits.relay_per_day}' if limits.relay_per_day else 'any amount'} as a relay"
+        )
+    if limits.per_day:
+        traffic = f"at most {limits.per_day} a day"
+    if limits.per_month:
+        traffic += f"; at most {limits.per_month} a month"
+    name = config.name or nickname(identity.peer)
+    licence = f" ({clean(profile.licence, LINE_CHARS_MAX)})" if profile and profile.licence else ""
+    lines = [
+        f"  you give     computing time: at most {duty} while you use this computer{battery}",
+        f"               traffic: {traffic}; see `p2ptrain config list`",
+        f"  you get      the model that all members train{licence}: `p2ptrain try`, `p2ptrain export`",
+        f"  others see   your IP address, the name {name}, your training results; never files or programs",
+        "               your GPU's model and speed, p2ptrain's version, when you train, and kinds of failure",
+    ]
+    if profile is not None:
+        lines.append(
+            "  in public    that name and your contribution, unless: `p2ptrain config set credit false`"
+        )
+        lines.append("               your IP address, if new members can join through this computer")
+    return lines
+
+
+def save_membership(
+    home: Home, welcome: Welcome, invite: Invite | None, trusted: Collection[str], *, ask: bool
+) -> SwarmFolder:
+    """Save a membership, along with an issuer's invite, which the founder must see.
+
+    The user must approve every local module that the swarm runs, through `trusted` or at a prompt.
+
+    Raises:
+        ManifestError: a module is not trusted and `ask` is false.
+        click.Abort: the user declined.
+    """
+    for module in modules_of(decode_manifest(welcome.manifest)).values():
+        if module not in trusted:
+            if not ask:
+                raise untrusted_module_error(module, f"--trust {clean(module)}")
+            warn(f"  runs here    `{clean(module)}`: whichever module has that name on this computer")
+            click.confirm("Do you know this module and want to run it?", default=False, abort=True, err=True)
+    folder = Swarms(home.swarms).add(welcome, new_seed())
+    if folder.stage() > 1:
+        agree(folder, current_manifest(welcome))
+    if invite is not None and invite.role is Role.ISSUER:
+        folder.save_claim(invite)
+    manifest = folder.manifest()
+    say(f"joined `{manifest.name}`: task {manifest.task}, strategy {manifest.strategy}")
+    return folder
+
+
+def join_nearby(home: Home, identity: Identity, *, ask: bool) -> Welcome:
+    """Find a swarm on the local network and ask to join it. Without `ask`, there must be exactly one.
+
+    Raises:
+        P2PTrainError: no swarm was found, or the request was refused.
+    """
+    interfaces = usable_interfaces(load_config(home.config).network.listen)
+    if not interfaces:
+        raise NothingNearbyError("this computer is not on a local network", INVITE_HINT)
+    found = neighbours.find(interfaces, identity)
+    if not found:
+        raise NothingNearbyError(
+            "no swarm is visible on the local network",
+            "ask the founder to start p2ptrain and run `p2ptrain swarm visible`, or join by invite",
+        )
+    return neighbours.ask_to_join(neighbours.choose(found, ask=ask), identity)

@@ -1,0 +1,66 @@
+"""`swarm next`: move a swarm on to another stage."""
+
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from p2ptrain._operations.home import daemon_status, find_swarm
+from p2ptrain._operations.swarms.stages import advance, catch_up, check_can_advance, next_settings
+from p2ptrain.cli._common import group_flags
+from p2ptrain.cli._common.context import pass_home
+from p2ptrain.cli._common.options import (
+    mixed_data_option,
+    parse_settings,
+    set_option,
+    share_data_option,
+    swarm_option,
+    tokens_option,
+    yes_option,
+)
+from p2ptrain.cli._common.output import say
+from p2ptrain.cli._everyday.background import start_detached
+from p2ptrain.daemon.storage.home import Home
+from p2ptrain.protocol.manifest import SHARED
+from p2ptrain.trainer.data import _mix
+
+if TYPE_CHECKING:
+    pass
+
+
+@click.command(
+    "next",
+    epilog="\b\nExamples:\n  p2ptrain swarm next --data chats.jsonl\n"
+    "  p2ptrain swarm next --set context=2048 --days 2",
+)
+@mixed_data_option(
+    metavar="PATH", help="New text or conversations; repeat it to mix them.  [default: the same]"
+)
+@share_data_option
+@set_option
+@tokens_option
+@group_flags.group_options
+@swarm_option
+@yes_option
+@pass_home
+def next_stage(home: Home, /, name: str | None, yes: bool, **options: Any) -> None:
+    """Go on from the trained model with more text, a longer context or conversations.
+
+    Members keep their link and credit. If their costs rise, they pause until they agree.
+    """
+    from p2ptrain._operations.data.files import confirm_sharing, resolve_data_path
+
+    folder = find_swarm(home, name)
+    check_can_advance(folder)
+    path = resolve_data_path(options["data"] or folder.own_data().path)
+    typed = parse_settings(options["task_set"])
+    settings = next_settings(
+        folder.manifest(), typed, path, has_new_data=bool(options["data"]), shares=options["share_data"]
+    )
+    if options["share_data"] or (settings.get("data") == SHARED and not _mix.is_on_hub(path)):
+        confirm_sharing("text", path, yes)
+    if folder.manifest().has_history and folder.has_others():
+        if daemon_status(home) is None:
+            say("starting p2ptrain, to fetch the swarm's newest model")
+            start_detached(home, ["start", folder.swarm.hex()])
+        catch_up(home, folder, yes)
+    advance(home, folder, path, settings, options, yes)
