@@ -141,7 +141,7 @@ def source_url() -> str:
 
 
 def find_source(record: dict[str, Any], root: Path) -> str:
-    """Like `source_url`, for an `origin` and the folder that holds the package."""
+    """Return the URL of the source, given an `origin` and the folder that holds the package."""
     if record.get("vcs_info", {}).get("vcs") == "git":
         return public_url(str(record.get("url", "")))
     clone = root if (root / "pyproject.toml").exists() else folder_of(record)

@@ -53,7 +53,10 @@ LOSS_ERROR_MAX, COSINE_MIN = 0.02, 0.7
 
 
 class TextWorkload(Struct, frozen=True, kw_only=True):
-    """members: the copies of everything that run at once. seconds, rounds: of the loops' turns."""
+    """What the benchmark of a language model runs.
+
+    members: the copies of everything that run at once. seconds, rounds: of the loops' turns.
+    """
 
     settings: tuple[str, ...]
     data: str | None
@@ -91,7 +94,9 @@ class TextSpeed(Struct, frozen=True, kw_only=True):
 
 
 class TextBenchmark(Struct, frozen=True, kw_only=True):
-    """daemon: None if it was left out. home_bytes: a daemon's folder at its largest. See `TextProfile`.
+    """The result of that benchmark.
+
+    daemon: None if it was left out. home_bytes: a daemon's folder at its largest. See `TextProfile`.
 
     planned: what the plan expected here; then, for a GPU that it knows, what it computes from the name.
     """
@@ -110,7 +115,7 @@ class TextBenchmark(Struct, frozen=True, kw_only=True):
 
 
 def measure(folder: Path, workload: TextWorkload, progress: OnProgress = silent) -> TextBenchmark:
-    """Raises P2PTrainError if training fails."""
+    """Time a plain loop, our trainer and a daemon on one workload. Raises P2PTrainError if training fails."""
     cores = _machine.cores()
     threads = max(1, min(psutil.cpu_count(logical=False) or cores, cores) // workload.members)
     with sigterm_as_interrupt(), contextlib.ExitStack() as stack:
@@ -272,7 +277,10 @@ def _train_daemons(
     reported = {member: set[int]() for member in members}
 
     def can_be_timed(last: int) -> bool:
-        """Timing needs two new reports, each of which may cover many steps. The first one seen may be old."""
+        """Return whether every daemon has reported often enough to be timed.
+
+        Timing needs two new reports, each of which may cover many steps. The first one seen may be old.
+        """
         has_arrived = watch(last)
         for member, seen in reported.items():
             seen.add(member.status.node.step if member.status else 0)
@@ -336,7 +344,10 @@ def _beside(
 
 
 def resident_peak(pid: int) -> int:
-    """Only Linux and Windows record the peak. Elsewhere, a short one may be missed."""
+    """Return the most RAM that a process has used, in bytes.
+
+    Only Linux and Windows record the peak. Elsewhere, a short one may be missed.
+    """
     with contextlib.suppress(OSError, IndexError):
         return int(Path(f"/proc/{pid}/status").read_text().split("VmHWM:")[1].split()[0]) * 1024
     info = psutil.Process(pid).memory_info()

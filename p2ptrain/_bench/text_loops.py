@@ -74,7 +74,7 @@ class TextProfile(Struct, frozen=True):
 
 
 class TextTurn(Struct, frozen=True):
-    """`memory_bytes` is the peak in the device's memory."""
+    """What a loop has done in one turn. `memory_bytes` is the peak in the device's memory."""
 
     tokens: int
     seconds: Seconds

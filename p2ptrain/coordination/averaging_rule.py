@@ -124,7 +124,10 @@ def rise_steps(first_step: int, *, is_muon: bool, fine_tunes: bool) -> int:
 
 
 def next_gain(gain: float, aim: float, members: int, risen: float, left: float) -> float:
-    """`risen` is the latest steps' share of `rise_steps`, and `left` the share of the run that remains."""
+    """Return the gain for the next steps, which rises to its aim and fades at the end.
+
+    `risen` is the latest steps' share of `rise_steps`, and `left` the share of the run that remains.
+    """
     faded = 1 + max(0.0, aim - 1) * min(1.0, max(0.0, left) / FADE)
     return min(faded, gain + (min(members, MEMBERS_MAX) - 1) * risen)
 

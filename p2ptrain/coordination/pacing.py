@@ -198,7 +198,7 @@ class Pacing:
         self._stall = stall
 
     def _lower_gain(self) -> None:
-        """Training diverged or stalled: from now on, use the others to lower the noise instead."""
+        """Halve the gain after training has diverged or stalled. The others then lower the noise instead."""
         if self.gain is not None and self.gain > 1:
             self.gain, self._caution = max(1.0, self.gain / 2), 2 * self._caution
 

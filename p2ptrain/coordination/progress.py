@@ -169,7 +169,7 @@ class Progress:
         return True
 
     def is_due_in(self, ctx: Context, every_s: Seconds) -> bool:
-        """Like `is_due`, with a larger share if the swarm has a target loss."""
+        """Return whether an evaluation is due. With a target loss, evaluations get more of the time."""
         if len(ctx.scores.others) > self._others:  # new data begins a new curve
             self._others, self._reported = len(ctx.scores.others), None
         share = MEASURING_SHARE if ctx.manifest.target_loss is None else TARGET_SHARE
@@ -288,7 +288,7 @@ class Progress:
         return max(0, count.total - self.step)
 
     def train_together(self, ctx: Context, steps: int, *, scales: bool = True) -> Train:
-        """Like `train`, with the gain that averaging with peers allows."""
+        """Return a request for steps, with the gain that averaging with peers allows."""
         gain, apart = ctx.pacing.gain_in(ctx, scales=scales), round(ctx.pacing.gauges.steps_apart or 0)
         return msgspec.structs.replace(
             self.train(ctx, steps),

@@ -384,7 +384,10 @@ class Driver:
         self.trainer.send(effect)
 
     def _on_save_ended(self, saving: asyncio.Future[bool], event: Input) -> None:
-        """Only the reply to the last request counts: an earlier checkpoint lacks the latest steps."""
+        """Count a reply to a request for a checkpoint, and wake those who wait.
+
+        Only the reply to the last request counts: an earlier checkpoint lacks the latest steps.
+        """
         self._saves_pending = 0 if isinstance(event, inputs.TrainerLost) else self._saves_pending - 1
         self._saving_since = loop_time()
         if not self._saves_pending:

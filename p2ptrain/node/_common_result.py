@@ -49,7 +49,10 @@ def stopped_partners(ctx: Context) -> dict[PeerId, Offer]:
 
 
 class CommonResult:
-    """`own` are this member's best weights."""
+    """Gives members with different data one result when they stop early.
+
+    `own` are this member's best weights.
+    """
 
     def __init__(self, ctx: Context, own: Offer, finish: Finish) -> None:
         self._ctx = ctx

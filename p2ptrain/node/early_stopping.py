@@ -77,7 +77,10 @@ def _is_on_its_way(ctx: Context) -> bool:
 
 
 def _have_others_stopped(ctx: Context) -> bool:
-    """Members that are out of reach count too: after a change of the goal, all daemons are restarting."""
+    """Return whether all other members have stopped training.
+
+    Members that are out of reach count too: after a change of the goal, all daemons are restarting.
+    """
     others = (peer for peer in ctx.membership.trainers if peer != ctx.me and ctx.trusts(peer))
     return all(entry is not None and entry.report.message.paused for entry in map(ctx.reports.of, others))
 

@@ -209,7 +209,10 @@ class Node(StrategyRunner):
         return contact is not None and not contact.trains and self._setup.manifest.has_history
 
     def _start_server(self) -> list[Effect]:
-        """What stands in for a server's trainer builds no model, so it is ready at once."""
+        """Start what a server runs in place of the strategy, if the swarm has a history.
+
+        What stands in for a server's trainer builds no model, so it is ready at once.
+        """
         if not self._setup.manifest.has_history:
             return []
         self._has_trainer = True
@@ -448,7 +451,10 @@ class Node(StrategyRunner):
         return self.context.board.owes and self.strategy is not None and not self._stopping.has_stopped
 
     def _begin_departure(self, event: inputs.Paused | inputs.Leaving, most_s: Seconds) -> list[Effect]:
-        """Training stops at once. To its peers, the member stays until it owes nothing."""
+        """Begin a stop or a pause.
+
+        Training stops at once. To its peers, the member stays until it owes nothing.
+        """
         context = self.context
         self._departure = event
         if not context.manifest.has_history:

@@ -85,7 +85,7 @@ class Text(NamedTuple):
 
 
 class Choice(NamedTuple):
-    """`lora` is 0 for all weights."""
+    """A base, and how it would be trained. `lora` is 0 for all weights."""
 
     base: Base
     lora: int

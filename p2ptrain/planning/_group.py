@@ -40,7 +40,10 @@ ARRIVAL_BYTES = 1.7
 
 
 class Group(Struct, frozen=True):
-    """`hours` are each person's in a day, and begin up to `apart` hours from each other's."""
+    """The people that a run is planned for.
+
+    `hours` are each person's in a day, and begin up to `apart` hours from each other's.
+    """
 
     people: int
     hours: float = HOURS

@@ -14,7 +14,9 @@ COPY_BYTES = 8
 
 
 class Needs(NamedTuple):
-    """In bytes: the least GPU memory, the RAM beside it, and the RAM for training without a GPU.
+    """The memory that a member needs.
+
+    In bytes: the least GPU memory, the RAM beside it, and the RAM for training without a GPU.
 
     base: the part of `ram` that a frozen base takes. Training on a GPU can do without it.
     """

@@ -301,7 +301,10 @@ def _with_memory(plan: Plan, model: Footprint, hardware: Hardware, examples: int
 def _size_and_amount(
     cfg: text.Config, hardware: Hardware, survey: Survey | None, wishes: Wishes
 ) -> tuple[str, Amount]:
-    """Each depends on the other, since a larger size has longer tokens. One correction is enough."""
+    """Return the model's size, and the amount of text in its tokens.
+
+    Each depends on the other, since a larger size has longer tokens. One correction is enough.
+    """
     sample = survey.sample if survey else None
 
     def size_for(text_bytes: float, token_bytes: float) -> str:
@@ -375,7 +378,7 @@ def _step_s(manifest: Manifest, model: Footprint, hardware: Hardware) -> Seconds
 
 
 def _pretrained_context(cfg: text.Config, hardware: Hardware, wishes: Wishes, *, continues: bool) -> int:
-    """0 leaves it to the task."""
+    """Return the context to plan a pretrained model with. 0 leaves it to the task."""
     if cfg.context or not hardware.is_gpu or (cfg.feature_set.reads_records and text.survey(cfg).form):
         return cfg.context
     wanted = text_plan.GROUP_CONTEXT if wishes.group or continues else text_plan.tuning_context(cfg, hardware)

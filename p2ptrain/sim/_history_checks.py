@@ -57,7 +57,7 @@ def was_ordered_back(host: Host) -> bool:
 
 
 class HistoryChecks:
-    """`fail` is called with the host and what it has done."""
+    """Checks the invariants of `diloco`. `fail` is called with the host and what it has done."""
 
     def __init__(self, fail: Callable[[Host, str], None]) -> None:
         self._fail = fail

@@ -9,7 +9,10 @@ from p2ptrain.sim.transfers import SimTransfers
 
 
 class Meters:
-    """sent_by_day: each host's bytes."""
+    """Counts the hosts' traffic and tells their nodes, as the daemon does.
+
+    sent_by_day: each host's bytes.
+    """
 
     def __init__(self, transfers: SimTransfers) -> None:
         self._transfers = transfers

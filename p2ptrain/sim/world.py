@@ -188,7 +188,10 @@ class World(Timeline):
         return self.send(host, effect.to, unsigned)
 
     def _on_fetch(self, host: Host, effect: Fetch) -> None:
-        """With no uplink to share, the outcome is known at once, which keeps large simulations fast."""
+        """Begin a simulated download.
+
+        With no uplink to share, the outcome is known at once, which keeps large simulations fast.
+        """
         if any(map(self.transfers.is_limited, effect.sources)):
             return self.transfers.start(host, effect)
         duration, source = self.transfer(host, effect.blob, effect.size_bytes, effect.sources)

@@ -236,7 +236,10 @@ def _ignored(cfg: Config) -> list[str]:
 
 
 def _cache_key(cfg: Config) -> str:
-    """The schema's hash stands for the columns, their encodings and the labels."""
+    """Return all that a cached table depends on.
+
+    The schema's hash stands for the columns, their encodings and the labels.
+    """
     how = cfg.dialect, cfg.missing, cfg.decimal, cfg.day_first, cfg.splits
     return f"{cfg.schema} {cfg.target} {cfg.digest if cfg.data == 'same' else ''} {how}"
 

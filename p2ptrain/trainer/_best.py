@@ -22,7 +22,10 @@ class Losses(NamedTuple):
 
 
 def prefer_best(result: TrainedModel) -> Losses | None:
-    """`result` has loaded a checkpoint. Return None if its weights stay. May raise P2PTrainError."""
+    """Load the run's best weights if its last are clearly worse, and return both losses.
+
+    `result` has loaded a checkpoint. Return None if its weights stay. May raise P2PTrainError.
+    """
     # Each strategy has its own form of memory, but all name their best weights in it.
     blobs = Path(result.setup.blob_folder).glob("?" * 64)
     kept = [one for one in blobs if one.name.encode() in result.memory]

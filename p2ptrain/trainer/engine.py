@@ -274,7 +274,7 @@ class Engine:
             self.weights.accept(blob)
 
     def begin_accept(self, blob: BlobId) -> Callable[[], None]:
-        """Like `accept`, but return the slow part for any thread to run. Both may raise WeightsError."""
+        """Begin to check a blob, and return the slow part for any thread. Both may raise WeightsError."""
         return (lambda: None) if self._are_names(blob) else self.weights.begin_accept(blob)
 
     def _are_names(self, blob: BlobId) -> bool:

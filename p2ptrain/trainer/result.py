@@ -185,7 +185,7 @@ class TrainedModel:
         return sample(self.task, self.cfg, self.net, prompt)
 
     def predict(self, source: Path) -> Iterator[Sequence[Any]]:
-        """See `Task.predict`."""
+        """Yield the predictions for a table or a folder. See `Task.predict`."""
         assert self.task.predict is not None
         with evaluating(self.net), user_code("`predict` fails"):
             yield from self.task.predict(self.net, self.cfg, source)

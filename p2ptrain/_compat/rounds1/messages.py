@@ -13,7 +13,7 @@ from p2ptrain.strategies.diloco._messages import SLICES_MAX, Digest, Duration, M
 
 
 class FirstRecord(Message, frozen=True):
-    """Its first member is its leader, and `final` is not hashed."""
+    """A record of the first protocol. Its first member is its leader, and `final` is not hashed."""
 
     round: Natural
     parent: Digest

@@ -21,7 +21,10 @@ def save(folder: SwarmFolder) -> None:
 
 
 def warn_if_changed(folder: SwarmFolder) -> None:
-    """Contents are read only if the times differ and the sizes do not, as after a copy."""
+    """Warn if the swarm's files differ from their stamp.
+
+    Contents are read only if the times differ and the sizes do not, as after a copy.
+    """
     with suppress(OSError):
         files = _files(folder)
         stamp = folder.path / FILE

@@ -39,7 +39,10 @@ def shortages(manifest: Manifest, config: Config) -> list[str]:
 
 
 def _in_use(gpus: Sequence[GpuInfo], device: str) -> list[GpuInfo]:
-    """An Apple GPU has no memory of its own, so it counts as none."""
+    """Return the GPUs that this device setting would train on.
+
+    An Apple GPU has no memory of its own, so it counts as none.
+    """
     working = {f"cuda:{at}": one for at, one in enumerate(gpus) if one.total_bytes}
     named = [one for place, one in working.items() if device == "cuda:all" or place in device.split(",")]
     return named or list(working.values())[:1]

@@ -14,7 +14,7 @@ from p2ptrain.trainer.result import Evaluation, TrainedModel
 
 
 def measure(result: TrainedModel, split: Literal["test", "validation"]) -> list[dict[str, Any]]:
-    """Return nothing unless there are several."""
+    """Return the model's score on each source; nothing unless there are several."""
     cfg = result.cfg
     if result.setup.task != "text" or not getattr(cfg, "sources", "") or cfg.data != SHARED:
         return []

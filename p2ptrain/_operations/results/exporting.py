@@ -54,7 +54,7 @@ def weights_to_export(
 
 
 def at_stage(folder: "SwarmFolder", stage: int | None) -> tuple["SwarmFolder", dict[str, str]]:
-    """Also return what the card says about the stages before, whose data has terms too."""
+    """Return a stage's folder, and the card's lines on earlier stages, whose data has terms too."""
     from p2ptrain.daemon.storage._stages import PastStage
 
     stage, history = stage or folder.stage(), {}

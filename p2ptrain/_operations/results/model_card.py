@@ -40,7 +40,9 @@ HUB_LICENCES = re.compile(
 
 @dataclass(frozen=True)
 class Card:
-    """`contributors` has the name and the training time of each member that takes credit.
+    """The facts of a model card.
+
+    `contributors` has the name and the training time of each member that takes credit.
 
     `history` has further facts: which weights these are, and the data of earlier stages.
     `licence_file` is the name of the base model's licence, if the export has it.

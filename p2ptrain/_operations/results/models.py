@@ -119,7 +119,7 @@ def choose_weights(result: "TrainedModel") -> str:
 
 
 def _save_now(home: Home, folder: "SwarmFolder") -> None:
-    """A large model's last checkpoint can be hours old."""
+    """Have a running daemon write a checkpoint. A large model's last checkpoint can be hours old."""
     if daemon_status(home, folder) is not None:
         try:
             with waiting("saving the current weights"):

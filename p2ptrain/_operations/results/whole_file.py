@@ -23,7 +23,10 @@ def use_users_file(result: TrainedModel) -> None:
 
 
 def measure(result: TrainedModel, context: int, *, is_compared: bool) -> Evaluation:
-    """Models differ in their templates, so in a comparison all read conversations as plain text."""
+    """Evaluate a trained model on all of the user's file.
+
+    Models differ in their templates, so in a comparison all read conversations as plain text.
+    """
     cfg = result.cfg
     if result.task.name == "text":
         model = _scoring.of_task(result.net, cfg, context)

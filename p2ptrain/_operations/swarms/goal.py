@@ -49,7 +49,10 @@ def change(home: Home, folder: "SwarmFolder", changes: dict[str, Any]) -> bool:
 
 
 def _is_running(home: Home, folder: "SwarmFolder") -> bool:
-    """The daemon announces a goal before it restarts for it, so it may fall silent just after an answer."""
+    """Return whether a daemon runs this swarm, after waiting out a restart.
+
+    The daemon announces a goal before it restarts for it, so it may fall silent just after an answer.
+    """
     if daemon_status(home, folder) is not None:
         return True
     poll(lambda: not _is_restarting(home), RESTART_S)
@@ -57,7 +60,7 @@ def _is_running(home: Home, folder: "SwarmFolder") -> bool:
 
 
 def _is_restarting(home: Home) -> bool:
-    """After a new goal, the daemon keeps its lock but does not answer for a moment."""
+    """Return whether the daemon holds its lock but does not answer, as just after a new goal."""
     try:
         with lock_home(home):
             return False

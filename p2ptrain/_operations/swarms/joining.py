@@ -44,7 +44,10 @@ def current_membership(home: Home, invitation: Invitation) -> SwarmFolder | None
 
 
 def _may_stop(running: Status) -> bool:
-    """Others rely on a server, and a service or a user's own loop is not this command's to end."""
+    """Return whether joining may stop the running daemon.
+
+    Others rely on a server, and a service or a user's own loop is not this command's to end.
+    """
     return running.started_by in ("terminal", "program") and running.node.state != "serving"
 
 

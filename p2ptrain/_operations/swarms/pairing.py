@@ -59,7 +59,10 @@ def _parse_place(text: str) -> tuple[str, int]:
 
 
 def _replaces(new: Server, old: Server) -> bool:
-    """One pairing is open at a time, so that correcting a mistyped address withdraws its code."""
+    """Return whether a new entry takes the place of an old one.
+
+    One pairing is open at a time, so that correcting a mistyped address withdraws its code.
+    """
     return old.code is not None or old.key == new.key or (old.host, old.port) == (new.host, new.port)
 
 

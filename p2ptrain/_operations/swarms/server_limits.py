@@ -12,7 +12,7 @@ from p2ptrain.protocol.validation import Rate, Size
 
 
 def set_limits(home: Home, folder: SwarmFolder) -> None:
-    """On the server, once it has been paired."""
+    """Write the plan's limits into the settings of a server that has just been paired."""
     capacity = capacity_of(home)
     for name, value in _server.fit(folder.manifest(), capacity).limits.items():
         settings.write(home.config, name, _written(name, value))
@@ -20,7 +20,10 @@ def set_limits(home: Home, folder: SwarmFolder) -> None:
 
 
 def report(folder: SwarmFolder, capacity: Capacity | None) -> None:
-    """`capacity` is None for a server of an earlier version, which sets nothing."""
+    """Say which limits the server got, and what does not fit.
+
+    `capacity` is None for a server of an earlier version, which sets nothing.
+    """
     if capacity is None:
         return
     fit = _server.fit(folder.manifest(), capacity)
@@ -33,7 +36,7 @@ def report(folder: SwarmFolder, capacity: Capacity | None) -> None:
 
 
 def allow_weights(folder: SwarmFolder) -> None:
-    """On the founder's computer: the swarm's rules bound what a server keeps."""
+    """Raise the swarm's bound on what a server keeps, if the model needs that. Only the founder can."""
     rules, needed = folder.swarm_state().succession, _server.kept_bytes(folder.manifest())
     if rules is not None and 0 < rules.weights_bytes < needed:
         set_rules(folder, weights_bytes=needed)

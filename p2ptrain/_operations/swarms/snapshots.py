@@ -29,7 +29,10 @@ RESTORE_S = 20.0
 
 
 class Snapshot(Struct, frozen=True):
-    """`loss` is on validation data, and None if nobody has measured it. `tokens` is 0 for other tasks."""
+    """A dated snapshot, as people see it.
+
+    `loss` is on validation data, and None if nobody has measured it. `tokens` is 0 for other tasks.
+    """
 
     id: str
     kept_at: str
@@ -41,7 +44,10 @@ class Snapshot(Struct, frozen=True):
 
 
 class PastRollback(Struct, frozen=True):
-    """`found_by` is the member that found the model spoilt, or None if the founder has ordered it."""
+    """A rollback, as people see it.
+
+    `found_by` is the member that found the model spoilt, or None if the founder has ordered it.
+    """
 
     at: str
     found_by: str | None

@@ -16,7 +16,7 @@ HINT = "give shares, as in `--data ours.txt --data fineweb-edu:20%`"
 
 
 def the_last(_context: click.Context, _option: click.Parameter, given: tuple[str, ...]) -> str | None:
-    """For a command that takes one source."""
+    """Return the last `--data` for a command that takes one source, and warn if there are others."""
     if len(set(given)) > 1:
         warn(f"this command takes one --data, so it uses only {given[-1]}")
     return given[-1] if given else None

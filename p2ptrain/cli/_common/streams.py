@@ -32,7 +32,10 @@ def supply_missing() -> None:
 
 
 def _is_nul(stream: object) -> bool:
-    """Windows calls NUL a terminal, but nobody can answer there."""
+    """Return whether a stream is the NUL device.
+
+    Windows calls NUL a terminal, but nobody can answer there.
+    """
     raw = getattr(getattr(stream, "buffer", None), "raw", None)  # a console has a class of its own
     return sys.platform == "win32" and isinstance(raw, io.FileIO) and raw.isatty()
 

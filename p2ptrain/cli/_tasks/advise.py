@@ -371,7 +371,7 @@ def _format_advice(task: str, profile: "TaskCost", step_s: float, found: list[Ad
 
 
 def _estimate_gpt_sizes(hardware: "Hardware", bandwidth: float) -> list[GptEstimate]:
-    """`bandwidth` is in bytes per second."""
+    """Return the memory and the times of each size. `bandwidth` is in bytes per second."""
     from p2ptrain.planning._footprint import Layout, of_gpt
     from p2ptrain.tasks.models.gpt import SIZES
     from p2ptrain.tasks.text import Config as TextConfig

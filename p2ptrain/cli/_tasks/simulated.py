@@ -101,7 +101,10 @@ def with_defaults(task: str, options: dict[str, Any]) -> dict[str, Any]:
 
 
 def _task_defaults(task: str, options: dict[str, Any]) -> list[str]:
-    """All members get the same data, as one computer does, and `text` gets the scale model."""
+    """Return the settings that a simulated task gets by default.
+
+    All members get the same data, as one computer does, and `text` gets the scale model.
+    """
     from p2ptrain.tasks._data.storage.hub import address_of
     from p2ptrain.trainer.task import is_file_task
 

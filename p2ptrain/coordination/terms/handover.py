@@ -65,11 +65,11 @@ class Handover:
 
     @property
     def tag(self) -> str:
-        """Of the request that publishes the local weights."""
+        """The tag of the request that publishes the local weights."""
         return self._tag("start")
 
     def on_concluded(self, now: Seconds) -> list[Effect]:
-        """The last round is over. Members get the time of one download to show better weights."""
+        """Give members the time of one download to show better weights, after the last round."""
         weights = self._newest.weights
         self._end_by = min(self._end_by, now + fetch_s(weights.size_bytes if weights else 0))
         return [SetTimer(self.TIMER, GRACE_S)]

@@ -39,7 +39,7 @@ PULSE_S = 30
 
 
 class PageRollback(Struct, frozen=True):
-    """`lost` is in tokens for a language model, and otherwise in examples."""
+    """A rollback on the page. `lost` is in tokens for a language model, and otherwise in examples."""
 
     time: int
     lost: int

@@ -177,7 +177,10 @@ class WeightKeeper:
         return self.trains and self._manifest.strategy == "diloco"
 
     def _rounds_bring_weights(self) -> bool:
-        """A member without steps does not count: two newcomers would each wait for the other's weights."""
+        """Return whether a connected member's rounds will bring this one the swarm's weights.
+
+        A member without steps does not count: two newcomers would each wait for the other's weights.
+        """
         if not self._works_in_rounds:
             return False
         entries = filter(None, map(self.driver.node.reports.of, self.driver.transport.connected))

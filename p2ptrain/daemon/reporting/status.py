@@ -228,7 +228,10 @@ class StatusReporter:
         return replace(node, peers=tuple(self._peer(one, roster.get(one.peer)) for one in node.peers))
 
     def _with_role(self, node: NodeView) -> NodeView:
-        """A trainer that is absent because of the role is not a failure."""
+        """Adjust the node's view to its role.
+
+        A trainer that is absent because of the role is not a failure.
+        """
         if self._parts.roles.is_keeper and node.state in (State.STARTING, State.RECOVERING):
             return replace(node, state=str(State.SERVING), reason="helping without training", until="")
         if node.state == State.RECOVERING and self._parts.trainer.was_unloaded:

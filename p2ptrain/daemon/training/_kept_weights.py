@@ -105,7 +105,10 @@ class KeptWeights:
         return self._described(effect.tag, sweep(self._pieces) if effect.sweeps else ())
 
     def apply(self, effect: shared_effects.Apply) -> Shared:
-        """A failure, such as a full disk, leaves the weights as they were."""
+        """Apply a record's means to one fragment.
+
+        A failure, such as a full disk, leaves the weights as they were.
+        """
         at = effect.fragment
         before = list(self._stored)
         try:
@@ -159,7 +162,10 @@ class KeptWeights:
         self._loaded = {}
 
     def save(self) -> None:
-        """Files reach the disk before the index that names them, and are deleted after it."""
+        """Make the weights durable.
+
+        Files reach the disk before the index that names them, and are deleted after it.
+        """
         if not self._stored:
             return
         index = Index(self._label, self._stored, list(self._undo))

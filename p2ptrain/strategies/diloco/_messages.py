@@ -170,7 +170,7 @@ class Record(Message, frozen=True):
 
     @property
     def planned_examples(self) -> int:
-        """See `Aggregate.planned`."""
+        """The examples that the plan expects behind an update; at least 1."""
         return max(1, self.planned)
 
     def position(self) -> Position:

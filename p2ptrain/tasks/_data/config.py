@@ -145,7 +145,10 @@ class Config(PretrainedConfig, DialectConfig):
         )
 
     def reader_in_mix(self, place: str) -> Reader:
-        """Settings that describe files apply to all sources, except the data sets with a short name."""
+        """Return the reader for one of several sources.
+
+        Settings that describe files apply to all sources, except the data sets with a short name.
+        """
         if not place.startswith(HUB_PREFIX):
             return replace(self.record_reader, subset="")
         owner, name = place.removeprefix(HUB_PREFIX).partition("@")[0].split("/")[:2]

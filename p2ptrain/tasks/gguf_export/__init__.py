@@ -112,7 +112,10 @@ def _stored(folder: Path, device: str) -> Tensors:
 
 
 def _write(writer: Any, folder: Path, converted: Callable[[Tensors], Tensors]) -> None:
-    """The header lists all shapes, so a first pass finds them. Only one tensor is in memory at a time."""
+    """Write the converted tensors into the GGUF file.
+
+    The header lists all shapes, so a first pass finds them. Only one tensor is in memory at a time.
+    """
     kinds, dtypes = gguf.GGMLQuantizationType, []
     for name, tensor in converted(_stored(folder, "meta")):
         is_exact = tensor.ndim < 2 or any(word in name for word in ("conv1d", "position_embd", ".lora_"))

@@ -36,7 +36,10 @@ def unsupported(what: str) -> ConfigError:
 
 
 class Architecture:
-    """Raises ConfigError if the model is not supported."""
+    """Translates a model's config and tensors for llama.cpp.
+
+    Raises ConfigError if the model is not supported.
+    """
 
     def __init__(self, config: dict[str, Any]) -> None:
         self.config = config = {
@@ -101,7 +104,10 @@ class Architecture:
             yield "rope_freqs.weight", self._slowdowns()
 
     def adapters(self, stored: Iterator[tuple[str, Tensor]]) -> Iterator[tuple[str, Tensor]]:
-        """The change of a matrix is B times A, so B has its rows and A its columns."""
+        """Yield the adapters' tensors, named and arranged for llama.cpp.
+
+        The change of a matrix is B times A, so B has its rows and A its columns.
+        """
         for name, tensor in stored:
             if ".lora_" not in name:
                 continue
@@ -138,7 +144,10 @@ class Architecture:
         return self._dealt(tensor.T).T if "linear_attn.out_proj" in name else tensor
 
     def _dealt(self, tensor: Tensor) -> Tensor:
-        """llama.cpp wants the first value head of every key head, then the second of every one."""
+        """Reorder the value heads.
+
+        llama.cpp wants the first value head of every key head, then the second of every one.
+        """
         keys, values = self.config["linear_num_key_heads"], self.config["linear_num_value_heads"]
         return torch.unflatten(tensor, 0, (keys, values // keys, -1)).transpose(0, 1).flatten(0, 2)
 

@@ -85,5 +85,8 @@ def _between(vocabulary: Vocabulary, *roles: str) -> list[str]:
 
 
 def _literal(text: str) -> str:
-    """The template is the founder's text, and must not add commands to the Modelfile."""
+    """Quote text as a literal of Ollama's template language.
+
+    The template is the founder's text, and must not add commands to the Modelfile.
+    """
     return "{{ " + json.dumps(text, ensure_ascii=False) + " }}" if text else ""

@@ -13,7 +13,10 @@ from p2ptrain.trainer.layers import ModelProxy
 
 
 def next_token(net: Any, inputs: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
-    """See `losses.next_token`. A stand-in for the model, as in a pipeline, must be called as a whole."""
+    """Return each token's loss and the likeliest tokens.
+
+    See `losses.next_token`. A stand-in for the model, as in a pipeline, must be called as a whole.
+    """
     if type(net) is Llama:
         return losses.next_token(net.model(inputs).flatten(0, 1), net.lm_head.weight, targets)
     if not isinstance(net, ModelProxy) and getattr(net, "has_plain_head", False):

@@ -55,7 +55,10 @@ Window = tuple[Tensor, Tensor]
 
 @dataclass(frozen=True)
 class Model:
-    """`first` is the token before each document. With `chat`, only the answers of a conversation count."""
+    """A language model with what is needed to score it.
+
+    `first` is the token before each document. With `chat`, only the answers of a conversation count.
+    """
 
     net: Any
     encoder: TextEncoder
@@ -113,7 +116,10 @@ def _check_context(name: str, context: int, limit: int) -> None:
 
 
 def score(model: Model, source: Path, reader: Reader) -> Evaluation:
-    """The loss is in nats a token, and the examples are windows. Raises ConfigError."""
+    """Evaluate a model on all of a text.
+
+    The loss is in nats a token, and the examples are windows. Raises ConfigError.
+    """
     reader = replace(reader, is_verbatim=True, by_content=True, splits=False, fine_tunes=bool(model.chat))
     collection = collect(source, reader)
     started = time.perf_counter()

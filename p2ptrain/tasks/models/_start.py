@@ -35,7 +35,10 @@ def read(reference: str) -> Start:
 
 @torch.no_grad()
 def load_into(net: nn.Module, reference: str) -> None:
-    """Raises ManifestError if the weights do not fit, and ConfigError if they do not arrive."""
+    """Load the last stage's weights into a model.
+
+    Raises ManifestError if the weights do not fit, and ConfigError if they do not arrive.
+    """
     path = swarm_files.current().get(read(reference).weights, "the weights of the last stage")
     try:
         with safetensors.safe_open(path, framework="pt") as file:

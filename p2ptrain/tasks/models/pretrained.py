@@ -215,7 +215,10 @@ def prepared(net: Any, cfg: PretrainedConfig, new: NewTokens | None) -> Any:
 
 
 def _restore_buffer_types(net: nn.Module, stored: torch.dtype) -> None:
-    """Only float32 buffers are exchanged, so their type must not depend on the member."""
+    """Give saved buffers the type that they were stored in.
+
+    Only float32 buffers are exchanged, so their type must not depend on the member.
+    """
     saved = {id(one) for one in net.state_dict(keep_vars=True).values()}
     for module in net.modules():
         for name, buffer in module._buffers.items():

@@ -259,7 +259,10 @@ class ParsedColumn:
         return f"empty for the model, as `{self.name}` is {what}: {self.spelt(rows)}"
 
     def _indices(self, texts: list[str], categories: Sequence[str]) -> list[float]:
-        """A spreadsheet may have saved `007` as `7`, so the value decides if the spelling is unknown."""
+        """Return the number of each cell's category, or NaN.
+
+        A spreadsheet may have saved `007` as `7`, so the value decides if the spelling is unknown.
+        """
         known = {name.casefold(): float(at) for at, name in enumerate(categories)}
         by_value = {self._as_number(name, "."): at for name, at in known.items()}
         by_value = by_value if len(by_value) == len(known) else {}
@@ -366,7 +369,7 @@ class ParsedColumn:
 
 
 def parse_columns(table: RawTable, spelling: Spelling) -> dict[str, ParsedColumn]:
-    """A column whose decimal mark is unclear has that of the others."""
+    """Parse every column. A column whose decimal mark is unclear has that of the others."""
     first = {name: one.first for name, one in table.columns.items()}
     texts = (normalise_cell(text) for some in first.values() for text in some)
     decimal = spelling.decimal or decimal_mark(texts) or ("." if table.separator == "," else "")

@@ -111,7 +111,10 @@ class OwnTable:
         return self.columns[column_key(spec.name)]
 
     def _split(self, inputs: Any, kept: splits.Numbers) -> splits.Numbers:
-        """Rows are duplicates if the model cannot tell them apart."""
+        """Return each row's split, and note duplicates.
+
+        Rows are duplicates if the model cannot tell them apart.
+        """
         by_place = self._is_first or _repeat_by_chance(inputs)
         found, repeated = splits.assign(kept if by_place else _keys(inputs), self._given[kept])
         if by_place and not self._is_first:

@@ -18,7 +18,10 @@ where it would show by this many standard deviations."""
 
 
 class Mean(NamedTuple):
-    """values: None if no piece is valid. used, invalid: the indices of such pieces. See `Encoded`."""
+    """The result of averaging a slice.
+
+    values: None if no piece is valid. used, invalid: the indices of such pieces. See `Encoded`.
+    """
 
     values: Values | None
     used: tuple[int, ...]

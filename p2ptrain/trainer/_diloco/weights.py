@@ -258,13 +258,16 @@ class SharedWeights:
         self._digests[at] = hashlib.sha256(fragment.weights.data).digest()
 
     def _round(self) -> None:
-        """What rounding drops stays in `local - shared`, and goes out with the next update."""
+        """Round the shared weights as a snapshot does.
+
+        What rounding drops stays in `local - shared`, and goes out with the next update.
+        """
         self._undo.clear()
         for at in range(len(self._shared)):
             self._replace(at, _snapshot.rounded(self._fragment(at)))
 
     def _put_update(self, fragment: int, span: shared_effects.Span, data: bytes) -> Piece:
-        """A simulated liar overrides this and the next."""
+        """Store an encoded update. A simulated liar overrides this and the next."""
         return self._pieces.put([data])
 
     def _put_mean(self, mean: Values) -> Piece:
@@ -312,7 +315,10 @@ class SharedWeights:
         return Combined(effect.tag)
 
     def _write_snapshot(self, effect: shared_effects.WriteSnapshot) -> Reply:
-        """A snapshot in one piece has all weights as float32, then their velocity unless all of it is 0."""
+        """Write one part of a snapshot, or all of it in one piece.
+
+        A snapshot in one piece has all weights as float32, then their velocity unless all of it is 0.
+        """
         if effect.fragment is not None:
             part = _snapshot.write(self._fragment(effect.fragment))
             return Encoded(effect.tag, (self._pieces.put(part),))

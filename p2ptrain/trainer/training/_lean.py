@@ -54,7 +54,10 @@ _library.impl("add_product", lambda *_: None, "Meta")  # type: ignore[no-untyped
 
 
 class _Product(torch.autograd.Function):
-    """`weight` is only there so that the backward pass runs even if `inputs` needs no gradient."""
+    """A matrix product that adds its weight's gradient in place.
+
+    `weight` is only there so that the backward pass runs even if `inputs` needs no gradient.
+    """
 
     @staticmethod
     def forward(ctx: Any, inputs: Tensor, weight: Tensor, values: Tensor, gradient: Tensor) -> Tensor:
@@ -182,7 +185,10 @@ def zeros_in_one_block(like: list[Tensor], dtype: torch.dtype) -> list[Tensor]:
 
 
 def _has_own_weight(layer: nn.Linear | nn.Embedding) -> bool:
-    """A weight that a hook computes, or a frozen one in 16 bits, is left alone."""
+    """Return whether a layer's weight is a plain float32 parameter.
+
+    A weight that a hook computes, or a frozen one in 16 bits, is left alone.
+    """
     return type(layer.weight) is nn.Parameter and layer.weight.dtype == torch.float32
 
 

@@ -159,7 +159,9 @@ def _decay_factor(schedule: str, final: float, progress: float) -> float:
 def take_proportional_step(
     optimizer: optim.Adam, rates: list[float | None], rate: float, gain: float
 ) -> None:
-    """Like `take_step`, with an epsilon above the usual gradient of a table's network.
+    """Take a step that follows the gradient's size.
+
+    For that, epsilon is above the usual gradient of a table's network.
 
     Adam's steps are as long for a member that has nothing left to learn as for one whose rows are all wrong.
     Their mean is then a vote, which a minority's classes lose.

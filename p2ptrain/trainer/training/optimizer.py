@@ -93,7 +93,7 @@ def allocate_state(optimizer: optim.Optimizer) -> None:
 
 
 def per_tensor(task: Task, cfg: Any, net: nn.Module) -> optim.Optimizer:
-    """Like `build`, for the model's own tensors."""
+    """Build the optimiser for the model's own tensors."""
     _avoid_compiler_import()
     optimizer = (
         task.optimizer(net, cfg) if task.optimizer is not None else _from_recipe(recipes.of(task, cfg), net)

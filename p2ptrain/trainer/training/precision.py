@@ -41,7 +41,7 @@ class ComputeMode:
 
     @property
     def dtype(self) -> torch.dtype:
-        """Of matrix products."""
+        """The type of matrix products."""
         return torch.bfloat16 if self.bf16 else torch.float16 if self.fp16 else torch.float32
 
     def apply(self, function: Callable[[nn.Module, Any], T], net: nn.Module, batch: Any) -> T:

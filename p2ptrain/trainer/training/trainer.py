@@ -202,7 +202,7 @@ class Trainer:
 
     @property
     def _position(self) -> int:
-        """Of the next example in this member's order."""
+        """The position of the next example in this member's order."""
         return self.samples + self.request.skip
 
     @property
@@ -275,7 +275,10 @@ class Trainer:
         return True
 
     def _free_gpu_memory(self) -> None:
-        """What is allocated next then gets memory of its own, and pins no large block that torch has kept."""
+        """Give cached GPU memory back.
+
+        What is allocated next then gets memory of its own, and pins no large block that torch has kept.
+        """
         self.lean.release()
         if self.compute_mode.device.type == "cuda":
             torch.cuda.empty_cache()

@@ -77,7 +77,7 @@ class WeightCache:
         self.slots[slot] = vector
 
     def change(self, slot: Slot, ranges: Ranges, values: Tensor, count: int) -> None:
-        """Like `put`, but write only these ranges. A new slot has `count` zeros to start with."""
+        """Write these ranges of a slot. A new slot has `count` zeros to start with."""
         held = self.slots.get(slot)
         if len(values) == count:
             vector = values
@@ -156,7 +156,10 @@ class WeightStore:
         self.refs.change(out, ranges, values.to(self.home), count)
 
     def combine(self, effect: Combine) -> None:
-        """Raises WeightsError if the effect is invalid, or its weights are missing."""
+        """Store a weighted sum of weights.
+
+        Raises WeightsError if the effect is invalid, or its weights are missing.
+        """
         spec = self._vector.spec
         is_copy = (effect.terms, effect.ranges) == (((1.0, OWN),), ())
         if self._is_large and is_copy and effect.out in (SNAPSHOT, ANCHOR):
@@ -190,12 +193,12 @@ class WeightStore:
         return self._is_large and is_exact and effect.base is None
 
     def accept(self, blob: BlobId) -> None:
-        """See `Engine.accept`."""
+        """Check and decode a downloaded blob. See `Engine.accept`."""
         with suppress(packing.BaseMissingError):
             self.refs.get(blob)
 
     def begin_accept(self, blob: BlobId) -> Callable[[], None]:
-        """See `Engine.begin_accept`."""
+        """Return the slow part of `accept`, for any thread to run. See `Engine.begin_accept`."""
         with self._blobs.open(blob) as content:
             is_delta = packing.base_of(content) is not None
         if is_delta:  # only this thread may look up its base

@@ -88,7 +88,7 @@ def labelled(label: str, value: Text | str) -> Text:
 
 
 def paragraph(label: str, message: str, width: int) -> list[Text]:
-    """Like `labelled`, but wrap a long value over several rows."""
+    """Return a labelled value, wrapped over several rows."""
     rows = textwrap.wrap(clean(message, LINE_CHARS_MAX), max(10, width - LABEL_WIDTH))
     return [labelled("" if number else label, row) for number, row in enumerate(rows)]
 
@@ -108,7 +108,10 @@ def recent_events(model: ViewModel, width: int, height: int) -> Text:
 
 
 def _is_for_people(event: Event) -> bool:
-    """Lines without a name are the daemon's housekeeping, unless they warn."""
+    """Return whether to show an event.
+
+    Lines without a name are the daemon's housekeeping, unless they warn.
+    """
     if not event.name:
         return event.level in ("warning", "error")
     return event.name not in ROUTINE_EVENTS and (event.level != "debug" or event.name in EXCHANGE_EVENTS)

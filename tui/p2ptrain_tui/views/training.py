@@ -206,7 +206,7 @@ def progress(
 
 
 def _is_by_minute(model: ViewModel, metric: ChartMetric) -> bool:
-    """An evaluator takes no steps to plot against."""
+    """Return whether to plot against time. An evaluator takes no steps to plot against."""
     return model.status.role.name == "evaluator" and metric is not TRAINING
 
 

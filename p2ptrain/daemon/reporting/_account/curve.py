@@ -49,7 +49,10 @@ def agreed(by_seniority: Sequence[float]) -> float:
 
 
 class Curve:
-    """points: by stage and work, without those of weights that a rollback has given up."""
+    """The swarm's loss over its work.
+
+    points: by stage and work, without those of weights that a rollback has given up.
+    """
 
     def __init__(self, stage: int, points: Sequence[RunPoint], rollbacks: Sequence[RunRollback]) -> None:
         self._stage = stage

@@ -52,7 +52,10 @@ class Roster:
 
 
 def _online(node: Node, now: Seconds) -> list[PeerId]:
-    """In a large swarm, most members are online without being connected to this one."""
+    """Return the members that count as online.
+
+    In a large swarm, most members are online without being connected to this one.
+    """
     membership = node.context.membership
     reachable = node.reachable(now)
     connected = list(filter(membership.connected, reachable))

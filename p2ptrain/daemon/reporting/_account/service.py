@@ -157,7 +157,10 @@ class AccountService:
             self._curve.add(point)
 
     def _loss(self, view: NodeView, reported: dict[PeerId, float]) -> float:
-        """Without a history a newcomer has its own weights at first, so seniority must decide, not news."""
+        """Return the loss that stands for the whole swarm.
+
+        Without a history a newcomer has its own weights at first, so seniority must decide, not news.
+        """
         losses = self._losses.current if self._manifest.has_history else reported
         if view.overall is not None:
             return view.overall.loss
@@ -184,7 +187,10 @@ class AccountService:
         return exchange.Past(self._stage, points, self._curve.rollbacks, away[:AWAY_MAX])
 
     def _hear(self, past: exchange.Past, *, is_trusted: bool) -> None:
-        """An untrusted member can only fill gaps in the curve, and not on a server, which shows the page."""
+        """Take in what another member remembers of the run.
+
+        An untrusted member can only fill gaps in the curve, and not on a server, which shows the page.
+        """
         serves = self._node.state is State.SERVING
         if serves and not is_trusted:
             return

@@ -62,7 +62,7 @@ class Watch:
             self._following.refuse("refused_round", f"a mean that is {verdict.name.lower()}")
 
     def on_lost(self, why: str) -> None:
-        """The history stays, with its work. The member only needs the weights again."""
+        """Fetch the shared weights again. The history stays, with its work."""
         following = self._following
         leader = self._leader
 

@@ -35,6 +35,8 @@ PULL_AGAIN_S = 1.0
 
 
 class Listener(Protocol):
+    """Hears what the replica finds. Each method's docstring says when it is called."""
+
     def on_applied(self, record: Record) -> None:
         """A record is in the weights."""
 
