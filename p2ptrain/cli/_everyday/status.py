@@ -1,7 +1,6 @@
-"""`status`, `top` and `page`: what the daemon is doing, as text, as a dashboard and in a browser."""
+"""`status` and `top`: what the daemon is doing, as text and as a dashboard."""
 
 import contextlib
-import os
 import sys
 import textwrap
 import time
@@ -305,19 +304,3 @@ def show_top(
 def require_terminal() -> None:
     if not sys.stdout.isatty():
         raise ConfigError("the dashboard needs a terminal", "in scripts, use `p2ptrain status --json`")
-
-
-@click.command(epilog="\b\nExamples:\n  p2ptrain page\n  p2ptrain page --no-open")
-@click.option("--no-open", is_flag=True, help="Only print the address.")
-@pass_home
-def page(home: Home, no_open: bool) -> None:
-    """Open the swarm's web page in your browser.
-
-    Only this computer can see it. To show it to everyone, use `p2ptrain bootstrap --page`.
-    """
-    url = connect(home).page().message
-    click.echo(url)
-    say("this address works on this computer only, until the daemon stops")
-    has_desktop = sys.platform != "linux" or os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY")
-    if has_desktop and sys.stdout.isatty() and not no_open:
-        click.launch(url)

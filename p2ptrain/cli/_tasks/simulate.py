@@ -1,9 +1,8 @@
-"""`simulate` and `replay`: run nodes in virtual time."""
+"""`simulate`: run nodes in virtual time."""
 
 import os
 import secrets
 import sys
-from pathlib import Path
 from typing import Any
 
 import click
@@ -18,18 +17,16 @@ from p2ptrain.cli._common.options import (
     any_set_option,
     codec_option,
     data_option,
-    home_option,
     manifest_fields,
     objective_option,
     partition_options,
     spread_set_option,
     strategy_option,
     strategy_set_option,
-    trust_option,
     warn_if_judged_by_own_data,
     with_steps,
 )
-from p2ptrain.cli._common.output import Exit, json_option, print_result, say
+from p2ptrain.cli._common.output import json_option, print_result, say
 from p2ptrain.cli._common.progress import waiting
 from p2ptrain.cli._tasks import simulated
 from p2ptrain.control.formatting import human_bytes, number, percent
@@ -161,29 +158,3 @@ def _format_summary(summary: SimSummary) -> str:
 
         lines.append(f"  warning    {HINT}")
     return "\n".join(lines)
-
-
-@click.command(
-    epilog="\b\nExample:\n  p2ptrain replay ~/.local/share/p2ptrain/swarms/73f2eff4*/journal\n\n"
-    "`p2ptrain swarm show` prints the swarm's folder."
-)
-@click.argument("journal", type=click.Path(exists=True, dir_okay=False, path_type=Path))
-@trust_option
-@json_option
-@home_option
-def replay(journal: Path, trusted: tuple[str, ...], json_file: str | None) -> None:
-    """Replay a daemon's JOURNAL and check that the node makes the same decisions."""
-    from p2ptrain.daemon.storage.journal import replay as replay_journal
-
-    with waiting("replaying"):
-        count, divergences = replay_journal(journal, trusted)
-    text = f"{count} inputs replayed, all effects match"
-    if divergences:
-        first = divergences[0]
-        text = (
-            f"{len(divergences)} of {count} inputs produced different effects; "
-            f"the first is number {first.index}, {first.event} at {first.now:.3f} s"
-        )
-    print_result({"inputs": count, "divergences": divergences}, text, json_file)
-    if divergences:
-        raise click.exceptions.Exit(Exit.FAILED)
