@@ -16,7 +16,7 @@ from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.scenario import Scenario, SimSummary, alone_score, build, run, run_to_end
 from tests.sim import functions
 from tests.sim.spreading import PERIOD_S, PUSH_ONLY, Arrivals, messages_per_period, periods_until_all_know
-from tests.sim.test_target import STORM, Race
+from tests.sim.target_runs import STORM, Race
 
 Line = tuple[str, str, str]
 """Description, measurement and target."""

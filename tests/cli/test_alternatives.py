@@ -7,13 +7,13 @@ import pytest
 from p2ptrain.planning import _bases
 from p2ptrain.strategies.diloco import Config
 from p2ptrain.tasks.models import pretrained
-from tests.cli.test_stages import finishes
+from tests.cli.short_runs import finishes
 from tests.own_files import own_cache, records, write_parquet, write_story  # noqa: F401
 from tests.stand_in_hub import running_hub  # noqa: F401
 from tests.systems import shell_words
 from tests.tasks.bases import TERMS, georgian, save_base, write_chats, write_georgian
+from tests.tasks.hub_swarms import small_shards  # noqa: F401
 from tests.tasks.language_models import save_model
-from tests.tasks.test_hub_data import small_shards  # noqa: F401
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 

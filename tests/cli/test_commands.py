@@ -3,13 +3,14 @@
 import contextlib
 import re
 import shlex
-from collections.abc import Iterator
+from itertools import groupby
 from pathlib import Path
 
 import click
 import pytest
 
-from p2ptrain.cli.main import COMMANDS, cli
+from p2ptrain.cli.main import COMMANDS, SECTIONS, cli
+from tests.cli.command_tree import ALL, examples
 from tests.daemon.conftest import MakeHome
 from tests.daemon.helpers import p2ptrain
 
@@ -17,21 +18,6 @@ GOLDEN = Path(__file__).with_name("commands.txt")
 ROOT = Path(__file__).parents[2]
 
 
-def leaves(group: click.Group, *path: str) -> Iterator[tuple[tuple[str, ...], click.Command]]:
-    """Yield every command that runs by itself, with its path."""
-    context = click.Context(group)
-    for name in group.list_commands(context):
-        command = group.get_command(context, name)
-        assert command is not None
-        if isinstance(command, click.Group):
-            if command.invoke_without_command:
-                yield (*path, name), command
-            yield from leaves(command, *path, name)
-        else:
-            yield (*path, name), command
-
-
-ALL = list(leaves(cli))
 every_command = pytest.mark.parametrize(("path", "command"), ALL, ids=[" ".join(path) for path, _ in ALL])
 
 
@@ -50,13 +36,6 @@ def describe(path: tuple[str, ...], command: click.Command) -> list[str]:
 
 def describe_all() -> str:
     return "".join(f"{line}\n" for leaf in ALL for line in describe(*leaf))
-
-
-def examples(command: click.Command) -> list[list[str]]:
-    """The command lines that a help text shows, without `p2ptrain` and what they are piped into."""
-    lines = [line.strip() for line in (command.epilog or "").splitlines()]
-    shown = [line.partition(" | ")[0] for line in lines if line.startswith("p2ptrain ")]
-    return [shlex.split(line)[1:] for line in shown]
 
 
 def test_commands_and_options_match_the_golden_file() -> None:
@@ -167,6 +146,11 @@ def test_the_home_may_come_from_the_environment(homes: MakeHome, monkeypatch: py
     monkeypatch.setenv("P2PTRAIN_HOME", str(home.home))
     assert p2ptrain("swarm", "create").code == 0
     assert (home.home / "identity.pem").exists()
+
+
+def test_each_section_of_the_help_has_a_folder_of_its_own():
+    folders = groupby(COMMANDS, key=lambda name: COMMANDS[name][0].partition(".")[0])
+    assert [next(names) for _, names in folders] == list(SECTIONS)
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ from p2ptrain.planning._needs import Needs, needs_of
 from p2ptrain.planning.hardware import named_card
 from p2ptrain.protocol.limits import GIB, MIB
 from p2ptrain.tasks.models.gpt import SIZES
-from tests.cli.test_group_plan import DOZEN
+from tests.cli.plans import DOZEN
 from tests.hollow.shapes import config_json
 from tests.own_files import own_cache, write_story  # noqa: F401
 from tests.tasks.language_models import save_model

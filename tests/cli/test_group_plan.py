@@ -24,18 +24,15 @@ from p2ptrain.daemon.storage.home import Home
 from p2ptrain.net.members.server_pairing import Capacity
 from p2ptrain.planning import _server
 from p2ptrain.planning import text as text_plan
-from p2ptrain.planning._group import GroupCosts, with_cycles
+from p2ptrain.planning._group import GroupCosts
 from p2ptrain.planning.hardware import named_card
 from p2ptrain.protocol._schedule import decay, redirected
 from p2ptrain.tasks import text
-from tests.cli.test_plan import LARGE
+from tests.cli.plans import DOZEN, LARGE
 from tests.own_files import own_cache, write_story  # noqa: F401
 from tests.systems import shell_words
 
 GB, DAY = 10**9, 86_400
-DOZEN = with_cycles(
-    replace(LARGE, strategy="diloco", tokens=36 * 10**9, plan=replace(LARGE.plan, people=12, hours=4))
-)
 THURSDAY = datetime(2026, 12, 31, 20, 0)
 
 

@@ -1,32 +1,9 @@
 """Commands import only what they need, so that they start quickly."""
 
-import subprocess
-import sys
-
-import msgspec
-
+from tests.cli.loaded_modules import loaded
 from tests.daemon.helpers import Home
 
-LIST_MODULES = """
-import sys
-from p2ptrain.cli.main import main
-for line in sys.argv[1:]:
-    sys.argv = ["p2ptrain", *line.split()]
-    try:
-        main()
-    except SystemExit:
-        pass
-import json
-print(json.dumps(sorted(sys.modules)))
-"""
 HEAVY = {"torch", "numpy", "aiohttp", "cryptography"}
-
-
-def loaded(*lines: str) -> set[str]:
-    """Run command lines in a fresh process, and return the modules that it imported."""
-    command = [sys.executable, "-c", LIST_MODULES, *lines]
-    done = subprocess.run(command, capture_output=True, text=True, check=True)
-    return set(msgspec.json.decode(done.stdout.splitlines()[-1]))
 
 
 def test_help_loads_nothing_heavy() -> None:

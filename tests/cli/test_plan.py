@@ -21,31 +21,17 @@ from p2ptrain.planning.costs import START_S, TUNING_EXAMPLES, VALIDATION_EXAMPLE
 from p2ptrain.planning.hardware import Hardware, named_card
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.inputs import Trained
-from p2ptrain.protocol.manifest import Manifest, Plan, decode_manifest
+from p2ptrain.protocol.manifest import decode_manifest
 from p2ptrain.protocol.validation import Count
 from p2ptrain.strategies import diloco
 from p2ptrain.strategies.diloco._rounds import schedule
 from p2ptrain.tasks import text
 from p2ptrain.tasks.models.gpt import SIZES, Llama
+from tests.cli.plans import LARGE
 from tests.own_files import own_cache, write_story  # noqa: F401
 from tests.systems import shell_words
 
 LAPTOP = Hardware(name="CPU", memory_bytes=8 * 10**9, is_gpu=False, flops=2e11, muon_flops=2e11)
-
-LARGE = Manifest(
-    name="large",
-    task="text",
-    task_config={
-        "schema": "blob:",
-        "data": "shared",
-        "batch_size": 16,
-        "context": 1024,
-        "data_bytes": 10**11,
-    },
-    codec="auto",
-    tokens=2_500_000_000,
-    plan=Plan(parameters=125 * 10**6, device="RTX 3060", step_s=1.0, exchange_s=100.0, exchange_steps=16),
-)
 
 
 @pytest.fixture

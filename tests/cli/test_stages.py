@@ -18,7 +18,8 @@ from p2ptrain.protocol.messages import Leave, News
 from p2ptrain.protocol.signed_envelope import MessageCodec, Opener, Sealer
 from p2ptrain.sim.host import SWARM, SimSigner, SimVerifier
 from p2ptrain.tasks._data.sources.packed import _zstd
-from tests.cli.test_group_plan import DOZEN
+from tests.cli.plans import DOZEN
+from tests.cli.short_runs import TINY, finishes
 from tests.daemon.helpers import until
 from tests.own_files import own_cache, records, write_story  # noqa: F401
 from tests.page.helpers import fetch
@@ -28,14 +29,6 @@ from tests.tasks.language_models import save_model, talk, write_records
 pytestmark = [pytest.mark.usefixtures("forked_trainers"), pytest.mark.filterwarnings("ignore")]
 
 PAGE = Path(__file__).parents[2] / "docs" / "MODEL.md"
-TINY = "--set=size=140k", "--set=reader=3", "--set=context=32", "--set=batch_size=4"
-
-
-def finishes(home, stage=1):
-    def has_result(status):
-        return status.progress.stage == stage and status.node.test_loss is not None
-
-    return home.until(has_result, f"stage {stage} does not end", 240)
 
 
 def test_two_members_follow_the_manual(homes, tmp_path, monkeypatch, shorten):

@@ -33,15 +33,13 @@ from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.limits import GIB, MIB
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.trainer.process.hardware import ProbeRequest, ProbeResult, ProbeStage
+from tests.daemon.findings import CPU, WITHOUT, assert_problem, of
 from tests.daemon.helpers import Home, free_port
 from tests.systems import IS_WINDOWS, windows_lacks
 
 needs_root = pytest.mark.skipif(
     sys.platform != "linux" or os.geteuid() != 0, reason="mounts a full disk: needs Linux and root"
 )
-CPU = "CPU, 2 threads"
-WITHOUT = ProbeResult(ProbeStage.DATA, "2.13.0+cpu", chosen=CPU)
-CUDA = ProbeResult(ProbeStage.DATA, "2.13.0", cuda="12.8", chosen=CPU)
 
 
 @pytest.fixture(autouse=True)
@@ -57,18 +55,6 @@ def without_torch(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         doctor, "TorchProbe", partial(TorchProbe, command=(sys.executable, "-c", f"print({canned!r})"))
     )
-
-
-def of(findings: tuple[Finding, ...], name: str) -> Finding:
-    return next(one for one in findings if one.name == name)
-
-
-def assert_problem(finding: Finding, state: str, seen: str, repair: str = "") -> None:
-    """Assert a finding's state and key terms, and that it suggests a repair."""
-    assert finding.state == state
-    assert seen in finding.seen
-    assert finding.repair
-    assert repair in finding.repair
 
 
 # -- the computer ----------------------------------------------------------------------------------

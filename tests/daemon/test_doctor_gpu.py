@@ -13,7 +13,7 @@ from p2ptrain.daemon.doctor.gpu import GraphicsCards
 from p2ptrain.installation import Environment
 from p2ptrain.protocol.limits import GIB
 from p2ptrain.trainer.process.hardware import GpuInfo, ProbeResult
-from tests.daemon.test_doctor import CUDA, WITHOUT, assert_problem
+from tests.daemon.findings import CUDA, WITHOUT, assert_problem
 from tests.systems import windows_lacks
 
 

@@ -27,9 +27,9 @@ from p2ptrain.net.speed_test import LinkSpeed
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.protocol.types import PeerId
 from tests.daemon.conftest import MakeHome
+from tests.daemon.findings import assert_problem, of
 from tests.daemon.helpers import free_port, until, wait_for_link
 from tests.daemon.homes import PATIENCE_S, Daemon
-from tests.daemon.test_doctor import assert_problem, of
 from tests.net.conftest import Node, Swarm
 from tests.net.namespaces import inside
 from tests.net.nat_lab import Lab, needs_lab

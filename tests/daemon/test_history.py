@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from p2ptrain.cli._everyday.logs import format_history, format_lineage
+from p2ptrain.cli._results.history import format_history, format_lineage
 from p2ptrain.control.api import Point, Sighting, Turn
 from p2ptrain.daemon.reporting.recorder import TrainingMeter
 from p2ptrain.daemon.storage import history

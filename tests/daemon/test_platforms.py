@@ -22,7 +22,7 @@ from p2ptrain.daemon.service import service_of
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.installation import Environment
 from p2ptrain.protocol.errors import P2PTrainError
-from tests.daemon.test_sensors import CARD, PROGRAMS, Driver
+from tests.daemon.fake_nvml import CARD, PROGRAMS, Driver
 
 
 def test_windows_gets_quotes_and_colours(monkeypatch):

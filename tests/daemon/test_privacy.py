@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import pytest
 
-from tests.cli.test_stages import TINY
+from tests.cli.short_runs import TINY
 from tests.own_files import own_cache, story, write_story  # noqa: F401
 
 pytestmark = [pytest.mark.usefixtures("forked_trainers"), pytest.mark.filterwarnings("ignore")]

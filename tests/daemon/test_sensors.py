@@ -28,7 +28,7 @@ from p2ptrain.daemon.resources.sensors.nvidia import Nvidia
 from p2ptrain.daemon.resources.sensors.systems import Linux, MacOS, SleepInhibitor, Windows, run, this_system
 from p2ptrain.daemon.storage.config import Conditions
 from p2ptrain.net.event_loop import in_daemon_thread
-from p2ptrain.trainer.process.messages import DeviceInfo
+from tests.daemon.fake_nvml import CARD, PROGRAMS, Driver
 from tests.systems import only_linux_has, windows_lacks
 
 linux_only = only_linux_has("/proc, /dev/pts and shell scripts with names of their own")
@@ -308,55 +308,6 @@ def test_windows() -> None:
 
 
 # -- NVIDIA ------------------------------------------------------------------------------------------
-
-
-class Driver:
-    """A fake `pynvml` with one GPU. Its methods are defined in lower case."""
-
-    def __getattr__(self, name: str) -> Any:
-        return object.__getattribute__(self, name.lower())
-
-    NVML_SUCCESS, NVML_ERROR_NOT_FOUND, NVML_TEMPERATURE_GPU = 0, 6, 0
-
-    class NVMLError(Exception):
-        def __init__(self, value: int) -> None:
-            self.value = value
-
-    def __init__(self, samples: Sequence[tuple[int, int]] = (), computing: Sequence[int] = (7,)) -> None:
-        self.samples, self.computing, self.works, self.since = samples, computing, True, -1
-
-    def nvmlinit(self) -> None:
-        if not self.works:
-            raise self.NVMLError(9)
-
-    def nvmldevicegethandlebyuuid(self, uuid: str) -> str:
-        return uuid
-
-    def nvmldevicegetmemoryinfo(self, _: str) -> Any:
-        return SimpleNamespace(used=5 * 10**9, total=12 * 10**9)
-
-    def nvmldevicegetutilizationrates(self, _: str) -> Any:
-        return SimpleNamespace(gpu=74)
-
-    def nvmldevicegetpowerusage(self, _: str) -> int:
-        raise self.NVMLError(3)
-
-    def nvmldevicegettemperature(self, _: str, sensor: int) -> int:
-        return 61
-
-    def nvmldevicegetcomputerunningprocesses(self, _: str) -> list[Any]:
-        return [SimpleNamespace(pid=pid) for pid in self.computing]
-
-    def nvmldevicegetprocessutilization(self, _: str, since: int) -> list[Any]:
-        self.since = since
-        if not self.samples:
-            raise self.NVMLError(self.NVML_ERROR_NOT_FOUND)
-        return [SimpleNamespace(pid=pid, smUtil=busy, timeStamp=1000 + pid) for pid, busy in self.samples]
-
-
-OURS = "python", "python -m p2ptrain.trainer.process.worker"
-PROGRAMS = {7: OURS, 9: OURS, 8: ("game.exe", "game.exe --full")}
-CARD = DeviceInfo("cuda:0", "RTX 3060", "GPU-1")
 
 
 @pytest.mark.parametrize(

@@ -7,37 +7,12 @@ import pytest
 from p2ptrain.net.members.admission import Admission, AdmissionBook, JoinRefusedError, Refusal, decode_book
 from p2ptrain.net.members.invite import create_invite
 from p2ptrain.net.trust.authority import Root
-from p2ptrain.net.trust.certificates import Role, check_member, wall_clock
+from p2ptrain.net.trust.certificates import Role, check_member
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.protocol.types import PeerId, peer_text
-
-NOW = wall_clock()
-ROOT = Root.create(NOW)
-ISSUER = ROOT.appoint(NOW)
-HERE = Identity.create().peer
-
-
-class FakeIssuer:
-    """An admission whose book is kept in a list, and whose clock can be set."""
-
-    def __init__(self, book: AdmissionBook | None = None) -> None:
-        self.saved: list[AdmissionBook] = []
-        self.banned: set[PeerId] = set()
-        self.now = NOW
-        self.admission = Admission(
-            ISSUER, book or AdmissionBook(), self.saved.append, self.banned.__contains__, lambda: self.now
-        )
-
-    def admit(self, invite, identity, issuer=HERE):
-        return self.admission.admit(invite.request(identity, issuer), HERE)
-
-    def refuse(self, refusal: Refusal, invite, identity=None, issuer=HERE) -> None:
-        with pytest.raises(JoinRefusedError) as error:
-            self.admit(invite, identity or Identity.create(), issuer)
-        assert error.value.refusal is refusal
-        assert error.value.hint
+from p2ptrain.protocol.types import peer_text
+from tests.net.fake_issuer import HERE, ISSUER, NOW, ROOT, FakeIssuer
 
 
 def invite(seed: int = 0, root: Root = ROOT, **options):

@@ -28,7 +28,7 @@ from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ConfigError, RemoteProtocolError
 from p2ptrain.protocol.messages import Offer
-from tests.net.test_admission import NOW, ROOT, FakeIssuer
+from tests.net.fake_issuer import NOW, ROOT, FakeIssuer
 
 FOUNDER, STANDBY, ANNA, BERT, CARL, PEST = (Identity.create() for _ in range(6))
 RULES = SuccessionRules(FOUNDER.peer, STANDBY.peer, 0, absence_s=100, owners=(ANNA.peer, BERT.peer))

@@ -1,7 +1,6 @@
 """Sets up short runs of `benchmarks.days`, looks into their members, and makes some of those misbehave.
 
-Times are in hours. The visits "0:0-0.1,1..2:0.15-0.7" have the founder for the first tenth of an hour, and
-members 1 and 2 later. The mishap "nan:1:0.4-0.5" gives member 1 a GPU that computes NaN for a while.
+`timetable.py` has the words for visits and mishaps.
 """
 
 from msgspec.structs import replace
@@ -11,15 +10,19 @@ from benchmarks.days.run import Run, Settings
 from p2ptrain.protocol import effects
 from p2ptrain.sim._history_checks import engine_of
 from p2ptrain.strategies.diloco._messages import HistoryVerdict, Objection
+from tests.sim.timetable import (
+    FOUNDER,
+    computes_nan,
+)
 
 SETBACKS = "diverged", "found_spoilt", "rolled_back", "overruled", "gpu_stopped", "left_history"
 
-NEVER = "nan:0:99-100"
+NEVER = computes_nan(FOUNDER, hours=(99, 100))
 """Any mishap lets the weights be damaged."""
 
 
 def days(visits, **settings):
-    return Run(Settings(visits=visits, **settings))
+    return Run(Settings(visits=",".join(visits), **settings))
 
 
 def view(host):
@@ -71,12 +74,12 @@ def claim(host, work, parent=None, ended=0):
     engine.following.branch_from(parent or engine.member.label, work, ended)
 
 
-def late(visits, mishaps=NEVER, **settings):
+def late_run(visits, mishaps=NEVER, **settings):
     """Return a run that is so far on that the loss hardly falls."""
     return days(visits, done=6e9, plan="alone", mishaps=mishaps, **settings)
 
 
-def small(visits, **settings):
+def small_run(visits, **settings):
     """Return a run whose server keeps a snapshot every five minutes."""
     return days(visits, parameters=20e6, step_s=(6.0,), **settings)
 

@@ -12,13 +12,19 @@ from p2ptrain.sim._history_checks import engine_of
 from p2ptrain.strategies.diloco._history import status
 from tests.helpers import first_of
 from tests.sim.days import days, leader, requests, view
+from tests.sim.timetable import (
+    FOUNDER,
+    members,
+    online,
+)
 
 PARAMETERS = 125e6
 
 
 @pytest.mark.parametrize("ending", schedules.ENDINGS)
 def test_two_who_never_meet_build_one_model(ending):
-    run = days("0:0-0.6,1:0.7-1.3,0:1.4-2", ending=ending).finish()
+    visits = [online(FOUNDER, hours=(0, 0.6)), online(1, hours=(0.7, 1.3)), online(FOUNDER, hours=(1.4, 2))]
+    run = days(visits, ending=ending).finish()
     assert run.share() > 0.93
     assert run.shown == pytest.approx(run.tokens, rel=0.01)
     lost = sum(one.batches.bit_count() for one in run.visits) - books.count(run.model)
@@ -29,14 +35,19 @@ def test_two_who_never_meet_build_one_model(ending):
 def test_evenings_that_overlap_and_end_in_any_way(seed):
     rng = Random(seed)
     starts = [(one, day + rng.uniform(0.1, 0.5) * bool(one or day)) for day in (0, 1.2) for one in range(3)]
-    visits = ",".join(f"{one}:{at:.3f}-{at + 0.6:.3f}" for one, at in starts)
+    visits = [online(one, hours=(round(at, 3), round(at + 0.6, 3))) for one, at in starts]
     run = days(visits, ending="any", seed=seed).finish()
     assert run.share() > 0.93, f"seed {seed}"
     assert run.shown == pytest.approx(run.tokens, rel=0.02), f"seed {seed}"
 
 
 def test_without_a_server_the_longer_branch_wins_and_the_other_is_shown_as_lost():
-    run = days("0:0-0.5,1:0.6-0.9,0..1:1-1.2", server=0).until(0.85)
+    visits = [
+        online(FOUNDER, hours=(0, 0.5)),
+        online(1, hours=(0.6, 0.9)),
+        online(members(0, to=1), hours=(1, 1.2)),
+    ]
+    run = days(visits, server=0).until(0.85)
     assert run.members[1].node.warnings() == (status.CANNOT_KNOW,)
     run.until(1.19)
     assert [host.node.warnings() for host in run.members] == [(), ()]
@@ -47,13 +58,15 @@ def test_without_a_server_the_longer_branch_wins_and_the_other_is_shown_as_lost(
 
 
 def test_without_a_server_the_founder_takes_the_descendant_of_its_weights():
-    run = days("0:0-0.3,1:0.2-0.7,0:0.6-0.8", server=0).finish()
+    visits = [online(FOUNDER, hours=(0, 0.3)), online(1, hours=(0.2, 0.7)), online(FOUNDER, hours=(0.6, 0.8))]
+    run = days(visits, server=0).finish()
     assert max(view(host).lost_steps for host in run.members) < 30
     assert run.share() > 0.9
 
 
 def test_a_member_waits_for_newer_weights_that_are_paused_but_not_for_ever():
-    run = days("0:0-0.2,1:0.3-0.7", server=0, ending="pause").until(0.45)
+    visits = [online(FOUNDER, hours=(0, 0.2)), online(1, hours=(0.3, 0.7))]
+    run = days(visits, server=0, ending="pause").until(0.45)
     late = run.members[1]
     assert (late.learner.step, view(late).activity) == (0, "waiting for a member that has newer weights")
     run.until(0.55)
@@ -62,7 +75,7 @@ def test_a_member_waits_for_newer_weights_that_are_paused_but_not_for_ever():
 
 
 def test_the_server_leads_and_the_swarm_goes_on_while_it_is_away():
-    run = days("0:0-0.1,1..2:0.12-0.75").until(0.2)
+    run = days([online(FOUNDER, hours=(0, 0.1)), online(members(1, to=2), hours=(0.12, 0.75))]).until(0.2)
     assert leader(run) is run.server
     run.server.crash()
     assert leader(run.until(0.5)) in run.members
@@ -73,14 +86,20 @@ def test_the_server_leads_and_the_swarm_goes_on_while_it_is_away():
 
 
 def test_work_done_without_a_connection_reaches_the_server_later():
-    run = days("0:0-0.1,1:0.12-0.8").until(0.2)
+    run = days([online(FOUNDER, hours=(0, 0.1)), online(1, hours=(0.12, 0.8))]).until(0.2)
     run.world.cut_off([run.members[1].peer])
     run.until(0.6).world.cut_off([])
     assert books.count(run.finish().model) == sum(one.batches.bit_count() for one in run.visits)
 
 
 def test_a_server_that_missed_a_longer_history_has_a_member_test_it_and_follows():
-    run = days("0:0-0.1,1:0.12-0.9,2:1-1.6,1:1.1-1.6").until(0.2)
+    visits = [
+        online(FOUNDER, hours=(0, 0.1)),
+        online(1, hours=(0.12, 0.9)),
+        online(2, hours=(1, 1.6)),
+        online(1, hours=(1.1, 1.6)),
+    ]
+    run = days(visits).until(0.2)
     run.server.crash()
     run.until(0.95).server.start()
     assert leader(run.until(1.55)) is run.server
@@ -89,7 +108,7 @@ def test_a_server_that_missed_a_longer_history_has_a_member_test_it_and_follows(
 
 
 def test_a_server_that_cannot_download_holds_nobody_up():
-    run = days("0..1:0-0.6").until(0.15)
+    run = days([online(members(0, to=1), hours=(0, 0.6))]).until(0.15)
     pull = run.world.handlers[effects.Pull]
     run.world.handlers[effects.Pull] = lambda host, effect: (
         host.feed_later(0.1, inputs.PullFailed(effect.blob, "full"))
@@ -104,7 +123,8 @@ def test_a_server_that_cannot_download_holds_nobody_up():
 
 
 def test_a_latecomer_downloads_a_small_snapshot_shows_a_bar_and_trains_only_then():
-    run = days("0..1:0-0.3,2:0.2-0.3", server=0, fragments=8).until(0.2)
+    visits = [online(members(0, to=1), hours=(0, 0.3)), online(2, hours=(0.2, 0.3))]
+    run = days(visits, server=0, fragments=8).until(0.2)
     late, seen = run.members[2], []
     pulls = requests(late, effects.Pull)
     run.until(0.201)
@@ -121,7 +141,8 @@ def test_a_latecomer_downloads_a_small_snapshot_shows_a_bar_and_trains_only_then
 
 
 def test_a_download_resumes_after_a_power_cut():
-    run = days("0:0-0.4,1:0.3-0.4", server=20, fragments=8).until(0.301)
+    visits = [online(FOUNDER, hours=(0, 0.4)), online(1, hours=(0.3, 0.4))]
+    run = days(visits, server=20, fragments=8).until(0.301)
     late = run.members[1]
     assert run.world.run_until(lambda: len(late.learner.pieces) >= 4, 0.35 * 3600)
     late.crash()
@@ -132,14 +153,16 @@ def test_a_download_resumes_after_a_power_cut():
 
 
 def test_a_server_that_has_restarted_writes_the_same_snapshot_again_and_keeps_it():
-    run = days("0:0-0.1,1:0.15-0.156,2:0.3-0.4", ending="cut").until(0.25)
+    visits = [online(FOUNDER, hours=(0, 0.1)), online(1, hours=(0.15, 0.156)), online(2, hours=(0.3, 0.4))]
+    run = days(visits, ending="cut").until(0.25)
     run.server.crash()
     run.server.start()
     assert run.until(0.32).members[2].note_counts.get("caught_up") == 1
 
 
 def test_a_raised_goal_goes_on_from_the_result():
-    run = days("0..1:0-0.3,0..1:0.4-0.8", tokens=500 * STEP_TOKENS).until(0.35)
+    visits = [online(members(0, to=1), hours=(0, 0.3)), online(members(0, to=1), hours=(0.4, 0.8))]
+    run = days(visits, tokens=500 * STEP_TOKENS).until(0.35)
     run.server.crash()
     for host in run.world.hosts.values():
         host.setup = replace(host.setup, manifest=replace(host.setup.manifest, tokens=1000 * STEP_TOKENS))
@@ -150,19 +173,21 @@ def test_a_raised_goal_goes_on_from_the_result():
 
 
 def test_a_crowd_catches_up_with_a_running_group_beside_a_slow_server():
-    run = days("0..1:0-0.5,2..6:0.15-0.5", server=20).until(0.32)
+    visits = [online(members(0, to=1), hours=(0, 0.5)), online(members(2, to=6), hours=(0.15, 0.5))]
+    run = days(visits, server=20).until(0.32)
     assert len(engine_of(run.server).record.members) == 7
 
 
 def test_a_large_round_keeps_its_connections():
-    run = days("0..27:0-0.1", server=0, parameters=5e6).until(0.025)
+    run = days([online(members(0, to=27), hours=(0, 0.1))], server=0, parameters=5e6).until(0.025)
     closed = requests(run.members[0], effects.Hangup)
     run.until(0.032)
     assert (len(engine_of(run.members[0]).record.members), closed) == (28, [])
 
 
 def test_a_crowd_passes_the_parts_among_itself():
-    run = days("0:0-0.05,1..8:0.07-0.2", server=20, fragments=16)
+    visits = [online(FOUNDER, hours=(0, 0.05)), online(members(1, to=8), hours=(0.07, 0.2))]
+    run = days(visits, server=20, fragments=16)
     assert run.world.run_until(lambda: all("caught_up" in one.note_counts for one in run.members[1:]), 600)
     assert run.server.bytes_sent < 0.5 * 8 * 1.14 * PARAMETERS
 
@@ -171,7 +196,12 @@ def test_a_crowd_passes_the_parts_among_itself():
 
 
 def test_the_rate_follows_the_weights_count():
-    run = days("0:0-0.5,1:0.6-0.9,0..1:1-1.2", server=0, step_s=(1.8, 3.6)).until(1.15)
+    visits = [
+        online(FOUNDER, hours=(0, 0.5)),
+        online(1, hours=(0.6, 0.9)),
+        online(members(0, to=1), hours=(1, 1.2)),
+    ]
+    run = days(visits, server=0, step_s=(1.8, 3.6)).until(1.15)
     slow = run.members[1]
     trains = requests(slow, effects.Train)
     run.until(1.16)
@@ -181,7 +211,11 @@ def test_the_rate_follows_the_weights_count():
 
 @pytest.mark.parametrize(
     ("visits", "server"),
-    [("0:0-0.4,1:0.5-0.6", 100), ("0..1:0-0.3,2:0.5-0.6", 100), ("0:0-0.6,1:0.4-0.6", 0)],
+    [
+        ([online(FOUNDER, hours=(0, 0.4)), online(1, hours=(0.5, 0.6))], 100),
+        ([online(members(0, to=1), hours=(0, 0.3)), online(2, hours=(0.5, 0.6))], 100),
+        ([online(FOUNDER, hours=(0, 0.6)), online(1, hours=(0.4, 0.6))], 0),
+    ],
 )
 def test_the_run_ends_at_its_goal_and_a_visitor_gets_the_result(visits, server):
     run = days(visits, server=server, tokens=500 * STEP_TOKENS).finish()
@@ -194,19 +228,19 @@ def test_the_run_ends_at_its_goal_and_a_visitor_gets_the_result(visits, server):
 
 def test_a_plateau_does_not_end_a_planned_run(monkeypatch):
     monkeypatch.setattr("benchmarks.days.learner.Model.loss", lambda *_: 3.0)
-    run = days("0:0-2", server=0).until(1.9)
+    run = days([online(FOUNDER, hours=(0, 2))], server=0).until(1.9)
     assert view(run.members[0]).state == "training"
 
 
 def test_a_stop_without_the_server_does_not_wait_for_it():
-    run = days("0:0-0.2").until(0.2 + 2 / 3600)
+    run = days([online(FOUNDER, hours=(0, 0.2))]).until(0.2 + 2 / 3600)
     run.server.crash()
     assert run.finish().visits[0].left < 0.2 * 3600 + 20
     assert run.members[0].note_counts["not_handed_over"] == 1
 
 
 def test_a_member_that_resumes_during_its_hand_over_trains_on():
-    run = days("0:0-0.3").until(0.1)
+    run = days([online(FOUNDER, hours=(0, 0.3))]).until(0.1)
     host = run.members[0]
     host.feed(inputs.Paused("a game"))
     run.world.after(5, host.feed, inputs.Resumed())
@@ -218,7 +252,7 @@ def test_a_member_that_resumes_during_its_hand_over_trains_on():
 
 
 def test_laptops_do_not_slow_a_cards_steps():
-    run = days("0..3:0-0.3", step_s=(1.8, 20.0)).until(0.1)
+    run = days([online(members(0, to=3), hours=(0, 0.3))], step_s=(1.8, 20.0)).until(0.1)
     card, before = run.members[0], run.members[0].learner.step
     trains = requests(card, effects.Train)
     run.until(0.29)
@@ -228,7 +262,7 @@ def test_laptops_do_not_slow_a_cards_steps():
 
 
 def test_a_slow_line_sends_only_what_arrives_and_a_useless_one_rests():
-    run = days("0..4:0-0.45", uplink=(20, 20, 20, 5, 0.5)).until(0.2)
+    run = days([online(members(0, to=4), hours=(0, 0.45))], uplink=(20, 20, 20, 5, 0.5)).until(0.2)
     slow, useless = run.members[3:]
 
     def kept(host=slow):

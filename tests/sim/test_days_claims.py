@@ -14,13 +14,18 @@ from p2ptrain.strategies.diloco._history import limits
 from p2ptrain.strategies.diloco._messages import Candidacy, Position, Record, WorkClaim
 from p2ptrain.strategies.diloco._state.ancestry import Label
 from tests.sim.days import alter, claim, days, leader, make_liar, overlooks_faults, view
+from tests.sim.timetable import (
+    FOUNDER,
+    members,
+    online,
+)
 
 pytestmark = pytest.mark.byzantine
 
 GOAL = 305_176
 """In steps."""
 
-STRANGERS = "0:0-0.05,1..3:0.01-0.5"
+STRANGERS = [online(FOUNDER, hours=(0, 0.05)), online(members(1, to=3), hours=(0.01, 0.5))]
 """The founder soon leaves."""
 
 
@@ -33,7 +38,8 @@ def shows_the_truth(host):
 
 
 @pytest.mark.parametrize(
-    ("visits", "server", "ended"), [(STRANGERS, 100, 0), (STRANGERS, 0, 0), ("0..1:0-0.5", 0, GOAL)]
+    ("visits", "server", "ended"),
+    [(STRANGERS, 100, 0), (STRANGERS, 0, 0), ([online(members(0, to=1), hours=(0, 0.5))], 0, GOAL)],
 )
 def test_a_copy_of_the_weights_with_invented_work_takes_nobody_over(visits, server, ended):
     run = days(visits, server=server).until(0.15)
@@ -48,7 +54,7 @@ def test_a_copy_of_the_weights_with_invented_work_takes_nobody_over(visits, serv
 
 
 def test_a_forged_ancestry_does_not_move_a_group_that_is_in_its_rounds():
-    run = days("0..2:0-0.5", server=0).until(0.15)
+    run = days([online(members(0, to=2), hours=(0, 0.5))], server=0).until(0.15)
     label = engine_of(run.members[2]).member.label
     later = replace(label, position=replace(label.position, round=label.position.round + 1000))
     claim(run.members[2], label.position.work + 32 * 500, later)
@@ -71,7 +77,8 @@ def test_a_server_that_leads_finds_a_false_mean(poison):
 
 
 def test_a_candidacy_that_no_records_bear_out_does_not_win_an_election():
-    run = days("0:0-0.1,1..3:0.01-0.3", server=0).until(0.09)
+    visits = [online(FOUNDER, hours=(0, 0.1)), online(members(1, to=3), hours=(0.01, 0.3))]
+    run = days(visits, server=0).until(0.09)
     alter(run.members[3], Candidacy, lambda candidacy: {"work": candidacy.work + 10**6})
     run.until(0.25)
     authors = {engine_of(host).record.author for host in honest(run)}
@@ -105,7 +112,7 @@ def test_members_leave_a_leader_that_breaks_the_manifest(change, reason):
 
 
 def test_a_lone_stranger_counts_for_no_more_than_the_speed_limit():
-    run = days("0:0-0.1,1:8-8.3").until(7)
+    run = days([online(FOUNDER, hours=(0, 0.1)), online(1, hours=(8, 8.3))]).until(7)
     before = view(run.server).swarm_step
     alter(run.members[1], WorkClaim, lambda _: {"examples": 2**32})
     run.finish()
@@ -114,13 +121,14 @@ def test_a_lone_stranger_counts_for_no_more_than_the_speed_limit():
 
 
 def test_a_lone_stranger_cannot_hand_the_server_a_finished_model():
-    run = days("0:0-0.1,1:0.2-0.6").until(0.25)
+    run = days([online(FOUNDER, hours=(0, 0.1)), online(1, hours=(0.2, 0.6))]).until(0.25)
     claim(run.members[1], 32 * GOAL, ended=GOAL)
     assert shows_the_truth(run.until(0.55).server)
 
 
 def test_the_founder_brings_the_server_back_from_weights_that_a_stranger_has_ruined():
-    run = days("0:0-0.2,1:0.3-0.7,0:0.8-1").until(0.65)
+    visits = [online(FOUNDER, hours=(0, 0.2)), online(1, hours=(0.3, 0.7)), online(FOUNDER, hours=(0.8, 1))]
+    run = days(visits).until(0.65)
     overlooks_faults(make_liar(run.members[1])).learner.own[:] *= -1
     run.finish()
     assert run.members[0].note_counts["refused_snapshot"] == run.server.note_counts["rolled_back"] == 1
@@ -131,7 +139,7 @@ def test_the_founder_brings_the_server_back_from_weights_that_a_stranger_has_rui
 
 @pytest.mark.parametrize("yields", [True, False])
 def test_the_founder_leads_when_it_returns(yields):
-    run = days(STRANGERS + ",0:0.1-0.5", server=0).until(0.09)
+    run = days([*STRANGERS, online(FOUNDER, hours=(0.1, 0.5))], server=0).until(0.09)
     if not yields:
         make_liar(leader(run)).feed(inputs.Briefed())
     run.until(0.3)
@@ -141,7 +149,8 @@ def test_the_founder_leads_when_it_returns(yields):
 
 def test_a_huge_round_does_not_split_the_members():
     """The liar leaves before the numbers run out, and a newcomer must still get in."""
-    run = days("1:0-0.2,2:0.1-0.5,3:0.3-0.5", server=0).until(0.05)
+    visits = [online(1, hours=(0, 0.2)), online(2, hours=(0.1, 0.5)), online(3, hours=(0.3, 0.5))]
+    run = days(visits, server=0).until(0.05)
     claim(run.members[1], 3000, Label(Position(limits.ROUND_MAX - 10)))
     run.until(0.45)
     assert run.members[2].note_counts["left_history"] == 1
@@ -183,7 +192,7 @@ def train_early(engine, host):
     ],
 )
 def test_a_broken_invariant_is_noticed(fault, said):
-    run = days("0..1:0-0.1", server=0).until(0.06)
+    run = days([online(members(0, to=1), hours=(0, 0.1))], server=0).until(0.06)
     fault(engine_of(run.members[1]), run.members[1])
     with pytest.raises(BrokenInvariantError, match=said):
         run.until(0.09)

@@ -12,6 +12,11 @@ from p2ptrain.protocol import effects
 from tests.anything import edge_message
 from tests.helpers import first_of
 from tests.sim.days import days, make_liar, view
+from tests.sim.timetable import (
+    FOUNDER,
+    members,
+    online,
+)
 
 CALM_H = 0.7
 SNAPSHOT_BYTES = 1.53
@@ -22,11 +27,11 @@ def troubled(seed):
     for member in range(3):
         at = rng.uniform(0, 0.1) * bool(member)
         while (end := at + rng.choice([0.004, 0.02, 0.06, 0.2]) * rng.uniform(0.5, 1.5)) < CALM_H - 0.16:
-            visits.append(f"{member}:{at:.4f}-{end:.4f}")
+            visits.append(online(member, hours=(round(at, 4), round(end, 4))))
             steps += 2000 * (end - at)
             at = end + rng.choice([0.002, 0.03, 0.1])
     run = days(
-        ",".join([*visits, f"0..2:{CALM_H}-3"]),
+        [*visits, online(members(0, to=2), hours=(CALM_H, 3))],
         ending="any",
         server=rng.choice([0, 20, 100]),
         parameters=rng.choice([5e6, 125e6]),
@@ -77,7 +82,15 @@ def test_all_end_with_one_model_that_has_the_tokens_shown(seed):
 def test_no_altered_message_breaks_a_member_or_the_server(seed):
     rng = Random(seed)
     run = days(
-        "0:0-0.04,1:0.02-0.3,2..3:0.12-2", parameters=5e6, server=seed % 2 * 100, tokens=60e6, seed=seed
+        [
+            online(FOUNDER, hours=(0, 0.04)),
+            online(1, hours=(0.02, 0.3)),
+            online(members(2, to=3), hours=(0.12, 2)),
+        ],
+        parameters=5e6,
+        server=seed % 2 * 100,
+        tokens=60e6,
+        seed=seed,
     )
     liar, send = make_liar(run.members[1]), run.world.handlers[effects.Send]
 

@@ -12,11 +12,23 @@ from p2ptrain.strategies.diloco._history import limits
 from p2ptrain.strategies.diloco._history.reading import DataRead
 from p2ptrain.strategies.diloco._state.catalogue import Mark, Rollback
 from tests.helpers import first_of
-from tests.sim.days import catalogue, count, make_liar, objection_to, send, small, standing
+from tests.sim.days import catalogue, count, make_liar, objection_to, send, small_run, standing
+from tests.sim.timetable import (
+    FOUNDER,
+    members,
+    online,
+)
 
 pytestmark = pytest.mark.byzantine
 
-VISITS = "0:0-0.03,2..3:0.01-1.2,0:0.25-0.45,1:0.35-0.6,1:0.9-1.6,0:1.25-1.6"
+VISITS = [
+    online(FOUNDER, hours=(0, 0.03)),
+    online(members(2, to=3), hours=(0.01, 1.2)),
+    online(FOUNDER, hours=(0.25, 0.45)),
+    online(1, hours=(0.35, 0.6)),
+    online(1, hours=(0.9, 1.6)),
+    online(FOUNDER, hours=(1.25, 1.6)),
+]
 """The liars, 2 and 3, are with the founder, with an honest member and alone. At last those two are alone."""
 
 LIES_FROM_H = 0.1
@@ -85,7 +97,7 @@ class Bounds:
 @pytest.mark.parametrize("seed", first_of(range(1, 21), 2))
 def test_two_liars_stay_within_the_bounds_and_the_run_goes_on_without_them(seed):
     rng = Random(seed)
-    run = small(VISITS, seed=seed).until(LIES_FROM_H)
+    run = small_run(VISITS, seed=seed).until(LIES_FROM_H)
     liars = [make_liar(host) for host in run.members[2:]]
     bounds = Bounds(run)
     while run.world.now < LIES_UNTIL_H * 3600:

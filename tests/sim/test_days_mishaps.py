@@ -1,5 +1,7 @@
 """Bad GPUs, bad recipes and outages, late in a run, when the loss hardly falls. See DILOCO.md."""
 
+import math
+
 import pytest
 from msgspec.structs import replace
 
@@ -19,33 +21,57 @@ from tests.sim.days import (
     count,
     damage,
     days,
-    late,
+    late_run,
     overlooks_faults,
     raise_loss,
     requests,
     spoil,
     view,
 )
+from tests.sim.timetable import (
+    FOUNDER,
+    computes_nan,
+    cut_off,
+    downloads_stall,
+    members,
+    online,
+    server_down,
+    servers_disk_restored,
+    takes_wrong_steps,
+)
 
 # -- unproven is not bad -------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("apart", first_of(["1..2", "1"], 1))
+@pytest.mark.parametrize("apart", first_of([members(1, to=2), 1], 1))
 def test_the_longer_branch_wins_after_an_outage_of_the_server(apart):
-    run = late(f"0:0-0.1,{apart}:0.05-0.8,3:0.9-1.3,{apart}:1.05-1.3", "outage:server:0.2-0.85").finish()
+    visits = [
+        online(FOUNDER, hours=(0, 0.1)),
+        online(apart, hours=(0.05, 0.8)),
+        online(3, hours=(0.9, 1.3)),
+        online(apart, hours=(1.05, 1.3)),
+    ]
+    run = late_run(visits, server_down(hours=(0.2, 0.85))).finish()
     assert run.share(1) > 0.8
     assert not any(count(host, event) for host in run.world.hosts.values() for event in SETBACKS)
 
 
-@pytest.mark.parametrize("apart", first_of(["1", "1..2"], 1))
+@pytest.mark.parametrize("apart", first_of([1, members(1, to=2)], 1))
 def test_without_a_server_the_founders_shorter_branch_loses(apart):
-    run = late(f"0:0-0.1,{apart}:0.05-0.8,0:0.9-1.3,{apart}:1.05-1.3", server=0).finish()
+    visits = [
+        online(FOUNDER, hours=(0, 0.1)),
+        online(apart, hours=(0.05, 0.8)),
+        online(FOUNDER, hours=(0.9, 1.3)),
+        online(apart, hours=(1.05, 1.3)),
+    ]
+    run = late_run(visits, server=0).finish()
     assert run.share(1) > 0.8
 
 
 @pytest.mark.byzantine
 def test_a_member_of_the_rounds_has_had_no_time_for_another_branch_and_nobody_is_ordered_back():
-    run = late("0:0-0.05,1..3:0.01-0.5").until(0.15)
+    visits = [online(FOUNDER, hours=(0, 0.05)), online(members(1, to=3), hours=(0.01, 0.5))]
+    run = late_run(visits).until(0.15)
     liar = run.members[3]
     claim(liar, round(1.1 * engine_of(liar).member.standing))
     run.until(0.4)
@@ -55,12 +81,14 @@ def test_a_member_of_the_rounds_has_had_no_time_for_another_branch_and_nobody_is
 
 
 def test_no_message_crosses_a_partition():
-    run = late("0:0-0.05,1:0.01-0.3", "partition:1:0.1-0.3").until(0.2)
+    visits = [online(FOUNDER, hours=(0, 0.05)), online(1, hours=(0.01, 0.3))]
+    run = late_run(visits, cut_off(1, hours=(0.1, 0.3))).until(0.2)
     assert engine_of(run.members[1]).member.present() == engine_of(run.server).member.present() == []
 
 
 def test_a_member_trains_on_when_newer_weights_are_offered_but_never_arrive():
-    run = late("0:0-1.2,1:0.01-0.05,1:0.3-1.2", "stall:1:0.2-0.9").until(0.6)
+    visits = [online(FOUNDER, hours=(0, 1.2)), online(1, hours=(0.01, 0.05)), online(1, hours=(0.3, 1.2))]
+    run = late_run(visits, downloads_stall(1, hours=(0.2, 0.9))).until(0.6)
     host = run.members[1]
     before = host.learner.step
     run.until(0.85)
@@ -70,7 +98,8 @@ def test_a_member_trains_on_when_newer_weights_are_offered_but_never_arrive():
 
 
 def test_the_server_fetches_a_lone_members_work_soon_after_downloads_work_again():
-    run = late("0:0-0.05,1:0.01-1.45", "stall:1:0.1-1.3").finish()
+    visits = [online(FOUNDER, hours=(0, 0.05)), online(1, hours=(0.01, 1.45))]
+    run = late_run(visits, downloads_stall(1, hours=(0.1, 1.3))).finish()
     assert run.share(1) > 0.95
 
 
@@ -78,7 +107,8 @@ def test_the_server_fetches_a_lone_members_work_soon_after_downloads_work_again(
 
 
 def test_a_gpu_that_fails_for_a_moment_stops_says_so_and_goes_on_at_the_full_rate():
-    run = late("0:0-0.1,1:0.15-0.7", "nan:1:0.4-0.406").until(0.42)
+    visits = [online(FOUNDER, hours=(0, 0.1)), online(1, hours=(0.15, 0.7))]
+    run = late_run(visits, computes_nan(1, hours=(0.4, 0.406))).until(0.42)
     host, trained = run.members[1], requests(run.members[1], effects.Train)
     assert "wrong loss for weights that are known to be good; undo any" in host.node.warnings()[0]
     run.until(0.47)
@@ -90,7 +120,12 @@ def test_a_gpu_that_fails_for_a_moment_stops_says_so_and_goes_on_at_the_full_rat
 @pytest.mark.parametrize("away_h", [0.3, 1.0], ids=["replay", "snapshot"])
 def test_the_founders_faulty_gpu_judges_nobody(away_h):
     back = 0.2 + away_h
-    run = late(f"0:0-0.1,1:0.15-{back - 0.03},0:{back}-{back + 0.2}", f"nan:0:{back - 0.01}-9").finish()
+    visits = [
+        online(FOUNDER, hours=(0, 0.1)),
+        online(1, hours=(0.15, back - 0.03)),
+        online(FOUNDER, hours=(back, back + 0.2)),
+    ]
+    run = late_run(visits, computes_nan(FOUNDER, hours=(back - 0.01, 9))).finish()
     assert count(run.members[0], "gpu_stopped") == 1
     assert count(run.members[0], "found_spoilt") == count(run.server, "rolled_back") == 0
     assert run.share(1) > 0.9
@@ -98,7 +133,7 @@ def test_the_founders_faulty_gpu_judges_nobody(away_h):
 
 @pytest.mark.parametrize(("rise", "is_spoilt"), [(0.035, False), (0.065, True)])
 def test_weights_are_given_up_from_a_rise_of_five_percent(rise, is_spoilt):
-    run = late("0:0-0.5", server=0).until(0.2)
+    run = late_run([online(FOUNDER, hours=(0, 0.5))], server=0).until(0.2)
     host = run.members[0]
     raise_loss(host, rise)
     run.until(0.4)
@@ -107,7 +142,7 @@ def test_weights_are_given_up_from_a_rise_of_five_percent(rise, is_spoilt):
 
 
 def test_a_lowered_learning_rate_recovers_also_across_a_restart():
-    run = late("0:0-0.4,0:0.42-0.9").until(0.2)
+    run = late_run([online(FOUNDER, hours=(0, 0.4)), online(FOUNDER, hours=(0.42, 0.9))]).until(0.2)
     host = run.members[0]
     raise_loss(host, 0.2)
     run.until(0.45)
@@ -119,7 +154,7 @@ def test_a_lowered_learning_rate_recovers_also_across_a_restart():
 
 @pytest.mark.parametrize(("second_h", "probations"), [(0.2, 1), (0.8, 0)], ids=["soon", "forgiven"])
 def test_a_second_spike_needs_a_probation_only_soon_after_the_first(second_h, probations):
-    run = late("0:0-1.1", server=0)
+    run = late_run([online(FOUNDER, hours=(0, 1.1))], server=0)
     host = run.members[0]
     for hours in (0.1, second_h):
         run.until(hours)
@@ -130,7 +165,8 @@ def test_a_second_spike_needs_a_probation_only_soon_after_the_first(second_h, pr
 
 @pytest.mark.parametrize("server", [100, 0])
 def test_a_lone_member_whose_steps_keep_doing_harm_stays_apart_but_its_gpu_is_not_blamed(server):
-    run = late("0:0-0.9", "harm=1:0:0.3-9", server=server).until(0.3)
+    visits = [online(FOUNDER, hours=(0, 0.9))]
+    run = late_run(visits, takes_wrong_steps(FOUNDER, error=1, hours=(0.3, 9)), server=server).until(0.3)
     host = run.members[0]
     assert run.world.run_until(lambda: count(host, "trial_failed") == 2, 0.8 * 3600)
     run.world.run(run.world.now + 10)
@@ -141,7 +177,7 @@ def test_a_lone_member_whose_steps_keep_doing_harm_stays_apart_but_its_gpu_is_no
 
 def test_if_all_rise_together_they_lower_their_rates_and_no_gpu_is_blamed():
     """The steps do harm at an eighth of the swarm's learning rate or more, so two probations fail."""
-    run = late("0..2:0-1").until(0.1)
+    run = late_run([online(members(0, to=2), hours=(0, 1))]).until(0.1)
 
     def follow_the_rate(host, _):
         for effect in host.effects:
@@ -157,12 +193,13 @@ def test_if_all_rise_together_they_lower_their_rates_and_no_gpu_is_blamed():
 
 
 def test_steps_that_are_never_finite_stop_a_gpu_that_evaluates_well():
-    run = late("0:0-0.5", "harm=nan:0:0.1-9", server=0).until(0.3)
+    visits = [online(FOUNDER, hours=(0, 0.5))]
+    run = late_run(visits, takes_wrong_steps(FOUNDER, error=math.nan, hours=(0.1, 9)), server=0).until(0.3)
     assert "not finite, even at the lowest learning rate" in run.members[0].node.warnings()[0]
 
 
 def test_a_rise_that_a_lower_rate_heals_is_no_setback():
-    run = late("0:0-0.05,1:0.01-0.5").until(0.1)
+    run = late_run([online(FOUNDER, hours=(0, 0.05)), online(1, hours=(0.01, 0.5))]).until(0.1)
     host = run.members[1]
     raise_loss(host, 0.1)
     assert run.world.run_until(lambda: count(host, "probation_began"), 0.2 * 3600)
@@ -172,9 +209,10 @@ def test_a_rise_that_a_lower_rate_heals_is_no_setback():
     assert run.share(1) > 0.9
 
 
-@pytest.mark.parametrize("others", first_of(["1", "1..3"], 1))
+@pytest.mark.parametrize("others", first_of([1, members(1, to=3)], 1))
 def test_a_slow_fault_stays_out_of_the_shared_weights_so_nothing_is_rolled_back(others):
-    run = late(f"0:0-1.1,{others}:0.02-1.1", "harm=0.08:1:0.1-9")
+    visits = [online(FOUNDER, hours=(0, 1.1)), online(others, hours=(0.02, 1.1))]
+    run = late_run(visits, takes_wrong_steps(1, error=0.08, hours=(0.1, 9)))
     host = run.members[1]
     assert run.world.run_until(lambda: count(host, "probation_began"), 3600)
     run.world.run(run.world.now + 10)
@@ -189,7 +227,7 @@ def test_a_slow_fault_stays_out_of_the_shared_weights_so_nothing_is_rolled_back(
 
 
 def test_a_high_but_steady_loss_costs_one_probation_and_a_lone_member_no_work():
-    run = late("0:0-0.05,1:0.01-1").until(0.2)
+    run = late_run([online(FOUNDER, hours=(0, 0.05)), online(1, hours=(0.01, 1))]).until(0.2)
     host = run.members[1]
     raise_loss(host, 0.032)
     run.until(0.95)
@@ -200,7 +238,7 @@ def test_a_high_but_steady_loss_costs_one_probation_and_a_lone_member_no_work():
 
 
 def test_members_that_pass_a_probation_together_go_on_with_one_history():
-    run = days("0..2:0-0.4", done=6e9, mishaps=NEVER).until(0.15)
+    run = days([online(members(0, to=2), hours=(0, 0.4))], done=6e9, mishaps=NEVER).until(0.15)
     downloads = [count(host, "caught_up") for host in run.members]
     model = run.server.learner._model
     usual, so_far = model.loss, model.done + model.issued
@@ -213,7 +251,8 @@ def test_members_that_pass_a_probation_together_go_on_with_one_history():
 
 
 def test_a_fault_that_passes_during_a_probation_does_not_reach_the_shared_weights():
-    run = late("0:0-0.05,1:0.01-0.9", "harm=0.25:1:0.1-9").until(0.1)
+    visits = [online(FOUNDER, hours=(0, 0.05)), online(1, hours=(0.01, 0.9))]
+    run = late_run(visits, takes_wrong_steps(1, error=0.25, hours=(0.1, 9))).until(0.1)
     host = run.members[1]
     assert run.world.run_until(lambda: damage(host) > 0.04, 3600)
     host.learner.harm = 0.0
@@ -223,7 +262,12 @@ def test_a_fault_that_passes_during_a_probation_does_not_reach_the_shared_weight
 
 
 def test_a_member_that_comes_to_a_high_loss_is_not_put_on_probation():
-    run = late("0:0-0.1,1:0.02-0.9,0:0.6-0.9").until(0.2)
+    visits = [
+        online(FOUNDER, hours=(0, 0.1)),
+        online(1, hours=(0.02, 0.9)),
+        online(FOUNDER, hours=(0.6, 0.9)),
+    ]
+    run = late_run(visits).until(0.2)
     raise_loss(run.members[1], 0.032)
     run.finish()
     assert run.server.learner.shared_damage() > 0.025
@@ -231,7 +275,7 @@ def test_a_member_that_comes_to_a_high_loss_is_not_put_on_probation():
 
 
 def test_a_model_that_overfits_stays_in_the_rounds():
-    run = late("0:0-0.05,1:0.01-0.6").until(0.1)
+    run = late_run([online(FOUNDER, hours=(0, 0.05)), online(1, hours=(0.01, 0.6))]).until(0.1)
     learner = run.members[1].learner
     perform = learner.perform
 
@@ -250,7 +294,8 @@ def test_a_model_that_overfits_stays_in_the_rounds():
 
 @pytest.mark.parametrize("harm", [0.0, 1.0], ids=["passes", "fails"])
 def test_a_run_ends_while_its_only_member_is_on_probation(harm):
-    run = late("0:0-0.02,1:0.01-1", tokens=6e9 + 400 * 32_768).until(0.02)
+    visits = [online(FOUNDER, hours=(0, 0.02)), online(1, hours=(0.01, 1))]
+    run = late_run(visits, tokens=6e9 + 400 * 32_768).until(0.02)
     host = run.members[1]
     assert run.world.run_until(lambda: view(host).swarm_step > 6e9 / 32_768 + 330, 3600)
     raise_loss(host, 0.032)
@@ -262,7 +307,8 @@ def test_a_run_ends_while_its_only_member_is_on_probation(harm):
 
 
 def test_members_that_find_the_shared_weights_spoilt_have_them_rolled_back_and_none_is_stopped():
-    run = late("0:0-0.05,1..3:0.01-0.7", parameters=20e6).until(0.2)
+    visits = [online(FOUNDER, hours=(0, 0.05)), online(members(1, to=3), hours=(0.01, 0.7))]
+    run = late_run(visits, parameters=20e6).until(0.2)
     for host in run.members[1:]:
         raise_loss(overlooks_faults(host), 0.1)
     assert run.until(0.35).server.learner.shared_damage() > 0.07
@@ -276,7 +322,8 @@ def test_members_that_find_the_shared_weights_spoilt_have_them_rolled_back_and_n
 
 
 def test_a_gpu_that_has_stopped_is_tried_outside_the_rounds_also_after_a_restart():
-    run = late("0:0-1.2,1:0.02-0.5,1:0.52-1.2", "harm=1:1:0.1-0.75").until(0.48)
+    visits = [online(FOUNDER, hours=(0, 1.2)), online(1, hours=(0.02, 0.5)), online(1, hours=(0.52, 1.2))]
+    run = late_run(visits, takes_wrong_steps(1, error=1, hours=(0.1, 0.75))).until(0.48)
     host = run.members[1]
     assert count(host, "gpu_stopped") == 1
     before_the_stop = run.tainted
@@ -291,7 +338,13 @@ def test_a_gpu_that_has_stopped_is_tried_outside_the_rounds_also_after_a_restart
 
 @pytest.mark.parametrize("next_member", [2, 3], ids=["returning", "newcomer"])
 def test_the_next_member_repairs_what_a_lone_gpu_has_spoilt(next_member):
-    run = late(f"0:0-0.1,2:0.05-0.12,1:0.15-0.9,{next_member}:1-1.4").until(0.75)
+    visits = [
+        online(FOUNDER, hours=(0, 0.1)),
+        online(2, hours=(0.05, 0.12)),
+        online(1, hours=(0.15, 0.9)),
+        online(next_member, hours=(1, 1.4)),
+    ]
+    run = late_run(visits).until(0.75)
     spoil(run.members[1])
     assert run.until(0.99).server.learner.shared_damage() > 0.2
     run.until(1.3)
@@ -308,7 +361,13 @@ def test_the_next_member_repairs_what_a_lone_gpu_has_spoilt(next_member):
 
 
 def test_abandoned_weights_do_not_win_again_by_their_work_even_after_a_restart_of_the_server():
-    run = late("0:0-0.1,1:0.15-0.9,2:1-1.15,1:1.25-1.5", "outage:server:1.18-1.2").until(0.7)
+    visits = [
+        online(FOUNDER, hours=(0, 0.1)),
+        online(1, hours=(0.15, 0.9)),
+        online(2, hours=(1, 1.15)),
+        online(1, hours=(1.25, 1.5)),
+    ]
+    run = late_run(visits, server_down(hours=(1.18, 1.2))).until(0.7)
     spoil(run.members[1])
     run.until(1.2).members[1].learner.harm = 0.0
     run.finish()
@@ -317,14 +376,26 @@ def test_abandoned_weights_do_not_win_again_by_their_work_even_after_a_restart_o
 
 
 def test_an_empty_server_that_was_handed_spoilt_weights_takes_a_members_instead():
-    run = late("0:0-0.1,1..2:0.05-0.2,1:0.3-0.8,2:0.9-1.3", "disk:server:0-0.7").until(0.5)
+    visits = [
+        online(FOUNDER, hours=(0, 0.1)),
+        online(members(1, to=2), hours=(0.05, 0.2)),
+        online(1, hours=(0.3, 0.8)),
+        online(2, hours=(0.9, 1.3)),
+    ]
+    run = late_run(visits, servers_disk_restored(hours=(0, 0.7))).until(0.5)
     spoil(run.members[1])
     assert run.until(0.89).server.learner.shared_damage() > 0.2
     assert run.finish().server.learner.shared_damage() < 0.001
 
 
 def test_without_a_server_the_holder_of_spoilt_weights_finds_that_out_for_itself():
-    run = late("0:0-0.1,1..2:0.05-0.2,1:0.3-1.1,2:0.7-1.1", server=0).until(0.4)
+    visits = [
+        online(FOUNDER, hours=(0, 0.1)),
+        online(members(1, to=2), hours=(0.05, 0.2)),
+        online(1, hours=(0.3, 1.1)),
+        online(2, hours=(0.7, 1.1)),
+    ]
+    run = late_run(visits, server=0).until(0.4)
     spoil(run.members[1])
     run.until(0.6).members[1].learner.harm = 0.0
     run.finish()
@@ -335,7 +406,7 @@ def test_without_a_server_the_holder_of_spoilt_weights_finds_that_out_for_itself
 
 
 def test_a_member_whose_work_does_not_reach_the_server_is_told_within_ten_minutes():
-    run = late("0:0-0.1,1:0.15-0.6").until(0.3)
+    run = late_run([online(FOUNDER, hours=(0, 0.1)), online(1, hours=(0.15, 0.6))]).until(0.3)
     claim(run.members[1], round(1.4 * engine_of(run.members[1]).member.standing))
     assert "not reaching the server" in run.until(0.3 + 10 / 60).members[1].node.warnings()[0]
 
@@ -372,7 +443,7 @@ def test_the_limit_leaves_out_work_from_scratch_beside_the_founders_much_longer_
 
 
 def test_among_sound_members_no_note_excuses_lost_work():
-    run = days("0..1:0-0.1", server=0).until(0.06)
+    run = days([online(members(0, to=1), hours=(0, 0.1))], server=0).until(0.06)
     engine = engine_of(run.members[1])
     engine.member.out.add(effects.Note("overruled"))
     engine.following.branch_from(engine.member.label, 0)

@@ -6,7 +6,6 @@ import pytest
 from msgspec.structs import replace
 
 from benchmarks.days.learner import BATCH, STEP_TOKENS
-from benchmarks.days.run import Run, Settings
 from benchmarks.days.schedules import HOUR
 from benchmarks.tables import learning
 from p2ptrain.coordination._gain import critical_tokens
@@ -17,6 +16,11 @@ from p2ptrain.strategies.diloco._history import status
 from p2ptrain.strategies.diloco._messages import Record
 from p2ptrain.tasks.models.gpt import SCALE_SIZE
 from tests.sim.days import days, requests, view
+from tests.sim.timetable import (
+    FOUNDER,
+    members,
+    online,
+)
 
 
 def group(visits, **settings):
@@ -41,13 +45,16 @@ def change_goal(run, **changes):
 
 
 def test_a_run_ends_on_the_planned_day_with_the_planned_traffic():
-    run = Run(Settings(plan="group", members=3, days=1, hours=0.7, visits="0..2:0-0.8")).finish()
+    visits = [online(members(0, to=2), hours=(0, 0.8))]
+    run = days(visits, plan="group", members=3, days=1, hours=0.7).finish()
     planned, (least, _, most) = GroupCosts(run.manifest).sent / 1e9, run.totals()["sent_gb"]
     assert run.ended_at == pytest.approx(0.7 * HOUR, rel=0.1)
     assert 0.8 * planned < least < most < 1.2 * planned
 
 
-@pytest.mark.parametrize("visits", ["0:0-0.6", "0..2:0-0.6"])
+@pytest.mark.parametrize(
+    "visits", [[online(FOUNDER, hours=(0, 0.6))], [online(members(0, to=2), hours=(0, 0.6))]]
+)
 def test_an_hour_costs_the_same_whoever_is_online_and_however_fast_the_line(visits):
     run = group(visits, uplink=(1000, 20)).until(0.1)
     before = [host.bytes_sent for host in run.members]
@@ -57,12 +64,12 @@ def test_an_hour_costs_the_same_whoever_is_online_and_however_fast_the_line(visi
 
 
 def test_a_slow_line_delivers_everything_in_planned_cycles():
-    run = group("0..2:0-1", uplink=(20, 20, 5)).finish()
+    run = group([online(members(0, to=2), hours=(0, 1))], uplink=(20, 20, 5)).finish()
     assert run.share(2) > 0.93
 
 
 def test_a_member_takes_part_as_far_as_its_budget_goes_and_is_told():
-    run = group("0..2:23.2-24.2", budget=(0, 0, 0.25), server=0).until(23.3)
+    run = group([online(members(0, to=2), hours=(23.2, 24.2))], budget=(0, 0, 0.25), server=0).until(23.3)
     short = run.members[2]
     assert "today's traffic lasts about 0.1 h more" in short.node.warnings()[0]
     run.until(23.8)
@@ -74,12 +81,13 @@ def test_a_member_takes_part_as_far_as_its_budget_goes_and_is_told():
 
 
 def test_a_budget_covers_the_snapshots_that_a_member_serves():
-    run = days("0:0-0.4,1..4:0.1-0.4", budget=(0.25, 0), server=0, fragments=32, plan="alone").until(0.25)
+    visits = [online(FOUNDER, hours=(0, 0.4)), online(members(1, to=4), hours=(0.1, 0.4))]
+    run = days(visits, budget=(0.25, 0), server=0, fragments=32, plan="alone").until(0.25)
     assert 0.75 < run.budget_used() <= 1.05
 
 
 def test_a_member_that_is_reached_through_a_relay_gets_no_slice():
-    run = group("0..2:0-1").until(0.05)
+    run = group([online(members(0, to=2), hours=(0, 1))]).until(0.05)
     *direct, hidden = run.members
     for host in run.members:
         relayed = direct if host is hidden else [hidden]
@@ -90,7 +98,13 @@ def test_a_member_that_is_reached_through_a_relay_gets_no_slice():
 
 
 @pytest.mark.parametrize(
-    ("visits", "server"), [("0..2:0-0.4", 100), ("0:0-0.4", 100), ("0:0-0.4", 0), ("0:0-0.15,1:0.3-0.4", 100)]
+    ("visits", "server"),
+    [
+        ([online(members(0, to=2), hours=(0, 0.4))], 100),
+        ([online(FOUNDER, hours=(0, 0.4))], 100),
+        ([online(FOUNDER, hours=(0, 0.4))], 0),
+        ([online(FOUNDER, hours=(0, 0.15)), online(1, hours=(0.3, 0.4))], 100),
+    ],
 )
 def test_a_run_ends_at_its_date_with_the_work_that_it_has(visits, server):
     run = group(visits, server=server).until(0.1)
@@ -104,7 +118,7 @@ def test_a_run_ends_at_its_date_with_the_work_that_it_has(visits, server):
 
 
 def test_a_finished_run_goes_on_without_a_jump_in_the_rate():
-    run = days("0..1:0-1", tokens=20e6, plan="alone").until(0.2)
+    run = days([online(members(0, to=1), hours=(0, 1))], tokens=20e6, plan="alone").until(0.2)
     host = run.members[0]
     assert view(host).state == "finished"
     change_goal(run, tokens=10**8, corners=redirected((), 20 * 10**6, run.shown, 10**8))
@@ -124,7 +138,7 @@ def test_a_finished_run_goes_on_without_a_jump_in_the_rate():
 
 def like_the_scale_model(members, steps, step_tokens):
     """Return a member and its steps, in a run whose batch is as near the critical one as the benchmark's."""
-    visits = ",".join(f"{one}:0-1" for one in range(members))
+    visits = [online(one, hours=(0, 1)) for one in range(members)]
     run = days(visits, tokens=members * steps * STEP_TOKENS, step_s=(1.0,), server=0)
     critical = critical_tokens(SCALE_SIZE.parameters) * STEP_TOKENS // step_tokens
     change_goal(run, plan=replace(run.manifest.plan, critical_tokens=critical))

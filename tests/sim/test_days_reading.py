@@ -16,6 +16,11 @@ from p2ptrain.tasks._data.batches.order import ShardOrder
 from p2ptrain.trainer.seeds import start_of
 from tests.sim.days import catalogue, standing
 from tests.sim.days import order as order_restore
+from tests.sim.timetable import (
+    FOUNDER,
+    members,
+    online,
+)
 
 COUNTS = [200] * 336
 EXAMPLES = sum(COUNTS)
@@ -38,7 +43,7 @@ class Reader(Learner):
 class ReadingRun(Run):
     def __init__(self, visits, passes=1, **settings):
         tokens = passes * EXAMPLES // BATCH * STEP_TOKENS
-        super().__init__(Settings(visits=visits, tokens=tokens, **settings))
+        super().__init__(Settings(visits=",".join(visits), tokens=tokens, **settings))
         self.read = []
         for slot, host in zip([0, *range(2, 13)], self.members, strict=False):  # the server has slot 1
             host.learner.__class__ = Reader
@@ -59,19 +64,25 @@ class ReadingRun(Run):
 
 @pytest.mark.parametrize("step_s", [(1.8,), (4.0, 2.0, 1.0) * 4], ids=["equal", "unequal"])
 def test_twelve_members_read_nearly_all_in_one_pass(step_s):
-    share = len(ReadingRun("0..11:0-2", step_s=step_s).times_read()) / EXAMPLES
+    share = len(ReadingRun([online(members(0, to=11), hours=(0, 2))], step_s=step_s).times_read()) / EXAMPLES
     print(f"{share:.1%} is read")  # noqa: T201 - the figure of the manual
     assert share >= 0.95
 
 
 def test_members_that_never_meet_read_everything_equally_often():
-    visits = "0:0-0.3,1:0.4-0.5,2:0.6-0.9,0:1-1.2,1:1.3-3"
+    visits = [
+        online(FOUNDER, hours=(0, 0.3)),
+        online(1, hours=(0.4, 0.5)),
+        online(2, hours=(0.6, 0.9)),
+        online(FOUNDER, hours=(1, 1.2)),
+        online(1, hours=(1.3, 3)),
+    ]
     times = ReadingRun(visits, passes=2, step_s=(1.0,)).times_read(2)
     assert Counter(times.values())[2] >= 0.95 * EXAMPLES
 
 
 def test_a_claim_to_have_read_far_more_than_the_work_is_ignored():
-    run = ReadingRun("0..1:0-1").until(0.05)
+    run = ReadingRun([online(members(0, to=1), hours=(0, 1))]).until(0.05)
     reading = engine_of(run.server)._reading
     before = reading.read
     reading.on_message(run.members[1].peer, DataRead(((0, 2**50),), is_reply=False))
@@ -80,7 +91,8 @@ def test_a_claim_to_have_read_far_more_than_the_work_is_ignored():
 
 def test_members_still_learn_what_the_others_have_read_after_a_restore(monkeypatch):
     monkeypatch.setattr("p2ptrain.strategies.diloco._history.reading.UNSENT_STEPS", 100)  # for so short a run
-    run = ReadingRun("0:0-1,1:0.05-1", passes=4, step_s=(0.5,)).until(0.4)
+    visits = [online(FOUNDER, hours=(0, 1)), online(1, hours=(0.05, 1))]
+    run = ReadingRun(visits, passes=4, step_s=(0.5,)).until(0.4)
     order_restore(run, 1, catalogue(run.server).kept[0])
     read = ranges.size(engine_of(run.until(0.42).server)._reading.read)
     run.until(0.45)

@@ -13,15 +13,20 @@ from tests.sim.days import (
     claim,
     count,
     days,
-    late,
+    late_run,
     make_liar,
     objection_to,
     order,
     overlooks_faults,
     raise_loss,
     send,
-    small,
+    small_run,
     standing,
+)
+from tests.sim.timetable import (
+    FOUNDER,
+    members,
+    online,
 )
 
 
@@ -41,7 +46,7 @@ def rollbacks_after_objections(run, *numbers, loss=None):
 
 @pytest.mark.byzantine
 def test_a_rollback_needs_half_of_those_who_train():
-    run = small("0:0-0.05,1..3:0.01-1").until(0.2)
+    run = small_run([online(FOUNDER, hours=(0, 0.05)), online(members(1, to=3), hours=(0.01, 1))]).until(0.2)
     assert rollbacks_after_objections(run, 3, 3) == 0
     assert count(run.server, "rollback_declined") == 1
     assert rollbacks_after_objections(run, 2) == 1
@@ -49,7 +54,7 @@ def test_a_rollback_needs_half_of_those_who_train():
 
 @pytest.mark.byzantine
 def test_an_objection_expires():
-    run = small("0:0-0.05,1..3:0.01-1").until(0.15)
+    run = small_run([online(FOUNDER, hours=(0, 0.05)), online(members(1, to=3), hours=(0.01, 1))]).until(0.15)
     rollbacks_after_objections(run, 3)
     assert rollbacks_after_objections(run.until(0.45), 2) == 0
 
@@ -57,7 +62,7 @@ def test_an_objection_expires():
 @pytest.mark.byzantine
 @pytest.mark.parametrize("idle", ["paused", "stopped"])
 def test_members_that_do_not_train_neither_vote_nor_report(idle):
-    run = small("0:0-0.05,1..3:0.01-1").until(0.06)
+    run = small_run([online(FOUNDER, hours=(0, 0.05)), online(members(1, to=3), hours=(0.01, 1))]).until(0.06)
     for host in run.members[2:]:
         if idle == "paused":
             host.feed(inputs.Paused("outside its hours"))
@@ -72,20 +77,22 @@ def test_members_that_do_not_train_neither_vote_nor_report(idle):
 
 @pytest.mark.byzantine
 def test_a_trusted_member_that_trains_is_never_outvoted():
-    assert rollbacks_after_objections(small("0..2:0-1").until(0.2), 1, 2) == 0
+    assert (
+        rollbacks_after_objections(small_run([online(members(0, to=2), hours=(0, 1))]).until(0.2), 1, 2) == 0
+    )
 
 
 @pytest.mark.byzantine
 @pytest.mark.parametrize(("factor", "rollbacks"), [(1.03, 0), (1.07, 1)])
 def test_an_objection_needs_a_loss_that_has_risen(factor, rollbacks):
-    run = small("0:0-0.1,1:0.01-1").until(0.25)
+    run = small_run([online(FOUNDER, hours=(0, 0.1)), online(1, hours=(0.01, 1))]).until(0.25)
     assert rollbacks_after_objections(run, 1, loss=factor * catalogue(run.server).best().loss) == rollbacks
 
 
 @pytest.mark.byzantine
 @pytest.mark.parametrize(("tokens", "rollbacks"), [(10e9, 1), (5e6, 0)], ids=["running", "finished"])
 def test_a_lone_liar_cannot_roll_back_a_finished_run(tokens, rollbacks):
-    run = small("0:0-0.05,1:0.01-1", tokens=tokens)
+    run = small_run([online(FOUNDER, hours=(0, 0.05)), online(1, hours=(0.01, 1))], tokens=tokens)
     run.world.run_until(lambda: engine_of(run.server) and engine_of(run.server).member.has_ended, 0.4 * 3600)
     assert engine_of(run.server).member.has_ended == (not rollbacks)
     assert rollbacks_after_objections(run, 1) == rollbacks
@@ -93,7 +100,7 @@ def test_a_lone_liar_cannot_roll_back_a_finished_run(tokens, rollbacks):
 
 @pytest.mark.byzantine
 def test_only_the_founder_has_a_snapshot_restored_twice():
-    run = late("0:0-0.05,1:0.1-1").until(0.2)
+    run = late_run([online(FOUNDER, hours=(0, 0.05)), online(1, hours=(0.1, 1))]).until(0.2)
     assert rollbacks_after_objections(run, 1) == 1
     assert rollbacks_after_objections(run.until(0.35), 1) == 1
     order(run, 1, catalogue(run.server).kept[0])
@@ -103,7 +110,12 @@ def test_only_the_founder_has_a_snapshot_restored_twice():
 @pytest.mark.byzantine
 @pytest.mark.parametrize("early_loss", [0.1, 9.0])
 def test_a_lone_liar_cannot_go_behind_a_snapshot_that_the_founder_has_measured(early_loss):
-    run = small("0:0-0.02,1:0.01-2,0:0.25-0.5").until(0.52)
+    visits = [
+        online(FOUNDER, hours=(0, 0.02)),
+        online(1, hours=(0.01, 2)),
+        online(FOUNDER, hours=(0.25, 0.5)),
+    ]
+    run = small_run(visits).until(0.52)
     vouched = [one for one in catalogue(run.server).kept if one.is_vouched_for][-1]
     for _ in range(12):
         for kept in catalogue(run.server).kept:
@@ -121,7 +133,12 @@ def test_a_lone_liar_cannot_go_behind_a_snapshot_that_the_founder_has_measured(e
 def test_not_even_if_an_earlier_model_is_better(server):
     """The founder's loss has risen by a tenth, and member 1 returns with the weights from before."""
     founder_leaves = 0.5 if server else 0.8
-    run = late(f"0:0-{founder_leaves},1:0.02-0.15,1:0.55-0.8", parameters=20e6, server=server).until(0.2)
+    visits = [
+        online(FOUNDER, hours=(0, founder_leaves)),
+        online(1, hours=(0.02, 0.15)),
+        online(1, hours=(0.55, 0.8)),
+    ]
+    run = late_run(visits, parameters=20e6, server=server).until(0.2)
     archiver = run.server or run.members[0]
     raise_loss(overlooks_faults(run.members[0]), 0.1)
     assert catalogue(run.until(0.49).members[0]).newest().loss > 1.05 * catalogue(archiver).best().loss
@@ -133,7 +150,7 @@ def test_not_even_if_an_earlier_model_is_better(server):
 
 @pytest.mark.byzantine
 def test_a_lone_liar_cannot_put_a_shorter_branch_in_place_of_the_servers():
-    run = small("0:0-0.15,1:0.01-1").until(0.4)
+    run = small_run([online(FOUNDER, hours=(0, 0.15)), online(1, hours=(0.01, 1))]).until(0.4)
     liar, before = run.members[1], standing(run.server)
     objection = objection_to(run.server, catalogue(run.server).best().loss)
     claim(liar, catalogue(run.server).vouched_work + 32)
@@ -144,7 +161,7 @@ def test_a_lone_liar_cannot_put_a_shorter_branch_in_place_of_the_servers():
 
 @pytest.mark.byzantine
 def test_only_a_trusted_members_catalogue_counts():
-    run = small("0:0-0.05,1..2:0.01-1").until(0.1)
+    run = small_run([online(FOUNDER, hours=(0, 0.05)), online(members(1, to=2), hours=(0.01, 1))]).until(0.1)
     _, host, liar = run.members
     for archiver in (liar, run.server):
         send(liar, host, Catalogue(archiver.peer, count=7))
@@ -154,7 +171,13 @@ def test_only_a_trusted_members_catalogue_counts():
 
 @pytest.mark.byzantine
 def test_a_false_objection_costs_a_member_without_a_server_no_work():
-    run = late("0:0-0.1,1..2:0.05-0.2,1:0.3-0.8,2:0.6-0.8", server=0).until(0.61)
+    visits = [
+        online(FOUNDER, hours=(0, 0.1)),
+        online(members(1, to=2), hours=(0.05, 0.2)),
+        online(1, hours=(0.3, 0.8)),
+        online(2, hours=(0.6, 0.8)),
+    ]
+    run = late_run(visits, server=0).until(0.61)
     liar, victim = make_liar(run.members[2]), run.members[1]
     send(liar, victim, objection_to(victim))
     assert run.finish().share(1) > 0.85
@@ -166,7 +189,12 @@ def test_a_false_objection_costs_a_member_without_a_server_no_work():
 @pytest.mark.parametrize("server", first_of([0, 100], 1))
 def test_the_founder_restores_an_early_snapshot_and_can_undo_that(server):
     """The loss is much higher there, and member 2 is away with better weights."""
-    run = days("0..1:0-1.9,2:0.6-1.15,2:1.35-1.9", plan="alone", server=server).until(1.2)
+    visits = [
+        online(members(0, to=1), hours=(0, 1.9)),
+        online(2, hours=(0.6, 1.15)),
+        online(2, hours=(1.35, 1.9)),
+    ]
+    run = days(visits, plan="alone", server=server).until(1.2)
     archiver = run.server or run.members[0]
     early = next(one for one in catalogue(archiver).kept if one.work > 100 * 32)
     before = engine_of(archiver).member.standing
@@ -184,7 +212,7 @@ def test_the_founder_restores_an_early_snapshot_and_can_undo_that(server):
 
 
 def test_an_overtaken_catalogue_does_not_hide_a_rollback_but_a_restored_archiver_is_heard():
-    run = late("0:0-0.05,1:0.01-0.3").until(0.1)
+    run = late_run([online(FOUNDER, hours=(0, 0.05)), online(1, hours=(0.01, 0.3))]).until(0.1)
     host = run.members[1]
     archiver = engine_of(host)._archiver
     older = Catalogue(run.server.peer)
@@ -197,7 +225,8 @@ def test_an_overtaken_catalogue_does_not_hide_a_rollback_but_a_restored_archiver
 
 
 def test_a_founder_that_trains_alone_keeps_snapshots_across_a_restart():
-    run = late("0:0-1.2,0:1.25-1.3", server=0).until(1.28)
+    visits = [online(FOUNDER, hours=(0, 1.2)), online(FOUNDER, hours=(1.25, 1.3))]
+    run = late_run(visits, server=0).until(1.28)
     founder = run.members[0]
     assert [one.loss for one in catalogue(founder).kept] == [pytest.approx(3.157, abs=0.01)] * 2
     assert all(

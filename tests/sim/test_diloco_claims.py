@@ -5,7 +5,7 @@ import pytest
 from p2ptrain._compat.rounds1.following import Following
 from p2ptrain._compat.rounds1.snapshots import ROUND_MAX
 from p2ptrain.strategies.diloco._messages import Position
-from tests.sim.test_diloco import LIKE, Swarm, with_liars
+from tests.sim.diloco_swarms import LIKE, Swarm, with_liars
 
 
 @pytest.mark.byzantine

@@ -24,7 +24,7 @@ from p2ptrain.sim.toy import SIZE
 from p2ptrain.strategies import load, settings
 from p2ptrain.strategies.gossip import Memory, Strategy
 from tests.helpers import first_of
-from tests.sim.test_fuzz import Watched
+from tests.sim.watched import Watched
 from tests.strategy_helpers import vector
 
 Config = dict[str, Any]

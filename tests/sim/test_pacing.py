@@ -8,30 +8,17 @@ from msgspec.structs import replace
 from p2ptrain.control import formatting
 from p2ptrain.coordination.pair_exchange import Swap
 from p2ptrain.protocol.effects import Combine, Publish, Send, Train
-from p2ptrain.protocol.inputs import Budgeted, Trained
+from p2ptrain.protocol.inputs import Budgeted
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.sim.conformance import ALL, FAULT_PROFILES, SimSwarm, StrategyVariant, scenario, solo_loss
+from p2ptrain.sim.conformance import ALL, FAULT_PROFILES, StrategyVariant, solo_loss
 from p2ptrain.sim.faults import Faults, Poison
-from p2ptrain.sim.scenario import Scenario, own_seed
+from p2ptrain.sim.scenario import Scenario
 from p2ptrain.sim.speedup import TimedRun, best_rate, run, shortest
-from p2ptrain.sim.toy import ToyLearner
 from p2ptrain.strategies.gossip.averaging import MIX, Staleness
 from tests.helpers import RELEASED_STRATEGIES
+from tests.sim.paced_swarms import swarm
 
 averaging = pytest.mark.parametrize("strategy", ["gossip", "federated", "allreduce", "parameter_server"])
-
-
-def swarm(strategy="gossip", peers=4, *, signal=0.02, faults=None, step_s=0.1, **agreed):
-    """Toys that report gradient noise, as real trainers do."""
-
-    class Noisy(ToyLearner):
-        def perform(self, effect):
-            answer = super().perform(effect)
-            return replace(answer, signal=signal) if isinstance(answer, Trained) and effect.gain else answer
-
-    described, blobs = scenario(strategy, peers=peers, steps=10**6, faults=faults, step_s=step_s), {}
-    described = replace(described, manifest=replace(described.manifest, codec="auto", **agreed))
-    return SimSwarm(described, lambda number: Noisy(0, own_seed(described, number), blobs))
 
 
 def effects(them, kind, until):

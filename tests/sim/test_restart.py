@@ -24,7 +24,7 @@ from p2ptrain.sim.scenario import (
 )
 from p2ptrain.strategies.restart import OTHER, POINT
 from tests.helpers import first_of
-from tests.sim.test_fuzz import Watched
+from tests.sim.watched import Watched
 
 VARIANTS: dict[str, dict[str, Any]] = {
     "end": {"compare": "end"},

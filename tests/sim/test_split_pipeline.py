@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from p2ptrain.sim.toy import ToyLearner
 from p2ptrain.strategies.pipeline.stage_assignment import IdlePeer, assign_stages
 from tests.helpers import peer
-from tests.sim.test_pipeline import plans, swarm
+from tests.sim.pipelines import plans, swarm
 from tests.strategy_helpers import activity
 
 

@@ -7,6 +7,10 @@ from p2ptrain.protocol.inputs import Metered
 from p2ptrain.sim._standstill import EVENTS_MAX, StandstillError
 from p2ptrain.sim.world import Timeline
 from tests.sim.days import days
+from tests.sim.timetable import (
+    FOUNDER,
+    online,
+)
 
 
 def repeat(delay_s):
@@ -27,7 +31,7 @@ def test_an_event_may_repeat_only_as_time_passes():
 
 
 def test_a_host_that_is_fed_again_and_again_fails():
-    run = days("0:0-0.1", server=0).until(0.01)
+    run = days([online(FOUNDER, hours=(0, 0.1))], server=0).until(0.01)
     run.world.observers[:] = [lambda host, _: host.feed(Metered())]
     with pytest.raises(StandstillError, match="Metered"):
         run.until(0.02)
@@ -35,7 +39,7 @@ def test_a_host_that_is_fed_again_and_again_fails():
 
 def test_a_node_that_has_left_is_not_told_its_traffic():
     """It would ignore that, and so be told again."""
-    run = days("0:0-0.02", plan="alone", budget=(1.0,)).finish()
+    run = days([online(FOUNDER, hours=(0, 0.02))], plan="alone", budget=(1.0,)).finish()
     host = run.members[0]
     assert host.node.state is State.LEFT
     host.alive = True  # as while its last effects are performed

@@ -5,6 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.tasks.own_models import hindi  # noqa: F401
+
 SHARED = Path(__file__).parents[3] / "shared" / "data"
 FASHION = Path("/usr/share/datasets/fashion-mnist")
 

@@ -20,8 +20,8 @@ from p2ptrain.trainer.libraries import require
 from p2ptrain.trainer.task import settings_of
 from tests.own_files import own_cache, story, write_story  # noqa: F401
 from tests.tasks.bases import georgian
-from tests.tasks.language_models import configured, save_model, tokenizer
-from tests.tasks.test_gguf import compare, disturbed
+from tests.tasks.gguf_checks import compare
+from tests.tasks.language_models import configured, disturbed, save_model, tokenizer
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # the libraries warn about each other
 

@@ -24,7 +24,10 @@ from p2ptrain.tasks._data.storage.index import load_index
 from p2ptrain.trainer.libraries import require
 from tests.own_files import own_cache, records, story, write_parquet  # noqa: F401
 from tests.stand_in_hub import running_hub  # noqa: F401
-from tests.tasks.test_hub_data import found, small_shards  # noqa: F401
+from tests.tasks.hub_swarms import (
+    found,
+    small_shards,  # noqa: F401
+)
 
 
 def lines(texts, field="text"):

@@ -12,7 +12,10 @@ from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
 from tests.own_files import own_cache, records, write_parquet  # noqa: F401
-from tests.tasks.test_shared_data import share, small_shards  # noqa: F401
+from tests.tasks.sharing import (
+    share,
+    small_shards,  # noqa: F401
+)
 
 BATCH = TASK["batch_size"]
 

@@ -1,16 +1,13 @@
 """GGUF exports, run by llama.cpp where that is installed."""
 
-import shutil
-
 import pytest
 import torch
 
-from benchmarks.training import llama_cpp
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks import text
-from p2ptrain.tasks._data import vocabulary
 from p2ptrain.trainer.libraries import require
 from tests.own_files import own_cache, story, write_story  # noqa: F401
+from tests.tasks.gguf_checks import compare
 from tests.tasks.language_models import (
     CHATML,
     MODELS,
@@ -22,23 +19,6 @@ from tests.tasks.language_models import (
 )
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # the libraries warn about each other
-
-
-def compare(tmp_path, forms, content="", **settings):
-    if not shutil.which("llama-perplexity"):
-        pytest.skip("llama.cpp is not installed")
-    (file := tmp_path / "a.txt").write_text(
-        "It's 12345,  日本語 🙂\n\n\tx (y)\n" + content + story(), "utf-8"
-    )
-    cfg = configured(file, **settings)
-    net, encoder = disturbed(cfg), vocabulary.text_encoder(cfg)
-    ours = llama_cpp.our_perplexity(net, encoder, file, 64, 2)
-    for form in forms:
-        (out := tmp_path / form).mkdir()
-        text.export(net, cfg, form, out)
-        assert llama_cpp.perplexity(out, file, 64, 2) == pytest.approx(ours, rel=0.003), form
-    assert llama_cpp.tokens(out, file) == encoder.encode("", file.read_text("utf-8"))
-    return cfg
 
 
 @pytest.mark.parametrize("settings", [{}, {"edition": 1, "tied": False}])

@@ -14,25 +14,19 @@ from pyarrow import parquet
 from p2ptrain._compat.reader1.shards import HubText
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.tasks import pictures, table, text
-from p2ptrain.tasks._data.records import hub_text
-from p2ptrain.tasks._data.shards import hub_survey
 from p2ptrain.tasks._data.storage import supply
 from p2ptrain.tasks._data.storage.hub import address_of
 from p2ptrain.tasks._data.storage.index import Blob, load_index
 from p2ptrain.tasks._data.tokens.corpus import END
 from p2ptrain.tasks.own_files.hub import _snapshot, explain
 from p2ptrain.trainer import swarm_files
-from p2ptrain.trainer.data import folders
 from tests.own_files import own_cache, records, write_parquet, write_pictures, write_table  # noqa: F401
 from tests.stand_in_hub import etag, running_hub  # noqa: F401
+from tests.tasks.hub_swarms import (
+    found,
+    small_shards,  # noqa: F401
+)
 from tests.tasks.language_models import CHATML, save_model, talk, talks, tokenizer, write_records
-
-
-@pytest.fixture(autouse=True)
-def small_shards(monkeypatch):
-    monkeypatch.setattr(hub_survey, "HUB_SHARD_BYTES", 6000)
-    monkeypatch.setattr(hub_survey, "OPENING_BYTES", 12_000)
-    monkeypatch.setattr(hub_text, "TAIL_BYTES", 64)
 
 
 @pytest.fixture
@@ -40,11 +34,6 @@ def repository(tmp_path):
     (folder := tmp_path / "repository").mkdir()
     (folder / "README.md").write_text("A data set.")
     return folder
-
-
-def found(address, module=text, **given):
-    folders.set_user_data(address)
-    return module.task.configure(given)
 
 
 def reader(cfg):

@@ -21,7 +21,10 @@ from p2ptrain.tasks._data.sources import hub_files
 from p2ptrain.trainer import activity
 from tests.own_files import own_cache, records, write_parquet  # noqa: F401
 from tests.stand_in_hub import Handler, running_hub  # noqa: F401
-from tests.tasks.test_hub_data import found, small_shards  # noqa: F401
+from tests.tasks.hub_swarms import (
+    found,
+    small_shards,  # noqa: F401
+)
 
 
 @pytest.fixture

@@ -1,7 +1,5 @@
 """Ollama itself imports and runs an export, where it is installed."""
 
-# ruff: noqa: F811 - the fixture `hindi` is imported
-
 import re
 import shutil
 
@@ -17,7 +15,7 @@ from tests.own_files import own_cache, write_story  # noqa: F401
 from tests.tasks import bases
 from tests.tasks.language_models import configured, save_model, talk, write_records
 from tests.tasks.ollama import serving
-from tests.tasks.test_own_model import exported, hindi  # noqa: F401
+from tests.tasks.own_models import exported
 from tests.trainer.helpers import InspectedEngine
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # the libraries warn about each other

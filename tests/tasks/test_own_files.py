@@ -24,6 +24,7 @@ from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
 from tests.daemon.helpers import p2ptrain
 from tests.own_files import customers, own_cache, story, write_pictures, write_story, write_table  # noqa: F401
+from tests.tasks.spellings import american, german
 
 
 def configured(module, path, **given):
@@ -197,19 +198,6 @@ def test_split_folders_are_not_classes(tmp_path):
 
 
 # -- tables ----------------------------------------------------------------------------------------
-
-
-def german(rows):
-    def fee(cell):
-        return f"{float(cell):,.2f} €".translate(str.maketrans(",.", ".,"))
-
-    body = [[a, b.upper(), fee(c), ".".join(d.split("-")[::-1]), e] for a, b, c, d, e in rows[1:]]
-    return [["sep=", ""], ["Kunden", "", "", "", ""], [""] * 5, [one.upper() for one in rows[0]], *body, [""]]
-
-
-def american(rows):
-    body = [[a, f" {b} ", f'"${float(c):,}"', f"{d[5:7]}/{d[8:]}/{d[:4]}", e] for a, b, c, d, e in rows[1:]]
-    return [row[::-1] for row in (rows[0], *body)]
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,6 @@ import json
 import math
 import shutil
 import unicodedata
-from random import Random
 
 import pytest
 import torch
@@ -16,24 +15,10 @@ from p2ptrain.tasks.models import _scoring, _start
 from p2ptrain.trainer.libraries import require
 from tests.daemon.helpers import p2ptrain
 from tests.own_files import own_cache, records, story, write_story, write_table  # noqa: F401
-from tests.tasks.language_models import configured, save_model, talks, write_records
-from tests.tasks.test_gguf import disturbed
+from tests.tasks.language_models import configured, disturbed, save_model, talks, write_records
+from tests.tasks.own_models import exported
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # the libraries warn about each other
-
-
-def exported(cfg, folder, form="transformers", net=None):
-    folder.mkdir()
-    text.export(net or text.model(cfg), cfg, form, folder)
-    return folder
-
-
-@pytest.fixture
-def hindi(tmp_path):
-    rng, syllables = Random(0), [one + mark for one in "कगजतद\u095c" for mark in ["", *"ािीुेो"]]
-    words = ["".join(rng.choices(syllables, k=3)) for _ in range(100)]
-    (file := tmp_path / "a.txt").write_text(" ".join(rng.choices(words, k=3000)), "utf-8")
-    return file
 
 
 def test_marks_stay_with_their_letters_and_the_export_normalises(hindi, tmp_path):

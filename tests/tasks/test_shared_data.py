@@ -36,19 +36,10 @@ from tests.own_files import (  # noqa: F401
     write_pictures,
     write_table,
 )
-
-
-@pytest.fixture(autouse=True)
-def small_shards(monkeypatch):
-    monkeypatch.setattr(shared_data, "SHARD_BYTES_MIN", 500)
-
-
-def share(module, path, **given):
-    """Return the settings of a founder, after which its files are out of reach."""
-    folders.set_user_data(str(path))
-    settings = module.task.completed({"data": "shared", **given})
-    folders.set_user_data("")
-    return settings
+from tests.tasks.sharing import (
+    share,
+    small_shards,  # noqa: F401
+)
 
 
 def contents(blobs):

@@ -5,10 +5,10 @@ from collections import Counter
 import numpy as np
 import pytest
 import torch
+from p2ptrain.cli._common.data_flags import mixed
 from torch.nn.functional import cross_entropy
 
 from p2ptrain._operations.data.files import resolve_data_path
-from p2ptrain.cli._common.data_option import mixed
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.tasks import text
 from p2ptrain.tasks._data import vocabulary
@@ -21,8 +21,8 @@ from p2ptrain.tasks.models import _start
 from p2ptrain.trainer.data import _mix
 from tests.own_files import own_cache, records, story, write_parquet, write_story  # noqa: F401
 from tests.stand_in_hub import running_hub  # noqa: F401
+from tests.tasks.hub_swarms import small_shards  # noqa: F401
 from tests.tasks.language_models import configured, talk, talks, write_records
-from tests.tasks.test_hub_data import small_shards  # noqa: F401
 
 TINY = {"size": "140k", "reader": 4, "context": 32, "data": "shared"}
 

@@ -20,7 +20,10 @@ from p2ptrain.trainer.data.assigned import Wanted
 from p2ptrain.trainer.process import _shard_link
 from p2ptrain.trainer.process.messages import Setup
 from tests.own_files import own_cache  # noqa: F401
-from tests.tasks.test_shared_data import share, small_shards  # noqa: F401
+from tests.tasks.sharing import (
+    share,
+    small_shards,  # noqa: F401
+)
 from tests.trainer.fake_gpu import Gpu, plugged_in
 from tests.trainer.helpers import InspectedEngine, weights
 

@@ -25,7 +25,7 @@ from p2ptrain.tasks.own_files.table_file import read_table
 from p2ptrain.trainer.data import folders
 from tests.daemon.helpers import p2ptrain
 from tests.own_files import customers, own_cache, write_table  # noqa: F401
-from tests.tasks.test_own_files import american, german
+from tests.tasks.spellings import american, german
 
 
 def configured(path, **given):

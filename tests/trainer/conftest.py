@@ -17,6 +17,7 @@ from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import Task
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
 from tests.trainer.helpers import InspectedEngine
+from tests.trainer.tiny_gpt import gpt  # noqa: F401
 
 
 @dataclass(frozen=True)

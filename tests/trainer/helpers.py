@@ -7,6 +7,7 @@ import sys
 import warnings
 from importlib import import_module
 
+import numpy as np
 import torch
 from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook
@@ -136,3 +137,7 @@ def start_module(module, *, fork=True):
     pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
     env = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
     return subprocess.Popen([sys.executable, "-m", module], env=env, **pipes)
+
+
+def normal(count, seed=0):
+    return np.random.default_rng(seed).standard_normal(count).astype(np.float32)

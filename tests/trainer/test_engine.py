@@ -26,7 +26,7 @@ from p2ptrain.protocol.inputs import Adopted, Combined, LearnFailed, Published, 
 from p2ptrain.protocol.types import OWN, BlobId, Ref, Slot, chunk_digest, hash_blob
 from p2ptrain.trainer.weights.blobs import FolderBlobs, MemoryBlobs
 from tests.trainer.helpers import weights
-from tests.trainer.test_loop import LoopRig
+from tests.trainer.loop_rig import LoopRig
 
 A, B = Slot(Ref("a")), Slot(Ref("b"))
 MISSING = BlobId(Ref("0" * 64))

@@ -1,7 +1,5 @@
 """The lean step gives the plain step's gradient, and a GPU proves that for itself."""
 
-# ruff: noqa: F811 - the fixture `gpt` is imported
-
 import pytest
 import torch
 from torch import nn
@@ -16,7 +14,7 @@ from p2ptrain.trainer.training.precision import ComputeMode
 from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints
 from tests.trainer.fake_gpu import Gpu, plugged_in
 from tests.trainer.helpers import weights
-from tests.trainer.test_tuned_step import cosine, gpt  # noqa: F401
+from tests.trainer.tiny_gpt import cosine
 
 PAIRS = {"batch_size": 2}
 

@@ -20,10 +20,8 @@ from p2ptrain.protocol.effects import (
 from p2ptrain.protocol.errors import ManifestError, WeightsError
 from p2ptrain.protocol.inputs import Evaluated, Published
 from p2ptrain.protocol.types import OWN, Ref, Slot
-from p2ptrain.trainer.loop import UserLoop, UserLoopTrainer, parts_of_loop, reset_parameters
+from p2ptrain.trainer.loop import reset_parameters
 from p2ptrain.trainer.loop.first_weights import description, match_swarm
-from p2ptrain.trainer.loop.vector import ScriptVector
-from p2ptrain.trainer.losses import classification
 from p2ptrain.trainer.process.attach import START_SEED, check_same, describe
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.seeds import derive_seed
@@ -31,11 +29,7 @@ from p2ptrain.trainer.weights.blobs import MemoryBlobs
 from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints
 from p2ptrain.trainer.weights.vector import Vector
 from tests.trainer.helpers import InspectedEngine
-
-
-def net_of(seed: int = 0, width: int = 8) -> nn.Sequential:
-    torch.manual_seed(seed)
-    return nn.Sequential(nn.Linear(4, width), nn.BatchNorm1d(width), nn.Tanh(), nn.Linear(width, 3))
+from tests.trainer.loop_rig import LoopRig, net_of
 
 
 class Eager(torch.optim.SGD):
@@ -51,48 +45,6 @@ class Eager(torch.optim.SGD):
             self.state[parameter]["step"] += 1
             self.state[parameter]["sum"] += parameter.grad
         super().step()
-
-
-class LoopRig:
-    """A model, its optimiser, and an engine for both."""
-
-    def __init__(self, kind: Any = None, checkpoints: Any = None, **loop: Any) -> None:
-        self.net = loop.pop("net", None) or net_of()
-        self.optimizer = (kind or (lambda p: torch.optim.SGD(p, lr=0.1, momentum=0.9)))(self.net.parameters())
-        inputs = torch.randn(40, 4)
-        self.batch = inputs, (inputs.sum(1) > 0).long()
-        given = {"evaluate": None, "held_out": self.batch, "loss": classification, "restart": None}
-        keeps = loop.pop("keeps_start", True)
-        self.loop = UserLoop(
-            net=self.net,
-            vector=ScriptVector(self.net),
-            optimizer=self.optimizer,
-            keeps_start=keeps,
-            **{**given, **loop},
-        )
-        self.steps = UserLoopTrainer(self.loop)
-        self.engine = InspectedEngine(
-            Setup(task="attached:t", seed=3),
-            MemoryBlobs(),
-            checkpoints,
-            build=lambda setup: parts_of_loop(self.loop, self.steps, setup),
-        )
-
-    @property
-    def flat(self) -> torch.Tensor:
-        return self.loop.vector.flat.clone()
-
-    def train(self, count: int = 3) -> None:
-        for _ in range(count):
-            self.optimizer.zero_grad()
-            classification(self.net, self.batch)[0].mean().backward()
-            self.optimizer.step()
-            self.steps.step += 1
-            self.steps.samples += 40
-        self.loop.vector.settle()
-
-    def perform(self, effect: Any) -> Any:
-        return self.engine.perform(effect)
 
 
 def test_what_the_loop_trains_is_what_the_swarm_sees() -> None:

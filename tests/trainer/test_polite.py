@@ -11,7 +11,7 @@ from p2ptrain.trainer.process._duty import Pulse, WorkClock
 from p2ptrain.trainer.training import decoder, memory
 from p2ptrain.trainer.training.precision import fastest_precision
 from tests.trainer.fake_gpu import Gpu, plugged_in
-from tests.trainer.test_tuned_step import gpt, tuned  # noqa: F401
+from tests.trainer.tiny_gpt import tuned
 
 GB = 10**9
 
@@ -38,7 +38,7 @@ def test_an_amd_card_gets_a_precision_that_it_has(monkeypatch, architecture, pre
     assert fastest_precision(torch.device("cuda")) == precision
 
 
-def test_a_card_that_must_rest_takes_small_micro_batches_meanwhile(gpt):  # noqa: F811
+def test_a_card_that_must_rest_takes_small_micro_batches_meanwhile(gpt):
     with plugged_in(Gpu()):
         one, rests = tuned(gpt(task_config={"context": 64}), lambda trainer: 0.35), []
         one.rest_with(lambda: rests.append(0))

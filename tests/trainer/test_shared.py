@@ -19,12 +19,9 @@ from p2ptrain.sim.torch_learner import TorchLearner
 from p2ptrain.trainer._diloco import means, rule
 from p2ptrain.trainer._diloco.fragments import Fragments
 from p2ptrain.trainer._diloco.pieces import FolderPieces, sweep
+from tests.trainer.helpers import normal
 
 ALL = (0, WHOLE)
-
-
-def normal(count, seed=0):
-    return np.random.default_rng(seed).standard_normal(count).astype(np.float32)
 
 
 def honest(members, count=4096):

@@ -14,7 +14,7 @@ from p2ptrain.trainer._diloco import _snapshot, rule
 from p2ptrain.trainer._diloco.fragments import Fragments
 from p2ptrain.trainer._diloco.pieces import FolderPieces
 from p2ptrain.trainer._diloco.weights import SharedWeights
-from tests.trainer.test_shared import normal
+from tests.trainer.helpers import normal
 
 
 def fragment(count, scale=1.0):

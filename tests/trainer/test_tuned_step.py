@@ -1,15 +1,12 @@
 """A language model's step: its loss in chunks, fp16, recomputed activations, and the tuner."""
 
 import gc
-import sys
 import warnings
-from dataclasses import dataclass
 from types import SimpleNamespace
 
 import pytest
 import torch
 from torch.nn.functional import cross_entropy
-from torch.utils.data import TensorDataset
 from torch.utils.flop_counter import FlopCounterMode
 
 from p2ptrain.planning import hardware
@@ -21,57 +18,10 @@ from p2ptrain.protocol.types import OWN
 from p2ptrain.tasks import text
 from p2ptrain.tasks.models.gpt import Llama, LlamaSize
 from p2ptrain.trainer import activity, losses
-from p2ptrain.trainer.process.messages import Setup
-from p2ptrain.trainer.recipe import Recipe
-from p2ptrain.trainer.task import Task
 from p2ptrain.trainer.training import memory, muon, precision, tuner
-from p2ptrain.trainer.training.tuner import Tuner
 from tests.trainer.fake_gpu import Gpu, plugged_in
 from tests.trainer.helpers import weights
-
-SIZE = LlamaSize(64, 4, 96, 64, 4e-3, qk_norm=True)
-
-
-@dataclass(frozen=True, kw_only=True)
-class Config(Recipe):
-    optimizer: str = "muon"
-    batch_size: int = 16
-    context: int = 512  # as far as micro-batches go, so that they start with one example
-
-
-def data(cfg, split):
-    starts = torch.arange(200)[:, None]
-    return TensorDataset((starts + torch.arange(SIZE.context + 1) * (1 + starts % 3)) % SIZE.vocabulary)
-
-
-@pytest.fixture
-def gpt(engine, monkeypatch, tmp_path):
-    task = Task("gpt", "1", lambda _: Llama(SIZE), data, lambda net, batch: text.loss(net, *batch), Config)
-    monkeypatch.setattr(sys.modules["toys"], "gpt", task, raising=False)
-    monkeypatch.setattr(tuner, "user_cache_path", lambda *_, **__: tmp_path)
-    monkeypatch.setattr(tuner, "keep_compiled_code", lambda: None)
-    monkeypatch.setattr(tuner, "cpu_has_bf16", lambda: False)
-    return lambda **local: engine("toys:gpt", **local)
-
-
-def tuned(one, step_s, **local):
-    """Give an engine a tuner whose clock advances by `step_s(trainer)` in each step."""
-    trainer, now = one.trainer, [0.0]
-    take_step = trainer.take_step
-
-    def timed():
-        loss = take_step()
-        now[0] += step_s(trainer)
-        return loss
-
-    trainer.take_step = timed
-    one.tuner = Tuner(trainer, Setup(task="toys:gpt", **local), lambda: now[0])
-    return one
-
-
-def cosine(one, other, start):
-    return float(torch.cosine_similarity(weights(one).cpu() - start, weights(other).cpu() - start, 0))
-
+from tests.trainer.tiny_gpt import cosine, tuned
 
 # -- the loss ------------------------------------------------------------------------------------------
 

@@ -1,6 +1,7 @@
 """Imports follow the layers of the architecture."""
 
 import ast
+import re
 import subprocess
 import sys
 from graphlib import TopologicalSorter
@@ -71,3 +72,10 @@ def test_no_files_import_each_other() -> None:
     modules = graph.modules - {"p2ptrain"}  # it exports `attach` lazily, and every module is inside it
     imports = {module: graph.find_modules_directly_imported_by(module) for module in modules}
     assert set(TopologicalSorter(imports).static_order()) >= modules
+
+
+def test_nothing_imports_a_test_file() -> None:
+    """Shared helpers belong in helper modules."""
+    pattern = re.compile(r"^\s*(from|import) tests\b.*[. ]test_", re.MULTILINE)
+    files = [*REPOSITORY.glob("tests/**/*.py"), *REPOSITORY.glob("benchmarks/**/*.py")]
+    assert [file for file in files if pattern.search(file.read_text("utf-8"))] == []

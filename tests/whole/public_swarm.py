@@ -143,3 +143,7 @@ def play(story: Callable[[PublicSwarm], Awaitable[T]], seed: int = 1) -> tuple[T
         with simulated(world):
             result = world.loop.run_until_complete(run())
     return result, world.loop.failures
+
+
+def check(story: Callable[[PublicSwarm], Awaitable[None]], expected: str = "\0") -> None:
+    assert [error for error in play(story)[1] if expected not in error] == []

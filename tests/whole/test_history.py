@@ -5,7 +5,7 @@ import shutil
 
 from p2ptrain.daemon.storage.journal import replay
 from p2ptrain.sim._history_checks import engine_of
-from tests.whole.test_succession import check
+from tests.whole.public_swarm import check
 
 
 def member(computer):

@@ -1,7 +1,6 @@
 """Whole daemons admit, renew, revoke and keep the best weights while their founder is away."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 from unittest.mock import patch
@@ -28,7 +27,7 @@ from p2ptrain.trainer.swarm_files import SwarmFileStore, reference_of
 from tests.helpers import first_of
 from tests.whole.computers import Computer
 from tests.whole.loop import HERE
-from tests.whole.public_swarm import DAY_S, PublicSwarm, kept_loss, play
+from tests.whole.public_swarm import DAY_S, PublicSwarm, check, kept_loss
 from tests.whole.worker import BLOB_BYTES, _Blobs
 
 STRATEGIES = (
@@ -41,10 +40,6 @@ STRATEGIES = (
     "layerwise",
     "pipeline",
 )
-
-
-def check(story: Callable[[PublicSwarm], Awaitable[None]], expected: str = "\0") -> None:
-    assert [error for error in play(story)[1] if expected not in error] == []
 
 
 def plant(computer: Computer, value: float, claim: float) -> None:

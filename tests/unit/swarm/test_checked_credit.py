@@ -17,7 +17,7 @@ from p2ptrain.protocol.types import peer_text
 from p2ptrain.swarm.credit import Figures, OwnCredit
 from p2ptrain.swarm.credit.records import SIGNATURE_BYTES, TOTAL, CreditStore, Tally
 from p2ptrain.swarm.credit.standing import Standing
-from tests.unit.swarm.test_credit import BLOB, ME, A, B, C, D, E, F, Swarm, receipt, record, store_of
+from tests.unit.swarm.receipts import BLOB, ME, A, B, C, D, E, F, Swarm, receipt, record, store_of
 
 
 def passed(scores, claims=lambda _: 10):
