@@ -15,10 +15,10 @@ from p2ptrain.cli._computer.bench import SPEEDUP_AXIS
 
 DOCS = Path(__file__).parents[1] / "docs"
 PAGES = (
+    DOCS.parent / "README.md",
     DOCS / "RESULTS.md",
     DOCS / "reference" / "MEASUREMENTS.md",
     DOCS / "reference" / "METHODS.md",
-    DOCS / "reference" / "FRIENDS.md",
 )
 
 

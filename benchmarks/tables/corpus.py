@@ -13,11 +13,12 @@ def disk() -> Rows:
 
 @table
 def reading() -> Rows:
-    yield "version", "MB", "unpacked", "seconds to the first step", "of the processor", "peak memory, MB"
+    yield "MB", "unpacked", "seconds to the first step", "of the processor", "peak memory, MB"
     for run in latest("training.corpus", "reading"):
-        version = "14b9c057" if "--python" in run["arguments"] else "today's"
+        if "--python" in run["arguments"]:  # another version
+            continue
         for size, one in run["sizes"].items():
-            yield version, size, one["text_mb"], one["seconds"], one["cpu_seconds"], one["peak_mb"]
+            yield size, one["text_mb"], one["seconds"], one["cpu_seconds"], one["peak_mb"]
 
 
 @table
@@ -57,7 +58,6 @@ def chat() -> Rows:
 def group_rates() -> Rows:
     yield (
         "text",
-        "seed",
         "one computer's best rate",
         "its loss",
         "twelve at that rate",
@@ -66,4 +66,4 @@ def group_rates() -> Rows:
     )
     for run in latest("simulated.group_rates"):
         losses = min(run["alone"].values()), run["unguarded"], run["guarded"], run["ours"]
-        yield run["text"], run["arguments"].split()[-1], run["best_rate"], *(f"{one:.3f}" for one in losses)
+        yield run["text"], run["best_rate"], *(f"{one:.3f}" for one in losses)

@@ -9,13 +9,13 @@ from benchmarks.tables.rows import Rows, latest, span, table
 
 SCHEDULES = {
     "eight": "eight people, about four hours a day for two days",
-    "eight-cuts": "each visit ends in a power cut",
-    "eight-any": "each ends by stop, pause, sleep or a power cut",
-    "eight-no-server": "no server",
+    "eight-cuts": "the eight, each visit ending in a power cut",
+    "eight-any": "the eight, leaving by stop, pause, sleep or a power cut",
+    "eight-no-server": "the eight without a server",
     "turns": "two who take turns of four hours, and never meet",
-    "turns-cuts": "with power cuts",
-    "turns-350m": "with 350 million parameters",
-    "turns-no-server": "no server",
+    "turns-cuts": "the two, with power cuts",
+    "turns-350m": "the two, with 350 million parameters",
+    "turns-no-server": "the two without a server",
     "crowd": "thirty arrive within a minute, and stay two hours",
     "fortnight": "twelve give their evenings for two weeks, and leave in any way",
 }
@@ -23,7 +23,7 @@ SCHEDULES = {
 
 @table
 def days() -> Rows:
-    yield "schedule", "in the model, %", "limit, %", "error of the tokens shown, %", "seeds", "case"
+    yield "schedule", "in the model, %", "limit, %", "error of the tokens shown, %", "runs", "case"
     for case, title in SCHEDULES.items():
         runs = {one["seed"]: one for one in stored("days") if one["case"] == case}.values()
         error = max(
@@ -37,9 +37,9 @@ def days() -> Rows:
 def troubled() -> Rows:
     by_seed = {one["seed"]: one for one in stored("days.troubled")}
     kept = sorted(100 * one["kept"] for one in by_seed.values())
-    yield "seeds", "kept, % of the limit: mean", "least", "most damage, %", "rollbacks"
+    yield "days", "kept, % of the limit: mean", "least", "most damage, %", "rollbacks"
     yield (
-        f"{min(by_seed)}-{max(by_seed)}",
+        len(by_seed),
         f"{fmean(kept):.1f}",
         f"{kept[0]:.1f}",
         f"{100 * max(one['damage'] for one in by_seed.values()):.1f}",
@@ -106,7 +106,7 @@ def arrivals() -> Rows:
 
 @table
 def against_plan() -> Rows:
-    yield "case", "last day", "a member sends", "and receives", "the server sends", "and receives", "seeds"
+    yield "case", "last day", "a member sends", "and receives", "the server sends", "and receives", "runs"
     for case in ("pair", "scattered", "fortnight", "continents-350m"):
         runs = {one["seed"]: one for one in stored("days") if one["case"] == case and "last_day" in one}
         cells = (

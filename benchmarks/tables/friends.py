@@ -4,7 +4,7 @@ from statistics import fmean
 from typing import Any
 
 from benchmarks.store import stored
-from benchmarks.tables.rows import Rows, latest, listed, table
+from benchmarks.tables.rows import Rows, latest, listed, mean_and_span, table
 
 WAYS = {
     "alone": "alone: the best of the four models",
@@ -17,7 +17,7 @@ WAYS = {
 
 @table
 def different_classes() -> Rows:
-    yield "TASK", "SKEW", "LIARS", "WAY", "test accuracy", "each seed", "sent per member", "honest charged"
+    yield "TASK", "SKEW", "LIARS", "WAY", "test accuracy, %", "runs", "sent per member", "honest charged"
     groups: dict[tuple[Any, ...], dict[int, Any]] = {}
     for one in stored("simulated.own_data"):
         skew = 0 if one["way"] == "pooled" else one["skew"]
@@ -27,7 +27,7 @@ def different_classes() -> Rows:
         percents = [100 * one["accuracy"] for one in runs.values()]
         sent = fmean(one["bytes"] for one in runs.values())
         charged = "" if way.startswith("flower") else sum(one["honest_charged"] for one in runs.values())
-        figures = f"{fmean(percents):.1f} %", listed(percents, 1), f"{sent / 1e6:.1f} MB", charged
+        figures = mean_and_span(percents, 1), len(runs), f"{sent / 1e6:.1f} MB", charged
         yield task, skew or "", liars, way, *figures
 
 

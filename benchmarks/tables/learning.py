@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 
 from benchmarks.store import stored
-from benchmarks.tables.rows import Rows, latest, listed, table
+from benchmarks.tables.rows import Rows, latest, listed, mean_and_span, table
 from p2ptrain.coordination import _gain
 from p2ptrain.planning._group import CYCLES
 from p2ptrain.tasks.models.gpt import SIZES
@@ -43,13 +43,20 @@ def speedups() -> dict[int, float]:
 
 @table
 def fortnight() -> Rows:
-    yield "members", "steps of each", "test loss, by seed", "speedup, by seed", "by the plan's formula"
+    yield "members", "steps of each", "test loss", "speedup", "by the plan's formula", "runs"
     signal = _gain.signal_share(STEP_TOKENS, _gain.SCALE_CRITICAL_TOKENS)
     for members, steps in STEPS.items():
         runs = fortnights(members, steps)
-        losses = listed([one["loss"] for one in runs], 3)
+        loss = fmean(one["loss"] for one in runs)
         planned = _gain.speedup(members, signal, CYCLES)
-        yield members, f"{steps:,}", losses, listed(map(speedup, runs), 1), f"{planned:.1f}"
+        yield (
+            members,
+            f"{steps:,}",
+            f"{loss:.3f}",
+            mean_and_span(map(speedup, runs), 1),
+            f"{planned:.1f}",
+            len(runs),
+        )
 
 
 @table

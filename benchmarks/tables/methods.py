@@ -135,7 +135,7 @@ def race() -> Rows:
         "task",
         "members",
         "given rate",
-        "seeds",
+        "runs",
         "plain `gossip`",
         "with the race",
         "its factor",

@@ -1,9 +1,7 @@
 """Tables of training on one computer."""
 
-from statistics import fmean
-
 from benchmarks.store import stored
-from benchmarks.tables.rows import Rows, latest, listed, results_of, table
+from benchmarks.tables.rows import Rows, latest, listed, mean_and_span, results_of, table
 
 
 @table
@@ -61,9 +59,9 @@ def gpu_step() -> Rows:
 @table
 def lean_step() -> Rows:
     run = latest("training.lean_step", "loss")[-1]
-    yield "step", "validation loss with three seeds", "mean"
+    yield "step", "validation loss in three runs"
     for name, title in {"plain": "plain, in f32", "lean": "lean, in bf16"}.items():
-        yield title, listed(run[name], 3), f"{fmean(run[name]):.3f}"
+        yield title, mean_and_span(run[name], 3)
 
 
 @table

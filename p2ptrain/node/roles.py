@@ -1,4 +1,4 @@
-"""Chooses how a computer can help its swarm most, and performs the evaluator's role; see ROLES.md."""
+"""Chooses how a computer can help its swarm most, and performs the evaluator's role; see TOP.md."""
 
 import math
 from functools import partial

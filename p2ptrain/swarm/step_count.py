@@ -5,7 +5,7 @@ never counts twice. Members send their tables to each other, which keeps the ste
 
 Steps are claims, and there is one rule for them: on its own word, no peer counts for more than all the other
 members together. It counts for more only as far as most peers' tables agree. One liar can therefore shorten
-a run by at most half, unless it is the only peer that can be asked. See SPEED.md.
+a run by at most half, unless it is the only peer that can be asked. See ENDING.md.
 """
 
 from collections.abc import Iterable, Mapping

@@ -117,3 +117,9 @@ def test_the_reference_lists_every_attach_argument() -> None:
 def test_the_reference_lists_every_member_of_attached() -> None:
     public = {name for name in dir(p2ptrain.Attached) if not name.startswith("_")}
     assert set(api_table("Attached")) == public
+
+
+def test_each_release_has_its_own_version_and_the_newest_is_this_one() -> None:
+    versions = re.findall(r"^## (\S+)", read(ROOT / "CHANGELOG.md"), re.MULTILINE)
+    assert len(versions) == len(set(versions))
+    assert versions[0] == p2ptrain.__version__

@@ -23,7 +23,7 @@ def test_every_table_is_shown_or_listed():
 
 def test_the_readme_states_the_stored_speedups():
     readme = " ".join((pages.DOCS.parent / "README.md").read_text("utf-8").split())
-    claim = "{:.1f} times as fast with two members, {:.1f} with four and {:.1f} with twelve"
+    claim = "| speed to the same loss | {:.1f}, {:.1f}, {:.1f} |"
     assert claim.format(*pages.speedups().values()) in readme
 
 
