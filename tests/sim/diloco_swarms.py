@@ -32,7 +32,7 @@ class Swarm(SimSwarm):
         for effect in host.effects:
             sent = effect.message if isinstance(effect, effects.Send) else None
             is_new = isinstance(sent, Record | FirstRecord) and sent.leader == host.peer
-            if is_new and all(sent is not known for _, known in self.records[-200:]):
+            if is_new and all(sent != known for _, known in self.records[-200:]):
                 self.records.append((now, sent))
 
     def until(self, seconds):
