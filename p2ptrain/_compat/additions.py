@@ -3,7 +3,7 @@
 SPLIT: dict[str, list[str]] = {
     "_bench.local_swarm": ["_bench.pipe"],
     "cli._about.update": ["_operations.updating", "installation"],
-    "cli._common.context": ["_operations.home", "_operations.tasks", "_operations.data.search"],
+    "cli._common.context": ["_operations.home", "_operations.tasks.loading", "_operations.data.search"],
     "cli._common.options": ["_operations.swarms.manifests"],
     "cli._computer.bench": ["_bench.throughput", "_bench.tables"],
     "cli._everyday.choosing": [
@@ -13,13 +13,18 @@ SPLIT: dict[str, list[str]] = {
     ],
     "cli._everyday.foreground": ["cli._everyday.front_door.first_swarm"],
     "cli._everyday.logs": ["cli._results.history"],
+    "cli._everyday.start": ["_operations.stopping"],
     "cli._results.credit": ["_operations.results.credit"],
     "cli._results.evaluate": ["_operations.results.models", "_operations.results.sampling"],
     "cli._results.export": ["_operations.results.exporting"],
-    "cli._swarms.invite": ["_operations.swarms.reachability"],
+    "cli._swarms.invite": ["_operations.swarms.invites"],
     "cli._swarms.join": ["_operations.swarms.joining", "cli._swarms.joining"],
     "cli._swarms.publish": ["_operations.swarms.publishing"],
+    "cli._tasks.advise": ["_operations.plans.advice"],
     "cli._tasks.simulate": ["cli._tasks.simulated"],
+    "cli._tasks.strategy": ["_operations.tasks.descriptions"],
+    "cli._tasks.task": ["_operations.tasks.listing"],
+    "cli._tasks.task_compare": ["_operations.tasks.comparing"],
     "cli._tasks.task_train": ["cli._tasks.task_compare"],
     "coordination.catch_up": ["coordination.global_weights"],
     "coordination.finalisation": [

@@ -3,10 +3,12 @@
 Nothing here imports click or prints. An operation returns its result, raises a `P2PTrainError`, and speaks
 to the user through `frontend.py`.
 
-    home.py     a home's swarms, its settings and its daemon
-    tasks.py    a task's code
-    data/       the user's files
-    plans/      planning a run, and whether this computer can and may take part
-    swarms/     creating, joining, publishing and changing a swarm
-    results/    loading, measuring and exporting its model
+    home.py       a home's swarms, its settings and its daemon
+    stopping.py   ending that daemon
+    updating.py   how p2ptrain was installed
+    tasks/        finding, describing and trying out tasks and strategies
+    data/         the user's files
+    plans/        planning a run, and whether this computer can and may take part
+    swarms/       creating, joining, publishing and changing a swarm
+    results/      loading, measuring and exporting its model
 """

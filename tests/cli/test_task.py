@@ -10,7 +10,7 @@ import msgspec
 import pytest
 from safetensors.torch import load_file
 
-from p2ptrain._operations.tasks import short_name, warn_if_missing
+from p2ptrain._operations.tasks.loading import short_name, warn_if_missing
 from p2ptrain.cli._tasks.task import package_names
 from p2ptrain.trainer import task as tasks
 from tests.cli.loaded_modules import loaded

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from p2ptrain.cli._tasks.strategy import describe, fields_of, module_of
+from p2ptrain._operations.tasks.descriptions import describe, fields_of, module_of
 from p2ptrain.strategies import load, names
 from tests.helpers import RELEASED_STRATEGIES
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from p2ptrain._operations import frontend
 from p2ptrain._operations.data import sample_text
 from p2ptrain._operations.frontend import confirm, warn
-from p2ptrain._operations.tasks import load_torch
+from p2ptrain._operations.tasks.loading import load_torch
 from p2ptrain.daemon.storage.swarms import OwnData
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import SHARED, Manifest

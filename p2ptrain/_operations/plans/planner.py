@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2ptrain._operations.frontend import waiting, warn
 from p2ptrain._operations.plans import group_wishes, idle_gpu
-from p2ptrain._operations.tasks import load_torch
+from p2ptrain._operations.tasks.loading import load_torch
 from p2ptrain.daemon.storage.config import Config
 from p2ptrain.daemon.training.trainer import local_settings
 from p2ptrain.protocol.manifest import Manifest

@@ -10,7 +10,7 @@ from p2ptrain._operations import frontend
 from p2ptrain._operations.data.search import search_in
 from p2ptrain._operations.frontend import waiting, warn
 from p2ptrain._operations.home import connect, daemon_status
-from p2ptrain._operations.tasks import allow_local_import, load_torch
+from p2ptrain._operations.tasks.loading import allow_local_import, load_torch
 from p2ptrain.control.formatting import number
 from p2ptrain.coordination._decline import is_clearly_worse
 from p2ptrain.daemon.storage.home import Home

@@ -13,7 +13,7 @@ from p2ptrain import _full_disk, _system
 from p2ptrain._operations.data import data_stamp
 from p2ptrain._operations.plans.planner import with_safe_momentum
 from p2ptrain._operations.swarms.manifests import with_steps
-from p2ptrain._operations.tasks import load_torch, short_name
+from p2ptrain._operations.tasks.loading import load_torch, short_name
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.daemon.storage.swarms import OwnData, SwarmFolder, Swarms, new_seed
 from p2ptrain.net.trust.identity import Identity

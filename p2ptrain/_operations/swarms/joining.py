@@ -1,16 +1,27 @@
-"""Finds the invitation that a text stands for, and what joining would change on this computer."""
+"""Finds and redeems an invitation, and says what joining would change on this computer."""
 
+import asyncio
 import re
 from contextlib import suppress
+from functools import partial
 
+from msgspec.structs import replace
+
+from p2ptrain._operations.frontend import say, waiting
+from p2ptrain._operations.swarms.invites import validity
 from p2ptrain._operations.swarms.list_sources import ListSources
 from p2ptrain.control.api import Status
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms
+from p2ptrain.net.addresses import Address, is_dialable
 from p2ptrain.net.members.admission import Welcome
+from p2ptrain.net.members.invite import Invite
 from p2ptrain.net.members.invite_link import ID_CHARS, Invitation, read_invitation
+from p2ptrain.net.members.join import join as join_by_invite
 from p2ptrain.net.members.swarm_state import read_state
+from p2ptrain.net.members.web import resolve
 from p2ptrain.net.trust.certificates import wall_clock
+from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import ConfigError, InviteError
 from p2ptrain.protocol.manifest import of_stage
 
@@ -69,3 +80,32 @@ def obstacle_to_start(folder: SwarmFolder, running: Status | None) -> str:
     if running is not None and not _may_stop(running):
         return f"to switch from `{running.swarm.name}`, run `p2ptrain stop`, then `p2ptrain start {name} -d`"
     return ""
+
+
+ADDRESSES_SHOWN = 3
+
+
+def redeem_invitation(invitation: Invitation, identity: Identity) -> tuple[Welcome, Invite]:
+    """Look up a link's addresses and invite, and go on as `redeem_invite` does. Also return that invite."""
+    if invitation.invite is not None:
+        invitation.invite.check_expiry(wall_clock())
+    with waiting("looking up the swarm's addresses"):
+        invite, entry_points = resolve(invitation)
+    if invitation.invite is None:
+        say("this link holds no complete invite: using the swarm's public one")
+    return redeem_invite(replace(invite, entry_points=entry_points), identity), invite
+
+
+def redeem_invite(invite: Invite, identity: Identity) -> Welcome:
+    """Describe an invite and present it to its issuers, which may run on this computer.
+
+    Raises:
+        P2PTrainError: the invite has expired, no issuer replied, or the request was refused.
+    """
+    invite.check_expiry(wall_clock())
+    where = list(dict.fromkeys(str(Address(entry.host, entry.port)) for entry in invite.entry_points))
+    more = f" and {len(where) - ADDRESSES_SHOWN} more" if len(where) > ADDRESSES_SHOWN else ""
+    say(f"  contacting   {', '.join(where[:ADDRESSES_SHOWN])}{more}")
+    say(f"  invite       {validity(invite)}")
+    with waiting("asking to join"):
+        return asyncio.run(join_by_invite(invite, identity, partial(is_dialable, loopback=True)))

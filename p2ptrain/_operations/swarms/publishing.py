@@ -6,7 +6,7 @@ import msgspec
 from msgspec.structs import replace
 
 from p2ptrain._operations.frontend import LINE_CHARS_MAX, say
-from p2ptrain._operations.swarms.reachability import reachability
+from p2ptrain._operations.swarms.invites import reachability
 from p2ptrain.daemon.page.summary_writer import PUBLIC_DATA_TASKS
 from p2ptrain.daemon.peers.invites import Invites, entry_points
 from p2ptrain.daemon.public.owners import ensure_succession

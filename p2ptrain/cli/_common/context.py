@@ -9,7 +9,7 @@ import click
 
 from p2ptrain._operations.data.search import search_in
 from p2ptrain._operations.swarms.manifests import make_manifest
-from p2ptrain._operations.tasks import allow_local_import, short_name
+from p2ptrain._operations.tasks.loading import allow_local_import, short_name
 from p2ptrain.cli._common.options import home_option, split_settings
 from p2ptrain.cli._common.output import warn
 from p2ptrain.daemon.storage.home import find_home

@@ -17,7 +17,7 @@ from p2ptrain._operations.plans import idle_gpu
 from p2ptrain._operations.plans.consent import objection
 from p2ptrain._operations.plans.plan_text import AWAKE
 from p2ptrain._operations.swarms import server_limits
-from p2ptrain._operations.tasks import allow_local_import, warn_if_missing
+from p2ptrain._operations.tasks.loading import allow_local_import, warn_if_missing
 from p2ptrain._server_install import require_torch
 from p2ptrain.cli._common.context import starter, warn_if_gpu_idles
 from p2ptrain.cli._common.output import is_live, is_quiet, warn

@@ -8,6 +8,7 @@ import click
 
 from p2ptrain._operations.home import connect, daemon_status, find_swarm
 from p2ptrain._operations.plans import group_wishes
+from p2ptrain._operations.stopping import kill_daemon, wait_for_exit, wait_for_hand_over
 from p2ptrain.cli._common import group_flags, keyboard
 from p2ptrain.cli._common.context import pass_home, starter
 from p2ptrain.cli._common.options import (
@@ -23,11 +24,10 @@ from p2ptrain.cli._common.options import (
     yes_option,
 )
 from p2ptrain.cli._common.output import is_quiet, say, warn
-from p2ptrain.cli._common.progress import poll, waiting
+from p2ptrain.cli._common.progress import waiting
 from p2ptrain.cli._everyday.background import DETACHED, START_TIMEOUT_S, STARTUP_DISK_BYTES, start_detached  # noqa: F401
 from p2ptrain.cli._everyday.status import require_terminal, show_top
 from p2ptrain.control.api import Status
-from p2ptrain.control.client import Client
 from p2ptrain.control.formatting import seconds_until
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.protocol.errors import ConfigError, NoAnswerError, P2PTrainError
@@ -101,9 +101,9 @@ def start(
     is_leaving = running is not None and running.node.is_handing_over and running.node.state != "paused"
     if running is not None and (running.node.state == "left" or is_leaving):
         if is_leaving:
-            _wait_for_hand_over(connect(home), running.pid)
+            wait_for_hand_over(connect(home), running.pid)
         with waiting("waiting for the previous daemon to save and stop"):
-            _wait_for_exit(running.pid, STOP_TIMEOUT_S)
+            wait_for_exit(running.pid, STOP_TIMEOUT_S)
         running = None
     if not (swarm or running or started_by) and _may_ask(home, options):
         from p2ptrain.cli._everyday.front_door.menu import Menu
@@ -272,13 +272,13 @@ def stop(home: Home, now: bool, timeout_s: float) -> None:
             raise P2PTrainError("the daemon is not responding", "`p2ptrain stop --now` kills it") from None
         timeout_s = 0.0
     if not now and timeout_s == STOP_TIMEOUT_S:
-        _wait_for_hand_over(client, pid)
+        wait_for_hand_over(client, pid)
     with waiting("saving and notifying peers"):
-        ended = _wait_for_exit(pid, timeout_s)
+        ended = wait_for_exit(pid, timeout_s)
     if not ended and not now:
         raise P2PTrainError(f"the daemon (pid {pid}) did not stop in time", "`p2ptrain stop --now` kills it")
     if not ended:
-        _kill(pid)
+        kill_daemon(pid)
         say("the daemon did not respond and was killed; the last checkpoint is kept")
     if home.unsaved.exists():
         cause = home.unsaved.read_text("utf-8", "replace") or f"the disk of {home.path} may be full"
@@ -291,49 +291,6 @@ def stop(home: Home, now: bool, timeout_s: float) -> None:
         home.unsent.unlink()
         say("the latest work has not reached another computer; it is lost if others train before you return")
     say("stopped")
-
-
-def _wait_for_hand_over(client: Client, pid: int) -> None:
-    """Wait while the daemon sends work that only it has. The daemon limits that time itself."""
-
-    def is_sending() -> bool:
-        try:
-            return not _wait_for_exit(pid, 1.0) and client.status().node.is_handing_over
-        except P2PTrainError:
-            return False
-
-    if is_sending():
-        say("handing over the latest work, which no other computer has yet; `p2ptrain stop --now` skips that")
-        with waiting("handing over"):
-            while is_sending():
-                pass
-
-
-def _wait_for_exit(pid: int, timeout_s: float) -> bool:
-    """Return whether the process exited within the timeout."""
-    import psutil
-
-    def has_exited() -> bool:
-        try:
-            return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
-        except psutil.NoSuchProcess:
-            return True
-
-    return poll(has_exited, timeout_s)
-
-
-def _kill(pid: int) -> None:
-    """Kill the daemon and its trainer, unless another program has reused the pid."""
-    import psutil
-
-    try:
-        daemon = psutil.Process(pid)
-        if "p2ptrain" in " ".join(daemon.cmdline()):
-            for process in [*daemon.children(recursive=True), daemon]:
-                process.kill()
-            daemon.wait()
-    except psutil.NoSuchProcess:
-        pass
 
 
 @click.command(

@@ -5,7 +5,7 @@ import math
 import click
 
 from p2ptrain._operations.home import find_swarm
-from p2ptrain._operations.tasks import load_torch
+from p2ptrain._operations.tasks.loading import load_torch
 from p2ptrain.cli._common.context import pass_home
 from p2ptrain.cli._common.options import DURATION
 from p2ptrain.cli._common.progress import waiting

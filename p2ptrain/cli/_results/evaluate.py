@@ -18,7 +18,7 @@ from p2ptrain._operations.results.models import (
     trains_on_gpu,
 )
 from p2ptrain._operations.results.sampling import Sampler, loop_sampler, running_sampler, trains_text
-from p2ptrain._operations.tasks import allow_local_import, load_torch
+from p2ptrain._operations.tasks.loading import allow_local_import, load_torch
 from p2ptrain.cli._common.context import pass_home, use_data
 from p2ptrain.cli._common.options import data_option, device_option, option_group, parse_settings, set_option
 from p2ptrain.cli._common.output import LINE_CHARS_MAX, json_option, print_result, say, warn

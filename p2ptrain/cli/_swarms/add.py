@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from p2ptrain._operations.home import find_swarm
 from p2ptrain._operations.swarms.additions import grant
-from p2ptrain._operations.tasks import load_torch
+from p2ptrain._operations.tasks.loading import load_torch
 from p2ptrain.cli._common.context import pass_home
 from p2ptrain.cli._common.options import swarm_option, yes_option
 from p2ptrain.cli._common.output import say, warn

@@ -9,7 +9,7 @@ from click.core import ParameterSource
 from msgspec.structs import replace
 
 from p2ptrain._operations.home import daemon_status, find_swarm, notify_daemon
-from p2ptrain._operations.swarms.reachability import reachability
+from p2ptrain._operations.swarms.invites import reachability, validity
 from p2ptrain.cli._common.context import pass_home
 from p2ptrain.cli._common.options import DURATION, swarm_option
 from p2ptrain.cli._common.output import LINE_CHARS_MAX, is_quiet, json_option, say, table, warn, write_json
@@ -31,7 +31,7 @@ from p2ptrain.net.members.swarm_state import Profile
 from p2ptrain.net.trust.certificates import Role, wall_clock
 from p2ptrain.protocol.errors import ConfigError, InviteError
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.protocol.types import PeerId, clean, peer_text, plural
+from p2ptrain.protocol.types import PeerId, clean, peer_text
 
 ID_CHARS_MAX = 52
 """Any longer text is taken for an invite."""
@@ -200,11 +200,6 @@ def _install_step(manifest: Manifest, profile: Profile, invite: Invite) -> list[
     commands = [others] if others == macos else [f"Linux, Windows:  {others}", f"macOS:           {macos}"]
     note = install_note(source, "the sender", as_library=as_library)
     return [f"1. {note}", *(f"   {command}" for command in commands)]
-
-
-def validity(invite: Invite) -> str:
-    until = "it is withdrawn" if invite.is_endless else f"{invite.expires_at:%Y-%m-%d %H:%M} UTC"
-    return f"valid until {until}, for {'anyone' if invite.is_uncounted else plural(invite.uses, 'computer')}"
 
 
 def _reach(invite: Invite, status: Status | None) -> str:

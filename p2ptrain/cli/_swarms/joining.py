@@ -1,14 +1,11 @@
 """The steps of joining a swarm, for `join`, `bootstrap` and the first `start`."""
 
-import asyncio
 import sys
 import time
 from collections.abc import Collection
 from contextlib import suppress
-from functools import partial
 
 import click
-from msgspec.structs import replace
 
 from p2ptrain import strategies
 from p2ptrain._operations.data.files import check_compatible, resolve_data_path
@@ -21,28 +18,24 @@ from p2ptrain._operations.swarms.joining import (
     current_membership,
     find_invitation,
     obstacle_to_start,
+    redeem_invitation,
     what_follows,
 )
-from p2ptrain._operations.tasks import warn_if_missing
+from p2ptrain._operations.tasks.listing import catalogue, data_label
+from p2ptrain._operations.tasks.loading import warn_if_missing
 from p2ptrain.cli._common import keyboard
 from p2ptrain.cli._common.output import LINE_CHARS_MAX, say, warn
-from p2ptrain.cli._common.progress import waiting
 from p2ptrain.cli._everyday.front_door import neighbours
-from p2ptrain.cli._swarms.invite import validity
-from p2ptrain.cli._tasks.task import catalogue, data_label
 from p2ptrain.control.api import Status
 from p2ptrain.daemon.storage.config import Config, load_config
 from p2ptrain.daemon.storage.home import Home, modules_of, untrusted_module_error
 from p2ptrain.daemon.storage.swarms import OwnData, SwarmFolder, Swarms, new_seed, own_identity
-from p2ptrain.net.addresses import Address, is_dialable
 from p2ptrain.net.interfaces import usable_interfaces
 from p2ptrain.net.members.admission import Welcome
 from p2ptrain.net.members.invite import Invite
 from p2ptrain.net.members.invite_link import TEXT_CHARS_MAX, Invitation, read_invitation
-from p2ptrain.net.members.join import join as join_by_invite
 from p2ptrain.net.members.swarm_state import Profile, read_state
-from p2ptrain.net.members.web import resolve
-from p2ptrain.net.trust.certificates import Role, wall_clock
+from p2ptrain.net.trust.certificates import Role
 from p2ptrain.net.trust.identity import Identity, nickname
 from p2ptrain.protocol.errors import InviteError, UnreachableError
 from p2ptrain.protocol.manifest import decode_manifest
@@ -53,8 +46,6 @@ INVITE_HINT = "ask the swarm's founder to run `p2ptrain invite` and send you the
 
 PASTE_GAP_S = 0.1
 """Lines that arrive within this time belong to one paste (guess)."""
-
-ADDRESSES_SHOWN = 3
 
 
 class NothingNearbyError(UnreachableError):
@@ -125,17 +116,6 @@ def request_membership(
     return redeem_invitation(invitation, identity)
 
 
-def redeem_invitation(invitation: Invitation, identity: Identity) -> tuple[Welcome, Invite]:
-    """Look up a link's addresses and invite, and go on as `redeem_invite` does. Also return that invite."""
-    if invitation.invite is not None:
-        invitation.invite.check_expiry(wall_clock())
-    with waiting("looking up the swarm's addresses"):
-        invite, entry_points = resolve(invitation)
-    if invitation.invite is None:
-        say("this link holds no complete invite: using the swarm's public one")
-    return redeem_invite(replace(invite, entry_points=entry_points), identity), invite
-
-
 def prompt_for_invite() -> Invitation:
     """Prompt for a link, an invite or a whole message. Raise InviteError if it is invalid."""
     text = line = click.prompt("Paste the invite", err=True)
@@ -153,21 +133,6 @@ def prompt_for_invite() -> Invitation:
     time.sleep(PASTE_GAP_S)  # for the rest of the paste
     keyboard.discard_input()
     return read_invitation(text)
-
-
-def redeem_invite(invite: Invite, identity: Identity) -> Welcome:
-    """Describe an invite and present it to its issuers, which may run on this computer.
-
-    Raises:
-        P2PTrainError: the invite has expired, no issuer replied, or the request was refused.
-    """
-    invite.check_expiry(wall_clock())
-    where = list(dict.fromkeys(str(Address(entry.host, entry.port)) for entry in invite.entry_points))
-    more = f" and {len(where) - ADDRESSES_SHOWN} more" if len(where) > ADDRESSES_SHOWN else ""
-    say(f"  contacting   {', '.join(where[:ADDRESSES_SHOWN])}{more}")
-    say(f"  invite       {validity(invite)}")
-    with waiting("asking to join"):
-        return asyncio.run(join_by_invite(invite, identity, partial(is_dialable, loopback=True)))
 
 
 def confirm_membership(

@@ -13,7 +13,7 @@ from p2ptrain._operations.home import connect, find_swarm, notify_daemon, settin
 from p2ptrain._operations.plans import group_wishes
 from p2ptrain._operations.swarms import goal
 from p2ptrain._operations.swarms.manifests import make_manifest
-from p2ptrain._operations.tasks import allow_local_import, short_name
+from p2ptrain._operations.tasks.loading import allow_local_import, short_name
 from p2ptrain.cli._common import group_flags
 from p2ptrain.cli._common.context import pass_home
 from p2ptrain.cli._common.options import (

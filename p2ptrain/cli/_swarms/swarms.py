@@ -9,8 +9,8 @@ from typing import Any
 import click
 
 from p2ptrain._operations.home import daemon_status
+from p2ptrain._operations.swarms.invites import reachability
 from p2ptrain._operations.swarms.list_sources import ListSources, locate
-from p2ptrain._operations.swarms.reachability import reachability
 from p2ptrain.cli._common.context import pass_home
 from p2ptrain.cli._common.output import check_writable, json_option, say, table, warn, wrap, write_json
 from p2ptrain.cli._common.progress import waiting

@@ -1,18 +1,24 @@
 """`advise`: plan a language model's run, or rank strategies by a task's cost and the available bandwidth."""
 
-import math
 from typing import TYPE_CHECKING, Any
 
 import click
-from msgspec import Struct
 from msgspec.structs import asdict, replace
 
 from p2ptrain._operations.data.files import resolve_data_path
 from p2ptrain._operations.home import settings_or_defaults
 from p2ptrain._operations.plans import group_wishes, idle_gpu
+from p2ptrain._operations.plans.advice import (
+    CARDS_GB,
+    GptEstimate,
+    assess_strategies,
+    cost_of,
+    estimate_gpt_sizes,
+    plan_summary,
+)
 from p2ptrain._operations.plans.plan_text import budget_for, budget_note, founder_lines, shortfall
 from p2ptrain._operations.swarms.manifests import make_manifest
-from p2ptrain._operations.tasks import allow_local_import, load_torch
+from p2ptrain._operations.tasks.loading import allow_local_import, load_torch
 from p2ptrain.cli._common import data_flags, group_flags
 from p2ptrain.cli._common.context import pass_home, use_data
 from p2ptrain.cli._common.options import (
@@ -36,25 +42,18 @@ from p2ptrain.daemon.storage.config import Config
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.daemon.training.trainer import local_settings
 from p2ptrain.installation import shell_line
-from p2ptrain.planning import cost_model
-from p2ptrain.planning._group import GroupCosts
-from p2ptrain.planning._needs import needs_of
-from p2ptrain.planning.cost_model import Advice, AdviceInputs, SwarmSpec
-from p2ptrain.planning.costs import Costs, bytes_per_value
+from p2ptrain.planning.cost_model import Advice
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import GIB
-from p2ptrain.protocol.manifest import AUTO, SHARED, Manifest
-from p2ptrain.protocol.types import Seconds
+from p2ptrain.protocol.manifest import AUTO, SHARED
 from p2ptrain.protocol.validation import Count
 from p2ptrain.strategies import load
-from p2ptrain.tasks._data.storage.cache import CAP_BYTES
 from p2ptrain.trainer.data import _mix
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import is_file_task
 
 if TYPE_CHECKING:
     from p2ptrain.planning._bases import Recommendation
-    from p2ptrain.planning.hardware import Hardware
     from p2ptrain.trainer.solo import TaskCost
 
 MEASURE_S = 3.0
@@ -64,27 +63,10 @@ ONE_STEP_S = 1e-6
 UP, DOWN = 20e6 / 8, 100e6 / 8
 """Bytes per second of a typical home connection (guess)."""
 
-CARDS_GB = (4, 8, 12, 16)
 
 AMPLE_DATA = "fineweb-edu"
 
 INTERVALS = {"exchange_steps", "round_steps"}
-
-
-class GptEstimate(Struct, frozen=True):
-    """The cost of one GPT size.
-
-    card_gb: memory of the smallest GPU that fits it.
-    train_s: time for `USUAL_STEPS` steps on this device.
-    send_s: time to send its weights as int8.
-    """
-
-    size: str
-    parameters: int
-    memory_bytes: int
-    card_gb: int
-    train_s: Seconds
-    send_s: Seconds
 
 
 @click.command(
@@ -138,7 +120,7 @@ def advise(home: Home, /, task: str, json_file: str | None, **options: Any) -> N
 
 def _rank(task: str, config: Config, options: dict[str, Any]) -> tuple[dict[str, Any], str]:
     profile = _measure(task, options)
-    found = _assess(profile, options)
+    found = assess_strategies(profile, options)
     best, budget = found[0], config.limits.budget
     # By default, gossip chooses its own interval, within the budget.
     settings = {} if best.strategy == "gossip" and not options["uneven"] else best.settings
@@ -202,19 +184,19 @@ def _plan_text(home: Home, config: Config, options: dict[str, Any]) -> tuple[dic
     flags += line
     flags += group_flags.flags(options if wishes.group else {"cycles": options["cycles"]})
     command = _command("text", options | {"data": options["data"] or AMPLE_DATA}, pairs, flags)
-    profile = _cost_of(manifest, hardware)
-    found = _assess(profile, options, shares_text=manifest.task_config.get("data", "own") != "own")
+    profile = cost_of(manifest, hardware)
+    found = assess_strategies(profile, options, shares_text=manifest.task_config.get("data", "own") != "own")
     result = {
         "measured": profile,
         "advice": _plain(found),
-        "plan": _summary(manifest, options),
+        "plan": plan_summary(manifest, options),
         "next": command,
         "crowd": alternatives.crowd(manifest, options),
         "base": None,
     }
     blocks = [_format_advice("text", profile, profile.step_s, found)] if options["strategies"] else []
     if "model" not in settings:
-        result["sizes"] = sizes = _estimate_gpt_sizes(replace(hardware, given_step_s=None), uplink)
+        result["sizes"] = sizes = estimate_gpt_sizes(replace(hardware, given_step_s=None), uplink)
         blocks += [] if options["data"] else [_format_gpt_sizes(sizes)]
     for base in bases:  # only its plan is printed; the JSON has both
         instead = "otherwise", f"`--set size={manifest.task_config['size']}` plans a model from scratch"
@@ -248,57 +230,8 @@ def _base_summary(base: "Recommendation", options: dict[str, Any]) -> dict[str, 
     facts = {name: one for name, one in asdict(base).items() if name != "manifest"}
     return facts | {
         "next": alternatives.base_command(base, options),
-        "plan": _summary(base.manifest, options),
+        "plan": plan_summary(base.manifest, options),
     }
-
-
-def _summary(manifest: Manifest, options: dict[str, Any]) -> dict[str, Any]:
-    """Return the plan for `--json`, in seconds and bytes."""
-    assert manifest.plan is not None
-    costs = Costs(manifest)
-    needs = needs_of(manifest)
-    counts = sorted({1, 2, options["peers"], manifest.plan.people or 1})
-    return {
-        **asdict(manifest.plan),
-        **{name: manifest.task_config.get(name) for name in ("size", "context", "batch_size")},
-        "tokens": manifest.tokens,
-        "steps": manifest.steps,
-        "strategy": manifest.strategy,
-        "seconds": {str(count): costs.same_loss_s(count) for count in counts},
-        "goal_seconds": {str(count): costs.seconds(count) for count in counts},
-        "sent": {str(count): costs.sent(count) for count in counts},
-        "group": vars(GroupCosts(manifest)) if manifest.plan.people else None,
-        "sent_per_day": costs.sent_per_day,
-        "sent_in_pair": costs.sent(2),
-        "budget": costs.budget,
-        "disk_bytes": costs.disk(CAP_BYTES),
-        "base_bytes": costs.base_bytes,
-        "ram_bytes": needs and needs.ram,
-        "ram_bytes_without_gpu": needs and needs.ram_alone,
-        "written_per_day": costs.written_max,
-    }
-
-
-def _cost_of(manifest: Manifest, hardware: "Hardware") -> "TaskCost":
-    """Count what `measure` would find for a planned language model, without building it."""
-    from p2ptrain.tasks.models.gpt import SIZES
-    from p2ptrain.trainer.solo import COPIES, F32_BYTES, TaskCost
-
-    assert manifest.plan is not None
-    plan, settings = manifest.plan, manifest.task_config
-    size = SIZES.get(str(settings.get("size")))
-    layers = size.layers if size and settings.get("tied") is False else 1
-    memory = plan.gpu_bytes or COPIES * F32_BYTES * plan.parameters + int(settings.get("base_bytes") or 0)
-    return TaskCost(
-        device=plan.device,
-        step_s=plan.step_s,
-        parameters=plan.parameters,
-        weights_bytes=plan.parameters * (F32_BYTES if manifest.codec == AUTO else bytes_per_value(manifest)),
-        layers=(6.0 * plan.parameters * manifest.step_tokens / layers,) * layers,
-        activation_bytes=F32_BYTES * manifest.step_tokens * size.width if size else 0,
-        memory_bytes=memory,
-        fits=memory < hardware.memory_bytes,
-    )
 
 
 def _measure(task: str, options: dict[str, Any]) -> "TaskCost":
@@ -314,30 +247,6 @@ def _measure(task: str, options: dict[str, Any]) -> "TaskCost":
     if options["step_time"] is None:
         say(f"training {task} here for {MEASURE_S:.0f} s")
     return measure(setup, MEASURE_S if options["step_time"] is None else ONE_STEP_S)
-
-
-def _assess(profile: "TaskCost", options: dict[str, Any], *, shares_text: bool = False) -> list[Advice]:
-    network = SwarmSpec(
-        weights_bytes=profile.weights_bytes,
-        peers=options["peers"],
-        up=options["up"],
-        down=options["down"],
-        latency_s=options["latency"],
-        step_s=options["step_time"] or profile.step_s,
-    )
-    facts = AdviceInputs(
-        swarm=network,
-        layers=profile.layers,
-        activation_bytes=profile.activation_bytes,
-        fits=profile.fits,
-        uneven=options["uneven"],
-        unsure=options["unsure"],
-        session_s=options["session"] or math.inf,
-        compresses=options["codec"] == AUTO,
-        parameters=profile.parameters,
-        shares_text=shares_text,
-    )
-    return cost_model.advise(facts)
 
 
 def _plain(found: list[Advice]) -> list[dict[str, Any]]:
@@ -368,22 +277,6 @@ def _format_advice(task: str, profile: "TaskCost", step_s: float, found: list[Ad
             "SPEED is the swarm's step rate relative to one computer, estimated from a network model.",
         ]
     )
-
-
-def _estimate_gpt_sizes(hardware: "Hardware", bandwidth: float) -> list[GptEstimate]:
-    """Return the memory and the times of each size. `bandwidth` is in bytes per second."""
-    from p2ptrain.planning._footprint import Layout, of_gpt
-    from p2ptrain.tasks.models.gpt import SIZES
-    from p2ptrain.tasks.text import Config as TextConfig
-    from p2ptrain.trainer._gpu_room import usable_bytes
-
-    found = []
-    for name, size in SIZES.items():
-        memory = of_gpt(size._replace(qk_norm=True)).gpu_bytes(Layout())
-        card = next(gb for gb in CARDS_GB if memory <= usable_bytes(gb * GIB, on_windows=True))
-        train_s = USUAL_STEPS * hardware.step_s(size, TextConfig(size=name).batch_size)
-        found.append(GptEstimate(name, size.parameters, memory, card, train_s, size.parameters / bandwidth))
-    return found
 
 
 def _format_gpt_sizes(estimates: list[GptEstimate]) -> str:

@@ -1,58 +1,28 @@
 """`strategy` and `strategies`: list, describe and check strategies. Descriptions come from their code."""
 
-import inspect
-import re
-import sys
 import textwrap
 from collections.abc import Iterator
 from types import ModuleType
-from typing import Any, NamedTuple
+from typing import Any
 
 import click
-import msgspec
-from msgspec.inspect import (
-    BoolType,
-    BytesType,
-    EnumType,
-    FloatType,
-    IntType,
-    LiteralType,
-    NoneType,
-    StrType,
-    StructType,
-    UnionType,
-    VarTupleType,
-)
 
-from p2ptrain._operations.tasks import allow_local_import
+from p2ptrain._operations.tasks.descriptions import (
+    BUILT_IN,
+    FieldDoc,
+    describe,
+    fields_of,
+    module_document,
+    module_of,
+    summary_of,
+)
+from p2ptrain._operations.tasks.loading import allow_local_import
 from p2ptrain.cli._common.output import Exit, json_option, print_result, say, table, write_json
 from p2ptrain.cli._common.progress import waiting
 from p2ptrain.coordination.contract import Rules
-from p2ptrain.protocol import limits
 from p2ptrain.protocol.messages import STRATEGY_KIND_FIRST
 from p2ptrain.strategies import installed, load
 from p2ptrain.strategies import names as built_in_names
-
-FIELDS = re.compile(r"((?:\w+, )*\w+): (.*)")
-BUILT_IN = "built in"
-NATURAL_MAX = 2**53
-
-
-class ParsedDocstring(NamedTuple):
-    """A docstring, split into its general text and the description of each field."""
-
-    text: str
-    fields: dict[str, str]
-
-
-class FieldDoc(NamedTuple):
-    """A Struct field, described for users. `default` is None if the field is required."""
-
-    name: str
-    range: str
-    default: str | None
-    meaning: str
-    value: Any
 
 
 @click.group()
@@ -83,7 +53,7 @@ def show(name: str, as_page: bool, json_file: str | None) -> None:
     elif as_page:
         click.echo(page(rules), nl=False)
     else:
-        click.echo(f"{_document(rules)}\n\n{_settings(rules)}")
+        click.echo(f"{module_document(rules)}\n\n{_settings(rules)}")
         messages = ", ".join(message.__name__ for message in rules.messages)
         click.echo(f"\nmessages: {messages or 'none'}")
 
@@ -136,7 +106,12 @@ def _details(rules: Rules) -> dict[str, Any]:
         for item in fields_of(rules.config)
     ]
     messages = [message.__name__ for message in rules.messages]
-    return {"name": rules.name, "document": _document(rules), "settings": settings, "messages": messages}
+    return {
+        "name": rules.name,
+        "document": module_document(rules),
+        "settings": settings,
+        "messages": messages,
+    }
 
 
 def _settings(rules: Rules) -> str:
@@ -148,112 +123,9 @@ def _default(item: FieldDoc) -> Any:
     return item.value if isinstance(item.value, bool | int | float | str) else None
 
 
-def describe(obj: Any) -> ParsedDocstring:
-    """Parse a docstring. A line `name, name: meaning` describes fields, and indented lines continue it."""
-    text: list[str] = []
-    fields: dict[str, str] = {}
-    names: list[str] = []
-    known = {*getattr(obj, "__struct_fields__", ()), *getattr(obj, "__dataclass_fields__", ())}
-    for line in (inspect.getdoc(obj) or "").splitlines():
-        found = FIELDS.fullmatch(line)
-        if found and set(found[1].split(", ")) <= known:
-            names = found[1].split(", ")
-            fields |= dict.fromkeys(names, found[2])
-        elif names and line.startswith(" "):
-            fields |= {name: f"{fields[name]} {line.strip()}" for name in names}
-        elif line or not names:
-            names = []
-            text.append(line)
-    return ParsedDocstring("\n".join(text).strip(), fields)
-
-
-def field_meanings(cls: type) -> dict[str, str]:
-    """Return the description of each field, including those that a base class documents."""
-    bases = [base for base in reversed(cls.__mro__) if base not in msgspec.Struct.__mro__]
-    return {name: text for base in bases for name, text in describe(base).fields.items()}
-
-
-def fields_of(struct: Any) -> list[FieldDoc]:
-    """Describe the fields of a Struct, in order."""
-    meanings = field_meanings(struct)
-    described = msgspec.inspect.type_info(struct).fields  # type: ignore[attr-defined]
-    return [
-        FieldDoc(
-            item.name,
-            "1 to 16 GiB" if item.name == "size_bytes" else range_of(item.type),
-            None if item.required else _format_default(item.default),
-            meanings.get(item.name, ""),
-            item.default,
-        )
-        for item in described
-    ]
-
-
-def range_of(kind: Any) -> str:
-    """Describe the values that a field accepts."""
-    match kind:
-        case BoolType():
-            return "yes or no"
-        case IntType():
-            return "natural" if (kind.ge, kind.le) == (0, NATURAL_MAX) else _bounds(kind)
-        case FloatType():
-            huge = kind.le is not None and kind.le >= limits.ABSOLUTE_NUMBER_MAX
-            return "number" if huge else "share" if (kind.ge, kind.le) == (0, 1) else _bounds(kind)
-        case StrType():
-            return (
-                "64 hex digits" if "64" in (kind.pattern or "") else f"at most {kind.max_length} characters"
-            )
-        case BytesType():
-            exact = kind.min_length == kind.max_length
-            return f"{kind.max_length} bytes" if exact else f"at most {kind.max_length} bytes"
-        case VarTupleType():
-            return f"at most {kind.max_length}: {range_of(kind.item_type)}"
-        case StructType():
-            inner = ", ".join(f"{item.name} ({item.range})" for item in fields_of(kind.cls))
-            return f"{kind.cls.__name__}: {inner}"
-        case UnionType():
-            return " or ".join(range_of(item) for item in kind.types if not isinstance(item, NoneType))
-        case EnumType():
-            return ", ".join(f"`{item.value}`" for item in kind.cls)
-        case LiteralType():
-            return ", ".join(f"`{item}`" for item in kind.values)
-        case _:
-            return type(kind).__name__.removesuffix("Type").lower()
-
-
-def _bounds(kind: Any) -> str:
-    if kind.ge is not None and kind.le is not None:
-        return f"{kind.ge:g} to {kind.le:g}"
-    bounds = {"above": kind.gt, "from": kind.ge, "below": kind.lt, "to": kind.le}
-    return ", ".join(f"{word} {bound:g}" for word, bound in bounds.items() if bound is not None) or "any"
-
-
-def _format_default(default: Any) -> str:
-    match default:
-        case None | ():
-            return "none"
-        case bool():
-            return "yes" if default else "no"
-        case _:
-            return str(default)
-
-
-def module_of(rules: Rules) -> ModuleType:
-    return sys.modules[rules.build.__module__]
-
-
-def _document(rules: Rules) -> str:
-    return inspect.getdoc(module_of(rules)) or ""
-
-
-def summary_of(rules: Rules) -> str:
-    """Return the first paragraph of the strategy's module docstring."""
-    return _document(rules).split("\n\n")[0].replace("\n", " ")
-
-
 def page(rules: Rules) -> str:
     """Return a strategy's reference page in Markdown."""
-    lines = [f"# {rules.name}", "", _document(rules), "", "## Settings", ""]
+    lines = [f"# {rules.name}", "", module_document(rules), "", "## Settings", ""]
     lines += [describe(rules.config).text, "", *_table("setting", fields_of(rules.config)), ""]
     lines += ["## Messages", ""]
     for kind, message in enumerate(rules.messages, start=STRATEGY_KIND_FIRST):

@@ -3,14 +3,14 @@
 from itertools import product
 from math import isnan
 from pathlib import Path
-from statistics import mean, stdev
+from statistics import mean
 from typing import TYPE_CHECKING, Any
 
 import click
 from msgspec import Struct
-from msgspec.structs import replace
 
-from p2ptrain._operations.tasks import allow_local_import, load_torch
+from p2ptrain._operations.tasks.comparing import TaskVariant, VariantResult, score_text, train_variants
+from p2ptrain._operations.tasks.loading import allow_local_import, load_torch
 from p2ptrain.cli._common import plots
 from p2ptrain.cli._common.context import use_data
 from p2ptrain.cli._common.options import (
@@ -22,10 +22,7 @@ from p2ptrain.cli._common.options import (
 )
 from p2ptrain.cli._common.output import json_option, print_result, say, table
 from p2ptrain.cli._common.plots import PlotPanel, VariantCurves
-from p2ptrain.cli._common.progress import waiting
 from p2ptrain.control.formatting import number, percent
-from p2ptrain.protocol.manifest import Settings
-from p2ptrain.trainer.process.messages import Setup
 
 if TYPE_CHECKING:
     from p2ptrain.trainer.solo import StudyResult
@@ -46,30 +43,6 @@ Examples:
 
 COLUMNS = ["RATE", "HELD OUT", "TRAINING", "LOSS", "TRAINING LOSS", "SAMPLES/S"]
 """HELD OUT and TRAINING are accuracies."""
-
-
-class TaskVariant(Struct, frozen=True):
-    """One combination of settings. `label` is the first varied setting's value; `panel` names the rest."""
-
-    label: str
-    panel: str
-    settings: Settings
-
-
-class VariantResult(Struct, frozen=True, kw_only=True):
-    """A variant's runs, one per seed, and their means."""
-
-    label: str
-    panel: str
-    lr: float | None
-    held_out_accuracy: float
-    held_out_loss: float
-    test_accuracy: float
-    train_accuracy: float
-    test_loss: float
-    train_loss: float
-    samples_per_s: float
-    runs: "list[StudyResult]"
 
 
 class Comparison(Struct, frozen=True):
@@ -115,7 +88,7 @@ def compare(
     name, variants = combine(pairs)
     if plot is not None:
         plots.check(plot)
-    results = Comparison(task, name, _train_variants(task, variants, **options))
+    results = Comparison(task, name, train_variants(task, variants, **options))
     print_result(results, _table(results), json_file, is_costly=True)
     if plot is not None:
         plots.draw_variants(plot, _title(results), *_panels(results))
@@ -162,69 +135,10 @@ def _settings(chosen: dict[str, str]) -> dict[str, Any]:
     return parse_settings(tuple(pairs))
 
 
-def _train_variants(
-    task: str, variants: list[TaskVariant], steps: int | None, epochs: int, seeds: int, **hardware: Any
-) -> list[VariantResult]:
-    """Check all variants, then train each with every seed. Equivalent variants are trained only once."""
-    from p2ptrain.trainer import solo
-
-    cache: dict[Any, StudyResult] = {}
-
-    def run(variant: TaskVariant, seed: int) -> "StudyResult":
-        rate = solo.check(task, variant.settings)
-        effective = variant.settings if rate is None else variant.settings | {"lr": rate}
-        key = (seed, *sorted(effective.items()))
-        if key not in cache:
-            setup = Setup(task=task, task_config=variant.settings, seed=seed, steps=steps or 0, **hardware)
-            cache[key] = solo.train(setup, epochs)
-        return replace(cache[key], settings=variant.settings)
-
-    for variant in variants:
-        solo.check(task, variant.settings)
-    results: list[VariantResult] = []
-    for count, variant in enumerate(variants, 1):
-        what = " ".join(part for part in (variant.label, variant.panel) if part)
-        try:
-            with waiting(f"training {count} of {len(variants)}: {what}"):
-                results.append(_summary(variant, [run(variant, seed) for seed in range(seeds)]))
-        except KeyboardInterrupt:
-            if not results:
-                raise
-            say(f"interrupted: {len(results)} of {len(variants)} were trained")
-            break
-        say(f"{count} of {len(variants)}: {what}: {_score(results[-1])}")
-    return results
-
-
-def _summary(variant: TaskVariant, runs: "list[StudyResult]") -> VariantResult:
-    return VariantResult(
-        label=variant.label,
-        panel=variant.panel,
-        lr=runs[0].lr,
-        held_out_accuracy=mean(run.held_out_accuracy for run in runs),
-        held_out_loss=mean(run.held_out_loss for run in runs),
-        test_accuracy=mean(run.test_accuracy for run in runs),
-        train_accuracy=mean(run.train_accuracy for run in runs),
-        test_loss=mean(run.test_loss for run in runs),
-        train_loss=mean(run.train_loss for run in runs),
-        samples_per_s=mean(run.samples_per_s for run in runs),
-        runs=runs,
-    )
-
-
-def _score(summary: VariantResult) -> str:
-    """Format the validation accuracy and its spread over seeds, or the loss if there is no accuracy."""
-    accuracies = [run.held_out_accuracy for run in summary.runs]
-    if isnan(summary.held_out_accuracy):
-        return f"loss {number(summary.held_out_loss)}"
-    spread = f" ± {100 * stdev(accuracies):.1f}" if len(accuracies) > 1 else ""
-    return f"{percent(summary.held_out_accuracy)}{spread}"
-
-
 def _row(summary: VariantResult) -> list[str]:
     return [
         number(summary.lr),
-        _score(summary),
+        score_text(summary),
         percent(summary.train_accuracy),
         number(summary.held_out_loss),
         number(summary.train_loss),

@@ -12,7 +12,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from p2ptrain._operations.results.exporting import save_with_card
-from p2ptrain._operations.tasks import allow_local_import, load_torch
+from p2ptrain._operations.tasks.loading import allow_local_import, load_torch
 from p2ptrain.cli._common.context import use_data
 from p2ptrain.cli._common.options import (
     DURATION,

@@ -18,7 +18,10 @@ def is_late(ctx: Context, exchange_s: Seconds) -> bool:
 
 
 def allows_fragments(ctx: Context) -> bool:
-    """ce2e060 would take a fragment for whole weights, but it refuses a swarm that names a `reader`."""
+    """Return whether all members know fragments.
+
+    0.2.0 would take a fragment for whole weights, but it refuses a swarm that names a `reader`.
+    """
     return ctx.manifest.pretrains_on_own_texts and "reader" in ctx.manifest.task_config
 
 

@@ -2,7 +2,7 @@
 
 from datetime import datetime
 
-from p2ptrain._operations.tasks import short_name
+from p2ptrain._operations.tasks.loading import short_name
 from p2ptrain.cli._common.output import warn
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms, new_seed, own_identity

@@ -5,6 +5,7 @@ from enum import IntEnum
 import click
 
 from p2ptrain._operations.swarms import naming
+from p2ptrain._operations.swarms.joining import redeem_invitation
 from p2ptrain.cli._common import keyboard
 from p2ptrain.cli._common.output import print_error, say
 from p2ptrain.cli._everyday.front_door import first_swarm, neighbours
@@ -63,7 +64,7 @@ class Menu:
             case Choice.NEIGHBOUR:
                 return self._join_neighbour(found)
             case Choice.LINK:
-                return self._enter(*joining.redeem_invitation(joining.prompt_for_invite(), self._identity))
+                return self._enter(*redeem_invitation(joining.prompt_for_invite(), self._identity))
             case Choice.BEGIN:
                 return self._begin(found)
 

@@ -236,10 +236,8 @@ class Offers:
                 upstream.peer if upstream.kept else self._ctx.me, member.label, download.own_loss
             )
             self._archiver.keep_abandoned()
-        if upstream.kept or (
-            upstream.is_comparison and outcome is Outcome.UNPROVEN
-        ):  # the archiver decides on a rollback
-            return following.give_up()
+        if upstream.kept or (upstream.is_comparison and outcome is Outcome.UNPROVEN):
+            return following.give_up()  # the archiver decides on a rollback
         if outcome is not Outcome.GOOD:
             following.snapshots.drop(offer)
             reason = "they are spoilt" if objection else "their loss does not bear their work out"
@@ -285,9 +283,8 @@ class Offers:
         elif lost:
             self._archiver.on_displaced(lost)
         upstream.work = 0  # the snapshot has been tested in place of the candidacy
-        if (
-            upstream.evidence is Evidence.OVERRULED
-        ):  # a late record of the abandoned history has a higher round
+        if upstream.evidence is Evidence.OVERRULED:
+            # A late record of the abandoned history has a higher round.
             following.replica.newest = offer.position.round
         following.follow(upstream)
         return following.ask()

@@ -1,4 +1,4 @@
-"""Finds the addresses that an invite should carry."""
+"""Finds the addresses that an invite should carry, and says how long one is valid."""
 
 from p2ptrain._operations.home import daemon_status
 from p2ptrain._polling import poll
@@ -8,8 +8,9 @@ from p2ptrain.daemon.peers.reachability import given_addresses
 from p2ptrain.daemon.storage.config import load_config
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.daemon.storage.swarms import SwarmFolder
+from p2ptrain.net.members.invite import Invite
 from p2ptrain.protocol.signed_envelope import sender_of
-from p2ptrain.protocol.types import PeerId, peer_from_text
+from p2ptrain.protocol.types import PeerId, peer_from_text, plural
 
 
 def reachability(home: Home, folder: SwarmFolder) -> tuple[tuple[str, ...], list[PeerId]]:
@@ -27,3 +28,8 @@ def _await_bootstraps(folder: SwarmFolder, status: Status) -> None:
     """Wait until the daemon has saved a server that has just connected: the invite would lack it."""
     wanted = {peer_from_text(peer.peer) for peer in status.node.peers if peer.connected and not peer.trains}
     poll(lambda: not wanted or wanted <= set(map(sender_of, folder.contacts())), SAVE_EVERY_S + 1)
+
+
+def validity(invite: Invite) -> str:
+    until = "it is withdrawn" if invite.is_endless else f"{invite.expires_at:%Y-%m-%d %H:%M} UTC"
+    return f"valid until {until}, for {'anyone' if invite.is_uncounted else plural(invite.uses, 'computer')}"

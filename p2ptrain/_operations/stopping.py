@@ -1,0 +1,54 @@
+"""Waits for a daemon to hand over its work and exit, or kills it."""
+
+from typing import TYPE_CHECKING
+
+from p2ptrain._operations.frontend import say, waiting
+from p2ptrain._polling import poll
+from p2ptrain.control.client import Client
+from p2ptrain.protocol.errors import P2PTrainError
+
+if TYPE_CHECKING:
+    pass
+
+
+def wait_for_hand_over(client: Client, pid: int) -> None:
+    """Wait while the daemon sends work that only it has. The daemon limits that time itself."""
+
+    def is_sending() -> bool:
+        try:
+            return not wait_for_exit(pid, 1.0) and client.status().node.is_handing_over
+        except P2PTrainError:
+            return False
+
+    if is_sending():
+        say("handing over the latest work, which no other computer has yet; `p2ptrain stop --now` skips that")
+        with waiting("handing over"):
+            while is_sending():
+                pass
+
+
+def wait_for_exit(pid: int, timeout_s: float) -> bool:
+    """Return whether the process exited within the timeout."""
+    import psutil
+
+    def has_exited() -> bool:
+        try:
+            return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
+        except psutil.NoSuchProcess:
+            return True
+
+    return poll(has_exited, timeout_s)
+
+
+def kill_daemon(pid: int) -> None:
+    """Kill the daemon and its trainer, unless another program has reused the pid."""
+    import psutil
+
+    try:
+        daemon = psutil.Process(pid)
+        if "p2ptrain" in " ".join(daemon.cmdline()):
+            for process in [*daemon.children(recursive=True), daemon]:
+                process.kill()
+            daemon.wait()
+    except psutil.NoSuchProcess:
+        pass

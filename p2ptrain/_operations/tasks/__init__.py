@@ -1,0 +1,1 @@
+"""Finds, describes and tries out tasks and strategies."""
