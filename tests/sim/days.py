@@ -3,8 +3,11 @@
 `timetable.py` has the words for visits and mishaps.
 """
 
+from functools import partial
+
 from msgspec.structs import replace
 
+from benchmarks.days import books
 from benchmarks.days.learner import RUINED_AT
 from benchmarks.days.run import Run, Settings
 from p2ptrain.protocol import effects
@@ -98,6 +101,17 @@ def damage(host):
 
 def raise_loss(host, share):
     host.learner.own[:] += RUINED_AT * share**0.5 * host.learner._harmful
+
+
+def raise_later_losses(run, share):
+    """Raise the loss of the present weights and of later ones, local and shared alike."""
+    older = 0.9 * books.count(run.model)
+
+    def raised(loss, weights):
+        return loss(weights) * (1 + share * (books.count(weights.marks) > older))
+
+    for host in run.members:
+        host.learner._loss = partial(raised, host.learner._loss)
 
 
 def spoil(host):

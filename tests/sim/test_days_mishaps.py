@@ -23,6 +23,7 @@ from tests.sim.days import (
     days,
     late_run,
     overlooks_faults,
+    raise_later_losses,
     raise_loss,
     requests,
     spoil,
@@ -224,6 +225,18 @@ def test_a_slow_fault_stays_out_of_the_shared_weights_so_nothing_is_rolled_back(
     assert books.count(run.model, run.tainted & ~before_probation) == count(run.server, "rolled_back") == 0
     assert run.server.learner.shared_damage() < BEARABLE
     assert run.share(0) > 0.93
+
+
+def test_a_rise_in_a_groups_shared_weights_costs_a_probation_only_if_it_goes_on():
+    run = late_run([online(members(0, to=1), hours=(0, 2))]).until(0.5)
+
+    def probations_after(share):
+        raise_later_losses(run, share)
+        run.world.run(run.world.now + 1500)
+        return [count(host, "probation_began") for host in run.members]
+
+    assert probations_after(0.03) == [0, 0]
+    assert probations_after(0.01) == [1, 1]
 
 
 def test_a_high_but_steady_loss_costs_one_probation_and_a_lone_member_no_work():

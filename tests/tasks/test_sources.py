@@ -5,10 +5,10 @@ from collections import Counter
 import numpy as np
 import pytest
 import torch
-from p2ptrain.cli._common.data_flags import mixed
 from torch.nn.functional import cross_entropy
 
 from p2ptrain._operations.data.files import resolve_data_path
+from p2ptrain.cli._common.data_flags import mixed
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.tasks import text
 from p2ptrain.tasks._data import vocabulary

@@ -5,7 +5,14 @@ import math
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.rate_limit import TokenBucket
 from p2ptrain.protocol.types import Seconds
-from p2ptrain.strategies.diloco._state.rises import DOUBTFUL, Measured, has_rate_risen, has_risen, raised
+from p2ptrain.strategies.diloco._state.rises import (
+    DOUBTFUL,
+    NOTICEABLE,
+    Measured,
+    has_rate_risen,
+    has_risen,
+    raised,
+)
 
 SMOOTHED_STEPS = 16
 
@@ -49,6 +56,7 @@ class ValidationAlarm:
         self._lowest: Measured | None = None
         self._accepted: Measured | None = None
         self._accepted_until = 0
+        self._deferred_to: float | None = None
 
     def rings(self, found: Measured, best: Measured | None, step: int) -> bool:
         """Take in a validation loss, and return whether it has risen enough to be looked into."""
@@ -58,8 +66,17 @@ class ValidationAlarm:
         lowest = self._lowest
         if lowest is None or found.loss < lowest.loss or has_rate_risen(manifest, lowest.work, found.work):
             lowest = self._lowest = found
+            self._deferred_to = None
         is_spoilt = best is not None and has_risen(manifest, found, best)
-        return is_spoilt or has_risen(manifest, found, lowest, DOUBTFUL)
+        is_deferred = self._deferred_to is not None and found.loss <= self._deferred_to
+        return is_spoilt or (has_risen(manifest, found, lowest, DOUBTFUL) and not is_deferred)
+
+    def defer(self, loss: float) -> bool:
+        """Ring again only if the loss goes on rising. Return False if this rise was deferred before."""
+        if self._deferred_to is not None:
+            return False
+        self._deferred_to = raised(loss, NOTICEABLE)
+        return True
 
     def has_seen_lower(self, found: Measured) -> bool:
         """Return whether the loss has risen while this member trained, and not before it came."""
@@ -74,3 +91,4 @@ class ValidationAlarm:
 
     def forget_lowest(self) -> None:
         self._lowest = None
+        self._deferred_to = None

@@ -6,6 +6,7 @@ takes them on *probation*, outside the rounds. `_state/health.py` has the states
     it finds                                       it does
     the best weights have another loss than before stop, and judge nobody
     only the validation loss is higher             train on: the model overfits
+    a slight rise is all in the shared weights     train on, until it rises further
     the loss falls, or is steady and not spoilt    train on
     it climbs, or only its own weights are spoilt  drop its steps, halve its learning rate, and try again
     the shared weights are spoilt too              return to the rounds, evaluate them again, and object
@@ -244,11 +245,25 @@ class Recovery:
             self._accept(loss)
         elif good is not None and is_ruined(loss, good.loss):
             self._conclude(found, loss)
-        else:
+        elif not self._defer(found):
             self._member.out.add(Note("probation_began", {"loss": loss}))
             probation = self._begin_probation(failures=0)
             if not probation.others:  # or it measures anew, since a last mean of theirs may be on its way
                 self._judge_probation(probation, found)
+
+    def _defer(self, found: Losses) -> bool:
+        """Put off a probation if a slight rise is all in a group's shared weights; return True if so.
+
+        Such a rise stops once its culprit has left, and sound members need not each lose a probation's steps.
+        """
+        record = self._rounds.record
+        loss = found.own.validation
+        if record is None or len(record.members) == 1:
+            return False
+        is_slight = not (self._is_spoilt(found.own, found) or self._better_snapshot(loss))
+        shared = found.shared.validation
+        is_shared = loss <= raised(shared, NOTICEABLE) and not self._are_shared_spoilt(found)
+        return is_slight and is_shared and self._alarm.defer(max(loss, shared))
 
     def _judge_probation(self, probation: Probation, found: Losses) -> None:
         """Let a probation go on, fail it, or conclude it."""
