@@ -86,7 +86,14 @@ class Engine:
         serves: bool = False,
         best: Callable[[], Offer | None] = lambda: None,
     ) -> None:
-        member = self.member = Member.of(ctx, rule, ready, serves=serves)
+        member = self.member = Member.of(
+            ctx,
+            rule,
+            ready,
+            serves=serves,
+            has_buffers=ready.numbers > ready.parameters and not ctx.count.goal,
+            catalogue=Catalogue.decode(ctx.board.catalogue),
+        )
         ctx.membership.allow_busy(CONNECTIONS)
         self._ctx = ctx
         self._out = member.out

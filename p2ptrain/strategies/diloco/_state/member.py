@@ -165,7 +165,16 @@ class Member:
     lr_scale: float = 1.0
 
     @classmethod
-    def of(cls, ctx: Context, rule: Rule, ready: TrainerReady, *, serves: bool = False) -> "Member":
+    def of(
+        cls,
+        ctx: Context,
+        rule: Rule,
+        ready: TrainerReady,
+        *,
+        serves: bool = False,
+        has_buffers: bool = False,
+        catalogue: Catalogue | None = None,
+    ) -> "Member":
         fragments = max(1, min(rule.fragments, ready.parameters // FRAGMENT_VALUES_MIN))
         out = Outbox(ctx.me)
         history = History(REPLAY_CYCLES * fragments)
@@ -180,8 +189,8 @@ class Member:
             since=[0] * fragments,
             can_check=ready.can_check,
             serves=serves,
-            has_buffers=ready.numbers > ready.parameters and not ctx.count.goal,
-            catalogue=Catalogue.decode(ctx.board.catalogue),
+            has_buffers=has_buffers,
+            catalogue=catalogue or Catalogue(),
         )
 
     @property
