@@ -71,7 +71,7 @@ def _print_connections(status: Status) -> None:
                 peer.name,
                 link.path or "—",
                 round_trip(link.rtt_s),
-                "server" if not peer.trains else "—" if peer.step is None else str(peer.step),
+                "bootstrap" if not peer.trains else "—" if peer.step is None else str(peer.step),
                 number(peer.loss),
                 perplexity(peer.loss) if is_text else percent(peer.accuracy),
                 human_bytes(link.bytes_sent),
