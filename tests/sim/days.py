@@ -3,8 +3,6 @@
 `timetable.py` has the words for visits and mishaps.
 """
 
-from functools import partial
-
 from msgspec.structs import replace
 
 from benchmarks.days import books
@@ -104,14 +102,13 @@ def raise_loss(host, share):
 
 
 def raise_later_losses(run, share):
-    """Raise the loss of the present weights and of later ones, local and shared alike."""
-    older = 0.9 * books.count(run.model)
+    """Raise the loss of the present weights and of later ones, local and shared alike.
 
-    def raised(loss, weights):
-        return loss(weights) * (1 + share * (books.count(weights.marks) > older))
-
-    for host in run.members:
-        host.learner._loss = partial(raised, host.learner._loss)
+    Damage to their values would be enlarged by the outer step.
+    """
+    model = run.server.learner._model
+    usual, so_far = model.loss, model.done + 0.9 * books.count(run.model)
+    model.loss = lambda batches: usual(batches) * (1 + share if batches > so_far else 1.0)
 
 
 def spoil(host):

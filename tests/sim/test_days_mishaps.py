@@ -251,13 +251,11 @@ def test_a_high_but_steady_loss_costs_one_probation_and_a_lone_member_no_work():
 
 
 def test_members_that_pass_a_probation_together_go_on_with_one_history():
-    run = days([online(members(0, to=2), hours=(0, 0.4))], done=6e9, mishaps=NEVER).until(0.15)
+    run = days([online(members(0, to=2), hours=(0, 0.8))], done=6e9, mishaps=NEVER).until(0.15)
     downloads = [count(host, "caught_up") for host in run.members]
-    model = run.server.learner._model
-    usual, so_far = model.loss, model.done + model.issued
-    # All later weights have a higher loss. Damage to the values would be enlarged by the outer step.
-    model.loss = lambda batches: usual(batches) * (1.035 if batches > so_far else 1.0)
-    run.until(0.35)
+    raise_later_losses(run, 0.03)
+    raise_later_losses(run.until(0.35), 0.012)  # a rise that had stopped would cost no probation
+    run.until(0.75)
     assert all(count(host, "probation_ended") for host in run.members)
     assert downloads == [count(host, "caught_up") for host in run.members]
     assert len(engine_of(run.server).record.members) == 3
