@@ -3,6 +3,8 @@
 import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import cache
+from importlib.metadata import packages_distributions
 from types import ModuleType
 from typing import Any
 
@@ -73,9 +75,13 @@ TASKS = {
 }
 
 
+scan_once = cache(packages_distributions)
+"""The scan is slow. Its answer must be true, since transformers keeps the one that it got at its import."""
+
+
 @pytest.fixture(autouse=True)
 def toys(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr("importlib.metadata.packages_distributions", dict)  # scans every installed package
+    monkeypatch.setattr("importlib.metadata.packages_distributions", scan_once)
     torch.set_num_threads(1)
     module = ModuleType("toys")
     module.__dict__.update(TASKS)
