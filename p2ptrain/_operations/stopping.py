@@ -1,14 +1,9 @@
 """Waits for a daemon to hand over its work and exit, or kills it."""
 
-from typing import TYPE_CHECKING
-
 from p2ptrain._operations.frontend import say, waiting
 from p2ptrain._polling import poll
 from p2ptrain.control.client import Client
 from p2ptrain.protocol.errors import P2PTrainError
-
-if TYPE_CHECKING:
-    pass
 
 
 def wait_for_hand_over(client: Client, pid: int) -> None:

@@ -19,13 +19,7 @@ from p2ptrain.coordination.pacing import SPEED_WINDOW_S
 from p2ptrain.coordination.progress import Progress
 from p2ptrain.node.early_stopping import TOLERANCE
 from p2ptrain.protocol.effects import Adopt, Drop, Effect, Evaluate, Finish, Note, OptimizerState, SetTimer
-from p2ptrain.protocol.inputs import (
-    Assigned,
-    Evaluated,
-    LearnFailed,
-    TimerFired,
-    TrainerReady,
-)
+from p2ptrain.protocol.inputs import Assigned, Evaluated, LearnFailed, TimerFired, TrainerReady
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.rate_limit import backoff

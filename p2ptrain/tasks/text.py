@@ -40,12 +40,7 @@ from p2ptrain.tasks.models import (
 )
 from p2ptrain.tasks.models.gpt import KvCache, Llama, size_named
 from p2ptrain.tasks.models.pretrained import config_of as config_of
-from p2ptrain.tasks.own_files import (
-    check_range,
-    check_same,
-    hub,
-    notify,
-)
+from p2ptrain.tasks.own_files import check_range, check_same, hub, notify
 from p2ptrain.trainer import activity, export_files, sampling, sentences, swarm_files
 from p2ptrain.trainer.libraries import check_installed
 from p2ptrain.trainer.task import Task

@@ -12,11 +12,7 @@ from p2ptrain.sim._history_checks import engine_of
 from p2ptrain.strategies.diloco._history import status
 from tests.helpers import first_of
 from tests.sim.days import days, leader, requests, view
-from tests.sim.timetable import (
-    FOUNDER,
-    members,
-    online,
-)
+from tests.sim.timetable import FOUNDER, members, online
 
 PARAMETERS = 125e6
 

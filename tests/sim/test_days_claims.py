@@ -14,11 +14,7 @@ from p2ptrain.strategies.diloco._history import limits
 from p2ptrain.strategies.diloco._messages import Candidacy, Position, Record, WorkClaim
 from p2ptrain.strategies.diloco._state.ancestry import Label
 from tests.sim.days import alter, claim, days, leader, make_liar, overlooks_faults, view
-from tests.sim.timetable import (
-    FOUNDER,
-    members,
-    online,
-)
+from tests.sim.timetable import FOUNDER, members, online
 
 pytestmark = pytest.mark.byzantine
 

@@ -12,11 +12,7 @@ from p2ptrain.protocol import effects
 from tests.anything import edge_message
 from tests.helpers import first_of
 from tests.sim.days import days, make_liar, view
-from tests.sim.timetable import (
-    FOUNDER,
-    members,
-    online,
-)
+from tests.sim.timetable import FOUNDER, members, online
 
 CALM_H = 0.7
 SNAPSHOT_BYTES = 1.53

@@ -13,11 +13,7 @@ from p2ptrain.strategies.diloco._history.reading import DataRead
 from p2ptrain.strategies.diloco._state.catalogue import Mark, Rollback
 from tests.helpers import first_of
 from tests.sim.days import catalogue, count, make_liar, objection_to, send, small_run, standing
-from tests.sim.timetable import (
-    FOUNDER,
-    members,
-    online,
-)
+from tests.sim.timetable import FOUNDER, members, online
 
 pytestmark = pytest.mark.byzantine
 

@@ -16,11 +16,7 @@ from p2ptrain.strategies.diloco._history import status
 from p2ptrain.strategies.diloco._messages import Record
 from p2ptrain.tasks.models.gpt import SCALE_SIZE
 from tests.sim.days import days, requests, view
-from tests.sim.timetable import (
-    FOUNDER,
-    members,
-    online,
-)
+from tests.sim.timetable import FOUNDER, members, online
 
 
 def group(visits, **settings):

@@ -16,11 +16,7 @@ from p2ptrain.tasks._data.batches.order import ShardOrder
 from p2ptrain.trainer.seeds import start_of
 from tests.sim.days import catalogue, standing
 from tests.sim.days import order as order_restore
-from tests.sim.timetable import (
-    FOUNDER,
-    members,
-    online,
-)
+from tests.sim.timetable import FOUNDER, members, online
 
 COUNTS = [200] * 336
 EXAMPLES = sum(COUNTS)

@@ -23,11 +23,7 @@ from tests.sim.days import (
     small_run,
     standing,
 )
-from tests.sim.timetable import (
-    FOUNDER,
-    members,
-    online,
-)
+from tests.sim.timetable import FOUNDER, members, online
 
 
 def rollbacks_after_objections(run, *numbers, loss=None):
@@ -77,9 +73,8 @@ def test_members_that_do_not_train_neither_vote_nor_report(idle):
 
 @pytest.mark.byzantine
 def test_a_trusted_member_that_trains_is_never_outvoted():
-    assert (
-        rollbacks_after_objections(small_run([online(members(0, to=2), hours=(0, 1))]).until(0.2), 1, 2) == 0
-    )
+    run = small_run([online(members(0, to=2), hours=(0, 1))]).until(0.2)
+    assert rollbacks_after_objections(run, 1, 2) == 0
 
 
 @pytest.mark.byzantine

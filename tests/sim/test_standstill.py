@@ -7,10 +7,7 @@ from p2ptrain.protocol.inputs import Metered
 from p2ptrain.sim._standstill import EVENTS_MAX, StandstillError
 from p2ptrain.sim.world import Timeline
 from tests.sim.days import days
-from tests.sim.timetable import (
-    FOUNDER,
-    online,
-)
+from tests.sim.timetable import FOUNDER, online
 
 
 def repeat(delay_s):

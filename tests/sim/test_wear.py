@@ -5,10 +5,7 @@ import pytest
 from p2ptrain.node._checkpoints import SAVE_NOW
 from p2ptrain.protocol import effects
 from tests.sim.days import days, requests
-from tests.sim.timetable import (
-    FOUNDER,
-    online,
-)
+from tests.sim.timetable import FOUNDER, online
 
 SETTLED = 1e9
 """Tokens. Before that the loss falls so fast that best weights are also kept for each gain of 5 %."""

@@ -8,10 +8,7 @@ from benchmarks.training import llama_cpp
 from p2ptrain.tasks import text
 from p2ptrain.tasks._data import vocabulary
 from tests.own_files import story
-from tests.tasks.language_models import (
-    configured,
-    disturbed,
-)
+from tests.tasks.language_models import configured, disturbed
 
 
 def compare(tmp_path, forms, content="", **settings):

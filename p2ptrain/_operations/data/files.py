@@ -2,7 +2,6 @@
 
 import os
 import re
-from typing import TYPE_CHECKING
 
 from p2ptrain._operations import frontend
 from p2ptrain._operations.data import sample_text
@@ -15,9 +14,6 @@ from p2ptrain.tasks._data.storage import hub
 from p2ptrain.tasks._data.storage.index import REPOSITORY
 from p2ptrain.trainer.data import _mix, folders
 from p2ptrain.trainer.task import find
-
-if TYPE_CHECKING:
-    pass
 
 SHARING = f"data={SHARED}"
 """The setting for which `--share-data` stands."""

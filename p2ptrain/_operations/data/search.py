@@ -2,14 +2,10 @@
 
 import os
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.trainer.data import _mix, folders
-
-if TYPE_CHECKING:
-    pass
 
 
 def search_in(home: Home, folder: str | None) -> None:

@@ -9,11 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2ptrain import __version__, _full_disk, _system
 from p2ptrain._operations.results.model_card import MARK, Card
-from p2ptrain._operations.results.models import (
-    choose_weights,
-    shared_result,
-    trained_result,
-)
+from p2ptrain._operations.results.models import choose_weights, shared_result, trained_result
 from p2ptrain._operations.swarms.snapshots import find_kept, fragments_of
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.protocol.errors import ConfigError

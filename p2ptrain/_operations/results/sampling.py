@@ -5,12 +5,7 @@ from typing import TYPE_CHECKING
 
 from p2ptrain._operations.frontend import waiting, warn
 from p2ptrain._operations.home import connect, daemon_status
-from p2ptrain._operations.results.models import (
-    best_result,
-    has_checkpoint,
-    has_declined,
-    spare_device,
-)
+from p2ptrain._operations.results.models import best_result, has_checkpoint, has_declined, spare_device
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.trainer.process.messages import Setup

@@ -5,7 +5,6 @@ from contextlib import AbstractContextManager, nullcontext
 from itertools import count
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -23,9 +22,6 @@ from p2ptrain.strategies import node_setup
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import _mix, folders
 from p2ptrain.trainer.task import find, is_file_task
-
-if TYPE_CHECKING:
-    pass
 
 
 def is_meant(folder: SwarmFolder, path: str, settings: tuple[str, ...]) -> bool:

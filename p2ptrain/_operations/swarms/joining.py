@@ -25,6 +25,8 @@ from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import ConfigError, InviteError
 from p2ptrain.protocol.manifest import of_stage
 
+ADDRESSES_SHOWN = 3
+
 
 def find_invitation(home: Home, text: str) -> Invitation:
     """Read what the user gave as an invite, without using the network. Raise InviteError if it is none."""
@@ -80,9 +82,6 @@ def obstacle_to_start(folder: SwarmFolder, running: Status | None) -> str:
     if running is not None and not _may_stop(running):
         return f"to switch from `{running.swarm.name}`, run `p2ptrain stop`, then `p2ptrain start {name} -d`"
     return ""
-
-
-ADDRESSES_SHOWN = 3
 
 
 def redeem_invitation(invitation: Invitation, identity: Identity) -> tuple[Welcome, Invite]:

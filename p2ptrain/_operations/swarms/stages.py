@@ -246,17 +246,17 @@ def _busy_gpu(home: Home, before: Manifest, result: "TrainedModel") -> "Hardware
 def _same_group(before: Manifest) -> dict[str, Any]:
     from p2ptrain.planning.hardware import named_card
 
-    plan_text = before.plan
-    if plan_text is None or not plan_text.people:
+    plan = before.plan
+    if plan is None or not plan.people:
         return {}
     group = {
-        "people": plan_text.people,
-        "hours": plan_text.hours,
-        "apart": plan_text.apart or None,
+        "people": plan.people,
+        "hours": plan.hours,
+        "apart": plan.apart or None,
         "gpu": group_wishes.HERE,
     }
     with suppress(ConfigError):
-        group["gpu"] = named_card(plan_text.device).name
+        group["gpu"] = named_card(plan.device).name
     return group
 
 

@@ -7,16 +7,13 @@ import inspect
 import re
 from importlib.metadata import EntryPoint, entry_points
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec import Struct
 
 from p2ptrain._operations.tasks.descriptions import BUILT_IN, field_meanings
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.trainer.task import ENTRY_POINTS, FILE_TASKS, TaskPackage, find, known, package_of
-
-if TYPE_CHECKING:
-    pass
 
 SHIPPED = "shipped"
 

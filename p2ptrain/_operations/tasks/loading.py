@@ -3,12 +3,8 @@
 import importlib.util
 import os
 import sys
-from typing import TYPE_CHECKING
 
 from p2ptrain._operations.frontend import waiting, warn
-
-if TYPE_CHECKING:
-    pass
 
 
 def allow_local_import(reference: str) -> None:

@@ -3,7 +3,7 @@
 import sys
 from collections.abc import Callable
 from functools import wraps
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -14,9 +14,6 @@ from p2ptrain.cli._common.options import home_option, split_settings
 from p2ptrain.cli._common.output import warn
 from p2ptrain.daemon.storage.home import find_home
 from p2ptrain.protocol.manifest import Manifest
-
-if TYPE_CHECKING:
-    pass
 
 
 def pass_home(command: Callable[..., None]) -> Callable[..., None]:

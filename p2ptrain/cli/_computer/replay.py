@@ -4,10 +4,7 @@ from pathlib import Path
 
 import click
 
-from p2ptrain.cli._common.options import (
-    home_option,
-    trust_option,
-)
+from p2ptrain.cli._common.options import home_option, trust_option
 from p2ptrain.cli._common.output import Exit, json_option, print_result
 from p2ptrain.cli._common.progress import waiting
 

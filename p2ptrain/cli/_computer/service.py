@@ -101,9 +101,8 @@ def _require_installed(system: ServiceManager) -> None:
 
 
 def _is_waiting(home: Home) -> bool:
-    from p2ptrain.cli._everyday.pair_server import (
-        is_waiting,
-    )  # it loads the network, which `status` does without
+    # It loads the network, which `status` does without.
+    from p2ptrain.cli._everyday.pair_server import is_waiting
 
     return is_waiting(home)
 

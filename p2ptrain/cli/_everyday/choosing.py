@@ -3,7 +3,6 @@
 import subprocess
 import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 import click
 from msgspec.structs import replace
@@ -25,9 +24,6 @@ from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.trainer.data import _mix
-
-if TYPE_CHECKING:
-    pass
 
 
 def swarm_for(

@@ -1,7 +1,4 @@
-"""Asks a member about a stage that costs more than it has agreed to.
-
-The file `agreed` has the last manifest that the user accepted. Without it, that is the swarm's first.
-"""
+"""Asks a member about a stage that costs more than it has agreed to."""
 
 import sys
 
@@ -24,14 +21,8 @@ def ask_if_costs_rose(home: Home, swarm: str | None, yes: bool) -> None:
     config = settings_or_defaults(home)
     budget = plan_text.budget_for(home, manifest)
     warn(f"`{folder.title}` has moved on to stage {folder.stage()}, which needs more {', '.join(rising)}:")
-    warn(
-        "\n".join(
-            [
-                *plan_text.member_lines(manifest, config),
-                f"  traffic      {plan_text.traffic(manifest, config, budget)}",
-            ]
-        )
-    )
+    lines = plan_text.member_lines(manifest, config)
+    warn("\n".join([*lines, f"  traffic      {plan_text.traffic(manifest, config, budget)}"]))
     if yes or (sys.stdin.isatty() and click.confirm("Take part?", default=True, err=True)):
         plan_text.set_budget(home, budget)
         agree(folder, shown)

@@ -2,7 +2,6 @@
 
 import os
 import sys
-from typing import TYPE_CHECKING
 
 import click
 
@@ -10,9 +9,6 @@ from p2ptrain._operations.home import connect
 from p2ptrain.cli._common.context import pass_home
 from p2ptrain.cli._common.output import say
 from p2ptrain.daemon.storage.home import Home
-
-if TYPE_CHECKING:
-    pass
 
 
 @click.command(epilog="\b\nExamples:\n  p2ptrain page\n  p2ptrain page --no-open")

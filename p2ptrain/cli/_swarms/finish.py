@@ -2,7 +2,6 @@
 
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
-from typing import TYPE_CHECKING
 
 import click
 
@@ -14,10 +13,6 @@ from p2ptrain.control.formatting import seconds_until
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.protocol.types import clean
 from p2ptrain.protocol.validation import Duration
-
-if TYPE_CHECKING:
-    pass
-
 
 WEEKDAYS = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday")
 

@@ -10,8 +10,7 @@ import click
 from p2ptrain import strategies
 from p2ptrain._operations.data.files import check_compatible, resolve_data_path
 from p2ptrain._operations.home import settings_or_defaults
-from p2ptrain._operations.plans import fit
-from p2ptrain._operations.plans import plan_text as run_plan
+from p2ptrain._operations.plans import fit, plan_text
 from p2ptrain._operations.plans.consent import agree
 from p2ptrain._operations.swarms.joining import (
     current_manifest,
@@ -72,7 +71,7 @@ def accept_welcome(
     """
     manifest = decode_manifest(current_manifest(welcome))
     config = settings_or_defaults(home)
-    budget = run_plan.budget_for(home, manifest)
+    budget = plan_text.budget_for(home, manifest)
     lacks = fit.shortages(manifest, config)
     is_held_back = bool(lacks) and not insists
     plan = what_follows(running, here=here) if starts and not is_held_back else ""
@@ -80,7 +79,7 @@ def accept_welcome(
         welcome, own_identity(home), ask=ask, data=data, config=config, plan=plan, budget=budget, lacks=lacks
     )
     folder = save_membership(home, welcome, invite, trusted, ask=ask)
-    run_plan.set_budget(home, budget)
+    plan_text.set_budget(home, budget)
     if path:
         folder.save_own_data(OwnData(path))
     obstacle = obstacle_to_start(folder, running)
@@ -169,10 +168,10 @@ def confirm_membership(
         show(f"  about        {clean(state.description, LINE_CHARS_MAX)}")
     show(f"  trains       {task}{about}")
     config = config or Config()
-    for line in run_plan.member_lines(manifest, config):
+    for line in plan_text.member_lines(manifest, config):
         show(line)
     show(f"  strategy     {strategy}: see `p2ptrain strategy show {strategy}`")
-    for line in _terms(config, identity, state.profile, run_plan.traffic(manifest, config, budget)):
+    for line in _terms(config, identity, state.profile, plan_text.traffic(manifest, config, budget)):
         show(line)
     if plan:
         show(f"  then         {plan}")

@@ -1,6 +1,6 @@
 """`swarm next`: move a swarm on to another stage."""
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -22,9 +22,6 @@ from p2ptrain.cli._everyday.background import start_detached
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.protocol.manifest import SHARED
 from p2ptrain.trainer.data import _mix
-
-if TYPE_CHECKING:
-    pass
 
 
 @click.command(

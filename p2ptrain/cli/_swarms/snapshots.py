@@ -1,7 +1,5 @@
 """`swarm snapshots` and `swarm restore`."""
 
-from typing import TYPE_CHECKING
-
 import click
 
 from p2ptrain._operations.home import daemon_status, find_swarm
@@ -20,9 +18,6 @@ from p2ptrain.cli._common.output import json_option, print_result, table, warn
 from p2ptrain.control.formatting import human_bytes, number
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.protocol.types import short
-
-if TYPE_CHECKING:
-    pass
 
 
 @click.command(epilog="\b\nExamples:\n  p2ptrain swarm snapshots")

@@ -17,12 +17,7 @@ import click
 from markupsafe import Markup
 from msgspec import Struct
 
-from p2ptrain._bench.local_swarm import (
-    AccuracyPoint,
-    LocalDaemon,
-    sigterm_as_interrupt,
-    start_swarm,
-)
+from p2ptrain._bench.local_swarm import AccuracyPoint, LocalDaemon, sigterm_as_interrupt, start_swarm
 from p2ptrain._bench.pipe import BaselinePipe
 from p2ptrain.cli._common.options import (
     NATURAL,

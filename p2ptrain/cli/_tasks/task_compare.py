@@ -13,13 +13,7 @@ from p2ptrain._operations.tasks.comparing import TaskVariant, VariantResult, sco
 from p2ptrain._operations.tasks.loading import allow_local_import, load_torch
 from p2ptrain.cli._common import plots
 from p2ptrain.cli._common.context import use_data
-from p2ptrain.cli._common.options import (
-    NATURAL,
-    POSITIVE,
-    data_option,
-    device_option,
-    parse_settings,
-)
+from p2ptrain.cli._common.options import NATURAL, POSITIVE, data_option, device_option, parse_settings
 from p2ptrain.cli._common.output import json_option, print_result, say, table
 from p2ptrain.cli._common.plots import PlotPanel, VariantCurves
 from p2ptrain.control.formatting import number, percent

@@ -123,7 +123,7 @@ class Evaluation:
         return self._own.propose_common(self._ctx)
 
     def forget_best(self) -> None:
-        """Forget the best weights. Its file goes once the next best weights are offered in its place."""
+        """Forget the best weights. Their file goes once the next best weights are offered in its place."""
         if best := self._own.keep.offer:
             self._forgotten = [Drop(best.blob)]
         self._own.keep = BestCheckpoint()

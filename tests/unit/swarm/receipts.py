@@ -7,13 +7,7 @@ from p2ptrain.protocol.types import PeerId
 from p2ptrain.sim.host import peer_number
 from p2ptrain.swarm.credit import CreditRow
 from p2ptrain.swarm.credit.collector import CreditCollector, ReceiptBook, SavedCredit
-from p2ptrain.swarm.credit.records import (
-    TOTAL,
-    CreditRecord,
-    CreditStore,
-    Receipt,
-    Tally,
-)
+from p2ptrain.swarm.credit.records import TOTAL, CreditRecord, CreditStore, Receipt, Tally
 
 PEERS = ME, A, B, C, D, E, F = [peer_number(number) for number in range(7)]
 

@@ -17,13 +17,7 @@ from p2ptrain.protocol.types import OWN, peer_text
 from p2ptrain.sim.host import peer_number
 from p2ptrain.swarm.credit import CreditRow, Figures
 from p2ptrain.swarm.credit.collector import ReceiptBook, SavedCredit
-from p2ptrain.swarm.credit.records import (
-    WEEK_S,
-    StoreChanges,
-    Tally,
-    week_name,
-    week_of,
-)
+from p2ptrain.swarm.credit.records import WEEK_S, StoreChanges, Tally, week_name, week_of
 from tests.unit.swarm.receipts import BLOB, ME, PEERS, A, B, C, D, E, F, Swarm, receipt, record, store_of
 
 MIX = Combine("", "mix", ((0.5, OWN), (0.5, BLOB)))

@@ -80,11 +80,9 @@ class Archiver:
         Another archiver's snapshots are not here, but its rollbacks hold.
         """
         catalogue = self._member.catalogue
-        return (
-            catalogue
-            if catalogue.archiver == self._ctx.me
-            else replace(catalogue, archiver=self._ctx.me, kept=())
-        )
+        if catalogue.archiver == self._ctx.me:
+            return catalogue
+        return replace(catalogue, archiver=self._ctx.me, kept=())
 
     def resume(self) -> None:
         """Take over the snapshots that an earlier run has left whole."""
@@ -106,7 +104,7 @@ class Archiver:
         if following.state is State.LEADING and self._is_due():
             self._ask_for_snapshot()
 
-    # -- the catalogue ----------------------------------------------------------------------------------
+    # -- the catalogue ---------------------------------------------------------------------------------
 
     def on_catalogue(self, peer: PeerId, catalogue: Catalogue) -> None:
         """Store a trusted archiver's catalogue, unless a later one has overtaken it."""

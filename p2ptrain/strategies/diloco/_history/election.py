@@ -87,7 +87,7 @@ class Election:
             -int.from_bytes(peer),
         )
 
-    # -- campaigning------------------------------------------------------------------------------------
+    # -- campaigning -----------------------------------------------------------------------------------
 
     def campaign(self, followers: Collection[PeerId], *, is_settled: bool) -> None:
         """Announce this member to a random outsider.

@@ -85,15 +85,15 @@ class Offers:
         self.is_too_large = False
 
     def on_offer(self, incoming: PeerMessage, offer: SnapshotOffer) -> None:
+        """Answer the upstream's offer: turn it down, undo a few records, or weigh its snapshot."""
         following = self._following
         member = self._member
         upstream = self._following.upstream
         if upstream is None or upstream.peer != incoming.sender or following.state is State.FOLLOWING:
             return
         # An offer is repeated whenever the member asks, and must not restart a download or its test.
-        if following.download and (
-            following.download.offer.position == offer.position or not following.download.is_downloading
-        ):
+        download = following.download
+        if download and (download.offer.position == offer.position or not download.is_downloading):
             return
         upstream.heard = self._ctx.now
         self.is_too_large = (
@@ -109,14 +109,11 @@ class Offers:
             following.give_up(shuns=not member.rank(upstream.peer))
 
     def on_holders(self, peer: PeerId, message: Holders) -> None:
-        following = self._following
-        if (
-            following.upstream is not None
-            and following.upstream.peer == peer
-            and following.download is not None
-        ):
-            following.upstream.heard = self._ctx.now
-            following.download.on_holders(message)
+        upstream = self._following.upstream
+        download = self._following.download
+        if upstream is not None and upstream.peer == peer and download is not None:
+            upstream.heard = self._ctx.now
+            download.on_holders(message)
 
     def _on_unlinked(self, upstream: Upstream, offer: SnapshotOffer) -> None:
         """Undo the last few records if the histories differ only in those, or else ask for a snapshot."""
@@ -125,11 +122,8 @@ class Offers:
         if history.applied != history.tip:
             return  # it is still redoing its checkpoint's records
         fork = self._member.label.fork(label_of(offer))
-        if (
-            fork is not None
-            and 0 < history.applied.round - fork.round <= UNDO_MAX
-            and not upstream.has_rewound
-        ):
+        can_undo = fork is not None and 0 < history.applied.round - fork.round <= UNDO_MAX
+        if can_undo and not upstream.has_rewound:
             upstream.has_rewound = True
             following.open(following.replica.rewind, lambda _: following.try_(upstream))
         else:
@@ -141,16 +135,13 @@ class Offers:
         following = self._following
         member = self._member
         theirs = label_of(offer)
-        if member.catalogue.abandons(theirs) and not (
-            member.serves and upstream.evidence is Evidence.OVERRULED
-        ):
+        is_overruled = upstream.evidence is Evidence.OVERRULED
+        if member.catalogue.abandons(theirs) and not (member.serves and is_overruled):
             return following.refuse("refused_snapshot", "a rollback has abandoned them")
         # Invariant 3.
         is_ancestor = member.label.descends_from(theirs) and theirs.position != member.label.position
         is_older = is_ancestor or offer.position.work < upstream.own_work
-        may_be_older = (
-            upstream.evidence is Evidence.OVERRULED or upstream.is_comparison or member.is_abandoned
-        )
+        may_be_older = is_overruled or upstream.is_comparison or member.is_abandoned
         undoes_vouched = offer.position.work < member.catalogue.vouched_work <= member.standing
         is_too_old = (is_older and not may_be_older) or (undoes_vouched and not member.rank(upstream.peer))
         if is_too_old or not is_possible(member, offer):
@@ -161,14 +152,12 @@ class Offers:
         if evidence is Evidence.NONE and member.serves:
             return self._request_verification(upstream, offer, signers)
         is_certain = upstream.evidence is not None and not upstream.is_comparison
-        if is_certain or (
-            evidence is Evidence.WITNESSED and not following.election.has_failed(upstream.peer)
-        ):
+        is_likely = evidence is Evidence.WITNESSED and not following.election.has_failed(upstream.peer)
+        if is_certain or is_likely:
             following.pass_followers(upstream.peer)  # their further rounds would be lost
         then = partial(self._on_tested, upstream, offer, signers)
-        return following.load(
-            upstream, SnapshotDownload(member, self._best, upstream.peer, offer, evidence, then)
-        )
+        download = SnapshotDownload(member, self._best, upstream.peer, offer, evidence, then)
+        return following.load(upstream, download)
 
     def _evidence(self, upstream: Upstream, offer: SnapshotOffer, signers: int) -> Evidence:
         """Return why the offer's work is believed. That sets the loss which its snapshot must reach."""
@@ -211,30 +200,23 @@ class Offers:
             member.stop(MISCOMPUTES)
             return following.give_up()
         # Its rounds have gone on during the download. The next candidacies tell who is ahead now.
-        is_overtaken = following.leader.is_active and member.standing > max(
-            offer.position.work, upstream.work
-        )
-        if (
-            outcome is Outcome.GOOD
-            and is_overtaken
-            and upstream.evidence is None
-            and not upstream.is_comparison
-        ):
+        their_work = max(offer.position.work, upstream.work)
+        is_overtaken = following.leader.is_active and member.standing > their_work
+        rests_on_work = upstream.evidence is None and not upstream.is_comparison
+        if outcome is Outcome.GOOD and is_overtaken and rests_on_work:
             return following.give_up()
         following.loss_reporter.report(upstream.peer, offer.position.digest, download.loss)
         objection = None
         if outcome is Outcome.SPOILT:
             objection = following.object_to(upstream.peer, label_of(offer), download.loss)
         if upstream.asker is not None:
-            is_good, is_unproven = outcome is Outcome.GOOD, outcome is Outcome.UNPROVEN
-            self._out.send(
-                upstream.asker,
-                HistoryVerdict(upstream.peer, is_good, offer.position.work, objection, is_unproven),
-            )
+            is_good = outcome is Outcome.GOOD
+            is_unproven = outcome is Outcome.UNPROVEN
+            verdict = HistoryVerdict(upstream.peer, is_good, offer.position.work, objection, is_unproven)
+            self._out.send(upstream.asker, verdict)
         if upstream.is_comparison and outcome is Outcome.GOOD:
-            following.object_to(
-                upstream.peer if upstream.kept else self._ctx.me, member.label, download.own_loss
-            )
+            holder = upstream.peer if upstream.kept else self._ctx.me
+            following.object_to(holder, member.label, download.own_loss)
             self._archiver.keep_abandoned()
         if upstream.kept or (upstream.is_comparison and outcome is Outcome.UNPROVEN):
             return following.give_up()  # the archiver decides on a rollback
@@ -268,6 +250,7 @@ class Offers:
         return member.local_work + max(0, member.label.position.work - (fork.work if fork else 0))
 
     def _on_taken(self, upstream: Upstream, offer: SnapshotOffer, lost: int, has_worked: bool) -> None:
+        """Follow the upstream once its snapshot is loaded, and account for the `lost` work."""
         following = self._following
         member = self._member
         if not has_worked:
@@ -289,47 +272,40 @@ class Offers:
         following.follow(upstream)
         return following.ask()
 
-    # -- verdicts ---------------------------------------------------------------------------------------
+    # -- verdicts --------------------------------------------------------------------------------------
 
     def _open_verification(self) -> Verification | None:
         verification = self._verification
         if verification is None or self._ctx.now - verification.asked_at >= VERIFY_S:
             return None
-        return (
-            verification
-            if verification.is_answered or self._member.is_present(verification.verifier)
-            else None
-        )
+        is_open = verification.is_answered or self._member.is_present(verification.verifier)
+        return verification if is_open else None
 
     def _request_verification(self, upstream: Upstream, offer: SnapshotOffer, signers: int) -> None:
+        """As a server, have a member test the offer. Its sender is shunned until the verdict."""
         member = self._member
         latest = self._following.record
         others = [peer for peer in (latest.members if latest else ()) if peer != upstream.peer]
         if others and self._open_verification() is None:
             verifier = max(others, key=member.rank)  # or else the most senior
             self._verification = Verification(upstream.peer, verifier, offer.position.work, self._ctx.now)
-            self._out.send(
-                verifier, VerifyRequest(upstream.peer, had_time_apart(member, upstream.peer, offer, signers))
-            )
+            is_believed = had_time_apart(member, upstream.peer, offer, signers)
+            self._out.send(verifier, VerifyRequest(upstream.peer, is_believed))
         self._following.give_up(shuns=True)
 
     def on_ready(self, peer: PeerId) -> None:
         """Close a verification whose verifier is back without a verdict: it has found nobody to test."""
         verification = self._verification
-        if (
-            verification
-            and verification.verifier == peer
-            and not verification.is_answered
-            and self._ctx.now - verification.asked_at > LEAVING_S
-        ):
+        if verification is None or verification.verifier != peer or verification.is_answered:
+            return
+        if self._ctx.now - verification.asked_at > LEAVING_S:
             self._verification = None
 
     def on_verify_request(self, server: PeerId, message: VerifyRequest) -> None:
+        """Try the member that this one's server asks about."""
         following = self._following
         member = self._member
-        is_asked = (
-            following.state is State.FOLLOWING and server == following.other and member.is_server(server)
-        )
+        is_asked = server == following.followed and member.is_server(server)
         if is_asked and not member.serves and message.peer not in (server, self._ctx.me):
             upstream = following.upstream_for(message.peer)
             upstream.asker = server
@@ -338,6 +314,7 @@ class Offers:
             following.try_(upstream)
 
     def on_verdict(self, sender: PeerId, verdict: HistoryVerdict) -> None:
+        """Take a verdict as a verifier's answer, as an objection, or as a trusted member's order."""
         following = self._following
         member = self._member
         verification = self._open_verification()
@@ -355,6 +332,7 @@ class Offers:
             self._obey(sender, verdict.peer)
 
     def _obey(self, sender: PeerId, leader: PeerId) -> None:
+        """Leave `leader`'s history for that of the trusted `sender`."""
         following = self._following
         upstream = following.upstream if following.state is not State.FOLLOWING else None
         if upstream is not None and upstream.peer == sender and upstream.evidence is Evidence.OVERRULED:
@@ -376,6 +354,7 @@ class Offers:
             self._obey(archiver, archiver)
 
     def _on_objection(self, sender: PeerId, objection: Objection) -> None:
+        """Count an objection as a server, or else compare the weights here with the objector's."""
         following = self._following
         member = self._member
         if member.serves:
@@ -384,9 +363,8 @@ class Offers:
             return None
         # A server rolls back for everybody. Without one, a leader looks first, and its followers train on.
         is_heeded = following.state is State.LEADING and self._ctx.now - self._compared_at > COMPARISON_S
-        if (member.rank(sender) or is_heeded) and not (
-            member.has_trusted_server and following.record is not None
-        ):
+        server_decides = member.has_trusted_server and following.record is not None
+        if (member.rank(sender) or is_heeded) and not server_decides:
             self._compared_at = self._ctx.now
             following.compare_with(sender)
         return None

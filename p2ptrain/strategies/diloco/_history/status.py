@@ -63,12 +63,8 @@ def activity(following: Following) -> str:
     round_, digest = following.replica.check
     if member.ctx.board.owes:
         return "handing over its work"
-    if following.download is not None:
-        return (
-            "downloading the shared weights"
-            if following.download.is_downloading
-            else "testing the shared weights"
-        )
+    if download := following.download:
+        return "downloading the shared weights" if download.is_downloading else "testing the shared weights"
     if member.health is Health.PROBATION:
         return "training apart until its loss is steady"
     if following.state is State.RESTING:
@@ -91,16 +87,14 @@ def server_warnings(member: Member, *, is_too_large: bool) -> tuple[str, ...]:
 def is_apart(following: Following) -> bool:
     """Return whether a member is in no rounds, though somebody is there to be in rounds with."""
     member = following.member
-    is_downloading = (
-        following.download is not None and following.download.is_downloading and not following.refused
-    )
+    download = following.download
+    is_downloading = download is not None and download.is_downloading and not following.refused
     if following.state in (State.RESTING, State.FINISHED) or is_downloading or member.has_ended:
         return False
     servers = [peer for peer in following.election.servers if member.rank(peer) and member.is_present(peer)]
     if following.record is not None:
-        is_kept = (
-            following.leader.followers.is_kept if following.leader.is_active else following.record.servers
-        )
+        leader = following.leader
+        is_kept = leader.followers.is_kept if leader.is_active else following.record.servers
         return bool(servers) and not is_kept
     return bool(servers or following.refused.keys() & member.present())
 
@@ -121,14 +115,10 @@ def warnings(following: Following, contributor: Contributor, apart_s: Seconds) -
     found = [*_shortage(following), *_recent_rollback(following.member), *_risen_loss(following.member)]
     found += _lowered_rate(following.member)
     if apart_s > APART_S:
-        found.insert(
-            0, REFUSES.format(list(following.refused.values())[-1]) if following.refused else NOT_TAKEN
-        )
-    if (
-        following.record is not None
-        and contributor.delivered[3:]
-        and fmean(contributor.delivered) < DELIVERED_LOW
-    ):
+        reasons = list(following.refused.values())
+        found.insert(0, REFUSES.format(reasons[-1]) if reasons else NOT_TAKEN)
+    delivers_little = len(contributor.delivered) > 3 and fmean(contributor.delivered) < DELIVERED_LOW
+    if following.record is not None and delivers_little:
         percent = round(100 * fmean(contributor.delivered), -1)
         found.append(
             f"about {percent:.0f} % of this computer's work reaches the model, probably because its upload "
