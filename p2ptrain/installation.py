@@ -327,9 +327,9 @@ def shell_line(words: Sequence[str]) -> str:
     """Quote a command for this system: for bash and zsh, or for both cmd and PowerShell."""
     if sys.platform != "win32":
         return shlex.join(words)
-    program, *rest = (word if re.fullmatch(r"[\w:/\\.=+-]+", word) else f'"{word}"' for word in words)
+    line = " ".join(word if re.fullmatch(r"[\w:/\\.=+-]+", word) else f'"{word}"' for word in words)
     # PowerShell takes a line that starts with a quote for a string, and cmd does not know its `&`.
-    return " ".join([re.sub(r'^"(\w:\\|\\\\)', r'\1"', program), *rest])
+    return re.sub(r'^"(\w:\\|\\\\)', r'\1"', line)
 
 
 def _uv_options(backend: str, again: Iterable[str]) -> list[str]:

@@ -154,6 +154,14 @@ def test_windows_lines_suit_cmd_and_powershell(monkeypatch):
     assert line == r'C:\"A B\python.exe" -m "peft>=1" "C:\p[models,zoo]"'
 
 
+@pytest.mark.parametrize("platform", ["linux", "win32"])
+def test_no_words_make_an_empty_line(platform, monkeypatch):
+    with monkeypatch.context() as system:
+        system.setattr(sys, "platform", platform)
+        line = shell_line([])
+    assert line == ""
+
+
 @pytest.mark.parametrize("installer", ["pip", "pipx", "uv pip"])
 def test_on_windows_hints_keep_torch_at_tritons_version(installer, monkeypatch):
     without = Environment(installer, "python", versions={"torch": "2.16.0+cu130"})
