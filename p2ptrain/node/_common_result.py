@@ -29,6 +29,9 @@ MEAN, TRIAL = SOUP_SLOTS
 STOPPING_S: Seconds = 60.0
 POLL_S: Seconds = 0.5
 
+RETURN_S: Seconds = 600.0
+"""A member that has stopped restarts for a newcomer. This is time enough to load its model again (guess)."""
+
 PARTS_MAX = 16
 """The most partners whose weights are downloaded."""
 

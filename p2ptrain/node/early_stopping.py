@@ -20,7 +20,7 @@ from p2ptrain.coordination.claims import claim_limit
 from p2ptrain.coordination.contract import Context, Event, Learned, tested_on
 from p2ptrain.coordination.download_queue import OfferBackoff
 from p2ptrain.coordination.offer_check import OfferCheck
-from p2ptrain.node._common_result import CommonResult, stopped_partners
+from p2ptrain.node._common_result import RETURN_S, CommonResult, stopped_partners
 from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Finish, Halt, Note, SendReport, SetTimer, Split
 from p2ptrain.protocol.inputs import Evaluated, TimerFired, TrainerReady
 from p2ptrain.protocol.manifest import Manifest
@@ -56,7 +56,7 @@ class StoppingState(Struct):
     reports: the number of evaluations since then.
     result, reason: the final report and the reason for stopping, once stopped.
     members: how many members' data `best` is of.
-    company: the members with other data that were there when it stopped.
+    company: the members with other data that were there when it stopped; none if it only trained alone.
     """
 
     aim: tuple[int, float | None]
@@ -104,6 +104,7 @@ class EarlyStopping:
         self._agrees_until: Seconds | None = None
         self._rivals: list[BlobId] = []
         self._common: CommonResult | None = None
+        self._knows_others_since: Seconds = math.inf
 
     # -- restarts ----------------------------------------------------------------------------------
 
@@ -118,6 +119,7 @@ class EarlyStopping:
         """Restore the saved state unless the goal changed. Return `ready` with the strategy's memory."""
         self._check, self._record = OfferCheck(), StoppingState(self._record.aim, step=ready.step)
         self.has_stopped, self._agrees_until, self._common = False, None, None
+        self._knows_others_since = math.inf
         if not ready.memory.startswith(MARK):
             return ready
         record, rest = msgspec.msgpack.decode(ready.memory[len(MARK) :], type=tuple[StoppingState, bytes])
@@ -156,7 +158,7 @@ class EarlyStopping:
         best = report.offer if self._has_whole_offers else None
         loss = report.loss if best is None else best.loss
         name, latest = "the loss", report.loss
-        if ctx.scores.has_mixed or any(map(ctx.is_working, ctx.scores.others)):
+        if ctx.scores.has_mixed or self._expects_partner(ctx):
             if (overall := self._overall(ctx)) is None:
                 return []
             name, latest, loss = "the overall loss", overall, overall
@@ -186,6 +188,14 @@ class EarlyStopping:
             stopped = self._stop(ctx, report, best, "another member has stopped by the overall loss")
             return [*stopped, *self._await_others(ctx, best)]
         return self._fetch_claim(ctx)
+
+    def _expects_partner(self, ctx: Context) -> bool:
+        """Return whether a member with other data trains, or may be restarting to train with this one."""
+        if not (ctx.manifest.learns_from_all and ctx.expects_others()):
+            return False
+        self._knows_others_since = min(self._knows_others_since, ctx.now)
+        may_return = ctx.now - self._knows_others_since < RETURN_S
+        return may_return or any(map(ctx.is_working, ctx.scores.others))
 
     def _overall(self, ctx: Context) -> float | None:
         """Return the best overall loss; None while a partner has yet to score the model."""
@@ -226,10 +236,9 @@ class EarlyStopping:
         if best is not None and best.loss != report.loss:
             report = replace(report, loss=best.loss, accuracy=None)
         self._record.result, self._record.reason = report, reason
+        partners = ctx.scores.others if ctx.scores.has_mixed else []
         self._record.company = tuple(
-            peer
-            for peer in ctx.scores.others
-            if ctx.membership.reachable(peer, ctx.now) or ctx.has_finished(peer)
+            peer for peer in partners if ctx.membership.reachable(peer, ctx.now) or ctx.has_finished(peer)
         )
         self.has_stopped = True
         return [Halt(), *([Adopt("back", best.blob)] if best else [])]

@@ -3,6 +3,7 @@
 import pytest
 
 from p2ptrain.coordination import _anchor, _clipping
+from p2ptrain.node._common_result import RETURN_S
 from p2ptrain.protocol.manifest import Plan
 from p2ptrain.protocol.types import short
 from p2ptrain.sim.conformance import FAULT_PROFILES
@@ -225,6 +226,36 @@ def test_a_founder_that_has_stopped_alone_trains_on_with_a_newcomer(strategy):
     founder.crash()
     founder.start()
     assert swarm.ended().hosts[0].learner.step == steps
+
+
+@both
+@pytest.mark.parametrize("goal", [{}, {"target_loss": 1.1 * lowest_loss(2)}], ids=["plateau", "target"])
+def test_a_newcomer_does_not_stop_alone_while_the_founder_restarts(strategy, goal):
+    swarm = Friends(strategy, 2, steps=0, **goal).without(1).ended()
+    founder, friend = swarm.hosts
+    friend.start()
+    assert swarm.world.run_until(lambda: founder.node.is_needed_again, swarm.world.now + 30)
+    founder.crash()
+    swarm.world.run(swarm.world.now + 0.95 * RETURN_S)
+    assert "finished" not in friend.note_counts
+    founder.start()
+    assert swarm.ended().spread() == 0
+
+
+@both
+def test_two_that_have_each_stopped_alone_train_on_when_they_meet(strategy):
+    swarm = Friends(strategy, 2, steps=0).without(1).ended()
+    founder, friend = swarm.hosts
+    friend.start()
+    swarm.world.run(swarm.world.now + 30)
+    founder.crash()
+    assert swarm.world.run_until(lambda: "finished" in friend.note_counts, swarm.world.now + 3 * RETURN_S)
+    founder.start()
+    assert swarm.world.run_until(lambda: friend.node.is_needed_again, swarm.world.now + 120)
+    friend.crash()
+    friend.start()  # as its daemon does
+    assert swarm.ended().spread() == 0
+    assert swarm.shares() == pytest.approx([0.5, 0.5], abs=0.15)
 
 
 # -- a group's turns -----------------------------------------------------------------------------------
