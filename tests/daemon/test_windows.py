@@ -6,6 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import aiohttp
 import psutil
 import pytest
 
@@ -13,10 +14,11 @@ from p2ptrain.daemon import service
 from p2ptrain.daemon.doctor.findings import open_firewall
 from p2ptrain.daemon.resources.sensors.systems import this_system
 from p2ptrain.daemon.storage.home import Home
+from p2ptrain.net.reach.client import explain
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.trainer.weights.checkpoint import newest_first
 from p2ptrain.trainer.weights.tensor_file import TensorFile
-from tests.daemon.helpers import PACED
+from tests.daemon.helpers import PACED, free_port
 
 pytestmark = [
     pytest.mark.skipif(sys.platform != "win32", reason="needs Windows: `python -m tests.wine --short`"),
@@ -106,3 +108,12 @@ def test_the_system_reports_idle_time_and_agrees_to_stay_awake():
     system = this_system()
     assert system.screen_idle_s() >= 0
     assert system.stay_awake() == ""
+
+
+async def test_a_failed_connection_is_explained_by_its_windows_code():
+    async with aiohttp.ClientSession() as session:
+        with pytest.raises(aiohttp.ClientConnectorError) as raised:
+            await session.get(f"http://127.0.0.1:{free_port()}")
+    assert explain(raised.value) == "Connection refused"
+    no_route = ctypes.WinError(1231, "The network location cannot be reached")
+    assert explain(no_route) == no_route.strerror

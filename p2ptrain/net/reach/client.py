@@ -90,12 +90,21 @@ def explain(error: BaseException) -> str:
             return "the connection was lost"
         case OSError(errno=errno.EHOSTUNREACH) if sys.platform == "darwin":
             return f"no route to it; {LOCAL_NETWORK_HINT}"
-        case OSError(errno=int(number)):
-            return os.strerror(number)
+        case aiohttp.ClientConnectorError():
+            return _system_message(error.os_error)
         case OSError():
-            return str(error)
+            return _system_message(error)
         case _:
             return "its reply is not from a p2ptrain peer"
+
+
+def _system_message(error: OSError) -> str:
+    """Return the system's words for an error. On Windows, `errno` is EINVAL for most of the network's."""
+    if isinstance(error, ConnectionRefusedError):
+        return "Connection refused"
+    if getattr(error, "winerror", None) and error.strerror:
+        return error.strerror
+    return os.strerror(error.errno) if isinstance(error.errno, int) else str(error)
 
 
 async def _peers_only(
