@@ -1,7 +1,6 @@
 """Real daemons race for the learning rate."""
 
 import math
-import signal
 from random import Random
 
 import pytest
@@ -37,7 +36,7 @@ def test_one_of_three_is_killed_in_the_race_and_the_others_end_with_one_model(ho
     for member in (founder, friend):
         member.call("resume")
     racing = victim.until(lambda status: status.node.step, "the race does not begin")
-    victim.signal(signal.SIGKILL)
+    victim.kill()
     assert racing.node.race.startswith("heat")
 
     ends = [

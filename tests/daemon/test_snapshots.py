@@ -5,6 +5,7 @@ import json
 import pytest
 from safetensors.torch import load_file
 
+from p2ptrain.daemon.storage import _snapshots
 from tests.daemon.helpers import free_port, until
 from tests.page.helpers import fetch
 
@@ -39,6 +40,8 @@ def test_the_founder_exports_and_restores_a_snapshot_of_the_server(homes, tmp_pa
     assert founder.call("publish", "--page", f"http://127.0.0.1:{port}", "--yes").code == 0
     server.join(founder.invite("--role", "issuer"))
     server.start("bootstrap", "--page", "--page-port", str(port))
+    # Until the server has taken over, the founder lists snapshots of its own.
+    until(lambda: _snapshots.read(founder.folder).archiver == server.folder.identity().peer, "it keeps none")
     first, *_, last = until_kept(founder, 2)
     assert first["examples"] < last["examples"]
 
