@@ -14,6 +14,9 @@ WINESERVER = shutil.which("/usr/lib/wine/wineserver64") or "wineserver"
 MICROSOFTS = "ucrtbase,msvcp140,vcruntime140,vcruntime140_1"
 """The C and C++ libraries that come with Python. Those of Wine lack parts that numpy and torch need."""
 
+UNUSED = "mscoree,mshtml,winemenubuilder.exe,winedbg.exe,mountmgr.sys"
+"""Parts of Wine that stay off. With the mount manager, each `stat` takes five times as long."""
+
 PREFIX = "TEST_WINE_PREFIX"
 """The variable that names the Windows of this run."""
 
@@ -27,7 +30,7 @@ def environment(prefix: Path) -> dict[str, str]:
         "LC_ALL": "C.UTF-8",
         "WINEPREFIX": str(prefix),
         "WINEDEBUG": "-all",
-        "WINEDLLOVERRIDES": f"{MICROSOFTS}=n,b;mscoree,mshtml,winemenubuilder.exe,winedbg.exe=",
+        "WINEDLLOVERRIDES": f"{MICROSOFTS}=n,b;{UNUSED}=",
         "KMP_AFFINITY": "disabled",  # Wine cannot tell torch's OpenMP about NUMA nodes
         # Linux kills a process that uses Intel's AMX without asking, and Windows programs do not ask.
         "ONEDNN_MAX_CPU_ISA": "AVX512_CORE_BF16",
