@@ -27,6 +27,9 @@ SHORT = (
 )
 SUITE = ("tests/cli", "tests/daemon", "tests/released", "tests/trainer/test_store.py", *SHORT[1:])
 
+WORKERS = 2
+"""Wine's own server is as busy as a worker. With three on two cores, a trainer takes a minute to start."""
+
 NAMESPACES = "unshare", "--map-root-user", "--net", "--pid", "--mount-proc", "--kill-child"
 
 FIXED_ADDRESSES = "setarch", "--addr-no-randomize"
@@ -53,7 +56,8 @@ def main(args: tuple[str, ...], short: bool, member: bool, cache: Path, inside: 
     if args:
         sys.exit(windows.pytest(*args))
     collected = windows.pytest("--collect-only", "-qq", "-m", "")
-    sys.exit(max(collected, windows.pytest("-q", "-rsfE", "--timeout=600", *SUITE), _test_member(windows)))
+    suite = windows.pytest("-q", "-rsfE", "--timeout=600", f"-n{WORKERS}", *SUITE)
+    sys.exit(max(collected, suite, _test_member(windows)))
 
 
 def _prepare_and_enter(cache: Path) -> int:

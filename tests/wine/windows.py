@@ -15,7 +15,7 @@ MICROSOFTS = "ucrtbase,msvcp140,vcruntime140,vcruntime140_1"
 """The C and C++ libraries that come with Python. Those of Wine lack parts that numpy and torch need."""
 
 UNUSED = "mscoree,mshtml,winemenubuilder.exe,winedbg.exe,mountmgr.sys"
-"""Parts of Wine that stay off. With the mount manager, each `stat` takes five times as long."""
+"""Parts of Wine that stay off. With the mount manager, each `stat` asks another process, which is slow."""
 
 PREFIX = "TEST_WINE_PREFIX"
 """The variable that names the Windows of this run."""
