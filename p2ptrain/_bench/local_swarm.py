@@ -13,6 +13,7 @@ import psutil
 from msgspec import Struct
 
 from p2ptrain import _system
+from p2ptrain._bench.interrupts import deferred_interrupts
 from p2ptrain._polling import poll
 from p2ptrain.control.api import InviteCommand, Status
 from p2ptrain.control.client import Client
@@ -79,7 +80,7 @@ class LocalDaemon:
 
     def start(self, *args: str) -> None:
         """Start the daemon with the given command (default: `start`), and wait until it replies."""
-        with (self.home / "start.log").open("ab") as log:
+        with (self.home / "start.log").open("ab") as log, deferred_interrupts():
             self._process = process = subprocess.Popen(
                 [sys.executable, "-m", "p2ptrain", "--home", str(self.home), *(args or ("start",))],
                 stdin=subprocess.DEVNULL,

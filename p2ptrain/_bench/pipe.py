@@ -8,6 +8,7 @@ from typing import BinaryIO, TypeVar, cast
 
 import msgspec
 
+from p2ptrain._bench.interrupts import deferred_interrupts
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.trainer.process import messages
 
@@ -29,13 +30,16 @@ class BaselinePipe:
     @classmethod
     def start(cls, stack: contextlib.ExitStack, arguments: Sequence[str]) -> "BaselinePipe":
         """Start Python with these arguments. It does not see Ctrl+C; `stack` kills it."""
-        process = subprocess.Popen(
-            [sys.executable, *arguments],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            start_new_session=True,
-        )
-        stack.callback(stack.enter_context(process).kill)
+        with deferred_interrupts():
+            process = subprocess.Popen(
+                [sys.executable, *arguments],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                start_new_session=True,
+            )
+            stack.enter_context(process)
+            stack.callback(process.wait)  # after Ctrl+C, `Popen` itself waits only a quarter of a second
+            stack.callback(process.kill)
         return cls(cast(BinaryIO, process.stdout), cast(BinaryIO, process.stdin))
 
     def send(self, value: object) -> None:
