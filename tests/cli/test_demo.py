@@ -1,5 +1,6 @@
 """`demo`: its results, and that it always cleans up."""
 
+import ctypes
 import os
 import signal
 import subprocess
@@ -82,6 +83,9 @@ class Demo:
 
 @pytest.fixture
 def demo(tmp_path: Path) -> Iterator[Callable[..., Demo]]:
+    if sys.platform == "win32":
+        # Wine starts its desktop on first use. As a daemon's child, it would keep that daemon's log open.
+        ctypes.windll.user32.GetDesktopWindow()
     started: list[Demo] = []
 
     def start(*words: str) -> Demo:
