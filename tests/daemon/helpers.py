@@ -309,11 +309,12 @@ class Home(LocalDaemon):
 
     @contextlib.contextmanager
     def _marked(self) -> Iterator[None]:
+        outer = os.environ.get(MARK, "")  # set by a test in which the product itself starts a daemon
         os.environ[MARK] = str(self.home)
         try:
             yield
         finally:
-            del os.environ[MARK]
+            os.environ[MARK] = outer
 
 
 def end_in_order(homes: Iterable[Home]) -> None:

@@ -69,3 +69,4 @@ async def test_a_real_join_happens_only_after_a_yes(tmp_path: Path, monkeypatch:
             await shows(pilot, "Do you know this module")
             await pilot.press("y")
             await shows(pilot, "● TRAINING")
+            assert guest.processes, "the clean-up would miss the daemon that `top` started"
