@@ -9,6 +9,8 @@ import paced
 import torch
 from torch import nn
 
+COMPILER = "import time; print('the compiler is at work', flush=True); time.sleep(600)"
+
 
 def model(cfg):
     net = paced.model(cfg)
@@ -19,7 +21,7 @@ def model(cfg):
 def wait_for_a_compiler(*_):
     sys.stderr.write("the compiler runs\n")
     with suppress(BaseException):  # as careless code may
-        subprocess.run([sys.executable, "-S", "-c", "import time; time.sleep(600)"])
+        subprocess.run([sys.executable, "-S", "-c", COMPILER], stdout=sys.stderr)
     while True:
         pass
 

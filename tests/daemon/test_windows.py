@@ -14,11 +14,12 @@ from p2ptrain.daemon import service
 from p2ptrain.daemon.doctor.findings import open_firewall
 from p2ptrain.daemon.resources.sensors.systems import this_system
 from p2ptrain.daemon.storage.home import Home
+from p2ptrain.daemon.storage.swarms import free_port
 from p2ptrain.net.reach.client import explain
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.trainer.weights.checkpoint import newest_first
 from p2ptrain.trainer.weights.tensor_file import TensorFile
-from tests.daemon.helpers import PACED, free_port
+from tests.daemon.helpers import PACED, until
 
 pytestmark = [
     pytest.mark.skipif(sys.platform != "win32", reason="needs Windows: `python -m tests.wine --short`"),
@@ -86,6 +87,18 @@ def test_without_a_console_commands_work_and_an_error_is_kept(home):
     without_console(home, "start")
     assert home.wait() == 2
     assert "nonsense" in (home.home / "start.log").read_text("utf-8")
+
+
+def test_a_compiler_ends_with_a_trainer_that_is_killed(home):
+    assert home.call("config", "set", "training.compile", "true").code == 0
+    home.found(task="never_compiled:task")
+    home.start()
+    until(lambda: "the compiler is at work" in home.log, "it does not compile")
+    trainer = psutil.Process(home.now().trainer_pid)
+    compilers = trainer.children(recursive=True)
+    assert compilers
+    trainer.kill()
+    until(lambda: not set(compilers) & set(home.processes), "the compiler outlives it")
 
 
 def test_nul_is_not_asked_for_confirmation(home):
