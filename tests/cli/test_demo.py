@@ -102,8 +102,6 @@ def test_a_killed_peer_returns_and_all_are_compared_with_training_alone(
     demo: Callable[..., Demo], tmp_path: Path
 ) -> None:
     run = demo("--task", PACED, "--steps", str(STEPS), "--seed", "1", "--json", "demo.json")
-    for stage in ("created a swarm", "joined by invite", "is back"):  # each starts a daemon
-        run.wait_for(stage)
     assert run.process.wait(2.5 * PATIENCE_S) == 0, run.stderr
     assert run.leftovers == []
     reply = msgspec.json.decode((tmp_path / "demo.json").read_bytes())

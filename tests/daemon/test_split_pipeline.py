@@ -17,8 +17,6 @@ def test_two_members_learn_and_evaluate_through_their_pipeline(homes):
     newcomer.join(founder.invite())
     newcomer.start()
     founder.call("resume")
-    for home in (founder, newcomer):
-        home.until(lambda _, home=home: "trainer_ready" in home.log, "its trainer does not start")
 
     def has_learnt(_):
         staged = [one for _, one in events(newcomer.folder.journal) if isinstance(one, Staged)]

@@ -27,6 +27,12 @@ SHORT = (
 )
 SUITE = ("tests/cli", "tests/daemon", "tests/released", "tests/trainer/test_store.py", *SHORT[1:])
 
+ALONE = (
+    "tests/cli/test_demo.py::test_a_killed_peer_returns_and_all_are_compared_with_training_alone",
+    "tests/daemon/test_split_pipeline.py",
+)
+"""Their time limits include the starts of several trainers, which are too slow beside another worker."""
+
 WORKERS = 2
 """Wine's own server is as busy as a worker. With three on two cores, a trainer takes a minute to start."""
 
@@ -56,8 +62,10 @@ def main(args: tuple[str, ...], short: bool, member: bool, cache: Path, inside: 
     if args:
         sys.exit(windows.pytest(*args))
     collected = windows.pytest("--collect-only", "-qq", "-m", "")
-    suite = windows.pytest("-q", "-rsfE", "--timeout=600", f"-n{WORKERS}", *SUITE)
-    sys.exit(max(collected, suite, _test_member(windows)))
+    options = "-q", "-rsfE", "--timeout=600"
+    suite = windows.pytest(*options, f"-n{WORKERS}", *SUITE, *(f"--deselect={test}" for test in ALONE))
+    alone = windows.pytest(*options, "-n0", *ALONE)
+    sys.exit(max(collected, suite, alone, _test_member(windows)))
 
 
 def _prepare_and_enter(cache: Path) -> int:
