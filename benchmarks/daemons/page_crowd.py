@@ -30,7 +30,7 @@ from p2ptrain.daemon.page.summary import (
     sign_summary,
 )
 from p2ptrain.daemon.public.credit import CreditFiles
-from p2ptrain.daemon.storage.swarms import SwarmFolder
+from p2ptrain.daemon.storage.swarms import SwarmFolder, free_port
 from p2ptrain.net.reach.client import ask
 from p2ptrain.net.trust.certificates import Role, wall_clock
 from p2ptrain.net.trust.identity import Identity
@@ -45,7 +45,7 @@ from p2ptrain.swarm.credit.records import (
     Tally,
 )
 from p2ptrain.trainer.process.messages import LabelledImage
-from tests.daemon.helpers import Home, free_port, until
+from tests.daemon.helpers import Home, until
 from tests.net.conftest import Node
 from tests.page.helpers import HOSTILE, Browser, chromium, fetch, jpeg
 

@@ -7,7 +7,7 @@ import psutil
 import pytest
 
 from p2ptrain.daemon.peers.invites import entry_points
-from p2ptrain.daemon.storage.swarms import SwarmFolder
+from p2ptrain.daemon.storage.swarms import SwarmFolder, free_port
 from p2ptrain.net.members.invite import EntryPoint, decode_invite
 from p2ptrain.net.trust.certificates import Role, wall_clock
 from p2ptrain.net.trust.identity import Identity
@@ -15,7 +15,7 @@ from p2ptrain.protocol.messages import Contact
 from p2ptrain.protocol.signed_envelope import MessageCodec, Sealer
 from p2ptrain.protocol.types import PeerId, peer_from_text
 from tests.daemon.conftest import MakeHome
-from tests.daemon.helpers import PACED, Home, free_port, until
+from tests.daemon.helpers import PACED, Home, until
 from tests.systems import IS_WINE
 
 pytestmark = pytest.mark.usefixtures("forked_trainers", "slow_steps")

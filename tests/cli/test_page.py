@@ -4,7 +4,8 @@ import json
 import socket
 from urllib.parse import urlsplit
 
-from tests.daemon.helpers import Home, free_port
+from p2ptrain.daemon.storage.swarms import free_port
+from tests.daemon.helpers import Home
 from tests.page.helpers import fetch
 
 

@@ -398,9 +398,3 @@ def queued_s(pid: int) -> float:
         return int(Path(f"/proc/{pid}/schedstat").read_text().split()[1]) / 1e9
     except (OSError, IndexError):
         return 0.0
-
-
-def free_port() -> int:
-    """Return a port that is currently free."""
-    with socket.create_server(("", 0)) as server:
-        return int(server.getsockname()[1])

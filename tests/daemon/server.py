@@ -7,7 +7,8 @@ import pytest
 
 from p2ptrain.cli._everyday.pair_server import is_waiting
 from p2ptrain.daemon.storage.home import Home as HomeFolder
-from tests.daemon.helpers import Home, fork, free_port, until
+from p2ptrain.daemon.storage.swarms import free_port
+from tests.daemon.helpers import Home, fork, until
 
 
 class Server(Home):

@@ -25,7 +25,7 @@ from p2ptrain.daemon.doctor import gpu as graphics
 from p2ptrain.daemon.doctor.gpu import GraphicsCards, TorchProbe
 from p2ptrain.daemon.public.owners import set_rules
 from p2ptrain.daemon.storage.config import NetworkSettings
-from p2ptrain.daemon.storage.swarms import SwarmFolder
+from p2ptrain.daemon.storage.swarms import SwarmFolder, free_port
 from p2ptrain.net.interfaces import Interface
 from p2ptrain.net.members.succession import Motion, VoteAction, sign_vote
 from p2ptrain.net.trust.certificates import wall_clock
@@ -34,7 +34,7 @@ from p2ptrain.protocol.limits import GIB, MIB
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.trainer.process.hardware import ProbeRequest, ProbeResult, ProbeStage
 from tests.daemon.findings import CPU, WITHOUT, assert_problem, of
-from tests.daemon.helpers import Home, free_port
+from tests.daemon.helpers import Home
 from tests.systems import IS_WINDOWS, windows_lacks
 
 needs_root = pytest.mark.skipif(

@@ -20,6 +20,7 @@ from p2ptrain.daemon.doctor.findings import skipped
 from p2ptrain.daemon.doctor.network import CheckupContext, examine
 from p2ptrain.daemon.doctor.reachability import REPLACED_OFTEN, CloneEvidence, classify, subnet_test
 from p2ptrain.daemon.storage.config import NetworkSettings
+from p2ptrain.daemon.storage.swarms import free_port
 from p2ptrain.net.addresses import Address
 from p2ptrain.net.reach.dial_back import DialBack, DialBackOutcome, DialBackResult
 from p2ptrain.net.router.portmap import DOUBLE_NAT_HINT, PortState
@@ -28,7 +29,7 @@ from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.protocol.types import PeerId
 from tests.daemon.conftest import MakeHome
 from tests.daemon.findings import assert_problem, of
-from tests.daemon.helpers import free_port, until, wait_for_link
+from tests.daemon.helpers import until, wait_for_link
 from tests.daemon.homes import PATIENCE_S, Daemon
 from tests.net.conftest import Node, Swarm
 from tests.net.namespaces import inside

@@ -17,9 +17,10 @@ from p2ptrain.daemon.storage import history
 from p2ptrain.daemon.storage.config import load_config
 from p2ptrain.daemon.storage.home import Home as HomeFolder
 from p2ptrain.daemon.storage.home import lock_home
+from p2ptrain.daemon.storage.swarms import free_port
 from p2ptrain.protocol.types import PeerId
 from p2ptrain.trainer.weights import checkpoint
-from tests.daemon.helpers import PATIENCE_S, Home, free_port, until
+from tests.daemon.helpers import PATIENCE_S, Home, until
 from tests.systems import windows_lacks
 
 pytestmark = pytest.mark.usefixtures("forked_trainers", "slow_steps")

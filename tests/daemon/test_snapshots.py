@@ -6,7 +6,8 @@ import pytest
 from safetensors.torch import load_file
 
 from p2ptrain.daemon.storage import _snapshots
-from tests.daemon.helpers import free_port, until
+from p2ptrain.daemon.storage.swarms import free_port
+from tests.daemon.helpers import until
 from tests.page.helpers import fetch
 
 pytestmark = pytest.mark.usefixtures("forked_trainers", "short_timers", "slow_steps")

@@ -6,7 +6,8 @@ import subprocess
 from contextlib import contextmanager
 from urllib.request import ProxyHandler, build_opener
 
-from tests.daemon.helpers import free_port, until
+from p2ptrain.daemon.storage.swarms import free_port
+from tests.daemon.helpers import until
 
 
 class Ollama:
