@@ -3,15 +3,19 @@
 from typing import TYPE_CHECKING
 
 from p2ptrain._operations.frontend import say
+from p2ptrain._polling import poll
 from p2ptrain.control.api import Status
 from p2ptrain.control.client import Client
 from p2ptrain.daemon.storage.home import Home as Home
-from p2ptrain.protocol.errors import ConfigError, ControlError
+from p2ptrain.protocol.errors import ConfigError, ControlError, NoAnswerError, NotRunningError
 from p2ptrain.protocol.types import peer_text
 
 if TYPE_CHECKING:
     from p2ptrain.daemon.storage.config import Config
     from p2ptrain.daemon.storage.swarms import SwarmFolder
+
+RESTART_S = 20.0
+"""How long to wait for a daemon that restarts for a change to its swarm."""
 
 
 def find_swarm(home: Home, name: str | None) -> "SwarmFolder":
@@ -40,7 +44,11 @@ def notify_daemon(home: Home, folder: "SwarmFolder") -> None:
     if daemon_status(home, folder) is None:
         say(f"members will be notified when you run `p2ptrain start {folder.path.name[:8]}`")
         return
-    connect(home).reload()
+    try:
+        connect(home).reload()
+    except (NoAnswerError, NotRunningError):  # it may be restarting for the previous change
+        poll(lambda: daemon_status(home, folder), RESTART_S)
+        connect(home).reload()
     say("online members are being notified; the rest will be when they reconnect")
 
 

@@ -5,8 +5,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from p2ptrain._operations.frontend import confirm, say, waiting, warn
-from p2ptrain._operations.home import daemon_status, notify_daemon
-from p2ptrain._operations.swarms.goal import RESTART_S
+from p2ptrain._operations.home import RESTART_S, daemon_status, notify_daemon
 from p2ptrain._operations.swarms.stages import begin, check_room
 from p2ptrain._polling import poll
 from p2ptrain.daemon.storage.home import Home

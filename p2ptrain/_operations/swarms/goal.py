@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import asdict, replace
 
 from p2ptrain._operations.frontend import say, warn
-from p2ptrain._operations.home import daemon_status, notify_daemon
+from p2ptrain._operations.home import RESTART_S, daemon_status, notify_daemon
 from p2ptrain._operations.swarms.manifests import make_manifest
 from p2ptrain._polling import poll
 from p2ptrain.daemon.storage.home import AlreadyRunningError, Home, lock_home
@@ -16,9 +16,6 @@ if TYPE_CHECKING:
     from p2ptrain.daemon.storage.swarms import SwarmFolder
 
 GOAL_FIELDS = {"steps", "tokens", "target_loss"}
-
-
-RESTART_S = 20.0
 
 
 def change(home: Home, folder: "SwarmFolder", changes: dict[str, Any]) -> bool:
