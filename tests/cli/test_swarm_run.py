@@ -241,7 +241,7 @@ def test_a_full_disk_ends_the_journal_and_not_the_run(
 ) -> None:
     header = msgspec.msgpack.decode(frames(run.journal.read_bytes())[0], type=Header)
     with Path("/dev/full").open("wb", buffering=0) as full, monkeypatch.context() as patch:
-        patch.setattr(Path, "open", lambda *_: full)
+        patch.setattr(Path, "open", lambda *_, **__: full)
         writer = Journal(tmp_path / "journal", header)
         writer.record(0.0, inputs.TimerFired("tick"), [])
         assert full.closed

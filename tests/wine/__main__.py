@@ -31,7 +31,7 @@ ALONE = (
     "tests/cli/test_demo.py::test_a_killed_peer_returns_and_all_are_compared_with_training_alone",
     "tests/daemon/test_split_pipeline.py",
 )
-"""Their time limits include the starts of several trainers, which are too slow beside another worker."""
+"""Their time limits include the starts of several trainers, which are slower beside another worker."""
 
 WORKERS = 2
 """Wine's own server is as busy as a worker. With three on two cores, a trainer takes a minute to start."""

@@ -35,6 +35,9 @@ DIGEST_BYTES = 8
 _NO_EFFECTS = hashlib.blake2b(digest([]), digest_size=DIGEST_BYTES).digest()
 """Precomputed, because most inputs have no effects."""
 
+_BUFFER_BYTES = 4096
+"""The most that a killed run loses. Python 3.14's default of 128 KiB can hold a minute of inputs."""
+
 
 class Header(Struct, frozen=True):
     """Everything needed to rebuild the node."""
@@ -93,7 +96,7 @@ class Journal:
     def __init__(self, path: Path, header: Header) -> None:
         with contextlib.suppress(FileNotFoundError, PermissionError):  # Windows cannot rename an open file
             _system.move(path, path.with_name(path.name + ".1"))
-        self._file: BinaryIO | None = path.open("wb")
+        self._file: BinaryIO | None = path.open("wb", buffering=_BUFFER_BYTES)
         self._left = limits.JOURNAL_BYTES_MAX
         self._encoder = msgspec.msgpack.Encoder()
         self._write(header)
