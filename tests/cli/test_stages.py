@@ -79,9 +79,10 @@ def test_two_members_follow_the_manual(homes, tmp_path, monkeypatch, shorten):
     assert member.now().node.state == "paused"
     member.call("resume", "--yes")
     results = finishes(founder, 2), finishes(member, 2)
-    assert results[0].node.test_loss == pytest.approx(results[1].node.test_loss, rel=0.01)
+    logs = founder.log + member.log
+    assert results[0].node.test_loss == pytest.approx(results[1].node.test_loss, rel=0.01), logs
     assert results[0].credit.row.total.examples > first.node.samples
-    assert not re.search("peer_charged|other_version|Traceback", founder.log + member.log)
+    assert not re.search("peer_charged|other_version|Traceback", logs)
 
     assert "the cat" in [member.call(*try_[:-1], f"{at} {try_[-1]}").out.strip() for at in range(100, 105)]
     assert re.search("the (last|best) weights", member.call(*export).err)
