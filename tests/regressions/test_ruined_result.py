@@ -1,7 +1,17 @@
 """A member of `diloco` checks the shared result of a run that ended without some members."""
 
+import pytest
+
+from benchmarks.days.learner import STEP_TOKENS
 from p2ptrain.sim.conformance import SimSwarm, ended, scenario, solo_loss
 from p2ptrain.trainer._diloco.weights import SharedWeights
+from tests.sim.days import days, view
+from tests.sim.timetable import FOUNDER, members, online
+
+GOAL_STEPS = 500
+
+LOW_LOSS = 0.19
+"""As on conversations with short, regular answers."""
 
 
 def test_weights_that_the_last_record_ruins_are_not_the_result(monkeypatch):
@@ -19,3 +29,20 @@ def test_weights_that_the_last_record_ruins_are_not_the_result(monkeypatch):
     ended(swarm)
     assert not any("shared" in host.node.view(swarm.world.now).reason for host in swarm.honest)
     assert swarm.loss() < solo_loss("diloco", 1)
+
+
+@pytest.mark.parametrize(("last_loss", "is_taken"), [(0.23, True), (0.4, False)])
+def test_at_a_low_loss_the_result_is_refused_only_for_more_than_noise(last_loss, is_taken, monkeypatch):
+    """A laptop is too slow to count as a second member, so each of the two checks the result by itself."""
+
+    def loss(_, steps):
+        return LOW_LOSS if steps < GOAL_STEPS else last_loss
+
+    monkeypatch.setattr("benchmarks.days.learner.Model.loss", loss)
+    monkeypatch.setattr("p2ptrain.coordination.finalisation.TRIES", 0)  # the stand-in cannot mix weights
+    visits = [online(members(FOUNDER, to=1), hours=(0, 0.6))]
+    run = days(visits, server=0, step_s=(1.8, 9.0), tokens=GOAL_STEPS * STEP_TOKENS).until(0.55)
+    card, laptop = run.members
+    expected = pytest.approx(last_loss if is_taken else LOW_LOSS, abs=0.01)
+    assert view(card).test_loss == expected
+    assert view(laptop).test_loss == expected

@@ -13,7 +13,7 @@ import math
 from enum import Enum, auto
 
 from p2ptrain.coordination import progress
-from p2ptrain.coordination._decline import is_clearly_worse, is_ruined
+from p2ptrain.coordination._decline import is_ruined
 from p2ptrain.coordination.claims import claim_limit
 from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.coordination.finalisation import Finalisation
@@ -25,6 +25,7 @@ from p2ptrain.protocol.types import OWN
 from p2ptrain.strategies.diloco._evaluation import Evaluation
 from p2ptrain.strategies.diloco._messages import Record
 from p2ptrain.strategies.diloco._rounds.view import RoundsView
+from p2ptrain.strategies.diloco._state.rises import SPOILT, raised
 
 TOLERANCE = 0.1
 """A claimed loss may be off by this share. Without a goal in tokens, so may a result from the best."""
@@ -126,11 +127,16 @@ class Result:
             self.phase = Phase.CHOOSING
 
     def _is_poor(self, loss: float, good_loss: float) -> bool:
+        """Return whether a loss is above a good one by more than noise.
+
+        Each member compares with its own best weights, so a tighter limit would give each another result.
+        """
         manifest = self._ctx.manifest
         if not manifest.tokens:
             return exceeds_tolerance(loss, good_loss)
-        is_worse = is_clearly_worse if manifest.has_comparable_losses else is_ruined
-        return is_worse(loss, good_loss)
+        if manifest.has_comparable_losses:
+            return not loss <= raised(good_loss, SPOILT)
+        return is_ruined(loss, good_loss)
 
     def _have_most_contributed(self, last: Record) -> bool:
         """Return whether most of the last round's members sent updates. One without steps left sends none."""

@@ -1,4 +1,4 @@
-"""Says whether a validation loss has risen. Every limit that `diloco` puts on a rise is here.
+"""Says whether a validation loss has risen, and holds the limits for probation and rollback.
 
 A loss that has merely failed to fall proves nothing: late in a run, hours change it by less than its noise.
 """
