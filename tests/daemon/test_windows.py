@@ -28,6 +28,20 @@ pytestmark = [
 
 WM_QUERYENDSESSION, WM_ENDSESSION = 0x11, 0x16
 
+STARTS_THREE_PROGRAMS = """
+import subprocess, sys
+from p2ptrain.trainer._job_object import ending_children_at_exit
+
+def start():
+    command = [sys.executable, "-S", "-c", "import time; time.sleep(600)"]
+    print(subprocess.Popen(command, stdout=subprocess.DEVNULL).pid)
+
+start()
+with ending_children_at_exit():
+    start()
+start()
+"""
+
 
 def without_console(home, *args):
     """Start a command as the Task Scheduler does: with no standard streams."""
@@ -99,6 +113,16 @@ def test_a_compiler_ends_with_a_trainer_that_is_killed(home):
     assert compilers
     trainer.kill()
     until(lambda: not set(compilers) & set(home.processes), "the compiler outlives it")
+
+
+def test_programs_that_start_before_or_after_compiling_outlive_the_trainer(home):
+    with home._marked():
+        trainer = subprocess.run(
+            [sys.executable, "-c", STARTS_THREE_PROGRAMS], stdout=subprocess.PIPE, check=True
+        )
+    before, compiler, after = map(int, trainer.stdout.split())
+    until(lambda: compiler not in [one.pid for one in home.processes], "the compiler outlives it")
+    assert {before, after} <= {one.pid for one in home.processes}
 
 
 def test_nul_is_not_asked_for_confirmation(home):

@@ -37,7 +37,6 @@ from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.process import _shard_link, messages
 from p2ptrain.trainer.process._duty import SLICE_S as SLICE_S
 from p2ptrain.trainer.process._duty import TICK_S, DutyCycle, Pulse, WorkClock
-from p2ptrain.trainer.process._job_object import end_children_at_exit
 from p2ptrain.trainer.process.messages import ignore_signals, take_pipes
 from p2ptrain.trainer.sampling import sample_reply
 from p2ptrain.trainer.split.engine import SplitEngine
@@ -361,7 +360,6 @@ def _check_blob(blob: BlobId, check: Callable[[], None]) -> messages.TrainerRepl
 def main() -> int:
     """Run a trainer for the daemon at the other end of stdin and stdout; return the exit code."""
     ignore_signals()
-    end_children_at_exit()
     interruption.listen()
     reading, writing = take_pipes()
     send = partial(_send, writing)

@@ -18,6 +18,7 @@ from platformdirs import user_cache_path
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
+from p2ptrain.trainer._job_object import ending_children_at_exit
 from p2ptrain.trainer.interruption import Interrupted, interruptible
 
 _OPTIONS = {
@@ -49,6 +50,13 @@ def keep_compiled_code() -> None:
     os.environ.setdefault("TORCHINDUCTOR_COMPILE_THREADS", "1")
 
 
+@contextmanager
+def _running_compiler() -> Iterator[None]:
+    """Surround work that starts compilers. Neither it nor they may outlast a stop."""
+    with ending_children_at_exit(), interruptible():
+        yield
+
+
 class Decoder:
     """How the layers run in a training step. `layers` is empty unless the model is a language model.
 
@@ -71,7 +79,7 @@ class Decoder:
         recomputes = recomputes or self.recomputes
         layers = self.layers if compiles or recomputes else []
         try:
-            with interruptible() if compiles and not self.is_warm else nullcontext():
+            with _running_compiler() if compiles and not self.is_warm else nullcontext():
                 for at, layer in enumerate(layers):
                     call = self._compiled[at] if compiles else layer._call_impl
                     layer._compiled_call_impl = (
