@@ -27,49 +27,63 @@ class Transfer(Struct, frozen=True):
 
 @dataclass
 class Board:
-    """The node writes the first three fields, and the strategy the others.
+    """The fields are grouped by who writes them.
 
+    brief: the founder's decisions, and the difference between the node's clock and Unix time.
+    meter: how much of today's traffic is left.
     is_leaving: the user has asked for a stop or a pause.
-    owes: the member should stay for now, because work that only it has is on its way to another.
-    is_stranded: that work has not arrived, though a server or another member should have it.
-    steps: the work in the weights here, in steps with the task's batch; None if there are none.
-    is_current: no weights with more work are being sought or fetched.
-    is_shared: rounds are taking its work to another member.
-    changes: counts the times that the weights were replaced, when `steps` jumps.
-    lost_steps: work that was in the weights here and no longer is.
     heard: the steps that each neighbour says are in its weights.
-    gpu_fault: why the member has stopped training; usually empty.
+
+    steps: the work in the weights here, in steps with the task's batch; None if there are none.
+    lost_steps: work that was in the weights here and no longer is.
+    changes: counts the times that the weights were replaced, when `steps` jumps.
+    is_current: no weights with more work are being sought or fetched.
+    has_ended: the shared weights are the result of the run.
     catalogue: the kept snapshots and the rollbacks, encoded. The node recalls it at the start.
     rollbacks, rolled_back_steps: the sums in it.
-    awaits_turn: the member takes no steps until members with other data have.
-    is_apart: its steps are kept out of the rounds.
+
+    is_shared: rounds are taking its work to another member.
     delivered_at, reached_server: when a round last counted its work, and whether a server has that round.
+    owes: the member should stay for now, because work that only it has is on its way to another. The node
+        clears it once the wait is over.
+    is_stranded: that work has not arrived, though a server or another member should have it.
+
+    is_apart: its steps are kept out of the rounds.
+    awaits_turn: the member takes no steps until members with other data have.
+    gpu_fault: why the member has stopped training; usually empty.
     race: how the race for the learning rate stands, or what it chose; usually empty.
     """
 
+    # From the node.
     brief: Briefed = field(default_factory=Briefed)
     meter: Metered = field(default_factory=Metered)
     is_leaving: bool = False
-    owes: bool = False
-    is_stranded: bool = False
-    steps: int | None = None
-    is_current: bool = False
-    is_shared: bool = False
-    has_ended: bool = False
-    changes: int = 0
-    lost_steps: int = 0
-    transfer: Transfer | None = None
-    warnings: tuple[str, ...] = ()
     heard: dict[PeerId, int] = field(default_factory=dict)
-    gpu_fault: str = ""
+
+    # From the strategy: what is in the weights.
+    steps: int | None = None
+    lost_steps: int = 0
+    changes: int = 0
+    is_current: bool = False
+    has_ended: bool = False
     catalogue: bytes = b""
     rollbacks: int = 0
     rolled_back_steps: int = 0
-    awaits_turn: bool = False
-    is_apart: bool = False
+
+    # From the strategy: whether this member's work reaches others.
+    is_shared: bool = False
     delivered_at: Seconds | None = None
     reached_server: bool = False
+    owes: bool = False
+    is_stranded: bool = False
+
+    # From the strategy: what to tell the user.
+    is_apart: bool = False
+    awaits_turn: bool = False
+    gpu_fault: str = ""
     race: str = ""
+    transfer: Transfer | None = None
+    warnings: tuple[str, ...] = ()
 
 
 class ModelCount(StepCount):
