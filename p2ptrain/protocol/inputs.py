@@ -117,6 +117,7 @@ class TrainerReady(Input, frozen=True, omit_defaults=True):
     can_check: whether it can find the examples that other members are assigned, for a `SpotCheck`.
     room, layer_bytes: if the model is split, the bytes of memory for a stage, and what each layer needs.
     data_examples, data_start: if members divide the data, its examples, and where this one's order begins.
+    has_kept_weights: the daemon has replaced the trainer's weights with the best that the swarm has kept.
     """
 
     step: int
@@ -136,6 +137,7 @@ class TrainerReady(Input, frozen=True, omit_defaults=True):
     layer_bytes: tuple[int, ...] = ()
     data_examples: int = 0
     data_start: int = 0
+    has_kept_weights: bool = False
 
 
 class TrainerLost(Input, frozen=True):

@@ -16,7 +16,7 @@ from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.scenario import Scenario
 from p2ptrain.sim.toy import ToyLearner
 from p2ptrain.strategies.gossip._race import rule
-from p2ptrain.strategies.gossip._race.hint import HINT
+from p2ptrain.strategies.gossip._race.hint import DEAD_STEPS, HINT
 from p2ptrain.strategies.gossip._race.team import Standing
 
 ONE_LINE = 15 + 30 + 60
@@ -41,6 +41,13 @@ class Bowl(ToyLearner):
         if not hasattr(found, "losses"):
             return found
         return replace(found, losses=tuple(self.offset + math.hypot(*self._find(one)) for one in effect.refs))
+
+
+class Dead(ToyLearner):
+    """Its steps change nothing, as in a network that a high rate has killed."""
+
+    def _moved(self, steps, goal):
+        return self.weights()
 
 
 class Race(SimSwarm):
@@ -231,6 +238,18 @@ def test_a_run_that_diverges_early_names_the_race(best, is_named):
     race = Race(2, best, race=False)
     race.world.run(30)
     assert (HINT in race.hosts[0].node.warnings()) == is_named
+
+
+def test_a_run_that_stays_at_the_untrained_loss_names_the_race():
+    blobs = {}
+    scenario = Scenario(manifest=Manifest(name="t", task="toy", steps=1000), peers=1, for_s=0, step_s=0.1)
+    swarm = SimSwarm(scenario, lambda number: Dead(0, number, blobs))
+    (host,) = swarm.hosts
+    swarm.world.run(5)
+    assert 0 < host.learner.step < DEAD_STEPS
+    assert HINT not in host.node.warnings()
+    swarm.world.run(45)
+    assert HINT in host.node.warnings()
 
 
 def test_a_script_cannot_race():

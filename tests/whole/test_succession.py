@@ -23,11 +23,12 @@ from p2ptrain.net.trust.certificates import MemberCertificate, Membership, Role,
 from p2ptrain.protocol.errors import ConfigError, RefusedError
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.sim.toy import SIZE
+from p2ptrain.strategies.gossip._race.hint import DEAD_STEPS
 from p2ptrain.trainer.swarm_files import SwarmFileStore, reference_of
 from tests.helpers import first_of
 from tests.whole.computers import Computer
 from tests.whole.loop import HERE
-from tests.whole.public_swarm import DAY_S, PublicSwarm, check, kept_loss
+from tests.whole.public_swarm import DAY_S, PublicSwarm, check, kept_loss, play
 from tests.whole.worker import BLOB_BYTES, _Blobs
 
 STRATEGIES = (
@@ -240,6 +241,24 @@ def test_a_newcomer_resumes_from_a_bootstrap_despite_a_liar(strategy: str) -> No
         assert SwarmFileStore(bootstrap.folder.files).path(tokeniser).read_bytes() == b"words"
 
     check(story)
+
+
+@pytest.mark.parametrize("seed", first_of((2, 3, 6, 7, 8), 1))
+def test_a_newcomer_that_starts_from_kept_weights_is_not_warned_of_the_learning_rate(seed: int) -> None:
+    """With these seeds, its loss after 100 steps is above that of the founder's best weights."""
+
+    async def story(swarm: PublicSwarm) -> set[str]:
+        invite = await swarm.found({}, strategy="gossip")
+        await asyncio.sleep(120)
+        newcomer = await swarm.enter(invite)
+        warnings: set[str] = set()
+        for _ in range(24):
+            await asyncio.sleep(5)
+            warnings.update(newcomer.node.warnings())
+        assert newcomer.node.view(0).step > DEAD_STEPS
+        return warnings
+
+    assert play(story, seed) == (set(), [])
 
 
 def test_under_diloco_only_a_member_that_finds_nobody_training_downloads_kept_weights() -> None:

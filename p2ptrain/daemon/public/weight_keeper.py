@@ -323,7 +323,8 @@ class WeightKeeper:
                     others = filter(None, map(self._reported, self.driver.transport.connected))
                     can_catch_up = any(one.loss <= kept for one in others)
                     memory = ready.memory if self._manifest.has_race else b""  # it has the chosen rate
-                    ready = replace(ready, step=ready.step or int(not can_catch_up), memory=memory)
+                    step = ready.step or int(not can_catch_up)
+                    ready = replace(ready, step=step, memory=memory, has_kept_weights=True)
         self.driver.feed(ready)
 
     async def _collect(self) -> None:

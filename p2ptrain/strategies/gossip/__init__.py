@@ -101,6 +101,7 @@ class Strategy:
     def start(self, ctx: Context, ready: inputs.TrainerReady) -> list[Effect]:
         manifest, averaging = ctx.manifest, self._averaging
         self._own.update(ready)
+        self._hint.start(ctx, ready)
         self._ending.began = ctx.now
         self._timing = ExchangeTimer() if self._config.is_paced and manifest.formation == "static" else None
         self._catch_up.may_join = ready.step == self._own.discarded

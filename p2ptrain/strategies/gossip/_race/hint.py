@@ -6,6 +6,7 @@ from p2ptrain.coordination._decline import is_ruined
 from p2ptrain.coordination.contract import Context
 from p2ptrain.coordination.progress import Progress
 from p2ptrain.protocol.effects import Effect, Note
+from p2ptrain.protocol.inputs import TrainerReady
 from p2ptrain.strategies.gossip._race.rule import UNPLANNED_STEPS
 
 _SEEN = "the loss has risen or does not fall, so the learning rate may be too high"
@@ -24,16 +25,23 @@ class RateHint:
     """Watches a member's evaluations. The hint stands until the loss is clearly below its earlier best."""
 
     def __init__(self) -> None:
+        self._began_trained = False
         self._untrained = math.inf
         self._best = math.inf
         self._last_step = 0
         self.text = ""
 
+    def start(self, ctx: Context, ready: TrainerReady) -> None:
+        """Note whether the first weights are trained. Sound steps need not improve on those."""
+        settings = ctx.manifest.task_config
+        is_pretrained = settings.get("model") and ctx.manifest.reads_files
+        self._began_trained = bool(is_pretrained or settings.get("start") or ready.has_kept_weights)
+
     def on_loss(self, ctx: Context, own: Progress) -> list[Effect]:
+        """Set or clear the warning after an evaluation, and log a new one."""
         manifest = ctx.manifest
-        is_trained = manifest.task_config.get("model") and manifest.reads_files
         steps = own.step - own.discarded
-        if not steps and not (is_trained or manifest.task_config.get("start")):
+        if not steps and not self._began_trained:
             self._untrained = own.loss
         # The training loss must agree, or the model may only overfit, or be drawn to others' data.
         losses = own.loss, own.training_loss
