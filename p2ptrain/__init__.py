@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from p2ptrain.scripts.attaching import attach
     from p2ptrain.trainer.task import Task
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 __all__ = ["Attached", "Task", "__version__", "attach"]
 
 _imports.install()

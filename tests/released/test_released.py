@@ -58,7 +58,7 @@ def test_its_swarms_give_the_same_answers(released, name):
 
 
 @pytest.mark.parametrize(
-    "released", ["ce2e060", "880efb69", "14b9c057", "4b1214fa", "d10b9c53"], indirect=True
+    "released", ["ce2e060", "880efb69", "14b9c057", "4b1214fa", "d10b9c53", "d62ea2a2"], indirect=True
 )
 def test_the_homes_and_backups_of_later_releases_open(released):
     swarms = json.loads((released / "answers.json").read_text())
@@ -73,7 +73,10 @@ def test_the_homes_and_backups_of_later_releases_open(released):
 
 @pytest.mark.parametrize(
     "released",
-    [f"{one}-best" for one in ("606ba3a", "ce2e060", "880efb69", "14b9c057", "4b1214fa", "d10b9c53")],
+    [
+        f"{one}-best"
+        for one in ("606ba3a", "ce2e060", "880efb69", "14b9c057", "4b1214fa", "d10b9c53", "d62ea2a2")
+    ],
     indirect=True,
 )
 def test_the_best_weights_of_every_release_are_exported(released, monkeypatch):
@@ -131,7 +134,7 @@ def test_every_name_for_users_is_in_the_manual():
 
 
 @pytest.mark.filterwarnings("ignore")  # Lightning's, on import
-@pytest.mark.parametrize("commit", ["ce2e060", "880efb69", "14b9c057", "4b1214fa", "d10b9c53"])
+@pytest.mark.parametrize("commit", ["ce2e060", "880efb69", "14b9c057", "4b1214fa", "d10b9c53", "d62ea2a2"])
 def test_all_those_of_later_releases_are_there_too(commit):
     """The file has its constants, and `python_names` of its functions and classes, except torch's."""
     missing = []
