@@ -53,7 +53,7 @@ from p2ptrain.net.channel.traffic import TransferRates
 from p2ptrain.net.event_loop import Background, loop_time
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity, nickname
-from p2ptrain.node._head.following import REOPENED
+from p2ptrain.node._ending.contract import REOPENED
 from p2ptrain.node.lifecycle import State
 from p2ptrain.node.node import Node
 from p2ptrain.protocol import inputs, limits

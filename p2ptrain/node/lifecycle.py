@@ -72,7 +72,7 @@ TRANSITIONS: dict[State, dict[Trigger, State]] = {
     State.LEFT: {},
 }
 """A server serves until it leaves. A finished node cannot pause, and stays finished if its trainer
-stops or dies. No trigger reopens it; `_head/following.py` begins anew when a head's summaries change."""
+stops or dies. No trigger reopens it; an ending does that with `REOPENED`."""
 
 
 def next_state(state: State, trigger: Trigger) -> State:

@@ -7,9 +7,6 @@ from typing import Any, cast
 from msgspec.structs import replace
 
 from p2ptrain.coordination._board import PAUSE_MAX_S, STOP_MAX_S
-from p2ptrain.coordination._different_data.keeping_step import late_warning
-from p2ptrain.coordination._different_data.meeting import apart_warning, ended_apart
-from p2ptrain.coordination._different_data.scores import Overall
 from p2ptrain.coordination._result import Result
 from p2ptrain.coordination.contract import Learned, PeerMessage
 from p2ptrain.node._checkpoints import (
@@ -19,13 +16,9 @@ from p2ptrain.node._checkpoints import (
     CheckpointSchedule,
     schedule_checkpoint,
 )
-from p2ptrain.node._head.following import FollowsHead
-from p2ptrain.node._head.keeper import TAG as HEAD_TAG
-from p2ptrain.node._result_keeper import COMPARE_TAG, NEW_DATA_TAG
-from p2ptrain.node._verdicts import VERDICT_TAG
-from p2ptrain.node.lifecycle import TEST_TAG, NodeView, PeerView, State, Trigger, default_reason
-from p2ptrain.node.roles import OfferEvaluator
-from p2ptrain.node.runner import STRATEGY_TIMER, NodeSetup
+from p2ptrain.node._requests import Then
+from p2ptrain.node.lifecycle import NodeView, PeerView, State, Trigger, default_reason
+from p2ptrain.node.runner import STRATEGY_TIMER, NodeSetup, StrategyRunner
 from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.effects import Effect, Halt, Note, Send, SetTimer, Sign, Split
 from p2ptrain.protocol.inputs import Input
@@ -45,20 +38,14 @@ _DEPARTURE_TIMER = "departure"
 _NUDGE = inputs.TimerFired("")
 """Lets the strategy notice a change in its context."""
 
-_SPOILT = (
-    "the loss has risen far for every member, from {:.2f} to {:.2f}; the best weights are kept, and `export` "
-    "takes them; a faulty GPU does that, and so do a high learning rate and too little data"
-)
 
-
-class Node(FollowsHead):
+class Node(StrategyRunner):
     """One member of one swarm."""
 
     def __init__(self, setup: NodeSetup, members: Members | None = None) -> None:
         super().__init__(setup, members)
         self._saves = CheckpointSchedule()
         self._hands_over = False
-        self._had_ended_alone = False  # the final averaging of a restart would hide that
         self._waiting_trainer: inputs.TrainerReady | None = None
         self._gossip = ReportGossip(setup.spread, setup.me, self._rng, self._reports, self._membership)
 
@@ -90,7 +77,7 @@ class Node(FollowsHead):
     @property
     def work(self) -> int:
         """The steps in the weights here, which under `diloco` are those of all members; 0 if not known."""
-        return (self.context.board.steps or 0) if self._setup.manifest.has_history else self._position[0]
+        return (self.context.board.steps or 0) if self._setup.manifest.has_history else self._run.step
 
     @property
     def setup(self) -> NodeSetup:
@@ -119,18 +106,18 @@ class Node(FollowsHead):
 
     def view(self, now: Seconds, *, with_peers: bool = True) -> NodeView:
         """Return a status snapshot. `with_peers=False` skips listing and counting peers, which is slow."""
-        last, tested, me = self._last_report, self._tested, self._setup.me
+        last, tested, me = self._run.report, self._ending.tested, self._setup.me
         others = (peer for peer in self.members if peer != me) if with_peers else ()
         is_idle = self.context.paused or self._stopping.has_stopped
         is_plain = with_peers and not self._reason and self.state is State.TRAINING
         return NodeView(
             state=str(self.state),
-            reason=self._reason_now(now) if with_peers else self._reason,
+            reason=self._reason_now(now) if with_peers else self._cause,
             until=self._until,
-            activity=self._head_activity()
+            activity=self._ending.activity()
             or (self.strategy.activity() if self.strategy and not is_idle else ""),
-            step=self._position[0],
-            samples=self._position[1],
+            step=self._run.step,
+            samples=self._run.samples,
             steps=self._setup.manifest.steps,
             loss=last.loss if last else None,
             accuracy=last.accuracy if last else None,
@@ -154,57 +141,31 @@ class Node(FollowsHead):
             rollbacks=self.context.board.rollbacks,
             rolled_back_steps=self.context.board.rolled_back_steps,
             last_move=_describe(self._last_move),
-            overall=self._overall(now),
+            overall=self._ending.overall(now),
             has_own_data=self._setup.manifest.has_own_data,
             race=self.context.board.race,
-        )
-
-    def _overall(self, now: Seconds) -> Overall | None:
-        """Return the estimate for the present weights while all members score them, and else the result's."""
-        scores, best = self.context.scores, self.context.result.best
-        is_running = self.state is not State.FINISHED and scores.is_complete
-        if self._setup.manifest.solves_head and not (is_running and scores.has_mixed):
-            return best.overall if best else None
-        return (
-            scores.overall(now) if is_running or best is None or not self._keeper.is_common else best.overall
         )
 
     @property
     def is_needed_again(self) -> bool:
         """Whether it has stopped early, and a member is here whose data the result lacks."""
-        context = self.context
-        newcomers = self._stopping.newcomers(context) if self._has_ended else []
-        apart = ended_apart(context)
-        return any(
-            peer in context.scores.others and (context.is_working(peer) or peer in apart)
-            for peer in newcomers
-        )
+        return self._ending.is_needed_again()
 
     @property
     def ended_apart(self) -> list[PeerId]:
         """The members in reach that have used up their steps, as this one has, without meeting it."""
-        manifest = self._setup.manifest
-        if not (self._has_ended and manifest.needs_meeting and 0 < manifest.steps <= self._position[0]):
-            return []
-        return ended_apart(self.context, was_alone=self._had_ended_alone)
+        return self._ending.ended_apart()
 
     def warnings(self) -> tuple[str, ...]:
         """Describe what keeps this node and the others from training one model."""
-        late = late_warning(self.context, self._position[0])
         rate = () if self._setup.manifest.has_history else self.context.board.warnings
-        scores = self.context.scores
-        rise = scores.rise() if scores.is_spoilt_for_all else None
-        spoilt = _SPOILT.format(rise[0].loss, rise[1].loss) if rise else ""
-        apart = apart_warning(self.context, has_finished=self.state is State.FINISHED)
-        apart = apart if self.state in (State.TRAINING, State.FINISHED) else ""
-        found = filter(None, [late, spoilt, apart])
-        return (*rate, *self._exchange_warnings(), *found, *self._head_warnings())
+        return (*rate, *self._exchange_warnings(), *self._ending.warnings())
 
     def _exchange_warnings(self) -> tuple[str, ...]:
         context = self.context
         if self.state is State.SERVING:
             return context.board.warnings
-        if self.state is not State.TRAINING or not self._trains or context.manifest.only_solves:
+        if self.state is not State.TRAINING or not self._run.trains or context.manifest.only_solves:
             return ()
         problems = () if context.is_alone() else context.pacing.outcomes.problems()
         if context.manifest.has_history:
@@ -264,7 +225,7 @@ class Node(FollowsHead):
         """
         if not self._setup.manifest.has_history:
             return []
-        self._has_trainer = True
+        self._run.has_trainer = True
         self.strategy = server = cast("Any", self._setup.settings).server()
         return self._grant(server.start(self.context, inputs.TrainerReady(0, 0, 0, 0)))
 
@@ -296,17 +257,13 @@ class Node(FollowsHead):
 
     def _on_news(self, via: PeerId, news: Verified[Any]) -> list[Effect]:
         improved, effects = self._gossip.on_news(self.context.now, via, news, self._blobs.held)
-        self._refresh_scores()
+        self._ending.on_members_changed()
         for report in compress(news.carried, news.message.held):
             if report.sender != via and (offer := report.message.offer) is not None:
                 self._blobs.add_holder(offer.blob, via)  # the author is always tried, so it needs no entry
         if improved:
             effects += self._to_strategy(Learned(improved))
-        return effects + self._give_verdicts()
-
-    def _refresh_scores(self) -> None:
-        self.context.scores.refresh(self.context.now)
-        self._keeper.count_verdicts()
+        return effects + self._follow(self._ending.on_news())
 
     def _on_signed(self, event: inputs.Signed) -> list[Effect]:
         if isinstance(event.message.message, Contact):
@@ -314,7 +271,7 @@ class Node(FollowsHead):
         signed = cast("SignedReport", event.message)
         before = self._reports.best_rank
         self._reports.learn(signed, self.context.now)
-        must_announce, self._must_announce = self._must_announce, False
+        must_announce, self._run.must_announce = self._run.must_announce, False
         if must_announce:
             return self._announce()
         improved = WORST > before > self._reports.best_rank
@@ -340,54 +297,46 @@ class Node(FollowsHead):
     def _on_banned(self, event: inputs.Banned) -> list[Effect]:
         self._reports.forget(event.peer)
         effects = self._reputation.pardon(event.peer) if event.lifted else self._reputation.ban(event.peer)
-        self._refresh_scores()
+        self._ending.on_members_changed()
         return effects
 
     # -- blobs -------------------------------------------------------------------------------------
 
     def _on_fetched(self, event: inputs.Fetched) -> list[Effect]:
-        awaited = self._blobs.end_fetch(event.blob)
         effects: list[Effect] = []
-        if event.blob == self._head.downloading:
-            effects = [*self._blobs.hold(event.blob), *self._on_head_reply(event)]
-        if event.blob == self._verdicts.downloading:
-            effects = [*self._blobs.hold(event.blob), *self._verdicts.on_fetched(event.blob)]
-            if not awaited:
-                return effects
+        if then := self._requests.end_download(event.blob):
+            effects = [*self._blobs.hold(event.blob), *self._to_asker(then, event)]
+        if not self._blobs.end_fetch(event.blob):
+            return effects
         self.context.pacing.outcomes.on_downloaded()
-        return [*effects, *self._blobs.hold(event.blob), *self._to_strategy(event)] if awaited else effects
+        return [*effects, *self._blobs.hold(event.blob), *self._to_strategy(event)]
 
     def _on_fetch_failed(self, event: inputs.FetchFailed) -> list[Effect]:
-        awaited = self._blobs.end_fetch(event.blob)
-        if event.blob == self._head.downloading:
-            return [*self._on_head_reply(event), *(self._to_strategy(event) if awaited else [])]
-        if event.blob == self._verdicts.downloading:  # its author may have better weights by now
-            self._verdicts.end(None)
-            if not awaited:
-                return []
-        note = Note("fetch_failed", {"blob": event.blob[:12], "reason": event.reason[:200]})
+        is_awaited = self._blobs.end_fetch(event.blob)
+        then = self._requests.end_download(event.blob)
+        effects = self._to_asker(then, event) if then else []
+        if then and not is_awaited:
+            return effects
+        effects.append(Note("fetch_failed", {"blob": event.blob[:12], "reason": event.reason[:200]}))
         self.context.pacing.outcomes.on_failed(event.reason)
-        return [note, *(self._to_strategy(event) if awaited else [])]
+        return [*effects, *(self._to_strategy(event) if is_awaited else [])]
 
     def _on_published(self, event: inputs.Published) -> list[Effect]:
-        dropped = self._blobs.hold(event.blob)
-        return [
-            *dropped,
-            *(self._on_head_reply(event) if event.tag == HEAD_TAG else self._to_strategy(event)),
-        ]
+        return [*self._blobs.hold(event.blob), *self._on_reply(event)]
 
-    def _give_verdicts(self) -> list[Effect]:
-        if not (self._has_trainer and self._keeper.is_common and (effects := self._verdicts.go_on())):
-            return []
-        self.trainer_lifetime.used_at = self.context.now
+    # -- replies -----------------------------------------------------------------------------------
+
+    def _on_reply(self, event: Any) -> list[Effect]:
+        """Return a reply with a tag to whoever has asked for it."""
+        then = self._requests.asker_of(event.tag)
+        return self._to_asker(then, event) if then else self._to_strategy(event)
+
+    def _to_asker(self, then: Then, event: Input) -> list[Effect]:
+        effects = self._follow(then(event))
+        if self._waiting_trainer is not None and self._ending.is_prepared:
+            ready, self._waiting_trainer = self._waiting_trainer, None
+            effects += self._begin(ready)
         return effects
-
-    def _on_verdict(self, event: inputs.Evaluated | None) -> list[Effect]:
-        effects = self._verdicts.end(event)
-        if event is not None:
-            self._must_announce = True
-            effects += self._repeat_report()
-        return effects + self._give_verdicts()
 
     # -- training ------------------------------------------------------------------------------------
 
@@ -396,60 +345,39 @@ class Node(FollowsHead):
             return []
         self._parameters = event.parameters
         self._blobs.expect(event, has_names=self._setup.manifest.by_columns)
-        self._position = (event.step, event.samples)
+        self._run.step = event.step
+        self._run.samples = event.samples
         self._saved_step = event.step
         note = Note("trainer_ready", {"step": event.step, "parameters": event.parameters})
         if self.state is State.FINISHED:
             # A new strategy would restart training and change the result.
-            is_tested = self._tested is not None
-            return [note, *([] if is_tested else self._keeper.conclude(event.step, self._last_report))]
-        if evaluation := self._keeper.check_data(event):
+            return [note, *([] if self._ending.tested else self._ending.conclude())]
+        if evaluation := self._ending.prepare(event):
             self._waiting_trainer = event
             return [note, *evaluation]
-        return [note, *self._start_strategy(event)]
+        return [note, *self._begin(event)]
 
-    def _on_new_data_evaluated(self, event: inputs.Evaluated | None) -> list[Effect]:
-        ready, self._waiting_trainer = self._waiting_trainer, None
-        if ready is None:
-            return []
-        if event is not None:
-            self._keeper.on_new_data(event)
-        return self._start_strategy(ready)
-
-    def _start_strategy(self, event: inputs.TrainerReady) -> list[Effect]:
-        self._has_trainer = True
-        self.context.pacing.begin(event)
+    def _begin(self, event: inputs.TrainerReady) -> list[Effect]:
+        """Hand each part its share of the checkpoint's memory, and the rest to the strategy."""
+        context = self.context
+        self._run.has_trainer = True
+        context.pacing.begin(event)
         self._transition(Trigger.TRAINER_READY)
-        self._ending = None
-        if self._setup.manifest.solves_head and self._trains:
-            self._head.begin(event)
-        memory = event.memory
-        if self._setup.manifest.learns_from_all:
-            memory = self.context.scores.begin(memory, event.epoch_steps * event.batch, event.step)
-            self.context.scores.refresh(self.context.now)
-        self._had_ended_alone = (
-            0 < self._setup.manifest.steps <= event.step and not self.context.scores.has_mixed
-        )
-        self._keeper.begin(event)
-        memory = self.context.count.resume(memory)
-        self.context.count.batch = event.batch
-        counted = self.context.count.on_step(self.context.now, event.step, event.samples)
+        memory = context.count.resume(self._ending.begin(event).memory)
+        context.count.batch = event.batch
+        counted = context.count.on_step(context.now, event.step, event.samples)
         event = self._stopping.resume(replace(event, memory=memory))
-        self._stopping.reconsider(self.context, event.step)
-        timer = self._saves.on_ready(self.context.now, event)
-        return [timer, *counted, *(self._open(event) if self._head.is_running else self._run_strategy(event))]
-
-    def _run_strategy(self, ready: inputs.TrainerReady) -> list[Effect]:
-        self.strategy = self._setup.rules.build(self._setup.settings) if self._trains else OfferEvaluator()
-        initial = self.strategy.start(self.context, ready)  # even after a stop, to load its memory
-        return self._grant(self._stopping.conclude(self.context) if self._stopping.has_stopped else initial)
+        self._stopping.reconsider(context, event.step)
+        timer = self._saves.on_ready(context.now, event)
+        return [timer, *counted, *self._start_strategy(event)]
 
     def _on_trainer_lost(self, event: inputs.TrainerLost) -> list[Effect]:
-        self._has_trainer, self._postponed = False, None
+        self._run.has_trainer = False
+        self._postponed = None
         self._awaits_steps = False
-        self._waiting_trainer = None
-        self._verdicts.cancel()
-        self._head.on_trainer_lost()
+        self._waiting_trainer = self._unstarted = None
+        self._requests.forget_downloads()
+        self._ending.on_trainer_lost()
         self.trainer_lifetime.must_save = False
         self.strategy = self.strategy if self.state is State.FINISHED else None  # to serve late peers
         if event.is_final:
@@ -459,7 +387,8 @@ class Node(FollowsHead):
         return [Note("trainer_lost", {"reason": event.reason[:500], "retry_s": event.retry_s})]
 
     def _on_trained(self, event: inputs.Trained | inputs.Staged) -> list[Effect]:
-        self._position = (event.step, event.samples)
+        self._run.step = event.step
+        self._run.samples = event.samples
         counted = self.context.count.on_step(self.context.now, event.step, event.samples)
         self.context.scores.on_step(self.context.now, event.step)
         if isinstance(event, inputs.Trained):
@@ -471,44 +400,18 @@ class Node(FollowsHead):
 
     def _on_evaluated(self, event: inputs.Evaluated) -> list[Effect]:
         event = event.believable()
-        if event.tag == HEAD_TAG:
-            return self._on_head_reply(event)
-        if event.tag == NEW_DATA_TAG:
-            return self._on_new_data_evaluated(event)
-        if event.tag == COMPARE_TAG:
-            return self._on_compared(event)
-        if event.tag == VERDICT_TAG:
-            return self._on_verdict(event)
-        if event.tag != TEST_TAG:
+        if not self._requests.asker_of(event.tag):
             self._has_evaluated = True
-            self._keeper.on_evaluated(event, self._position[0])
-            return self._to_strategy(event)
-        if comparison := self._keeper.on_tested(event):
-            return comparison
-        self._tested, self.trainer_lifetime.must_test = event, False
-        return [Note("tested", {"loss": event.losses[0], "accuracy": event.accuracies[0]})]
-
-    def _on_compared(self, event: inputs.Evaluated | None) -> list[Effect]:
-        test = self._keeper.on_compared(event)
-        if self.context.result.kept is None:
-            self._reason = self._plain_reason
-        return [*test, *self._repeat_report()]
+            self._ending.on_evaluated(event)
+        return self._on_reply(event)
 
     def _on_learn_failed(self, event: inputs.LearnFailed) -> list[Effect]:
         note = Note("learn_failed", {"what": event.tag, "reason": event.reason[:200]})
-        if event.tag == HEAD_TAG:
-            return [*[note] * (event.reason != inputs.HALTED), *self._on_head_reply(event)]
-        if event.tag == NEW_DATA_TAG:
-            return [note, *self._on_new_data_evaluated(None)]
-        if event.tag == COMPARE_TAG:
-            return [note, *self._on_compared(None)]
-        if event.tag == VERDICT_TAG:
-            return self._on_verdict(None)
-        if event.tag == TEST_TAG:
-            self.trainer_lifetime.must_test = False
         if event.tag == "checkpoint":
             return [note, SetTimer(CHECKPOINT_TIMER, CHECKPOINT_MAX_S)]
-        return [note, *self._to_strategy(event)]
+        if event.reason == inputs.HALTED and self._requests.asker_of(event.tag):  # it goes on later
+            return self._on_reply(event)
+        return [note, *self._on_reply(event)]
 
     def _on_saved(self, event: inputs.Saved) -> list[Effect]:
         if self._is_server:  # it has no steps, and saves by itself
@@ -526,12 +429,12 @@ class Node(FollowsHead):
             return self._membership.on_timer(event.key, now)
         if event.key == step_count.TIMER:
             return self.context.count.on_timer(now)
-        if event.key == HEAD_TAG:
-            return self._follow_head()
+        if then := self._requests.asker_of(event.key):
+            return self._to_asker(then, event)
         if event.key == _DEPARTURE_TIMER:
             return self._depart()
         if event == SAVE_NOW:
-            is_unsaved = self._position[0] != self._saved_step or self.context.board.steps != self._saved_work
+            is_unsaved = self._run.step != self._saved_step or self.context.board.steps != self._saved_work
             return self._checkpoint() if is_unsaved else []
         if event.key == CHECKPOINT_TIMER:
             return self._on_checkpoint_timer()
@@ -539,7 +442,7 @@ class Node(FollowsHead):
 
     def _on_paused(self, event: inputs.Paused) -> list[Effect]:
         was_paused = self.state is State.PAUSED
-        self._must_rest = True
+        self._run.must_rest = True
         self._transition(Trigger.PAUSE, event.reason, event.until)
         if was_paused or self.state is not State.PAUSED:
             return []
@@ -553,23 +456,25 @@ class Node(FollowsHead):
             self._departure = None
             self.context.board.is_leaving = False
         self._transition(Trigger.RESUME)
-        self._must_rest = False
-        if not self._has_trainer or self.state is not State.STARTING:
-            return self._follow_head()
+        self._run.must_rest = False
+        if not self._run.has_trainer or self.state is not State.STARTING:
+            return self._follow(self._ending.go_on())
         self._transition(Trigger.TRAINER_READY)
         postponed, self._postponed = self._postponed, None
         steps = self._train(postponed) if postponed else []
-        return [Note("resumed"), *steps, *self._repeat_report(), *self._follow_head()]
+        return [Note("resumed"), *steps, *self._repeat_report(), *self._follow(self._ending.go_on())]
 
     def _on_assigned(self, event: inputs.Assigned) -> list[Effect]:
         """Tell peers whether to count on this node. To them, one that does not train is paused."""
-        has_changed, self._trains = event.trains != self._trains, event.trains
+        has_changed, self._run.trains = event.trains != self._run.trains, event.trains
         self.context.pacing.share = event.share
         effects = [Halt(), *self._checkpoint(), *self._repeat_report()] if has_changed else []
-        needs_report = self._last_report is None and (has_changed or not event.trains)
+        needs_report = self._run.report is None and (has_changed or not event.trains)
         if needs_report and (best := self._reports.best()) is not None:
-            self._must_announce = True  # a report must have a loss, and this node has measured none
-            effects.append(Sign(Report(*self._position, best.message.loss, paused=not event.trains)))
+            self._run.must_announce = True  # a report must have a loss, and this node has measured none
+            effects.append(
+                Sign(Report(self._run.step, self._run.samples, best.message.loss, paused=not event.trains))
+            )
         return effects
 
     def _on_budgeted(self, event: inputs.Budgeted) -> list[Effect]:
@@ -645,12 +550,17 @@ class Node(FollowsHead):
         )
         if later is not None and self.state is State.TRAINING:
             return [later]
-        is_unsaved = self.trainer_lifetime.must_save or self._position[0] != self._saved_step
+        is_unsaved = self.trainer_lifetime.must_save or self._run.step != self._saved_step
         return self._checkpoint() if is_unsaved or self.state is State.TRAINING else [schedule_checkpoint()]
 
+    @property
+    def _cause(self) -> str:
+        """Why it is in this state; empty if that has no specific cause."""
+        return self._ending.reason if self.state is State.FINISHED else self._reason
+
     def _reason_now(self, now: Seconds) -> str:
-        if self._reason:
-            return self._reason
+        if self._cause:
+            return self._cause
         others = self._membership.others(now)
         return default_reason(self.state, len(others), sum(map(self._membership.trains, others)))
 
@@ -671,9 +581,9 @@ ROUTES: dict[type[Input], Callable[[Node, Any], list[Effect]]] = {
     inputs.Trained: Node._on_trained,
     inputs.Evaluated: Node._on_evaluated,
     inputs.Published: Node._on_published,
-    inputs.Summarised: Node._on_head_reply,
-    inputs.Solved: Node._on_head_reply,
-    inputs.Pooled: Node._on_pooled,
+    inputs.Summarised: Node._on_reply,
+    inputs.Solved: Node._on_reply,
+    inputs.Pooled: lambda node, event: node._follow(node._ending.on_pooled(event)),
     inputs.Staged: Node._on_trained,
     inputs.LearnFailed: Node._on_learn_failed,
     inputs.Saved: Node._on_saved,

@@ -7,16 +7,15 @@ from typing import Any, cast, get_args
 from msgspec import Struct
 from msgspec.structs import replace
 
-from p2ptrain.coordination import _decline, _figures
 from p2ptrain.coordination.contract import Context, Event, Rules, Strategy, tested_on
 from p2ptrain.coordination.gauges import Transferred
-from p2ptrain.node._head.keeper import TAG as HEAD_TAG
-from p2ptrain.node._head.keeper import HeadKeeper
-from p2ptrain.node._result_keeper import ResultKeeper
-from p2ptrain.node._verdicts import Verdicts
+from p2ptrain.node._ending.choice import ending_for
+from p2ptrain.node._ending.contract import REOPENED, Parts
+from p2ptrain.node._requests import Requests
+from p2ptrain.node._run import Run
 from p2ptrain.node.early_stopping import EarlyStopping
-from p2ptrain.node.lifecycle import TRAINER_STOPPED, State, TrainerLifetime, Trigger, next_state
-from p2ptrain.node.roles import RoleChooser
+from p2ptrain.node.lifecycle import TRAINER_STOPPED, State, Trigger, next_state
+from p2ptrain.node.roles import OfferEvaluator, RoleChooser
 from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.effects import (
     Accuse,
@@ -51,7 +50,6 @@ from p2ptrain.swarm.reputation import DISTRUSTS, Reputation
 
 STRATEGY_TIMER = "strategy:"
 
-_HELD_BACK = "a member was away, so the result is from before it left; `export --last` gives the last weights"
 TRANSFERRED = dict.fromkeys(get_args(Transferred))
 
 
@@ -67,6 +65,25 @@ class NodeSetup(Struct, frozen=True):
     contact: Contact | None = None
     """This node's contact, or None in simulations that need no dialling."""
     spread: ReportGossipConfig = ReportGossipConfig()
+
+
+class _Idle:
+    """Stands in for a strategy that waits, and keeps its memory so that a checkpoint loses none of it."""
+
+    def __init__(self, memory: bytes) -> None:
+        self._memory = memory
+
+    def start(self, ctx: Context, ready: inputs.TrainerReady) -> list[Effect]:
+        return []
+
+    def handle(self, ctx: Context, event: Event) -> list[Effect]:
+        return []
+
+    def memory(self) -> bytes:
+        return self._memory
+
+    def activity(self) -> str:
+        return ""
 
 
 class StrategyRunner:
@@ -89,36 +106,40 @@ class StrategyRunner:
             self._blobs,
         )
         self.strategy: Strategy | None = None
-        self.trainer_lifetime = TrainerLifetime()
-        self._has_trainer, self._parameters = False, 0
-        self.state = State.STARTING
+        self.roles = RoleChooser(self.context)
+        self._run = Run()
+        self.trainer_lifetime = self._run.lifetime
+        self._requests = Requests(self._blobs)
+        self._stopping = EarlyStopping(setup.manifest, setup.settings)
+        self._tested_on = tested_on(setup.settings)
+        self._ending = ending_for(
+            Parts(self.context, self._run, self._blobs, self._requests, self._stopping, self._tested_on)
+        )
+        self._parameters = 0
         self._reason = ""
         self._until = ""
+        self._unstarted: inputs.TrainerReady | None = None
         self._postponed: Train | None = None
         self._awaits_steps = False
-        self._last_report: Report | None = None
         self._last_move: Move | None = None
-        self._must_announce = False
-        self._position = (0, 0)
-        self._tested: inputs.Evaluated | None = None
-        self._tested_on = tested_on(setup.settings)
-        self._keeper = ResultKeeper(self.context, self._tested_on)
-        self._verdicts = Verdicts(self.context, self._blobs)
-        self._head = HeadKeeper(self.context, self._blobs)
-        self._ending: Finish | None = None  # the strategy's, while the head is solved again
-        self._plain_reason = ""
-        self._stopping = EarlyStopping(setup.manifest, setup.settings)
         self._saved_step = self._measured_step = 0
         self._saved_work: int | None = None  # others' work changes the weights too
         self._has_evaluated = False
-        self._trains, self.roles = True, RoleChooser(self.context)
         self._trained_alone = False
         self._departure: inputs.Paused | inputs.Leaving | None = None
 
     @property
+    def state(self) -> State:
+        return self._run.state
+
+    @state.setter
+    def state(self, state: State) -> None:
+        self._run.state = state
+
+    @property
     def _has_ended(self) -> bool:
-        """Whether it takes no more steps, though its head may still be solved."""
-        return self.state is State.FINISHED or self._ending is not None
+        """Whether it takes no more steps, though its result may not be settled yet."""
+        return self.state is State.FINISHED or self._ending.has_begun
 
     def _on_offended(self, event: inputs.Offended) -> list[Effect]:
         if event.offence in DISTRUSTS:
@@ -126,7 +147,7 @@ class StrategyRunner:
         return self._reputation.charge(event.peer, event.offence, event.detail, self.context.now)
 
     def _checkpoint(self) -> list[Effect]:
-        if self.strategy is None or not self._has_trainer:
+        if self.strategy is None or not self._run.has_trainer:
             return []
         self._saved_work = self.context.board.steps
         memory = self.context.count.memory(self._stopping.memory(self.strategy.memory()))
@@ -141,6 +162,18 @@ class StrategyRunner:
             self.context.pacing.speedup.interrupt()
 
     # -- the strategy ------------------------------------------------------------------------------
+
+    def _start_strategy(self, ready: inputs.TrainerReady) -> list[Effect]:
+        """Start the strategy now, or as soon as the ending lets it."""
+        self.strategy = _Idle(ready.memory)
+        self._unstarted = ready
+        return self._follow(self._ending.go_on())
+
+    def _run_strategy(self, ready: inputs.TrainerReady) -> list[Effect]:
+        setup = self._setup
+        self.strategy = setup.rules.build(setup.settings) if self._run.trains else OfferEvaluator()
+        initial = self.strategy.start(self.context, ready)  # even after a stop, to load its memory
+        return self._grant(self._stopping.conclude(self.context) if self._stopping.has_stopped else initial)
 
     def _to_strategy(self, event: Event) -> list[Effect]:
         context, stopping = self.context, self._stopping
@@ -184,7 +217,7 @@ class StrategyRunner:
         return [effect] if is_training else self._to_strategy(inputs.LearnFailed(effect.tag, self.state))
 
     def _ask_trainer(self, effect: TrainerRequest | SharedRequest | SpotCheck) -> list[Effect]:
-        if not self._has_trainer:
+        if not self._run.has_trainer:
             return self._to_strategy(inputs.LearnFailed(effect.tag, TRAINER_STOPPED))
         self.trainer_lifetime.used_at = self.context.now
         if isinstance(effect, Evaluate):
@@ -194,24 +227,24 @@ class StrategyRunner:
         return [effect]
 
     def _fetch(self, effect: Fetch) -> list[Effect]:
-        self._verdicts.leave_to_strategy(effect.blob)
+        self._ending.on_wanted(effect.blob)
         if effect.blob in self._blobs.held:
             return self._to_strategy(inputs.Fetched(effect.blob, self._setup.me))
         if self._blobs.is_fetching(effect.blob):
             return []
-        if refusal := self._blobs.begin_fetch(effect) if self._has_trainer else TRAINER_STOPPED:
+        if refusal := self._blobs.begin_fetch(effect) if self._run.has_trainer else TRAINER_STOPPED:
             lie = [Accuse(effect.sources[0], Offence.BAD_WEIGHTS, refusal)] if refusal is TOO_LARGE else []
             charged = self._grant(cast("list[Effect]", lie))
             return [*charged, *self._to_strategy(inputs.FetchFailed(effect.blob, refusal))]
         self.context.pacing.gauges.on_transfer(self.context.now, effect.blob, effect.size_bytes)
-        return [] if effect.blob == self._verdicts.downloading else [effect]
+        return [] if self._requests.is_downloading(effect.blob) else [effect]
 
     def _reduce(self, effect: Reduce) -> list[Effect]:
         self.context.pacing.gauges.on_transfer(self.context.now, effect.tag)
         return [effect]
 
     def _report(self, effect: SendReport) -> list[Effect]:
-        self._keeper.on_report(effect.report)
+        self._ending.on_report(effect.report)
         last = self._sign_report(effect.report)
         if self._has_ended or self._stopping.has_stopped:
             return last
@@ -219,31 +252,27 @@ class StrategyRunner:
 
     def _note(self, effect: Note) -> list[Effect]:
         if effect.event in MOVES:
-            self._last_move = Move(effect.event, self._position[0])
+            self._last_move = Move(effect.event, self._run.step)
         return [effect]
 
     def _sign_report(self, report: Report) -> list[Effect]:
         is_idle = self.context.paused or self._stopping.has_stopped  # peers should ask elsewhere
-        score = self.context.scores.own
-        verdicts = (*self._keeper.own_verdict, *self._verdicts.given)
         kept = self.context.result.kept if self.context.result.is_final else None
-        if kept:  # peers and the page show this
-            report = replace(report, loss=kept.offer.loss, accuracy=kept.accuracy)
+        last = self._run.report
         report = replace(
-            report,
-            score=score and replace(score, has_stopped=self._stopping.has_stopped, verdicts=verdicts),
+            self._ending.complete(report),
             finished=self._has_ended,
-            paused=is_idle or not self._trains,
+            paused=is_idle or not self._run.trains,
             step_us=self.roles.step_us,
             last_move=self._last_move,
         )
-        if self._last_report is not None:
-            self._must_announce |= self._flags(report) != self._flags(self._last_report)
-        if self._has_evaluated or self._last_report is None or report.loss != self._last_report.loss:
+        if last is not None:
+            self._run.must_announce |= self._flags(report) != self._flags(last)
+        if self._has_evaluated or last is None or report.loss != last.loss:
             self._measured_step, self._has_evaluated = report.step, False  # other reports repeat the loss
         if kept and kept.step is not None:
             self._measured_step = kept.step
-        self._last_report = report
+        self._run.report = report
         if report.offer is not None:
             self._blobs.pin(report.offer.blob)
         return [Sign(report)]
@@ -252,48 +281,56 @@ class StrategyRunner:
         """Return the flags that peers wait on. Changes to them are announced immediately."""
         return report.finished, report.paused, 0 < self._setup.manifest.steps <= report.step
 
+    def _repeat_report(self) -> list[Effect]:
+        """Repeat the last report with the current state."""
+        return self._sign_report(self._run.report) if self._run.report is not None else []
+
+    # -- the ending --------------------------------------------------------------------------------
+
     def _on_finish(self, effect: Finish) -> list[Effect]:
-        """Finish, unless the head must be solved again first. Partners need not wait for that."""
-        if not self._head.is_running:
-            return self._finish(effect)
-        if self._ending is not None:
+        """Leave the run to the ending. Partners need not wait for this member any longer."""
+        if self._has_ended:
             return []
-        self._ending = effect
-        self._head.on_tuned(self._last_report.offer if self._last_report else None, self._position[0])
-        return [Halt(), *self._repeat_report(), *self._checkpoint(), SetTimer(HEAD_TAG, 0.0)]
+        requested = self._ending.on_finish(effect)
+        if not self._ending.has_begun:
+            return self._follow(requested)
+        return [Halt(), *self._repeat_report(), *self._checkpoint(), *self._follow(requested)]
+
+    def _follow(self, requested: list[Effect]) -> list[Effect]:
+        """Turn the ending's requested effects into actual ones, and start a strategy that has waited."""
+        effects: list[Effect] = []
+        for effect in requested:
+            if isinstance(effect, Finish):
+                effects += self._finish(effect)
+            elif isinstance(effect, SendReport):
+                effects += self._sign_report(effect.report)
+            elif effect is REOPENED:
+                effects += self._reopen()
+            else:
+                effects.append(effect)
+        if self._unstarted is not None and not self._ending.holds_strategy:
+            ready, self._unstarted = self._unstarted, None
+            effects += self._run_strategy(ready)
+        return effects
 
     def _finish(self, effect: Finish) -> list[Effect]:
         if next_state(self.state, Trigger.FINISH) is self.state:
             return []
-        self._plain_reason = effect.reason
-        is_held_back = self._keeper.is_common and self.context.result.later_loss is not None
-        if is_held_back and not self.context.scores.is_complete:
-            effect = replace(effect, reason=f"{effect.reason}; {_HELD_BACK}")
-        elif not self._head.is_running and (rise := self._rise()):
-            effect = replace(effect, reason=f"diverged or overfitted: {rise}; the result is the best weights")
-        self._transition(Trigger.FINISH, effect.reason)
+        self._transition(Trigger.FINISH)
+        self._ending.reason = effect.reason
         self._trained_alone = effect.alone
         self.trainer_lifetime.on_finished(self.context.now)
-        evaluation = self._keeper.conclude(self._position[0], self._last_report)
+        test = self._ending.conclude()
         effects = [Note("finished", {"reason": effect.reason}), Halt(), *self._repeat_report()]
-        return [*effects, *self._checkpoint(), *evaluation]
+        return [*effects, *self._checkpoint(), *test]
 
-    def _rise(self) -> str:
-        """Describe how the last weights are worse than the best; empty if they are about as good."""
-        manifest, last = self._setup.manifest, self._last_report
-        if self.context.scores.has_mixed:
-            rise = None if self._stopping.has_stopped else self.context.scores.rise()
-            if rise is None or not _figures.has_declined(rise[1], rise[0], is_text=manifest.task == "text"):
-                return ""
-            return f"the overall loss rose from {rise[0].loss:.4g} to {rise[1].loss:.4g}"
-        is_worse = _decline.is_clearly_worse if manifest.task == "text" else _decline.is_ruined
-        if last is not None and last.offer is not None and is_worse(last.loss, last.offer.loss):
-            return f"the loss rose from {last.offer.loss:.4g} to {last.loss:.4g}"
-        return ""
-
-    def _repeat_report(self) -> list[Effect]:
-        """Repeat the last report with the current state."""
-        return self._sign_report(self._last_report) if self._last_report is not None else []
+    def _reopen(self) -> list[Effect]:
+        self.state = State.STARTING
+        self._reason = self._ending.reason
+        self.trainer_lifetime.on_reopened()
+        if self._run.has_trainer:
+            self._transition(Trigger.TRAINER_READY)
+        return [REOPENED, *self._repeat_report(), *self._follow(self._ending.go_on())]
 
 
 GRANTS: dict[type[Effect], Callable[[StrategyRunner, Any], list[Effect]]] = {

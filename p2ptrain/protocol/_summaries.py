@@ -1,4 +1,4 @@
-"""What members say about the summaries of their pictures. `node/_head/` solves a head from them.
+"""What members say about the summaries of their pictures. `node/_ending/solved/` solves a head from them.
 
 Each member has one `Entry`, which it signs anew whenever it changes. Fields may only be appended.
 """

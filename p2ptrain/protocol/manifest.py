@@ -219,7 +219,7 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
     @property
     def solves_head(self) -> bool:
-        """Whether the head is solved from summaries of the members' pictures; see `node/_head`."""
+        """Whether the head is solved from summaries of the members' pictures; see `node/_ending/solved`."""
         return self.task == "pictures" and self.has_own_data and self.task_config.get("head") == "solved"
 
     @property

@@ -6,7 +6,7 @@ from p2ptrain._operations.frontend import waiting
 from p2ptrain._operations.swarms.summaries import standings
 from p2ptrain.coordination._result import Best
 from p2ptrain.daemon.storage.home import Home
-from p2ptrain.node._head.pool import Pool
+from p2ptrain.node._ending.solved.pool import Pool
 from p2ptrain.protocol._summaries import FOLDER
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.types import BlobId, plural

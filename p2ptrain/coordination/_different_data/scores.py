@@ -4,7 +4,7 @@ Each member evaluates the common model on its held-out data, and puts the figure
 *overall* score is their mean, with the weights that the members have in training. Scores are claims.
 
 These figures are *estimates*: members evaluate at different moments, and under `gossip` their weights differ
-a little. They choose the best weights. `node/_verdicts.py` then measures the true score of those.
+a little. They choose the best weights. `node/_ending/verdicts.py` then measures the true score of those.
 
 Invariants:
 

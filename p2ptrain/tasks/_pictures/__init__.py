@@ -21,7 +21,7 @@ Each file imports only those above it.
     score       answering.py    what `try` and the gallery answer
                 export.py       the exported folder
 
-`node/_head/` decides when a head is solved, and `daemon/training/_summaries.py` passes the summaries on.
+`node/_ending/solved/` decides when to solve, and `daemon/training/_summaries.py` passes the summaries on.
 What other tasks share is elsewhere: decoding in `loaders/images.py`, splits in `_data/sources/`, and the
 scores by class in `trainer/_scoring.py`.
 """

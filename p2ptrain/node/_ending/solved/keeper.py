@@ -14,8 +14,9 @@ from msgspec.structs import replace
 from p2ptrain.coordination._figures import Figure
 from p2ptrain.coordination._result import Best, Solution
 from p2ptrain.coordination.contract import Context, fetch_s
-from p2ptrain.node._head.pool import Model, Pool, verdict_in
-from p2ptrain.node._result_keeper import figure_of
+from p2ptrain.node._ending.last import figure_of
+from p2ptrain.node._ending.solved.pool import Model, Pool, verdict_in
+from p2ptrain.node._requests import Then
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol._summaries import Entry, Tuned
 from p2ptrain.protocol.effects import (
@@ -44,15 +45,12 @@ and read a thousand pictures. A later summary still counts (guess)."""
 CLOSING_S: Seconds = 1800.0
 """The wait for partners to end their steps, download the tuned weights and read their pictures (guess)."""
 
-Then = Callable[[Any], list[Effect]]
-
 
 class HeadKeeper:
     """One member's part; see the package.
 
     is_running: whether it has begun. It never does on a server, or in a swarm whose head is trained.
     has_tuned: whether the strategy has ended.
-    downloading: the tuned weights that are on their way.
     failure: why the last request to the trainer has failed; empty once one has succeeded.
     refused: why summaries are not in the head.
     """
@@ -64,7 +62,6 @@ class HeadKeeper:
         self.pool = Pool()
         self.refused: dict[BlobId, str] = {}
         self.is_running = self.has_tuned = False
-        self.downloading: BlobId | None = None
         self.failure = self._doing = self._data = ""
         self._own = Entry(ctx.me)
         self._candidate: Tuned | None = None
@@ -95,7 +92,7 @@ class HeadKeeper:
         return self._own.examples if self._own.author in self.pool.authors else 0
 
     def on_trainer_lost(self) -> None:
-        self._then = self.downloading = None
+        self._then = None
 
     def on_pooled(self, event: inputs.Pooled) -> None:
         self._given = event
@@ -116,7 +113,7 @@ class HeadKeeper:
 
     def on_reply(self, event: inputs.Input) -> list[Effect]:
         """Handle the reply to a request with `TAG`, or the end of the download."""
-        then, self._then, self.downloading = self._then, None, None
+        then, self._then = self._then, None
         if then is None:
             return []
         if isinstance(event, inputs.LearnFailed | inputs.FetchFailed):
@@ -247,7 +244,6 @@ class HeadKeeper:
     def _download(self, fetch: Fetch) -> list[Effect]:
         if self._blobs.is_fetching(fetch.blob):  # for the strategy
             return [SetTimer(TAG, POLL_S)]
-        self.downloading = fetch.blob
         return self._ask("downloading the tuned weights", fetch, lambda _: [])
 
     def _summarise(self, weights: Piece | None) -> list[Effect]:

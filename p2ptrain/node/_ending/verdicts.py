@@ -8,15 +8,15 @@ The strategy does not notice these downloads. They take none of its places, and 
 
 import math
 
-from p2ptrain.coordination.contract import Context, fetch_s
-from p2ptrain.node._result_keeper import figure_of
-from p2ptrain.protocol.effects import Effect, Evaluate, Fetch
-from p2ptrain.protocol.inputs import Evaluated
+from p2ptrain.coordination.contract import fetch_s
+from p2ptrain.node._ending.contract import Parts
+from p2ptrain.node._ending.last import figure_of
+from p2ptrain.protocol.effects import Effect, Evaluate, Fetch, SendReport
+from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, LearnFailed
 from p2ptrain.protocol.limits import MIB
 from p2ptrain.protocol.messages import VERDICTS_MAX, Offer, Report, Verdict, verdict_name
 from p2ptrain.protocol.rate_limit import TokenBucket
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds, remember
-from p2ptrain.swarm.blob_index import BlobIndex
 
 VERDICT_TAG = "node:verdict"
 
@@ -31,14 +31,14 @@ PARTNERS_MAX = VERDICTS_MAX - 1
 
 
 class Verdicts:
-    """One member's verdicts on the weights that others offer. It checks one offer at a time.
+    """One member's verdicts on the weights that others offer. It checks one offer at a time."""
 
-    downloading: the weights that are on their way for a verdict.
-    """
-
-    def __init__(self, ctx: Context, blobs: BlobIndex) -> None:
-        self._ctx = ctx
-        self._blobs = blobs
+    def __init__(self, parts: Parts) -> None:
+        self._ctx = parts.ctx
+        self._run = parts.run
+        self._blobs = parts.blobs
+        self._requests = parts.requests
+        self._requests.expect(VERDICT_TAG, self._on_evaluated)
         self._given: dict[PeerId, Verdict] = {}
         self._tried: dict[PeerId, BlobId] = {}
         self._results_fetched: dict[PeerId, None] = {}
@@ -46,7 +46,6 @@ class Verdicts:
         self._rests_until: Seconds = -math.inf
         self._author: PeerId | None = None
         self._borrowed: BlobId | None = None
-        self.downloading: BlobId | None = None
 
     @property
     def given(self) -> tuple[Verdict, ...]:
@@ -56,7 +55,7 @@ class Verdicts:
         """Give up the check in progress, because the trainer is gone."""
         if self._author is not None:
             del self._tried[self._author]
-        self._author = self._borrowed = self.downloading = None
+        self._author = self._borrowed = None
 
     def leave_to_strategy(self, blob: BlobId) -> None:
         """Keep weights after their verdict, because the strategy has asked for them too."""
@@ -69,6 +68,8 @@ class Verdicts:
         best = ctx.result.best
         if self._author is not None or ctx.paused or best is None:
             return []
+        if not (self._run.has_trainer and ctx.scores.has_mixed):
+            return []
         for peer in ctx.scores.others[:PARTNERS_MAX]:
             entry = ctx.reports.of(peer)
             report = entry.report.message if entry else None
@@ -79,6 +80,7 @@ class Verdicts:
             if effects := self._begin(peer, report, offer):
                 self._author = peer
                 remember(self._tried, peer, offer.blob, PARTNERS_MAX)
+                self._run.lifetime.used_at = ctx.now
                 return effects
         return []
 
@@ -94,8 +96,8 @@ class Verdicts:
         is_possible = ctx.membership.reachable(peer, ctx.now) and not self._blobs.refusal(fetch)
         if not is_possible or self._blobs.is_fetching(offer.blob) or not self._pays_for(peer, report, offer):
             return []
-        self.downloading = self._borrowed = offer.blob
-        return [fetch]
+        self._borrowed = offer.blob
+        return self._requests.download(fetch, self._on_fetched)
 
     def _pays_for(self, peer: PeerId, report: Report, offer: Offer) -> bool:
         """Book a download if there is traffic for it."""
@@ -108,14 +110,22 @@ class Verdicts:
             return True
         return self._bytes.take(ctx.now, offer.size_bytes)
 
-    def on_fetched(self, blob: BlobId) -> list[Effect]:
-        self.downloading = None
-        return [Evaluate(VERDICT_TAG, (blob,))]
+    def _on_fetched(self, event: Fetched | FetchFailed) -> list[Effect]:
+        if isinstance(event, FetchFailed):  # its author may have better weights by now
+            return self._end(None)
+        return [Evaluate(VERDICT_TAG, (event.blob,))]
 
-    def end(self, event: Evaluated | None) -> list[Effect]:
+    def _on_evaluated(self, event: Evaluated | LearnFailed) -> list[Effect]:
+        if isinstance(event, LearnFailed):
+            return [*self._end(None), *self.go_on()]
+        self._run.must_announce = True
+        report = [SendReport(self._run.report)] if self._run.report else []
+        return [*self._end(event), *report, *self.go_on()]
+
+    def _end(self, event: Evaluated | None) -> list[Effect]:
         """End the check. None means that the weights could not be downloaded or evaluated."""
         author, borrowed = self._author, self._borrowed
-        self._author = self._borrowed = self.downloading = None
+        self._author = self._borrowed = None
         if author is not None and event is not None and math.isfinite(event.losses[0]):
             figure = figure_of(event)
             verdict = Verdict(verdict_name(self._tried[author]), figure.loss, figure.accuracy)

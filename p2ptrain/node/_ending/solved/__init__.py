@@ -2,7 +2,7 @@
 
     pool.py       what follows from the members' entries: the models, the weights to tune on, the result
     keeper.py     does whatever this member still owes to that, one request at a time
-    following.py  the node's side: when the strategy starts, and when the run ends or opens again
+    ending.py     the node's side: when the strategy starts, and when the run ends or opens again
 
 Nothing here depends on the order in which entries arrive. A member goes through these states:
 

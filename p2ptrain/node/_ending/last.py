@@ -1,0 +1,171 @@
+"""The ending whose result is this member's last weights. The others build on it."""
+
+import math
+
+from msgspec.structs import replace
+
+from p2ptrain.coordination import _decline, _figures
+from p2ptrain.coordination._different_data import meeting
+from p2ptrain.coordination._different_data.keeping_step import late_warning
+from p2ptrain.coordination._different_data.scores import Overall
+from p2ptrain.coordination._figures import Figure
+from p2ptrain.coordination._result import Last, Result
+from p2ptrain.node._ending.contract import Ending, Parts
+from p2ptrain.node.lifecycle import TEST_TAG, State
+from p2ptrain.protocol.effects import Effect, Evaluate, Finish, Note
+from p2ptrain.protocol.inputs import Evaluated, LearnFailed, TrainerReady
+from p2ptrain.protocol.messages import Report
+from p2ptrain.protocol.types import OWN, PeerId, Seconds
+
+SPOILT = (
+    "the loss has risen far for every member, from {:.2f} to {:.2f}; the best weights are kept, and `export` "
+    "takes them; a faulty GPU does that, and so do a high learning rate and too little data"
+)
+
+
+def figure_of(event: Evaluated, at: int = 0) -> Figure:
+    accuracy = event.accuracies[at]
+    return Figure(event.losses[at], accuracy if math.isfinite(accuracy) else None)
+
+
+class LastEnding(Ending):
+    """Finishes as soon as the strategy does, and tests the result."""
+
+    def __init__(self, parts: Parts) -> None:
+        self._ctx, self._run, self._blobs, self._requests, self._stopping, self._tested_on = parts
+        self._is_text = parts.ctx.manifest.task == "text"
+        self._tested: Evaluated | None = None
+        self._had_ended_alone = False  # the final averaging of a restart would hide that
+        self._requests.expect(TEST_TAG, self._on_tested)
+
+    def _change(self, **fields: object) -> None:
+        self._ctx.result = replace(self._ctx.result, **fields)
+
+    def _work(self, step: int) -> int:
+        return step if self._ctx.board.steps is None else self._ctx.board.steps
+
+    # -- a trainer starts ------------------------------------------------------------------------------
+
+    def begin(self, ready: TrainerReady) -> TrainerReady:
+        ctx = self._ctx
+        self.has_begun = False
+        memory = ready.memory
+        if ctx.manifest.learns_from_all:
+            memory = ctx.scores.begin(memory, ready.epoch_steps * ready.batch, ready.step)
+            ctx.scores.refresh(ctx.now)
+        self._had_ended_alone = 0 < ctx.manifest.steps <= ready.step and not ctx.scores.has_mixed
+        self._reopen_record(ready)
+        return replace(ready, memory=memory)
+
+    def _reopen_record(self, ready: TrainerReady) -> None:
+        """Reopen the result. A strategy that has nothing left to do finishes again at once."""
+        ctx = self._ctx
+        best = ctx.result.best
+        if best is not None and not ctx.holds(best.offer.blob):
+            best = None
+        if best is not None and best.estimates:
+            ctx.scores.recall_best(best.estimates)
+        is_open = not self._result_is_best and ctx.result.kept is None
+        ctx.result = Result(best, None, False, is_open, ctx.result.later_loss, None, ready.own_data)
+
+    @property
+    def _result_is_best(self) -> bool:
+        """Whether later weights replace the best only by being scored."""
+        return False
+
+    # -- during the run --------------------------------------------------------------------------------
+
+    def on_members_changed(self) -> None:
+        self._ctx.scores.refresh(self._ctx.now)
+
+    def complete(self, report: Report) -> Report:
+        result = self._ctx.result
+        if result.is_final and (kept := result.kept):  # peers and the page show this
+            report = replace(report, loss=kept.offer.loss, accuracy=kept.accuracy)
+        score = self._ctx.scores.own
+        return replace(report, score=score and replace(score, has_stopped=self._stopping.has_stopped))
+
+    # -- the end ---------------------------------------------------------------------------------------
+
+    def on_finish(self, finish: Finish) -> list[Effect]:
+        rise = self._rise()
+        reason = f"diverged or overfitted: {rise}; the result is the best weights" if rise else finish.reason
+        return [replace(finish, reason=reason)]
+
+    def _rise(self) -> str:
+        """Describe how the last weights are worse than the best; empty if they are about as good."""
+        scores, last = self._ctx.scores, self._run.report
+        if scores.has_mixed:
+            rise = None if self._stopping.has_stopped else scores.rise()
+            if rise is None or not _figures.has_declined(rise[1], rise[0], is_text=self._is_text):
+                return ""
+            return f"the overall loss rose from {rise[0].loss:.4g} to {rise[1].loss:.4g}"
+        is_worse = _decline.is_clearly_worse if self._is_text else _decline.is_ruined
+        if last is not None and last.offer is not None and is_worse(last.loss, last.offer.loss):
+            return f"the loss rose from {last.offer.loss:.4g} to {last.loss:.4g}"
+        return ""
+
+    def conclude(self) -> list[Effect]:
+        if self._ctx.result.is_final:  # a trainer was lost before the test
+            return [self._test()]
+        return self._choose(is_last=True)
+
+    def _choose(self, *, is_last: bool) -> list[Effect]:
+        last = Last(self._run.step, self._work(self._run.step))
+        self._change(last=last if is_last else None, is_final=True, may_be_outdated=False)
+        if is_last:
+            self._change(later_loss=None)
+        return [self._test()]
+
+    def _test(self) -> Evaluate:
+        kept = self._ctx.result.kept
+        return Evaluate(TEST_TAG, (kept.offer.blob if kept else OWN,), self._tested_on)
+
+    def _on_tested(self, event: Evaluated | LearnFailed) -> list[Effect]:
+        self._run.lifetime.must_test = False
+        if isinstance(event, LearnFailed):
+            return []
+        self._change(test=figure_of(event))
+        self._tested = event
+        return [Note("tested", {"loss": event.losses[0], "accuracy": event.accuracies[0]})]
+
+    # -- what the node shows ---------------------------------------------------------------------------
+
+    @property
+    def tested(self) -> Evaluated | None:
+        return self._tested
+
+    def overall(self, now: Seconds) -> Overall | None:
+        return self._ctx.scores.overall(now)
+
+    @property
+    def _is_scored_by_all(self) -> bool:
+        """Whether the run goes on, and every member's estimate is of the present weights."""
+        return self._run.state is not State.FINISHED and self._ctx.scores.is_complete
+
+    def warnings(self) -> list[str]:
+        ctx, state = self._ctx, self._run.state
+        found = [late_warning(ctx, self._run.step)]
+        if ctx.scores.is_spoilt_for_all and (rise := ctx.scores.rise()):
+            found.append(SPOILT.format(rise[0].loss, rise[1].loss))
+        if state in (State.TRAINING, State.FINISHED):
+            found.append(meeting.apart_warning(ctx, has_finished=state is State.FINISHED))
+        return list(filter(None, found))
+
+    @property
+    def _has_ended(self) -> bool:
+        return self.has_begun or self._run.state is State.FINISHED
+
+    def is_needed_again(self) -> bool:
+        ctx = self._ctx
+        newcomers = self._stopping.newcomers(ctx) if self._has_ended else []
+        apart = meeting.ended_apart(ctx)
+        return any(
+            peer in ctx.scores.others and (ctx.is_working(peer) or peer in apart) for peer in newcomers
+        )
+
+    def ended_apart(self) -> list[PeerId]:
+        manifest = self._ctx.manifest
+        if not (self._has_ended and manifest.needs_meeting and 0 < manifest.steps <= self._run.step):
+            return []
+        return meeting.ended_apart(self._ctx, was_alone=self._had_ended_alone)

@@ -1,0 +1,27 @@
+"""Where a node's run stands. The node writes this, and its ending reads it."""
+
+from dataclasses import dataclass, field
+
+from p2ptrain.node.lifecycle import State, TrainerLifetime
+from p2ptrain.protocol.messages import Report
+
+
+@dataclass
+class Run:
+    """One member's run.
+
+    trains: false for a member that only evaluates the others' weights.
+    must_rest: the user wants a pause. A finished node has no state for that.
+    report: the last one that it has signed.
+    must_announce: peers wait for what that one says.
+    """
+
+    state: State = State.STARTING
+    has_trainer: bool = False
+    trains: bool = True
+    must_rest: bool = False
+    step: int = 0
+    samples: int = 0
+    report: Report | None = None
+    must_announce: bool = False
+    lifetime: TrainerLifetime = field(default_factory=TrainerLifetime)
