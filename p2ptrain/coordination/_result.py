@@ -5,7 +5,7 @@ from msgspec import Struct
 
 from p2ptrain.coordination._different_data.scores import Overall
 from p2ptrain.coordination._figures import Figure, Figures
-from p2ptrain.protocol.messages import Offer
+from p2ptrain.protocol.messages import Candidate, Offer
 from p2ptrain.protocol.types import BlobId
 
 
@@ -56,6 +56,27 @@ class Last(Struct, frozen=True):
     work: int
 
 
+class Settled(Struct, frozen=True):
+    """How a run has ended. It holds across restarts, for as long as the goal and the member's files do.
+
+    goal: a digest of the goal.
+    step, rollbacks: the member's steps then, and how often the swarm had gone back to a snapshot.
+    is_early: whether it has stopped at a target or a plateau.
+    is_alone: whether no other member's weights went into the result.
+    chooser: the short name of the member that has chosen it.
+    candidate: the weights, as they are offered to members that end later; None if they were not written.
+    """
+
+    goal: bytes
+    step: int
+    reason: str
+    rollbacks: int = 0
+    is_early: bool = False
+    is_alone: bool = False
+    chooser: bytes = b""
+    candidate: Candidate | None = None
+
+
 class Result(Struct, frozen=True):
     """Which weights are the model of a run. They are `last` if that is set, and otherwise `best`.
 
@@ -64,6 +85,7 @@ class Result(Struct, frozen=True):
     later_loss: the last validation loss that is known, if it is of other weights than the result.
     test: the result on this member's test data, once it is final.
     data: identifies the member's own files on which the figures were measured; empty if it has none.
+    settled: set with `is_final`, unless the run is one that `node/_ending/last.py` or a solved head ends.
     """
 
     best: Best | None = None
@@ -73,6 +95,7 @@ class Result(Struct, frozen=True):
     later_loss: float | None = None
     test: Figure | None = None
     data: str = ""
+    settled: Settled | None = None
 
     @property
     def kept(self) -> Best | None:
@@ -82,6 +105,13 @@ class Result(Struct, frozen=True):
     @property
     def offer(self) -> Offer | None:
         return None if self.best is None else self.best.offer
+
+    @property
+    def settled_offer(self) -> Offer | None:
+        """The file of a final result. Last weights have one only if other members may want them."""
+        if self.is_final and self.last is None:
+            return self.offer
+        return self.settled.candidate.offer if self.settled and self.settled.candidate else None
 
     @property
     def work(self) -> int:

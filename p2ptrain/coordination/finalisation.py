@@ -148,6 +148,8 @@ class Finalisation:
             return self._check.begin(ctx, signed.sender, offer, taste, decide)
         soup, adopt = self._soup, Adopt("final", self._soup.ref)
         if not soup.others:
+            if ctx.expects_others():  # they may show this reason too
+                soup.why = f"the result of {short(ctx.me)} is the best"
             return [adopt, *self._end()]
         note = Note("result", {"from": soup.others, "with_own": soup.is_own, "loss": soup.loss})
         return [note, adopt, Publish("final", soup.ref)] if soup.is_mixed else [note, adopt, *self._end()]

@@ -152,9 +152,8 @@ class Daemon:
             await self._control.start()
             logger.info("started as %s in the swarm %s", self.name, self._manifest.name)
             self._driver.feed(inputs.Started(self._network.known(), self._folder.held_blobs()))
-            if self._manifest.has_history or self._manifest.has_race:
-                self._briefing.update()
-                self._background.start(self._briefing.run())
+            self._briefing.update()
+            self._background.start(self._briefing.run())
             if self._mode is StartMode.PAUSED:
                 self._enforcer.pause(PauseCommand())
             self._enforcer.start()

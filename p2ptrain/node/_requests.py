@@ -17,7 +17,7 @@ class Requests:
     def __init__(self, blobs: BlobIndex) -> None:
         self._blobs = blobs
         self._by_tag: dict[str, Then] = {}
-        self._by_blob: dict[BlobId, Then] = {}
+        self._by_blob: dict[BlobId, list[Then]] = {}
 
     def expect(self, tag: str, then: Then) -> None:
         """Send every reply with this tag to `then`, and every timer with this key."""
@@ -29,15 +29,15 @@ class Requests:
     def download(self, fetch: Fetch, then: Then) -> list[Effect]:
         """Return the download, unless it is under way. It takes none of the strategy's places."""
         is_under_way = self.is_downloading(fetch.blob) or self._blobs.is_fetching(fetch.blob)
-        self._by_blob[fetch.blob] = then
+        self._by_blob.setdefault(fetch.blob, []).append(then)
         return [] if is_under_way else [fetch]
 
     def is_downloading(self, blob: BlobId) -> bool:
         return blob in self._by_blob
 
-    def end_download(self, blob: BlobId) -> Then | None:
+    def end_download(self, blob: BlobId) -> list[Then]:
         """Return who has asked for a download that has ended."""
-        return self._by_blob.pop(blob, None)
+        return self._by_blob.pop(blob, [])
 
     def forget_downloads(self) -> None:
         self._by_blob = {}

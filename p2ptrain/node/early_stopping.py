@@ -2,10 +2,8 @@
 
 Only local evaluations count. If a peer claims the target, its weights are fetched and evaluated first.
 
-Several members can reach the target at about the same time. So a member that has stopped there first waits
-until the others have stopped too. No further claims can follow then, and all take the lowest that is true.
-
-Where members learn from each other's data, the overall score decides instead; see `_common_result.py`.
+Where members learn from each other's data, the overall score decides instead. Which weights all members then
+end with is left to `_ending/`.
 """
 
 import math
@@ -16,16 +14,16 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from p2ptrain.coordination._different_data.meeting import RETURN_S
 from p2ptrain.coordination.claims import claim_limit
 from p2ptrain.coordination.contract import Context, Event, Learned, tested_on
 from p2ptrain.coordination.download_queue import OfferBackoff
 from p2ptrain.coordination.offer_check import OfferCheck
-from p2ptrain.node._common_result import RETURN_S, CommonResult, stopped_partners
 from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Finish, Halt, Note, SendReport, SetTimer, Split
 from p2ptrain.protocol.inputs import Evaluated, TimerFired, TrainerReady
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import Offer, Report
-from p2ptrain.protocol.types import BlobId, PeerId, Seconds, short
+from p2ptrain.protocol.types import PeerId, Seconds, short
 
 TAG = "node:target"
 MARK = b"\xc1stopping"
@@ -33,12 +31,6 @@ MARK = b"\xc1stopping"
 
 TOLERANCE = 0.1
 """The fraction by which a peer's weights may miss the target here, since validation data differs."""
-
-AGREEING_S, POLL_S = 30.0, 0.5
-"""The longest wait for the others to stop at the target (guess), and the interval for looking."""
-
-RIVALS_MAX = 4
-"""Lower claims to evaluate after stopping, since some may be lies (guess)."""
 
 IMPROVEMENT = 0.002
 """The smallest relative decrease in the loss that counts as an improvement (guess)."""
@@ -80,13 +72,14 @@ def _is_on_its_way(ctx: Context) -> bool:
     return ctx.manifest.has_history or ctx.count.claimed < ctx.count.goal
 
 
-def _have_others_stopped(ctx: Context) -> bool:
-    """Return whether all other members have stopped training.
-
-    Members that are out of reach count too: after a change of the goal, all daemons are restarting.
-    """
-    others = (peer for peer in ctx.membership.trainers if peer != ctx.me and ctx.trusts(peer))
-    return all(entry is not None and entry.report.message.paused for entry in map(ctx.reports.of, others))
+def _has_just_stopped(ctx: Context, peer: PeerId) -> bool:
+    """Return whether a member in reach has stopped with a common model, and has no result yet."""
+    entry = ctx.reports.of(peer)
+    if entry is None or not (ctx.trusts(peer) and ctx.membership.reachable(peer, ctx.now)):
+        return False
+    report = entry.report.message
+    is_common = report.score is not None and report.score.has_stopped and report.score.loss is not None
+    return is_common and (report.end.result is None if report.end else not report.finished)
 
 
 class EarlyStopping:
@@ -105,9 +98,6 @@ class EarlyStopping:
         self._check = OfferCheck()
         self._backoff = OfferBackoff()
         self.has_stopped = False
-        self._agrees_until: Seconds | None = None
-        self._rivals: list[BlobId] = []
-        self._common: CommonResult | None = None
         self._knows_others_since: Seconds = math.inf
 
     # -- restarts ----------------------------------------------------------------------------------
@@ -123,7 +113,7 @@ class EarlyStopping:
         """Restore the saved state unless the goal or the data changed. Return `ready` with the rest."""
         self._check = OfferCheck()
         self._record = StoppingState(self._record.aim, step=ready.step, data=ready.own_data)
-        self.has_stopped, self._agrees_until, self._common = False, None, None
+        self.has_stopped = False
         self._knows_others_since = math.inf
         if not ready.memory.startswith(MARK):
             return ready
@@ -152,14 +142,14 @@ class EarlyStopping:
 
     def conclude(self, ctx: Context) -> list[Effect]:
         """Report the result of a stopped run, and finish."""
-        self._agrees_until = self._common = None
-        return [self._report_result(ctx), Finish(self._record.reason)]
-
-    def _report_result(self, ctx: Context) -> SendReport:
         result = self._record.result
         assert result is not None
-        offer = result.offer if result.offer and ctx.holds(result.offer.blob) else None
-        return SendReport(replace(result, offer=offer))
+        return [SendReport(replace(result, offer=ctx.held(result.offer))), Finish(self._record.reason)]
+
+    @property
+    def reason(self) -> str:
+        """Why it has stopped; empty if it has not."""
+        return self._record.reason if self.has_stopped else ""
 
     # -- the local loss ------------------------------------------------------------------------------
 
@@ -174,10 +164,8 @@ class EarlyStopping:
                 return []
             name, latest, loss = "the overall loss", overall, overall
         if self._target is not None and loss <= self._target:
-            stopped = self._stop(
-                ctx, report, best, f"target reached here: {name.removeprefix('the ')} {loss:.4g}"
-            )
-            return [Note("target_reached", {"loss": loss}), *stopped, *self._await_others(ctx, best)]
+            reason = self._target_reason(ctx, ctx.me, loss)
+            return [Note("target_reached", {"loss": loss}), *self._stop(ctx, report, best, reason)]
         if (
             self._stops_on_plateau
             and not _is_on_its_way(ctx)
@@ -190,15 +178,18 @@ class EarlyStopping:
             kept = (
                 "kept the best common model" if ctx.scores.has_mixed else f"kept the result, loss {loss:.4g}"
             )
-            stopped = self._stop(ctx, report, best, f"{waited}; {kept}; {aim}")
-            return [
-                *stopped,
-                *(self._await_others(ctx, best) if ctx.scores.has_mixed else self.conclude(ctx)),
-            ]
+            return self._stop(ctx, report, best, f"{waited}; {kept}; {aim}")
         if self._is_awaited(ctx):
-            stopped = self._stop(ctx, report, best, "another member has stopped by the overall loss")
-            return [*stopped, *self._await_others(ctx, best)]
+            return self._stop(ctx, report, best, "a member has stopped by the overall loss")
         return self._fetch_claim(ctx)
+
+    @staticmethod
+    def _target_reason(ctx: Context, author: PeerId, loss: float) -> str:
+        """Other members may show this reason too, and an overall loss is only an estimate."""
+        if ctx.scores.has_mixed:
+            return "target reached by the overall loss"
+        who = f"by {short(author)}" if ctx.expects_others() else "here"
+        return f"target reached {who}: loss {loss:.4g}"
 
     def _expects_partner(self, ctx: Context) -> bool:
         """Return whether a member with other data trains, or may be restarting to train with this one."""
@@ -225,7 +216,7 @@ class EarlyStopping:
         """
         if not (ctx.scores.has_mixed and (self._stops_on_plateau or self._target is not None)):
             return False
-        return not all(map(ctx.has_finished, stopped_partners(ctx)))
+        return any(_has_just_stopped(ctx, peer) for peer in ctx.scores.others)
 
     def _has_plateaued(self, ctx: Context, report: Report) -> bool:
         record, pacing = self._record, ctx.pacing
@@ -253,14 +244,14 @@ class EarlyStopping:
         )
         self._record.sizes = {peer: ctx.scores.saved.table[peer].examples for peer in self._record.company}
         self.has_stopped = True
-        return [Halt(), *([Adopt("back", best.blob)] if best else [])]
+        return [Halt(), *([Adopt("back", best.blob)] if best else []), *self.conclude(ctx)]
 
     # -- a peer that claims the target ---------------------------------------------------------------
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
         """Handle an event that is meant for the strategy. Only needed if there is a target loss."""
         if self.has_stopped:
-            return self._on_event_after_stop(ctx, event)
+            return []
         if isinstance(event, Learned) or event == TimerFired(TAG):
             return self._fetch_claim(ctx)
         return self._check.handle(event) or []
@@ -291,8 +282,7 @@ class EarlyStopping:
             return [SetTimer(TAG, self._backoff.on_lost(offer.blob, ctx.now))]
         if not self._is_at_target(event):
             return [*self._reject(ctx, author, offer, event), *self._fetch_claim(ctx)]
-        taken = self._take(ctx, author, offer, event)
-        return [*taken, *self._await_others(ctx, offer)]
+        return self._take(ctx, author, offer, event)
 
     def _is_at_target(self, event: Evaluated) -> bool:
         assert self._target is not None
@@ -308,7 +298,7 @@ class EarlyStopping:
     def _take(self, ctx: Context, author: PeerId, offer: Offer, event: Evaluated) -> list[Effect]:
         """Stop with a peer's weights, which have the target's loss here."""
         loss = event.losses[0]
-        last, best = self._record.result or self._last_report or Report(0, 0, loss), replace(offer, loss=loss)
+        last, best = self._last_report or Report(0, 0, loss), replace(offer, loss=loss)
         notes: list[Effect] = [Note("adopted", {"from": short(author), "loss": loss, "step": last.step})]
         own = last.offer.loss if last.offer else math.inf
         if ctx.manifest.has_comparable_losses:
@@ -318,64 +308,4 @@ class EarlyStopping:
             best, notes = last.offer, []
         accuracy = event.accuracies[0] if math.isfinite(event.accuracies[0]) else None
         report = replace(last, loss=best.loss if notes else loss, accuracy=accuracy, offer=best)
-        return [*notes, *self._stop(ctx, report, best, f"target reached by {short(author)}: loss {loss:.4g}")]
-
-    # -- one winner --------------------------------------------------------------------------------
-
-    def _await_others(self, ctx: Context, best: Offer | None) -> list[Effect]:
-        """Wait to choose one result. Members that lower their own losses each keep what they have."""
-        if best is not None and ctx.scores.has_mixed:
-            self._common = CommonResult(ctx, best, partial(self._end_with, ctx))
-            return [self._report_result(ctx), *self._common.start()]
-        if best is None or not ctx.manifest.has_comparable_losses:
-            return self.conclude(ctx)
-        self._check.cancel()
-        self._agrees_until, self._rivals = ctx.now + AGREEING_S, []
-        return [self._report_result(ctx), SetTimer(TAG, 0.0)]
-
-    def _on_event_after_stop(self, ctx: Context, event: Event) -> list[Effect]:
-        if self._common is not None:
-            return self._common.handle(event)
-        if self._agrees_until is None:
-            return []
-        if event != TimerFired(TAG) or self._check.is_busy:
-            return self._check.handle(event) or []
-        if ctx.now < self._agrees_until and not _have_others_stopped(ctx):
-            return [SetTimer(TAG, POLL_S)]
-        return self._check_rival(ctx)
-
-    def _check_rival(self, ctx: Context) -> list[Effect]:
-        """Evaluate the lowest claim if it is for other weights than these, and otherwise finish."""
-        own = self._record.result.offer if self._record.result else None
-        assert own is not None
-        claims = [
-            (signed.sender, offer)
-            for signed, offer in ctx.reports.ranked(ctx.now, math.inf, ctx.me)
-            if ctx.trusts(signed.sender)
-            and offer.blob not in self._rivals
-            and self._backoff.may_try(offer.blob, ctx.now)
-        ]
-        author, offer = min([(ctx.me, own), *claims], key=lambda claim: (claim[1].loss, claim[1].blob))
-        if offer.blob == own.blob or len(self._rivals) == RIVALS_MAX:
-            return self.conclude(ctx)
-        self._rivals.append(offer.blob)
-        evaluate = Evaluate(TAG + offer.blob, (offer.blob,))
-        return self._check.begin(ctx, author, offer, evaluate, partial(self._on_rival, ctx, author, offer))
-
-    def _on_rival(self, ctx: Context, author: PeerId, offer: Offer, event: Evaluated | None) -> list[Effect]:
-        if event is None:
-            return self._check_rival(ctx)
-        if not (self._is_at_target(event) and self._is_true(offer, event)):
-            return [*self._reject(ctx, author, offer, event), *self._check_rival(ctx)]
-        return [*self._take(ctx, author, offer, event), *self.conclude(ctx)]
-
-    def _end_with(self, ctx: Context, offer: Offer, event: Evaluated | None) -> list[Effect]:
-        """Finish with the common result, or with this member's best weights if that was not evaluated."""
-        own = self._record.result
-        if own is None or event is None or not math.isfinite(loss := event.losses[0]):
-            return self.conclude(ctx)
-        accuracy = event.accuracies[0] if math.isfinite(event.accuracies[0]) else None
-        ctx.scores.record(ctx.now, loss, accuracy)
-        ctx.scores.take()
-        report = replace(own, loss=loss, accuracy=accuracy, offer=replace(offer, loss=loss))
-        return [*self._stop(ctx, report, report.offer, self._record.reason), *self.conclude(ctx)]
+        return [*notes, *self._stop(ctx, report, best, self._target_reason(ctx, author, loss))]

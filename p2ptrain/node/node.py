@@ -304,8 +304,8 @@ class Node(StrategyRunner):
 
     def _on_fetched(self, event: inputs.Fetched) -> list[Effect]:
         effects: list[Effect] = []
-        if then := self._requests.end_download(event.blob):
-            effects = [*self._blobs.hold(event.blob), *self._to_asker(then, event)]
+        for then in self._requests.end_download(event.blob):
+            effects += [*self._blobs.hold(event.blob), *self._to_asker(then, event)]
         if not self._blobs.end_fetch(event.blob):
             return effects
         self.context.pacing.outcomes.on_downloaded()
@@ -313,9 +313,9 @@ class Node(StrategyRunner):
 
     def _on_fetch_failed(self, event: inputs.FetchFailed) -> list[Effect]:
         is_awaited = self._blobs.end_fetch(event.blob)
-        then = self._requests.end_download(event.blob)
-        effects = self._to_asker(then, event) if then else []
-        if then and not is_awaited:
+        askers = self._requests.end_download(event.blob)
+        effects = [effect for then in askers for effect in self._to_asker(then, event)]
+        if askers and not is_awaited:
             return effects
         effects.append(Note("fetch_failed", {"blob": event.blob[:12], "reason": event.reason[:200]}))
         self.context.pacing.outcomes.on_failed(event.reason)
@@ -363,11 +363,16 @@ class Node(StrategyRunner):
         self._run.has_trainer = True
         context.pacing.begin(event)
         self._transition(Trigger.TRAINER_READY)
-        memory = context.count.resume(self._ending.begin(event).memory)
+        memory = event.memory
+        if context.manifest.learns_from_all:
+            memory = context.scores.begin(memory, event.epoch_steps * event.batch, event.step)
+            context.scores.refresh(context.now)
+        memory = context.count.resume(memory)
         context.count.batch = event.batch
         counted = context.count.on_step(context.now, event.step, event.samples)
         event = self._stopping.resume(replace(event, memory=memory))
         self._stopping.reconsider(context, event.step)
+        self._ending.begin(event)
         timer = self._saves.on_ready(context.now, event)
         return [timer, *counted, *self._start_strategy(event)]
 
@@ -581,6 +586,8 @@ ROUTES: dict[type[Input], Callable[[Node, Any], list[Effect]]] = {
     inputs.Trained: Node._on_trained,
     inputs.Evaluated: Node._on_evaluated,
     inputs.Published: Node._on_published,
+    inputs.Adopted: Node._on_reply,
+    inputs.Combined: Node._on_reply,
     inputs.Summarised: Node._on_reply,
     inputs.Solved: Node._on_reply,
     inputs.Pooled: lambda node, event: node._follow(node._ending.on_pooled(event)),

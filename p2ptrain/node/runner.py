@@ -183,8 +183,7 @@ class StrategyRunner:
             return []
         requested = [] if stopping.has_stopped else self.strategy.handle(context, event)
         effects = self._grant(requested) if requested else []
-        may_choose = context.manifest.target_loss is not None or stopping.has_stopped
-        if may_choose and not self._has_ended:
+        if context.manifest.target_loss is not None and not self._has_ended:
             effects += self._grant(stopping.handle(context, event))
         return effects
 
@@ -256,7 +255,8 @@ class StrategyRunner:
         return [effect]
 
     def _sign_report(self, report: Report) -> list[Effect]:
-        is_idle = self.context.paused or self._stopping.has_stopped  # peers should ask elsewhere
+        # Peers should ask elsewhere.
+        is_idle = self.context.paused or self._stopping.has_stopped or self._ending.is_idle
         kept = self.context.result.kept if self.context.result.is_final else None
         last = self._run.report
         report = replace(
@@ -277,9 +277,9 @@ class StrategyRunner:
             self._blobs.pin(report.offer.blob)
         return [Sign(report)]
 
-    def _flags(self, report: Report) -> tuple[bool, bool, bool]:
-        """Return the flags that peers wait on. Changes to them are announced immediately."""
-        return report.finished, report.paused, 0 < self._setup.manifest.steps <= report.step
+    def _flags(self, report: Report) -> tuple[object, ...]:
+        """Return what peers wait on. Changes to it are announced immediately."""
+        return report.finished, report.paused, 0 < self._setup.manifest.steps <= report.step, report.end
 
     def _repeat_report(self) -> list[Effect]:
         """Repeat the last report with the current state."""
@@ -292,7 +292,7 @@ class StrategyRunner:
         if self._has_ended:
             return []
         requested = self._ending.on_finish(effect)
-        if not self._ending.has_begun:
+        if any(isinstance(one, Finish) for one in requested):
             return self._follow(requested)
         return [Halt(), *self._repeat_report(), *self._checkpoint(), *self._follow(requested)]
 

@@ -380,7 +380,7 @@ class Budgeted(Input, frozen=True):
 
 
 class Briefed(Input, frozen=True, tag="_Briefed"):
-    """What the rounds of `diloco` must know of the world outside. It is repeated when it changes.
+    """What a node must know of the world outside. It is repeated when it changes.
 
     trusted: the founder, and those whom it trusts.
     clock_s: Unix time less the node's time, so that times can be compared across restarts.

@@ -120,6 +120,51 @@ class Score(Struct, frozen=True, array_like=True, gc=False):
     verdicts: Annotated[tuple[Verdict, ...], Meta(max_length=VERDICTS_MAX)] = ()
 
 
+JUDGES_MAX, ASKS_MAX, REASON_CHARS_MAX = 16, 5, 300
+
+
+class Judgement(Struct, frozen=True, array_like=True, gc=False):
+    """A member's figure for some weights. Unless it `is_exact`, it was measured on similar ones."""
+
+    member: ShortName
+    loss: Number
+    accuracy: Share | None
+    is_exact: bool
+
+
+class Candidate(Struct, frozen=True, array_like=True, gc=False):
+    """Weights that may become the result of a run.
+
+    is_last: training has ended with them. Otherwise they are the best of an earlier moment.
+    work: the steps in them.
+    judgements: what is known of them, if members' data differ.
+    """
+
+    offer: Offer
+    is_last: bool
+    work: Natural
+    judgements: Annotated[tuple[Judgement, ...], Meta(max_length=JUDGES_MAX)] = ()
+
+
+class End(Struct, frozen=True, array_like=True, gc=False):
+    """What a member says once it has stopped training; see `node/_ending`. Fields may only be appended.
+
+    goal: a digest of the goal for which it has ended.
+    chooser: the member that it expects to choose the result, or that has chosen it.
+    reason: why the run has ended.
+    asks: the weights on which a chooser wants verdicts.
+    result: set once it is settled. The author then holds these weights.
+    """
+
+    goal: ShortName
+    chooser: ShortName
+    reason: Annotated[str, Meta(max_length=REASON_CHARS_MAX, pattern=r"^[ -~]*\Z")]
+    candidates: Annotated[tuple[Candidate, ...], Meta(max_length=2)] = ()
+    asks: Annotated[tuple[Piece, ...], Meta(max_length=ASKS_MAX)] = ()
+    verdicts: Annotated[tuple[Verdict, ...], Meta(max_length=VERDICTS_MAX)] = ()
+    result: Candidate | None = None
+
+
 class Report(Message, frozen=True):
     """A peer's statement of its progress. Other peers forward it unchanged.
 
@@ -129,6 +174,7 @@ class Report(Message, frozen=True):
     step_us: microseconds per step, without waiting for peers; 0 if not known, or if its strategy never waits.
     last_move: only for display.
     score: if the swarm learns from all members' data.
+    end: once the author has stopped training, if members end with one model.
     """
 
     step: Natural
@@ -141,6 +187,7 @@ class Report(Message, frozen=True):
     step_us: Natural = 0
     last_move: Move | None = None
     score: Score | None = None
+    end: End | None = None
 
 
 class News(Message, frozen=True):

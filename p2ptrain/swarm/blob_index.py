@@ -23,14 +23,15 @@ class BlobIndex:
     """Blob ids only; the bytes are stored elsewhere. `held` is ordered from least to most recently used."""
 
     __slots__ = (
-        "_bytes_max", "_eviction_deferred", "_fetching", "_holders", "_lent", "_of_head", "_pinned", "held",
+        "_bytes_max", "_eviction_deferred", "_fetching", "_holders", "_lent", "_of_result", "_pinned",
+        "held",
     )  # fmt: skip
 
     def __init__(self) -> None:
         self.held: dict[BlobId, None] = {}
         self._bytes_max = limits.BLOB_BYTES_MAX
         self._pinned: BlobId | None = None
-        self._of_head: Sequence[BlobId] = ()
+        self._of_result: Sequence[BlobId] = ()
         self._eviction_deferred = False
         self._holders: dict[BlobId, list[PeerId]] = {}
         self._fetching: dict[BlobId, None] = {}
@@ -75,7 +76,7 @@ class BlobIndex:
 
     def _evict_to(self, most: int, spared: Sequence[BlobId] = ()) -> list[Effect]:
         effects: list[Effect] = []
-        pinned = [one for one in dict.fromkeys((self._pinned, *self._of_head)) if one in self.held]
+        pinned = [one for one in dict.fromkeys((self._pinned, *self._of_result)) if one in self.held]
         while len(self.held) > most + len(pinned):
             oldest = next(old for old in self.held if old not in pinned and old not in spared)
             del self.held[oldest]
@@ -86,13 +87,13 @@ class BlobIndex:
         """Protect the blob that this node's report offers from eviction."""
         self._pinned = blob
 
-    def pin_for_head(self, blobs: Sequence[BlobId]) -> None:
-        """Also protect the model whose head is solved, and the tuned weights to solve it again on."""
-        self._of_head = blobs
+    def pin_for_result(self, blobs: Sequence[BlobId]) -> None:
+        """Also protect the result, and the weights from which it may yet be made."""
+        self._of_result = blobs
 
     def drop(self, blob: BlobId) -> list[Effect]:
         """Delete a blob unless it is pinned."""
-        if blob in (self._pinned, *self._of_head) or blob not in self.held:
+        if blob in (self._pinned, *self._of_result) or blob not in self.held:
             return []
         del self.held[blob]
         return [Drop(blob)]

@@ -39,12 +39,14 @@ class ReportStore:
     """Reports by author, ranked by their claimed loss or, once refuted, by the locally evaluated loss.
 
     best_rank: the rank of the best report, or `WORST` if no peer offers weights.
+    featured: a member whose report goes into every message, because all wait for it.
     """
 
-    __slots__ = ("_best", "_entries", "_forgotten", "_refuted", "_turn", "best_rank")
+    __slots__ = ("_best", "_entries", "_forgotten", "_refuted", "_turn", "best_rank", "featured")
 
     def __init__(self) -> None:
         self.best_rank = WORST
+        self.featured: PeerId | None = None
         self._entries: dict[PeerId, StoredReport] = {}
         self._best: SignedReport | None = None
         self._turn: dict[PeerId, None] = {}
@@ -125,6 +127,8 @@ class ReportStore:
         found = {best.sender: best} if best is not None else {}
         if own is not None:
             found[author] = own.report
+        if self.featured in self._entries:
+            found[self.featured] = self._entries[self.featured].report
         for _ in range(others):
             report = self.next_in_turn()
             if report is None or len(found) == limits.REPORTS_PER_NEWS_MAX:

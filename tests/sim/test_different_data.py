@@ -5,7 +5,7 @@ from itertools import pairwise
 import pytest
 
 from p2ptrain.coordination._different_data import anchor, clipping
-from p2ptrain.node._common_result import RETURN_S
+from p2ptrain.coordination._different_data.meeting import RETURN_S
 from p2ptrain.protocol.manifest import Plan
 from p2ptrain.protocol.types import short
 from p2ptrain.sim.conformance import FAULT_PROFILES

@@ -28,6 +28,8 @@ from p2ptrain.protocol.limits import BLOB_HEADER_BYTES_MAX
 from p2ptrain.protocol.types import clean, hash_blob
 
 if TYPE_CHECKING:
+    from torch import Tensor
+
     from p2ptrain.daemon.storage.swarms import SwarmFolder
     from p2ptrain.trainer.result import TrainedModel
     from p2ptrain.trainer.weights.evaluate import Score
@@ -114,6 +116,10 @@ def _load(model: "TrainedModel", folder: "SwarmFolder", *, compares: bool) -> st
         _load_fetched(model, folder, fetched)
         return _described(fetched, model)
     best = record.best
+    if record.last is not None and (settled := record.settled_offer):
+        with suppress(WeightsError):  # the checkpoint has them too, unless it was not saved yet
+            model.vector.load(_decoded(model, folder.blobs / settled.blob))
+            return LAST
     is_last = record.last is not None and record.last.step == model.step
     is_unscored = record.kept is None and not is_last
     if (
@@ -197,10 +203,14 @@ def _content(file: Path) -> bytes:
     return data
 
 
-def _load_file(model: "TrainedModel", file: Path) -> None:
+def _decoded(model: "TrainedModel", file: Path) -> "Tensor":
     from p2ptrain.trainer.weights import packing
 
-    model.vector.load(packing.decode(_content(file), model.vector.spec, model.setup.codec))
+    return packing.decode(_content(file), model.vector.spec, model.setup.codec)
+
+
+def _load_file(model: "TrainedModel", file: Path) -> None:
+    model.vector.load(_decoded(model, file))
     model.memory = b""  # the checkpoint's memory describes other weights
 
 

@@ -8,5 +8,5 @@
     steps.py          how Adam and batch norm change beside members with other data
 
 The strategies apply them in `gossip/_different_data.py`, `federated/_clipped.py` and `diloco/_turns.py`.
-`node/_common_result.py` ends a run that stops early. docs/reference/FRIENDS.md describes them for users.
+`node/_ending/common.py` chooses the result. docs/reference/FRIENDS.md describes them for users.
 """

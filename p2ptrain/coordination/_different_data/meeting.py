@@ -1,7 +1,10 @@
 """Members that must be online together to learn from each other's files: who has not met whom."""
 
 from p2ptrain.coordination.contract import Context
-from p2ptrain.protocol.types import PeerId, plural
+from p2ptrain.protocol.types import PeerId, Seconds, plural
+
+RETURN_S: Seconds = 600.0
+"""A member that has stopped restarts for a newcomer. This is time enough to load its model again (guess)."""
 
 RULE = (
     "members learn from each other's files only while they are online together; a server does not carry that"
@@ -16,9 +19,9 @@ def _has_trained_alone(ctx: Context, peer: PeerId) -> bool:
     return score is None or score.loss is None
 
 
-def ended_apart(ctx: Context, *, was_alone: bool = False) -> list[PeerId]:
+def ended_apart(ctx: Context) -> list[PeerId]:
     """Return the members in reach that have finished, if they or this one have only trained alone."""
-    was_alone |= _has_trained_alone(ctx, ctx.me)
+    was_alone = _has_trained_alone(ctx, ctx.me)
     here = (peer for peer in ctx.scores.others if ctx.membership.reachable(peer, ctx.now))
     return [peer for peer in here if ctx.has_finished(peer) and (was_alone or _has_trained_alone(ctx, peer))]
 

@@ -263,6 +263,13 @@ class Scores:
         self._take(new)
         return True
 
+    def may_replace(self, last: Figures, best: Figures) -> bool:
+        """Return whether the weights with which a run ends may be its result, in place of the best."""
+        absent = {peer: one for peer, one in best.items() if peer not in last}
+        if not self._is_classifier and self._can_do_without(absent, is_result=True):
+            last = last | absent
+        return self._is_preferred(last, best, is_result=True)
+
     @property
     def has_new_judge(self) -> bool:
         """Whether a member scores the common model who has not scored the best weights."""
@@ -293,8 +300,9 @@ class Scores:
     def _replaces(self, new: Figures, old: Figures, *, is_result: bool) -> bool:
         if not old or len(old) == 1 < len(new):  # the first weights that several members have scored
             return True
-        if self.is_spoilt_for_all:
-            return False
+        return not self.is_spoilt_for_all and self._is_preferred(new, old, is_result=is_result)
+
+    def _is_preferred(self, new: Figures, old: Figures, *, is_result: bool) -> bool:
         weights = self.weights()
         found = _figures.mean(_figures.filled(new, old), weights)
         best = _figures.mean(_figures.filled(old, new), weights)

@@ -91,7 +91,7 @@ class ResultExchange:
         context = self._node.context
         result = self._file.stored.result
         own = self._standing()
-        offer = context.held(result.offer)
+        offer = context.held(result.settled_offer) or context.held(result.offer)
         if context.manifest.has_history and result.kept is None:
             self._parts.driver.feed(inputs.TimerFired(STRATEGY_TIMER + SNAPSHOT_WANTED))
             newest = context.board.snapshot

@@ -1,144 +1,140 @@
-"""The ending of members with the same data: the last weights, unless the best are clearly better.
+"""The ending of members with the same data: the last weights, unless others are clearly better.
 
-The strategy finds the best weights, and offers them in its reports. The ending adds what is known of them.
-Every figure in the record was measured on the weights that it stands beside, and on the present data.
+Any member's validation data can judge for all, so the chooser asks for no verdicts.
 """
-
-import math
 
 from msgspec.structs import replace
 
-from p2ptrain.coordination._decline import CLEARLY, is_clearly_worse, raised
-from p2ptrain.coordination._figures import Figure, has_declined, is_better
+from p2ptrain.coordination._decline import CLEARLY, is_clearly_worse, is_ruined, raised
+from p2ptrain.coordination._figures import is_better, is_spoilt
 from p2ptrain.coordination._result import Best
-from p2ptrain.node._ending.contract import Parts
-from p2ptrain.node._ending.last import LastEnding, figure_of
-from p2ptrain.protocol.effects import Effect, Evaluate, Finish, SendReport
-from p2ptrain.protocol.inputs import Evaluated, LearnFailed, TrainerReady
-from p2ptrain.protocol.messages import Report
-from p2ptrain.protocol.types import OWN, remember
+from p2ptrain.coordination.claims import claim_limit
+from p2ptrain.node._ending.company import stands_on_history
+from p2ptrain.node._ending.scales import UNUSABLE
+from p2ptrain.node._ending.settling import Choice, SettlingEnding, Step
+from p2ptrain.node.early_stopping import TOLERANCE
+from p2ptrain.protocol.effects import Effect
+from p2ptrain.protocol.messages import REASON_CHARS_MAX, Candidate
+from p2ptrain.protocol.types import PeerId, Ref, clean
 
-COMPARE_TAG = "node:compare"
-NEW_DATA_TAG = "node:new data"
+RIVALS_MAX = 4
+"""Lower claims that the chooser evaluates, since some may be lies (guess)."""
 
-MEASURED_MAX = 64
-"""So many evaluations can pass while a large model's best weights are written."""
+RIVAL_SHARE = CLEARLY / 2
+"""Another member's weights replace the chooser's if their loss is lower by this share. That is half of what
+would make their author refuse the result."""
 
 
-class BestEnding(LastEnding):
-    def __init__(self, parts: Parts) -> None:
-        super().__init__(parts)
-        self._has_compared = False
-        self._plain_reason = ""
-        self._measured: dict[float, tuple[float | None, int | None, int]] = {}
-        self._requests.expect(NEW_DATA_TAG, self._on_new_data)
-        self._requests.expect(COMPARE_TAG, self._on_compared)
+def risen(what: str, best: float, last: float) -> str:
+    """Return the reason for a result that is not the last weights."""
+    return (
+        f"diverged or overfitted: {what} rose from {best:.4g} to {last:.4g}; the result is the best weights"
+    )
 
-    # -- a trainer starts ------------------------------------------------------------------------------
 
-    def prepare(self, ready: TrainerReady) -> list[Effect]:
-        """Measure the best weights again if the member's files have changed."""
-        result = self._ctx.result
-        is_same = result.data in ("", ready.own_data) or not ready.own_data
-        if is_same or result.best is None or not self._ctx.holds(result.best.offer.blob):
-            return []
-        self.is_prepared = False
-        return [Evaluate(NEW_DATA_TAG, (result.best.offer.blob,))]
+class BestEnding(SettlingEnding):
+    """Each member nominates its last or its best weights, and the chooser looks at clearly lower claims."""
 
-    def _on_new_data(self, event: Evaluated | LearnFailed) -> list[Effect]:
-        was_awaited = not self.is_prepared
-        self.is_prepared = True
-        best = self._ctx.result.best
-        if not was_awaited or best is None or isinstance(event, LearnFailed):
-            return []
-        figure = figure_of(event)
-        if math.isfinite(figure.loss):
-            estimates = best.estimates and best.estimates | {self._ctx.me: figure}
-            offer = replace(best.offer, loss=figure.loss)
-            self._change(best=replace(best, offer=offer, accuracy=figure.accuracy, estimates=estimates))
-        return []
+    @property
+    def _own(self) -> Choice:
+        return self._nominated[0]
 
-    def begin(self, ready: TrainerReady) -> TrainerReady:
-        self._has_compared = False
-        return super().begin(ready)
+    @property
+    def _beside(self) -> Ref | None:
+        return self._own.ref if self._scales.figures[self._own.ref] != UNUSABLE else None
 
-    # -- during the run --------------------------------------------------------------------------------
+    # -- its own weights -------------------------------------------------------------------------------
 
-    def on_evaluated(self, event: Evaluated) -> None:
-        """The strategy offers the weights once they are written, with only a loss."""
-        if len(event.losses) == 1:
-            step = self._run.step
-            found = figure_of(event).accuracy, step, self._work(step)
-            remember(self._measured, event.losses[0], found, MEASURED_MAX)
-
-    def on_report(self, report: Report) -> None:
-        """Follow the weights that the strategy offers."""
-        ctx = self._ctx
-        offer = report.offer
-        best = ctx.result.best
-        if offer is None or ctx.result.is_final:
-            return
-        figure = Figure(report.loss, report.accuracy)
-        is_measured_now = report.loss == offer.loss
-        if best is None or best.offer.blob != offer.blob:
-            unknown = (report.accuracy, report.step) if is_measured_now else (None, None)
-            accuracy, step, work = self._measured.get(offer.loss, (*unknown, self._work(report.step)))
-            best = Best(offer, accuracy, step, work, estimates=ctx.scores.saved.best_figures)
-        elif is_measured_now:  # a GPU can give the same weights a slightly different loss
-            best = replace(best, offer=offer)
-        is_open = not (self._result_is_best or has_declined(figure, best.figure, is_text=self._is_text))
-        later_loss = None if is_open or is_measured_now else report.loss
-        self._change(best=best, may_be_outdated=is_open, later_loss=later_loss)
-
-    # -- the end ---------------------------------------------------------------------------------------
-
-    def on_finish(self, finish: Finish) -> list[Effect]:
-        self._plain_reason = finish.reason
-        return super().on_finish(finish)
-
-    def conclude(self) -> list[Effect]:
-        """Choose the result, or have the last weights compared with the best first."""
-        best, report = self._ctx.result.best, self._run.report
-        if self._ctx.result.is_final or best is None:
-            return super().conclude()
-        if self._result_is_best:
-            return self._choose(is_last=False)
-        if report is not None and self._is_doubtful(report.loss, best):
-            return self._compare(best)
-        return super().conclude()
+    def _nominate(self) -> Step:
+        scales, report, best = self._scales, self._run.report, self._ctx.result.best
+        is_known = report is not None and report.step == self._run.step
+        loss = report.loss if report is not None and is_known else None
+        if self._is_one_of_many or (best and (loss is None or self._is_doubtful(loss, best))):
+            if effects := scales.evaluate(self._last_ref):
+                return effects
+            loss = scales.figures[self._last_ref].loss
+        if best is None or loss is None or not self._is_doubtful(loss, best):
+            self._nominated = [self._last]
+            return None
+        last = scales.figures[self._last_ref]
+        if effects := scales.evaluate(best.offer.blob, self._last_ref if last != UNUSABLE else None):
+            return effects
+        self._nominated = [self._better_of(best)]
+        return None
 
     def _is_doubtful(self, loss: float, best: Best) -> bool:
         """Return whether the last loss is worse than the best by enough to compare the weights.
 
-        The members of a history should all end with its weights. Each has other best weights, so a limit
-        within the noise would give each another result.
+        The last weights of a history have the work of all, and a member's best may have much less of it.
         """
         manifest = self._ctx.manifest
         if manifest.has_history and manifest.tokens and manifest.has_comparable_losses:
             return not loss <= raised(best.offer.loss, CLEARLY)
         return is_clearly_worse(loss, best.offer.loss)
 
-    def _compare(self, best: Best) -> list[Effect]:
-        self._has_compared = True
-        return [Evaluate(COMPARE_TAG, (OWN, best.offer.blob))]
+    def _better_of(self, best: Best) -> Choice:
+        scales, blob = self._scales, best.offer.blob
+        last, found = scales.figures[self._last_ref], scales.figures[blob]
+        if found == UNUSABLE or not is_better(found, last, scales.differences[blob], is_text=self._is_text):
+            return self._last
+        reason = self._finish.reason
+        if last != UNUSABLE and (self._is_text or is_ruined(last.loss, found.loss)):
+            reason = risen("the loss", found.loss, last.loss)
+        candidate = Candidate(replace(best.offer, loss=found.loss), False, best.work)
+        return Choice(blob, candidate, reason, self._ctx.me)
 
-    def _on_compared(self, event: Evaluated | LearnFailed) -> list[Effect]:
-        best = self._ctx.result.best
-        is_last = True
-        if isinstance(event, Evaluated) and best is not None:
-            last, found = figure_of(event), figure_of(event, 1)
-            error = event.differences[1] if event.differences else math.nan
-            self._change(best=replace(best, accuracy=found.accuracy), later_loss=last.loss)
-            is_last = not is_better(found, last, error, is_text=self._is_text)
-        test = self._choose(is_last=is_last)
-        if self._ctx.result.kept is None:
-            self.reason = self._plain_reason
-        return [*test, *([SendReport(self._run.report)] if self._run.report else [])]
+    # -- the chooser -----------------------------------------------------------------------------------
 
-    def _on_tested(self, event: Evaluated | LearnFailed) -> list[Effect]:
-        """A loss that is not finite is never reported, so the test can be the first to show it."""
-        result = self._ctx.result
-        is_broken = isinstance(event, Evaluated) and not math.isfinite(event.losses[0])
-        if is_broken and result.last and result.best and not self._has_compared:
-            return self._compare(result.best)
-        return super()._on_tested(event)
+    def _choose(self) -> list[Effect]:
+        """Settle on the lowest claim that is true and better than this member's weights, or else on those."""
+        for rival in self._rivals():
+            if (effects := self._weigh(rival)) is not None:
+                return effects
+            assert rival.candidate is not None
+            loss = self._scales.figures[rival.ref].loss
+            error = self._scales.errors.get(rival.ref, 0.0)
+            is_true = loss <= claim_limit(rival.candidate.offer.loss, TOLERANCE, error)
+            if is_true and self._beats_own(loss):
+                return self._settle(rival)
+        return self._settle(self._own)
+
+    def _rivals(self) -> list[Choice]:
+        claims: dict[Ref, Choice] = {
+            one.offer.blob: Choice(one.offer.blob, one, clean(end.reason, REASON_CHARS_MAX), peer)
+            for peer, end in self._company.judges.items()
+            for one in end.candidates[:1]
+            if self._beats_own(one.offer.loss) and not stands_on_history(self._ctx, peer)
+        }
+        claims.pop(self._own.ref, None)
+        return sorted(claims.values(), key=_claimed_loss)[:RIVALS_MAX]
+
+    def _beats_own(self, loss: float) -> bool:
+        """After an early stop, each has its best weights of another moment, and the lowest loss wins."""
+        own = self._scales.figures[self._own.ref]
+        share = 0.0 if self._has_stopped else RIVAL_SHARE
+        return loss < own.loss if own == UNUSABLE else loss < own.loss - share * abs(own.loss)
+
+    # -- the others ------------------------------------------------------------------------------------
+
+    def _may_take(self, author: PeerId) -> bool:
+        result = self._company.ended[author].result
+        is_same = result is not None and result.offer.blob == self._last_ref
+        return is_same or not stands_on_history(self._ctx, author)
+
+    def _accepts(self, choice: Choice) -> bool:
+        """Refuse weights that are clearly worse than this member's. A trusted chooser has seen those."""
+        ctx, scales = self._ctx, self._scales
+        own, found = scales.figures[self._own.ref], scales.figures[choice.ref]
+        if choice.ref == self._last_ref or own == UNUSABLE:
+            return True
+        target = ctx.manifest.target_loss
+        if target is not None and own.loss <= claim_limit(target, TOLERANCE, 0.0) < found.loss:
+            return False
+        if choice.author in self._company.named and choice.author in ctx.board.brief.trusted:
+            return not is_spoilt(found, own, is_text=self._is_text)
+        return not is_better(own, found, scales.differences[choice.ref], is_text=self._is_text)
+
+
+def _claimed_loss(choice: Choice) -> tuple[float, str]:
+    assert choice.candidate is not None
+    return choice.candidate.offer.loss, choice.ref

@@ -38,12 +38,14 @@ class Ending(ABC):
 
     is_prepared: false while the evaluation of `prepare` is under way.
     holds_strategy: whether the strategy must wait.
+    is_idle: whether it will never start, so that peers should ask elsewhere.
     has_begun: whether the strategy has ended. The node takes no more steps, and may not have finished.
     reason: why the run has ended, once it has.
     """
 
     is_prepared = True
     holds_strategy = False
+    is_idle = False
     has_begun = False
     reason = ""
 
@@ -54,8 +56,8 @@ class Ending(ABC):
         return []
 
     @abstractmethod
-    def begin(self, ready: TrainerReady) -> TrainerReady:
-        """Start with a new trainer. Return `ready` without the part of the memory that is the ending's."""
+    def begin(self, ready: TrainerReady) -> None:
+        """Start with a new trainer, whose checkpoint has been recalled."""
 
     def on_trainer_lost(self) -> None:
         self.is_prepared = True

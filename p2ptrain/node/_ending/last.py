@@ -4,12 +4,12 @@ import math
 
 from msgspec.structs import replace
 
-from p2ptrain.coordination import _decline, _figures
 from p2ptrain.coordination._different_data import meeting
 from p2ptrain.coordination._different_data.keeping_step import late_warning
 from p2ptrain.coordination._different_data.scores import Overall
 from p2ptrain.coordination._figures import Figure
 from p2ptrain.coordination._result import Last, Result
+from p2ptrain.coordination.contract import Context
 from p2ptrain.node._ending.contract import Ending, Parts
 from p2ptrain.node.lifecycle import TEST_TAG, State
 from p2ptrain.protocol.effects import Effect, Evaluate, Finish, Note
@@ -28,6 +28,11 @@ def figure_of(event: Evaluated, at: int = 0) -> Figure:
     return Figure(event.losses[at], accuracy if math.isfinite(accuracy) else None)
 
 
+def work_in(ctx: Context, step: int) -> int:
+    """Return the steps in a member's weights, which under `diloco` are those of all members."""
+    return step if ctx.board.steps is None else ctx.board.steps
+
+
 class LastEnding(Ending):
     """Finishes as soon as the strategy does, and tests the result."""
 
@@ -35,29 +40,18 @@ class LastEnding(Ending):
         self._ctx, self._run, self._blobs, self._requests, self._stopping, self._tested_on = parts
         self._is_text = parts.ctx.manifest.task == "text"
         self._tested: Evaluated | None = None
-        self._had_ended_alone = False  # the final averaging of a restart would hide that
         self._requests.expect(TEST_TAG, self._on_tested)
 
     def _change(self, **fields: object) -> None:
         self._ctx.result = replace(self._ctx.result, **fields)
 
-    def _work(self, step: int) -> int:
-        return step if self._ctx.board.steps is None else self._ctx.board.steps
-
     # -- a trainer starts ------------------------------------------------------------------------------
 
-    def begin(self, ready: TrainerReady) -> TrainerReady:
-        ctx = self._ctx
+    def begin(self, ready: TrainerReady) -> None:
         self.has_begun = False
-        memory = ready.memory
-        if ctx.manifest.learns_from_all:
-            memory = ctx.scores.begin(memory, ready.epoch_steps * ready.batch, ready.step)
-            ctx.scores.refresh(ctx.now)
-        self._had_ended_alone = 0 < ctx.manifest.steps <= ready.step and not ctx.scores.has_mixed
-        self._reopen_record(ready)
-        return replace(ready, memory=memory)
+        self._reopen_record(ready.own_data)
 
-    def _reopen_record(self, ready: TrainerReady) -> None:
+    def _reopen_record(self, data: str) -> None:
         """Reopen the result. A strategy that has nothing left to do finishes again at once."""
         ctx = self._ctx
         best = ctx.result.best
@@ -66,7 +60,7 @@ class LastEnding(Ending):
         if best is not None and best.estimates:
             ctx.scores.recall_best(best.estimates)
         is_open = not self._result_is_best and ctx.result.kept is None
-        ctx.result = Result(best, None, False, is_open, ctx.result.later_loss, None, ready.own_data)
+        ctx.result = Result(best, None, False, is_open, ctx.result.later_loss, None, data)
 
     @property
     def _result_is_best(self) -> bool:
@@ -88,30 +82,15 @@ class LastEnding(Ending):
     # -- the end ---------------------------------------------------------------------------------------
 
     def on_finish(self, finish: Finish) -> list[Effect]:
-        rise = self._rise()
-        reason = f"diverged or overfitted: {rise}; the result is the best weights" if rise else finish.reason
-        return [replace(finish, reason=reason)]
-
-    def _rise(self) -> str:
-        """Describe how the last weights are worse than the best; empty if they are about as good."""
-        scores, last = self._ctx.scores, self._run.report
-        if scores.has_mixed:
-            rise = None if self._stopping.has_stopped else scores.rise()
-            if rise is None or not _figures.has_declined(rise[1], rise[0], is_text=self._is_text):
-                return ""
-            return f"the overall loss rose from {rise[0].loss:.4g} to {rise[1].loss:.4g}"
-        is_worse = _decline.is_clearly_worse if self._is_text else _decline.is_ruined
-        if last is not None and last.offer is not None and is_worse(last.loss, last.offer.loss):
-            return f"the loss rose from {last.offer.loss:.4g} to {last.loss:.4g}"
-        return ""
+        return [finish]
 
     def conclude(self) -> list[Effect]:
         if self._ctx.result.is_final:  # a trainer was lost before the test
             return [self._test()]
-        return self._choose(is_last=True)
+        return self._make_final(is_last=True)
 
-    def _choose(self, *, is_last: bool) -> list[Effect]:
-        last = Last(self._run.step, self._work(self._run.step))
+    def _make_final(self, *, is_last: bool) -> list[Effect]:
+        last = Last(self._run.step, work_in(self._ctx, self._run.step))
         self._change(last=last if is_last else None, is_final=True, may_be_outdated=False)
         if is_last:
             self._change(later_loss=None)
@@ -168,4 +147,4 @@ class LastEnding(Ending):
         manifest = self._ctx.manifest
         if not (self._has_ended and manifest.needs_meeting and 0 < manifest.steps <= self._run.step):
             return []
-        return meeting.ended_apart(self._ctx, was_alone=self._had_ended_alone)
+        return meeting.ended_apart(self._ctx)

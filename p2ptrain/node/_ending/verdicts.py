@@ -11,6 +11,7 @@ import math
 from p2ptrain.coordination.contract import fetch_s
 from p2ptrain.node._ending.contract import Parts
 from p2ptrain.node._ending.last import figure_of
+from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol.effects import Effect, Evaluate, Fetch, SendReport
 from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, LearnFailed
 from p2ptrain.protocol.limits import MIB
@@ -41,7 +42,6 @@ class Verdicts:
         self._requests.expect(VERDICT_TAG, self._on_evaluated)
         self._given: dict[PeerId, Verdict] = {}
         self._tried: dict[PeerId, BlobId] = {}
-        self._results_fetched: dict[PeerId, None] = {}
         self._bytes = TokenBucket(BYTES_PER_S, BYTES_AT_ONCE)
         self._rests_until: Seconds = -math.inf
         self._author: PeerId | None = None
@@ -68,7 +68,9 @@ class Verdicts:
         best = ctx.result.best
         if self._author is not None or ctx.paused or best is None:
             return []
-        if not (self._run.has_trainer and ctx.scores.has_mixed):
+        report = self._run.report
+        is_settling = report is not None and report.finished and self._run.state is not State.FINISHED
+        if is_settling or not (self._run.has_trainer and ctx.scores.has_mixed):
             return []
         for peer in ctx.scores.others[:PARTNERS_MAX]:
             entry = ctx.reports.of(peer)
@@ -77,7 +79,7 @@ class Verdicts:
                 continue
             if offer.blob in (self._tried.get(peer), best.offer.blob) or not self._is_due(report):
                 continue
-            if effects := self._begin(peer, report, offer):
+            if effects := self._begin(peer, offer):
                 self._author = peer
                 remember(self._tried, peer, offer.blob, PARTNERS_MAX)
                 self._run.lifetime.used_at = ctx.now
@@ -88,27 +90,21 @@ class Verdicts:
         has_trained_alone = report.score is None or report.score.loss is None
         return not has_trained_alone and (report.finished or self._ctx.now >= self._rests_until)
 
-    def _begin(self, peer: PeerId, report: Report, offer: Offer) -> list[Effect]:
+    def _begin(self, peer: PeerId, offer: Offer) -> list[Effect]:
         ctx = self._ctx
         if ctx.holds(offer.blob):
             return [Evaluate(VERDICT_TAG, (offer.blob,))]
         fetch = Fetch(offer.blob, offer.size_bytes, (peer,), fetch_s(offer.size_bytes))
         is_possible = ctx.membership.reachable(peer, ctx.now) and not self._blobs.refusal(fetch)
-        if not is_possible or self._blobs.is_fetching(offer.blob) or not self._pays_for(peer, report, offer):
+        if not is_possible or self._blobs.is_fetching(offer.blob) or not self._pays_for(offer):
             return []
         self._borrowed = offer.blob
         return self._requests.download(fetch, self._on_fetched)
 
-    def _pays_for(self, peer: PeerId, report: Report, offer: Offer) -> bool:
+    def _pays_for(self, offer: Offer) -> bool:
         """Book a download if there is traffic for it."""
         ctx = self._ctx
-        if ctx.pacing.budget.is_tight():
-            return False
-        # Without a history, members have been sending each other weights of this size all the time.
-        if report.finished and not ctx.manifest.has_history and peer not in self._results_fetched:
-            remember(self._results_fetched, peer, None, PARTNERS_MAX)
-            return True
-        return self._bytes.take(ctx.now, offer.size_bytes)
+        return not ctx.pacing.budget.is_tight() and self._bytes.take(ctx.now, offer.size_bytes)
 
     def _on_fetched(self, event: Fetched | FetchFailed) -> list[Effect]:
         if isinstance(event, FetchFailed):  # its author may have better weights by now

@@ -6,7 +6,7 @@ import pytest
 
 from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.node import node
-from p2ptrain.node._ending.best import COMPARE_TAG
+from p2ptrain.node._ending.scales import TAG as END_TAG
 from p2ptrain.node.lifecycle import TEST_TAG, State
 from p2ptrain.node.node import schedule_checkpoint
 from p2ptrain.protocol import limits
@@ -135,7 +135,7 @@ def test_a_second_reason_for_the_pause_is_the_one_shown() -> None:
 
 
 def test_a_finished_node_has_nothing_to_pause_and_says_why_it_is_done() -> None:
-    table = Table(Scripted(start=[Finish("all steps done")]))
+    table = Table(Scripted(start=[Finish("all steps done")]), others=())
     table.feed(READY, Paused("on battery"))
     assert (table.node.state, table.node.view(0.0).reason) == (State.FINISHED, "all steps done")
 
@@ -176,7 +176,7 @@ def test_a_trainer_that_comes_back_in_a_pause_waits_for_its_end() -> None:
 def test_a_trainer_that_comes_back_after_the_end_touches_nothing() -> None:
     """Requests from peers must not change the weights or the checkpoint."""
     table = Table(
-        Scripted(start=[Finish("done")], keeps=b"result"), Scripted(start=[Train(50)], answer=trains_on)
+        Scripted(start=[Finish("done")], keeps=b"result"), Scripted(start=[Train(50)], answer=trains_on), others=()
     )
     table.feed(READY, TrainerLost("killed", 5.0))
     effects = table.feed(READY, TRAINED, NOW, TimerFired(node.CHECKPOINT_TIMER))
@@ -191,7 +191,7 @@ def test_a_finished_node_releases_its_trainer_when_idle() -> None:
         return [Send(peer(ANNA), Ping()), Evaluate("late", (OWN,))] if asks else []
 
     strategy = Scripted(start=[Finish("done")], answer=answer)
-    table = Table(strategy)
+    table = Table(strategy, others=())
     table.feed(READY)
     measured = Evaluated(TEST_TAG, *LOSS[1:])
     assert not table.node.trainer_lifetime.can_stop(1000.0), "the result is neither measured nor saved"
@@ -248,7 +248,7 @@ def test_a_memory_that_is_too_large_is_not_kept() -> None:
 def finishing(told: Report | None = None) -> Table:
     start: list[Effect] = [SendReport(told)] if told else []
     table = Table(
-        Scripted(start=[*start, Train(50)], answer=lambda *_: [Finish("all done"), Train(50)], keeps=b"m")
+        Scripted(start=[*start, Train(50)], answer=lambda *_: [Finish("all done"), Train(50)], keeps=b"m"), others=()
     )
     table.feed(READY)
     return table
@@ -258,8 +258,8 @@ def finishing(told: Report | None = None) -> Table:
 def test_the_last_report_has_the_loss_of_the_weights_that_are_tested(error: float, is_best: bool) -> None:
     best = offer(0.25)
     table = finishing(Report(50, 1600, 0.5, None, best))
-    table.feed(TRAINED)
-    compared = Evaluated(COMPARE_TAG, (0.5, 0.25), (0, 0), (math.nan,) * 2, (0, 1), 9, differences=(0, error))
+    table.feed(TRAINED, Evaluated(END_TAG, (0.5,), (0,), (math.nan,), (0,), 9))
+    compared = Evaluated(END_TAG, (0.5, 0.25), (0, 0), (math.nan,) * 2, (0, 1), 9, differences=(0, error))
     test = [Evaluate(TEST_TAG, (best.blob if is_best else OWN,), Split.TEST)]
     assert learning(table.feed(compared)) == test
     assert table.node.view(NOW).loss == (0.25 if is_best else 0.5)
@@ -296,7 +296,7 @@ def test_a_finished_node_neither_trains_nor_finishes_again() -> None:
 
 
 def test_later_reports_are_still_marked_finished() -> None:
-    table = Table(Scripted(start=[Finish("done")], answer=lambda *_: [SendReport(Report(50, 1600, 0.5))]))
+    table = Table(Scripted(start=[Finish("done")], answer=lambda *_: [SendReport(Report(50, 1600, 0.5))]), others=())
     assert only(Sign, table.feed(READY, NOW)) == [Sign(Report(50, 1600, 0.5, finished=True))]
 
 

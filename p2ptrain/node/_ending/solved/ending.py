@@ -28,12 +28,12 @@ class SolvedEnding(LastEnding):
     def _result_is_best(self) -> bool:
         return True
 
-    def begin(self, ready: TrainerReady) -> TrainerReady:
+    def begin(self, ready: TrainerReady) -> None:
         if self._run.trains:
             self._head.begin(ready)
         self.holds_strategy = self._head.is_running
         self._steps_reason = ""
-        return super().begin(ready)
+        super().begin(ready)
 
     def on_trainer_lost(self) -> None:
         super().on_trainer_lost()
@@ -109,7 +109,7 @@ class SolvedEnding(LastEnding):
     def conclude(self) -> list[Effect]:
         best = self._ctx.result.best
         if best is not None and best.solution and not self._ctx.result.is_final:
-            return self._choose(is_last=False)
+            return self._make_final(is_last=False)
         return super().conclude()
 
     def _test(self) -> Evaluate:

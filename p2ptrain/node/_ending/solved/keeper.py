@@ -315,7 +315,7 @@ class HeadKeeper:
         if best != ctx.result.best:
             ctx.result = replace(ctx.result, best=best, may_be_outdated=False)
         needed = (ctx.result.offer, self._own.tuned.weights if self._own.tuned else None)
-        self._blobs.pin_for_head([one.blob for one in needed if one is not None])
+        self._blobs.pin_for_result([one.blob for one in needed if one is not None])
         names = [one.name for one in (pool.base, pool.tuned) if one is not None]
         outdated = [self._measured.pop(name) for name in list(self._measured) if name not in names]
         return [drop for one in outdated for drop in self._blobs.drop(one.offer.blob)]
