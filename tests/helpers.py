@@ -1,5 +1,6 @@
 """Shared test helpers: numbered peers, signed messages, and a node that is driven by hand."""
 
+import math
 from collections.abc import Callable, Iterable
 from functools import cache
 from random import Random
@@ -9,6 +10,7 @@ import pytest
 from msgspec import Struct
 
 from p2ptrain.coordination.contract import Context, Event, Rules, Strategy
+from p2ptrain.node._ending.scales import TAG as END_TAG
 from p2ptrain.node.node import Node, NodeSetup
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Effect
@@ -169,6 +171,14 @@ class Table:
         """Feed inputs and return all effects."""
         self.now = self.now if at is None else at
         return [effect for event in events for effect in self.node.handle(self.now, event)]
+
+    def settle(self, loss: float) -> list[Effect]:
+        """Play the trainer at the end of the run, and wait for the others in vain. Return all effects."""
+        written = inputs.Published(END_TAG, blob(99), 64)
+        effects = self.feed(written, inputs.Evaluated(END_TAG, (loss,), (0.0,), (math.nan,), (0.0,), 9))
+        for _ in range(3):
+            effects += self.feed(inputs.TimerFired(END_TAG), at=self.now + 100)
+        return effects
 
     def signed(self, message: Message) -> inputs.Signed:
         """Sign for the node, as its driver does."""

@@ -62,6 +62,7 @@ class Board:
     is_stranded: that work has not arrived, though a server or another member should have it.
     kept: how much of its recent work is in the model; None until it has been in enough rounds with others.
 
+    is_split: a member in reach trains another history.
     is_apart: its steps are kept out of the rounds.
     awaits_turn: the member takes no steps until members with other data have.
     gpu_fault: why the member has stopped training; usually empty.
@@ -94,6 +95,7 @@ class Board:
     kept: Kept | None = None
 
     # From the strategy: what to tell the user.
+    is_split: bool = False
     is_apart: bool = False
     awaits_turn: bool = False
     gpu_fault: str = ""

@@ -28,6 +28,7 @@ class Cause(StrEnum):
     LATE = "late"
     BEHIND = "behind"
     OTHERS = "others"
+    SLOW = "slow"
 
 
 class Advice(NamedTuple):
@@ -55,6 +56,9 @@ ADVICE = {
     Cause.BEHIND: Advice(
         "it gets the others' results too late to take part",
         "raise `limits.download` if you set it, stop other downloads, and run `p2ptrain doctor`",
+    ),
+    Cause.SLOW: Advice(
+        "its steps are too slow for the rounds", "raise `limits.duty` if you set it, or close other programs"
     ),
     Cause.OTHERS: Advice(
         "other members do not finish their part of the rounds", "see who has trouble in `p2ptrain peers`"

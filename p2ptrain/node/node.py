@@ -167,9 +167,9 @@ class Node(StrategyRunner):
             return context.board.warnings
         if self.state is not State.TRAINING or not self._run.trains or context.manifest.only_solves:
             return ()
+        if context.manifest.has_history:  # its rounds know better why work is lost
+            return context.board.warnings
         problems = () if context.is_alone() else context.pacing.outcomes.problems()
-        if context.manifest.has_history:
-            return context.board.warnings or problems
         is_doubted = context.count.goal and context.count.claimed >= context.count.goal > context.count.total
         return (*problems, step_count.DOUBTED) if is_doubted else problems
 

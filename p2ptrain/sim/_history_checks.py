@@ -20,8 +20,8 @@ from p2ptrain.strategies.diloco._state.health import Health
 
 POSITIONS_MAX = 4096
 
-GOING_BACK = "overruled", "left_history", "found_spoilt", "rolled_back"
-"""These excuse lost work, but only once somebody has lied, diverged or given an order."""
+GOING_BACK = "overruled", "left_history", "found_spoilt", "rolled_back", "called_over"
+"""These excuse lost work, but only once somebody has lied, diverged, refused weights or given an order."""
 
 
 @dataclass
@@ -99,7 +99,7 @@ class HistoryChecks:
             self._check_may_train(host, seen.engine)
 
     def _on_note(self, seen: Seen, note: Note) -> None:
-        self._has_cause |= note.event in ("diverged", "found_spoilt")
+        self._has_cause |= note.event in ("diverged", "found_spoilt", "refused_snapshot")
         seen.may_go_back |= note.event in GOING_BACK
 
     def _check_may_train(self, host: Host, engine: Engine) -> None:

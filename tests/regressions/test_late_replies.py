@@ -2,7 +2,6 @@
 
 import math
 
-from p2ptrain.node.early_stopping import AGREEING_S, TAG
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol.effects import Adopt, Combine, Effect, Evaluate, Fetch, Fresh, Stage, Train
 from p2ptrain.protocol.inputs import (
@@ -49,6 +48,7 @@ def test_a_claim_evaluated_during_finalisation_causes_no_restart() -> None:
     assert taste.refs[:2] == (blob(3), offer(1.0).blob), "her weights are still stored"
     effects = node.feed(measured(taste.tag, 3.0, 1.0, 2.0))
     assert [effect.ref for effect in only(Adopt, effects)] == [offer(1.0).blob]
+    node.settle(1.0)
     assert node.node.state is State.FINISHED
 
 
@@ -59,7 +59,7 @@ def test_reaching_the_target_ends_a_pending_check() -> None:
     effects = node.feed(Published("keep", blob(3), 64))
     assert [effect.ref for effect in only(Adopt, effects)] == [blob(3)], "the evaluated weights are kept"
     assert changes(node.feed(Fetched(fetch.blob, anna.peer), measured("claim:1", 0.3, 0.4))) == []
-    assert changes(node.feed(TimerFired("strategy:" + TAG), at=node.now + AGREEING_S)) == []
+    assert changes(node.settle(0.3)) == []
     assert node.node.state is State.FINISHED
 
 
@@ -81,6 +81,7 @@ def averaging(*before_the_end: Input) -> Table:
     node.feed(READY, *before_the_end, PeerDown(peer(ANNA), "gone"))
     node.feed(Trained(50, 1600, 0.5, 1.0), measured("own", 0.5), Published("keep", blob(1), 64))
     node.feed(TimerFired("strategy:turn"), measured("own", 0.5), Published("keep", blob(1), 64))
+    node.settle(0.5)
     assert node.node.state is State.FINISHED
     return node
 

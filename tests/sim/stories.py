@@ -1,25 +1,35 @@
 """Friends who train a real `table` model in virtual time, each in a real home folder.
 
+Each story ends by checking the invariants of `node/_ending`.
 `python -m tests.sim.stories STRATEGY FIRST LAST` tells the stories of more seeds.
 """
 
+import hashlib
+import math
 import sys
+import traceback
+from contextlib import redirect_stderr, redirect_stdout
+from io import StringIO
+from itertools import combinations
 from pathlib import Path
 from random import Random
 from statistics import fmean
 from tempfile import TemporaryDirectory
+from typing import NamedTuple
 from unittest.mock import patch
 
 import pytest
+from msgspec.structs import replace
 from safetensors.torch import load_file
 from torch.nn.functional import cross_entropy
 
 from p2ptrain.daemon.storage._result import ResultFile
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.daemon.storage.swarms import OwnData, Swarms, own_identity
-from p2ptrain.protocol.inputs import Banned, Leaving
+from p2ptrain.protocol.inputs import Banned, Briefed, Leaving, Started
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.conformance import SimSwarm
+from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.scenario import Scenario
 from p2ptrain.sim.torch_learner import TorchLearner
 from p2ptrain.tasks import table
@@ -33,6 +43,30 @@ from tests.own_files import write_table
 KINDS = "abcdef"
 HEADER = [*KINDS, "kind"]
 
+TOGETHER_S = 20.0
+"""Members end together if they stop training within this time, and neither is switched off meanwhile."""
+
+
+class Circumstances(NamedTuple):
+    """is_busy: steps take a millisecond, and everything else takes far longer.
+
+    is_flat: the learning rate is so low that the loss cannot tell weights apart.
+    """
+
+    members: int = 3
+    steps: int = 400
+    is_busy: bool = False
+    is_flat: bool = False
+    has_same_data: bool = False
+    trusts_founder: bool = False
+    fragments: int = 32
+
+    @classmethod
+    def draw(cls, seed):
+        rng = Random(f"circumstances {seed}")
+        is_busy, is_flat, has_same_data, trusts_founder = (rng.random() < p for p in (0.4, 0.25, 0.3, 0.5))
+        return cls(rng.choice([2, 3, 3]), 120, is_busy, is_flat, has_same_data, trusts_founder, fragments=4)
+
 
 class SharedFolder(FolderBlobs):
     def share_from(self, blob, source):
@@ -41,7 +75,10 @@ class SharedFolder(FolderBlobs):
 
 
 class Friend(TorchLearner):
-    """Has two of the six kinds of points, so that training alone forgets the others' kinds."""
+    """Has two of the six kinds of points, so that training alone forgets the others' kinds.
+
+    With the same data, each has all of them.
+    """
 
     poison = None
 
@@ -60,7 +97,10 @@ class Friend(TorchLearner):
         self._rng = Random(number)
         self._rows = []
         self._kinds = (2 * number, 2 * number + 1)
-        self.add_rows()
+        if manifest.has_own_data:
+            self.add_rows()
+        else:
+            self.file.write_bytes((place / "all.csv").read_bytes())
         super().__init__(manifest, number)
 
     def add_rows(self):
@@ -92,6 +132,10 @@ class Friend(TorchLearner):
         return net
 
 
+def hash_of(net):
+    return hashlib.sha256(b"".join(one.numpy().tobytes() for one in net.state_dict().values())).hexdigest()
+
+
 def points(rng, kinds, count):
     drawn = (rng.choice(kinds) for _ in range(count))
     return [
@@ -110,22 +154,46 @@ def score(net, examples):
 
 
 class Story(SimSwarm):
-    def __init__(self, strategy, seed, place, members=3, steps=400):
+    def __init__(self, strategy, seed, place, **circumstances):
+        self.given = given = Circumstances(**circumstances)
         swarm_files.use(place / "files")
         everything = write_table(place / "all.csv", [HEADER, *points(Random(0), range(6), 200)])
         folders.set_user_data(str(everything))
-        settings = table.task.completed(
-            {"target": "kind", "width": 16, "lr": 0.01, "warmup": 0, "dropout": 0}
-        )
+        settings = {"target": "kind", "width": 16, "warmup": 0, "dropout": 0}
+        settings |= {"lr": 1e-6 if given.is_flat else 0.01, "data": "same" if given.has_same_data else "own"}
         manifest = Manifest(
-            name="story", task="table", task_config=settings, strategy=strategy, steps=steps, seed=seed
+            name="story",
+            task="table",
+            task_config=table.task.completed(settings),
+            strategy=strategy,
+            strategy_config={"fragments": given.fragments} if strategy == "diloco" else {},
+            steps=given.steps,
+            seed=seed,
         )
-        scenario = Scenario(manifest=manifest, peers=members, seed=seed)
-        super().__init__(scenario, lambda number: Friend(manifest, number, place))
-        self.world.observers.append(lambda host, _: host.learner.record.update(host.node.context.result))
         self.rng = Random(seed)
-        self.told = [f"{strategy}, seed {seed}"]
+        self.step_s = 80 / given.steps
+        scenario = Scenario(manifest=manifest, peers=given.members, seed=seed, step_s=self.step_s)
+        if given.is_busy:
+            speeds = tuple(self.rng.uniform(0.2, 1) for _ in range(given.members))
+            scenario = replace(scenario, step_s=0.001, speeds=speeds, faults=Faults(latency_s=0.3))
+        super().__init__(scenario, lambda number: Friend(manifest, number, place))
+        self._limit_s = 2000
+        self.world.observers.append(self._observe)
+        self.told = [f"{strategy}, seed {seed}, {given}"]
+        self.ended_at = {}
+        self.pairs = 0
         self.banned = []
+
+    def _observe(self, host, now):
+        """Do what a daemon does, and note when each member stops training."""
+        host.learner.record.update(host.node.context.result)
+        if isinstance(host.event, Started) and self.given.trusts_founder:
+            host.feed(Briefed((self.hosts[0].peer,)))
+        entry = host.node.reports.of(host.peer)
+        if isinstance(host.event, Started) and not host.node.context.result.is_final:
+            self.ended_at.pop(host, None)
+        elif entry and entry.report.message.finished:
+            self.ended_at.setdefault(host, now)
 
     # -- what happens ----------------------------------------------------------------------------------
 
@@ -135,6 +203,12 @@ class Story(SimSwarm):
     def leave(self, host):
         host.feed(Leaving())
         self.wait(3)
+        self.switch_off(host)
+
+    def switch_off(self, host):
+        """A member that has just ended, or is about to, does not end together with those that stay."""
+        if host.node.context.result.is_final and self.world.now - self.ended_at[host] < TOGETHER_S:
+            self.ended_at[host] = math.nan
         host.crash()
 
     def join(self, host):
@@ -143,13 +217,15 @@ class Story(SimSwarm):
             host.feed(Banned(other.peer))
 
     def lose_power(self, host):
-        host.crash()
+        self.switch_off(host)
         self.wait(2)
         self.join(host)
 
     def add_data(self, host):
         self.leave(host)
         host.learner.add_rows()
+        if host.node.context.result.is_final:  # it ends anew, with other figures
+            self.ended_at[host] = math.nan
         self.join(host)
 
     def ban(self, host):
@@ -162,7 +238,8 @@ class Story(SimSwarm):
         """Let one thing happen. The founder is never banned, and somebody always stays."""
         here = self.honest
         choices = [(self.join, host) for host in self.hosts if not (host.alive or host in self.banned)]
-        choices += [(event, self.rng.choice(here)) for event in (self.lose_power, self.add_data)]
+        events = [self.lose_power] if self.given.has_same_data else [self.lose_power, self.add_data]
+        choices += [(event, self.rng.choice(here)) for event in events]
         if len(here) > 1:
             choices.append((self.leave, self.rng.choice(here)))
             choices += [(self.ban, self.rng.choice(here[1:]))] * (not self.banned)
@@ -170,23 +247,50 @@ class Story(SimSwarm):
         self.told.append(f"{self.world.now:.0f} s: {event.__name__} {host.number}")
         event(host)
 
-    def tell(self, events=4):
-        """Check every member's export after each event, and at the end."""
+    def tell(self, events=3):
+        """Check a member's export after each event, and every member's at the end."""
         self.world.run(0)
-        if self.rng.random() < 0.5:
-            self.hosts[-1].crash()
+        late = self.hosts[-1]
+        if (chance := self.rng.random()) < 0.6:
+            late.crash()
+        if chance < 0.3:  # while the others' first weights are on their way
+            self.wait(self.rng.uniform(0, 6))
+            self.join(late)
         for _ in range(events):
             self.wait(self.rng.uniform(8, 25))
             self.draw()
             self.wait(5)
             self.check(self.rng.choice(self.honest))
         assert self.finish(), self.told
-        self.wait(20)
-        for host in self.honest:
-            assert host.learner.record.view(0).is_final, self.told
-            self.check(host)
+        self.check_the_end()
 
     # -- what must hold --------------------------------------------------------------------------------
+
+    def check_the_end(self):
+        """Stop all members as soon as they say `finished`, and start them again."""
+        stayed = self.honest
+        first = {host: self.outcome(host) for host in stayed}
+        for one, other in combinations(stayed, 2):
+            if abs(self.ended_at[one] - self.ended_at[other]) < TOGETHER_S:
+                assert first[one] == first[other], (self.told, one.number, other.number)
+                self.pairs += 1
+        for host in stayed:
+            host.crash()
+        for host in self.rng.sample(stayed, len(stayed)):
+            self.join(host)
+            self.wait(self.rng.uniform(0, 5))
+        assert self.finish(), self.told
+        self.wait(10)
+        for host in stayed:
+            assert self.outcome(host)[:2] == first[host][:2], (self.told, host.number)
+            assert not host.note_counts.get("probation_began"), self.told
+
+    def outcome(self, host):
+        """Return the hash of a finished member's export, its reason and its overall score."""
+        assert host.learner.record.view(0).is_final, self.told
+        view = host.node.view(self.world.now)
+        overall = view.overall and (view.overall.members, round(view.overall.loss, 5))
+        return hash_of(self.check(host)), view.reason, overall
 
     def check(self, host):
         friend = host.learner
@@ -227,9 +331,28 @@ def about(expected):
     return pytest.approx(expected, rel=1e-3, abs=1e-5)
 
 
-if __name__ == "__main__":
-    for number in range(int(sys.argv[2]), int(sys.argv[3]) + 1):
+def tell(strategy, seed, place):
+    """Tell a seed's story, and return it."""
+    story = Story(strategy, seed, place, **Circumstances.draw(seed)._asdict())
+    story.tell()
+    return story
+
+
+def main(strategy, first, last):
+    """Print each story that fails, and how many pairs of members have ended together."""
+    pairs = failed = 0
+    for seed in range(int(first), int(last) + 1):
         with TemporaryDirectory() as folder:
-            story = Story(sys.argv[1], number, Path(folder))
-            story.tell()
-            sys.stdout.write("; ".join(story.told) + "\n")
+            try:
+                with redirect_stdout(StringIO()), redirect_stderr(StringIO()):
+                    pairs += tell(strategy, seed, Path(folder)).pairs
+            except AssertionError as error:
+                failed += 1
+                line = traceback.extract_tb(error.__traceback__)[-1].line
+                sys.stdout.write(f"seed {seed}: {line}: {error}\n")
+    sys.stdout.write(f"{strategy}, seeds {first} to {last}: {failed} failed; {pairs} pairs ended together\n")
+    return bool(failed)
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))

@@ -4,15 +4,15 @@ import pytest
 
 from tests.helpers import first_of
 from tests.own_files import own_cache  # noqa: F401
-from tests.sim.stories import Story, score
+from tests.sim.stories import Story, score, tell
 
 all_three = pytest.mark.parametrize("strategy", ["gossip", "federated", "diloco"])
 
 
 @all_three
-@pytest.mark.parametrize("seed", first_of(range(1, 13), 2))
-def test_the_export_has_the_figures_that_were_shown(strategy, seed, tmp_path):
-    Story(strategy, seed, tmp_path).tell()
+@pytest.mark.parametrize("seed", first_of(range(1, 41), 5))
+def test_members_end_with_one_model_that_has_the_figures_that_were_shown(strategy, seed, tmp_path):
+    tell(strategy, seed, tmp_path)
 
 
 @all_three

@@ -16,6 +16,8 @@ Invariants:
 """
 
 import math
+from collections.abc import Callable
+from functools import partial
 from statistics import median_high
 
 import msgspec
@@ -335,8 +337,10 @@ class Scores:
     @property
     def is_spoilt_for_all(self) -> bool:
         """Whether the loss has risen far for every member. Other members' data cannot explain that."""
+        return self.has_risen_for_all(partial(_figures.is_spoilt, is_text=self._is_text))
+
+    def has_risen_for_all(self, has_risen: Callable[[Figure, Figure], bool]) -> bool:
+        """Return whether that holds for each member's last figure beside its best, and there are several."""
         old = self.saved.best_figures
         both = [(one, old[peer]) for peer, one in self._believed(self._recorded).items() if peer in old]
-        return len(both) > 1 and all(
-            _figures.is_spoilt(new, best, is_text=self._is_text) for new, best in both
-        )
+        return len(both) > 1 and all(has_risen(new, best) for new, best in both)

@@ -280,6 +280,7 @@ class SwarmPage:
             account=replace(
                 self._parts.progress.account or Account(), members=(), delivered=None, is_founder=False
             ),
+            is_split=self._parts.driver.node.context.board.is_split,
         )
         entry_points = self._network.entry_points()
         bodies = {f"/j/{facts.id}/entry-points": encode_entry_points(entry_points, facts.invite)}

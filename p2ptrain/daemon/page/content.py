@@ -71,6 +71,7 @@ class PageFacts(Struct, frozen=True, kw_only=True):
     credit: the leading members of the `credited` ones.
     sample_by: the short id of the member that sent the sample, so that an owner can revoke it.
     account: the curve and its rollbacks. The roster is not public.
+    is_split: whether members in reach train two histories.
     """
 
     id: str
@@ -98,6 +99,7 @@ class PageFacts(Struct, frozen=True, kw_only=True):
     time: int = 0
     lost: LostWork = LostWork()
     account: Account = Account()
+    is_split: bool = False
 
 
 def lost_work(register: Catalogue, example_tokens: int) -> LostWork:

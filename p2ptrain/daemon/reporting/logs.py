@@ -193,6 +193,7 @@ SENTENCES: Mapping[str, tuple[str, ...]] = {
         "solved the head; members in it: {members}; on your held-out data: loss {loss}, accuracy {accuracy}",
     ),
     "reopened": ("the members' summaries have changed: solving the head again",),
+    "called_over": ("{peer} cannot believe the work in the weights here: looking at its own",),
     "refused_result": ("refused the result of {peer}, which is clearly worse or could not be downloaded",),
     "finished": ("finished: {reason}",),
     "diverged": ("training diverged at step {step}",),

@@ -49,7 +49,15 @@ class LastEnding(Ending):
 
     def begin(self, ready: TrainerReady) -> None:
         self.has_begun = False
+        self._recall_scores()
         self._reopen_record(ready.own_data)
+
+    def _recall_scores(self) -> None:
+        """The best weights may be newer than the checkpoint."""
+        ctx = self._ctx
+        best = ctx.result.best
+        if best is not None and best.estimates and ctx.holds(best.offer.blob):
+            ctx.scores.recall_best(best.estimates)
 
     def _reopen_record(self, data: str) -> None:
         """Reopen the result. A strategy that has nothing left to do finishes again at once."""
@@ -57,8 +65,6 @@ class LastEnding(Ending):
         best = ctx.result.best
         if best is not None and not ctx.holds(best.offer.blob):
             best = None
-        if best is not None and best.estimates:
-            ctx.scores.recall_best(best.estimates)
         is_open = not self._result_is_best and ctx.result.kept is None
         ctx.result = Result(best, None, False, is_open, ctx.result.later_loss, None, data)
 

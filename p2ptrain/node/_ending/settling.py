@@ -109,6 +109,7 @@ class SettlingEnding(LastEnding):
             self._blobs.pin_for_result([])
             return super().begin(ready)
         self._clear(Finish(settled.reason, settled.is_alone))
+        self._recall_scores()
         self._pin()
         self.holds_strategy = self.is_idle = self._has_stopped or not ctx.manifest.has_history
         self.has_begun = self.holds_strategy
@@ -324,7 +325,8 @@ class SettlingEnding(LastEnding):
                 return []
         effects = [drop for blob in self._scales.downloaded for drop in self._blobs.drop(blob)]
         settled = ctx.result.settled
-        if ref != OWN and settled and settled.candidate and settled.candidate.is_last:
+        is_other = ref not in (OWN, self._last_ref)
+        if is_other and settled and settled.candidate and settled.candidate.is_last:
             effects.append(Adopt(ADOPT_TAG, ref))  # so that the checkpoint and a longer run have them too
         if run.report is None and (figure := self._scales.figures[ref]) != UNUSABLE:
             offer = ctx.held(ctx.result.offer)

@@ -28,9 +28,17 @@ Use it when the model is too large for `gossip` to exchange often.
 # 2. Work along a history only grows. A record adds no more than members have signed for, and a branch no
 #    more than its author has trained.
 # 3. Nobody leaves weights for their ancestor, or for less work. The exceptions are undoing the last few
-#    records of a lost leader, and a rollback: from spoilt weights, or on the founder's order.
+#    records of a lost leader; a rollback, from spoilt weights or on the founder's order; and a call from a
+#    member that has found the work unproven.
 # 4. A piece lives until every effect that names it has been answered.
 # 5. Nobody trains while it looks for newer weights, or downloads those of a trusted member.
+#
+# `tests/sim/history_stories.py` tests three more after every story.
+#
+# 6. Members that reach each other have one history within a few cycles, and say so until they have. A
+#    newcomer begins none beside a trusted member.
+# 7. Work is said to have reached a server only if a server has the history that it went into.
+# 8. Only a member whose own steps may do harm goes on probation.
 #
 # A member's states. `_history/following.py` has one method for entering each.
 #
@@ -63,6 +71,7 @@ Use it when the model is too large for `gossip` to exchange often.
 #     _history/                    the protocol, which knows nothing of learning
 #       who leads                          election.py
 #       a member's states                  following.py
+#       when the swarm is split            rivals.py
 #       what a leader does                 leader.py, pace.py, tally.py, ending.py
 #       what members check in a record     checks.py, limits.py, audits.py
 #       when another history is believed   evidence.py

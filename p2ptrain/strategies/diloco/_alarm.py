@@ -57,6 +57,7 @@ class ValidationAlarm:
         self._accepted: Measured | None = None
         self._accepted_until = 0
         self._deferred_to: float | None = None
+        self._noise_to = -math.inf
 
     def rings(self, found: Measured, best: Measured | None, step: int) -> bool:
         """Take in a validation loss, and return whether it has risen enough to be looked into."""
@@ -70,6 +71,22 @@ class ValidationAlarm:
         is_spoilt = best is not None and has_risen(manifest, found, best)
         is_deferred = self._deferred_to is not None and found.loss <= self._deferred_to
         return is_spoilt or (has_risen(manifest, found, lowest, DOUBTFUL) and not is_deferred)
+
+    def allow_noise(self, loss: float) -> None:
+        """Note that the local weights have this loss through noise alone."""
+        self._noise_to = raised(loss, DOUBTFUL / 2)
+
+    def is_noise(self, loss: float) -> bool:
+        """Return whether a loss lies between the lowest and such a one. A new lowest ends the allowance."""
+        if self._lowest is None or loss < self._lowest.loss:
+            self._noise_to = -math.inf
+        return loss <= self._noise_to
+
+    def has_accepted(self, found: Measured, step: int) -> bool:
+        """Return whether about this loss has been looked into lately."""
+        accepted = self._accepted
+        is_recent = accepted is not None and step < self._accepted_until
+        return is_recent and accepted is not None and found.loss <= raised(accepted.loss, DOUBTFUL)
 
     def defer(self, loss: float) -> bool:
         """Ring again only if the loss goes on rising. Return False if this rise was deferred before."""

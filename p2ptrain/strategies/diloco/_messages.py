@@ -130,7 +130,7 @@ class Record(Message, frozen=True):
     interval: a cycle's share of the run. The outer learning rate and momentum follow from these two.
     planned: the examples that the plan expects behind an update for the round that it opens.
     round_s: the usual time between rounds.
-    servers: how many download that round's means beside its members.
+    servers: how many have this history, and download that round's means beside its members.
     """
 
     carries: ClassVar[type | None] = WorkClaim
@@ -367,10 +367,12 @@ class VerifyRequest(Message, frozen=True):
     """A server asks one of its followers to test this member's history, since it cannot evaluate.
 
     is_believed: there was time for that history's work, so its loss need only be no worse.
+    had_time: there was, but it is so much more than the server's that its loss must be lower.
     """
 
     peer: PeerName
     is_believed: bool = False
+    had_time: bool = False
 
 
 class Objection(Struct, frozen=True, array_like=True, gc=False):
@@ -387,7 +389,8 @@ class HistoryVerdict(Message, frozen=True):
     With an `objection`, anybody may send it: a member then measures for itself, and a server counts the
     objectors. Without one, it is an order to follow the sender, who must be trusted; or a verifier's answer.
 
-    is_unproven: the verifier has found it neither good nor spoilt.
+    is_unproven: the sender has found it neither good nor spoilt. Unless that answers a server, it calls the
+        members of that history over to the sender's.
     """
 
     peer: PeerName

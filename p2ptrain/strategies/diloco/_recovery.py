@@ -6,21 +6,25 @@ takes them on *probation*, outside the rounds. `_state/health.py` has the states
     it finds                                       it does
     the best weights have another loss than before stop, and judge nobody
     only the validation loss is higher             train on: the model overfits
+    only noise parts its weights from sound ones   train on: small batches in a group do that
     a slight rise is all in the shared weights     train on, until it rises further
     the loss falls, or is steady and not spoilt    train on
     it climbs, or only its own weights are spoilt  drop its steps, halve its learning rate, and try again
     the shared weights are spoilt too              return to the rounds, evaluate them again, and object
 
-A ruined loss needs no probation. Failing one blames the GPU only on the evidence of `_fault`.
+A ruined loss needs no probation, nor does one that is spoilt on every member's own data. Failing one blames
+the GPU only on the evidence of `_fault`.
 """
 
 import math
+from collections import deque
 from dataclasses import dataclass
 from functools import partial
 
 from msgspec.structs import replace
 
 from p2ptrain.coordination._decline import is_ruined
+from p2ptrain.coordination._figures import Figure
 from p2ptrain.coordination.progress import LR_SCALE_MIN, Progress
 from p2ptrain.protocol.effects import Adopt, Effect, Note, OptimizerState
 from p2ptrain.protocol.inputs import Evaluated, Trained
@@ -34,11 +38,26 @@ from p2ptrain.strategies.diloco._history.engine import Engine
 from p2ptrain.strategies.diloco._history.losses import Loss, Losses, is_repeated, measure
 from p2ptrain.strategies.diloco._state.catalogue import KeptSnapshot
 from p2ptrain.strategies.diloco._state.health import DIFFERS, MISCOMPUTES, NOT_FINITE, Health
-from p2ptrain.strategies.diloco._state.rises import NOTICEABLE, Measured, has_risen, raised
+from p2ptrain.strategies.diloco._state.rises import (
+    DOUBTFUL,
+    NOTICEABLE,
+    SPOILT,
+    Measured,
+    has_common_loss_risen,
+    has_risen,
+    raised,
+)
 
 PROBATION_RATE = 0.25
 PROBATION_STEPS = 100
 """Sound steps heal most of a rise in a quarter of these (`benchmarks/prototype/healing.py`)."""
+
+LOCAL_NOISE = SPOILT
+"""In a group, sound local weights lie up to this share above the shared ones, whose mean has less noise. It
+grows with the root of how far the batch has shrunk: 3 % at full size, and 7 % at an eighth (measured)."""
+
+RECENT_REQUESTS = 16
+"""The noise of a small batch lasts for about so many requests for steps."""
 
 RETEST_S: Seconds = 300.0
 """A GPU may only have been too hot."""
@@ -93,6 +112,8 @@ class Recovery:
         self._changes = 0
         self._rollbacks = member.catalogue.count
         self._took_part = False
+        self._samples = own.samples
+        self._batches: deque[float] = deque(maxlen=RECENT_REQUESTS)
         self.is_measuring = False
         if saved and saved.owes_probation:
             self._begin_probation(failures=saved.count)
@@ -110,6 +131,8 @@ class Recovery:
     def on_trained(self, event: Trained, steps: int) -> list[Effect]:
         """Return what must happen in place of the usual evaluation or report."""
         has_loss = not self._ctx.manifest.is_attached  # a script reports none
+        self._batches.append((event.samples - self._samples) / steps)
+        self._samples = event.samples
         if self._member.health is Health.STOPPED:
             return []
         if has_loss and not math.isfinite(event.loss):
@@ -127,9 +150,12 @@ class Recovery:
         self._follow_history()
         if self._member.health is not Health.TRAINING:
             return
-        if self._is_excused and math.isfinite(loss):
+        if (self._is_excused and math.isfinite(loss)) or self._alarm.is_noise(loss):
             return
         is_doubtful = math.isfinite(loss) and self._alarm.rings(self._now(loss), self._best, self._own.step)
+        is_doubtful |= self._has_risen_for_all and not self._alarm.has_accepted(
+            self._now(loss), self._own.step
+        )
         if is_doubtful or not math.isfinite(loss) or self._better_snapshot(loss):
             self._measure()
 
@@ -175,8 +201,19 @@ class Recovery:
     @property
     def _is_excused(self) -> bool:
         """Whether others' data can explain a rise here. It can by any amount, but not for everybody."""
+        return bool(self._ctx.scores.others) and not self._has_risen_for_all
+
+    @property
+    def _has_risen_for_all(self) -> bool:
+        """Whether the shared weights are spoilt on the data of each member. A newcomer's could explain it."""
         scores = self._ctx.scores
-        return bool(scores.others) and not scores.is_spoilt_for_all
+
+        def has_risen_for(new: Figure, best: Figure) -> bool:
+            good = Measured(best.loss, self._rounds.best_work)
+            return has_common_loss_risen(self._ctx.manifest, self._now(new.loss), good)
+
+        is_smooth = self._ctx.manifest.tokens and not scores.has_new_judge
+        return scores.has_risen_for_all(has_risen_for) if is_smooth else scores.is_spoilt_for_all
 
     @property
     def _best(self) -> Measured | None:
@@ -191,7 +228,8 @@ class Recovery:
             return True
         if self._best is None or loss.overfits(found.best):
             return False
-        return has_risen(self._ctx.manifest, self._now(loss.validation), self._best)
+        test = has_common_loss_risen if self._ctx.scores.others else has_risen
+        return test(self._ctx.manifest, self._now(loss.validation), self._best)
 
     def _are_shared_spoilt(self, found: Losses) -> bool:
         """Return whether the shared weights are spoilt.
@@ -249,7 +287,7 @@ class Recovery:
         good = self._better_snapshot(loss) or self._best
         if found.own.overfits(found.best) and not self._better_snapshot(found.best.validation):
             self._accept(loss)
-        elif good is not None and is_ruined(loss, good.loss):
+        elif good is not None and (is_ruined(loss, good.loss) or self._has_risen_for_all):
             self._conclude(found, loss)
         elif not self._defer(found):
             self._member.out.add(Note("probation_began", {"loss": loss}))
@@ -258,18 +296,23 @@ class Recovery:
                 self._judge_probation(probation, found)
 
     def _defer(self, found: Losses) -> bool:
-        """Put off a probation if a slight rise is all in a group's shared weights; return True if so.
+        """Put off a probation if a group's shared weights do not call for one; return True if so.
 
-        Such a rise stops once its culprit has left, and sound members need not each lose a probation's steps.
+        A rise from the shared weights to the usual noise of local ones is none at all. A slight rise of the
+        shared weights stops once its culprit has left, and sound members need not each lose steps to it.
         """
         record = self._rounds.record
-        loss = found.own.validation
+        loss, shared = found.own.validation, found.shared.validation
         if record is None or len(record.members) == 1:
             return False
-        is_slight = not (self._is_spoilt(found.own, found) or self._better_snapshot(loss))
-        shared = found.shared.validation
-        is_shared = loss <= raised(shared, NOTICEABLE) and not self._are_shared_spoilt(found)
-        return is_slight and is_shared and self._alarm.defer(max(loss, shared))
+        shrunk = self._member.work.batch / max(1.0, min(self._batches, default=math.inf))
+        is_usual = loss <= raised(shared, LOCAL_NOISE * math.sqrt(max(1.0, shrunk)))
+        if not is_usual or self._are_shared_spoilt(found) or self._better_snapshot(shared):
+            return False
+        if shared <= raised(found.best.validation, DOUBTFUL / 2):
+            self._alarm.allow_noise(loss)
+            return True
+        return self._alarm.defer(max(loss, shared))
 
     def _judge_probation(self, probation: Probation, found: Losses) -> None:
         """Let a probation go on, fail it, or conclude it."""

@@ -176,7 +176,9 @@ def test_a_trainer_that_comes_back_in_a_pause_waits_for_its_end() -> None:
 def test_a_trainer_that_comes_back_after_the_end_touches_nothing() -> None:
     """Requests from peers must not change the weights or the checkpoint."""
     table = Table(
-        Scripted(start=[Finish("done")], keeps=b"result"), Scripted(start=[Train(50)], answer=trains_on), others=()
+        Scripted(start=[Finish("done")], keeps=b"result"),
+        Scripted(start=[Train(50)], answer=trains_on),
+        others=(),
     )
     table.feed(READY, TrainerLost("killed", 5.0))
     effects = table.feed(READY, TRAINED, NOW, TimerFired(node.CHECKPOINT_TIMER))
@@ -248,7 +250,8 @@ def test_a_memory_that_is_too_large_is_not_kept() -> None:
 def finishing(told: Report | None = None) -> Table:
     start: list[Effect] = [SendReport(told)] if told else []
     table = Table(
-        Scripted(start=[*start, Train(50)], answer=lambda *_: [Finish("all done"), Train(50)], keeps=b"m"), others=()
+        Scripted(start=[*start, Train(50)], answer=lambda *_: [Finish("all done"), Train(50)], keeps=b"m"),
+        others=(),
     )
     table.feed(READY)
     return table
@@ -296,7 +299,9 @@ def test_a_finished_node_neither_trains_nor_finishes_again() -> None:
 
 
 def test_later_reports_are_still_marked_finished() -> None:
-    table = Table(Scripted(start=[Finish("done")], answer=lambda *_: [SendReport(Report(50, 1600, 0.5))]), others=())
+    table = Table(
+        Scripted(start=[Finish("done")], answer=lambda *_: [SendReport(Report(50, 1600, 0.5))]), others=()
+    )
     assert only(Sign, table.feed(READY, NOW)) == [Sign(Report(50, 1600, 0.5, finished=True))]
 
 
@@ -309,6 +314,6 @@ def test_after_the_end_the_result_stays_on_offer() -> None:
 
 
 def test_a_node_may_finish_in_a_pause() -> None:
-    table = Table(Scripted(answer=lambda *_: [Finish("reached elsewhere")]))
+    table = Table(Scripted(answer=lambda *_: [Finish("reached elsewhere")]), others=())
     table.feed(READY, Paused("on battery"), Author(ANNA).news(Author(ANNA).reports(0.1)))
     assert table.node.state is State.FINISHED

@@ -41,6 +41,9 @@ AWAIT_TRUSTED_S = 900.0
 """It waits for newer weights that it has heard of, as long as it would take to train them again, within these
 bounds. Their holder may never return."""
 
+AWAIT_FOUNDER_S = 60.0
+"""A newcomer whose server has no weights yet looks this long for a way to a trusted member."""
+
 
 class Election:
     """Exchanges candidacies, and remembers who has answered and who has failed this member.
@@ -60,6 +63,9 @@ class Election:
         self._shunned: dict[PeerId, tuple[int, Seconds]] = {}
         self._claimed: dict[PeerId, int] = {}
         self.servers: list[PeerId] = []
+        self._came_at = member.ctx.now
+        self._empty: dict[PeerId, None] = {}
+        self._vouched_for: PeerId | None = None
         self.begin_seeking()
 
     @property
@@ -121,6 +127,15 @@ class Election:
     def on_candidacy(self, peer: PeerId, candidacy: Candidacy) -> None:
         self.on_answer(peer)
         remember(self._claimed, peer, candidacy.work, MEMBERS_MAX)
+        self._empty.pop(peer, None)
+        if self._member.rank(peer) and not candidacy.has_weights:
+            self._empty[peer] = None
+
+    def on_redirect(self, peer: PeerId, leader: PeerId) -> None:
+        self.on_answer(peer)
+        self._empty.pop(peer, None)
+        if self._member.rank(peer):
+            self._vouched_for = leader
 
     def on_answer(self, peer: PeerId) -> None:
         remember(self._answered, peer, None, MEMBERS_MAX)
@@ -155,9 +170,30 @@ class Election:
         """Return whether a trusted server has yet to answer. A liar could be quicker."""
         return any(self._member.rank(peer) is Rank.TRUSTED_SERVER for peer in self._silent())
 
+    def awaits_first_weights(self) -> bool:
+        """Return whether this is a newcomer, and a trusted member in reach has or is getting weights.
+
+        It then begins no history of its own, which trusted members might never believe.
+        """
+        member = self._member
+        waited_s = self._ctx.now - self._came_at
+        is_new = not (member.standing or member.history.tip.round or member.rank(self._ctx.me))
+        if member.serves or not is_new or waited_s > AWAIT_TRUSTED_S:
+            return False
+        trusted = self._ctx.board.brief.trusted
+        known = self._ctx.membership.members
+        here = [peer for peer in trusted if peer in known and member.is_present(peer)]
+        usable = [peer for peer in here if not (peer in self._empty or self.has_failed(peer))]
+        return bool(usable) or (0 < len(here) < len(trusted) and waited_s < AWAIT_FOUNDER_S)
+
+    def may_follow_first(self, peer: PeerId) -> bool:
+        """Return whether a newcomer may get its weights from that member."""
+        return bool(self._member.rank(peer)) or peer == self._vouched_for or not self.awaits_first_weights()
+
     def has_sought(self) -> bool:
         """Return whether nobody is left to wait for."""
-        return not self._silent() and self._ctx.now - self._sought_at >= self.awaited_s()
+        is_waiting = self._silent() or self.awaits_first_weights()
+        return not is_waiting and self._ctx.now - self._sought_at >= self.awaited_s()
 
     def awaited_s(self) -> Seconds:
         """Return how long newer weights are worth waiting for; 0 if none were heard of."""

@@ -27,6 +27,7 @@ from p2ptrain.strategies.diloco._history.offers import Offers
 from p2ptrain.strategies.diloco._history.reading import DataRead, Reading, ReadingMemory
 from p2ptrain.strategies.diloco._history.records import Records
 from p2ptrain.strategies.diloco._history.resting import Resting
+from p2ptrain.strategies.diloco._history.rivals import Rivals
 from p2ptrain.strategies.diloco._history.states import State
 from p2ptrain.strategies.diloco._history.watch import Watch
 from p2ptrain.strategies.diloco._messages import MEMBERS_MAX, Record
@@ -109,6 +110,7 @@ class Engine:
         self._offers = Offers(self.following, self._archiver, best)
         self._answers = Answers(self.following)
         self._hand_over = HandOver(self.following, self._contributor)
+        self._rivals = Rivals(member)
         self._best = Best()
         self._ticked_at = member.unix_time
         self._alone_at = math.inf
@@ -369,6 +371,7 @@ class Engine:
         following = self.following
         member = self.member
         if following.state is State.FINISHED:
+            self._ctx.board.is_split = False
             return
         self._out.after("tick", TICK_S, self._on_tick)
         has_slept = member.unix_time - self._ticked_at > ASLEEP_S
@@ -385,14 +388,27 @@ class Engine:
         self._resting.review()
         if member.is_done:
             self._contributor.hurry()
+        self._show_status()
+
+    def _show_status(self) -> None:
+        following = self.following
+        member = self.member
+        board = self._ctx.board
         if not status.is_apart(following):
             self._apart_since = self._ctx.now
+        record = following.record
+        company = (*record.members, record.author) if record else ()
+        rivals = self._rivals.find((*company, *following.leader.followers.current()))
+        has_history = record is not None or (following.state is State.LEADING and member.has_weights)
+        board.is_split = bool(rivals) and (has_history or board.is_split)
+        split = (status.split(rivals[0], following),) if board.is_split else ()
         if member.serves:
-            self._ctx.board.warnings = status.server_warnings(member, is_too_large=self._offers.is_too_large)
-        else:
-            has_partners = following.state in (State.FOLLOWING, State.TRYING) or following.record is not None
-            self._ctx.board.kept = self._contributor.delivery.kept() if has_partners else None
-            self._ctx.board.warnings = status.warnings(following, self._ctx.now - self._apart_since)
+            board.warnings = (*split, *status.server_warnings(member, is_too_large=self._offers.is_too_large))
+            return
+        has_partners = following.state in (State.FOLLOWING, State.TRYING) or record is not None
+        board.kept = self._contributor.delivery.kept() if has_partners and not split else None
+        apart_s = 0.0 if split else self._ctx.now - self._apart_since
+        board.warnings = (*split, *status.warnings(following, apart_s))
 
     def _on_peer_message(self, incoming: PeerMessage) -> None:
         following = self.following
@@ -418,6 +434,7 @@ class Engine:
                 self._answers.answer(peer, message)
             case messages.Candidacy():
                 self._archiver.tell(peer)
+                self._rivals.on_candidacy(peer, message)
                 following.on_candidacy(peer, message)
             case _ if following.state is State.FINISHED:
                 pass

@@ -2,7 +2,8 @@
 
 Anybody can copy the swarm's weights and claim more work for them. So the claim must be borne out by
 trust, by witnesses or by the time that has passed. Otherwise the weights must show it by a lower loss.
-A claim that is not borne out is only *unproven*: its holders keep their weights, and try again later.
+A claim that is not borne out is *unproven*. Its holders are then called over, and come if the caller is
+trusted or has more members, and its loss is about as low. So one side always gives way.
 """
 
 import math
@@ -46,6 +47,10 @@ class Evidence(Enum):
     """As many members have signed for it as train with this one, and at least two."""
     PLAUSIBLE = auto()
     """There was time for the work, or one untrusted member claims at most twice as much as another."""
+    TIMELY = auto()
+    """There was time for the work, but it is far more than the member's. A lower loss must show it."""
+    CALLED = auto()
+    """Its holder has called the member over. It is taken, with any work, if its loss is about as low."""
     NONE = auto()
     COMPARISON = auto()
     """Its work does not matter. It is taken if the member's own weights are spoilt beside it."""
@@ -95,11 +100,16 @@ def had_time_apart(member: Member, sender: PeerId, offer: SnapshotOffer, signers
 
     Time that one branch has been believed for is used up, so repeating the claim gains nothing.
     """
-    if label_of(offer).descends_from(member.label) or offer.position.work > GROWTH_MAX * member.standing:
+    if label_of(offer).descends_from(member.label):
         return False
     apart_s = member.ctx.now - member.together.get(sender, -math.inf)
     unused_s = member.unix_time - member.believed_until
     return needed_s(member, offer, signers) <= min(apart_s, unused_s, APART_MAX_S)
+
+
+def is_near(member: Member, offer: SnapshotOffer) -> bool:
+    """Return whether an offer has so little more work that its loss need not show it."""
+    return offer.position.work <= GROWTH_MAX * member.standing
 
 
 def use_time(member: Member, sender: PeerId, offer: SnapshotOffer, signers: int) -> None:
@@ -121,7 +131,8 @@ def evidence_for(
     had_time = needed_s(member, offer, signers) <= limits.unused_s(member) + limits.SLACK_S
     if not member.has_weights or (not member.standing and not member.serves):
         return Evidence.PLAUSIBLE  # there is nothing to lose
-    is_other_branch = had_time_apart(member, sender, offer, signers)
+    is_timely = had_time_apart(member, sender, offer, signers)
+    is_other_branch = is_timely and is_near(member, offer)
     if member.serves:
         return Evidence.PLAUSIBLE if (had_time or is_other_branch) and not company else Evidence.NONE
     is_untrusted = not member.rank(member.ctx.me)
@@ -130,9 +141,11 @@ def evidence_for(
     is_descendant = label_of(offer).descends_from(member.label) and not is_at_tip
     if had_time and is_descendant and (signers > 1 or not member.has_stake):
         return Evidence.PLAUSIBLE
-    if is_untrusted and company <= 1 and offer.position.work <= 2 * member.standing:
+    if is_untrusted and company <= 1 and (is_timely or offer.position.work <= 2 * member.standing):
         return Evidence.PLAUSIBLE
-    return Evidence.PLAUSIBLE if is_other_branch else Evidence.NONE
+    if is_other_branch:
+        return Evidence.PLAUSIBLE
+    return Evidence.TIMELY if is_timely else Evidence.NONE
 
 
 def loss_limit(evidence: Evidence, own: Sequence[float], error: float, growth: float) -> float:
@@ -144,8 +157,10 @@ def loss_limit(evidence: Evidence, own: Sequence[float], error: float, growth: f
         error: their standard error.
         growth: its work, as a multiple of the member's.
     """
-    if evidence is Evidence.NONE:
+    if evidence in (Evidence.NONE, Evidence.TIMELY):
         gain = GAIN_MIN + GAIN_PER_E_FOLD * math.log(max(growth, 1.0))
+        if evidence is Evidence.TIMELY:  # or its holders would be too good to be called over
+            gain = min(gain, TOLERANCE)
         return min(own) - gain * abs(min(own))
     if evidence in (Evidence.TRUSTED, Evidence.OVERRULED):
         return math.inf

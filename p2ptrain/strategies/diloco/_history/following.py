@@ -213,6 +213,14 @@ class Following:
         upstream.own_work = 0
         self.try_(upstream)
 
+    def answer_call(self, peer: PeerId) -> None:
+        """Take the weights of a member that has found the work here unproven, if they are about as good."""
+        upstream = self.upstream_for(peer)
+        upstream.evidence = Evidence.OVERRULED if self.member.rank(peer) else None
+        upstream.is_called = upstream.wants_snapshot = True
+        upstream.own_work = 0
+        self.try_(upstream)
+
     def compare_with(self, peer: PeerId, kept: bytes = b"") -> None:
         """Find out whether the weights here are spoilt, beside that member's or a snapshot that it keeps."""
         upstream = self.upstream_for(peer)
@@ -246,7 +254,7 @@ class Following:
         is_behind = self.is_outdated and not self.leader.is_active
         if shuns and self.other is not None:
             self.election.shun(self.other)
-        if is_behind:
+        if is_behind or self.election.awaits_first_weights():
             self.seek()
         else:
             self.lead()
@@ -278,6 +286,13 @@ class Following:
         if self.member.rank(self._ctx.me) and self.member.has_weights:
             for other in dict.fromkeys([peer, *self.member.present()[:MEMBERS_MAX]]):
                 self._out.send(other, HistoryVerdict(peer, is_good=False))
+
+    def call_over(self, peer: PeerId) -> None:
+        """Ask a leader whose work is unproven to come here instead, so that the swarm is not left split."""
+        member = self.member
+        followers = member.present()[:MEMBERS_MAX] if member.rank(self._ctx.me) else []
+        for other in dict.fromkeys([peer, *followers]) if member.has_weights else ():
+            self._out.send(other, HistoryVerdict(peer, is_good=False, is_unproven=True))
 
     def lead_on(self) -> None:
         """Do what is due for a member that follows nobody."""
@@ -377,7 +392,8 @@ class Following:
             return False
         if member.serves and member.has_ended and not member.rank(peer):
             return False  # no untrusted member replaces the result
-        return member.is_present(peer) and not self.election.is_shunned(peer)
+        is_welcome = self.election.may_follow_first(peer) and not self.election.is_shunned(peer)
+        return is_welcome and member.is_present(peer)
 
     def on_redirect(self, peer: PeerId, redirect: Redirect) -> None:
         """Announce this member to the leader that a peer names.
@@ -388,8 +404,8 @@ class Following:
             self.leader.collector.on_left(peer)
         if peer == self.other:
             self.give_up()
-        self.election.on_answer(peer)
         leader = redirect.leader
+        self.election.on_redirect(peer, leader)
         if self.state in FREE and self._ctx.trusts(leader) and not self.election.is_shunned(leader):
             self.election.announce_to(leader)
 

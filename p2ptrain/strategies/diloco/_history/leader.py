@@ -156,7 +156,7 @@ class Leader:
             interval=interval,
             planned=min(round(limits.planned_speed(member) * pace.round_s * member.fragments), EXAMPLES_MAX),
             round_s=min(pace.round_s, WAIT_MAX_S),
-            servers=servers,
+            servers=followers.keepers,
             **count._asdict(),
         )
         self._send(record, before, is_final=is_final)

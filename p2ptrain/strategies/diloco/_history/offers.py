@@ -17,6 +17,7 @@ from p2ptrain.strategies.diloco._history.evidence import (
     Evidence,
     evidence_for,
     had_time_apart,
+    is_near,
     is_possible,
     label_of,
     use_time,
@@ -141,12 +142,14 @@ class Offers:
         # Invariant 3.
         is_ancestor = member.label.descends_from(theirs) and theirs.position != member.label.position
         is_older = is_ancestor or offer.position.work < upstream.own_work
-        may_be_older = is_overruled or upstream.is_comparison or member.is_abandoned
+        may_be_older = is_overruled or upstream.is_comparison or upstream.is_called or member.is_abandoned
         undoes_vouched = offer.position.work < member.catalogue.vouched_work <= member.standing
         is_too_old = (is_older and not may_be_older) or (undoes_vouched and not member.rank(upstream.peer))
         if is_too_old or not is_possible(member, offer):
             return following.give_up(shuns=True)
         signers = witnesses(member, upstream.peer, offer, incoming.carried, upstream.own_work)
+        if upstream.is_called and not is_overruled and signers <= max(1, len(self._company())):
+            return following.give_up(shuns=True)
         evidence = self._evidence(upstream, offer, signers)
         # Only an evaluation could decide, and a server has no trainer for one.
         if evidence is Evidence.NONE and member.serves:
@@ -165,25 +168,33 @@ class Offers:
         verification = self._open_verification()
         if upstream.is_comparison:
             return Evidence.COMPARISON
+        if upstream.is_called:
+            return Evidence.CALLED
         if upstream.evidence is not None or member.rank(upstream.peer):
             return upstream.evidence or Evidence.TRUSTED
         # A verifier judges by the loss alone: only the server knows how long the branches were apart.
         if upstream.asker is not None:
-            return Evidence.PLAUSIBLE if upstream.is_believed else Evidence.NONE
+            unbelieved = Evidence.TIMELY if upstream.had_time else Evidence.NONE
+            return Evidence.PLAUSIBLE if upstream.is_believed else unbelieved
         if verification is not None and verification.peer == upstream.peer:
             # The verdict was on an earlier snapshot, so it covers only what could be trained since.
             grown = limits.speed_limit(member) * signers * (self._ctx.now - verification.asked_at + 1)
             is_as_tested = verification.is_good and offer.position.work <= verification.work + grown
             return Evidence.PLAUSIBLE if is_as_tested else Evidence.NONE
-        is_recent = self._ctx.now - member.added_at < COMPANY_S
-        members = member.history.latest.members if member.history.latest and is_recent else ()
-        company = list(filter(self._ctx.is_available, members))
+        company = self._company()
         if member.serves and company == [upstream.peer]:  # nobody else could test it, or has anything to lose
             company = []
         # Had the others of its last round gone on with that peer, they would have signed.
         has_partner = signers == 1 and any(peer not in (self._ctx.me, upstream.peer) for peer in company)
         is_at_tip = self._following.leader.is_active or has_partner
         return evidence_for(member, upstream.peer, offer, signers, len(company), is_at_tip=is_at_tip)
+
+    def _company(self) -> list[PeerId]:
+        """Return the members of the last round here, if that was lately."""
+        member = self._member
+        is_recent = self._ctx.now - member.added_at < COMPANY_S
+        members = member.history.latest.members if member.history.latest and is_recent else ()
+        return list(filter(self._ctx.is_available, members))
 
     def _on_tested(self, upstream: Upstream, offer: SnapshotOffer, signers: int, outcome: Outcome) -> None:
         """Report what a snapshot's test has found, and take the snapshot if it is good."""
@@ -202,7 +213,7 @@ class Offers:
         # Its rounds have gone on during the download. The next candidacies tell who is ahead now.
         their_work = max(offer.position.work, upstream.work)
         is_overtaken = following.leader.is_active and member.standing > their_work
-        rests_on_work = upstream.evidence is None and not upstream.is_comparison
+        rests_on_work = upstream.evidence is None and not (upstream.is_comparison or upstream.is_called)
         if outcome is Outcome.GOOD and is_overtaken and rests_on_work:
             return following.give_up()
         following.loss_reporter.report(upstream.peer, offer.position.digest, download.loss)
@@ -223,6 +234,8 @@ class Offers:
         if outcome is not Outcome.GOOD:
             following.snapshots.drop(offer)
             reason = "they are spoilt" if objection else "their loss does not bear their work out"
+            if outcome is Outcome.UNPROVEN and upstream.asker is None and not upstream.is_called:
+                following.call_over(upstream.peer)
             return following.turn_down("refused_snapshot", reason)
         following.pass_followers(upstream.peer)
         use_time(member, upstream.peer, offer, signers)
@@ -266,7 +279,7 @@ class Offers:
         elif lost:
             self._archiver.on_displaced(lost)
         upstream.work = 0  # the snapshot has been tested in place of the candidacy
-        if upstream.evidence is Evidence.OVERRULED:
+        if upstream.evidence is Evidence.OVERRULED or upstream.is_called:
             # A late record of the abandoned history has a higher round.
             following.replica.newest = offer.position.round
         following.follow(upstream)
@@ -289,8 +302,9 @@ class Offers:
         if others and self._open_verification() is None:
             verifier = max(others, key=member.rank)  # or else the most senior
             self._verification = Verification(upstream.peer, verifier, offer.position.work, self._ctx.now)
-            is_believed = had_time_apart(member, upstream.peer, offer, signers)
-            self._out.send(verifier, VerifyRequest(upstream.peer, is_believed))
+            had_time = had_time_apart(member, upstream.peer, offer, signers)
+            is_believed = had_time and is_near(member, offer)
+            self._out.send(verifier, VerifyRequest(upstream.peer, is_believed, had_time))
         self._following.give_up(shuns=True)
 
     def on_ready(self, peer: PeerId) -> None:
@@ -310,6 +324,7 @@ class Offers:
             upstream = following.upstream_for(message.peer)
             upstream.asker = server
             upstream.is_believed = message.is_believed
+            upstream.had_time = message.had_time
             upstream.wants_snapshot = True
             following.try_(upstream)
 
@@ -326,10 +341,35 @@ class Offers:
                 following.election.pardon(verification.peer)
             elif verdict.objection is not None:  # its holder heeds a trusted member sooner
                 self._out.send(verification.peer, verdict)
+            elif verdict.is_unproven:
+                following.call_over(verification.peer)
         elif verdict.objection is not None:
             self._on_objection(sender, verdict.objection)
-        elif member.rank(sender) and not verdict.is_good and verdict.peer in (self._ctx.me, following.other):
+        elif verdict.is_good or verdict.peer not in (self._ctx.me, following.other):
+            pass
+        elif verdict.is_unproven:
+            self._on_called(sender, verdict.peer)
+        elif member.rank(sender):
             self._obey(sender, verdict.peer)
+
+    def _on_called(self, sender: PeerId, leader: PeerId) -> None:
+        """Look at the weights of a member that has found `leader`'s history, which is this one's, unproven.
+
+        A history that a trusted member is in needs no proof: that member will lead it, and be believed.
+        """
+        following = self._following
+        member = self._member
+        upstream = following.upstream
+        is_vouched_for = any(map(member.rank, [self._ctx.me, *self._company()]))
+        is_busy = upstream is not None and following.state is not State.FOLLOWING
+        if is_vouched_for or is_busy or member.serves:
+            return
+        is_heeded = following.state is State.LEADING and not following.election.is_shunned(sender)
+        if not (member.rank(sender) or is_heeded):
+            return
+        self._out.add(Note("called_over", {"peer": short(sender)}))
+        following.election.shun(leader)
+        following.answer_call(sender)
 
     def _obey(self, sender: PeerId, leader: PeerId) -> None:
         """Leave `leader`'s history for that of the trusted `sender`."""

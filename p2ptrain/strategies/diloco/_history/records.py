@@ -111,7 +111,7 @@ class Records:
         workers = [claim.sender for claim, count in counts if count]
         workers += [record.author] if record.own else []
         self._member.book_workers(workers)
-        if self._ctx.me in workers:
+        if self._ctx.me in workers and (record.servers or len(record.members) > 1):
             self._ctx.board.delivered_at = self._ctx.now
             self._ctx.board.reached_server = bool(record.servers)
 

@@ -50,6 +50,8 @@ class Upstream:
     is_believed: the asker believes the work of that snapshot.
     kept: the digest of a kept snapshot, if the member asks for that one.
     is_comparison: the member wants to know whether its own weights are spoilt beside that snapshot.
+    is_called: that one has found this member's work unproven, and has called it over.
+    had_time: the asker has found that there was time for that snapshot's work.
     takes_part: whether the member has had a place in an open round of that leader.
     outranks_since: since when the member could lead in its place, and should.
     early: records that have overtaken an earlier one.
@@ -67,6 +69,8 @@ class Upstream:
     is_believed: bool = False
     kept: bytes = b""
     is_comparison: bool = False
+    is_called: bool = False
+    had_time: bool = False
     wants_snapshot: bool = False
     has_rewound: bool = False
     takes_part: bool = False

@@ -1,7 +1,7 @@
 """Tells the user what a member's history is doing, and what may cost work."""
 
 from p2ptrain.coordination._delivery import ADVICE
-from p2ptrain.protocol.types import Seconds, plural, short
+from p2ptrain.protocol.types import PeerId, Seconds, plural, short
 from p2ptrain.strategies.diloco._history.following import Following
 from p2ptrain.strategies.diloco._history.states import State
 from p2ptrain.strategies.diloco._rounds import allowance
@@ -28,6 +28,10 @@ LOWERED = (
 RISEN = (
     "the model's loss has risen from {:.2f} to {:.2f}, and training goes on; a high learning rate does that, "
     "and so does a text that is too short; the founder can go back, see `p2ptrain swarm snapshots`"
+)
+SPLIT = (
+    "the swarm is split: {0} leads another history{1}, and the work of one side will be lost; they unite "
+    "soonest while the founder's computer trains; if it lasts, the founder runs `p2ptrain swarm revoke {0}`"
 )
 REFUSES = (
     "the work done here is not reaching the swarm's model: this computer has refused the others' weights, "
@@ -66,6 +70,8 @@ def activity(following: Following) -> str:
         return "training apart until its loss is steady"
     if following.state is State.RESTING:
         return "stopped until its GPU passes a test" if member.fault else "resting"
+    if following.state is State.SEEKING and following.election.awaits_first_weights():
+        return "waiting for the swarm's weights"
     if following.state is State.SEEKING and following.election.awaited_s():
         return "waiting for a member that has newer weights"
     if following.state in (State.OPENING, State.SEEKING):
@@ -75,6 +81,11 @@ def activity(following: Following) -> str:
     if following.record is not None or member.has_ended or (member.serves and member.has_weights):
         return f"round {round_:,}, shared weights {digest.hex()[:8]}" if digest else f"round {round_:,}"
     return ""
+
+
+def split(rival: PeerId, following: Following) -> str:
+    reason = following.refused.get(rival)
+    return SPLIT.format(short(rival), f", which is refused here because {reason}" if reason else "")
 
 
 def server_warnings(member: Member, *, is_too_large: bool) -> tuple[str, ...]:

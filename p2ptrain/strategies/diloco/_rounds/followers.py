@@ -99,9 +99,14 @@ class Followers:
         return list(filter(self._member.is_server, self.audience()))
 
     @property
+    def keepers(self) -> int:
+        """The servers that have the current weights. One that only looks at this history is not."""
+        return self._member.serves + sum(map(self._member.is_server, self.current()))
+
+    @property
     def is_kept(self) -> bool:
-        """Whether a server has the current weights, and so can serve newcomers."""
-        return self._member.serves or any(map(self._member.is_server, self.current()))
+        """Whether a server can serve newcomers."""
+        return self.keepers > 0
 
     def members(self, own: Ready) -> dict[PeerId, Ready]:
         """Return the members of the next round: the leader, those of the last round, and then newcomers."""

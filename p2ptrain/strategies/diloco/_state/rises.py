@@ -45,6 +45,13 @@ def has_risen(manifest: Manifest, found: Measured, good: Measured, share: float 
     return is_ruined(found.loss, good.loss)
 
 
+def has_common_loss_risen(manifest: Manifest, found: Measured, good: Measured) -> bool:
+    """Return whether a loss is spoilt that has risen for every member. Different data do not excuse that."""
+    if manifest.tokens and not has_rate_risen(manifest, good.work, found.work):
+        return not found.loss <= raised(good.loss, SPOILT)
+    return is_ruined(found.loss, good.loss)
+
+
 def has_rate_risen(manifest: Manifest, earlier_work: int, later_work: int) -> bool:
     """Return whether the schedule has warmed up since: for a trained model, or in a lengthened run."""
     if not manifest.tokens:

@@ -1,0 +1,45 @@
+"""Notices that the swarm is split: a member in reach leads another history, and goes on training it."""
+
+from typing import NamedTuple
+
+from p2ptrain.protocol.types import PeerId, Seconds, remember
+from p2ptrain.strategies.diloco._messages import MEMBERS_MAX, Candidacy
+from p2ptrain.strategies.diloco._state.member import Member
+
+SPLIT_S: Seconds = 45.0
+"""An election is over sooner, and a member that trains has reported its steps by then."""
+
+
+class Sighting(NamedTuple):
+    """When a member first campaigned outside the rounds here, and its steps then."""
+
+    at: Seconds
+    step: int
+
+
+class Rivals:
+    """Only those who follow nobody campaign, and each leader keeps announcing itself to all outsiders."""
+
+    def __init__(self, member: Member) -> None:
+        self._member = member
+        self._ctx = member.ctx
+        self._seen: dict[PeerId, Sighting] = {}
+
+    def on_candidacy(self, peer: PeerId, candidacy: Candidacy) -> None:
+        ctx = self._ctx
+        if candidacy.work and not candidacy.is_over and peer not in self._seen and ctx.reports.of(peer):
+            remember(self._seen, peer, Sighting(ctx.now, ctx.step_of(peer)), MEMBERS_MAX)
+
+    def find(self, company: tuple[PeerId, ...]) -> list[PeerId]:
+        """Return the leaders of other histories. `company` is known to share this member's."""
+        ctx, member = self._ctx, self._member
+        self._seen = {
+            peer: one
+            for peer, one in self._seen.items()
+            if member.is_present(peer) and peer not in company and not ctx.has_finished(peer)
+        }
+        return [
+            peer
+            for peer, one in self._seen.items()
+            if ctx.now - one.at > SPLIT_S and (member.is_server(peer) or ctx.step_of(peer) > one.step)
+        ]
