@@ -7,11 +7,14 @@ from pathlib import Path
 
 from p2ptrain._compat.rounds1 import messages as first
 from p2ptrain.protocol.messages import (
+    Candidate,
     Compare,
     Contact,
     Contacts,
+    End,
     Graft,
     Have,
+    Judgement,
     Leave,
     Link,
     MemberStatus,
@@ -54,11 +57,16 @@ BOOT = 3
 BLOB = BlobId(Ref("0123456789abcdef" * 4))
 VERDICT = Verdict(verdict_name(BlobId("ab" * 32)), 1.25, 0.75)
 REPORT = Report(1200, 38_400, 0.125, 0.96875, Offer(BLOB, 407_080, 0.0625, 1.25), True)
+CANDIDATE = Candidate(Offer(BLOB, 407_080, 1.25), True, 9, (Judgement(AUTHOR[:8], 1.25, None, True),))
+END = End(
+    bytes(8), AUTHOR[:8], "all steps done", (CANDIDATE,), (Piece(BLOB, 407_080),), (VERDICT,), CANDIDATE
+)
 CONTACT = Contact(b"member", ("192.0.2.7:7070", "[2001:db8::7]:7070"), "Zoë's PC", "0.1.0")
 
 STATEMENTS: dict[str, Message] = {
     "report": REPORT,
     "report-verdicts": Report(9, 90, 1.5, score=Score(80, 1.5, 0.5, False, (VERDICT,))),
+    "report-end": Report(9, 90, 1.5, finished=True, end=END),
     "report-shortest": Report(0, 0, -1e30),
     "contact": CONTACT,
     "contact-status": Contact(b"member", status=MemberStatus("training", "RTX 4060", 4.5)),

@@ -18,8 +18,8 @@ class OwnTexts(Run):
         return replace(manifest, task_config=manifest.task_config | OWN_FILES)
 
 
-def friends(mishaps=""):
-    visits = online(members(0, to=2), hours=(0, 2))
+def friends(mishaps="", last=2):
+    visits = online(members(0, to=last), hours=(0, 3))
     return OwnTexts(Settings(visits=visits, done=6e9, plan="alone", mishaps=mishaps))
 
 
@@ -32,6 +32,15 @@ def test_friends_repair_what_one_gpu_has_spoilt():
         assert founder.node.context.result.best.offer.loss < 1.05 * good
     assert view(founder).rollbacks
     assert view(founder).loss < 1.1 * good
+
+
+@pytest.mark.parametrize("faulty", [FOUNDER, 1])
+def test_a_pair_repairs_a_slow_fault(faulty):
+    run = friends(takes_wrong_steps(faulty, error=0.25, hours=(0.7, 1.2)), last=1)
+    good = view(run.until(0.59).members[0]).loss
+    for host in run.until(1.6).members:
+        assert view(host).loss < 1.06 * good
+        assert host.node.warnings()
 
 
 def test_friends_with_sound_gpus_keep_a_best_model_and_hear_no_alarm():

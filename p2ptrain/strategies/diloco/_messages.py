@@ -269,7 +269,7 @@ class Complaint(Message, frozen=True):
 class Candidacy(Message, frozen=True):
     """A member that follows nobody announces its work. Records or a snapshot must bear that out.
 
-    has_weights: false for a server that has none yet.
+    has_weights: false for a server that has none yet, and for a newcomer that waits for the swarm's.
     is_active: it runs rounds.
     is_over: its run has ended, so it serves the result but leads no more.
     seniority: its place in its last round.

@@ -418,8 +418,9 @@ class Following:
     def _candidacy(self, is_reply: bool) -> Candidacy:
         member = self.member
         is_finished = self.state is State.FINISHED
+        has_weights = member.has_weights and not self.election.awaits_first_weights()
         return Candidacy(
-            has_weights=member.has_ended if is_finished else member.has_weights,
+            has_weights=member.has_ended if is_finished else has_weights,
             work=member.history.tip.work if is_finished else member.standing,
             round=member.history.tip.round,
             is_active=self.leader.is_active,

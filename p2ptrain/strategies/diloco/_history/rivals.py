@@ -27,7 +27,8 @@ class Rivals:
 
     def on_candidacy(self, peer: PeerId, candidacy: Candidacy) -> None:
         ctx = self._ctx
-        if candidacy.work and not candidacy.is_over and peer not in self._seen and ctx.reports.of(peer):
+        is_at_work = candidacy.is_active if self._member.is_server(peer) else ctx.reports.of(peer)
+        if is_at_work and candidacy.work and not candidacy.is_over and peer not in self._seen:
             remember(self._seen, peer, Sighting(ctx.now, ctx.step_of(peer)), MEMBERS_MAX)
 
     def find(self, company: tuple[PeerId, ...]) -> list[PeerId]:

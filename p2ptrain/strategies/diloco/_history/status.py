@@ -30,8 +30,8 @@ RISEN = (
     "and so does a text that is too short; the founder can go back, see `p2ptrain swarm snapshots`"
 )
 SPLIT = (
-    "the swarm is split: {0} leads another history{1}, and the work of one side will be lost; they unite "
-    "soonest while the founder's computer trains; if it lasts, the founder runs `p2ptrain swarm revoke {0}`"
+    "the swarm is split into two histories, and the work of one will be lost{}; they unite soonest while the "
+    "founder's computer trains; if that lasts, the founder runs `p2ptrain swarm revoke {}`"
 )
 REFUSES = (
     "the work done here is not reaching the swarm's model: this computer has refused the others' weights, "
@@ -84,8 +84,12 @@ def activity(following: Following) -> str:
 
 
 def split(rival: PeerId, following: Following) -> str:
+    """Say that the swarm is split, and name the leader of the side that the founder does not trust."""
+    member = following.member
     reason = following.refused.get(rival)
-    return SPLIT.format(short(rival), f", which is refused here because {reason}" if reason else "")
+    own_leader = following.followed or member.ctx.me
+    doubted = own_leader if member.rank(rival) > member.rank(own_leader) else rival
+    return SPLIT.format(f": the other is refused here, because {reason}" if reason else "", short(doubted))
 
 
 def server_warnings(member: Member, *, is_too_large: bool) -> tuple[str, ...]:

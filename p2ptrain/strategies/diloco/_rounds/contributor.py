@@ -34,15 +34,11 @@ EFFORT_MIN = 1 / 16
 
 @dataclass
 class Update:
-    """A fragment's last update. `sent` are the slices whose aggregators were offered it.
-
-    is_slow: the trainer has used up most of the round's time before it was ready.
-    """
+    """A fragment's last update. `sent` are the slices whose aggregators were offered it."""
 
     claim: WorkClaim
     samples: int
     sent: list[Slice]
-    is_slow: bool
 
 
 @dataclass
@@ -161,15 +157,15 @@ class Contributor:
             digest = history.digest(record.round) or b""
             missing = record.round - member.fragments + member.overlap - history.applied.round
             if missing > member.overlap:  # the aggregators should not wait
-                self._on_encoded(record, digest, self._ctx.now, None)
+                self._on_encoded(record, digest, None)
             elif missing > 0:
                 self._due.append(record)
             else:
                 self._sent[fragment] = digest
                 effect = Encode("", fragment, tuple(one.span for one in record.slices))
-                self._out.ask(effect, Encoded, partial(self._on_encoded, record, digest, self._ctx.now))
+                self._out.ask(effect, Encoded, partial(self._on_encoded, record, digest))
 
-    def _on_encoded(self, record: Record, digest: bytes, asked_at: Seconds, reply: Encoded | None) -> None:
+    def _on_encoded(self, record: Record, digest: bytes, reply: Encoded | None) -> None:
         member = self._member
         fragment = record.round % member.fragments
         samples = reply.samples if reply else member.since[fragment]
@@ -184,9 +180,7 @@ class Contributor:
 
         claim = WorkClaim(record.round, digest, record.work, examples)
         if reply is not None:
-            self._updates[fragment] = Update(
-                claim, samples, sent, self._ctx.now - asked_at > record.deadline_s / 2
-            )
+            self._updates[fragment] = Update(claim, samples, sent)
             self._out.send(record.leader, claim)
         self._offered.pop(fragment, None)
         if len(sent) == len(record.slices):
@@ -266,7 +260,7 @@ class Contributor:
                 cause = Cause.OTHERS
             elif has_bit(means[one].holds, index):
                 continue
-            elif update.is_slow or self._lags_a_cycle(opening):
+            elif self._is_slow(opening):
                 cause = Cause.SLOW
             elif one not in update.sent:
                 cause = Cause.UPLOAD if self._effort == 1 else self._late_cause(one.aggregator)
@@ -275,9 +269,9 @@ class Contributor:
             lost[cause] += (one.end - one.begin) / WHOLE
         return lost
 
-    def _lags_a_cycle(self, record: Record) -> bool:
-        """Return whether a step takes longer than a cycle, so that an update has at most one."""
-        return self._member.work.step_s > record.round_s * self._member.fragments > 0
+    def _is_slow(self, record: Record) -> bool:
+        """Return whether a step uses up most of a round's time. An update waits for the end of one."""
+        return self._member.work.taken_s > record.deadline_s / 2
 
     def _late_cause(self, aggregator: PeerId) -> Cause:
         ctx = self._ctx
@@ -295,9 +289,9 @@ class Contributor:
             self._left_out += 1
             # The rounds that were open when a member arrived close without it.
             if self._ctx.me in opening.members or self._left_out > 2 * member.overlap:
-                is_encoding = self.has_sent(round_, member.history.digest(round_))
-                cause = Cause.SLOW if is_encoding or self._lags_a_cycle(opening) else Cause.BEHIND
-                self.delivery.add(self._ctx.now, {cause: 1.0})
+                self.delivery.add(
+                    self._ctx.now, {Cause.SLOW if self._is_slow(opening) else Cause.BEHIND: 1.0}
+                )
         self.on_dropped(round_ % member.fragments)
 
     def on_dropped(self, fragment: int) -> None:
