@@ -94,7 +94,7 @@ class Gauges:
         )
         self._times.append(max(spent_s, 1e-6) * work.batch / examples)
         work.step_s = median(self._times)
-        work.taken_s = work.step_s * examples / steps / work.batch
+        work.taken_s = spent_s / steps
         if record is None or len(record.members) == 1:
             self._marks.clear()
             ctx.pacing.on_alone()

@@ -397,8 +397,10 @@ class Engine:
         if not status.is_apart(following):
             self._apart_since = self._ctx.now
         record = following.record
-        company = (*record.members, record.author) if record else ()
-        rivals = self._rivals.find((*company, *following.leader.followers.current()))
+        company = following.leader.followers.current()
+        if record is not None:
+            company += [*record.members, record.author, *(member.servers() if record.servers else [])]
+        rivals = self._rivals.find(company)
         has_history = record is not None or (following.state is State.LEADING and member.has_weights)
         board.is_split = bool(rivals) and (has_history or board.is_split)
         split = (status.split(rivals[0], following),) if board.is_split else ()

@@ -31,7 +31,7 @@ class Rivals:
         if is_at_work and candidacy.work and not candidacy.is_over and peer not in self._seen:
             remember(self._seen, peer, Sighting(ctx.now, ctx.step_of(peer)), MEMBERS_MAX)
 
-    def find(self, company: tuple[PeerId, ...]) -> list[PeerId]:
+    def find(self, company: list[PeerId]) -> list[PeerId]:
         """Return the leaders of other histories. `company` is known to share this member's."""
         ctx, member = self._ctx, self._member
         self._seen = {
