@@ -28,7 +28,7 @@ import click
 from msgspec.structs import replace
 
 from benchmarks.daemons import books
-from benchmarks.daemons.joining import User, found_in_public, laboratory, link_in
+from benchmarks.daemons.joining import User, laboratory, link_in
 from benchmarks.daemons.long_run import _tensors_hash, has_finished
 from benchmarks.store import store
 from p2ptrain.control.api import Status
@@ -320,19 +320,26 @@ def _traffic(manifest: Manifest, samples: list[Sample]) -> dict[str, Any]:
 @main.command()
 @click.option("--data", type=click.Path(exists=True, path_type=Path, resolve_path=True), required=True)
 @click.option("--tokens", default="3M")
+@click.option("--duty", default="8%", help="Of each home, so that twelve do not fill two cores.")
 @click.option("--routers", type=click.Choice(list(ROUTERS)), default="mixed")
 @click.option("--check", "only_checks", is_flag=True, help="Store no figures.")
 @logs_option
-def job(data: Path, tokens: str, routers: str, only_checks: bool, logs: Path | None) -> None:
-    """Twelve train `140k` on a text. Three leave, of whom one returns only after the end."""
+def job(data: Path, tokens: str, duty: str, routers: str, only_checks: bool, logs: Path | None) -> None:
+    """Twelve train `140k` on a text. All join as soon as there is a link.
+
+    Three leave, of whom one returns only after the end.
+    """
     with street(routers, 12, logs=logs) as (server, homes):
         founder, *friends = homes
+        each(homes, lambda one: one.run("config", "set", "limits.duty", duty))
         words = "--task", "text", "--data", data, "--share-data", "--people", 12, "--tokens", tokens
         began = time.monotonic()
         words += "--set=size=140k", "--set=context=128"
-        _, link = found_in_public(founder, server, *words)
+        code = re.findall(r"publish --server (\S+)", server.run("bootstrap", "--pair", "-d"))[-1]
+        link = link_in(founder.run("start", "-d", *words, "--server", code, answers="y\ny\n"))
         server.prefer()
-        each(friends, lambda one: one.run("join", link, "-d", answers="y\ny\n"))
+        with ThreadPoolExecutor(len(friends)) as pool:
+            list(pool.map(lambda one: one.run("join", link, "-d", answers="y\ny\n"), friends))
         each(homes, lambda one: one.until(is_training_with_others, PATIENCE_S))
 
         *returning, absent = friends[-3:]
@@ -353,12 +360,22 @@ def job(data: Path, tokens: str, routers: str, only_checks: bool, logs: Path | N
         ends.append(absent.until(has_finished, PATIENCE_S))
         exports = each(homes, _export)
         manifest = founder.manifest
+        logged = "".join((one.home / "daemon.log").read_text("utf-8") for one in (server, *homes))
     figures = _outcome(manifest, ends) | {"minutes": round(minutes, 1), "exports": Counter(exports)}
+    figures["probations"] = logged.count(" probation_began")
+    figures["splits"] = logged.count(" refused_snapshot") + logged.count(" called_over")
     if only_checks:
         click.echo(json.dumps(figures))
     else:
         store(figures)
-    check({"the exports differ": len(set(exports)) > 1})
+    check(
+        {
+            "the exports differ": len(set(exports)) > 1,
+            "the reasons differ": len({one.node.reason for one in ends}) > 1,
+            "a member went on probation": figures["probations"] > 0,
+            "there was a second history": figures["splits"] > 0,
+        }
+    )
 
 
 def _reach(home: Home, share: float) -> None:

@@ -121,8 +121,11 @@ class HistoryStory(Run):
 
     def check_united(self):
         assert self.world.run_until(self.has_one_history, self.world.now + UNITING_S, every=2), self.told
-        self.wait(5)
-        assert not any(host.node.context.board.is_split for host in self.world.honest), self.told
+
+        def is_quiet():
+            return not any(host.node.context.board.is_split for host in self.world.honest)
+
+        assert self.world.run_until(is_quiet, self.world.now + 40), self.told  # the next record tells all
 
     def check_the_end(self):
         def have_finished():
