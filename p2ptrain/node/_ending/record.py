@@ -25,8 +25,14 @@ def has_new_data(ctx: Context, ready: TrainerReady) -> bool:
 
 
 class BestWeights:
+    """Keeps `Result.best` up to date.
+
+    has_diverged: the strategy's last evaluation was not finite. No report says that.
+    """
+
     def __init__(self, ctx: Context) -> None:
         self._ctx = ctx
+        self.has_diverged = False
         self._measured: dict[float, tuple[float | None, int | None, int]] = {}
 
     def on_new_data(self, event: Evaluated) -> None:
@@ -42,6 +48,7 @@ class BestWeights:
 
     def on_evaluated(self, event: Evaluated, step: int) -> None:
         """Note an evaluation. The strategy offers the weights once they are written, with only a loss."""
+        self.has_diverged = not all(map(math.isfinite, event.losses))
         if len(event.losses) == 1:
             found = figure_of(event).accuracy, step, work_in(self._ctx, step)
             remember(self._measured, event.losses[0], found, MEASURED_MAX)

@@ -196,7 +196,8 @@ class SettlingEnding(LastEnding):
 
     def go_on(self) -> list[Effect]:
         run = self._run
-        may_work = run.state is State.TRAINING or (run.state is State.PAUSED and not self._is_one_of_many)
+        is_quick = self._ctx.result.is_final or not self._is_one_of_many
+        may_work = run.state is State.TRAINING or (run.state is State.PAUSED and is_quick)
         if not (self.has_begun and run.has_trainer and may_work):
             return []
         effects = [] if self._scales.is_busy else self._next()
