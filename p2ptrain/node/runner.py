@@ -120,7 +120,7 @@ class StrategyRunner:
         self._until = ""
         self._unstarted: inputs.TrainerReady | None = None
         self._postponed: Train | None = None
-        self._awaits_steps = False
+        self._awaits_steps = self._takes_stages = False
         self._last_move: Move | None = None
         self._saved_step = self._measured_step = 0
         self._saved_work: int | None = None  # others' work changes the weights too
@@ -213,6 +213,7 @@ class StrategyRunner:
 
     def _take_stage(self, effect: Stage) -> list[Effect]:
         is_training = self.state is State.TRAINING
+        self._takes_stages |= is_training
         return [effect] if is_training else self._to_strategy(inputs.LearnFailed(effect.tag, self.state))
 
     def _ask_trainer(self, effect: TrainerRequest | SharedRequest | SpotCheck) -> list[Effect]:
@@ -294,7 +295,8 @@ class StrategyRunner:
         requested = self._ending.on_finish(effect)
         if any(isinstance(one, Finish) for one in requested):
             return self._follow(requested)
-        return [Halt(), *self._repeat_report(), *self._checkpoint(), *self._follow(requested)]
+        halt = [Halt()] if self._awaits_steps or self._takes_stages else []
+        return [*halt, *self._repeat_report(), *self._checkpoint(), *self._follow(requested)]
 
     def _follow(self, requested: list[Effect]) -> list[Effect]:
         """Turn the ending's requested effects into actual ones, and start a strategy that has waited."""

@@ -150,7 +150,8 @@ class End(Struct, frozen=True, array_like=True, gc=False):
     """What a member says once it has stopped training; see `node/_ending`. Fields may only be appended.
 
     goal: a digest of the goal for which it has ended.
-    chooser: the member that it expects to choose the result, or that has chosen it.
+    chooser: the member that it expects to choose the result, or that has chosen it. It is all zeros until
+        the author's candidates are ready.
     reason: why the run has ended.
     asks: the weights on which a chooser wants verdicts.
     result: set once it is settled. The author then holds these weights.

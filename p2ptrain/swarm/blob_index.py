@@ -77,7 +77,7 @@ class BlobIndex:
     def _evict_to(self, most: int, spared: Sequence[BlobId] = ()) -> list[Effect]:
         effects: list[Effect] = []
         pinned = [one for one in dict.fromkeys((self._pinned, *self._of_result)) if one in self.held]
-        while len(self.held) > most + len(pinned):
+        while len(self.held) > min(most + len(pinned), limits.HELD_BLOBS_MAX + 1):
             oldest = next(old for old in self.held if old not in pinned and old not in spared)
             del self.held[oldest]
             effects.append(Drop(oldest))

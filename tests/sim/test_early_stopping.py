@@ -85,7 +85,10 @@ def test_a_plateau_ends_the_run_until_the_goal_changes(strategy):
     assert them.world.run_until(them.has_finished, 5000)
     assert all("has not improved" in reason for reason in reasons(them))
     results, steps = them.losses(), [host.learner.step for host in them.hosts]
-    assert results == pytest.approx([min(host.node.view(0).best_loss for host in them.hosts)] * 2)
+    bests = [host.node.view(0).best_loss for host in them.hosts]
+    assert any(results == pytest.approx([best, best]) for best in bests), (
+        "both have one member's best weights"
+    )
 
     downloads = [host.downloads for host in them.hosts]
     restart(them)

@@ -206,6 +206,7 @@ def done() -> Table:
     node.feed(KNOWN, PeerDown(peer(ANNA), "gone"))
     node.feed(Trained(50, 1, 0.5, 1.0), measured("own", 0.5), Published("keep", blob(1), 64))
     node.feed(TimerFired("strategy:turn"), measured("own", 0.5), Published("keep", blob(1), 64))
+    node.settle(0.5)
     assert node.node.state is State.FINISHED
     return node
 

@@ -19,9 +19,9 @@ def _has_trained_alone(ctx: Context, peer: PeerId) -> bool:
     return score is None or score.loss is None
 
 
-def ended_apart(ctx: Context) -> list[PeerId]:
+def ended_apart(ctx: Context, *, was_alone: bool = False) -> list[PeerId]:
     """Return the members in reach that have finished, if they or this one have only trained alone."""
-    was_alone = _has_trained_alone(ctx, ctx.me)
+    was_alone |= _has_trained_alone(ctx, ctx.me)
     here = (peer for peer in ctx.scores.others if ctx.membership.reachable(peer, ctx.now))
     return [peer for peer in here if ctx.has_finished(peer) and (was_alone or _has_trained_alone(ctx, peer))]
 

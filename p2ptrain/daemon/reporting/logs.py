@@ -194,6 +194,7 @@ SENTENCES: Mapping[str, tuple[str, ...]] = {
     ),
     "reopened": ("the members' summaries have changed: solving the head again",),
     "called_over": ("{peer} cannot believe the work in the weights here: looking at its own",),
+    "took_result": ("the result is the weights of {from}: loss {loss}",),
     "refused_result": ("refused the result of {peer}, which is clearly worse or could not be downloaded",),
     "finished": ("finished: {reason}",),
     "diverged": ("training diverged at step {step}",),

@@ -25,6 +25,9 @@ STAGGER_S: Seconds = 1.0
 CHOOSER_WAITS = 6
 """A chooser waits for others at most five times, and is given up after this many such waits."""
 
+NOBODY = bytes(TAG_BYTES)
+"""The chooser that a member names until its candidates are ready."""
+
 
 def name_of(peer: PeerId) -> bytes:
     return peer[:TAG_BYTES]
@@ -43,10 +46,14 @@ class Company:
     judges: those of them that have no result yet, and are early enough in the order to be asked.
     origins: who has nominated which weights.
     named: the members that have been this one's chooser, and since when.
+
+    `is_patient` says that even a partner with most of its steps left may end soon: the run was brief, or has
+    stopped early.
     """
 
-    def __init__(self, ctx: Context, goal: bytes) -> None:
+    def __init__(self, ctx: Context, goal: bytes, *, is_patient: bool) -> None:
         self._ctx = ctx
+        self._is_patient = is_patient
         self.goal = goal
         self.size_bytes = 0
         self.chooser = ctx.me
@@ -55,6 +62,7 @@ class Company:
         self.origins: dict[Ref, PeerId] = {}
         self.named: dict[PeerId, Seconds] = {}
         self._awaited: list[PeerId] = []
+        self._nominating: list[PeerId] = []
         self._passed: list[PeerId] = []
         self._waits: dict[object, Seconds] = {}
 
@@ -77,10 +85,14 @@ class Company:
     def update(self, *, can_choose: bool) -> None:
         """Read the reports. A member that `can_choose` has candidates that others can download."""
         ctx = self._ctx
-        self.ended = {}
+        self.ended, self._nominating = {}, []
         for entry in ctx.reports.entries():
             peer, end = entry.report.sender, entry.report.message.end
-            if end is not None and end.goal == self.goal and self._is_here(peer):
+            if end is None or end.goal != self.goal or not self._is_here(peer):
+                continue
+            if end.chooser == NOBODY:
+                self._nominating.append(peer)
+            else:
                 self.ended[peer] = end
         first = list(islice(filter(self._may_take_part, self._order()), JUDGES_MAX))
         place = first.index(ctx.me) if ctx.me in first else len(first)
@@ -116,12 +128,15 @@ class Company:
         ctx = self._ctx
         if peer in self.ended:
             return self.ended[peer].result is None
-        return peer == ctx.me or (self._is_here(peer) and ctx.can_take_part(peer))
+        return peer in (ctx.me, *self._nominating) or (self._is_here(peer) and ctx.can_take_part(peer))
 
     def _is_awaited(self, peer: PeerId, place: int) -> bool:
         if peer == self._ctx.me or peer in self.ended:
             return False
-        wait_s = AGREEING_S if self._ctx.still_trains(peer) else self.patience_s
+        is_training = self._ctx.still_trains(peer)
+        if is_training and 2 * self._ctx.step_of(peer) < self._ctx.manifest.steps and not self._is_patient:
+            return False
+        wait_s = AGREEING_S if is_training else self.patience_s
         return self.may_wait("the end of others", wait_s + place * STAGGER_S)
 
     # -- the chooser -----------------------------------------------------------------------------------

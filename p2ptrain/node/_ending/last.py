@@ -40,6 +40,7 @@ class LastEnding(Ending):
         self._ctx, self._run, self._blobs, self._requests, self._stopping, self._tested_on = parts
         self._is_text = parts.ctx.manifest.task == "text"
         self._tested: Evaluated | None = None
+        self._had_ended_alone = False  # the final averaging of a restart would hide that
         self._requests.expect(TEST_TAG, self._on_tested)
 
     def _change(self, **fields: object) -> None:
@@ -49,6 +50,7 @@ class LastEnding(Ending):
 
     def begin(self, ready: TrainerReady) -> None:
         self.has_begun = False
+        self._had_ended_alone = 0 < self._ctx.manifest.steps <= ready.step and not self._ctx.scores.has_mixed
         self._recall_scores()
         self._reopen_record(ready.own_data)
 
@@ -108,7 +110,7 @@ class LastEnding(Ending):
 
     def _on_tested(self, event: Evaluated | LearnFailed) -> list[Effect]:
         self._run.lifetime.must_test = False
-        if isinstance(event, LearnFailed):
+        if not isinstance(event, Evaluated):
             return []
         self._change(test=figure_of(event))
         self._tested = event
@@ -153,4 +155,4 @@ class LastEnding(Ending):
         manifest = self._ctx.manifest
         if not (self._has_ended and manifest.needs_meeting and 0 < manifest.steps <= self._run.step):
             return []
-        return meeting.ended_apart(self._ctx)
+        return meeting.ended_apart(self._ctx, was_alone=self._had_ended_alone)

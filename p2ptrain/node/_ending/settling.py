@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from p2ptrain._compat.settled_results import settled_before
 from p2ptrain.coordination._result import Best, Last, Settled
-from p2ptrain.node._ending.company import Company, name_of
+from p2ptrain.node._ending.company import AGREEING_S, NOBODY, Company, name_of
 from p2ptrain.node._ending.contract import Parts
 from p2ptrain.node._ending.last import LastEnding, work_in
 from p2ptrain.node._ending.record import BestWeights, has_new_data
@@ -27,6 +27,9 @@ NEW_DATA_TAG = "node:new data"
 ADOPT_TAG = "node:result"
 
 POLL_S: Seconds = 0.5
+
+REPEAT_S: Seconds = 10.0
+"""Gossip does not reach every member directly, and only a message to a member shows that it has gone."""
 
 Step = list[Effect] | None
 """What to do next, which may be to wait; None if nothing is missing."""
@@ -58,12 +61,14 @@ class SettlingEnding(LastEnding):
         self._scales = Scales(parts, self.go_on)
         self._requests.expect(NEW_DATA_TAG, self._on_new_data)
         self._requests.expect(ADOPT_TAG, lambda _: [])
+        self._began_at: Seconds = 0.0
         self._clear(Finish(""))
 
     def _clear(self, finish: Finish) -> None:
         """Forget an earlier end."""
         self._finish = finish
-        self._company = Company(self._ctx, self._goal)
+        self._told_at = self._ctx.now
+        self._company = Company(self._ctx, self._goal, is_patient=self._has_stopped or self._was_brief)
         self._scales.clear()
         self._written: Piece | None = None
         self._must_write = self._is_one_of_many
@@ -74,6 +79,10 @@ class SettlingEnding(LastEnding):
         """Whether others should end with the same weights. With its own objective, each keeps its own."""
         manifest = self._ctx.manifest
         return self._ctx.expects_others() and (manifest.has_comparable_losses or manifest.learns_from_all)
+
+    @property
+    def _was_brief(self) -> bool:
+        return self._ctx.now - self._began_at < AGREEING_S
 
     @property
     def _goal(self) -> bytes:
@@ -101,6 +110,7 @@ class SettlingEnding(LastEnding):
     def begin(self, ready: TrainerReady) -> None:
         """Finish again at once if the result still holds. A history must run, to serve those who come."""
         ctx = self._ctx
+        self._began_at = ctx.now
         if ctx.result.is_final and ctx.result.settled is None:
             self._change(settled=settled_before(ctx, ready, self._goal, self._stopping.reason))
         settled = ctx.result.settled
@@ -122,14 +132,15 @@ class SettlingEnding(LastEnding):
     def _holds(self, settled: Settled, ready: TrainerReady) -> bool:
         """Return whether a result is for this goal, its weights are here, and no newcomer has reopened it."""
         last = self._ctx.result.last
-        is_here = self._result_ref != OWN or (last is not None and last.step == ready.step)
+        is_saved = last is not None and last.step == ready.step
+        is_here = is_saved or self._ctx.held(self._ctx.result.settled_offer) is not None
         return is_here and (settled.goal, settled.is_early) == (self._goal, self._has_stopped)
 
     @property
     def _result_ref(self) -> Ref:
         """The settled weights: their file, or else the checkpoint."""
-        ctx = self._ctx
-        offer = ctx.held(ctx.result.settled_offer)
+        result = self._ctx.result
+        offer = result.settled_offer if result.last is None else self._ctx.held(result.settled_offer)
         return offer.blob if offer else OWN
 
     def on_trainer_lost(self) -> None:
@@ -177,8 +188,10 @@ class SettlingEnding(LastEnding):
         if not self.has_begun or ctx.paused:
             return None
         company = self._company
-        reason = self._nominated[0].reason if self._nominated else self._finish.reason
-        return End(company.goal, name_of(company.chooser), _printable(reason), self._candidates)
+        if not self._nominated:
+            return End(company.goal, NOBODY, _printable(self._finish.reason))
+        reason = _printable(self._nominated[0].reason)
+        return End(company.goal, name_of(company.chooser), reason, self._candidates)
 
     @property
     def _candidates(self) -> tuple[Candidate, ...]:
@@ -204,9 +217,16 @@ class SettlingEnding(LastEnding):
         if effects and isinstance(effects[-1], Finish):
             return effects
         run.lifetime.used_at = self._ctx.now
-        if run.report is not None and run.report.end != self._statement():
-            effects.append(SendReport(run.report))
-        return [*effects, SetTimer(TAG, POLL_S)]
+        return [*effects, *self._tell(), SetTimer(TAG, POLL_S)]
+
+    def _tell(self) -> list[Effect]:
+        """Report what is new, and repeat it now and then."""
+        run, now = self._run, self._ctx.now
+        if run.report is None or (run.report.end == self._statement() and now < self._told_at + REPEAT_S):
+            return []
+        self._told_at = now
+        run.must_announce = True
+        return [SendReport(run.report)]
 
     def _next(self) -> list[Effect]:
         company = self._company
@@ -291,7 +311,8 @@ class SettlingEnding(LastEnding):
         """Name the member whose weights have won, as far as the reports still tell."""
         source = self._company.origins.get(choice.ref, choice.author)
         loss = self._scales.figures[choice.ref].loss
-        return Note("adopted", {"from": short(source), "loss": loss, "step": self._run.step})
+        event = "adopted" if self._has_stopped else "took_result"  # only the first continues a lineage
+        return Note(event, {"from": short(source), "loss": loss, "step": self._run.step})
 
     def _record(self, choice: Choice) -> None:
         """Write the chosen weights into the record."""
@@ -318,7 +339,8 @@ class SettlingEnding(LastEnding):
 
     def _finish_if_done(self) -> list[Effect]:
         ctx, run, ref = self._ctx, self._run, self._result_ref
-        if (run.report is None or ref != OWN) and (effects := self._scales.evaluate(ref)):
+        must_report = run.report is None and self.holds_strategy
+        if (must_report or ref != OWN) and (effects := self._scales.evaluate(ref)):
             return effects
         if self._is_one_of_many:
             self._company.update(can_choose=True)
@@ -329,7 +351,7 @@ class SettlingEnding(LastEnding):
         is_other = ref not in (OWN, self._last_ref)
         if is_other and settled and settled.candidate and settled.candidate.is_last:
             effects.append(Adopt(ADOPT_TAG, ref))  # so that the checkpoint and a longer run have them too
-        if run.report is None and (figure := self._scales.figures[ref]) != UNUSABLE:
+        if run.report is None and (figure := self._scales.figures.get(ref, UNUSABLE)) != UNUSABLE:
             offer = ctx.held(ctx.result.offer)
             effects.append(SendReport(Report(run.step, run.samples, figure.loss, figure.accuracy, offer)))
         return [*effects, self._finish]

@@ -112,7 +112,7 @@ class Verdicts:
         return [Evaluate(VERDICT_TAG, (event.blob,))]
 
     def _on_evaluated(self, event: Evaluated | LearnFailed) -> list[Effect]:
-        if isinstance(event, LearnFailed):
+        if not isinstance(event, Evaluated):
             return [*self._end(None), *self.go_on()]
         self._run.must_announce = True
         report = [SendReport(self._run.report)] if self._run.report else []

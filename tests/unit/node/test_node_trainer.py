@@ -315,5 +315,14 @@ def test_after_the_end_the_result_stays_on_offer() -> None:
 
 def test_a_node_may_finish_in_a_pause() -> None:
     table = Table(Scripted(answer=lambda *_: [Finish("reached elsewhere")]), others=())
-    table.feed(READY, Paused("on battery"), Author(ANNA).news(Author(ANNA).reports(0.1)))
+    table.feed(READY, Paused("on battery"), NOW)
+    assert table.node.state is State.FINISHED
+
+
+def test_a_paused_node_with_partners_settles_its_result_after_the_pause() -> None:
+    table = Table(Scripted(answer=lambda *_: [Finish("reached elsewhere")]))
+    assert learning(table.feed(READY, Paused("on battery"), NOW)) == []
+    assert table.node.state is State.PAUSED
+    table.feed(Resumed())
+    table.settle(0.5)
     assert table.node.state is State.FINISHED
