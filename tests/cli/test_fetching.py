@@ -50,7 +50,7 @@ def test_a_stopped_founder_exports_the_best_weights_of_a_member_that_has_ended(h
     own = exported(founder, tmp_path / "own.safetensors", "--last")[0]
     assert member.call("resume").code == 0
     member.until(lambda _: member.finished, "it does not finish")
-    theirs = _result.read(member.folder).result.offer
+    theirs = _result.read(member.folder).result.settled_offer
 
     with monkeypatch.context() as patch:
         patch.setattr(_result_exchange, "ANSWER_S", 0.0)

@@ -130,7 +130,7 @@ def test_the_codec_and_the_outer_step_are_swapped_in_one_file(monkeypatch):
         "--set=width=256",
         "--strategy=diloco",
         "--peers=2",
-        "--steps=60",
+        "--steps=200",  # so that the rounds outweigh a download of the result
         "--seed=1",
         *QUICKLY,
     )

@@ -19,7 +19,7 @@ def test_members_end_with_one_model_that_has_the_figures_that_were_shown(strateg
 def test_the_export_still_knows_the_classes_of_a_friend_who_has_left(strategy, tmp_path):
     story = Story(strategy, 1, tmp_path, members=2, steps=1200)
     founder, leaver = story.hosts
-    story.wait(120)
+    story.wait(40)
     story.leave(leaver)
     assert story.finish()
     story.wait(20)

@@ -84,18 +84,18 @@ class Work:
 
     batch: the task's examples per step.
     step_s: the time of a step with that batch; 0 if not known.
-    taken_s: that of its last steps, whatever their batch, with the rests of a duty cycle.
     is_done: whether its last steps take no longer than a last cycle would.
     done_at: when that is expected; inf if it is not known.
+    taken_s: the time of one of its last steps, whatever their batch, with the rests of a duty cycle.
     """
 
     step: int = 0
     samples: int = 0
     batch: int = 1
     step_s: Seconds = 0.0
-    taken_s: Seconds = 0.0
     is_done: bool = False
     done_at: Seconds = math.inf
+    taken_s: Seconds = 0.0
 
     def expect_end(self, now: Seconds, left_s: Seconds) -> None:
         """Note that a last cycle must begin in `left_s`."""
