@@ -1,0 +1,33 @@
+"""Which files a run has read, and the caveats on their scores. Does not import torch.
+
+A trainer leaves the record beside its checkpoint, for whatever shows a score without reading the files.
+"""
+
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+
+from p2ptrain import _system
+
+FILE = "data.json"
+
+
+class DataRecord(Struct, frozen=True):
+    path: str = ""
+    caveats: tuple[str, ...] = ()
+
+
+def read(folder: Path) -> DataRecord:
+    try:
+        return msgspec.json.decode(_system.patiently((folder / FILE).read_bytes), type=DataRecord)
+    except (OSError, ValueError):
+        return DataRecord()
+
+
+def write(folder: Path, record: DataRecord) -> None:
+    with suppress(OSError):  # the resource policy reports a full disk
+        new = folder / f"{FILE}.new"
+        new.write_bytes(msgspec.json.encode(record))
+        _system.move(new, folder / FILE)
