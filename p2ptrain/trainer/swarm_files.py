@@ -33,6 +33,12 @@ VARIABLE = "P2PTRAIN_SWARM_FILES"
 LEDGER_PREFIX = "splits-"
 """Begins the names of the files there that say which of this member's examples are held out."""
 
+COPY_PREFIX = "ledger-"
+"""The same for their copies, which lie beside the checkpoint."""
+
+UNKNOWN_LEDGER = f"{LEDGER_PREFIX}unknown"
+"""If this file is there, the swarm has trained on files of which no ledger knows."""
+
 POLL_INTERVAL_S = 0.1
 JSON_BYTES_MAX = 16 * limits.MIB
 
@@ -152,6 +158,11 @@ class SwarmFileStore:
 def folder_in_use() -> Path | None:
     """Return the folder of this process's swarm, if it has one."""
     return Path(folder) if (folder := os.environ.get(VARIABLE)) else None
+
+
+def has_ledger(files: Path) -> bool:
+    """Return whether a swarm's files have a ledger of any kind, or its checkpoint a copy of one."""
+    return any(files.glob(f"{LEDGER_PREFIX}*")) or any(files.parent.glob(f"checkpoint/{COPY_PREFIX}*"))
 
 
 def current() -> SwarmFileStore:
