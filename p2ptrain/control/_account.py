@@ -96,6 +96,7 @@ def warnings(status: Status) -> list[Notice]:
     """Return what is wrong here, and for the founder also what is wrong with others."""
     is_founder = status.account is not None and status.account.is_founder
     found = [Notice(one, _remedy(one, is_founder=is_founder)) for one in status.warnings]
+    found += map(Notice, status.caveats)
     failing = [one for one in _roster.members(status)[1:] if _roster.state_of(one).word == _roster.FAILING]
     if is_founder and failing:
         named = [f"{_roster.name_of(one)} is {_roster.described(one)}" for one in failing[:FAILING_SHOWN]]

@@ -21,7 +21,8 @@ def amount(value: float) -> str:
 def summary(card: Scorecard) -> str:
     """Set the model beside guessing."""
     if number := card.of_number:
-        errors = f"RMSE {amount(number.rmse)}, mean absolute error {amount(number.mae)}"
+        error = "" if number.rmse_error is None else f" ± {amount(float(f'{number.rmse_error:.2g}'))}"
+        errors = f"RMSE {amount(number.rmse)}{error}, mean absolute error {amount(number.mae)}"
         guessed = f"{amount(number.guess_rmse)} and {amount(number.guess_mae)}"
         return f"the error in `{clean(number.name)}`: {errors}; guessing would have {guessed}"
     if (scores := card.of_classes) is None:
@@ -57,6 +58,7 @@ def worth(card: Scorecard | None) -> str:
     """Say whether joining has helped on this member's own test data; empty if that is not known."""
     if card is None or (gain := card.gain) is None:
         return ""
+    error = gain.error
     if card.of_number:
         lead = gain.alone - gain.together
         figures = (
@@ -66,8 +68,12 @@ def worth(card: Scorecard | None) -> str:
         lead = gain.together - gain.alone
         right = f"{percent(gain.together, 1)} right together and {percent(gain.alone, 1)} alone"
         figures = f"{right} (± {100 * gain.error:.1f})"
-    if lead > CLEAR_ERRORS * gain.error:
+    if losses := gain.losses:
+        lead, error = losses.alone - losses.together, losses.error
+        figures = f"loss {losses.together:.3f} together and {losses.alone:.3f} alone (± {error:.3f}), with "
+        figures += f"{percent(gain.together, 1)} and {percent(gain.alone, 1)} right"
+    if lead > CLEAR_ERRORS * error:
         return f"joining helped on your own test data: {figures}"
-    if lead < -CLEAR_ERRORS * gain.error:
+    if lead < -CLEAR_ERRORS * error:
         return f"joining did not help on your own test data: {figures}; try `export --personal`"
     return f"joining did not measurably help on your own test data: {figures}"

@@ -203,6 +203,7 @@ class Status(Struct, frozen=True):
     build: a digest of the daemon's source files, which tells two commits of one version apart.
     result: the model that `export` takes; null while that is simply the newest, or there is none.
     scorecard: of a table's or a picture's result on this member's test data, once the run has finished.
+    caveats: why this member's scores may not be those on new data, in sentences.
     """
 
     schema: int
@@ -245,6 +246,7 @@ class Status(Struct, frozen=True):
     account: Account | None = None
     result: ResultView | None = None
     scorecard: Scorecard | None = None
+    caveats: tuple[str, ...] = ()
 
 
 class Done(Struct, frozen=True):

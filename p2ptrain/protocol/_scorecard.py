@@ -2,6 +2,10 @@
 
 from msgspec import Struct
 
+from p2ptrain.protocol.types import clean
+
+TOO_GOOD = "the score may be too good"
+
 
 class ClassScore(Struct, frozen=True):
     """One class: its `examples`, how often it was `predicted`, and how often that was `right`.
@@ -38,6 +42,7 @@ class NumberScores(Struct, frozen=True):
 
     rmse, mae: the root mean square and the mean absolute error.
     guess_rmse, guess_mae: those of always naming the mean of these examples, or for the second their median.
+    rmse_error: the standard error of `rmse`; null if it is not known.
     """
 
     name: str
@@ -45,6 +50,15 @@ class NumberScores(Struct, frozen=True):
     mae: float
     guess_rmse: float
     guess_mae: float
+    rmse_error: float | None = None
+
+
+class Losses(Struct, frozen=True):
+    """The log loss of the common classifier and of one's own, and the standard error of their difference."""
+
+    together: float
+    alone: float
+    error: float
 
 
 class Gain(Struct, frozen=True):
@@ -52,18 +66,30 @@ class Gain(Struct, frozen=True):
 
     together, alone: the accuracy of each, or its RMSE.
     error: the standard error of their difference.
+    losses: for classes. They decide, since with a rare class both accuracies are those of guessing.
     """
 
     together: float
     alone: float
     error: float
+    losses: Losses | None = None
 
 
 class Scorecard(Struct, frozen=True):
-    """The scores of some weights, which have this `loss` on these `examples`."""
+    """The scores of some weights, which have this `loss` on these `examples`.
+
+    giveaways: if a table's score is too good to be true, the columns on which it rests.
+    """
 
     loss: float
     examples: int
     of_classes: ClassScores | None = None
     of_number: NumberScores | None = None
     gain: Gain | None = None
+    giveaways: tuple[str, ...] = ()
+
+    @property
+    def caveats(self) -> tuple[str, ...]:
+        named = ", ".join(f"`{clean(one)}`" for one in self.giveaways)
+        fix = "if that is not known when you predict, create a swarm with `--set ignore=COLUMN`"
+        return (f"{TOO_GOOD}: the target is nearly given away by {named}; {fix}",) if named else ()

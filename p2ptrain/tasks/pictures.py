@@ -16,7 +16,7 @@ from p2ptrain.tasks._pictures.classes import class_settings, compare, small_clas
 from p2ptrain.tasks._pictures.config import Config, Preprocessing, timm_config
 from p2ptrain.tasks._pictures.examples import data, share
 from p2ptrain.tasks._pictures.export import export
-from p2ptrain.tasks._pictures.index import LAYOUT_HINT, ImageIndex, digest, find_pictures
+from p2ptrain.tasks._pictures.index import LAYOUT_HINT, ImageIndex, album_of, digest, find_pictures
 from p2ptrain.tasks._pictures.inputs import prepare
 from p2ptrain.tasks._pictures.model import head, model, new_head, new_model
 from p2ptrain.tasks.own_files import hub
@@ -33,7 +33,9 @@ TUNING_RATE = 1e-4
 def inspect(cfg: Config) -> Settings:
     """Read the founder's pictures, and return the settings that every member gets."""
     root = hub_files.download_pictures(cfg.source, str(cfg.subset)) if cfg.source else folders.user_data()
-    index = find_pictures(cfg, root)
+    index, groups, caveats = album_of(cfg, root)
+    for caveat in caveats:
+        notify(caveat)
     counts = Counter(name for _, name, _ in index)
     names = with_names(sorted(counts), typed_classes(cfg.classes))
     if len(names) < 2:
@@ -54,6 +56,7 @@ def inspect(cfg: Config) -> Settings:
         "size": size,
         "digest": digest(index) if cfg.data == "same" else "",
     }
+    found |= cfg.pinned_groups(are_held=bool(groups))
     if cfg.head != "trained":
         found["head"] = _choose_head(replace(cfg, **found), index)
     rate = 3e-3 if cfg.freeze else TUNING_RATE if found.get("head") == "solved" else 3e-4

@@ -3,14 +3,16 @@
 from collections.abc import Collection
 from dataclasses import replace
 
+from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import SHARED, Settings
 from p2ptrain.tasks._data.sources import hub_files
 from p2ptrain.tasks._data.sources.account import Account, listed, notify
 from p2ptrain.tasks._data.sources.cells import column_key
-from p2ptrain.tasks._table import fit, reading
+from p2ptrain.tasks._table import fit, reading, splitting, units
+from p2ptrain.tasks._table.alone import alone
 from p2ptrain.tasks._table.answering import predict, sample
 from p2ptrain.tasks._table.cache import ParsedCache
-from p2ptrain.tasks._table.config import Config, ignored_columns, schema_of
+from p2ptrain.tasks._table.config import Config, schema_of
 from p2ptrain.tasks._table.describing import infer_schema, named_columns, schema_settings, widened_schema
 from p2ptrain.tasks._table.examples import cache_key, data, share
 from p2ptrain.tasks._table.export import export
@@ -26,23 +28,33 @@ from p2ptrain.trainer.task import Task
 def inspect(cfg: Config) -> Settings:
     """Read the founder's table, and return the settings that every member gets."""
     keep_freed_memory()  # each column needs the same temporary arrays
-    cache = ParsedCache(*table_files(cfg, Account()))
+    cache = ParsedCache(*(files := table_files(cfg, Account())))
     own, target_key = read_own_table(cfg), column_key(str(cfg.target))
+    if (
+        cfg.groups not in ("", "auto")
+        and not cfg.has_no_groups
+        and len(named_columns(cfg, "groups", own)) > 1
+    ):
+        raise ConfigError("`groups` names several columns", "name the one that has the largest groups")
     schema, left_out = infer_schema(cfg, own)
     table, rows = own.columns, own.rows(schema, keeps_outliers=cfg.outliers)
-    show(schema, left_out, rows, own.account)
+    singly = rows[:, -1].clone()
+    division = splitting.divide(cfg, schema, rows, own.groups(cfg), list(files.values()), None)
+    show(schema, left_out, rows, own.account, division)
     names = [one.name for one in schema.columns]
     shared = share(rows) if cfg.data == SHARED else {}
     shared |= hub_files.settings_of(cfg.source) if cfg.source else {}
     settings = (
         shared
         | cfg.pinned_reader
+        | cfg.pinned_groups(are_held=division.groups is not None)
         | schema_settings(schema)
         | settings_for(cfg, schema, len(rows))
         | {"digest": fit.digest(table, names, target_key) if cfg.data == "same" else ""}
     )
     if cfg.data != SHARED:
-        cache.save(cache_key(replace(cfg, **settings)), rows)  # type: ignore[arg-type]
+        rows[:, -1] = singly
+        cache.save(cache_key(replace(cfg, **settings)), rows, own.groups(cfg))  # type: ignore[arg-type]
     reading.release(table)
     return settings
 
@@ -54,8 +66,8 @@ def additions(cfg: Config, kept: Collection[str] = ()) -> Additions:
     """
     table = read_own_table(cfg)
     keys = named_columns(replace(cfg, keep=",".join(kept)), "keep", table)
-    found = fit.additions(table.columns, schema_of(cfg), ignored_columns(cfg), keys)
-    if names := listed(fit.withheld(table.columns, schema_of(cfg), ignored_columns(cfg), keys), 30):
+    found = fit.additions(table.columns, schema_of(cfg), table.ignored(cfg), keys)
+    if names := listed(fit.withheld(table.columns, schema_of(cfg), table.ignored(cfg), keys), 30):
         notify(f"left out, as other members would get what identifies people: {names}; see --keep")
     return found
 
@@ -65,15 +77,23 @@ def widened(cfg: Config, added: Additions) -> Settings:
     return schema_settings(widened_schema(schema_of(cfg), added))
 
 
-def compare(cfg: Config) -> None:
-    """Raise ConfigError if this member's table does not fit the swarm, and name unused columns."""
-    if cfg.data != SHARED:
-        fit.check(cfg, (own := read_own_table(cfg)).columns)
-        own.account.show()
-        known = [*ignored_columns(cfg), *map(column_key, [str(cfg.target), *cfg.columns.split("\n")])]
-        new = fit.new_columns(own.columns, known) if cfg.data == "own" else ()
-        if unused := listed(one.name for one in new):
-            notify(f"the model does not see the columns {unused}; after joining, `p2ptrain swarm add` helps")
+def compare(cfg: Config) -> list[str]:
+    """Raise ConfigError if this member's table does not fit the swarm, and name unused columns.
+
+    Return what its owner must agree to: the columns that seem to be in another unit.
+    """
+    if cfg.data == SHARED:
+        return []
+    fit.check(cfg, (own := read_own_table(cfg)).columns)
+    own.account.show()
+    if cfg.data != "own":
+        return []
+    known = [*own.ignored(cfg), *map(column_key, [str(cfg.target), *cfg.columns.split("\n")])]
+    if unused := listed(one.name for one in fit.new_columns(own.columns, known)):
+        notify(f"the model does not see the columns {unused}; after joining, `p2ptrain swarm add` helps")
+    if own.grouping and (groups := own.grouping.of_rows(slice(None), cfg)).are_enough:
+        notify(f"your table has {groups.total:,} {groups.plural}, each trained on or held out whole")
+    return units.differences(own.columns, schema_of(cfg))
 
 
 task = Task(
@@ -91,4 +111,5 @@ task = Task(
     compare=compare,
     export=export,
     predict=predict,
+    alone=alone,
 )

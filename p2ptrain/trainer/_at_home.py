@@ -3,7 +3,6 @@
 It gives a member a model of its own, and the model with which the common one is compared.
 """
 
-import dataclasses
 import math
 from typing import Any, NamedTuple
 
@@ -55,7 +54,6 @@ def personal(task: Task, cfg: Any, setup: Setup, splits: Splits, common: Tensor)
 
 def alone(task: Task, cfg: Any, setup: Setup, splits: Splits, device: torch.device) -> Outcome:
     """Train a table's network from its first weights, as if nobody else had joined."""
-    cfg = dataclasses.replace(cfg, start="")  # a later stage begins with everybody's work
     steps = cfg.usual_steps or ALONE_STEPS
     trainer = _trainer(task, cfg, replace(setup, steps=steps), splits, device)
     return _train(trainer, task, cfg, splits, steps, "training on your files alone, to compare")

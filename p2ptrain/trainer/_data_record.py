@@ -10,6 +10,7 @@ import msgspec
 from msgspec import Struct
 
 from p2ptrain import _system
+from p2ptrain.protocol._scorecard import Scorecard
 
 FILE = "data.json"
 
@@ -24,6 +25,11 @@ def read(folder: Path) -> DataRecord:
         return msgspec.json.decode(_system.patiently((folder / FILE).read_bytes), type=DataRecord)
     except (OSError, ValueError):
         return DataRecord()
+
+
+def caveats(folder: Path, card: Scorecard | None) -> tuple[str, ...]:
+    """Return those of the data, and those of the result's scorecard."""
+    return read(folder).caveats + (card.caveats if card else ())
 
 
 def write(folder: Path, record: DataRecord) -> None:

@@ -13,7 +13,7 @@ from p2ptrain.protocol._scorecard import Scorecard
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.trainer import _at_home, _scorecard_file, _scoring
 from p2ptrain.trainer._scoring import Answers
-from p2ptrain.trainer.data.loader import Splits
+from p2ptrain.trainer.data.loader import Splits, split
 from p2ptrain.trainer.interruption import Interrupted
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import Task
@@ -36,8 +36,7 @@ class ResultScorer:
         """Score the weights that are in the model now, which have this loss."""
         self._scored = None
         if math.isfinite(loss):
-            answers = self._answers(self._trainer.net)
-            self._write(_scoring.scorecard(answers, self._cfg.predicted, loss), answers)
+            self._write(*_scoring.scored(self._trainer.net, self._task, self._cfg, self._splits.test, loss))
 
     def compare(self, solved_alone: Callable[[], nn.Module] | None) -> None:
         """Add what this member's files alone give: a head from its own summary, or a table's own network."""
@@ -46,13 +45,17 @@ class ResultScorer:
         card, together = self._scored
         with suppress(Interrupted, P2PTrainError):  # the result counts without it
             alone = self._answers(solved_alone()) if solved_alone else self._train_alone()
-            self._write(replace(card, gain=_scoring.gain(together, alone, self._cfg.predicted)), together)
+            gain = _scoring.gain(together, alone, self._cfg.predicted, self._splits.test.groups)
+            self._write(replace(card, gain=gain), together)
 
     def _train_alone(self) -> Answers:
         if self._trained_alone is None:
             device = self._trainer.vector.flat.device
-            outcome = _at_home.alone(self._task, self._cfg, self._setup, self._splits, device)
-            self._trained_alone = self._answers(outcome.trainer.net)
+            assert self._task.alone is not None
+            task, cfg, predicted = self._task.alone(self._task, self._cfg)
+            splits = split(task, cfg, device, self._setup)
+            net = _at_home.alone(task, cfg, self._setup, splits, device).trainer.net
+            self._trained_alone = _scoring.answers_of(net, task, cfg, splits.test, predicted)
         return self._trained_alone
 
     def _answers(self, net: nn.Module) -> Answers:

@@ -10,11 +10,13 @@ import torch
 from torch import Tensor
 
 from p2ptrain.protocol.inputs import Layer
-from p2ptrain.trainer import _token_bytes, device
+from p2ptrain.trainer import _data_record, _token_bytes, device
+from p2ptrain.trainer._data_record import DataRecord
 from p2ptrain.trainer._head import Head
 from p2ptrain.trainer._result_scorer import ResultScorer
 from p2ptrain.trainer._scoring import predicted_by
 from p2ptrain.trainer.activity import doing
+from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.data.loader import Selection, Splits, load, split, summary
 from p2ptrain.trainer.interruption import interruptible
 from p2ptrain.trainer.process.messages import SampleReply, Setup
@@ -152,6 +154,9 @@ def parts_of_task(setup: Setup, kind: type[Trainer] = Trainer) -> LearnerParts:
             columns.bind(trainer.net)
         has_own_files = task.inspect is not None and getattr(cfg, "data", "") == "own"
         own_data = _identify(splits) if has_own_files else ""
+        if setup.checkpoint_folder and task.inspect is not None:
+            path = str(folders.user_data()) if has_own_files else ""
+            _data_record.write(Path(setup.checkpoint_folder), DataRecord(path, splits.test.source.caveats))
         if head := task.head(cfg) if task.head else None:  # members see this one, so it has a private seed
             own_data = hashlib.sha256(f"{setup.peer_seed} {own_data} {head.stamp()}".encode()).hexdigest()[
                 :16

@@ -55,6 +55,7 @@ class Evaluation(Struct, frozen=True):
     seconds: evaluation time. is_personal: the test data was matched to the local class frequencies.
     bits_per_byte: the loss of a language model in a unit that does not depend on its tokeniser.
     scorecard: further scores of a table's or a picture's model.
+    caveats: why the score may not be that on new data, in sentences.
     """
 
     loss: float
@@ -66,13 +67,15 @@ class Evaluation(Struct, frozen=True):
     is_personal: bool = False
     bits_per_byte: float | None = None
     scorecard: Scorecard | None = None
+    caveats: tuple[str, ...] = ()
 
 
 class ModelCard(Struct, frozen=True, kw_only=True):
     """The model card of a weights file. Keys are only ever added. None means unknown.
 
     settings: overrides of the task's defaults. loss, error, accuracy: on the test data.
-    is_personal: see `Evaluation`. data_licence: the data's terms, which matter when sharing the weights.
+    is_personal, caveats: see `Evaluation`.
+    data_licence: the data's terms, which matter when sharing the weights.
     weights: whether they are a swarm's last or its best, in words.
     """
 
@@ -99,6 +102,7 @@ class ModelCard(Struct, frozen=True, kw_only=True):
     data_licence: str = ""
     bits_per_byte: float | None = None
     weights: str = ""
+    caveats: tuple[str, ...] = ()
 
 
 @dataclass
@@ -151,11 +155,13 @@ class TrainedModel:
         """
         measured = self.score(split, is_brief=is_brief)[1]
         predicted = _scoring.predicted_by(self.cfg)
-        if is_brief or predicted is None or self.setup.columns or not math.isfinite(measured.loss):
+        if predicted is None or self.setup.columns or not math.isfinite(measured.loss):
+            return measured
+        if is_brief and not predicted.inputs:  # pictures would be read twice
             return measured
         with Randomness(self.device).borrowed(), user_code("evaluation fails"):
-            answers = _scoring.answers_of(self.net, self.task, self.cfg, self._examples(split))
-        return replace(measured, scorecard=_scoring.scorecard(answers, predicted, measured.loss))
+            card = _scoring.scored(self.net, self.task, self.cfg, self._examples(split), measured.loss)[0]
+        return replace(measured, scorecard=card, caveats=measured.caveats + card.caveats)
 
     def _brief_count(self) -> int:
         """Return the examples of a brief evaluation, or 0 for all."""
@@ -178,6 +184,7 @@ class TrainedModel:
         accuracy, error = score.accuracy, score.accuracy_error
         seconds, is_personal = time.perf_counter() - started, self.is_personal and split == "test"
         measured = Evaluation(score.loss, score.error, accuracy, error, len(examples), seconds, is_personal)
+        measured = replace(measured, caveats=examples.source.caveats)
         if token_bytes:
             measured = replace(measured, bits_per_byte=score.loss / math.log(2) / token_bytes)
         if math.isnan(accuracy):

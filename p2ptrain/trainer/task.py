@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from torch.utils.data import Dataset
 
     from p2ptrain.trainer._head import Head
+    from p2ptrain.trainer._scoring import Alone
     from p2ptrain.trainer.process.messages import LabelledImage
 
     Loss = Tensor | tuple[Tensor, dict[str, Tensor]]
@@ -93,7 +94,8 @@ class Task:
         validation: `validation(cfg)` returns validation data. No training data is then held out.
         inspect: `inspect(cfg)` reads the user's files when a swarm is created and returns settings for the
             manifest, including `schema`, a file reference (see `trainer/swarm_files.py`).
-        compare: `compare(cfg)` raises if a member's files do not match those settings.
+        compare: `compare(cfg)` raises if a member's files do not match those settings. It may return a list
+            of sentences, to which their owner must agree.
         export: `export(net, cfg, form, folder)` writes the model for another library (see
             `trainer/result.py`) and returns Markdown for the model card.
         gallery: `gallery(net, cfg)` returns a few images with predictions, for the swarm's page.
@@ -104,6 +106,7 @@ class Task:
             predicts in these batches, which gives its bits per byte.
         head: `head(cfg)` returns the model's last layer if that is solved and not trained, or else None. Only
             the task `pictures` can have one.
+        alone: `alone(task, cfg)` returns what a member would train without the others. Only `table` has it.
     """
 
     name: str
@@ -127,6 +130,7 @@ class Task:
     predict: "Callable[[nn.Module, Any, Path], Iterable[Sequence[Any]]] | None" = None
     token_bytes: "Callable[[Any, Iterable[Any]], float] | None" = None
     head: "Callable[[Any], Head | None] | None" = None
+    alone: "Callable[[Task, Any], Alone] | None" = None
 
     def completed(self, settings: Settings) -> Settings:
         """Add the results of `inspect` to the settings, unless they already have a schema."""

@@ -7,7 +7,7 @@ from filelock import FileLock
 from p2ptrain import _full_disk
 from p2ptrain._compat.reader1.corpus import held_out_blocks
 from p2ptrain.protocol.limits import MIB
-from p2ptrain.tasks._data.sources.ledger import Ledger, Passage
+from p2ptrain.tasks._data.sources.ledger import CHANGED, Ledger, Passage
 from p2ptrain.tasks._data.sources.splits import SPLITS, TEST, TRAIN, VALIDATION
 from p2ptrain.tasks._data.tokens import held_out
 from p2ptrain.tasks._data.tokens.corpus import BLOCK_BYTES_MIN, Corpus
@@ -25,6 +25,7 @@ def part_of(corpus: Corpus, split: str) -> Corpus | None:
         with FileLock(corpus.file.parent.with_name("lock")):
             is_divided = (folder / "divided").exists() or _divide(corpus, entries.passages, folder)
         if not is_divided:  # it is another text, or the first
+            entries.lost = entries.lost or (CHANGED if entries.origin else "")
             entries.origin = entries.latest = corpus.digest
             blocks = ((one, at) for one in (VALIDATION, TEST) for at in held_out_blocks(corpus, SPLITS[one]))
             entries.passages = [

@@ -17,6 +17,7 @@ from p2ptrain.tasks._data.config import Config
 from p2ptrain.tasks._data.personal import replacing
 from p2ptrain.tasks._data.personal.rules import Rules
 from p2ptrain.tasks._data.shards.text import Survey, build_index
+from p2ptrain.tasks._data.sources.dividing import doubts
 from p2ptrain.tasks._data.storage import supply
 from p2ptrain.tasks._data.storage.index import load_index
 from p2ptrain.tasks._data.tokens.corpus import EXAMPLES_MAX, Corpus, TokenCache, read_tokenizer
@@ -62,7 +63,12 @@ def data(cfg: Config, split: str) -> Any:
     part = changed_text.part_of(corpus, split) if cfg.data == "own" else None
     tokens = _tokens(part or corpus, vocabulary.tokenizer_file(cfg), vocabulary.settings(cfg)["eos_token"])
     windows = TokenWindows if part is None else PartWindows
-    return windows(tokens, split, cfg.context, EXAMPLES_MAX if split == "train" else cfg.held_examples(split))
+    found = windows(
+        tokens, split, cfg.context, EXAMPLES_MAX if split == "train" else cfg.held_examples(split)
+    )
+    if ledger := cfg.ledger("blocks"):
+        found.caveats = tuple(doubts(ledger.read().lost))
+    return found
 
 
 def _windows(cfg: Config) -> Windows:

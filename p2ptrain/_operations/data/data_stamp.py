@@ -52,7 +52,7 @@ def warn_if_changed(folder: SwarmFolder) -> bool:
             )
             return False
         if is_new:
-            warn(f"{path} has changed: new examples are trained on from now, and held-out ones stay held out")
+            warn(f"{path} has changed: new examples are trained on from now")
         if _stored(folder)[:3] != _outside(folder, files_of(folder)):
             save(folder)
         return is_new

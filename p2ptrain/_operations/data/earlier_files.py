@@ -28,9 +28,10 @@ CUTS_MAX = 5_000_000
 def recover_split(folder: SwarmFolder) -> None:
     """Enter the earlier files in the ledger if that is needed, or warn that it is impossible."""
     manifest = folder.manifest()
-    has_ledger = any(folder.files.glob(f"{swarm_files.LEDGER_PREFIX}*"))
     has_trained = any(folder.checkpoint.glob("checkpoint*.safetensors"))
-    if has_ledger or not (has_trained and manifest.reads_files and manifest.has_own_data):
+    if not (has_trained and manifest.reads_files and manifest.has_own_data) or swarm_files.has_ledger(
+        folder.files
+    ):
         return
     with suppress(OSError, P2PTrainError):
         if not data_stamp.has_changed(folder):
@@ -40,6 +41,8 @@ def recover_split(folder: SwarmFolder) -> None:
             if earlier is not None:
                 return _read(folder, earlier)
     warn("it is not known how the files were before, so examples that were trained on may now be held out")
+    with suppress(OSError):
+        (folder.files / swarm_files.UNKNOWN_LEDGER).touch()
 
 
 def _candidates(folder: SwarmFolder) -> Iterator[Sizes]:

@@ -59,8 +59,11 @@ def confirm_sharing(task: str, path: str, yes: bool) -> None:
     confirm("Share it?", yes)
 
 
-def check_compatible(manifest: Manifest, path: str) -> None:
-    """Raise ConfigError if the files, or the libraries here, do not fit the swarm. Nothing is downloaded."""
+def check_compatible(manifest: Manifest, path: str, *, yes: bool = False) -> None:
+    """Raise ConfigError if the files, or the libraries here, do not fit the swarm. Nothing is downloaded.
+
+    If columns seem to be in another unit, this raises unless the user agrees, or has said `yes` beforehand.
+    """
     if _mix.is_on_hub(path) or _mix.is_mix(path):
         raise ConfigError(
             "only a swarm's founder can choose a data set on the hub, or several sources",
@@ -74,13 +77,16 @@ def check_compatible(manifest: Manifest, path: str) -> None:
         from p2ptrain.tasks.own_files._additions import NewClassesError
 
         try:
-            if task.compare is not None:
-                task.compare(task.configure(manifest.task_config))
+            differences = task.compare and task.compare(task.configure(manifest.task_config))
         except NewClassesError as error:
             warn("\n".join(f"the model lacks {one}" for one in error.additions.lines()))
             warn("if all members may know your classes, have the founder run this, and then try again:")
             frontend.current().suggest(error.command)
             raise
+        if isinstance(differences, list) and differences:
+            warn("\n".join(f"another unit or scale? {one}" for one in differences))
+            warn("a column in another unit spoils the model for all members: convert it first")
+            confirm("Are your values truly so different?", yes)
 
 
 def require_data(manifest: Manifest, own: OwnData) -> None:

@@ -134,6 +134,8 @@ class Card:
             facts["test examples"] = f"{measured.examples:,}"
             facts["bits per byte"] = measured.bits_per_byte and f"{measured.bits_per_byte:.3f}"
             facts["accuracy"] = None if measured.accuracy is None else percent(measured.accuracy)
+            for at, caveat in enumerate(measured.caveats, 1):
+                facts[f"caveat {at}" if measured.caveats[1:] else "caveat"] = caveat
         return facts | self.history
 
 

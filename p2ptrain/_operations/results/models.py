@@ -97,6 +97,7 @@ def save_now(home: Home, folder: "SwarmFolder") -> None:
 def setup_of(home: Home, folder: "SwarmFolder", device: str) -> Setup:
     """Return the same setup that the swarm's trainer gets."""
     from p2ptrain._operations.data.earlier_files import recover_split
+    from p2ptrain.daemon.storage._stages import PastStage
     from p2ptrain.daemon.storage.config import load_config
     from p2ptrain.daemon.training.trainer import trainer_setup
     from p2ptrain.trainer import swarm_files
@@ -104,6 +105,11 @@ def setup_of(home: Home, folder: "SwarmFolder", device: str) -> Setup:
     manifest = folder.manifest()
     recover_split(folder)
     swarm_files.use(folder.files)
+    if manifest.reads_files:
+        from p2ptrain.tasks._data.sources.ledger import only_consult
+
+        is_other_data = isinstance(folder, PastStage) or frontend.current().has_named_data()
+        only_consult(folder.files, folder.checkpoint if is_other_data else None)
     path = "" if manifest.shares_data else folder.own_data().path
     if path and not frontend.current().has_named_data():
         folders.set_user_data(path)

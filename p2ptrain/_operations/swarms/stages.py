@@ -21,7 +21,7 @@ from p2ptrain.daemon.storage.home import AlreadyRunningError, Home, lock_home
 from p2ptrain.planning._stage import OF_THE_FILES
 from p2ptrain.planning.costs import UPLINK
 from p2ptrain.protocol import _features
-from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.protocol.manifest import SHARED, Manifest, Settings
 from p2ptrain.protocol.signed_envelope import STAGES_MAX
 from p2ptrain.trainer.data import _mix, folders
@@ -199,6 +199,11 @@ def _take_over(home: Home, folder: "SwarmFolder", new: Path) -> tuple[str, "Hard
     )
     for file in map(store.path, (cfg.schema, *base)):
         swarm_files.link(file, new / file.name)
+    if folder.manifest().has_own_data:
+        with suppress(
+            P2PTrainError, OSError
+        ):  # this brings the ledger up to date, if the text is still there
+            result.task.data(cfg, "validation")
     for file in folder.files.glob(f"{swarm_files.LEDGER_PREFIX}*"):  # trained text must not be held out next
         shutil.copyfile(file, new / file.name)
     swarm_files.use(new)

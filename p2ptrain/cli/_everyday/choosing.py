@@ -86,7 +86,7 @@ def swarm_for(
 def _check_and_ask(home: Home, folder: SwarmFolder, path: str, *, yes: bool) -> None:
     """Raise unless other files fit a swarm, and the user lets the others learn from them."""
     with replacing.on_trial(home, folder) as files, swarm_files.using(files):
-        check_compatible(folder.manifest(), path)
+        check_compatible(folder.manifest(), path, yes=yes)
         if folder.manifest().needs_files and not screen.is_alone(folder):
             ask_about(screen.short(folder.manifest(), path, files, is_founder=False), yes)
 

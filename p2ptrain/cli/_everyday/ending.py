@@ -65,6 +65,7 @@ def ending(status: Status, sample: str) -> list[str]:
         lines.append(f"overall: {overall}")
     if card := status.scorecard:
         lines += filter(None, [_scorecard.summary(card), _scorecard.failing(card), _scorecard.worth(card)])
+    lines += status.caveats
     words = clean(" ".join(sample.split()), LINE_CHARS_MAX)
     if rows := textwrap.wrap(words, SAMPLE_WIDTH, max_lines=SAMPLE_LINES, placeholder=" …"):
         lines += ["the model writes:", *(f"  | {row}" for row in rows)]

@@ -161,7 +161,7 @@ def evaluate(
         card = card if data or task or weights or personal else _with_gain(find_swarm(home, swarm), card)
         metrics["scorecard"] = card
         lines += _card_lines(card)
-    text = "\n".join(lines)
+    text = "\n".join([*lines, *(clean(one, LINE_CHARS_MAX) for one in metrics.get("caveats", ()))])
     if not (data or task or model) and _has_other_files(find_swarm(home, swarm)):
         say("this is on your own files; `p2ptrain status` has the score on all members' files")
     print_result(metrics | ({"beside": others} if others else {}), text, json_file)

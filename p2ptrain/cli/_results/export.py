@@ -155,6 +155,8 @@ def export(
             )
         )
     click.echo(f"{path if form else out}: step {result.step:,}, test {_figure(result, measured)}")
+    for caveat in measured.caveats if measured else ():
+        warn(caveat)
 
 
 def _ask_before_upload(*, is_public: bool, yes: bool) -> None:

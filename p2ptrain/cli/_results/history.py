@@ -9,7 +9,7 @@ import msgspec
 
 from p2ptrain._operations.home import find_swarm
 from p2ptrain.cli._common.context import pass_home
-from p2ptrain.cli._common.output import json_option, say, table, write_json
+from p2ptrain.cli._common.output import json_option, say, table, warn, write_json
 from p2ptrain.control.api import Point, Turn
 from p2ptrain.control.formatting import evenly_spaced, human_bytes, number, percent
 from p2ptrain.daemon.storage.home import Home
@@ -25,6 +25,7 @@ HISTORY_ROWS = 20
 def history(home: Home, swarm: str | None, as_csv: bool, json_file: str | None) -> None:
     """Show the training history of SWARM (default: the one joined last): loss, traffic, peers, lineage."""
     from p2ptrain.daemon.storage.history import read, read_turns
+    from p2ptrain.trainer import _data_record, _scorecard_file
 
     folder = find_swarm(home, swarm)
     points, turns = read(folder.path), read_turns(folder.path)
@@ -39,6 +40,9 @@ def history(home: Home, swarm: str | None, as_csv: bool, json_file: str | None) 
         if points and points[-1].test_loss is not None:
             last = points[-1]
             click.echo(f"result: loss {number(last.test_loss)}, {percent(last.test_accuracy)} on test data")
+        card = _scorecard_file.read(folder.checkpoint, points[-1].test_loss if points else None)
+        for caveat in _data_record.caveats(folder.checkpoint, card):
+            warn(caveat)
         say("LOSS and ACCURACY are on held-out data, shown when new; ↑, ↓ and ROUNDS reset at each start")
         if turns:
             click.echo(f"\nlineage of the local weights\n{format_lineage(turns[-HISTORY_ROWS:])}")

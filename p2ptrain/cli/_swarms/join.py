@@ -84,6 +84,7 @@ def join(
         starts=starts,
         insists=explicit,
         here=start_now and not detach,
+        yes=yes,
     )
     if not explicit and (obstacle or not starts):
         say(f"next: {obstacle or '`p2ptrain start`'}")

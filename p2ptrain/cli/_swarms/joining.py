@@ -67,6 +67,7 @@ def accept_welcome(
     starts: bool = True,
     insists: bool = False,
     here: bool = False,
+    yes: bool = False,
 ) -> tuple[SwarmFolder, str]:
     """Show the terms, and become a member. Also return what the user must do before training, if anything.
 
@@ -82,7 +83,15 @@ def accept_welcome(
     identity = own_identity(home)
     with replacing.before_joining(home, manifest) as files, swarm_files.using(files):
         path = confirm_membership(
-            welcome, identity, ask=ask, data=data, config=config, plan=plan, budget=budget, lacks=lacks
+            welcome,
+            identity,
+            ask=ask,
+            data=data,
+            config=config,
+            plan=plan,
+            budget=budget,
+            lacks=lacks,
+            yes=yes,
         )
     folder = save_membership(home, welcome, invite, trusted, ask=ask)
     plan_text.set_budget(home, budget)
@@ -150,11 +159,12 @@ def confirm_membership(
     plan: str = "",
     budget: int = 0,
     lacks: Collection[str] = (),
+    yes: bool = False,
 ) -> str:
     """Explain what joining means and let the user decide. Return the data path, prompting for it if needed.
 
     `plan` says what happens after joining. `budget` is the daily traffic budget that joining sets, if any.
-    `lacks` says which memory is too small here.
+    `lacks` says which memory is too small here. With `yes`, the user has agreed to whatever is shown.
 
     Raises:
         ManifestError: the task or the strategy is not installed.
@@ -186,7 +196,7 @@ def confirm_membership(
         warn(f"too little memory: {shortage}")
     is_shown = manifest.needs_files and bool(data)
     if is_shown:
-        show("\n".join(_what_leaves(manifest, state, data)))
+        show("\n".join(_what_leaves(manifest, state, data, yes=yes)))
     if ask:
         click.confirm("Join?", default=not lacks, abort=True, err=True)
     if manifest.shares_data and data:
@@ -195,15 +205,15 @@ def confirm_membership(
     if ask and manifest.needs_files and not data:
         data = resolve_data_path(click.prompt("File or folder to train on", "", show_default=False, err=True))
         if data:
-            ask_about(_what_leaves(manifest, state, data), yes=False)
+            ask_about(_what_leaves(manifest, state, data, yes=False), yes=False)
     elif not is_shown:
-        check_compatible(manifest, data)
+        check_compatible(manifest, data, yes=yes)
     return data
 
 
-def _what_leaves(manifest: Manifest, state: SwarmState, path: str) -> list[str]:
+def _what_leaves(manifest: Manifest, state: SwarmState, path: str, *, yes: bool) -> list[str]:
     """Return the screen on a newcomer's files. Raises ConfigError if they do not fit the swarm."""
-    check_compatible(manifest, path)
+    check_compatible(manifest, path, yes=yes)
     lines = screen.short(manifest, path, swarm_files.current().folder, is_founder=False)
     return lines + ["this swarm is public: anyone may join, and copy the model"] * bool(
         _consent.openings(state)

@@ -166,7 +166,7 @@ def _format_run(outcome: RunResult) -> str:
         f"  training  loss {number(outcome.train_loss)}\n"
         f"  test      loss {number(outcome.test.loss)} ± {outcome.test.error:.2g}, accuracy "
         f"{percent(outcome.test.accuracy)}, {outcome.test.examples:,} examples"
-    )
+    ) + "".join(f"\n  {one}" for one in outcome.test.caveats)
 
 
 def _format_progress(state: "SoloProgress", steps: int | None) -> str:

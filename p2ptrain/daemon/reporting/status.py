@@ -38,7 +38,7 @@ from p2ptrain.net.channel.traffic import TransferRates
 from p2ptrain.net.event_loop import loop_time
 from p2ptrain.node.lifecycle import NodeView, PeerView, State
 from p2ptrain.protocol.types import PeerId, peer_text, plural
-from p2ptrain.trainer import _scorecard_file
+from p2ptrain.trainer import _data_record, _scorecard_file
 
 METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -100,6 +100,7 @@ class StatusReporter:
         warnings += (parts.shards.warning, parts.trainer.data_warning, *parts.trainer.slowed)
         warnings += tuple(self.summaries.warnings() if self.summaries else ())
         warnings = (*(f"{one.seen}; {one.repair}" for one in self.troubles()), *warnings)
+        card = _scorecard_file.read(parts.folder.checkpoint, node.test_loss)
         return Status(
             schema=SCHEMA,
             version=__version__,
@@ -140,7 +141,8 @@ class StatusReporter:
             build=self._build,
             account=self._account(),
             result=self.result_file.view(parts.driver.node.work) if self.result_file else None,
-            scorecard=_scorecard_file.read(parts.folder.checkpoint, node.test_loss),
+            scorecard=card,
+            caveats=_data_record.caveats(parts.folder.checkpoint, card),
         )
 
     def _account(self) -> Account | None:

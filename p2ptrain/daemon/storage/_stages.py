@@ -9,12 +9,15 @@ The root signs the number and the manifest of the current stage into the swarm's
 import shutil
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from p2ptrain import _system
-from p2ptrain.daemon.storage.swarms import SwarmFolder
+from p2ptrain.daemon.storage.swarms import OwnData, SwarmFolder
 from p2ptrain.net.trust.identity import write_private
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest, decode_manifest
 from p2ptrain.tasks._data.storage.cache import ShardCache
+from p2ptrain.trainer import _data_record
 
 RUN_FILES = (
     "checkpoint",
@@ -39,6 +42,7 @@ class PastStage(SwarmFolder):
 
     def __init__(self, folder: SwarmFolder, stage: int) -> None:
         super().__init__(folder.path)
+        self._stage = stage
         self._archive = _archive(folder, stage)
         self.checkpoint = self._archive / "checkpoint"
         self.blobs = self._archive / "blobs"
@@ -48,6 +52,12 @@ class PastStage(SwarmFolder):
 
     def manifest(self) -> Manifest:
         return decode_manifest((self._archive / "manifest").read_bytes())
+
+    def own_data(self) -> OwnData:
+        """Return the files that the stage read. Up to 0.5.0, only its founder has noted them."""
+        now = super().own_data()
+        noted = now.earlier[self._stage - 1 : self._stage]
+        return replace(now, path=_data_record.read(self.checkpoint).path or next(iter(noted), now.path))
 
 
 def folder_of(checkpoint: Path) -> SwarmFolder:

@@ -1,5 +1,6 @@
 """Reads the user's text: what a founder derives from it, and the examples of a member with own files."""
 
+import os
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import cache, lru_cache, partial
@@ -24,6 +25,7 @@ from p2ptrain.tasks._data.shards import conversations, hub_survey, mixture
 from p2ptrain.tasks._data.shards import text as shards
 from p2ptrain.tasks._data.shards.text import Survey
 from p2ptrain.tasks._data.sources.account import Account, notify
+from p2ptrain.tasks._data.sources.splits import key_of
 from p2ptrain.tasks._data.storage import supply
 from p2ptrain.tasks._data.storage.index import ShardIndex, load_index
 from p2ptrain.tasks._data.tokens import documents, examples, remembering
@@ -75,7 +77,7 @@ def _own(cfg: Config) -> Collection:
 def _remembered(path: Path, reader: Reader) -> Collection:
     """Read files whose splits must outlast changes to them."""
     ledger = remembering.ledger_for(path, reader.replacing)
-    return replace(_collection(path, replace(reader, ledger=ledger)), is_remembered=True)
+    return replace(_collection(path, replace(reader, ledger=ledger)), source=key_of(os.fsencode(path)))
 
 
 def _collection(path: Path, reader: Reader) -> Collection:
@@ -257,9 +259,11 @@ def data(cfg: Config, split: str) -> Any:
             own, own.spans[split] if split == "train" else own.some(split, cfg.held_examples(split)), usual
         )
     tokens = _tokens(_texts(collection)[split], vocabulary.text_encoder(cfg), cache_key(cfg.schema, cfg.base))
-    return documents.TextWindows(
+    windows = documents.TextWindows(
         tokens, split, cfg.context, EXAMPLES_MAX if split == "train" else cfg.held_examples(split)
     )
+    windows.caveats = remembering.caveats(collection)
+    return windows
 
 
 @lru_cache(maxsize=6)

@@ -4,7 +4,9 @@ Each file imports only those above it.
 
     settings    config.py       the settings of the task, and the format of the model's pictures
 
-    read        index.py        each picture's class and split, from its folders
+    read        likeness.py     thumbnails, and the edited copies that they show
+                bursts.py       the shots that belong together
+                index.py        each picture's class and split, from its folders
                 reading.py      a picture's pixels
 
     describe    classes.py      a member's classes beside the swarm's

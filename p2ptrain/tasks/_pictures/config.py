@@ -10,7 +10,7 @@ from p2ptrain.protocol._summaries import CLASS_MIN
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.tasks import own_files
 from p2ptrain.tasks._data.sources.account import listed
-from p2ptrain.tasks.own_files import PretrainedConfig, hub
+from p2ptrain.tasks.own_files import HasGroups, PretrainedConfig, hub
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer._scoring import Predicted
 from p2ptrain.trainer.task import added_setting
@@ -19,13 +19,14 @@ Colours = tuple[float, float, float]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Config(PretrainedConfig):
+class Config(HasGroups, PretrainedConfig):
     """Settings of the model.
 
     size: side length in pixels; 0 uses the size that `model` was trained on, or 64 from scratch.
     freeze: change only the head of `model`, which is faster and sends far less data.
     head: `solved` from summaries of the members' pictures, or `trained`. A new swarm solves it if it can.
     class_min: a member's class needs this many training pictures to be in its summary.
+    groups: which pictures are held out together: `auto` for bursts, `folders` for subfolders, or `none`.
     classes: those of the founder's folders, one per line. Name others that members bring, with commas.
     start: the weights with which a later stage begins; see `p2ptrain swarm add`.
     """
@@ -40,6 +41,7 @@ class Config(PretrainedConfig):
     start: str = added_setting("")
     head: str = added_setting("trained")
     class_min: int = added_setting(CLASS_MIN)
+    groups: str | int | bool = added_setting("")
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -49,6 +51,8 @@ class Config(PretrainedConfig):
                 "`freeze` needs a pretrained model", "add `--set model=timm/resnet18.a1_in1k`"
             )
         own_files.check_choice("head", self.head, ("solved", "trained", "auto"))
+        if self.groups and not self.has_no_groups:
+            own_files.check_choice("groups", str(self.groups), ("auto", "folders", "none"))
         own_files.check_range("class_min", self.class_min, 1, 1000)
         if self.head != "trained" and not (self.model and self.data == "own"):
             raise ManifestError(

@@ -17,7 +17,7 @@ from p2ptrain.tasks._data.sources import hub_files
 from p2ptrain.tasks._data.sources.account import notify
 from p2ptrain.tasks._pictures.classes import compare
 from p2ptrain.tasks._pictures.config import Config, side_of
-from p2ptrain.tasks._pictures.index import ImageIndex, find_pictures
+from p2ptrain.tasks._pictures.index import ImageIndex, album_of
 from p2ptrain.tasks._pictures.reading import ImageFolder, load_picture
 
 VALIDATION_MAX, TEST_MAX = 256, 2048
@@ -46,7 +46,13 @@ def data(cfg: Config, split: str) -> Dataset[Any]:
         compare(cfg)
     if cfg.data == SHARED:
         return datasets.dataset(cfg, split, partial(tensors.open_pictures, side_of(cfg), len(cfg.names)))
-    return ImageFolder(examples_of(cfg, find_pictures(cfg), split), side_of(cfg))
+    album = album_of(cfg, is_whole=split == "all")
+    examples = examples_of(cfg, album.pictures, split)
+    folder = ImageFolder(examples, side_of(cfg))
+    folder.caveats = album.caveats
+    if album.groups and split in ("test", "all"):
+        folder.groups = [album.groups[file] for file, _ in examples]
+    return folder
 
 
 def examples_of(cfg: Config, index: ImageIndex, split: str) -> list[tuple[Path, int]]:

@@ -5,16 +5,22 @@ import os
 from collections import Counter
 from functools import lru_cache
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import clean
 from p2ptrain.tasks._data.sources import splits
-from p2ptrain.tasks._data.sources.account import Account, listed
-from p2ptrain.tasks._data.sources.ledger import Ledger, numbered
+from p2ptrain.tasks._data.sources.account import Account, listed, notify
+from p2ptrain.tasks._data.sources.dividing import Division, Reading, divide, trained_among
+from p2ptrain.tasks._data.sources.groups import Groups, described
+from p2ptrain.tasks._data.sources.ledger import Ledger
 from p2ptrain.tasks._data.sources.splits import TRAIN, split_named
+from p2ptrain.tasks._pictures import bursts
+from p2ptrain.tasks._pictures.bursts import Shot
 from p2ptrain.tasks._pictures.config import Config
+from p2ptrain.tasks._pictures.likeness import Thumbnails
 from p2ptrain.tasks.loaders import files, images
 from p2ptrain.trainer.activity import doing
 from p2ptrain.trainer.data import folders
@@ -32,25 +38,44 @@ ImageIndex = list[tuple[Path, str, str]]
 Folders = dict[Path, tuple[str, ...]]
 
 
-def find(
-    root: Path, *, by_name: bool = True, is_first: bool = False, ledger: Ledger | None = None
-) -> ImageIndex:
-    """List the images in class folders. With `by_name`, folders such as `train` and `test` are splits.
+class Album(NamedTuple):
+    """A folder's pictures, their groups if they have any, and what whoever reads a score must know."""
 
-    Pictures that the `ledger` knows keep their split.
+    pictures: ImageIndex
+    groups: dict[Path, int]
+    caveats: tuple[str, ...]
+
+
+class Rules(NamedTuple):
+    """How a folder is divided; see the settings. With `is_whole`, all of it is about to be scored."""
+
+    by_name: bool = True
+    is_first: bool = False
+    ledger: Ledger | None = None
+    groups: str = "auto"
+    holds_groups: bool = True
+    is_whole: bool = False
+
+
+def find(root: Path, *, by_name: bool = True, is_first: bool = False) -> ImageIndex:
+    """List the images in class folders. With `by_name`, folders such as `train` and `test` are splits.
 
     Raises:
         ConfigError: there are too few images, or the layout is unclear.
     """
+    return _album(root, Rules(by_name, is_first)).pictures
+
+
+def _album(root: Path, rules: Rules) -> Album:
     if not root.is_dir():
         raise ConfigError(f"{root} is a file, not a folder of classes", LAYOUT_HINT)
-    return _build_index(root, tuple(files.walk(root)), by_name, is_first, ledger)
+    return _build_index(root, tuple(files.walk(root)), rules)
 
 
 @lru_cache(maxsize=2)
-def _build_index(
-    root: Path, paths: tuple[Path, ...], by_name: bool, is_first: bool, ledger: Ledger | None
-) -> ImageIndex:
+def _build_index(root: Path, paths: tuple[Path, ...], rules: Rules) -> Album:
+    by_name, is_first = rules.by_name, rules.is_first
+    times: dict[Path, float] = {}
     account, names, spelt = Account(), dict[Path, str](), dict[str, str]()
 
     def leave_out(file: Path, reason: str) -> None:
@@ -63,7 +88,7 @@ def _build_index(
     given = _take_splits(folders, is_first) if by_name else {}
     with doing("checking the pictures", len(paths)) as activity:
         for activity.done, file in enumerate(paths):
-            if reason := _unusable(file, folders, given):
+            if reason := _unusable(file, folders, given, times):
                 leave_out(file, reason)
                 continue
             name = clean(files.portable_name(Path(folders[file][0])), 255).strip()
@@ -77,15 +102,17 @@ def _build_index(
     keys = np.arange(len(used)) if is_first else _keys(used)
     classes = np.unique(list(names.values()), return_inverse=True)[1]
     named = [given.get(one, TRAIN) for one in used]
-    found, repeated = splits.assign(keys, named, classes=classes)
-    if ledger is not None and used:
-        lasting = _lasting_keys(used)
-        found = ledger.keep(numbered(lasting) if is_first else lasting, found, named, classes)
+    singly, repeated = splits.assign(keys, named, classes=classes)
+    division = Division(singly, None, ())
+    if used:
+        shots = [Shot(one, names[one], times[one], len(folders[one]) > 1) for one in used]
+        division = _divided(root, shots, singly, named, rules)
+    found = division.splits
     for at in repeated:
         account.note("file", splits.REPEATED, used[at].relative_to(root).as_posix())
-    for file, split in zip(used, found, strict=True):
+    for file, split, before in zip(used, found.tolist(), singly.tolist(), strict=True):
         if split == splits.LEFT_OUT:
-            leave_out(file, splits.LEAKED)
+            leave_out(file, splits.LEAKED if before == splits.LEFT_OUT else splits.DOUBTFUL)
         else:
             index.append((file, names[file], splits.SPLITS[split]))
     if len(index) < IMAGES_MIN or len({split for *_, split in index}) < len(splits.SPLITS):
@@ -94,10 +121,47 @@ def _build_index(
             "; ".join([*account.lines()[:2], LAYOUT_HINT]),
         )
     account.show(f"read {len(paths):,} files: {splits.summary(found)}")
-    return index
+    if division.groups is None:
+        return Album(index, {}, division.caveats)
+    if not rules.is_whole:
+        notify(f"  {described(division.groups)}")
+    return Album(index, dict(zip(used, division.groups.numbers.tolist(), strict=True)), division.caveats)
 
 
-def _unusable(file: Path, folders: Folders, given: dict[Path, int]) -> str:
+def _divided(
+    root: Path, shots: list[Shot], found: splits.Numbers, given: list[int], rules: Rules
+) -> Division:
+    """Return the splits that count: by bursts, and as the ledger has them."""
+    lasting = _lasting_keys([one.file for one in shots])
+    keys = splits.numbered(lasting) if rules.is_first else lasting
+    thumbnails = Thumbnails(root, [one.file for one in shots], lasting)
+    of_class = {name: splits.key_of(os.fsencode(name.casefold())) for name in {one.name for one in shots}}
+    classes = np.array([of_class[one.name] for one in shots])
+
+    def groups(known: splits.Numbers) -> Groups | None:
+        if rules.groups == "none":
+            return None
+        grouped = (
+            bursts.by_folder(shots) if rules.groups == "folders" else bursts.find(shots, thumbnails, known)
+        )
+        return grouped and grouped.joined_by(lasting)
+
+    if rules.is_whole:
+        division = Division(found, groups(np.zeros_like(found)), trained_among(keys, rules.ledger))
+    else:
+        reading = Reading(keys, found, given, thumbnails.likeness, classes, groups)
+        division = divide(reading, rules.ledger, holds_groups=rules.holds_groups)
+    thumbnails.save()
+    tested = set(classes[division.splits == splits.TEST].tolist())
+    untested = listed(sorted(name for name, key in of_class.items() if key not in tested))
+    if division.groups and untested and not (rules.is_whole or splits.TEST in given):
+        few = f"the score leaves out {untested}: a class needs three {division.groups.plural} to be tested"
+        return division._replace(caveats=(*division.caveats, few))
+    return division
+
+
+def _unusable(file: Path, folders: Folders, given: dict[Path, int], times: dict[Path, float]) -> str:
+    """Return why a file is left out, or else enter when it was taken."""
     if file.suffix.lower() not in images.SUFFIXES:
         return "not a picture"
     if given and file not in given:
@@ -105,7 +169,7 @@ def _unusable(file: Path, folders: Folders, given: dict[Path, int]) -> str:
     if not folders.get(file):
         return "not in a class folder"
     try:
-        images.size_of(file)
+        times[file] = images.time_of(file)
     except OSError as error:
         return str(error.strerror)
     except ValueError as error:
@@ -177,10 +241,14 @@ def _keys(pictures: list[Path]) -> splits.Numbers:
 
 def find_pictures(cfg: Config, root: Path | None = None) -> ImageIndex:
     """Return the pictures in `root`, or this member's own, as the swarm's settings divide them."""
+    return album_of(cfg, root).pictures
+
+
+def album_of(cfg: Config, root: Path | None = None, *, is_whole: bool = False) -> Album:
     is_first = not cfg.feature_set.detects_dialects
-    return find(
-        root or folders.user_data(), by_name=cfg.splits, is_first=is_first, ledger=cfg.ledger("pictures")
-    )
+    groups = "none" if cfg.has_no_groups else str(cfg.groups or "auto")
+    rules = Rules(cfg.splits, is_first, cfg.ledger("pictures"), groups, cfg.holds_groups, is_whole)
+    return _album(root or folders.user_data(), rules)
 
 
 def digest(index: ImageIndex) -> str:

@@ -37,6 +37,9 @@ def load_picture(file: Path, side: int) -> Image.Image:
 class ImageFolder(Dataset[tuple[Tensor, Tensor]]):
     """Labelled square images of `side` pixels, decoded on first use and then cached, if it `caches`."""
 
+    groups: list[int] | None = None
+    caveats: tuple[str, ...] = ()
+
     def __init__(self, examples: list[tuple[Path, int]], side: int, *, caches: bool = True) -> None:
         self._caches = caches
         self._files, self._side = [file for file, _ in examples], side

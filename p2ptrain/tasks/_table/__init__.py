@@ -8,9 +8,12 @@ Each file imports only those above it.
     read        reading.py       one file, as columns of text
                 scaling.py       the centre and the spread of a column of numbers, and its wrong cells
                 columns.py       what a column holds, and its values
+                grouping.py      the column that says which rows belong together
                 own_table.py     a member's files as one table, with each row in a split
+                splitting.py     the splits that count: by groups, and as the ledger has them
 
     describe    fit.py           what a member's table has that the schema lacks, and the reverse
+                units.py         a member's columns that seem to be in another unit
                 describing.py    the schema, from the founder's table
 
     encode      inputs.py        the network's inputs, from values
@@ -20,6 +23,7 @@ Each file imports only those above it.
     model       network.py       the layers, which read each number as waves too
                 recipe.py        how they are trained, by the size of the founder's table
                 model.py         the model of a swarm's settings, and its loss
+                alone.py         the model that a member would get alone
 
     score       predictions.py   the prediction for each row; an export's `predict.py` runs this too
                 answering.py     what `try` answers

@@ -193,6 +193,17 @@ class ParsedColumn:
         numbers = self.read(ColumnSpec(self.name, kind), quietly=True)
         return numbers if np.isfinite(numbers.sum()) else numbers[np.isfinite(numbers)]
 
+    def scaled(self, column: ColumnSpec, *, is_robust: bool) -> ColumnSpec | None:
+        """Return a column of numbers with the centre and the spread that it has here; None if all are 0."""
+        numbers = self._finite("number")
+        if not len(numbers) or not np.ptp(numbers) + abs(numbers[0]):
+            return None
+        if not is_robust:
+            numbers = np.delete(numbers, scaling.wrong_cells(numbers))
+            return replace(column, mean=float(numbers.mean()), std=float(numbers.std()))
+        centre, spread = scaling.scale_of(numbers)
+        return replace(column, mean=centre, std=spread)
+
     def wrong_cells(self, column: ColumnSpec) -> npt.NDArray[np.int64]:
         """Return the rows whose number or date lies far outside all others of this table."""
         if column.kind not in ("number", "date"):

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from p2ptrain.tasks import own_files
 from p2ptrain.tasks._data.sources.cells import Spelling, column_key, tidy
 from p2ptrain.tasks._table.schema import TableSchema
-from p2ptrain.tasks.own_files import DialectConfig
+from p2ptrain.tasks.own_files import DialectConfig, HasGroups
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer._scoring import Predicted
 from p2ptrain.trainer.task import added_setting
@@ -17,7 +17,7 @@ DECIMALS = {"": "", "point": ".", "comma": ","}
 
 
 @dataclass(frozen=True, kw_only=True)
-class Config(DialectConfig):
+class Config(HasGroups, DialectConfig):
     """Settings of the table and the model.
 
     target: the column to predict.
@@ -25,6 +25,8 @@ class Config(DialectConfig):
     ignore: columns to leave out, separated by commas.
     keep: columns to use although they seem to identify people, separated by commas.
     categories: columns of codes that only look like numbers, separated by commas.
+    groups: the column whose rows are held out together, such as a patient's id; or `none`. By default, it is
+        looked for.
     missing: what stands for an empty cell, separated by commas; by default NA, null, ? and the like.
     decimal: `point` or `comma`, for numbers such as 1.234.
     day_first: true or false, for dates such as 01/02/2026.
@@ -62,6 +64,7 @@ class Config(DialectConfig):
     proportional: bool = added_setting(False)
     edition: int = added_setting(0)
     usual_steps: int = added_setting(0)
+    groups: str | int | bool = added_setting("")
 
     suggested = ("width", "dropout", "batch_size", "waves", "penalty")
     """The settings in which the user's own value wins, whatever it is."""
@@ -84,13 +87,17 @@ class Config(DialectConfig):
 
     @property
     def predicted(self) -> Predicted:
-        target = schema_of(self).target
-        return Predicted(target.categories, target.name, target.std)
+        return predicted_with(schema_of(self))
 
     @property
     def spelling(self) -> Spelling:
         marks = None if self.missing is None else frozenset(map(tidy, str(self.missing).lower().split(",")))
         return Spelling(DECIMALS[self.decimal], self.day_first, marks, not self.feature_set.detects_dialects)
+
+
+def predicted_with(schema: TableSchema) -> Predicted:
+    inputs = tuple(one.name for one in schema.inputs for _ in range(one.width))
+    return Predicted(schema.target.categories, schema.target.name, schema.target.std, inputs)
 
 
 def ignored_columns(cfg: Config) -> list[str]:

@@ -27,12 +27,9 @@ def named_columns(cfg: Config, setting: str, table: OwnTable) -> set[str]:
     return keys
 
 
-def infer_schema(cfg: Config, table: OwnTable) -> tuple[TableSchema, list[str]]:
-    """Return the schema, and the columns that it leaves out."""
-    ignored, coded = named_columns(cfg, "ignore", table), named_columns(cfg, "categories", table)
-    kept = named_columns(cfg, "keep", table) | coded
+def _target(cfg: Config, table: OwnTable) -> ColumnSpec:
     column = table.columns[key := column_key(str(cfg.target))]
-    target = column.describe(predict=cfg.predict, as_category=key in coded)
+    target = column.describe(predict=cfg.predict, as_category=key in named_columns(cfg, "categories", table))
     if isinstance(target, str):
         raise ConfigError(
             f"the column `{cfg.target}` cannot be predicted: it holds {target}", "choose another"
@@ -42,19 +39,33 @@ def infer_schema(cfg: Config, table: OwnTable) -> tuple[TableSchema, list[str]]:
             f"in the column `{target.name}`, {' and '.join(alike)} may be one number or two codes",
             "give `--set predict=number` or `--set predict=classes`",
         )
-    edition = cfg.chosen_edition
-    if edition > 1 and not cfg.outliers:
-        target = column.without_wrong_cells(target)
+    return column.without_wrong_cells(target) if cfg.chosen_edition > 1 and not cfg.outliers else target
+
+
+def _grouping_key(cfg: Config, table: OwnTable) -> str:
+    """Return the key of the column whose groups are held out. The model would only learn it by heart."""
+    is_held = table.grouping and cfg.holds_groups and table.grouping.of_rows(slice(None), cfg).are_enough
+    return column_key(table.grouping.name) if table.grouping and is_held else ""
+
+
+def infer_schema(
+    cfg: Config, table: OwnTable, target: ColumnSpec | None = None
+) -> tuple[TableSchema, list[str]]:
+    """Return the schema, and the columns that it leaves out. A `target` is taken as it is."""
+    ignored, coded = named_columns(cfg, "ignore", table), named_columns(cfg, "categories", table)
+    kept = named_columns(cfg, "keep", table) | coded
+    key, grouping_key, edition = column_key(str(cfg.target)), _grouping_key(cfg, table), cfg.chosen_edition
+    target = target or _target(cfg, table)
     inputs, left_out = list[ColumnSpec](), []
     personal = set[str]()
 
     def describe(at: str) -> list[ColumnSpec] | str:
         found = "ignored" if at in ignored else table.columns[at].inputs(edition, as_category=at in coded)
-        if isinstance(found, str) or at in kept or cfg.source:
+        if isinstance(found, str) or at in kept:
             return found
-        if held := fit.identifies(table.columns[at], found[0]):
+        if held := "" if cfg.source else fit.identifies(table.columns[at], found[0]):
             personal.add(at)
-        return held or found
+        return held or ("it groups the rows" if at == grouping_key else found)
 
     others = {at: one for at, one in table.columns.items() if at != key}
     with ThreadPoolExecutor(reading.THREADS) as threads:

@@ -10,16 +10,19 @@ from torch import Tensor
 from torch.utils.data import Dataset, TensorDataset
 
 from p2ptrain.protocol.manifest import SHARED, Settings
+from p2ptrain.protocol.types import plural
 from p2ptrain.tasks._data import shards as shared_data
 from p2ptrain.tasks._data.batches import datasets
 from p2ptrain.tasks._data.shards import Rows, tensors
-from p2ptrain.tasks._data.sources import splits
+from p2ptrain.tasks._data.sources import dividing, splits
 from p2ptrain.tasks._data.sources.account import Account, notify
-from p2ptrain.tasks._table import fit, reading
+from p2ptrain.tasks._data.sources.dividing import Division
+from p2ptrain.tasks._data.sources.groups import Groups
+from p2ptrain.tasks._table import fit, reading, splitting, units
 from p2ptrain.tasks._table.cache import ParsedCache
-from p2ptrain.tasks._table.config import Config, ignored_columns, schema_of
+from p2ptrain.tasks._table.config import Config, schema_of
 from p2ptrain.tasks._table.inputs import encode_rows
-from p2ptrain.tasks._table.own_table import keep_splits, read_own_table, table_files
+from p2ptrain.tasks._table.own_table import read_own_table, table_files
 from p2ptrain.tasks._table.schema import TableSchema
 from p2ptrain.trainer import activity
 
@@ -32,7 +35,7 @@ def cache_key(cfg: Config) -> str:
 
     The schema's hash stands for the columns, their encodings and the labels.
     """
-    how = cfg.dialect, cfg.missing, cfg.decimal, cfg.day_first, cfg.splits, cfg.outliers
+    how = cfg.dialect, cfg.missing, cfg.decimal, cfg.day_first, cfg.splits, cfg.outliers, cfg.groups
     return f"{cfg.schema} {cfg.target} {cfg.digest if cfg.data == 'same' else ''} {how}"
 
 
@@ -49,29 +52,56 @@ def share(rows: Tensor) -> Settings:
 def data(cfg: Config, split: str) -> Dataset[Any]:
     if cfg.data == SHARED:
         return datasets.dataset(cfg, split, partial(_open_shard, cfg, schema_of(cfg)))
-    rows = own_rows(cfg)
+    schema = schema_of(cfg)
+    if split == "all":
+        rows, groups = _parsed(cfg)
+        ledger = cfg.ledger("rows")
+        caveats = dividing.trained_among(splitting.lasting_keys(cfg, schema, rows, ledger), ledger)
+    else:
+        rows, (_, groups, caveats) = _divided(cfg)
+    examples: Any = examples_in(cfg, schema, rows, split)
+    examples.caveats = caveats
+    if groups and split in ("test", "all"):
+        examples.groups = torch.from_numpy(groups.numbers[_numbers(rows, split)])
+    return examples  # type: ignore[no-any-return]
+
+
+def examples_in(cfg: Config, schema: TableSchema, rows: Tensor, split: str) -> TensorDataset:
     chosen = rows.T.numpy()[:-1].take(_numbers(rows, split), 1)
-    return _examples(cfg, schema_of(cfg), torch.from_numpy(chosen).T)
+    return _examples(cfg, schema, torch.from_numpy(chosen).T)
 
 
 def own_rows(cfg: Config) -> Tensor:
-    """Return this member's `OwnTable.rows`, from the cache if the files have not changed."""
-    files = table_files(cfg, Account())
-    cache = ParsedCache(*files)
-    if (rows := cache.load(cache_key(cfg))) is None:
-        fit.check(cfg, (own := read_own_table(cfg)).columns)
-        rows = own.rows(schema := schema_of(cfg), keeps_outliers=cfg.outliers)
-        own.account.show()
-        warning = fit.warning(fit.additions(own.columns, schema, ignored_columns(cfg)), schema, rows)
-        activity.warnings["table"] = warning
-        if warning:  # it is not cached, so that each start warns again
-            notify(warning)
-        else:
-            cache.save(cache_key(cfg), rows)
-        reading.release(own.columns)
-    if ledger := cfg.ledger("rows"):
-        keep_splits(rows, schema_of(cfg), list(files.values()), ledger, is_first=cfg.dialect.is_first)
-    return rows
+    """Return this member's `OwnTable.rows`, each in the split that counts."""
+    return _divided(cfg)[0]
+
+
+def _divided(cfg: Config) -> tuple[Tensor, Division]:
+    rows, groups = _parsed(cfg)
+    given = list(table_files(cfg, Account()).values())
+    division = splitting.divide(cfg, schema_of(cfg), rows, groups, given, cfg.ledger("rows"))
+    if count := np.count_nonzero(division.splits == splits.LEFT_OUT):
+        notify(f"left out {plural(int(count), 'row')}: {splits.DOUBTFUL}")
+    return rows, division
+
+
+def _parsed(cfg: Config) -> tuple[Tensor, Groups | None]:
+    """Return `OwnTable.rows` and their groups, from the cache if the files have not changed."""
+    cache = ParsedCache(*table_files(cfg, Account()))
+    if (rows := cache.load(cache_key(cfg))) is not None:
+        return rows, cache.groups
+    fit.check(cfg, (own := read_own_table(cfg)).columns)
+    rows = own.rows(schema := schema_of(cfg), keeps_outliers=cfg.outliers)
+    own.account.show()
+    lacking = fit.additions(own.columns, schema, own.ignored(cfg))
+    problems = units.warning(units.differences(own.columns, schema)), fit.warning(lacking)
+    warning = activity.warnings["table"] = "; ".join(filter(None, problems))
+    if warning:  # it is not cached, so that each start warns again
+        notify(warning)
+    else:
+        cache.save(cache_key(cfg), rows, own.groups(cfg))
+    reading.release(own.columns)
+    return rows, own.groups(cfg)
 
 
 def _numbers(rows: Tensor, split: str) -> npt.NDArray[np.int64]:

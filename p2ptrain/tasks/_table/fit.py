@@ -5,7 +5,6 @@ from collections.abc import Collection, Mapping
 
 import numpy as np
 from msgspec.structs import replace
-from torch import Tensor
 
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks import own_files
@@ -14,11 +13,8 @@ from p2ptrain.tasks._data.sources.account import listed
 from p2ptrain.tasks._data.sources.cells import column_key
 from p2ptrain.tasks._table.columns import ParsedColumn
 from p2ptrain.tasks._table.config import Config
-from p2ptrain.tasks._table.schema import CLIP, ColumnSpec, TableSchema
+from p2ptrain.tasks._table.schema import ColumnSpec, TableSchema
 from p2ptrain.tasks.own_files._additions import Additions, NewClassesError
-
-CLIPPED_SHARE = 0.25
-"""More of a column than this beyond the model's range suggests another unit. The founder has at most 1 %."""
 
 
 def identifies(column: ParsedColumn, spec: ColumnSpec) -> str:
@@ -92,24 +88,10 @@ def _identifies(table: Mapping[str, ParsedColumn], column: ColumnSpec) -> str:
     return identifies(table[column_key(column.name)], column)
 
 
-def warning(lacking: Additions, schema: TableSchema, rows: Tensor) -> str:
-    """Say what the model does not see of a table; usually empty. `rows` are those of `OwnTable.rows`."""
-    problems = []
-    if lacking:
-        named = "; ".join(lacking.lines(3)[:3])
-        problems.append(f"the model does not see {named}; `p2ptrain swarm add` helps")
-    clipped = [
-        spec.name
-        for spec, values in zip(schema.inputs, rows.T.numpy(), strict=False)
-        if spec.kind in ("number", "date")
-        and not spec.is_constant
-        and np.mean(np.abs(values) > CLIP) > CLIPPED_SHARE
-    ]
-    if clipped:
-        how = " that they are cut off" if schema.edition == 1 else ""
-        far = f"the values of {listed(clipped)} are {'so' if how else 'very'} far from the founder's{how}"
-        problems.append(f"{far}; check that the units are the same")
-    return "; ".join(problems)
+def warning(lacking: Additions) -> str:
+    """Say what the model does not see of a table; usually empty."""
+    named = "; ".join(lacking.lines(3)[:3])
+    return f"the model does not see {named}; `p2ptrain swarm add` helps" if lacking else ""
 
 
 def check(cfg: Config, table: dict[str, ParsedColumn]) -> None:

@@ -16,22 +16,25 @@ def features(cfg: Config) -> list[int]:
 
 
 def model(cfg: Config) -> nn.Module:
-    schema = schema_of(cfg)
-    net = _first_network(cfg, schema) if schema.edition == 1 else _network(cfg, schema)
+    net = network_for(cfg, schema_of(cfg))
     if cfg.start:
         _start.load_into(net, cfg.start)
     return net
 
 
+def network_for(cfg: Config, schema: TableSchema) -> nn.Module:
+    return _first_network(cfg, schema) if schema.edition == 1 else _network(cfg, schema)
+
+
 def _first_network(cfg: Config, schema: TableSchema) -> nn.Module:
     layers: list[nn.Module] = []
-    for before in (sum(features(cfg)), cfg.width):
+    for before in (sum(one.width for one in schema.inputs), cfg.width):
         layers += [nn.Linear(before, cfg.width), nn.ReLU(), nn.Dropout(cfg.dropout)]
     return nn.Sequential(*layers, nn.Linear(cfg.width, len(schema.target.categories) or 1))
 
 
 def _network(cfg: Config, schema: TableSchema) -> nn.Module:
-    widths = features(cfg)
+    widths = [one.width for one in schema.inputs]
     outputs = len(schema.target.categories) or 1
     net = network.build(sum(widths), schema.number_places, cfg.waves, cfg.width, outputs, cfg.dropout)
     net.penalty = cfg.penalty

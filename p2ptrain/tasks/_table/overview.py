@@ -5,6 +5,8 @@ from torch import Tensor
 
 from p2ptrain.tasks._data.sources import splits
 from p2ptrain.tasks._data.sources.account import Account, listed, notify
+from p2ptrain.tasks._data.sources.dividing import Division
+from p2ptrain.tasks._data.sources.groups import described
 from p2ptrain.tasks._table import predictions
 from p2ptrain.tasks._table.answering import shown
 from p2ptrain.tasks._table.describing import purpose
@@ -13,7 +15,9 @@ from p2ptrain.tasks._table.schema import ColumnSpec, TableSchema
 WEEKDAYS = "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Sunday"
 
 
-def show(schema: TableSchema, left_out: list[str], rows: Tensor, account: Account) -> None:
+def show(
+    schema: TableSchema, left_out: list[str], rows: Tensor, account: Account, division: Division
+) -> None:
     """Tell the founder what the model will see. `rows` are those of `OwnTable.rows`."""
     notify(f"{len(rows):,} rows: {purpose(schema.target)}")
     for kind, title in (("number", "numbers"), ("date", "dates"), ("category", "categories")):
@@ -24,7 +28,11 @@ def show(schema: TableSchema, left_out: list[str], rows: Tensor, account: Accoun
     if left_out:
         notify(f"  left out:   {listed(left_out, 30)}")
     notify(f"  rows:       {splits.summary(rows[:, -1].long().numpy())}")
+    if division.groups:
+        notify(f"  groups:     {described(division.groups)}")
     account.show()
+    for caveat in division.caveats:
+        notify(caveat)
     _show_example(schema, rows[0])
 
 

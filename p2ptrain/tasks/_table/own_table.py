@@ -16,11 +16,12 @@ from p2ptrain.tasks._data.sources import hub_files, splits
 from p2ptrain.tasks._data.sources.account import PLACES, Account, listed
 from p2ptrain.tasks._data.sources.cells import Spelling, column_key
 from p2ptrain.tasks._data.sources.encoding import suffix_of
-from p2ptrain.tasks._data.sources.ledger import Ledger, numbered
+from p2ptrain.tasks._data.sources.groups import Groups
 from p2ptrain.tasks._data.sources.rows import CSV, Dialect
-from p2ptrain.tasks._table import reading
+from p2ptrain.tasks._table import grouping, reading
 from p2ptrain.tasks._table.columns import ParsedColumn, parse_columns
-from p2ptrain.tasks._table.config import Config
+from p2ptrain.tasks._table.config import Config, ignored_columns
+from p2ptrain.tasks._table.grouping import Grouping
 from p2ptrain.tasks._table.reading import RawColumn, RawTable
 from p2ptrain.tasks._table.schema import ColumnSpec, TableSchema
 from p2ptrain.tasks.loaders.files import walk
@@ -51,7 +52,14 @@ def find(source: Path, how: Dialect, account: Account, *, by_name: bool = True) 
 
 
 class OwnTable:
-    """The rows of all files, one after another. Raises ConfigError."""
+    """The rows of all files, one after another. Raises ConfigError.
+
+    grouping: the column that says which rows belong together, if `read_own_table` has found one.
+    used: the numbers of the rows that `rows` last returned.
+    """
+
+    grouping: Grouping | None = None
+    used: splits.Numbers
 
     def __init__(
         self, files: dict[Path, int], target: str, how: Dialect, spelling: Spelling, account: Account
@@ -80,7 +88,31 @@ class OwnTable:
         self.columns = parse_columns(_joined(tables), spelling)
 
     def rows(self, schema: TableSchema, *, keeps_outliers: bool = False) -> Tensor:
-        """Return float32 of shape (rows, inputs + 2): the inputs, the target and the split's number."""
+        """Return float32 of shape (rows, inputs + 2): the inputs, the target and the split's number.
+
+        Each row is split by itself here; `splitting.py` has the last word.
+        """
+        values = self.values(schema, keeps_outliers=keeps_outliers)
+        kept = np.flatnonzero(~np.isnan(values[-2]))
+        values = values if len(kept) == len(self._lines) else values.take(kept, 1)
+        # A column that was added later must not move rows to another split.
+        values[-1] = self._split(values[: sum(not one.is_optional for one in schema.inputs)], kept)
+        is_used = values[-1] != splits.LEFT_OUT
+        if splits.TRAIN not in values[-1]:
+            raise ConfigError("no row is left for training", "; ".join(self.account.lines()))
+        self.used = kept[is_used]
+        return torch.from_numpy(values if is_used.all() else values.compress(is_used, 1)).T
+
+    def groups(self, cfg: Config) -> Groups | None:
+        """Return the groups of the rows that `rows` last returned."""
+        return self.grouping and self.grouping.of_rows(self.used, cfg)
+
+    def ignored(self, cfg: Config) -> list[str]:
+        """Return the keys of the columns that the model is not meant to see."""
+        return [*ignored_columns(cfg), *([column_key(self.grouping.name)] if self.grouping else [])]
+
+    def values(self, schema: TableSchema, *, keeps_outliers: bool) -> Any:
+        """Return float32 of shape (inputs + 2, all rows), with room for the splits in its last line."""
         specs, count = (*schema.inputs, schema.target), len(self._lines)
         if 4 * count * sum(one.width for one in schema.inputs) > INPUT_BYTES_MAX:
             raise ConfigError("the table would take over 4 GiB of memory", reading.SUBSET_HINT)
@@ -101,14 +133,7 @@ class OwnTable:
                 self.account.note("cell", column.explain(spec, gaps), *self._places(gaps), count=len(gaps))
         if schema.edition > 1 and not keeps_outliers:
             self._empty_wrong_cells(values, specs, columns)
-        kept = np.flatnonzero(~np.isnan(values[-2]))
-        values = values if len(kept) == count else values.take(kept, 1)
-        # A column that was added later must not move rows to another split.
-        values[-1] = self._split(values[: sum(not one.is_optional for one in schema.inputs)], kept)
-        is_used = values[-1] != splits.LEFT_OUT
-        if splits.TRAIN not in values[-1]:
-            raise ConfigError("no row is left for training", "; ".join(self.account.lines()))
-        return torch.from_numpy(values if is_used.all() else values.compress(is_used, 1)).T
+        return values
 
     def _empty_wrong_cells(
         self, values: Any, specs: tuple[ColumnSpec, ...], columns: list[ParsedColumn]
@@ -138,11 +163,11 @@ class OwnTable:
 
         Rows are duplicates if the model cannot tell them apart.
         """
-        by_place = self._is_first or _repeat_by_chance(inputs)
-        found, repeated = splits.assign(kept if by_place else _keys(inputs), self._given[kept])
+        by_place = self._is_first or repeat_by_chance(inputs)
+        found, repeated = splits.assign(kept if by_place else keys_of(inputs), self._given[kept])
         if by_place and not self._is_first:
             what = "duplicates by chance, as the columns have few values; they are split like others"
-            self.account.note("row", what, count=len(kept) - len(np.unique(_keys(inputs))))
+            self.account.note("row", what, count=len(kept) - len(np.unique(keys_of(inputs))))
         leaked = kept[found == splits.LEFT_OUT]
         self.account.leave_out("row", splits.LEAKED, *self._places(leaked), count=len(leaked))
         self.account.note("row", splits.REPEATED, *self._places(kept[repeated]), count=len(repeated))
@@ -153,19 +178,6 @@ class OwnTable:
             f"{self._prefixes[self._ends.searchsorted(at, 'right')]}line {self._lines[at]}"
             for at in rows[:PLACES]
         ]
-
-
-def keep_splits(
-    rows: Tensor, schema: TableSchema, given: list[int], ledger: Ledger, *, is_first: bool
-) -> None:
-    """Put the `rows` that the ledger knows back into their splits. `given` has the split of each file."""
-    values = rows.T.numpy()
-    inputs = values[: sum(not one.is_optional for one in schema.inputs)]
-    keys = _keys(inputs)
-    if is_first or _repeat_by_chance(inputs):  # equal rows may be in different splits
-        keys = numbered(_keys(np.concatenate([inputs, values[-2:-1]])))
-    classes = values[-2] if schema.target.categories else None
-    values[-1] = ledger.keep(keys, values[-1].astype(np.int64), given, classes)
 
 
 def _joined(tables: dict[Path, RawTable]) -> RawTable:
@@ -188,18 +200,19 @@ def _joined(tables: dict[Path, RawTable]) -> RawTable:
     )
 
 
-def _keys(inputs: Any) -> splits.Numbers:
+def keys_of(inputs: Any) -> splits.Numbers:
+    """Hash each row of float32 values of shape (columns, rows)."""
     keys = np.zeros(inputs.shape[1], np.uint64)
     for first in range(0, len(keys), CACHED_ROWS):
         some = keys[first : first + CACHED_ROWS]
         for column in inputs[:, first : first + CACHED_ROWS]:
             some += column.view(np.uint32)
-            some *= np.uint64(0x9E3779B97F4A7C15)
+            some *= splits.MIX
             some ^= some >> np.uint64(29)
     return keys.view(np.int64)
 
 
-def _repeat_by_chance(inputs: Any) -> bool:
+def repeat_by_chance(inputs: Any) -> bool:
     """Return whether even independent columns would repeat most rows, as sex, class and port do.
 
     Holding out all equal rows would then hide whole kinds of rows from the model.
@@ -221,4 +234,6 @@ def table_files(cfg: Config, account: Account) -> dict[Path, int]:
 
 def read_own_table(cfg: Config) -> OwnTable:
     files = table_files(cfg, account := Account())
-    return OwnTable(files, str(cfg.target), cfg.dialect, cfg.spelling, account)
+    table = OwnTable(files, str(cfg.target), cfg.dialect, cfg.spelling, account)
+    table.grouping = grouping.find(cfg, table.columns)
+    return table

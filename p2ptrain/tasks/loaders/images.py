@@ -8,8 +8,9 @@ import struct
 import warnings
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from datetime import UTC, datetime
 from importlib.resources.abc import Traversable
-from math import prod
+from math import nan, prod
 from pathlib import Path
 from typing import IO, NamedTuple
 
@@ -100,6 +101,21 @@ def size_of(file: Path) -> tuple[int, int]:
     """
     with file.open("rb") as content, _opened(content) as image:
         return image.size[::-1] if _orientation(image) in SIDEWAYS else image.size
+
+
+def time_of(file: Path) -> float:
+    """Return when a photo was taken, in seconds by its camera's clock, or NaN. Raises as `size_of` does."""
+    with file.open("rb") as content, _opened(content) as image, suppress(*PILLOW_ERRORS):
+        if "exif" in image.info:
+            taken = image.getexif().get_ifd(ExifTags.IFD.Exif)[ExifTags.Base.DateTimeOriginal]
+            return datetime.fromisoformat(taken[:19].replace(":", "-", 2)).replace(tzinfo=UTC).timestamp()
+    return nan
+
+
+def thumbnail(file: Path, side: int) -> bytes:
+    """Return a picture in grey, squeezed to a square. Raises as `size_of` does."""
+    with file.open("rb") as content, _opened(content, side) as image:
+        return _as_displayed(image).convert("L").resize((side, side), Image.Resampling.BOX).tobytes()
 
 
 def _orientation(image: Image.Image) -> int:

@@ -78,6 +78,28 @@ class OwnFilesConfig(Recipe):
         return READER
 
 
+class HasGroups:
+    """What the setting `groups` of tables and pictures means."""
+
+    groups: str | int | bool
+    data: str
+    schema: str
+    reader: int
+
+    @property
+    def has_no_groups(self) -> bool:
+        return str(self.groups).casefold() in ("none", "off", "no", "false")
+
+    @property
+    def holds_groups(self) -> bool:
+        """Whether a first reading holds out whole groups. Members with the same files must agree on that."""
+        return self.data != "same" or bool(self.groups) or not (self.schema or self.reader)
+
+    def pinned_groups(self, *, are_held: bool) -> dict[str, str]:
+        """Return the setting for a new swarm's manifest. Only few need it, and 0.5.0 does not know it."""
+        return {"groups": "auto"} if are_held and self.data == "same" and not self.groups else {}
+
+
 @dataclass(frozen=True, kw_only=True)
 class DialectConfig(OwnFilesConfig):
     """Settings for files whose form cannot be guessed.

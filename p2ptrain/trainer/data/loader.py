@@ -51,7 +51,8 @@ class Examples(Protocol):
     """A map-style dataset. Any randomness must come from torch's global generator.
 
     Optional extras: `batch_at(indices)` returns a whole batch; `labels` holds every example's class (int64,
-    shape (count,)); `groups` holds a group number or name per example (see `GroupedPartition`).
+    shape (count,)); `groups` holds a group number or name per example (see `GroupedPartition`);
+    `caveats` holds sentences that are shown beside every score.
     """
 
     def __len__(self) -> int: ...
@@ -88,6 +89,7 @@ class BatchLoader:
         self._device = device
         self._collate = collate or default_collate
         self.groups = _groups(examples)
+        self.caveats: tuple[str, ...] = tuple(getattr(examples, "caveats", ()))
         self._batch_at = getattr(examples, "batch_at", None) if collate is None else None
         self._tensors = tensors_of(examples) if collate is None else None
         if self._tensors and sum(tensor.nbytes for tensor in self._tensors) <= _data_budget_bytes(device):

@@ -97,9 +97,13 @@ class Evaluator:
                 count, weights = end - begin, metrics.get(WEIGHT)
                 losses.append(_weighted(loss, count, weights))
                 accuracies.append(_weighted(torch.as_tensor(metrics.get("accuracy", nan)), count, weights))
-        loss, weights = _concatenate(losses, examples.groups)
-        accuracy, accuracy_error = mean_and_error(*_concatenate(accuracies, examples.groups))
-        return Score(*mean_and_error(loss, weights), accuracy, loss, weights, accuracy_error)
+        groups = examples.groups
+        loss, weights = _concatenate(losses, groups)
+        are_groups = len(loss) < sum(len(one) for one, _ in losses)
+        accuracy, accuracy_error = mean_and_error(*_concatenate(accuracies, groups), are_groups=are_groups)
+        return Score(
+            *mean_and_error(loss, weights, are_groups=are_groups), accuracy, loss, weights, accuracy_error
+        )
 
     def token_bytes(self, examples: Selection) -> float:
         """See `Task.token_bytes`; 0 for a task without."""
@@ -122,8 +126,12 @@ def _weighted(result: Tensor, count: int, weights: Tensor | None = None) -> _Wei
 
 
 def _concatenate(batches: list[_Weighted], groups: Tensor | None) -> _Weighted:
-    """Concatenate batches. Examples in a group are correlated, so each group counts as one value."""
     values, weights = map(torch.cat, zip(*batches, strict=True))
+    return by_groups(values, weights, groups)
+
+
+def by_groups(values: Tensor, weights: Tensor, groups: Tensor | None) -> _Weighted:
+    """Examples in a group are correlated, so each group counts as one value."""
     if groups is None or len(values) < len(groups) or bool((groups == groups[0]).all()):
         return values, weights
     members = torch.unique(groups, return_inverse=True)[1]
@@ -141,12 +149,19 @@ def difference_error(one: Score, other: Score) -> float:
     return mean_and_error(other.losses - one.losses, one.weights)[1]
 
 
-def mean_and_error(losses: Tensor, weights: Tensor) -> tuple[float, float]:
-    """Return the weighted mean and its standard error. A mean of k examples has 1/k of the variance."""
+def mean_and_error(losses: Tensor, weights: Tensor, *, are_groups: bool = False) -> tuple[float, float]:
+    """Return the weighted mean and its standard error.
+
+    A mean of k examples has 1/k of the variance. That of a group need not, and so with `are_groups` the error
+    is the jackknife's: it comes from the means that leave out one group each.
+    """
     total = weights.sum()
     mean = (losses * weights).sum() / total
     if len(losses) == 1:
         return float(mean), inf
+    if are_groups:
+        shifts = weights * (losses - mean) / (total - weights)
+        return float(mean), float(((len(losses) - 1) * shifts.square().mean()).sqrt())
     variance = (weights * (losses - mean) ** 2).sum() / (len(losses) - 1)
     return float(mean), float((variance / total).sqrt())
 

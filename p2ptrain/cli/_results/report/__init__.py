@@ -46,7 +46,7 @@ from p2ptrain.protocol.errors import ConfigError, writing
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import plural
 from p2ptrain.strategies import is_personal
-from p2ptrain.trainer import _scorecard_file, _token_bytes
+from p2ptrain.trainer import _data_record, _scorecard_file, _token_bytes
 
 PARTITION_FIELDS = ("parts", "formation", "pool", "skew", "balance", "uneven")
 CARD_LABELS = {
@@ -133,6 +133,7 @@ class ReportMetadata(Struct, frozen=True):
     mixing: what peers' weights do to the loss here, if the daemon is running and claims no speedup.
     token_bytes: the text in a token, by split.
     scorecard: of a finished table's or picture's result.
+    caveats: why the scores may not be those on new data.
     """
 
     title: str
@@ -144,6 +145,7 @@ class ReportMetadata(Struct, frozen=True):
     mixing: str = ""
     token_bytes: dict[str, float] = {}
     scorecard: Scorecard | None = None
+    caveats: tuple[str, ...] = ()
 
 
 class ReportSection(Struct, frozen=True):
@@ -178,6 +180,9 @@ def render(
     if card := metadata.scorecard:
         scores = scores_section.sentences(card), scores_section.figures(card)
         sections.insert(0, ReportSection("The result", *scores))
+    if metadata.caveats:
+        said = [f"{one[0].upper()}{one[1:]}." for one in metadata.caveats]
+        sections.insert(0, ReportSection("What the scores are worth", said))
     return pages.get_template("page.html").render(
         title=metadata.title,
         subtitle=f"{metadata.task} using {metadata.strategy}, {with_}; {human_seconds(data.seconds)}, "
@@ -297,6 +302,7 @@ def collect_metadata(folder: SwarmFolder, status: Status | None, own: PeerActivi
     names = {peer.peer: peer.name for peer in status.node.peers} if status else {}
     stored = _result.read(folder)
     tested = stored.result.test if stored else None
+    card = _scorecard_file.read(folder.checkpoint, tested.loss if tested else None)
     environment = {
         "parameters": f"{status.node.parameters:,}" if status and status.node.parameters else "",
         "swarm": folder.swarm.hex(),
@@ -314,7 +320,8 @@ def collect_metadata(folder: SwarmFolder, status: Status | None, own: PeerActivi
         is_personal=is_personal(manifest),
         mixing=claims.speed(status.node) if status and not status.node.together.speedup else "",
         token_bytes=_token_bytes.read(folder.checkpoint),
-        scorecard=_scorecard_file.read(folder.checkpoint, tested.loss if tested else None),
+        scorecard=card,
+        caveats=_data_record.caveats(folder.checkpoint, card),
     )
 
 

@@ -123,13 +123,17 @@ class Contents(Struct):
 class Collection:
     """`file` has the records, each followed by `END`. What is derived from them is kept in `folder` too.
 
-    is_remembered: its splits go into the swarm's ledger.
+    source: the key of its path, if its splits go into the swarm's ledger.
     """
 
     folder: Path
     contents: Contents
     reader: Reader = Reader()
-    is_remembered: bool = False
+    source: int = 0
+
+    @property
+    def is_remembered(self) -> bool:
+        return bool(self.source)
 
     @property
     def file(self) -> Path:

@@ -8,7 +8,7 @@ weights when a stage ends.
 import os
 import secrets
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,15 +22,13 @@ from msgspec.structs import replace
 
 from p2ptrain import _system
 from p2ptrain.tasks._data.sources.account import notify
-from p2ptrain.tasks._data.sources.splits import LEFT_OUT, SPLITS, TEST, TRAIN, VALIDATION, Numbers
+from p2ptrain.tasks._data.sources.splits import LEFT_OUT, TRAIN, Numbers
 from p2ptrain.trainer import _data_record, swarm_files
 
 NEW = -1
 """Stands for the split of an example that may go to any."""
 
 ENTRY = np.dtype([("key", "<i8"), ("split", "i1"), ("is_present", "?")])
-
-_MIX = np.uint64(0x9E3779B97F4A7C15)
 
 DAMAGED = "the ledger of held-out examples was damaged or missing"
 CHANGED = "your files have changed, and no held-out example can be recognised"
@@ -105,11 +103,6 @@ class Entries(Struct):
         """Return whether an example that was ever trained on may be missing among these."""
         known = self.known
         return self.is_stale or not np.isin(known["key"][known["split"] == TRAIN], keys).all()
-
-    def has_lost_training_data(self, keys: Numbers) -> bool:
-        """Return whether an example that the last reading trained on is not among these."""
-        known = self.known
-        return not np.isin(known["key"][known["is_present"] & (known["split"] == TRAIN)], keys).all()
 
     def add(self, keys: Numbers, found: Any) -> None:
         """Enter a reading. What has been trained on once stays training data."""
@@ -225,17 +218,6 @@ class Ledger:
             if entries.is_used and self._copy.parent.is_dir():
                 _write(self._copy, content)
 
-    def keep(self, keys: Numbers, found: Numbers, given: Any, classes: Any = None) -> Numbers:
-        """Return the splits in which known examples stay where they were, and enter the others.
-
-        The arguments are as for `splits.assign`, which has `found` those splits.
-        """
-        with self.changing() as entries:
-            known = entries.splits_of(keys)
-            found = settled(found, known, known == NEW, drawn_splits(given), keys, classes)
-            entries.add(keys, found)
-        return found
-
 
 def _decode(file: Path) -> Entries | None:
     """Return None if the file is missing or damaged."""
@@ -261,50 +243,3 @@ def _write(file: Path, content: bytes) -> None:
             os.fsync(stream.fileno())
         _system.move(new, file)
     _system.discard(new)
-
-
-def drawn_splits(given: Any) -> list[int]:
-    """Return the held-out splits of which the user has given no files."""
-    return [one for one in (VALIDATION, TEST) if one not in given]
-
-
-def settled(
-    found: Numbers, fixed: Numbers, is_new: Any, drawn: Sequence[int], keys: Numbers, classes: Any = None
-) -> Numbers:
-    """Return the `fixed` split of each example that has one, and otherwise the one that was `found`.
-
-    The user's own splits stay. A class that lacks a `drawn` split gets it from its examples that are new.
-    """
-    is_free = np.isin(found, (TRAIN, *drawn))
-    if (fixed[is_free] == NEW).all():
-        return found
-    kept = np.where(np.isin(fixed, drawn), fixed, TRAIN)
-    result = np.where(is_free & (fixed != NEW), kept, found)
-    groups = [is_free] if classes is None else (is_free & (classes == one) for one in np.unique(classes))
-    for group in groups:
-        for split in (one for one in drawn if one not in result[group]):
-            spare = group & is_new & (result == TRAIN)
-            wanted = spare & (found == split)
-            if spare.any():
-                _hold_out(result, wanted if wanted.any() else spare & (keys == keys[spare][-1]), group, split)
-    for split in (one for one in drawn if one not in result):
-        notify(f"no {SPLITS[split]} example is left, so trained ones stand in, and the scores are too good")
-        _hold_out(result, is_free & (found == split), is_free, split)
-    return result
-
-
-def _hold_out(result: Numbers, chosen: Any, group: Any, split: int) -> None:
-    """Move examples to a split, unless their group would have none left to train on."""
-    if (group & ~chosen & (result == TRAIN)).any():
-        result[chosen] = split
-
-
-def numbered(keys: Numbers) -> Numbers:
-    """Return keys that tell equal ones apart by their order. The first of each keeps its key."""
-    order = keys.argsort(kind="stable")
-    ordered = keys[order]
-    places = np.arange(len(keys))
-    firsts = np.maximum.accumulate(np.where(np.append(True, ordered[1:] != ordered[:-1]), places, 0))
-    ranks = np.empty_like(order)
-    ranks[order] = places - firsts
-    return (keys.view(np.uint64) + ranks.astype(np.uint64) * _MIX).view(np.int64)

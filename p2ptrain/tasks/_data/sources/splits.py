@@ -25,8 +25,12 @@ FILLERS = ("set", "data", "dataset", "images", "split", "of", "")
 LEAKED = "your validation or test data has the same"
 REPEATED = "duplicates, which stay in one split"
 DUPLICATE = "exact duplicates"
+DOUBTFUL = "held out, but perhaps trained on before your files changed"
 
 KEYS_AT_ONCE = 1 << 20
+
+MIX = np.uint64(0x9E3779B97F4A7C15)
+"""Multiplying by this stirs the bits of a hash."""
 
 Numbers = npt.NDArray[np.int64]
 
@@ -53,6 +57,17 @@ def key_of(content: bytes) -> int:
     return int.from_bytes(hashlib.blake2b(content, digest_size=8).digest(), signed=True)
 
 
+def numbered(keys: Numbers) -> Numbers:
+    """Return keys that tell equal ones apart by their order. The first of each keeps its key."""
+    order = keys.argsort(kind="stable")
+    ordered = keys[order]
+    places = np.arange(len(keys))
+    firsts = np.maximum.accumulate(np.where(np.append(True, ordered[1:] != ordered[:-1]), places, 0))
+    ranks = np.empty_like(order)
+    ranks[order] = places - firsts
+    return (keys.view(np.uint64) + ranks.astype(np.uint64) * MIX).view(np.int64)
+
+
 def assign(keys: Numbers, given: Any, share: float = 0.1, classes: Any = None) -> tuple[Numbers, Numbers]:
     """Return each example's split or `LEFT_OUT`, and the indices of the duplicates that are kept.
 
@@ -63,7 +78,7 @@ def assign(keys: Numbers, given: Any, share: float = 0.1, classes: Any = None) -
         classes: a number for each example, so that every class is divided alike.
     """
     if classes is None and not np.any(given) and np.diff(np.sort(keys)).all():
-        return _spread(len(keys), share), np.zeros(0, np.int64)  # the same result, ten times sooner
+        return spread(len(keys), share), np.zeros(0, np.int64)  # the same result, ten times sooner
     given = np.asarray(given, np.int64)
     everyone = np.arange(len(keys))
     _, first, group, counts = np.unique(keys, return_index=True, return_inverse=True, return_counts=True)
@@ -79,7 +94,7 @@ def assign(keys: Numbers, given: Any, share: float = 0.1, classes: Any = None) -
     free = np.sort(first[(highest == TRAIN) & (counts <= count_max)])
     lacking = [one for one in (VALIDATION, TEST) if one not in highest]
     for some in [free] if classes is None else [free[classes[free] == one] for one in np.unique(classes)]:
-        drawn = _spread(len(some), share)
+        drawn = spread(len(some), share)
         highest[group[some]] = drawn * np.isin(drawn, lacking)
     is_repeated = (first[group] != everyone) & ~is_leaked & ~is_leaked[first[group]]
     return np.where(is_leaked, LEFT_OUT, highest[group]), np.flatnonzero(is_repeated)
@@ -102,7 +117,8 @@ def duplicates(keys: Numbers, given: Numbers, seen: Numbers) -> npt.NDArray[np.b
     return found
 
 
-def _spread(count: int, share: float = 0.1) -> Numbers:
+def spread(count: int, share: float = 0.1) -> Numbers:
+    """Return the splits of so many things in a row. The first three get one each."""
     shares = np.arange(count) * GOLDEN
     shares -= np.floor(shares)
     kinds: Numbers = (shares < share) + 2 * ((shares > 0.5) & (shares < 0.5 + share))
@@ -112,7 +128,7 @@ def _spread(count: int, share: float = 0.1) -> Numbers:
 
 def numbers_of(split: str, count: int) -> Numbers:
     """Return all numbers below `count` that `split_of` gives to a split."""
-    return np.flatnonzero(_spread(count) == SPLITS.index(split))
+    return np.flatnonzero(spread(count) == SPLITS.index(split))
 
 
 def split_of(number: int) -> str:

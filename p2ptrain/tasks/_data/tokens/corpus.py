@@ -189,6 +189,7 @@ class BlockWindows(Dataset[Tensor]):
     A training window starts at a random offset within its stretch, drawn from torch's generator.
     """
 
+    caveats: tuple[str, ...] = ()
     _split: str
     _count: int
     _length: int

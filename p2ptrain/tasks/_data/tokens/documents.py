@@ -19,7 +19,7 @@ from p2ptrain.tasks._data.records.collection import Collection
 from p2ptrain.tasks._data.records.kinds import END
 from p2ptrain.tasks._data.sources import splits
 from p2ptrain.tasks._data.sources.account import Account
-from p2ptrain.tasks._data.sources.ledger import drawn_splits, settled
+from p2ptrain.tasks._data.sources.dividing import drawn_splits, settled, tell_of_stand_ins
 from p2ptrain.tasks._data.tokens import remembering
 from p2ptrain.tasks._data.tokens.corpus import (
     BLOCK_BYTES_MAX,
@@ -109,22 +109,27 @@ def _write_splits(collection: Collection) -> Account:
         noun = "passage" if len(records) > records[-1] + 1 else "record"
         is_kept = _without_duplicates(collection, records, account)
         kept_bytes = np.diff(ends, prepend=0).sum(where=is_kept)
-        found = np.full(len(keys), splits.LEFT_OUT, np.int8)
+        found: Any = np.full(len(keys), splits.LEFT_OUT, np.int8)
         share = min(HELD_SHARE, HELD_BYTES_MAX / kept_bytes)
         found[is_kept], repeated = splits.assign(keys[is_kept], given[is_kept], share)
         repeated = records[is_kept][repeated]
+        is_leaked = is_kept & (found == splits.LEFT_OUT)
+        true = found
         if earlier:
-            found[:] = settled(
-                found.astype(np.int64), earlier.fixed, earlier.is_new, drawn_splits(given), keys
-            )
+            found, true = settled(found.astype(np.int64), earlier.fixed, drawn_splits(given), keys)
+        if (found != true).any():
+            tell_of_stand_ins(found, true)
+            (collection.folder / remembering.STAND_INS).touch()
         if len(set(np.unique(found)) - {splits.LEFT_OUT}) < len(splits.SPLITS):
             raise ConfigError(
                 "too little of the text differs from the held-out files", "use `--set splits=false`"
             )
-        leaked = records[is_kept & (found == splits.LEFT_OUT)]
+        doubtful = records[(found == splits.LEFT_OUT) & is_kept & ~is_leaked]
+        account.leave_out(noun, splits.DOUBTFUL, *collection.places(doubtful), count=len(doubtful))
+        leaked = records[is_leaked]
         account.leave_out(noun, splits.LEAKED, *collection.places(leaked), count=len(leaked))
         account.note(noun, splits.REPEATED, *collection.places(repeated), count=len(repeated))
-        remembering.write_reading(collection, stream, units, found)
+        remembering.write_reading(collection, stream, units, true)
         lasts = np.flatnonzero(np.diff(found, append=-1))  # of each run in one split
         runs = np.stack([np.append(0, ends[lasts[:-1]]), ends[lasts]], 1)
         for number, name in enumerate(splits.SPLITS):

@@ -22,9 +22,11 @@ from torch.utils.data import Dataset
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks._data.records.collection import Collection
 from p2ptrain.tasks._data.records.kinds import TYPED, BadRecordError, from_bytes
-from p2ptrain.tasks._data.sources import splits
+from p2ptrain.tasks._data.records.plain import as_document
+from p2ptrain.tasks._data.sources import copies, dividing, splits
 from p2ptrain.tasks._data.sources.account import Account, notify
 from p2ptrain.tasks._data.sources.ledger import Ledger
+from p2ptrain.tasks._data.tokens import shingles
 from p2ptrain.tasks._data.tokens.corpus import BLOCK_BYTES_MAX
 from p2ptrain.tasks._data.tokens.documents import HELD_SHARE, passages
 from p2ptrain.tasks._data.tokens.template import ChatEncoder, Note
@@ -122,9 +124,16 @@ class Examples:
         share = min(HELD_SHARE, HELD_MAX / max(1, len(index)))
         given = collection.index()[records, 2]
         found, repeated = splits.assign(index[:, 4], given, share)
-        if collection.is_remembered and len(index) and (ledger := Ledger.of_swarm("examples")):
-            found = ledger.keep(index[:, 4], found, given)
         leaked = records[found == splits.LEFT_OUT]
+        self.caveats: tuple[str, ...] = ()
+        if collection.is_remembered and len(index) and (ledger := Ledger.of_swarm("examples")):
+            likeness = copies.likeness(lambda some: _fields(collection, records[some]))
+            division = dividing.divide(dividing.Reading(index[:, 4], found, given, likeness), ledger)
+            doubtful = records[(division.splits == splits.LEFT_OUT) & (found != splits.LEFT_OUT)]
+            self.account.leave_out(
+                "record", splits.DOUBTFUL, *collection.places(doubtful), count=len(doubtful)
+            )
+            found, self.caveats = division.splits, division.caveats
         self.account.leave_out("record", splits.LEAKED, *collection.places(leaked), count=len(leaked))
         self.account.note(
             "record", splits.REPEATED, *collection.places(records[repeated]), count=len(repeated)
@@ -160,11 +169,26 @@ class ExampleSet(Dataset[Example]):
     spans: Any
     answer_tokens: float
 
+    @property
+    def caveats(self) -> tuple[str, ...]:
+        return self.examples.caveats
+
     def __len__(self) -> int:
         return len(self.spans)
 
     def __getitem__(self, index: int) -> Example:
         return example_of(self.examples.tokens(self.spans[index]), self.answer_tokens)
+
+
+def _fields(collection: Collection, records: Any) -> Any:
+    """Return what `copies.likeness` compares of these records."""
+    edges = np.append(0, collection.index()[:, 0]).tolist()
+    fields = np.empty((len(records), copies.FIELDS), np.uint64)
+    with collection.file.open("rb") as stream:
+        for at, record in enumerate(records.tolist()):
+            size = min(edges[record + 1] - stream.seek(edges[record]), BLOCK_BYTES_MAX)
+            fields[at] = shingles.lowest(as_document(from_bytes(stream.read(size))).encode(), copies.FIELDS)
+    return fields
 
 
 def _tokenised(collection: Collection, encoder: ChatEncoder, file: Path) -> tuple[Account, Any]:

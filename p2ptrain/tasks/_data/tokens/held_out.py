@@ -12,6 +12,8 @@ import numpy as np
 
 from p2ptrain.protocol.limits import MIB
 from p2ptrain.tasks._data.sources.ledger import Passage
+from p2ptrain.tasks._data.sources.splits import MIX
+from p2ptrain.tasks._data.tokens import shingles
 
 WORD, WORDS = 8, 4
 """The search looks at every eighth byte, and compares a hash of the 32 bytes from there."""
@@ -22,7 +24,11 @@ BYTES_MIN = WORD * (WORDS + 1)
 CHUNK_BYTES = 4 * MIB
 FILTER_BITS = 22
 
-_MIX = np.uint64(0x9E3779B97F4A7C15)
+SHINGLES_MIN, SHINGLES_SHARE, SHINGLES_ENOUGH = 4, 0.5, 12
+GAP_BYTES_MAX = 128
+"""An edited passage is recognised by so many of its shingles, which follow each other with no longer gap."""
+
+VERSIONS_MAX = 8
 
 
 class Span(NamedTuple):
@@ -59,6 +65,35 @@ def find(
     return spans
 
 
+def find_edited(file: Path, passages: Sequence[Passage], trained: bytes, ends: Any) -> list[Span]:
+    """Return every place that has much of a passage, within one of the records that have these `ends`.
+
+    Shingles that many passages have, or that are in the sample of the `trained` text, prove nothing.
+    """
+    of_each = [np.unique(shingles.of(one.text).hashes) for one in passages]
+    if not sum(map(len, of_each)):
+        return []
+    sizes = np.array(list(map(len, of_each)))
+    hashes, first, counts = np.unique(np.concatenate(of_each), return_index=True, return_counts=True)
+    is_telling = (counts <= VERSIONS_MAX) & ~shingles.are_among(hashes, np.frombuffer(trained, "<u8"))
+    hashes, owners = hashes[is_telling], np.repeat(np.arange(len(sizes)), sizes)[first[is_telling]]
+    hits = [np.zeros((3, 0), np.int64)]
+    for found in shingles.in_file(file):
+        is_hit = shingles.are_among(found.hashes, hashes)
+        numbers = hashes.searchsorted(found.hashes[is_hit])
+        hits.append(np.stack([numbers, found.starts[is_hit], found.stops[is_hit]]))
+    numbers, starts, stops = np.concatenate(hits, 1)
+    records = ends.searchsorted(starts, "right")
+    numbers, starts, stops, records = np.stack([numbers, starts, stops, records])[:, stops < ends[records]]
+    is_apart = (np.diff(owners[numbers]) != 0) | (np.diff(records) != 0) | (np.diff(starts) > GAP_BYTES_MAX)
+    spans = []
+    for run in np.split(np.arange(len(numbers)), np.flatnonzero(is_apart) + 1) if len(numbers) else ():
+        owner = owners[numbers[run[0]]]
+        if len(set(numbers[run])) >= np.clip(SHINGLES_SHARE * sizes[owner], SHINGLES_MIN, SHINGLES_ENOUGH):
+            spans.append(Span(int(starts[run[0]]), int(stops[run[-1]]), passages[owner].split))
+    return spans
+
+
 def _hashes(data: bytes) -> Any:
     """Return a hash of the `WORDS` words from each word on, as uint64."""
     words = np.frombuffer(data, "<u8", len(data) // WORD)
@@ -66,7 +101,7 @@ def _hashes(data: bytes) -> Any:
     hashes = np.zeros(count, np.uint64)
     for at in range(WORDS):
         hashes += words[at : at + count]
-        hashes *= _MIX
+        hashes *= MIX
         hashes ^= hashes >> np.uint64(29)
     return hashes
 

@@ -1,31 +1,44 @@
 """Enters the division of documents in the swarm's ledger, and divides changed ones as they were before.
 
 A *unit* is a document, or a passage of a long one. Its row has its end, its key, the user's split and the
-number of its record.
+number of its record. The rules are those of `sources/dividing.py`, with one more: text from another path, as
+in a later stage, may be held out if its shingles show that it is no copy.
 """
 
+import secrets
+from bisect import bisect
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from p2ptrain.tasks._data.personal.rules import Rules
 from p2ptrain.tasks._data.records.collection import Collection
 from p2ptrain.tasks._data.records.kinds import END
-from p2ptrain.tasks._data.sources.ledger import NEW, Entries, Ledger, Passage
+from p2ptrain.tasks._data.sources import dividing
+from p2ptrain.tasks._data.sources.ledger import CHANGED, NEW, Entries, Ledger, Passage
 from p2ptrain.tasks._data.sources.splits import TEST, TRAIN, VALIDATION
-from p2ptrain.tasks._data.tokens import held_out
+from p2ptrain.tasks._data.tokens import held_out, shingles
 from p2ptrain.tasks.loaders.files import walk
 from p2ptrain.tasks.loaders.images import cache_key
 
+COPIED_SHARE = 0.3
+"""A new unit is not held out if this share of its shingles was trained on (guess)."""
+
+EDGE_BYTES = 64
+"""An edited passage that ends so near an end of its record reaches to that."""
+
+STAND_INS = "stand-ins"
+"""This file is beside a division in which trained text stands in for held-out text."""
+
 
 class Earlier(NamedTuple):
-    """The units of a changed text, the split that each must have or `NEW`, and which were never read."""
+    """The units of a changed text, and the split that each must have or `NEW`."""
 
     units: Any
     fixed: Any
-    is_new: Any
 
 
 def ledger_for(source: Path, replacing: Rules) -> str:
@@ -42,28 +55,28 @@ def ledger_for(source: Path, replacing: Rules) -> str:
 
 
 def as_before(collection: Collection, units: Any) -> Earlier | None:
-    """Cut the units where held-out passages are. Return None for a first reading.
-
-    New documents are held out only if no trained one has gone. Otherwise they may be that one, edited.
-    """
+    """Cut the units where held-out passages are. Return None for a first reading."""
     ledger = Ledger.of_swarm("text")
     if ledger is None or not collection.reader.ledger:
         return None
     entries = ledger.read()
     keys = collection.index()[:, 1]
     known = entries.splits_of(keys)
-    is_new = known == NEW
     spans = _held_out_spans(collection, entries, known)
-    if entries.has_lost_training_data(keys):
-        known[is_new] = TRAIN
-    if not spans:
-        return Earlier(units, known[units[:, 3]], is_new[units[:, 3]])
-    starts, stops, splits = np.array(spans).T
-    units, cut = _cut(collection, units, starts, stops)
-    known[cut], is_new[cut] = TRAIN, False
+    is_same_text = collection.source in entries.sources or not entries.sources
+    if entries.is_stale or (is_same_text and entries.lacks_trained(keys)):
+        known[known == NEW] = TRAIN
+    if spans:
+        starts, stops, splits = np.array(spans).T
+        units, cut = _cut(collection, units, starts, stops)
+        known[cut] = TRAIN
     fixed = known[units[:, 3]]
-    fixed[units[:, 0].searchsorted(stops)] = splits
-    return Earlier(units, fixed, is_new[units[:, 3]])
+    if spans:
+        fixed[units[:, 0].searchsorted(stops)] = splits
+    if (fixed == NEW).any():
+        is_copy = shingles.shares_in(entries.shingles, collection.file, units[:, 0]) > COPIED_SHARE
+        fixed[(fixed == NEW) & is_copy] = TRAIN
+    return Earlier(units, fixed)
 
 
 def _held_out_spans(collection: Collection, entries: Entries, known: Any) -> list[held_out.Span]:
@@ -73,7 +86,21 @@ def _held_out_spans(collection: Collection, entries: Entries, known: Any) -> lis
     was_cut = np.isin(keys, [one.record for one in entries.passages if not one.is_whole])
     may_hold = ((known == NEW) | was_cut) & (given == TRAIN)
     lost = [one for one in entries.passages if one.record not in whole]
-    return held_out.find(collection.file, lost, lambda at: bool(may_hold[ends.searchsorted(at, "right")]))
+    spans = held_out.find(collection.file, lost, lambda at: bool(may_hold[ends.searchsorted(at, "right")]))
+    if not may_hold.any():
+        return spans
+    for start, stop, split in held_out.find_edited(collection.file, entries.passages, entries.shingles, ends):
+        record = ends.searchsorted(start, "right")
+        first, last = int(ends[record - 1]) if record else 0, int(ends[record]) - len(END)
+        start, stop = (
+            first if start - first < EDGE_BYTES else start,
+            last if last - stop < EDGE_BYTES else stop,
+        )
+        at = bisect(spans, (start,))
+        overlaps = any(one.start < stop and start < one.stop for one in spans[max(0, at - 1) : at + 1])
+        if may_hold[record] and not overlaps:
+            spans.insert(at, held_out.Span(start, stop, split))
+    return spans
 
 
 def _cut(collection: Collection, units: Any, starts: Any, stops: Any) -> tuple[Any, Any]:
@@ -110,11 +137,36 @@ def remember(collection: Collection) -> None:
     if ledger is None or not collection.is_remembered:
         return
     with ledger.changing() as entries:
-        if entries.table and entries.latest == str(collection.folder):
+        if entries.table and entries.latest == str(collection.folder) and entries.sources:
             return
         reading = (collection.folder / "reading").read_bytes()
-        found, passages = msgspec.msgpack.decode(reading, type=tuple[bytes, list[Passage]])
-        entries.add(collection.index()[:, 1], np.frombuffer(found, np.int8))
+        stored, passages = msgspec.msgpack.decode(reading, type=tuple[bytes, list[Passage]])
+        keys, found = collection.index()[:, 1], np.frombuffer(stored, np.int8)
+        has_unknown = ((entries.splits_of(keys) == NEW) & (found == TRAIN)).any()
+        entries.add(keys, found)
         texts = {one.text for one in passages}
-        entries.passages = [*passages, *(one for one in entries.passages if one.text not in texts)]
+        gone = [one for one in entries.passages if one.text not in texts]
+        if has_unknown:
+            gone = _forget(entries, gone, collection.source)
+        entries.passages = [*(replace(one, source=collection.source) for one in passages), *gone]
+        entries.shingles = shingles.sample_with(entries.shingles, collection.folder / "train")
+        entries.sources = sorted({*entries.sources, collection.source})
         entries.latest = str(collection.folder)
+
+
+def _forget(entries: Entries, gone: list[Passage], source: int) -> list[Passage]:
+    """Forget the passages that have gone from a source, and return the others."""
+    records = [one.record for one in gone if one.source in (0, source)]
+    if records:
+        entries.forget_held_out(np.array(records, np.int64))
+        entries.origin, entries.name = "", secrets.token_hex(8)  # cached divisions still hold them out
+    return [one for one in gone if one.source not in (0, source)]
+
+
+def caveats(collection: Collection) -> tuple[str, ...]:
+    """Return what whoever reads a score of this division must know."""
+    ledger = Ledger.of_swarm("text")
+    if ledger is None or not collection.is_remembered:
+        return ()
+    has_stand_ins = (collection.folder / STAND_INS).exists()
+    return tuple(dividing.doubts(ledger.read().lost or (CHANGED if has_stand_ins else "")))
