@@ -42,6 +42,7 @@ def inspect(cfg: Config) -> Settings:
     division = splitting.divide(cfg, schema, rows, own.groups(cfg), list(files.values()), None)
     show(schema, left_out, rows, own.account, division)
     names = [one.name for one in schema.columns]
+    scales = units.digest(schema) if cfg.data == "own" else ""
     shared = share(rows) if cfg.data == SHARED else {}
     shared |= hub_files.settings_of(cfg.source) if cfg.source else {}
     settings = (
@@ -50,7 +51,7 @@ def inspect(cfg: Config) -> Settings:
         | cfg.pinned_groups(are_held=division.groups is not None)
         | schema_settings(schema)
         | settings_for(cfg, schema, len(rows))
-        | {"digest": fit.digest(table, names, target_key) if cfg.data == "same" else ""}
+        | {"digest": fit.digest(table, names, target_key) if cfg.data == "same" else scales}
     )
     if cfg.data != SHARED:
         rows[:, -1] = singly
@@ -93,7 +94,7 @@ def compare(cfg: Config) -> list[str]:
         notify(f"the model does not see the columns {unused}; after joining, `p2ptrain swarm add` helps")
     if own.grouping and (groups := own.grouping.of_rows(slice(None), cfg)).are_enough:
         notify(f"your table has {groups.total:,} {groups.plural}, each trained on or held out whole")
-    return units.differences(own.columns, schema_of(cfg))
+    return units.differences(cfg, own.columns, units.in_digest(cfg))
 
 
 task = Task(

@@ -40,26 +40,23 @@ class Predicted(NamedTuple):
     inputs: Sequence[str] = ()
 
 
-class Alone(NamedTuple):
-    """What a member would train alone. Its splits have the swarm's examples, in the same order."""
-
-    task: Task
-    cfg: Any
-    predicted: Predicted
-
-
 class Answers(NamedTuple):
     """A model's answers, each of shape (examples,) on the CPU.
 
     given, true: the numbers of the classes, or values in the column's unit.
     leaning: how far the last class's score is above the first's.
-    losses: the log loss of a classifier, up to `LOSS_MAX`; or the squared error.
+    losses: the log loss of a classifier, up to `LOSS_MAX`; otherwise empty.
     """
 
     given: Tensor
     true: Tensor
     leaning: Tensor
-    losses: Tensor
+    losses: Tensor = torch.zeros(0)
+
+    @property
+    def costs(self) -> Tensor:
+        """What each answer counts against the model: its log loss, or its squared error."""
+        return self.losses if len(self.losses) else (self.given - self.true).double().square()
 
 
 def predicted_by(cfg: Any) -> Predicted | None:
@@ -84,8 +81,7 @@ def answers_of(
 def _answers(scores: Tensor, targets: Tensor, predicted: Predicted) -> Answers:
     scores, targets = scores.cpu().double(), targets.cpu()
     if not predicted.classes:
-        given, true = predicted.scale * scores[:, 0], predicted.scale * targets.double()
-        return Answers(given, true, scores[:, 0], (given - true).square())
+        return Answers(predicted.scale * scores[:, 0], predicted.scale * targets.double(), scores[:, 0])
     losses = cross_entropy(scores, targets.long(), reduction="none").nan_to_num(LOSS_MAX).clamp(max=LOSS_MAX)
     return Answers(scores.argmax(1), targets.long(), scores[:, -1] - scores[:, 0], losses)
 
@@ -129,7 +125,7 @@ def _giveaways(net: nn.Module, inputs: Tensor, targets: Tensor, predicted: Predi
     def loss_without(name: str | None) -> float:
         is_shuffled = torch.tensor([one == name for one in predicted.inputs], device=inputs.device)
         scores = net(torch.where(is_shuffled, inputs[order], inputs))
-        return float(_answers(scores, targets, predicted).losses.mean())
+        return float(_answers(scores, targets, predicted).costs.mean())
 
     with evaluating(net):
         usual = loss_without(None)
@@ -187,8 +183,8 @@ def gain(
     count = len(together.true)
     if count < 2:
         return None
-    losses = float(together.losses.mean()), float(alone.losses.mean())
-    loss_error = _error(together.losses - alone.losses, groups)
+    losses = float(together.costs.mean()), float(alone.costs.mean())
+    loss_error = _error(together.costs - alone.costs, groups)
     if predicted.classes:
         ours, theirs = ((one.given == one.true).double() for one in (together, alone))
         # Few examples can all agree by chance, and the error is then not 0.

@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from torch.utils.data import Dataset
 
     from p2ptrain.trainer._head import Head
-    from p2ptrain.trainer._scoring import Alone
     from p2ptrain.trainer.process.messages import LabelledImage
 
     Loss = Tensor | tuple[Tensor, dict[str, Tensor]]
@@ -106,7 +105,8 @@ class Task:
             predicts in these batches, which gives its bits per byte.
         head: `head(cfg)` returns the model's last layer if that is solved and not trained, or else None. Only
             the task `pictures` can have one.
-        alone: `alone(task, cfg)` returns what a member would train without the others. Only `table` has it.
+        alone: `alone(task, cfg)` returns the task and the config that a member would have without the others,
+            and what they predict. Its splits have the same examples. Only the task `table` can have one.
     """
 
     name: str
@@ -130,7 +130,7 @@ class Task:
     predict: "Callable[[nn.Module, Any, Path], Iterable[Sequence[Any]]] | None" = None
     token_bytes: "Callable[[Any, Iterable[Any]], float] | None" = None
     head: "Callable[[Any], Head | None] | None" = None
-    alone: "Callable[[Task, Any], Alone] | None" = None
+    alone: "Callable[[Task, Any], tuple[Task, Any, Any]] | None" = None
 
     def completed(self, settings: Settings) -> Settings:
         """Add the results of `inspect` to the settings, unless they already have a schema."""

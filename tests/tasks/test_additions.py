@@ -67,7 +67,7 @@ def test_another_unit_is_noticed_and_a_like_table_is_not(tmp_path, use, founded)
         )
     )
     table.data(table.task.configure(founded), "train")
-    assert "the values of fee" in warning()
+    assert "`fee` is about 200,000" in warning()
 
 
 def test_the_wider_model_scores_the_founders_rows_as_before(tmp_path, use, founded):

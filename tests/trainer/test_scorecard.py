@@ -42,7 +42,7 @@ def test_the_area_under_the_curve_is_the_share_of_pairs_in_order():
 def test_errors_are_in_the_columns_unit_beside_guessing():
     card = _scoring.scorecard(answers([1300.0, 1600.0, 6000.0], [1000.0, 2000.0, 6000.0]), PRICE, 0.1)
     assert _scorecard.summary(card) == (
-        "the error in `price`: RMSE 289, mean absolute error 233; guessing would have 2,160 and 1,667"
+        "the error in `price`: RMSE 289 ± 80, mean absolute error 233; guessing would have 2,160 and 1,667"
     )
 
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2ptrain import __version__, _full_disk, _system
 from p2ptrain._operations.results.choosing import LAST, swarm_model
-from p2ptrain._operations.results.model_card import MARK, Card
+from p2ptrain._operations.results.model_card import MARK, Card, shareable
 from p2ptrain._operations.results.models import shared_result, trained_result
 from p2ptrain._operations.swarms.snapshots import find_kept, fragments_of
 from p2ptrain.daemon.storage.home import Home
@@ -95,7 +95,7 @@ def save_with_card(result: "TrainedModel", path: Path, measured: "Evaluation | N
         p2ptrain=__version__,
         task=setup.task,
         task_version=result.task.version,
-        settings=setup.task_config,
+        settings=shareable(setup.task_config),
         parameters=result.parameters,
         **({"steps": result.step} | extra),
         loss=measured.loss if measured else None,

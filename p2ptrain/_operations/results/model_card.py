@@ -11,7 +11,7 @@ from p2ptrain.control.formatting import human_seconds, number, percent
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.daemon.storage.swarms import SwarmFolder
 from p2ptrain.net.members.swarm_state import Profile
-from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.manifest import Manifest, Settings
 from p2ptrain.protocol.types import clean
 from p2ptrain.trainer.data.folders import HUB_PREFIX
 
@@ -137,6 +137,12 @@ class Card:
             for at, caveat in enumerate(measured.caveats, 1):
                 facts[f"caveat {at}" if measured.caveats[1:] else "caveat"] = caveat
         return facts | self.history
+
+
+def shareable(settings: Settings) -> Settings:
+    """Return a task's settings for a card or a report. The digest of an own table has its columns' scales."""
+    has_scales = "columns" in settings and settings.get("data", "own") == "own"
+    return settings | {"digest": ""} if has_scales and settings.get("digest") else settings
 
 
 def _literal(value: object) -> str:

@@ -49,10 +49,12 @@ from p2ptrain.net.reach.client import ask, read_message, reply_with
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity, write_private
 from p2ptrain.protocol import limits
+from p2ptrain.protocol._scorecard import TOO_GOOD
 from p2ptrain.protocol.errors import P2PTrainError, RemoteProtocolError, UnreachableError
 from p2ptrain.protocol.messages import decode
 from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.types import PeerId, Seconds, short
+from p2ptrain.trainer import _data_record
 
 SUMMARIES_PATH = "/v1/summaries"
 EXCHANGE_BYTES_MAX = WITNESSES_MAX * SUMMARY_BYTES_MAX + limits.KIB
@@ -252,6 +254,7 @@ class SwarmPage:
         if progress.is_finished and not (manifest.has_history and manifest.tokens and run.steps < run.goal):
             run = replace(run, is_finished=True, ends=None)
         senders = (one.author.peer for one in self._store.held if one.summary.sample is progress.sample)
+        caveats = _data_record.read(self._parts.folder.checkpoint).caveats
         facts = content.PageFacts(
             id=membership.swarm.hex()[:ID_CHARS],
             name=self._network.swarm_name,
@@ -280,6 +283,7 @@ class SwarmPage:
             account=replace(
                 self._parts.progress.account or Account(), members=(), delivered=None, is_founder=False
             ),
+            is_too_good=any(one.startswith(TOO_GOOD) for one in caveats),
         )
         entry_points = self._network.entry_points()
         bodies = {f"/j/{facts.id}/entry-points": encode_entry_points(entry_points, facts.invite)}

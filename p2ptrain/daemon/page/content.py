@@ -71,6 +71,7 @@ class PageFacts(Struct, frozen=True, kw_only=True):
     credit: the leading members of the `credited` ones.
     sample_by: the short id of the member that sent the sample, so that an owner can revoke it.
     account: the curve and its rollbacks. The roster is not public.
+    is_too_good: the scores of the member that serves the page may be too good. The reason is not public.
     """
 
     id: str
@@ -98,6 +99,7 @@ class PageFacts(Struct, frozen=True, kw_only=True):
     time: int = 0
     lost: LostWork = LostWork()
     account: Account = Account()
+    is_too_good: bool = False
 
 
 def lost_work(register: Catalogue, example_tokens: int) -> LostWork:

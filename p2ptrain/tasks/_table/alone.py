@@ -13,15 +13,15 @@ from p2ptrain.tasks._table.examples import examples_in, own_rows
 from p2ptrain.tasks._table.model import network_for
 from p2ptrain.tasks._table.own_table import read_own_table
 from p2ptrain.tasks._table.recipe import settings_for
-from p2ptrain.trainer._scoring import Alone
+from p2ptrain.trainer._scoring import Predicted
 from p2ptrain.trainer.recipe import Recipe
 from p2ptrain.trainer.task import Task
 
 OF_THE_RECIPE = (*(one.name for one in fields(Recipe)), *Config.suggested, "proportional", "usual_steps")
 
 
-def alone(task: Task, cfg: Config) -> Alone:
-    """Return that model's task. Its rows have the splits that they have in the swarm. Nothing is stored."""
+def alone(task: Task, cfg: Config) -> tuple[Task, Config, Predicted]:
+    """See `Task.alone`. Its schema is not stored, as the swarm's files can reach other members."""
     common, own = schema_of(cfg), read_own_table(cfg)
     own.rows(common, keeps_outliers=cfg.outliers)
     named = {
@@ -50,4 +50,4 @@ def alone(task: Task, cfg: Config) -> Alone:
         data=data,
         validation=lambda it: data(it, "validation"),
     )
-    return Alone(own_task, cfg_alone, predicted_with(schema))
+    return own_task, cfg_alone, predicted_with(schema)

@@ -94,7 +94,8 @@ def _parsed(cfg: Config) -> tuple[Tensor, Groups | None]:
     rows = own.rows(schema := schema_of(cfg), keeps_outliers=cfg.outliers)
     own.account.show()
     lacking = fit.additions(own.columns, schema, own.ignored(cfg))
-    problems = units.warning(units.differences(own.columns, schema)), fit.warning(lacking)
+    differences = units.differences(cfg, own.columns, (schema.target, *schema.columns))
+    problems = units.warning(differences), fit.warning(lacking)
     warning = activity.warnings["table"] = "; ".join(filter(None, problems))
     if warning:  # it is not cached, so that each start warns again
         notify(warning)

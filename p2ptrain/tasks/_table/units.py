@@ -3,11 +3,15 @@
 Another unit multiplies a column. Members whose values truly differ, as regions do, mostly shift it.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 
 from p2ptrain.tasks._data.sources.cells import column_key
 from p2ptrain.tasks._table.columns import ParsedColumn
+from p2ptrain.tasks._table.config import Config
 from p2ptrain.tasks._table.schema import ColumnSpec, TableSchema
+
+COLUMNS_MAX = 200
 
 FACTOR = 4.0
 """Values this many times as large or as small are suspect, as with cents, months or percent (guess)."""
@@ -16,20 +20,38 @@ FACTOR_APART, APART = 1.5, 1.2
 """The first figure is enough if the centres are the second times both spreads apart, as with pounds."""
 
 
-def differences(table: Mapping[str, ParsedColumn], schema: TableSchema) -> list[str]:
-    """Describe each such column, the target first."""
+def digest(schema: TableSchema) -> str:
+    """Return the founder's scales for the manifest, since a newcomer does not have the schema yet."""
+    columns = (schema.target, *schema.columns)[:COLUMNS_MAX]
+    return ",".join(f"{one.mean:.4g} {one.std:.4g}" if _has_scale(one) else "" for one in columns)
+
+
+def in_digest(cfg: Config) -> list[ColumnSpec]:
+    """Return the columns of numbers that `digest` has described. A swarm of 0.5.0 has none."""
     found = []
-    for theirs in (schema.target, *schema.columns):
-        column = table.get(column_key(theirs.name))
-        if column is None or theirs.kind != "number" or theirs.is_constant:
-            continue
-        is_robust = schema.edition > 1 and theirs is not schema.target
-        own = column.scaled(theirs, is_robust=is_robust)
+    for name, scale in zip([str(cfg.target), *cfg.columns.split("\n")], cfg.digest.split(","), strict=False):
+        with suppress(ValueError):
+            centre, spread = map(float, scale.split())
+            found.append(ColumnSpec(name, "number", centre, spread))
+    return found
+
+
+def differences(cfg: Config, table: Mapping[str, ParsedColumn], founders: Iterable[ColumnSpec]) -> list[str]:
+    """Describe each of the founder's columns that seems to be in another unit here."""
+    found = []
+    for theirs in filter(_has_scale, founders):
+        key = column_key(theirs.name)
+        is_robust = cfg.chosen_edition > 1 and key != column_key(str(cfg.target))
+        own = table[key].scaled(theirs, is_robust=is_robust) if key in table else None
         if own is not None and _differ(own, theirs):
             found.append(
                 f"`{theirs.name}` is about {_shown(own)} here, and {_shown(theirs)} at the founder's"
             )
     return found
+
+
+def _has_scale(column: ColumnSpec) -> bool:
+    return column.kind == "number" and not column.is_constant and column.std > 0
 
 
 def warning(found: list[str]) -> str:

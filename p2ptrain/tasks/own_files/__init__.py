@@ -29,7 +29,8 @@ class OwnFilesConfig(Recipe):
 
     data: `own` if each member brings different files, `same` if all must have identical ones, or `shared` if
         the swarm has the data; see `--share-data`.
-    schema, about, digest: derived from the founder's files when the swarm is created.
+    schema, about, digest: derived from the founder's files when the swarm is created. A member's files are
+        compared with the `digest`.
     source, shards, data_bytes, data_licence: the same for shared data.
     splits: whether files and folders called train, validation or test are those splits.
     subset: of a data set on the hub, as `NAME`; or as `NAME:SPLIT` or `:SPLIT`, with the split to train on.

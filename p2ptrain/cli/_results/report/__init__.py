@@ -15,6 +15,7 @@ from msgspec import Struct
 
 from p2ptrain import __version__
 from p2ptrain._operations.home import daemon_status, find_swarm, node_identity
+from p2ptrain._operations.results.model_card import shareable
 from p2ptrain._operations.results.report_data import (
     PeerActivity,
     ReportData,
@@ -338,7 +339,7 @@ def _settings(manifest: Manifest) -> dict[str, str]:
     endless = "" if manifest.tokens else "until nothing improves"
     return {
         "task": f"{manifest.task}, version {manifest.task_version}",
-        "settings of the task": _format_settings(manifest.task_config),
+        "settings of the task": _format_settings(shareable(manifest.task_config)),
         "strategy": manifest.strategy,
         "settings of the strategy": _format_settings(manifest.strategy_config),
         "steps of each member": f"{manifest.steps:,}" if manifest.steps else endless,

@@ -76,16 +76,16 @@ def divide(reading: Reading, ledger: Ledger | None, *, holds_groups: bool = True
     drawn = drawn_splits(reading.given)
     with ledger.changing() if ledger else nullcontext(Entries(holds_groups=holds_groups)) as entries:
         known = entries.splits_of(reading.keys)
-        is_in_doubt = bool((known == NEW).any()) and entries.lacks_trained(reading.keys)
-        known = _with_copies(known, reading, entries, is_in_doubt=is_in_doubt)
-        groups = reading.groups(known)
+        is_new = known == NEW
+        is_in_doubt = bool(is_new.any()) and entries.lacks_trained(reading.keys)
+        fixed = _with_copies(known, reading, entries, is_in_doubt=is_in_doubt)
+        groups = reading.groups(fixed)
         whole = None
         if groups and entries.holds_groups:
             whole = grouping.drawn_whole(reading.found, groups, drawn, reading.classes)
         found = reading.found if whole is None else whole
-        fixed = known.copy()
-        if groups and whole is not None and entries.table:
-            _follow_groups(fixed, groups, np.isin(found, (TRAIN, *drawn)), is_in_doubt=is_in_doubt)
+        if groups and whole is not None and entries.table and is_new.any():
+            _follow_groups(fixed, groups, np.isin(found, (TRAIN, *drawn)), is_new, is_in_doubt=is_in_doubt)
         if is_in_doubt:
             fixed[(fixed == NEW) & _has_known_class(reading, entries)] = TRAIN
         units = groups.numbers if groups and whole is not None else reading.keys
@@ -111,7 +111,10 @@ def _with_copies(known: Numbers, reading: Reading, entries: Entries, *, is_in_do
     In doubt, what looks like a held-out example may as well be a trained one that has gone. So only the
     nearest copy of an original that has gone takes its place, and the others are left out.
     """
-    new, old = np.flatnonzero(known == NEW), np.flatnonzero(known != NEW)
+    new, old = (
+        np.flatnonzero((known == NEW) & _has_known_class(reading, entries)),
+        np.flatnonzero(known != NEW),
+    )
     if not (len(new) and entries.table):
         return known
     prints = reading.likeness.prints(new)
@@ -133,11 +136,16 @@ def _with_copies(known: Numbers, reading: Reading, entries: Entries, *, is_in_do
     return result
 
 
-def _follow_groups(fixed: Numbers, groups: Groups, is_free: Any, *, is_in_doubt: bool) -> None:
-    """In doubt, a new example of a held-out group can be neither scored nor trained on."""
-    lowest = groups.lowest(fixed, is_free & (fixed != NEW))
-    follows = is_free & (fixed == NEW) & (lowest != LEFT_OUT)
-    fixed[follows] = np.where(is_in_doubt & (lowest != TRAIN), LEFT_OUT, lowest)[follows]
+def _follow_groups(fixed: Numbers, groups: Groups, is_free: Any, is_new: Any, *, is_in_doubt: bool) -> None:
+    """Give new examples the split of their group's known ones, or else that of its copies.
+
+    One that would be held out is left out instead if it is in doubt, or is a copy from another split.
+    """
+    lowest = groups.lowest(fixed, is_free & ~is_new)
+    lowest = np.where(lowest == LEFT_OUT, groups.lowest(fixed, is_free & (fixed != NEW)), lowest)
+    is_unsure = (fixed != lowest) & (is_in_doubt | (fixed != NEW))
+    follows = is_free & is_new & (lowest != LEFT_OUT)
+    fixed[follows] = np.where(is_unsure & (lowest != TRAIN), LEFT_OUT, lowest)[follows]
 
 
 def _has_known_class(reading: Reading, entries: Entries) -> Any:
