@@ -49,6 +49,14 @@ def test_another_unit_is_named_and_other_people_are_not(tmp_path, change, named)
         assert [one.split("`")[1] for one in table.compare(cfg)] == [named] * bool(named)
 
 
+def test_a_flag_has_no_unit(tmp_path):
+    rows = [[str(int(at % 5 == 0)), *one[1:]] for at, one in enumerate(people(0))]
+    use(tmp_path, "founder", "smokes,warmth,cost", rows)
+    cfg = table.task.configure({"target": "cost"})
+    use(tmp_path, "friend", "smokes,warmth,cost", [[str(1 - int(flag)), *rest] for flag, *rest in rows])
+    assert not table.compare(cfg)
+
+
 def sales(side):
     rng = Random(side)
     rows = [(rng.randrange(6), rng.uniform(1, 9)) for _ in range(300)]

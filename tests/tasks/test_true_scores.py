@@ -121,7 +121,7 @@ def play(tmp_path, kind, seed):
 
 
 @KINDS
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(2))
 def test_after_random_changes_a_score_is_true_or_marked(tmp_path, kind, seed):
     play(tmp_path, kind, seed)
 

@@ -99,14 +99,15 @@ def _build_index(root: Path, paths: tuple[Path, ...], rules: Rules) -> Album:
     for file in [file for file, name in names.items() if name not in trained]:
         leave_out(file, f"the training folder has no class `{names.pop(file)}`")
     used, index = list(names), ImageIndex()
-    keys = np.arange(len(used)) if is_first else _keys(used)
+    lasting = _lasting_keys(used)
+    keys = np.arange(len(used)) if is_first else _keys(used, lasting)
     classes = np.unique(list(names.values()), return_inverse=True)[1]
     named = [given.get(one, TRAIN) for one in used]
     singly, repeated = splits.assign(keys, named, classes=classes)
     division = Division(singly, None, ())
     if used:
         shots = [Shot(one, names[one], times[one], len(folders[one]) > 1) for one in used]
-        division = _divided(root, shots, singly, named, rules)
+        division = _divided(root, shots, lasting, singly, named, rules)
     found = division.splits
     for at in repeated:
         account.note("file", splits.REPEATED, used[at].relative_to(root).as_posix())
@@ -129,10 +130,14 @@ def _build_index(root: Path, paths: tuple[Path, ...], rules: Rules) -> Album:
 
 
 def _divided(
-    root: Path, shots: list[Shot], found: splits.Numbers, given: list[int], rules: Rules
+    root: Path,
+    shots: list[Shot],
+    lasting: splits.Numbers,
+    found: splits.Numbers,
+    given: list[int],
+    rules: Rules,
 ) -> Division:
     """Return the splits that count: by bursts, and as the ledger has them."""
-    lasting = _lasting_keys([one.file for one in shots])
     keys = splits.numbered(lasting) if rules.is_first else lasting
     thumbnails = Thumbnails(root, [one.file for one in shots], lasting)
     of_class = {name: splits.key_of(os.fsencode(name.casefold())) for name in {one.name for one in shots}}
@@ -228,12 +233,11 @@ def _lasting_keys(pictures: list[Path]) -> splits.Numbers:
     return keys
 
 
-def _keys(pictures: list[Path]) -> splits.Numbers:
-    """Only files of equal size can be copies, so few are read."""
-    sizes = [one.stat().st_size for one in pictures]
-    counts, keys = Counter(sizes), np.arange(len(pictures))
+def _keys(pictures: list[Path], lasting: splits.Numbers) -> splits.Numbers:
+    """Only files with the same lasting key can be copies, so few are read whole."""
+    counts, keys = Counter(lasting.tolist()), np.arange(len(pictures))
     with doing("looking for duplicates", len(pictures)) as activity:
-        for at in (at for at, size in enumerate(sizes) if counts[size] > 1):
+        for at in (at for at, key in enumerate(lasting.tolist()) if counts[key] > 1):
             with files.reading(pictures[at]), pictures[at].open("rb") as stream:
                 activity.done, keys[at] = at, splits.key_of(hashlib.file_digest(stream, "sha256").digest())
     return keys

@@ -12,6 +12,7 @@ from p2ptrain.tasks._table.config import Config
 from p2ptrain.tasks._table.schema import ColumnSpec, TableSchema
 
 COLUMNS_MAX = 200
+CODES_MAX = 10
 
 FACTOR = 4.0
 """Values this many times as large or as small are suspect, as with cents, months or percent (guess)."""
@@ -43,7 +44,7 @@ def differences(cfg: Config, table: Mapping[str, ParsedColumn], founders: Iterab
         key = column_key(theirs.name)
         is_robust = cfg.chosen_edition > 1 and key != column_key(str(cfg.target))
         own = table[key].scaled(theirs, is_robust=is_robust) if key in table else None
-        if own is not None and _differ(own, theirs):
+        if own is not None and _differ(own, theirs) and not _are_codes(table[key], own, theirs):
             found.append(
                 f"`{theirs.name}` is about {_shown(own)} here, and {_shown(theirs)} at the founder's"
             )
@@ -57,6 +58,11 @@ def _has_scale(column: ColumnSpec) -> bool:
 def warning(found: list[str]) -> str:
     more = f", and {len(found) - 3} more columns differ" if found[3:] else ""
     return f"{'; '.join(found[:3])}{more}; check that the units are the same" if found else ""
+
+
+def _are_codes(column: ParsedColumn, *scales: ColumnSpec) -> bool:
+    """A flag or a grade has no unit, however much its shares differ."""
+    return len(column.some_cells) <= CODES_MAX and all(abs(one.mean) + one.std <= CODES_MAX for one in scales)
 
 
 def _differ(one: ColumnSpec, other: ColumnSpec) -> bool:

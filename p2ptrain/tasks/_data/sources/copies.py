@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from p2ptrain.tasks._data.sources.dividing import Likeness
-from p2ptrain.tasks._data.sources.splits import MIX, Numbers
+from p2ptrain.tasks._data.sources.splits import MIX, Numbers, are_among
 
 FIELDS = 48
 STORED_MAX = 8192
@@ -67,7 +67,7 @@ def _keys(fields: Any, chosen: list[int]) -> Any:
 
 def _pairs(old: Any, splits: Numbers, new: Any) -> tuple[Numbers, Numbers]:
     """Return the numbers of old and new examples with the same key, if that is the key of one example."""
-    if not len(new) or not np.isin(old, new).any():
+    if not len(new) or not are_among(old, np.sort(new)).any():
         return np.zeros(0, np.int64), np.zeros(0, np.int64)
     keys, first, members, counts = np.unique(old, return_index=True, return_inverse=True, return_counts=True)
     is_mixed = np.bincount(members, splits != splits[first][members]) > 0

@@ -21,7 +21,7 @@ from p2ptrain.tasks._data.sources import groups as grouping
 from p2ptrain.tasks._data.sources.account import notify
 from p2ptrain.tasks._data.sources.groups import Groups
 from p2ptrain.tasks._data.sources.ledger import CHANGED, NEW, Entries, Ledger
-from p2ptrain.tasks._data.sources.splits import LEFT_OUT, SPLITS, TEST, TRAIN, VALIDATION, Numbers
+from p2ptrain.tasks._data.sources.splits import LEFT_OUT, SPLITS, TEST, TRAIN, VALIDATION, Numbers, are_among
 
 ON_NEW_DATA = "for a true one, run `p2ptrain evaluate --data` on new files"
 
@@ -90,8 +90,8 @@ def divide(reading: Reading, ledger: Ledger | None, *, holds_groups: bool = True
             fixed[(fixed == NEW) & _has_known_class(reading, entries)] = TRAIN
         units = groups.numbers if groups and whole is not None else reading.keys
         splits, true = settled(found, fixed, drawn, units, reading.classes)
-        if ledger:
-            _enter(entries, reading, splits, true)
+        if ledger and (is_new.any() or not _is_entered(entries, reading)):
+            _enter(entries, reading, splits, true, is_new)
     caveats = doubts(entries.lost, splits, true) or _about_shrinking(splits, found)
     if groups and not caveats:
         caveats = _about_groups(
@@ -119,7 +119,7 @@ def _with_copies(known: Numbers, reading: Reading, entries: Entries, *, is_in_do
         return known
     prints = reading.likeness.prints(new)
     stored = np.array([key for key, one in entries.prints.items() if len(one) == prints.shape[1]], np.int64)
-    gone = stored[~np.isin(stored, reading.keys)]
+    gone = stored[~are_among(stored, np.sort(reading.keys))]
     if not len(old) + len(gone):
         return known
     of_gone = np.frombuffer(b"".join(map(entries.prints.__getitem__, gone.tolist())), np.uint8)
@@ -190,8 +190,14 @@ def _hold_out(result: Numbers, chosen: Any, part: Any, split: int) -> None:
         result[chosen] = split
 
 
-def _enter(entries: Entries, reading: Reading, splits: Numbers, true: Numbers) -> None:
-    before, is_new = entries.table, entries.splits_of(reading.keys) == NEW
+def _is_entered(entries: Entries, reading: Reading) -> bool:
+    """Return whether entering known examples would change nothing. Each split is read by itself."""
+    is_as_many = np.count_nonzero(entries.known["is_present"]) == len(reading.keys)
+    return bool(is_as_many and entries.prints and not entries.is_stale)
+
+
+def _enter(entries: Entries, reading: Reading, splits: Numbers, true: Numbers, is_new: Any) -> None:
+    before = entries.table
     has_new = (true[is_new] != LEFT_OUT).any()
     entries.add(reading.keys, true)
     if before and (true[is_new] == TRAIN).any():
@@ -203,11 +209,11 @@ def _enter(entries: Entries, reading: Reading, splits: Numbers, true: Numbers) -
     held = np.flatnonzero(np.isin(true, (VALIDATION, TEST)))
     held = held[reading.keys[held].argsort()[: reading.likeness.stored_max]]
     stored = np.array(list(entries.prints), np.int64)
-    lacking = held[~np.isin(reading.keys[held], stored)]
+    lacking = held[~are_among(reading.keys[held], np.sort(stored))]
     prints = dict(
         zip(reading.keys[lacking].tolist(), map(bytes, reading.likeness.prints(lacking)), strict=True)
     )
-    may_return = (entries.splits_of(stored) > TRAIN) & ~np.isin(stored, reading.keys)
+    may_return = (entries.splits_of(stored) > TRAIN) & ~are_among(stored, np.sort(reading.keys))
     gone = stored[may_return & (not has_new)]
     wanted = [*reading.keys[held].tolist(), *gone.tolist()][: reading.likeness.stored_max]
     entries.prints = {key: prints.get(key) or entries.prints[key] for key in wanted}

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from p2ptrain import _system
 from p2ptrain.tasks._data.sources.account import notify
-from p2ptrain.tasks._data.sources.splits import LEFT_OUT, TRAIN, Numbers
+from p2ptrain.tasks._data.sources.splits import LEFT_OUT, TRAIN, Numbers, are_among
 from p2ptrain.trainer import _data_record, swarm_files
 
 NEW = -1
@@ -102,7 +102,8 @@ class Entries(Struct):
     def lacks_trained(self, keys: Numbers) -> bool:
         """Return whether an example that was ever trained on may be missing among these."""
         known = self.known
-        return self.is_stale or not np.isin(known["key"][known["split"] == TRAIN], keys).all()
+        trained = known["key"][known["split"] == TRAIN]
+        return self.is_stale or not are_among(trained, np.sort(keys)).all()
 
     def add(self, keys: Numbers, found: Any) -> None:
         """Enter a reading. What has been trained on once stays training data."""
@@ -122,7 +123,7 @@ class Entries(Struct):
     def forget_held_out(self, keys: Numbers) -> None:
         """Take these out, unless they are training data or the last reading had them."""
         known = self.known
-        is_gone = np.isin(known["key"], keys) & (known["split"] != TRAIN) & ~known["is_present"]
+        is_gone = are_among(known["key"], np.sort(keys)) & (known["split"] != TRAIN) & ~known["is_present"]
         self.table = known[~is_gone].tobytes()
 
     def summed(self) -> int:

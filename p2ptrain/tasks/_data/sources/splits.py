@@ -57,6 +57,13 @@ def key_of(content: bytes) -> int:
     return int.from_bytes(hashlib.blake2b(content, digest_size=8).digest(), signed=True)
 
 
+def are_among(keys: Any, ordered: Any) -> Any:
+    """Mark the keys that are among sorted ones. This is many times quicker than `np.isin`."""
+    if not len(ordered):
+        return np.zeros(len(keys), np.bool_)
+    return ordered[np.searchsorted(ordered, keys).clip(max=len(ordered) - 1)] == keys
+
+
 def numbered(keys: Numbers) -> Numbers:
     """Return keys that tell equal ones apart by their order. The first of each keeps its key."""
     order = keys.argsort(kind="stable")

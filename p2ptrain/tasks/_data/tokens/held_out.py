@@ -12,7 +12,7 @@ import numpy as np
 
 from p2ptrain.protocol.limits import MIB
 from p2ptrain.tasks._data.sources.ledger import Passage
-from p2ptrain.tasks._data.sources.splits import MIX
+from p2ptrain.tasks._data.sources.splits import MIX, are_among
 from p2ptrain.tasks._data.tokens import shingles
 
 WORD, WORDS = 8, 4
@@ -75,11 +75,11 @@ def find_edited(file: Path, passages: Sequence[Passage], trained: bytes, ends: A
         return []
     sizes = np.array(list(map(len, of_each)))
     hashes, first, counts = np.unique(np.concatenate(of_each), return_index=True, return_counts=True)
-    is_telling = (counts <= VERSIONS_MAX) & ~shingles.are_among(hashes, np.frombuffer(trained, "<u8"))
+    is_telling = (counts <= VERSIONS_MAX) & ~are_among(hashes, np.frombuffer(trained, "<u8"))
     hashes, owners = hashes[is_telling], np.repeat(np.arange(len(sizes)), sizes)[first[is_telling]]
     hits = [np.zeros((3, 0), np.int64)]
     for found in shingles.in_file(file):
-        is_hit = shingles.are_among(found.hashes, hashes)
+        is_hit = are_among(found.hashes, hashes)
         numbers = hashes.searchsorted(found.hashes[is_hit])
         hits.append(np.stack([numbers, found.starts[is_hit], found.stops[is_hit]]))
     numbers, starts, stops = np.concatenate(hits, 1)

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from p2ptrain.protocol.limits import MIB
-from p2ptrain.tasks._data.sources.splits import MIX
+from p2ptrain.tasks._data.sources.splits import MIX, are_among
 
 WORD, LETTERS = 8, 24
 
@@ -71,12 +71,6 @@ def sample_with(sample: bytes, file: Path) -> bytes:
 def limit_of(sample: Any) -> int:
     """Return the highest hash of which a sample can tell."""
     return int(sample[-1]) if len(sample) >= SAMPLE_MAX else LIMIT
-
-
-def are_among(hashes: Any, ordered: Any) -> Any:
-    if not len(ordered):
-        return np.zeros(len(hashes), np.bool_)
-    return ordered[np.searchsorted(ordered, hashes).clip(max=len(ordered) - 1)] == hashes
 
 
 def shares_in(sample: bytes, file: Path, ends: Any) -> Any:
