@@ -82,8 +82,8 @@ def test_the_rows_of_one_identifier_share_a_split(tmp_path, capsys, heading, spe
     ("heading", "spelt", "count"),
     [
         ("store_id", str, 120),
-        ("customer", "new old big".split().__getitem__, 3),
-        ("subject", lambda one: "art maths music law latin sport chess".split()[one], 7),
+        ("customer", ["new", "old", "big"].__getitem__, 3),
+        ("subject", lambda one: ["art", "maths", "music", "law", "latin", "sport", "chess"][one], 7),
         ("customers", str, 40),
         ("age", str, 40),
         ("status_id", str, 8),

@@ -34,7 +34,7 @@ def ledger(tmp_path):
 def test_a_released_ledger_opens_whole(ledger):
     entries = ledger.read()
     assert entries.splits_of(KEYS).tolist() == [TRAIN, TEST, NEW]
-    assert not (entries.lost or entries.is_stale or entries.holds_groups)
+    assert (entries.lost, entries.is_stale, entries.holds_groups) == ("", False, False)
     stored = msgspec.msgpack.decode(ledger.file.read_bytes())
     stored["passages"] = [one[:4] for one in stored["passages"]]
     assert RELEASED.items() <= stored.items()
@@ -67,4 +67,4 @@ def test_a_swarm_from_before_the_ledger_is_divided_as_it_was(tmp_path):
     (tmp_path / "checkpoint").mkdir()
     (tmp_path / "checkpoint" / "checkpoint.safetensors").touch()
     entries = Ledger(tmp_path / "files" / "splits-rows").read()
-    assert not (entries.lost or entries.holds_groups)
+    assert (entries.lost, entries.holds_groups) == ("", False)

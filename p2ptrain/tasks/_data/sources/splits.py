@@ -25,7 +25,7 @@ FILLERS = ("set", "data", "dataset", "images", "split", "of", "")
 LEAKED = "your validation or test data has the same"
 REPEATED = "duplicates, which stay in one split"
 DUPLICATE = "exact duplicates"
-DOUBTFUL = "held out, but perhaps trained on before your files changed"
+DOUBTFUL = "it belongs with held-out data, but may have been trained on before your files changed"
 
 KEYS_AT_ONCE = 1 << 20
 
