@@ -1,8 +1,9 @@
-"""Tables of four owners of a table."""
+"""Tables of four owners of a table, and of scores on new groups."""
 
 from collections.abc import Callable
 from statistics import fmean
 
+from benchmarks.store import stored
 from benchmarks.tables.rows import Rows, latest, table
 
 BASELINES = "trees alone", "trees pooled", "linear alone", "linear pooled"
@@ -31,3 +32,21 @@ def owners_log_loss() -> Rows:
 @table
 def owners_rmse() -> Rows:
     return _scores("rmse", lambda one: f"{one:,.{0 if one >= 100 else 1}f}")
+
+
+@table
+def new_groups() -> Rows:
+    def shown(runs: list[dict[str, float]]) -> tuple[str, str]:
+        score, error, new = (fmean(one[key] for one in runs) for key in ("shown", "error", "new"))
+        return f"{score:.1f} ± {error:.1f}", f"{new:.1f}"
+
+    yield "data", "groups", "score", "shown", "on new groups", "shown with `groups=none`", "on new groups then"
+    for one in {one["data"]: one for one in stored("training.new_groups") if "data" in one}.values():
+        yield one["data"], one["groups"], one["unit"], *shown(one["auto"]), *shown(one["none"])
+
+
+@table
+def cost_of_groups() -> Rows:
+    yield "made-up data", "with `groups=none`", "by default"
+    for one in {one["cost"]: one for one in stored("training.new_groups") if "cost" in one}.values():
+        yield one["cost"], f"{one['none']:.1f} s", f"{one['auto']:.1f} s"

@@ -90,7 +90,7 @@ def divide(reading: Reading, ledger: Ledger | None, *, holds_groups: bool = True
             fixed[(fixed == NEW) & _has_known_class(reading, entries)] = TRAIN
         units = groups.numbers if groups and whole is not None else reading.keys
         splits, true = settled(found, fixed, drawn, units, reading.classes)
-        if ledger and (is_new.any() or not _is_entered(entries, reading)):
+        if ledger and ((true != known).any() or not _is_entered(entries, reading)):
             _enter(entries, reading, splits, true, is_new)
     caveats = doubts(entries.lost, splits, true) or _about_shrinking(splits, found)
     if groups and not caveats:
@@ -111,17 +111,15 @@ def _with_copies(known: Numbers, reading: Reading, entries: Entries, *, is_in_do
     In doubt, what looks like a held-out example may as well be a trained one that has gone. So only the
     nearest copy of an original that has gone takes its place, and the others are left out.
     """
-    new, old = (
-        np.flatnonzero((known == NEW) & _has_known_class(reading, entries)),
-        np.flatnonzero(known != NEW),
-    )
+    new = np.flatnonzero((known == NEW) & _has_known_class(reading, entries))
+    old = np.flatnonzero(known != NEW)
     if not (len(new) and entries.table):
-        return known
+        return known.copy()
     prints = reading.likeness.prints(new)
     stored = np.array([key for key, one in entries.prints.items() if len(one) == prints.shape[1]], np.int64)
     gone = stored[~are_among(stored, np.sort(reading.keys))]
     if not len(old) + len(gone):
-        return known
+        return known.copy()
     of_gone = np.frombuffer(b"".join(map(entries.prints.__getitem__, gone.tolist())), np.uint8)
     before = np.concatenate([reading.likeness.prints(old), of_gone.reshape(-1, prints.shape[1])])
     splits = np.concatenate([known[old], entries.splits_of(gone)])
@@ -191,7 +189,7 @@ def _hold_out(result: Numbers, chosen: Any, part: Any, split: int) -> None:
 
 
 def _is_entered(entries: Entries, reading: Reading) -> bool:
-    """Return whether entering known examples would change nothing. Each split is read by itself."""
+    """Return whether entering examples that keep their splits would change nothing. Each split is read by itself."""
     is_as_many = np.count_nonzero(entries.known["is_present"]) == len(reading.keys)
     return bool(is_as_many and entries.prints and not entries.is_stale)
 
