@@ -40,7 +40,15 @@ def new_groups() -> Rows:
         score, error, new = (fmean(one[key] for one in runs) for key in ("shown", "error", "new"))
         return f"{score:.1f} ± {error:.1f}", f"{new:.1f}"
 
-    yield "data", "groups", "score", "shown", "on new groups", "shown with `groups=none`", "on new groups then"
+    yield (
+        "data",
+        "groups",
+        "score",
+        "shown",
+        "on new groups",
+        "shown with `groups=none`",
+        "on new groups then",
+    )
     for one in {one["data"]: one for one in stored("training.new_groups") if "data" in one}.values():
         yield one["data"], one["groups"], one["unit"], *shown(one["auto"]), *shown(one["none"])
 

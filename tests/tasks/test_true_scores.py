@@ -290,3 +290,17 @@ def test_a_table_that_grows_until_its_rows_repeat_keeps_its_splits(tmp_path):
     member.change()
     assert not member.data("test").caveats
     assert before <= set(map(repr, member.data("test").tensors[0]))
+
+
+def test_a_held_out_photo_that_its_owner_has_trained_on_is_not_held_out_again(tmp_path):
+    member = Member(tmp_path, Pictures)
+    member.train()
+    root, tested = member.files.path, member.data("test")._files
+    chosen = member.data("validation")._files
+    for file in list(root.glob("*/*")):
+        moved = root / ("test" if file in chosen else "train") / file.relative_to(root)
+        moved.parent.mkdir(parents=True, exist_ok=True)
+        file.rename(moved)
+    assert {one.name for one in tested} & {one.name for one in member.data("train")._files}
+    member.change()  # which brings back the first layout
+    assert member.is_marked

@@ -189,7 +189,7 @@ def _hold_out(result: Numbers, chosen: Any, part: Any, split: int) -> None:
 
 
 def _is_entered(entries: Entries, reading: Reading) -> bool:
-    """Return whether entering examples that keep their splits would change nothing. Each split is read by itself."""
+    """Return whether entering these known examples would change nothing. It saves time."""
     is_as_many = np.count_nonzero(entries.known["is_present"]) == len(reading.keys)
     return bool(is_as_many and entries.prints and not entries.is_stale)
 
