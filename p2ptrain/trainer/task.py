@@ -93,7 +93,8 @@ class Task:
         validation: `validation(cfg)` returns validation data. No training data is then held out.
         inspect: `inspect(cfg)` reads the user's files when a swarm is created and returns settings for the
             manifest, including `schema`, a file reference (see `trainer/swarm_files.py`).
-        compare: `compare(cfg)` raises if a member's files do not match those settings.
+        compare: `compare(cfg)` raises if a member's files do not match those settings. It may return a list
+            of sentences, to which their owner must agree.
         export: `export(net, cfg, form, folder)` writes the model for another library (see
             `trainer/result.py`) and returns Markdown for the model card.
         gallery: `gallery(net, cfg)` returns a few images with predictions, for the swarm's page.
@@ -104,6 +105,8 @@ class Task:
             predicts in these batches, which gives its bits per byte.
         head: `head(cfg)` returns the model's last layer if that is solved and not trained, or else None. Only
             the task `pictures` can have one.
+        alone: `alone(task, cfg)` returns the task and the config that a member would have without the others,
+            and what they predict. Its splits have the same examples. Only the task `table` can have one.
     """
 
     name: str
@@ -127,6 +130,7 @@ class Task:
     predict: "Callable[[nn.Module, Any, Path], Iterable[Sequence[Any]]] | None" = None
     token_bytes: "Callable[[Any, Iterable[Any]], float] | None" = None
     head: "Callable[[Any], Head | None] | None" = None
+    alone: "Callable[[Task, Any], tuple[Task, Any, Any]] | None" = None
 
     def completed(self, settings: Settings) -> Settings:
         """Add the results of `inspect` to the settings, unless they already have a schema."""

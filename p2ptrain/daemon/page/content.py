@@ -72,6 +72,7 @@ class PageFacts(Struct, frozen=True, kw_only=True):
     sample_by: the short id of the member that sent the sample, so that an owner can revoke it.
     account: the curve and its rollbacks. The roster is not public.
     is_split: whether members in reach train two histories.
+    is_too_good: the scores of the member that serves the page may be too good. The reason is not public.
     """
 
     id: str
@@ -100,6 +101,7 @@ class PageFacts(Struct, frozen=True, kw_only=True):
     lost: LostWork = LostWork()
     account: Account = Account()
     is_split: bool = False
+    is_too_good: bool = False
 
 
 def lost_work(register: Catalogue, example_tokens: int) -> LostWork:

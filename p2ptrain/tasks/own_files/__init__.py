@@ -29,7 +29,8 @@ class OwnFilesConfig(Recipe):
 
     data: `own` if each member brings different files, `same` if all must have identical ones, or `shared` if
         the swarm has the data; see `--share-data`.
-    schema, about, digest: derived from the founder's files when the swarm is created.
+    schema, about, digest: derived from the founder's files when the swarm is created. A member's files are
+        compared with the `digest`.
     source, shards, data_bytes, data_licence: the same for shared data.
     splits: whether files and folders called train, validation or test are those splits.
     subset: of a data set on the hub, as `NAME`; or as `NAME:SPLIT` or `:SPLIT`, with the split to train on.
@@ -76,6 +77,28 @@ class OwnFilesConfig(Recipe):
     @property
     def _newest_reader(self) -> int:
         return READER
+
+
+class HasGroups:
+    """What the setting `groups` of tables and pictures means."""
+
+    groups: str | int | bool
+    data: str
+    schema: str
+    reader: int
+
+    @property
+    def has_no_groups(self) -> bool:
+        return str(self.groups).casefold() in ("none", "off", "no", "false")
+
+    @property
+    def holds_groups(self) -> bool:
+        """Whether a first reading holds out whole groups. Members with the same files must agree on that."""
+        return self.data != "same" or bool(self.groups) or not (self.schema or self.reader)
+
+    def pinned_groups(self, *, are_held: bool) -> dict[str, str]:
+        """Return the setting for a new swarm's manifest. Only few need it, and 0.5.0 does not know it."""
+        return {"groups": "auto"} if are_held and self.data == "same" and not self.groups else {}
 
 
 @dataclass(frozen=True, kw_only=True)
