@@ -92,7 +92,8 @@ class SoloCurve:
         if ":" in manifest.task:  # the user's own code changes without a new version
             with suppress(OSError, TypeError):
                 facts.append(Path(inspect.getfile(task.model)).read_bytes())
-        if task.inspect and not (settings.get("digest") or settings.get("shards")):
+        is_named = settings.get("shards") or (settings.get("digest") and not manifest.has_own_data)
+        if task.inspect and not is_named:
             found = files.walk(folders.user_data())
             facts.append([(str(one), one.stat().st_size, one.stat().st_mtime_ns) for one in found])
         key = hashlib.sha256(msgspec.json.encode(facts, order="sorted")).hexdigest()[:24]

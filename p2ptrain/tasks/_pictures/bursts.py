@@ -141,8 +141,9 @@ def _join_alike(
 
 def _with_twins(numbers: Numbers, some: Any) -> Numbers:
     """Join the groups of a class's pictures that are much nearer to each other than is usual."""
+    every = max(1, len(some) // SAMPLE)  # sorting all distances would take longer than finding them
     pairs = [
-        np.argwhere(block < JOINED_RATIO * np.quantile(block, USUAL, 1, keepdims=True))
+        np.argwhere(block < JOINED_RATIO * np.quantile(block[:, ::every], USUAL, 1, keepdims=True))
         + np.array([at * BLOCK, 0])
         for at, block in enumerate(distances(some, some))
     ]
