@@ -105,6 +105,7 @@ class Progress:
     chosen_scale: what that was before any divergence.
     discarded: the first steps, which went into a race and not into the weights.
     keep: the best local weights.
+    snapshot_tag: the tag of the last evaluation that has asked for a snapshot.
     """
 
     def __init__(self) -> None:
@@ -114,6 +115,7 @@ class Progress:
         self.lr_scale = self.chosen_scale = 1.0
         self.discarded = 0
         self.keep = BestCheckpoint()
+        self.snapshot_tag = ""
         self.training_loss = math.nan
         self._began: Seconds = 0.0
         self._reported: Seconds | None = None
@@ -177,6 +179,7 @@ class Progress:
 
     def evaluate(self, tag: str) -> list[Effect]:
         """Evaluate a snapshot of the local weights while training continues."""
+        self.snapshot_tag = tag
         return [copy_to(tag, SNAPSHOT, OWN), Evaluate(tag, (SNAPSHOT,))]
 
     def memory(self) -> bytes:

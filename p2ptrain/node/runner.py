@@ -274,9 +274,10 @@ class StrategyRunner:
         if kept and kept.step is not None:
             self._measured_step = kept.step
         self._run.report = report
-        if report.offer is not None:
-            self._blobs.pin(report.offer.blob)
-        return [Sign(report)]
+        if report.offer is None:
+            return [Sign(report)]
+        self._blobs.pin(report.offer.blob)
+        return [Sign(report), *self._blobs.trim()]
 
     def _flags(self, report: Report) -> tuple[object, ...]:
         """Return what peers wait on. Changes to it are announced immediately."""

@@ -43,6 +43,10 @@ class BlobIndex:
         self.held[blob] = None
         if self._eviction_deferred:
             return self.make_room()
+        return self.trim()
+
+    def trim(self) -> list[Effect]:
+        """Evict the least recently used blobs if there are too many, as there can be after a crash."""
         return self._evict_to(limits.HELD_BLOBS_MAX, [lent for lent, _ in self._lent.values()])
 
     def lend(self, peer: PeerId, blob: BlobId, now: Seconds) -> None:

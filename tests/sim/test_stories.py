@@ -15,6 +15,11 @@ def test_members_end_with_one_model_that_has_the_figures_that_were_shown(strateg
     tell(strategy, seed, tmp_path)
 
 
+@pytest.mark.parametrize("seed", [51, 66], ids=["blobs left by a crash", "an overwritten snapshot"])
+def test_rare_stories_of_gossip(seed, tmp_path):
+    tell("gossip", seed, tmp_path)
+
+
 @all_three
 def test_the_export_still_knows_the_classes_of_a_friend_who_has_left(strategy, tmp_path):
     story = Story(strategy, 1, tmp_path, members=2, steps=1200)

@@ -269,6 +269,8 @@ class Strategy:
         hint = [] if ctx.manifest.is_attached else self._hint.on_loss(ctx, self._own)
         if not is_finite or (self._phase is Phase.RUN and self._own.has_diverged(ctx)):
             return [*hint, *self._recover(ctx), *self._finish()]
+        if event.tag != self._own.snapshot_tag:  # the weights that were evaluated have been overwritten
+            return hint + self._own.report()
         if event.tag == "common":
             kept = self._own.propose_common(ctx, is_result=self._phase is Phase.DONE)
         else:

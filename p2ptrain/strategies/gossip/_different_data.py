@@ -118,6 +118,7 @@ class DifferentData:
         if not (is_common and self._is_score_due(ctx, every_s)):
             return self._own.report()
         self._scored_at = self._own.step
+        self._own.snapshot_tag = "common"
         return self._averaging.evaluate_common(
             "common", meeting, scale * max(others_share(ctx), meeting.share) - meeting.share
         )
