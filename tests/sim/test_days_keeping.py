@@ -34,6 +34,12 @@ def test_friends_repair_what_one_gpu_has_spoilt():
     assert view(founder).loss < 1.1 * good
 
 
+def test_friends_that_have_gone_back_do_not_return_to_the_spoilt_weights():
+    run = friends(takes_wrong_steps(1, error=1, hours=(0.7, 1.1)))
+    good = view(run.until(0.69).members[0]).loss
+    assert all(view(host).loss < 1.06 * good for host in run.until(1.9).members)
+
+
 @pytest.mark.parametrize("faulty", [FOUNDER, 1])
 def test_a_pair_repairs_a_slow_fault(faulty):
     run = friends(takes_wrong_steps(faulty, error=0.25, hours=(0.7, 1.2)), last=1)

@@ -57,6 +57,19 @@ def test_the_longer_branch_wins_after_an_outage_of_the_server(apart):
     assert not any(count(host, event) for host in run.world.hosts.values() for event in SETBACKS)
 
 
+def test_a_pair_whose_longer_branch_has_just_come_back_is_not_called_over():
+    pair = members(1, to=2)
+    visits = [
+        online(FOUNDER, hours=(0, 0.2)),
+        online(pair, hours=(0.1, 1.2)),
+        online(FOUNDER, hours=(1.3, 1.9)),
+        online(pair, hours=(1.5, 1.9)),
+    ]
+    run = late_run(visits, server=0).finish()
+    assert run.share(1) > 0.8
+    assert not count(run.members[1], "called_over")
+
+
 @pytest.mark.parametrize("apart", first_of([1, members(1, to=2)], 1))
 def test_without_a_server_the_founders_shorter_branch_loses(apart):
     visits = [

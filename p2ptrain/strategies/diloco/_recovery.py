@@ -153,9 +153,9 @@ class Recovery:
         if (self._is_excused and math.isfinite(loss)) or self._alarm.is_noise(loss):
             return
         is_doubtful = math.isfinite(loss) and self._alarm.rings(self._now(loss), self._best, self._own.step)
-        is_doubtful |= self._has_risen_for_all and not self._alarm.has_accepted(
-            self._now(loss), self._own.step
-        )
+        if self._has_risen_for_all:
+            self._member.common_rise_at = self._ctx.now
+            is_doubtful |= not self._alarm.has_accepted(self._now(loss), self._own.step)
         if is_doubtful or not math.isfinite(loss) or self._better_snapshot(loss):
             self._measure()
 

@@ -22,13 +22,17 @@ from p2ptrain.strategies.diloco._history.evidence import Evidence, loss_limit
 from p2ptrain.strategies.diloco._history.losses import TRAINING_EXAMPLES, is_repeated
 from p2ptrain.strategies.diloco._messages import Holders, SnapshotOffer, bits_of, has_bit
 from p2ptrain.strategies.diloco._state.member import Member, Rank
-from p2ptrain.strategies.diloco._state.rises import Measured, has_risen
+from p2ptrain.strategies.diloco._state.rises import Measured, has_common_loss_risen, has_risen
 
 PULLS_MAX = 4
 """Each source sends one part at a time, so a faster one sends more. A server sends two."""
 
 FAILURES_MAX = 8
 """In a row."""
+
+WARY_S = 3600.0
+"""So long after the loss has risen for all, different data excuse no rise. Otherwise members that have gone
+back to their best weights would return to the spoilt ones, which have more work."""
 
 BEATEN = 0.1
 """Without a goal in tokens, a rise within one run says little. Between two histories, this share does."""
@@ -84,7 +88,7 @@ class SnapshotDownload:
         for piece in filter(member.pieces.holds, self.offer.parts):
             member.pieces.keep(piece.blob, member.history.length)
         # With other data or buffers than the swarm's, the local weights may always look better here.
-        is_unfair = not member.ctx.manifest.has_comparable_losses
+        is_unfair = not (member.ctx.manifest.has_comparable_losses or self._is_wary)
         is_unfair |= member.has_buffers and (self.evidence is Evidence.TRUSTED or not member.standing)
         if member.serves or is_unfair or member.is_abandoned:
             self._on_own(None)
@@ -93,6 +97,10 @@ class SnapshotDownload:
         else:
             self._read((), lambda _: None)
             member.out.ask(Evaluate("", (OWN, SNAPSHOT)), Evaluated, self._on_own)
+
+    @property
+    def _is_wary(self) -> bool:
+        return self._member.ctx.now - self._member.common_rise_at < WARY_S
 
     def cancel(self) -> None:
         self._then = None
@@ -225,10 +233,13 @@ class SnapshotDownload:
         """
         member = self._member
         manifest = member.ctx.manifest
+        has_risen_again = self._is_wary and has_common_loss_risen(manifest, worse, better)
         if member.rank(self._leader) is Rank.TRUSTED_SERVER and self.evidence is not Evidence.COMPARISON:
-            return bool(member.rank(member.ctx.me)) and is_ruined(worse.loss, better.loss)
+            return bool(member.rank(member.ctx.me)) and (
+                has_risen_again or is_ruined(worse.loss, better.loss)
+            )
         is_beaten = not manifest.tokens and worse.loss > better.loss + BEATEN * abs(better.loss)
-        return is_beaten or has_risen(manifest, worse, better)
+        return is_beaten or has_risen_again or has_risen(manifest, worse, better)
 
     def _on_confirmed(self, reply: Evaluated | None) -> None:
         """End with the outcome that the training losses bear out.

@@ -55,6 +55,9 @@ LEFT_OUT_S: Seconds = 900.0
 YIELD_S: Seconds = 60.0
 """A leader has this long to hand over to a trusted member, beside the time to close its rounds."""
 
+OBJECTING_S: Seconds = 60.0
+"""A trusted member that has objected keeps its weights this long, so that the server can ask for them."""
+
 
 class Following:
     """Holds a member's state, and the parts that act on it. `listener_for` makes the replica's listener.
@@ -88,6 +91,7 @@ class Following:
         self.download: SnapshotDownload | None = None
         self.lost_track_of: PeerId | None = None
         self.refused: dict[PeerId, str] = {}
+        self._objected_at = -math.inf
         self.wants_place = not member.serves
 
     @property
@@ -275,6 +279,7 @@ class Following:
     def object_to(self, holder: PeerId, label: Label, loss: float) -> Objection:
         """Tell those who may have these weights that they are spoilt."""
         objection = Objection(label.terms[-1].id, label.position.round, loss if math.isfinite(loss) else None)
+        self._objected_at = self._ctx.now
         self._out.add(Note("found_spoilt", {"loss": loss} if math.isfinite(loss) else {}))
         for other in dict.fromkeys([holder, *self.member.present()[:MEMBERS_MAX]]):
             if other != self._ctx.me:
@@ -392,6 +397,9 @@ class Following:
             return False
         if member.serves and member.has_ended and not member.rank(peer):
             return False  # no untrusted member replaces the result
+        has_just_objected = self._ctx.now - self._objected_at < OBJECTING_S
+        if has_just_objected and member.rank(self._ctx.me) and not member.rank(peer):
+            return False
         is_welcome = self.election.may_follow_first(peer) and not self.election.is_shunned(peer)
         return is_welcome and member.is_present(peer)
 

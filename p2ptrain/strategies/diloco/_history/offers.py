@@ -234,7 +234,9 @@ class Offers:
         if outcome is not Outcome.GOOD:
             following.snapshots.drop(offer)
             reason = "they are spoilt" if objection else "their loss does not bear their work out"
-            if outcome is Outcome.UNPROVEN and upstream.asker is None and not upstream.is_called:
+            may_call = outcome is Outcome.UNPROVEN and upstream.asker is None and not upstream.is_called
+            # The members of a branch that has just come back may not all have signed for it yet.
+            if may_call and (upstream.peer in following.refused or not is_near(member, offer)):
                 following.call_over(upstream.peer)
             return following.turn_down("refused_snapshot", reason)
         following.pass_followers(upstream.peer)
@@ -403,7 +405,10 @@ class Offers:
             return None
         # A server rolls back for everybody. Without one, a leader looks first, and its followers train on.
         is_heeded = following.state is State.LEADING and self._ctx.now - self._compared_at > COMPARISON_S
-        server_decides = member.has_trusted_server and following.record is not None
+        record = following.record
+        server_decides = member.has_trusted_server and record is not None and record.servers > 0
+        if member.rank(sender):  # one that trains apart does not learn of a common rise otherwise
+            member.common_rise_at = self._ctx.now
         if (member.rank(sender) or is_heeded) and not server_decides:
             self._compared_at = self._ctx.now
             following.compare_with(sender)

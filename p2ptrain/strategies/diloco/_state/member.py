@@ -128,6 +128,7 @@ class Member:
     fault, stopped_at: why its GPU is blamed, usually empty; and when it last failed a test.
     lr_scale: the factor on its learning rate, for the status.
     believed_until: the Unix time up to which other branches have been believed for the time that they had.
+    common_rise_at: when the loss was last found spoilt on every member's own data.
     """
 
     ctx: Context
@@ -165,6 +166,7 @@ class Member:
     fault: str = ""
     stopped_at: Seconds = 0.0
     lr_scale: float = 1.0
+    common_rise_at: Seconds = -math.inf
 
     @classmethod
     def of(
