@@ -6,6 +6,7 @@ Each story ends by checking the invariants of `node/_ending`.
 
 import hashlib
 import math
+import os
 import sys
 import traceback
 from contextlib import redirect_stderr, redirect_stdout
@@ -342,7 +343,7 @@ def main(strategy, first, last):
     """Print each story that fails, and how many pairs of members have ended together."""
     pairs = failed = 0
     for seed in range(int(first), int(last) + 1):
-        with TemporaryDirectory() as folder:
+        with TemporaryDirectory() as folder, patch.dict(os.environ):  # each export adds a data folder
             try:
                 with redirect_stdout(StringIO()), redirect_stderr(StringIO()):
                     pairs += tell(strategy, seed, Path(folder)).pairs
