@@ -45,7 +45,7 @@ def last_job() -> dict[str, Any]:
 def homes_job() -> Rows:
     job = last_job()
     yield "time", "tokens trained", "tokens in the model", "test loss", "all twelve export the same model"
-    losses = ", ".join(f"{one:.3f}" for one in job["test_loss"])
+    losses = ", ".join(sorted({f"{one:.3f}" for one in job["test_loss"]}))
     in_model = f"{job['tokens_in_model']:,} ({job['kept_percent']:.1f} %)"
     yield (
         f"{job['minutes']} minutes",
