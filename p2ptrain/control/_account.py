@@ -54,6 +54,9 @@ def _delivery(status: Status, account: Account, now: float) -> str:
     if status.swarm.strategy in SEARCHES and node.loss is not None:
         better = sum(one.loss is not None and one.loss < node.loss for one in node.peers)
         return f"You search behind {plural(better, 'other')}" if better else "Your weights lead the search"
+    if node.chats is not None:
+        is_in = node.step and node.state == "finished"
+        return "Your chats are in the model" if is_in else "Your chats go into the model once they are learnt"
     if status.result and status.result.solved_from and not node.step:
         return "Your pictures are in the head" if node.samples else "You have not trained yet"
     if account.delivered is None:

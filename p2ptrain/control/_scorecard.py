@@ -2,7 +2,7 @@
 
 from p2ptrain.control.formatting import percent
 from p2ptrain.protocol._scorecard import ClassScores, Scorecard
-from p2ptrain.protocol.types import clean
+from p2ptrain.protocol.types import clean, plural
 
 FAILING_RECALL, FAILING_EXAMPLES_MIN = 0.5, 3
 """A class fails if the model finds under this share of it, and the test data has enough of it to tell."""
@@ -19,7 +19,10 @@ def amount(value: float) -> str:
 
 
 def summary(card: Scorecard) -> str:
-    """Set the model beside guessing."""
+    """Set the model beside guessing, or count its right answers."""
+    if card.answers is not None:
+        chats = plural(card.examples, "chat")
+        return f"{percent(card.answers, 0)} of the answers in {chats} are right word for word"
     if number := card.of_number:
         error = "" if number.rmse_error is None else f" ± {amount(float(f'{number.rmse_error:.2g}'))}"
         errors = f"RMSE {amount(number.rmse)}{error}, mean absolute error {amount(number.mae)}"

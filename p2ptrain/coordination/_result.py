@@ -5,6 +5,7 @@ from msgspec import Struct
 
 from p2ptrain.coordination._different_data.scores import Overall
 from p2ptrain.coordination._figures import Figure, Figures
+from p2ptrain.coordination._lessons import Unseen
 from p2ptrain.protocol.messages import Candidate, Offer
 from p2ptrain.protocol.types import BlobId
 
@@ -86,6 +87,7 @@ class Result(Struct, frozen=True):
     test: the result on this member's test data, once it is final.
     data: identifies the member's own files on which the figures were measured; empty if it has none.
     settled: set with `is_final`, unless the run is one that `node/_ending/last.py` or a solved head ends.
+    unseen: the score on the held-out chats of a small file, before they were learnt.
     """
 
     best: Best | None = None
@@ -96,6 +98,7 @@ class Result(Struct, frozen=True):
     test: Figure | None = None
     data: str = ""
     settled: Settled | None = None
+    unseen: Unseen | None = None
 
     @property
     def kept(self) -> Best | None:

@@ -219,7 +219,10 @@ class Daemon:
     async def _restart_for_newcomer(self) -> None:
         node = self._driver.node
         while not node.is_needed_again:  # the node has no events to wait for
-            if (peers := node.ended_apart) and _late_meeting.lengthen(self._folder, peers):
+            scores, peers = node.context.scores, node.ended_apart
+            examples = {peer: scores.saved.table[peer].examples for peer in scores.others}
+            is_longer = _late_meeting.fit_to_largest(self._folder, self._manifest, examples)
+            if is_longer or (peers and _late_meeting.lengthen(self._folder, peers)):
                 self._network.manager.reload()
             await asyncio.sleep(ANNOUNCE_S)
         logger.info("a member has come whose files the result lacks: training goes on")
@@ -285,7 +288,7 @@ class Daemon:
         )
         self._credit.enabled = self._config.credit
         self._summaries: SummaryExchange | None = None
-        if self._manifest.solves_head:
+        if self._manifest.has_summaries:
             self._summaries = SummaryExchange(folder, self._identity, self._network, self._driver, book)
             self._driver.observers.append(self._wake_if_reopened)
         self._build_resources()

@@ -7,6 +7,9 @@ from p2ptrain.protocol.effects import Effect, Fetch
 from p2ptrain.protocol.types import BlobId
 from p2ptrain.swarm.blob_index import BlobIndex
 
+TRAIN_TAG = "train"
+"""Stands for the tag that `Train` and `Trained` lack. A failed one has it."""
+
 Then = Callable[[Any], list[Effect]]
 """Handles a reply, which may be a failure."""
 

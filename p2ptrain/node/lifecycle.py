@@ -9,6 +9,7 @@ from msgspec import Struct
 
 from p2ptrain.coordination._board import Transfer
 from p2ptrain.coordination._different_data.scores import Overall
+from p2ptrain.coordination._lessons import Unseen
 from p2ptrain.coordination.pacing import TogetherView
 from p2ptrain.protocol.types import Seconds, plural
 
@@ -140,6 +141,17 @@ class PeerView(Struct, frozen=True):
     last_move: str = ""
 
 
+class ChatsView(Struct, frozen=True):
+    """A member's chats in a swarm that combines adapters. Its `accuracy` then counts whole answers.
+
+    is_memorised: whether they are few, and are learnt whole. Its scores are then on trained chats.
+    unseen: the score on those that were held out at first.
+    """
+
+    is_memorised: bool
+    unseen: Unseen | None = None
+
+
 class NodeView(Struct, frozen=True):
     """This node's status. `state` is one word, `reason` explains it, and `until` is its end, if known.
 
@@ -193,3 +205,4 @@ class NodeView(Struct, frozen=True):
     has_own_data: bool = False
     overall: Overall | None = None
     race: str = ""
+    chats: ChatsView | None = None

@@ -16,7 +16,7 @@ from p2ptrain.node._checkpoints import (
     CheckpointSchedule,
     schedule_checkpoint,
 )
-from p2ptrain.node._requests import Then
+from p2ptrain.node._requests import TRAIN_TAG, Then
 from p2ptrain.node.lifecycle import NodeView, PeerView, State, Trigger, default_reason
 from p2ptrain.node.runner import STRATEGY_TIMER, NodeSetup, StrategyRunner
 from p2ptrain.protocol import inputs, limits
@@ -118,7 +118,7 @@ class Node(StrategyRunner):
             or (self.strategy.activity() if self.strategy and not is_idle else ""),
             step=self._run.step,
             samples=self._run.samples,
-            steps=self._setup.manifest.steps,
+            steps=self._ending.goal or self._setup.manifest.steps,
             loss=last.loss if last else None,
             accuracy=last.accuracy if last else None,
             best_loss=last.offer.loss if last and last.offer else None,
@@ -144,6 +144,7 @@ class Node(StrategyRunner):
             overall=self._ending.overall(now),
             has_own_data=self._setup.manifest.has_own_data,
             race=self.context.board.race,
+            chats=self._ending.chats(),
         )
 
     @property
@@ -165,7 +166,7 @@ class Node(StrategyRunner):
         context = self.context
         if self.state is State.SERVING:
             return context.board.warnings
-        if self.state is not State.TRAINING or not self._run.trains or context.manifest.only_solves:
+        if self.state is not State.TRAINING or not self._run.trains or context.manifest.runs_no_strategy:
             return ()
         if context.manifest.has_history:  # its rounds know better why work is lost
             return context.board.warnings
@@ -401,7 +402,8 @@ class Node(StrategyRunner):
             self.context.pacing.on_trained(self.context, event)
         else:
             self.context.pacing.gauges.step = event.step
-        return [*counted, *self._to_strategy(event)]
+        then = self._requests.asker_of(TRAIN_TAG)
+        return [*counted, *(self._to_asker(then, event) if then else self._to_strategy(event))]
 
     def _on_evaluated(self, event: inputs.Evaluated) -> list[Effect]:
         event = event.believable()

@@ -307,6 +307,8 @@ class StrategyRunner:
                 effects += self._finish(effect)
             elif isinstance(effect, SendReport):
                 effects += self._sign_report(effect.report)
+            elif isinstance(effect, Train):
+                effects += self._train(effect)
             elif effect is REOPENED:
                 effects += self._reopen()
             else:

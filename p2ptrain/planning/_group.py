@@ -154,7 +154,8 @@ class GroupCosts:
         # If all meet, the last to leave may be the first to return, and still has the weights.
         returning = self.people - (self.apart < self.hours or self.people == 1)
         self.server_sent += returning * arriving
-        kept = costs.founders_bytes
+        kept = costs.founders_bytes + costs.served_base_bytes
+        self.server_sent += (self.people - 1) * costs.served_base_bytes
         self.server_received = self.people * for_server + kept
         self.server_received_max = self.people * self.sent + kept
 

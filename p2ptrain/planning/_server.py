@@ -35,12 +35,18 @@ class Fit(NamedTuple):
 def kept_bytes(manifest: Manifest) -> int:
     """Return the size of the weights that a server must be allowed to keep."""
     parameters = manifest.plan.parameters if manifest.plan else 0
-    return ceil(parameters * (SNAPSHOT_BYTES if manifest.has_history else 4)) + MB
+    base = Costs(manifest).served_base_bytes if manifest.plan else 0
+    return max(base, ceil(parameters * (SNAPSHOT_BYTES if manifest.has_history else 4))) + MB
 
 
 def disk_bytes(manifest: Manifest) -> int:
     """Return a server's disk space, without the swarm's data."""
-    return DISK_BYTES * manifest.plan.parameters if manifest.plan else 0
+    if (plan := manifest.plan) is None:
+        return 0
+    costs = Costs(manifest)
+    if manifest.combines_adapters:  # a new summary arrives before the old one goes
+        return round((max(2, plan.people) + 1) * costs.exchange_bytes) + costs.served_base_bytes
+    return DISK_BYTES * plan.parameters + costs.served_base_bytes
 
 
 def fit(manifest: Manifest, capacity: Capacity) -> Fit:

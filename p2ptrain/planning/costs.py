@@ -8,6 +8,7 @@ from p2ptrain.coordination.exchange_timer import EARLY
 from p2ptrain.coordination.progress import EARLY_SHARE, MEASURING_SHARE, QUICK_S
 from p2ptrain.coordination.speedup import MUON_DRIFT_STEPS
 from p2ptrain.planning import rounds
+from p2ptrain.protocol._summaries import ADAPTER_DIRECTIONS
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import Seconds
 
@@ -48,6 +49,9 @@ LOGS_BYTES = 60 * 10**6
 _STORED_PER_SENT = 2.5
 """What is sent or received passes through files. In a pair, so does the half of an update that stays."""
 
+_INPUT_SHARE = 0.33
+"""The distinct inputs of a Llama's layers, over their inputs and outputs together."""
+
 _USUAL_SIGNAL = 0.1
 """The scale model's, for a model whose critical batch is not known."""
 
@@ -69,6 +73,9 @@ class Costs:
 
     def exchanged(self, computers: int | None) -> float:
         """What a member sends in one exchange. None stands for any number of computers."""
+        if self._manifest.combines_adapters:
+            directions = _INPUT_SHARE * ADAPTER_DIRECTIONS / max(1, _number(self._manifest, "lora"))
+            return 2 * self._plan.parameters * (1 + directions)
         if self._has_rounds:
             return rounds.cycle_bytes(self._plan.parameters, computers)
         return self._plan.parameters * bytes_per_value(self._manifest)
@@ -76,6 +83,8 @@ class Costs:
     @property
     def joining_bytes(self) -> int:
         """The most that a newcomer downloads to get the weights."""
+        if self._manifest.combines_adapters:
+            return round(max(1, self._plan.people - 1) * self.exchange_bytes)
         if self._manifest.has_history:  # a finished model, or a snapshot and the means of eight cycles
             return 4 * self._plan.parameters
         return self._plan.parameters * (rounds.CATCH_UP_BYTES if self._has_rounds else 4)
@@ -85,9 +94,18 @@ class Costs:
         """The files of a pretrained model, which each member downloads once."""
         return _number(self._manifest, "base_bytes")
 
+    @property
+    def served_base_bytes(self) -> int:
+        """What a server keeps of a pretrained model. Members get the weights of one on the hub from there."""
+        if not self._manifest.task_config.get("revision"):
+            return self.base_bytes
+        size = str(self._manifest.task_config.get("schema")).rpartition(":")[2]
+        return 2 * int(size) if size.isdecimal() else 0  # the tokeniser, as the base and as the swarm have it
+
     def steps(self, computers: int) -> float | None:
         """Each member's steps; None if the run has no planned length."""
-        return self._manifest.steps or self._manifest.swarm_steps / computers or None
+        most = self._plan.steps if self._manifest.combines_adapters else 0
+        return self._manifest.steps or self._manifest.swarm_steps / computers or most or None
 
     def seconds(self, computers: int) -> Seconds | None:
         """The duration of the whole run."""
@@ -137,7 +155,7 @@ class Costs:
         return self._final_bytes(computers) / UPLINK
 
     def _final_bytes(self, computers: int) -> float:
-        if self._has_rounds:
+        if self._has_rounds or self._manifest.combines_adapters:
             return self.exchanged(computers)
         return FINAL_EXCHANGES * ceil(log2(computers)) * 4 * self._plan.parameters
 

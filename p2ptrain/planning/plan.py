@@ -13,7 +13,7 @@ from p2ptrain.control.formatting import human_bytes
 from p2ptrain.coordination import _gain
 from p2ptrain.coordination.averaging_rule import COST_SHARE, TEXT_APART
 from p2ptrain.coordination.exchange_timer import usual_steps
-from p2ptrain.planning import _bases, _continuing, _footprint, rounds
+from p2ptrain.planning import _bases, _chats, _continuing, _footprint, rounds
 from p2ptrain.planning import text as text_plan
 from p2ptrain.planning._footprint import SMALLEST, Footprint
 from p2ptrain.planning._group import Group, with_cycles
@@ -125,14 +125,19 @@ def _with_length(
 ) -> Manifest:
     """Choose the length, the strategy and the exchanges for a model whose step is known."""
     cfg, tokens = read_settings(text.Config, manifest.task_config, "the task text"), wishes.tokens
+    if manifest.combines_adapters:  # each member's own chats set its length
+        people = wishes.group.people if wishes.group else 0
+        return replace(manifest, plan=replace(plan, people=people, steps=manifest.steps or plan.steps))
     token_bytes = plan.token_bytes or text_plan.BYTES_PER_TOKEN
     text_bytes *= _texts(cfg, wishes)
     if (group := wishes.group) is not None:
         plan = replace(plan, people=group.people, hours=group.hours, apart=group.apart)
         plan = replace(plan, days=group.days if _texts(cfg, wishes) > 1 else 0.0)
         tokens = tokens or text_plan.tokens_for_group(cfg, text_bytes / token_bytes, plan.step_s, group)
+        tokens = wishes.tokens or max(tokens, group.people * plan.steps * manifest.step_tokens)
     if tokens is None:
         tokens = text_plan.choose_tokens(cfg, hardware, text_bytes, plan.parameters, plan.step_s, token_bytes)
+        tokens = plan.steps * manifest.step_tokens or tokens
     if cfg.data == SHARED:
         stored = cfg.data_bytes or round(STORED_SHARE * text_bytes)
         manifest = replace(manifest, task_config=manifest.task_config | {"data_bytes": stored})
@@ -147,6 +152,9 @@ def _with_length(
     counts_together = manifest.strategy in COUNT_TOKENS and cfg.data != "own"
     if tokens and not (counts_together or group or wishes.cycles) and wishes.tokens is None:
         manifest, tokens = replace(manifest, steps=-(-tokens // manifest.step_tokens)), 0
+    is_chosen = cfg.data == "own" and cfg.form and wishes.tokens is None and manifest.steps
+    examples = len(text.data(cfg, "train")) if is_chosen and manifest.needs == "0.6.0" else 0
+    plan = replace(plan, steps=manifest.steps if examples else 0, examples=examples)
     manifest = with_cycles(replace(manifest, tokens=tokens, plan=plan), wishes.cycles)
     manifest.check()
     return manifest
@@ -331,6 +339,7 @@ def _pretrained(
     settings = typed | {"context": _pretrained_context(cfg, hardware, wishes, continues=continues)}
     if continues and not cfg.start:
         settings = {"recipe": "continue", "new_tokens": _continuing.NEW_TOKENS, **settings}
+    settings = _chats.first_settings(manifest, cfg) | settings
     if hardware.is_gpu:  # before gigabytes are downloaded
         _counted(
             hub.config_folder(cfg), replace_settings(cfg, context=int(settings["context"] or 0)), hardware
@@ -366,6 +375,8 @@ def _pretrained(
     if model is not None:
         plan = _with_memory(plan, model, hardware, pinned.batch_size)
     manifest = replace(manifest, task_config=manifest.task_config | {"base_bytes": base_bytes})
+    is_named = (wishes.has_strategy and not cfg.start) or wishes.tokens or wishes.cycles
+    manifest, plan = _chats.completed(manifest, pinned, plan, typed, wishes.group, may_combine=not is_named)
     return manifest, plan, counted or text_bytes
 
 

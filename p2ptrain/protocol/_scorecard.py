@@ -1,10 +1,11 @@
-"""A model's scores in terms that people can use, for tables and pictures. `control/` has their words."""
+"""A model's scores that people can use, for tables, pictures and chats. `control/` has their words."""
 
 from msgspec import Struct
 
 from p2ptrain.protocol.types import clean
 
 TOO_GOOD = "the score may be too good"
+LEARNT = f"{TOO_GOOD}: the model has trained on these chats"
 
 
 class ClassScore(Struct, frozen=True):
@@ -79,6 +80,7 @@ class Scorecard(Struct, frozen=True):
     """The scores of some weights, which have this `loss` on these `examples`.
 
     giveaways: if a table's score is too good to be true, the columns on which it rests.
+    answers: for chats with short answers, the share of those that are right word for word.
     """
 
     loss: float
@@ -87,6 +89,7 @@ class Scorecard(Struct, frozen=True):
     of_number: NumberScores | None = None
     gain: Gain | None = None
     giveaways: tuple[str, ...] = ()
+    answers: float | None = None
 
     @property
     def caveats(self) -> tuple[str, ...]:

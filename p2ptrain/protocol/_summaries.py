@@ -1,4 +1,4 @@
-"""What members say about the summaries of their pictures. `node/_ending/solved/` solves a head from them.
+"""What members say about their summaries, of pictures or of an adapter; see `node/_ending/solved/`.
 
 Each member has one `Entry`, which it signs anew whenever it changes. Fields may only be appended.
 """
@@ -29,6 +29,15 @@ CLASS_MIN = 3
 """The mean of one picture is that picture's features, and whoever has one of two can work out the other."""
 
 
+ADAPTER_DIRECTIONS = 128
+"""Of each layer's inputs, in the summary of an adapter. Half as many cost up to five points (measured)."""
+
+
+def adapter_bytes_max(parameters: int, rank: int) -> int:
+    """Return the size of the largest summary of an adapter, whose values take two bytes."""
+    return limits.MIB + 2 * parameters * (2 + ADAPTER_DIRECTIONS // max(1, rank))
+
+
 def summary_bytes_max(classes: int) -> int:
     """Return the size of the largest summary: a row of float32 for each class and direction, and one more."""
     return limits.KIB + 4 * (FEATURES_MAX + 2) * (classes + DIRECTIONS_MAX + 1)
@@ -48,12 +57,40 @@ class Tuned(Struct, frozen=True, array_like=True):
     verdict: Verdict | None = None
 
 
-class Entry(Struct, frozen=True, array_like=True):
-    """A member's part in the head.
+class Lesson(Struct, frozen=True, array_like=True):
+    """The training that a member has under way, from the step `began` to `until` at most.
 
-    data: changes when its pictures do, and tells nothing else.
-    examples: the pictures in its summary.
-    summary: of its pictures as the pretrained model sees them. None if it gives none, or has withdrawn it.
+    data: as in `Entry`.
+    repair: its number, if it only learns again what the others' adapters have spoilt; otherwise 0.
+    beside: names the others' summaries that it began with.
+    """
+
+    data: Annotated[str, Meta(max_length=32)]
+    began: Natural
+    until: Natural
+    repair: Natural = 0
+    beside: Annotated[bytes, Meta(max_length=TAG_BYTES)] = b""
+
+
+class Learnt(Struct, frozen=True, array_like=True):
+    """How the lesson ended that gave a member's summary: with this share of its `answers` right.
+
+    repairs, beside: as in `Lesson`.
+    members: those with a summary then.
+    """
+
+    answers: Annotated[float, Meta(ge=0, le=1)]
+    repairs: Natural
+    members: Natural
+    beside: Annotated[bytes, Meta(max_length=TAG_BYTES)]
+
+
+class Entry(Struct, frozen=True, array_like=True):
+    """A member's part in the head, or in the combined adapter.
+
+    data: changes when its files do, and tells nothing else.
+    examples: those in its summary.
+    summary: of its pictures as the pretrained model sees them, or of its adapter. None if it gives none.
     verdict: on the head that is solved from all such summaries. It names them by `name_of`.
     """
 
@@ -63,6 +100,8 @@ class Entry(Struct, frozen=True, array_like=True):
     summary: Piece | None = None
     verdict: Verdict | None = None
     tuned: Tuned | None = None
+    lesson: Lesson | None = None
+    learnt: Learnt | None = None
 
     @property
     def files(self) -> list[Piece]:

@@ -27,6 +27,8 @@ class Split(StrEnum):
     """Test data with the class frequencies of this node's part, for personalised results."""
     TRAINING = "training"
     """This node's training data, to measure the generalisation gap."""
+    LATE = "late"
+    """The chats of a small file that are trained on only from round 1 on."""
 
 
 class OptimizerState(StrEnum):

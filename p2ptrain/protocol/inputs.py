@@ -120,6 +120,7 @@ class TrainerReady(Input, frozen=True, omit_defaults=True):
     data_examples, data_start: if members divide the data, its examples, and where this one's order begins.
     has_kept_weights: the daemon has replaced the trainer's weights with the best that the swarm has kept.
     own_data: changes when the member's own files do; empty if it has none.
+    is_memorised, late_examples: whether those are to be learnt whole, and how many wait for round 1.
     """
 
     step: int
@@ -141,6 +142,8 @@ class TrainerReady(Input, frozen=True, omit_defaults=True):
     data_start: int = 0
     has_kept_weights: bool = False
     own_data: str = ""
+    is_memorised: bool = False
+    late_examples: int = 0
 
 
 class TrainerLost(Input, frozen=True):
@@ -175,6 +178,7 @@ class Evaluated(Input, frozen=True):
     differences: the standard error of the mean per-example loss difference from the first ref. NaN if
         per-example losses are unavailable, and empty if not computed.
     seconds: how long the evaluation interrupted training.
+    answers: the share of chats' answers that are right word for word; empty for other data.
     """
 
     tag: str
@@ -185,6 +189,7 @@ class Evaluated(Input, frozen=True):
     examples: int
     seconds: Seconds = 0.0
     differences: tuple[float, ...] = ()
+    answers: tuple[float, ...] = ()
 
     def believable(self) -> "Evaluated":
         """Replace values that peers would reject: losses with inf, and accuracies with NaN."""

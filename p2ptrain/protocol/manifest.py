@@ -39,6 +39,8 @@ _NEWER_IN_PLAN = (
     "gpu_bytes_min",
     "days",
     "result",
+    "steps",
+    "examples",
 )
 
 
@@ -59,6 +61,7 @@ class Plan(Struct, frozen=True, kw_only=True):
     gpu_bytes_min: the least GPU memory with which a member can train, if more slowly; 0 if it is not known.
     days: that a group with its own files may take; otherwise 0.
     result: where a language model can be run, in words.
+    steps, examples: if the plan has chosen each member's steps, those for the founder's examples; or else 0.
     """
 
     parameters: Annotated[int, Meta(ge=0, le=limits.BLOB_BYTES_MAX)]
@@ -78,6 +81,8 @@ class Plan(Struct, frozen=True, kw_only=True):
     gpu_bytes_min: Natural = 0
     days: Annotated[float, Meta(ge=0, le=1e4)] = 0.0
     result: Annotated[str, Meta(max_length=400)] = ""
+    steps: Natural = 0
+    examples: Natural = 0
 
 
 class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -138,7 +143,7 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     corners: Corners = ()
     ends_at: Natural = 0
     objective: Literal["all", "own"] = "all"
-    needs: Literal["", "0.5.0"] = ""
+    needs: Literal["", "0.5.0", "0.6.0"] = ""
 
     @property
     def has_history(self) -> bool:
@@ -228,9 +233,23 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         return self.solves_head and bool(self.task_config.get("freeze"))
 
     @property
+    def combines_adapters(self) -> bool:
+        """Whether members train adapters on their chats apart, and combine them through their summaries."""
+        return self.task == "text" and self.has_own_data and self.task_config.get("combine") is True
+
+    @property
+    def has_summaries(self) -> bool:
+        return self.solves_head or self.combines_adapters
+
+    @property
+    def runs_no_strategy(self) -> bool:
+        """Whether the summaries carry all that members learn."""
+        return self.only_solves or self.combines_adapters
+
+    @property
     def needs_meeting(self) -> bool:
         """Whether members learn from each other's files only while they are online together."""
-        return self.needs_files and self.has_own_data and not (self.has_history or self.only_solves)
+        return self.needs_files and self.has_own_data and not (self.has_history or self.runs_no_strategy)
 
     @property
     def pretrains_on_own_texts(self) -> bool:

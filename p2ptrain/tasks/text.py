@@ -18,6 +18,8 @@ from p2ptrain.control.formatting import human_bytes
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import SHARED, Settings
 from p2ptrain.protocol.types import TURN
+from p2ptrain.tasks._chats import rehearsal
+from p2ptrain.tasks._chats.adapters import Adapters
 from p2ptrain.tasks._data import marks, reader, vocabulary
 from p2ptrain.tasks._data.config import EDITION as EDITION
 from p2ptrain.tasks._data.config import Config as Config
@@ -307,4 +309,6 @@ task = Task(
     compare=compare,
     export=export,
     token_bytes=_scoring.token_bytes,
+    head=lambda cfg: Adapters(cfg, lambda: data(cfg, "train")) if cfg.combine else None,
+    supply=rehearsal.supply,
 )

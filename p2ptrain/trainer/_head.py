@@ -9,7 +9,7 @@ from p2ptrain.protocol.types import BlobId
 
 
 class Head(Protocol):
-    """A model's last layer, which is solved from summaries of the members' examples."""
+    """A picture model's last layer, or a chat model's adapter, which is solved from members' summaries."""
 
     def stamp(self) -> str:
         """Return a digest that changes when this member's training examples do."""

@@ -1,7 +1,4 @@
-"""Carries out `Summarise` and `Solve` for a task whose head is solved; see `Task.head`.
-
-Both work on a second copy of the model, so that training and evaluations can go on in between.
-"""
+"""Carries out `Summarise` and `Solve` for a task that has summaries; see `Task.head`."""
 
 from collections.abc import Generator
 from contextlib import ExitStack
@@ -22,7 +19,12 @@ from p2ptrain.trainer.weights.vector import Vector
 
 
 class HeadSolver:
-    """An engine's part for these effects. Borrow the trainer's randomness first."""
+    """An engine's part for these effects. Borrow the trainer's randomness first.
+
+    Both work on a second copy of the model, so that training and evaluations can go on in between.
+    """
+
+    _DOING = "summarising your pictures"
 
     def __init__(self, head: Head, trainer: Trainer, weights: WeightStore, summaries: BlobStorage) -> None:
         self._head = head
@@ -51,7 +53,7 @@ class HeadSolver:
             self._pass = self._head.summarise(self._copy(effect.weights)[0])
             self._request = effect
         self._showing.close()
-        self._activity = self._showing.enter_context(doing("summarising your pictures", 1))
+        self._activity = self._showing.enter_context(doing(self._DOING, 1))
         self.is_summarising = True
 
     def advance(self) -> inputs.Summarised | inputs.LearnFailed | None:
@@ -116,3 +118,30 @@ class HeadSolver:
         """Put the head back before further steps. A partner's weights may have brought an older one."""
         for parameter, values in zip(self._head.parameters(self._trainer.net), self._fixed, strict=False):
             parameter.copy_(values)
+
+
+class AdapterSolver(HeadSolver):
+    """The same for an adapter. A second copy of its base may not fit, so it uses the trainer's model.
+
+    Build it before a checkpoint is loaded.
+    """
+
+    _DOING = "summarising your adapter"
+
+    def __init__(self, head: Head, trainer: Trainer, weights: WeightStore, summaries: BlobStorage) -> None:
+        super().__init__(head, trainer, weights, summaries)
+        self._first = trainer.vector.flat.to("cpu", copy=True)
+
+    def _copy(self, weights: BlobId | None) -> tuple[nn.Module, Vector]:
+        return self._trainer.net, self._trainer.vector
+
+    def solve(self, effect: effects.Solve) -> inputs.Solved:
+        vector = self._trainer.vector
+        own = vector.flat.clone()
+        try:
+            vector.load(self._first)
+            refused = self._head.solve(self._trainer.net, effect.summaries, self._read)
+            self._weights.refs.put(effect.out, vector.flat.to(self._weights.home, copy=True))
+        finally:
+            vector.load(own)
+        return inputs.Solved(effect.tag, tuple(refused.items()))

@@ -18,6 +18,7 @@ from p2ptrain.trainer.interruption import Interrupted
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import Task
 from p2ptrain.trainer.training.trainer import Trainer
+from p2ptrain.trainer.weights.evaluate import Score
 
 
 class ResultScorer:
@@ -32,11 +33,15 @@ class ResultScorer:
         self._scored: tuple[Scorecard, Answers] | None = None
         self._trained_alone: Answers | None = None
 
-    def score(self, loss: float) -> None:
-        """Score the weights that are in the model now, which have this loss."""
+    def score(self, found: Score) -> None:
+        """Score the weights that are in the model now, for which this was found."""
         self._scored = None
-        if math.isfinite(loss):
-            self._write(*_scoring.scored(self._trainer.net, self._task, self._cfg, self._splits.test, loss))
+        test, loss = self._splits.test, found.loss
+        if math.isfinite(loss) and _scoring.predicted_by(self._cfg):
+            self._write(*_scoring.scored(self._trainer.net, self._task, self._cfg, test, loss))
+        elif math.isfinite(loss) and math.isfinite(found.answers):
+            card = Scorecard(loss, len(test), answers=found.answers)
+            _scorecard_file.write(Path(self._setup.checkpoint_folder), card)
 
     def compare(self, solved_alone: Callable[[], nn.Module] | None) -> None:
         """Add what this member's files alone give: a head from its own summary, or a table's own network."""

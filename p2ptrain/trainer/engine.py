@@ -25,7 +25,7 @@ from p2ptrain.trainer._diloco.fragments import LocalWeights
 from p2ptrain.trainer._diloco.pieces import MemoryPieces
 from p2ptrain.trainer._diloco.weights import PREFIX as SHARED
 from p2ptrain.trainer._diloco.weights import SharedWeights
-from p2ptrain.trainer._head_solver import HeadSolver
+from p2ptrain.trainer._head_solver import AdapterSolver, HeadSolver
 from p2ptrain.trainer.activity import doing
 from p2ptrain.trainer.data.loader import Selection
 from p2ptrain.trainer.data.row_names import are_names, unpack
@@ -131,7 +131,8 @@ class Engine:
             self.weights.usual_norm = self._columns.usual_norm
         self._head: HeadSolver | None = None
         if parts.head is not None and isinstance(self._trainer, Trainer):
-            self._head = HeadSolver(parts.head, self._trainer, self.weights, summaries())
+            solver = AdapterSolver if setup.task == "text" else HeadSolver
+            self._head = solver(parts.head, self._trainer, self.weights, summaries())
         self._memory = b""
         self.notices, self.sentence = parts.notices, parts.sentence
         self.show, self.data, self.gallery = parts.show, parts.data, parts.gallery
@@ -166,6 +167,8 @@ class Engine:
         is_muon, batch = (own.is_muon, own.batch_size) if own else (False, 0)
         can_check = own is not None and own.assigned is not None
         ready = msgspec.structs.replace(ready, can_check=can_check, own_data=self._own_data)
+        is_memorised, late = self._splits.training.is_memorised, len(self._splits.late or ())
+        ready = msgspec.structs.replace(ready, is_memorised=is_memorised, late_examples=late)
         if own is not None:
             ready = msgspec.structs.replace(ready, data_examples=own.data_examples, data_start=own.data_start)
         return msgspec.structs.replace(ready, has_answers=not lacks_labels, is_muon=is_muon, batch=batch)
@@ -258,7 +261,7 @@ class Engine:
         trainer = self._trainer
         if isinstance(trainer, Trainer):
             prove(trainer.compute_mode, self.notices.append)
-        if self._head is not None and trainer.vector.is_mostly_frozen:  # it takes no steps
+        if type(self._head) is HeadSolver and trainer.vector.is_mostly_frozen:  # it takes no steps
             return
         if isinstance(trainer, Trainer) and trainer.decoder.layers:
             if self.device.type == "cpu" and not setup.threads and not trainer.is_large:
@@ -427,7 +430,7 @@ class Engine:
             self._randomness.reseed(derive_seed("evaluate", self._seed))
             found = self._evaluator.score(examples)
             if scorer is not None:
-                scorer.score(found.loss)
+                scorer.score(found)
             return found
 
         with self._randomness.borrowed():
@@ -440,9 +443,9 @@ class Engine:
         differences = tuple(difference_error(scores[0], score) for score in scores)
         # On a GPU, taking a large snapshot can cost more than evaluating it.
         seconds = self._clock() - started + self._copying_s * (effect.refs == (SNAPSHOT,))
-        return inputs.Evaluated(
-            effect.tag, losses, errors, accuracies, tuple(distances), len(examples), seconds, differences
-        )
+        answers = tuple(score.answers for score in scores if not math.isnan(score.answers))
+        figures = losses, errors, accuracies, tuple(distances)
+        return inputs.Evaluated(effect.tag, *figures, len(examples), seconds, differences, answers)
 
     def _compare(
         self, effect: effects.Evaluate, score: Callable[[], Score]

@@ -150,6 +150,9 @@ def parts_of_task(setup: Setup, kind: type[Trainer] = Trainer) -> LearnerParts:
         with doing("trying the model on two examples"), trainer.whole_model():
             probe = splits.validation.take(slice(2))
             evaluator = Evaluator(trainer.net, task, cfg, probe, trainer.compute_mode, trainer.evaluated_max)
+        if task.supply is not None and getattr(cfg, "rehearse", False):
+            with interruptible():
+                task.supply(trainer.net, cfg, load(task, cfg, "train"))
         if columns is not None:
             columns.bind(trainer.net)
         has_own_files = task.inspect is not None and getattr(cfg, "data", "") == "own"
@@ -189,7 +192,8 @@ def parts_of_task(setup: Setup, kind: type[Trainer] = Trainer) -> LearnerParts:
         with randomness.borrowed():
             return summary(load(task, cfg, "train"), packing.reference(fixed)[5:13] if fixed else "")
 
-    is_scored = setup.checkpoint_folder and predicted_by(cfg) and not (setup.columns or setup.split)
+    has_card = predicted_by(cfg) or getattr(cfg, "has_short_answers", False)
+    is_scored = setup.checkpoint_folder and has_card and not (setup.columns or setup.split)
     return LearnerParts(
         primary,
         randomness,

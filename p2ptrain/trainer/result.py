@@ -56,6 +56,7 @@ class Evaluation(Struct, frozen=True):
     bits_per_byte: the loss of a language model in a unit that does not depend on its tokeniser.
     scorecard: further scores of a table's or a picture's model.
     caveats: why the score may not be that on new data, in sentences.
+    answers: for chats with short answers, the share that is right word for word. `accuracy` counts tokens.
     """
 
     loss: float
@@ -68,13 +69,14 @@ class Evaluation(Struct, frozen=True):
     bits_per_byte: float | None = None
     scorecard: Scorecard | None = None
     caveats: tuple[str, ...] = ()
+    answers: float | None = None
 
 
 class ModelCard(Struct, frozen=True, kw_only=True):
     """The model card of a weights file. Keys are only ever added. None means unknown.
 
     settings: overrides of the task's defaults. loss, error, accuracy: on the test data.
-    is_personal, caveats: see `Evaluation`.
+    is_personal, caveats, answers: see `Evaluation`.
     data_licence: the data's terms, which matter when sharing the weights.
     weights: whether they are a swarm's last or its best, in words.
     """
@@ -103,6 +105,7 @@ class ModelCard(Struct, frozen=True, kw_only=True):
     bits_per_byte: float | None = None
     weights: str = ""
     caveats: tuple[str, ...] = ()
+    answers: float | None = None
 
 
 @dataclass
@@ -187,6 +190,8 @@ class TrainedModel:
         measured = replace(measured, caveats=examples.source.caveats)
         if token_bytes:
             measured = replace(measured, bits_per_byte=score.loss / math.log(2) / token_bytes)
+        if getattr(self.cfg, "has_short_answers", False) and not math.isnan(score.answers):
+            measured = replace(measured, answers=score.answers)
         if math.isnan(accuracy):
             measured = replace(measured, accuracy=None, accuracy_error=None)
         return score, measured

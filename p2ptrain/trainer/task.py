@@ -103,10 +103,12 @@ class Task:
         predict: `predict(net, cfg, path)` yields a header, then a row for each example in a file or folder.
         token_bytes: `token_bytes(cfg, batches)` returns the mean bytes of the tokens that a language model
             predicts in these batches, which gives its bits per byte.
-        head: `head(cfg)` returns the model's last layer if that is solved and not trained, or else None. Only
-            the task `pictures` can have one.
+        head: `head(cfg)` returns the part of the model that is solved from summaries, or else None. Only the
+            tasks `pictures` and `text` can have one.
         alone: `alone(task, cfg)` returns the task and the config that a member would have without the others,
             and what they predict. Its splits have the same examples. Only the task `table` can have one.
+        supply: `supply(net, cfg, examples)` gives the training data what it needs of the model, which still
+            has its first weights.
     """
 
     name: str
@@ -131,6 +133,7 @@ class Task:
     token_bytes: "Callable[[Any, Iterable[Any]], float] | None" = None
     head: "Callable[[Any], Head | None] | None" = None
     alone: "Callable[[Task, Any], tuple[Task, Any, Any]] | None" = None
+    supply: "Callable[[nn.Module, Any, Any], None] | None" = None
 
     def completed(self, settings: Settings) -> Settings:
         """Add the results of `inspect` to the settings, unless they already have a schema."""

@@ -8,6 +8,7 @@ from p2ptrain._operations.plans import group_wishes
 from p2ptrain._operations.swarms.summaries import what_a_summary_reveals, who_must_meet
 from p2ptrain.control.formatting import human_bytes, human_seconds, lasting
 from p2ptrain.control.progress import rounded
+from p2ptrain.coordination import _lessons
 from p2ptrain.daemon.storage import settings
 from p2ptrain.daemon.storage.config import Config, stays_awake
 from p2ptrain.daemon.storage.home import Home
@@ -49,6 +50,8 @@ def founder_lines(
         rows += _continuing_rows(manifest)
     if is_group:
         rows += _group_rows(manifest)
+    elif manifest.combines_adapters:
+        rows += _combining_rows(manifest)
     else:
         rows += _time_rows(manifest, computers) + _traffic_rows(manifest, config)
     if costs.base_bytes and not task.get("start"):
@@ -73,7 +76,7 @@ def founder_lines(
     elif is_group:
         rows.append(("text", _text_needed(manifest)))
     rows.append(("step", f"{lasting(plan.step_s)} on {plan.device}"))
-    if manifest.task == "text":
+    if manifest.task == "text" and not manifest.combines_adapters:
         rows.append(("strategy", manifest.strategy + _reason(manifest, uplink, is_brief=is_brief)))
     if is_brief:
         return indented(rows)
@@ -92,6 +95,28 @@ def _continuing_rows(manifest: Manifest) -> _Rows:
         ("continues", f"{task['model']}, licence {task['licence']}{added}"),
         ("", f"learning rate {task['lr'] or 'by the size of its weights'}, {steps}"),
     ]
+
+
+def _combining_rows(manifest: Manifest) -> _Rows:
+    assert manifest.plan is not None
+    costs, people = Costs(manifest), manifest.plan.people
+    most = "" if manifest.steps else "at most "
+    rows = [
+        ("time", f"{most}{in_hours(costs.seconds(1))} for your chats; friends can come on other days"),
+        ("traffic", f"none alone; {_summary_traffic(costs)}"),
+    ]
+    if people > 1:
+        first = people * costs.exchange_bytes + costs.served_base_bytes
+        again = _lessons.REPAIRS_MAX * people * costs.exchange_bytes
+        disk = human_bytes(_server.disk_bytes(manifest))
+        receives = f"receives {human_bytes(first)} to {human_bytes(first + again)}"
+        rows += [("the server", f"{receives}, and passes that on to each friend; {disk} of disk")]
+    return rows
+
+
+def _summary_traffic(costs: Costs) -> str:
+    size = human_bytes(costs.exchange_bytes)
+    return f"each member's adapter ({size}) goes to the others, up to {1 + _lessons.REPAIRS_MAX} times"
 
 
 def _memory_rows(manifest: Manifest) -> _Rows:
@@ -174,6 +199,8 @@ def _group_rows(manifest: Manifest) -> _Rows:
 def shortfall(manifest: Manifest, options: dict[str, Any]) -> list[str]:
     """Say so if the text ends a group's run well before the days that `options` give it."""
     group = group_wishes.wishes(options)["group"]
+    if manifest.combines_adapters:
+        return []
     if group is None or options["tokens"] or GroupCosts(manifest).days > 0.85 * group.days:
         return []
     rows = [("note", f"the text is used up before {group.days:g} days; more text gives a better model")]
@@ -301,6 +328,8 @@ def member_lines(manifest: Manifest, config: Config) -> list[str]:
 
 def traffic(manifest: Manifest, config: Config, budget: int) -> str:
     """Describe a member's daily traffic. `budget` is the result of `budget_for`."""
+    if manifest.plan and manifest.combines_adapters:
+        return _summary_traffic(Costs(manifest))
     per_day, own = manifest.plan and Costs(manifest).sent_per_day, config.limits.budget
     if not per_day:
         return f"about {own} of weights a day at most" if own else "weights without a limit"
@@ -364,6 +393,11 @@ def _limited_rows(manifest: Manifest, config: Config) -> _Rows:
 def _length(manifest: Manifest) -> str:
     if manifest.tokens:
         return f"{rounded(manifest.tokens)} tokens"
+    if manifest.plan and manifest.combines_adapters and not manifest.steps:
+        limit = f"at most {manifest.plan.steps:,} steps for {manifest.plan.examples:,} chats"
+        if manifest.task_config.get("memorise"):
+            return f"until each member's answers are right; {limit}"
+        return f"{_lessons.PASSES} passes over each member's chats: {limit}"
     tokens = f" ({rounded(manifest.steps * manifest.step_tokens)} tokens)" if manifest.step_tokens else ""
     return (
         f"{manifest.steps:,} steps{tokens} on each computer"

@@ -64,7 +64,7 @@ def swarm_model(home: Home, folder: "SwarmFolder", device: str, *, fetches: bool
     words = _load(model, folder, compares=True)
     if not (fetches and _may_be_behind(home, folder, model)):
         return Chosen(model, words)
-    if folder.manifest().solves_head:
+    if folder.manifest().has_summaries:
         return Chosen(model, _with_new_summaries(home, folder, model) or words)
     stage, age = folder.stage(), _age(folder, model)
     try:
@@ -219,7 +219,7 @@ def _load_file(model: "TrainedModel", file: Path) -> None:
 
 def _may_be_behind(home: Home, folder: "SwarmFolder", model: "TrainedModel") -> bool:
     manifest = folder.manifest()
-    if manifest.solves_head:  # a running daemon gets new summaries by itself
+    if manifest.has_summaries:  # a running daemon gets new summaries by itself
         return folder.has_others() and daemon_status(home, folder) is None
     if model.is_personal or manifest.by_columns or not (folder.has_others() and has_checkpoint(folder)):
         return False
@@ -235,9 +235,9 @@ def _with_new_summaries(home: Home, folder: "SwarmFolder", model: "TrainedModel"
     before, stage = solving.stored_pool(folder).base, folder.stage()
     try:
         if fetching.fetch(home, folder, 1) == "unanswered":
-            warn("no other member has answered, so the head may lack newer summaries")
+            warn("no other member has answered, so the model may lack newer summaries")
     except P2PTrainError as error:
-        warn(f"the swarm could not be asked ({error.message}), so the head may lack newer summaries")
+        warn(f"the swarm could not be asked ({error.message}), so the model may lack newer summaries")
     if folder.stage() != stage:
         warn(f"the swarm has gone on to stage {folder.stage()}, which `p2ptrain start` joins")
         return ""

@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING, Any
 from p2ptrain import __version__
 from p2ptrain._operations.results.credit import read_credit
 from p2ptrain.control.formatting import human_seconds, number, percent
+from p2ptrain.control.progress import TEXT_TASKS
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.daemon.storage.swarms import SwarmFolder
 from p2ptrain.net.members.swarm_state import Profile
+from p2ptrain.protocol._scorecard import LEARNT
 from p2ptrain.protocol.manifest import Manifest, Settings
 from p2ptrain.protocol.types import clean
 from p2ptrain.trainer.data.folders import HUB_PREFIX
@@ -120,7 +122,8 @@ class Card:
 
         manifest, settings, measured = self.manifest, self.manifest.task_config, self.measured
         facts: dict[str, object] = {"task": manifest.task, "model": settings.get("about")}
-        facts |= {"strategy": manifest.strategy, "licence": self.profile.licence or "not stated"}
+        strategy = "combined adapters" if manifest.combines_adapters else manifest.strategy
+        facts |= {"strategy": strategy, "licence": self.profile.licence or "not stated"}
         if manifest.reads_files and settings.get("model"):
             facts["base model"] = f"{settings['model']} {settings.get('revision', '')}".strip()
             facts["licence of the base model"] = settings.get("licence")
@@ -130,10 +133,16 @@ class Card:
         facts["data"] = named or ("each member's own" if manifest.has_own_data else files)
         facts["licence of the data"] = settings.get("data_licence") or LICENCES.get(manifest.task)
         if measured is not None:
-            facts["loss on this member's test data"] = f"{number(measured.loss)} ± {measured.error:.2g}"
-            facts["test examples"] = f"{measured.examples:,}"
+            is_learnt = any(one.startswith(LEARNT) for one in measured.caveats)
+            data, examples = ("trained chats", "examples") if is_learnt else ("test data", "test examples")
+            facts[f"loss on this member's {data}"] = f"{number(measured.loss)} ± {measured.error:.2g}"
+            facts[examples] = f"{measured.examples:,}"
             facts["bits per byte"] = measured.bits_per_byte and f"{measured.bits_per_byte:.3f}"
-            facts["accuracy"] = None if measured.accuracy is None else percent(measured.accuracy)
+            facts["answers right word for word"] = measured.answers is not None and percent(
+                measured.answers, 0
+            )
+            name = "token accuracy" if manifest.task in TEXT_TASKS else "accuracy"
+            facts[name] = None if measured.accuracy is None else percent(measured.accuracy)
             for at, caveat in enumerate(measured.caveats, 1):
                 facts[f"caveat {at}" if measured.caveats[1:] else "caveat"] = caveat
         return facts | self.history

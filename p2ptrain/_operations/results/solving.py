@@ -1,15 +1,16 @@
-"""Solves a head in a command, if the summaries here have changed since the daemon last solved it."""
+"""Solves a head or an adapter in a command, if the summaries have changed since the daemon did."""
 
 from typing import TYPE_CHECKING
 
 from p2ptrain._operations.frontend import waiting
 from p2ptrain._operations.swarms.summaries import standings
+from p2ptrain.control import _scores
 from p2ptrain.coordination._result import Best
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.node._ending.solved.pool import Pool
 from p2ptrain.protocol._summaries import FOLDER
 from p2ptrain.protocol.errors import WeightsError
-from p2ptrain.protocol.types import BlobId, plural
+from p2ptrain.protocol.types import BlobId
 
 if TYPE_CHECKING:
     from p2ptrain.daemon.storage.swarms import SwarmFolder
@@ -17,8 +18,11 @@ if TYPE_CHECKING:
 
 
 def has_summaries(folder: "SwarmFolder") -> bool:
-    """Return whether a daemon has ever stored an entry for this swarm's head."""
-    return folder.manifest().solves_head and (folder.path / FOLDER / "entries").exists()
+    """Return whether the result comes from summaries. Before the first adapter, it does not."""
+    manifest = folder.manifest()
+    if manifest.combines_adapters:
+        return bool(stored_pool(folder).authors)
+    return manifest.solves_head and (folder.path / FOLDER / "entries").exists()
 
 
 def stored_pool(folder: "SwarmFolder") -> Pool:
@@ -41,14 +45,15 @@ def solve_here(model: "TrainedModel", folder: "SwarmFolder", pool: Pool) -> str:
 
     head = model.task.head(model.cfg) if model.task.head else None
     assert head is not None
-    with waiting("solving the head"):
-        if model.step is not None:  # it has other weights
+    is_head = folder.manifest().solves_head
+    with waiting("solving the head" if is_head else "combining the adapters"):
+        if model.step is not None and is_head:  # it has other weights
             model.vector.load(build(model.setup).vector.flat)
         try:
             refused = head.solve(model.net, pool.base.summaries, read)
         except OSError as error:
             raise WeightsError(f"a summary cannot be read: {error.strerror}", "try again") from None
     if not (members := len(pool.base.summaries) - len(refused)):
-        raise WeightsError("there is no summary to solve the head from", "see `p2ptrain swarm summaries`")
+        raise WeightsError("no member's summary can be used", "see `p2ptrain swarm summaries`")
     model.step = 0
-    return f"the head solved from the pictures of {plural(members, 'member')}"
+    return _scores.solved(members, is_text=not is_head)

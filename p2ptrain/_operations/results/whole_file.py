@@ -10,6 +10,7 @@ from msgspec.structs import asdict
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Settings, read_settings
 from p2ptrain.tasks._data.config import Config
+from p2ptrain.tasks._data.tokens.examples import Example
 from p2ptrain.tasks.models import _scoring
 from p2ptrain.trainer.data import folders, loader
 from p2ptrain.trainer.device import choose_all
@@ -35,6 +36,13 @@ def measure(result: TrainedModel, context: int, *, is_compared: bool) -> Evaluat
     whole: Any = loader.load(result.task, dataclasses.replace(cfg, splits=False), "all")
     task = dataclasses.replace(result.task, data=lambda *_: whole)
     return dataclasses.replace(result, task=task, is_personal=False).measure()
+
+
+def first_chats(result: TrainedModel, count: int) -> list[Example]:
+    """Return the first examples of the user's file."""
+    return _scoring.first_examples(
+        _scoring.of_task(result.net, result.cfg), _source(), result.cfg.record_reader, count
+    )
 
 
 def measure_other(name: str, context: int, cfg: Config | Settings, device: str) -> dict[str, Any]:

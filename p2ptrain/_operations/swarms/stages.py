@@ -264,7 +264,7 @@ def _same_group(before: Manifest) -> dict[str, Any]:
     from p2ptrain.planning.hardware import named_card
 
     plan = before.plan
-    if plan is None or not plan.people:
+    if plan is None or not plan.people or before.combines_adapters:
         return {}
     group = {
         "people": plan.people,

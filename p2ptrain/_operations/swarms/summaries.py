@@ -1,4 +1,4 @@
-"""Says what a summary of pictures reveals and who must be online when, and withdraws or drops a summary."""
+"""Says what a summary reveals and who must be online when, and withdraws or drops a summary."""
 
 from typing import TYPE_CHECKING
 
@@ -21,6 +21,11 @@ if TYPE_CHECKING:
 
 def what_a_summary_reveals(manifest: Manifest) -> list[str]:
     """Return the sentences that a member should read before its summary leaves; none for other swarms."""
+    if manifest.combines_adapters:
+        return [
+            "members and the server keep your adapter, until `p2ptrain swarm summaries withdraw`",
+            "it gives your answers to whoever asks, and shows which words your chats mostly use",
+        ]
     if not manifest.solves_head:
         return []
     least = manifest.task_config.get("class_min", CLASS_MIN)
@@ -46,9 +51,9 @@ def who_must_meet(manifest: Manifest) -> str:
 
 
 def check_solved(folder: "SwarmFolder") -> None:
-    if not folder.manifest().solves_head:
+    if not folder.manifest().has_summaries:
         raise ConfigError(
-            f"`{folder.title}` has no summaries", "they are for `--task pictures` with a pretrained `model`"
+            f"`{folder.title}` has no summaries", "they are for pictures or chats, with a pretrained `model`"
         )
 
 
@@ -66,8 +71,10 @@ def standings(home: Home, folder: "SwarmFolder") -> dict[PeerId, tuple["Entry", 
     reasons |= {me: "withdrawn"} if _summaries.is_withdrawn(folder) else {}
     found = {}
     for peer, signed in _summaries.SummaryStore(folder).entries.items():
-        entry = signed.entry
+        entry = _summaries.in_stage(signed, folder.stage())
         lacks = "" if entry.summary else "too few pictures" if entry.data else "withdrawn"
+        if not entry.summary and (entry.lesson or signed.entry.summary):
+            lacks = "not trained yet"
         is_void = _summaries.is_void(signed, revoked.__contains__)
         found[peer] = entry, "revoked" if is_void else reasons.get(peer, lacks)
     dropped = map(PeerId, folder.swarm_state().dropped)
@@ -79,6 +86,10 @@ def withdraw(home: Home, folder: "SwarmFolder", *, undo: bool) -> None:
 
     check_solved(folder)
     _summaries.set_withdrawn(folder, not undo)
+    if folder.manifest().combines_adapters:
+        kept = "exported models keep what they learnt from it, and so do adapters that were trained beside it"
+        say("your chats will be learnt again" if undo else f"your adapter is withdrawn; {kept}")
+        return notify_daemon(home, folder)
     if undo:
         say("your pictures will be summarised again")
     else:
@@ -88,7 +99,7 @@ def withdraw(home: Home, folder: "SwarmFolder", *, undo: bool) -> None:
         say(
             "fine-tuning still trains on your pictures while p2ptrain runs here, and keeps what it has learnt"
         )
-    notify_daemon(home, folder)
+    return notify_daemon(home, folder)
 
 
 def drop(home: Home, folder: "SwarmFolder", peer: str, *, undo: bool) -> None:

@@ -57,14 +57,13 @@ def ending(status: Status, sample: str) -> list[str]:
     result = quality(
         node.test_loss, node.test_accuracy, is_text=run.is_text, token_bytes=run.test_token_bytes
     )
-    lines = [
-        "",
-        f"the run has finished: {result} on {_scores.tested_on(node) if node.peers else 'test data'}",
-    ]
+    data = _scores.tested_on(status) if node.peers or _scores.is_on_trained(status) else "test data"
+    lines = ["", f"the run has finished: {result} on {data}"]
     if overall := _scores.overall(node, is_text=run.is_text):
         lines.append(f"overall: {overall}")
     if card := status.scorecard:
         lines += filter(None, [_scorecard.summary(card), _scorecard.failing(card), _scorecard.worth(card)])
+        lines += filter(None, [_scores.unseen(node.chats.unseen if node.chats else None)])
     lines += status.caveats
     words = clean(" ".join(sample.split()), LINE_CHARS_MAX)
     if rows := textwrap.wrap(words, SAMPLE_WIDTH, max_lines=SAMPLE_LINES, placeholder=" …"):

@@ -26,7 +26,7 @@ from p2ptrain.cli._common.progress import Activity, status_line_hidden, waiting
 from p2ptrain.cli._everyday.ending import told_when_finished
 from p2ptrain.cli._everyday.front_door import first_swarm
 from p2ptrain.cli._everyday.front_door.admitting import asking_about_requests
-from p2ptrain.control import formatting
+from p2ptrain.control import _scores, formatting
 from p2ptrain.control.api import Status
 from p2ptrain.control.progress import TEXT_TASKS, quality
 from p2ptrain.daemon.daemon import Daemon, StartMode
@@ -260,5 +260,5 @@ def _status_text(status: Status) -> str:
     """Format a status, as in `training: step 318, held out: loss 0.842, accuracy 71.80 %; <reason>`."""
     node = status.node
     measured = quality(node.loss, node.accuracy, is_text=status.swarm.task in TEXT_TASKS)
-    facts = f"step {node.step}, held out: {measured}; "
+    facts = f"step {node.step}, {_scores.own(status) if node.chats else f'held out: {measured}'}; "
     return f"{formatting.state(status)}: {facts if node.loss is not None else ''}{node.reason}"

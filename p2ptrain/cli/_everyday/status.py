@@ -107,10 +107,7 @@ def headline(status: Status, now: float | None = None) -> str:
     of = f" of {node.steps}" if node.steps else ""
     step = "" if node.measured_step in (None, node.step) else f"step {node.measured_step}"
     when = ", ".join(filter(None, (step, progress.ago(progress.measured(run), now))))
-    whose = "your held-out data: " if (node.has_own_data and node.peers) or node.overall else "held out: "
-    loss = whose + progress.quality(
-        node.loss, node.accuracy, is_text=run.is_text, token_bytes=run.token_bytes
-    )
+    loss = _scores.own(status, run.token_bytes)
     loss = _aged(f"{loss} ({when})" if when else loss, progress.measured(run), now)
     return f"{glyph} {state}{status.swarm.name}   step {node.step}{of}   {loss}"
 
@@ -136,7 +133,7 @@ def format_status(status: Status, now: float | None = None) -> str:
             ("", claims.limit(node.together)),
         ]
         lines += [
-            ("exchanges", formatting.exchanges(node)),
+            ("exchanges", "" if node.chats else formatting.exchanges(node)),
             ("contributed", _contribution(status)),
             ("saved", f"step {node.saved_step}"),
         ]
@@ -152,9 +149,10 @@ def format_status(status: Status, now: float | None = None) -> str:
         measured = progress.quality(
             node.test_loss, node.test_accuracy, is_text=run.is_text, token_bytes=run.test_token_bytes
         )
-        lines.append(("result", f"{measured} on {_scores.tested_on(node)}"))
+        lines.append(("result", f"{measured} on {_scores.tested_on(status)}"))
     if card := status.scorecard:
         lines += [("", _scorecard.summary(card)), ("classes", _scorecard.failing(card))]
+        lines.append(("", _scores.unseen(node.chats.unseen if node.chats else None)))
         lines.append(("worth it?", _scorecard.worth(card)))
     lines[:0] = [
         ("work", _account.work(status, now)),

@@ -34,11 +34,12 @@ from p2ptrain.cli._common.options import (
 from p2ptrain.cli._common.output import LINE_CHARS_MAX, json_option, print_result, say, table, warn
 from p2ptrain.cli._common.progress import waiting
 from p2ptrain.cli._results.predictions import write_predictions
-from p2ptrain.control import _scorecard
+from p2ptrain.control import _scorecard, _scores
 from p2ptrain.control.formatting import lasting, number, percent
+from p2ptrain.control.progress import TEXT_TASKS
 from p2ptrain.daemon.storage import _result
 from p2ptrain.daemon.storage.home import Home
-from p2ptrain.protocol._scorecard import Scorecard
+from p2ptrain.protocol._scorecard import LEARNT, Scorecard
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import TURN, clean
 from p2ptrain.trainer import _scorecard_file
@@ -119,7 +120,7 @@ def evaluate(
     if personal:
         _check_personal(home, swarm, task or weights or model)
     load_torch()
-    from p2ptrain._operations.results import by_source, whole_file
+    from p2ptrain._operations.results import answers, by_source, whole_file
     from p2ptrain.trainer.task import is_file_task
 
     cfg: Any = parse_settings(task_set)
@@ -153,6 +154,8 @@ def evaluate(
                 metrics = _metrics(result, split, result.measure(split))
                 if sources := by_source.measure(result, split):
                     metrics["sources"] = sources
+            if not beside and (comparison := answers.compared(result, metrics["split"])):
+                metrics["comparison"] = comparison
         if result.task.name == "text":
             metrics["context"] = context or cfg.context
     others = [whole_file.measure_other(one, metrics["context"], cfg, device) for one in beside]
@@ -161,7 +164,11 @@ def evaluate(
         card = card if data or task or weights or personal else _with_gain(find_swarm(home, swarm), card)
         metrics["scorecard"] = card
         lines += _card_lines(card)
-    text = "\n".join([*lines, *(clean(one, LINE_CHARS_MAX) for one in metrics.get("caveats", ()))])
+    if metrics.get("answers") is not None and not (data or task or weights):
+        stored = _result.read(find_swarm(home, swarm))
+        lines += filter(None, [_scores.unseen(stored.result.unseen if stored else None)])
+    lines += [clean(one, LINE_CHARS_MAX) for one in metrics.get("caveats", ())]
+    text = "\n".join([*lines, *(answers.lines(metrics["comparison"]) if "comparison" in metrics else ())])
     if not (data or task or model) and _has_other_files(find_swarm(home, swarm)):
         say("this is on your own files; `p2ptrain status` has the score on all members' files")
     print_result(metrics | ({"beside": others} if others else {}), text, json_file)
@@ -201,17 +208,21 @@ def _metrics(result: "TrainedModel | LoopResult", split: str, measured: "Evaluat
 def _described(metrics: dict[str, Any]) -> str:
     split, step, bits = metrics.get("split", "all"), metrics.get("step"), metrics["bits_per_byte"]
     title = f"{metrics['model']}: " if "model" in metrics else "" if step is None else f"step {step:,}: "
-    examples = f"{metrics['examples']:,} {split} examples".removeprefix("0 ")
+    is_learnt = any(one.startswith(LEARNT) for one in metrics.get("caveats", ()))
+    examples = f"{metrics['examples']:,} {'trained' if is_learnt else split} examples".removeprefix("0 ")
     if split == "all":
         examples = f"all {metrics['examples']:,} examples"
     if "context" in metrics:
         examples += f" of up to {metrics['context']:,} tokens"
     examples += personal_suffix(metrics["is_personal"])
     error = "" if metrics["accuracy_error"] is None else f" ± {100 * metrics['accuracy_error']:.2g}"
+    if metrics.get("answers") is not None:
+        title += f"{percent(metrics['answers'], 0)} of the answers right word for word, "
+    accuracy = "token accuracy" if metrics.get("task", "text") in TEXT_TASKS else "accuracy"
     return (
         f"{title}{'' if bits is None else f'{bits:.4f} bits per byte, '}"
         f"loss {number(metrics['loss'])} ± {metrics['error']:.2g}, "
-        f"accuracy {percent(metrics['accuracy'])}{error} on {examples} "
+        f"{accuracy} {percent(metrics['accuracy'])}{error} on {examples} "
         f"({lasting(metrics['seconds'])}), {metrics['parameters']:,} parameters"
     )
 

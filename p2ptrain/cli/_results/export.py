@@ -25,6 +25,7 @@ from p2ptrain.cli._common.options import data_option, device_option, personal_op
 from p2ptrain.cli._common.output import confirm, say, warn
 from p2ptrain.cli._common.progress import waiting
 from p2ptrain.cli._results.evaluate import personal_suffix
+from p2ptrain.control import _scores
 from p2ptrain.control.formatting import percent
 from p2ptrain.control.progress import quality
 from p2ptrain.daemon.storage import _consent
@@ -169,6 +170,8 @@ def _ask_before_upload(*, is_public: bool, yes: bool) -> None:
 
 
 def _figure(result: "TrainedModel", measured: "Evaluation | None") -> str:
+    if measured and measured.answers is not None:
+        return _scores.on_chats(measured.loss, measured.answers)
     if measured and measured.bits_per_byte is not None:
         return f"{quality(measured.loss, None, is_text=True)}, {measured.bits_per_byte:.3f} bits per byte"
     accuracy = percent(measured.accuracy) if measured else "not measured"

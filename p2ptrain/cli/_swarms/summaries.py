@@ -1,4 +1,4 @@
-"""`swarm summaries`: list, withdraw and drop the summaries that a picture model's head is solved from."""
+"""`swarm summaries`: list, withdraw and drop the summaries of members' pictures or adapters."""
 
 import click
 
@@ -20,7 +20,7 @@ from p2ptrain.protocol.types import peer_text
     "The default command is `list`; see `p2ptrain swarm summaries list --help`.",
 )
 def summaries() -> None:
-    """List, withdraw or drop summaries of pictures."""
+    """List, withdraw or drop summaries of pictures or adapters."""
 
 
 @summaries.command("list", epilog="\b\nExample:\n  p2ptrain swarm summaries list --json")
@@ -44,7 +44,7 @@ def list_(home: Home, name: str | None, json_file: str | None) -> None:
         [peer[:8], names.get(peer, ""), f"{pictures:,}", human_bytes(size), reason]
         for peer, pictures, size, reason in found
     ]
-    head = ["MEMBER", "NAME", "PICTURES", "SIZE", "LEFT OUT"]
+    head = ["MEMBER", "NAME", "PICTURES" if folder.manifest().solves_head else "CHATS", "SIZE", "LEFT OUT"]
     click.echo(table([head, *rows], right="  rr") if rows else "no summaries yet")
     return say("\n".join(work.what_a_summary_reveals(folder.manifest())))
 
@@ -54,7 +54,7 @@ def list_(home: Home, name: str | None, json_file: str | None) -> None:
 @click.option("--undo", is_flag=True, help="Give a summary again.")
 @pass_home
 def withdraw(home: Home, name: str | None, undo: bool) -> None:
-    """Take your summary out of the head. You stay a member, and keep getting the model."""
+    """Take your summary out of the model. You stay a member, and keep getting the model."""
     work.withdraw(home, find_swarm(home, name), undo=undo)
 
 
@@ -64,5 +64,5 @@ def withdraw(home: Home, name: str | None, undo: bool) -> None:
 @click.option("--undo", is_flag=True, help="Let its summary count again.")
 @pass_home
 def drop(home: Home, peer: str, name: str | None, undo: bool) -> None:
-    """Leave the summary of PEER out of everybody's head. Only the founder can do this."""
+    """Leave the summary of PEER out of everybody's model. Only the founder can do this."""
     work.drop(home, find_swarm(home, name), peer, undo=undo)

@@ -41,7 +41,7 @@ def late_warning(ctx: Context, step: int) -> str:
     manifest = ctx.manifest
     here = [peer for peer in ctx.scores.others if ctx.is_working(peer) or ctx.has_finished(peer)]
     reported = [ctx.step_of(peer) for peer in here if ctx.reports.of(peer)]
-    if not reported or manifest.is_attached or manifest.only_solves:
+    if not reported or manifest.is_attached or manifest.runs_no_strategy:
         return ""
     least, most = min(step, *reported), max(step, *reported)
     if manifest.tokens:

@@ -158,7 +158,7 @@ class WeightKeeper:
     @property
     def _bytes_max(self) -> int:
         """The largest weights to keep; 0 where the history carries them, or the summaries."""
-        return 0 if self._manifest.has_history or self._manifest.only_solves else self._file_bytes_max
+        return 0 if self._manifest.has_history or self._manifest.runs_no_strategy else self._file_bytes_max
 
     @property
     def _file_bytes_max(self) -> int:
@@ -308,12 +308,17 @@ class WeightKeeper:
                         sources = list(self.driver.transport.connected)
                         await self._fetch(sources, blob, size_bytes, self._folder.files)
                     if size_bytes <= limits.MIB:  # a base model is an index of further files
-                        self._shared += _references((self._folder.files / blob).read_bytes())
+                        self._shared += self._files_in((self._folder.files / blob).read_bytes())
                     self._shared.remove((blob, size_bytes))
+
+    def _files_in(self, index: bytes) -> list[tuple[BlobId, int]]:
+        """Leave out the weights of a base on the hub, since members get them there."""
+        is_on_hub = bool(self._manifest.task_config.get("revision"))
+        return _references(re.sub(rb'\.safetensors":\s*"[^"]*"', b"", index) if is_on_hub else index)
 
     def _wanted_files(self) -> list[tuple[BlobId, int]]:
         """Return the shared files to copy, the smallest first. Summaries are kept even without rules."""
-        bytes_max = self._file_bytes_max or limits.GIB * self._manifest.solves_head
+        bytes_max = self._file_bytes_max or limits.GIB * self._manifest.has_summaries
         wanted = [one for one in self._shared if one[1] <= bytes_max and not self.trains]
         return sorted(wanted, key=lambda one: one[1])
 

@@ -141,7 +141,7 @@ class ProgressTracker:
         node, manifest, record = self._node.view(loop_time(), with_peers=False), self._manifest, self._record
         now = wall_clock().timestamp()
         self._note(node, now)
-        goal, is_joint = manifest.swarm_steps or manifest.steps, bool(manifest.swarm_steps)
+        goal, is_joint = manifest.swarm_steps or node.steps, bool(manifest.swarm_steps)
         reports = [] if self._trains else self._reports()
         is_finished = node.state == State.FINISHED or (bool(reports) and all(one.finished for one in reports))
         if manifest.has_history and is_joint and not self._trains:

@@ -1,4 +1,4 @@
-"""The members' summaries for a solved head, on disk. They stay through all stages of a swarm.
+"""The members' summaries, on disk. Those of pictures stay through all stages of a swarm.
 
 head/entries    each author's latest signed entry; only the daemon writes it
 head/<id>       the summaries that those entries name
@@ -10,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from p2ptrain import _system
 from p2ptrain.daemon.reporting.logs import logger
@@ -18,7 +19,7 @@ from p2ptrain.net.blobs.chunks import clear_parts
 from p2ptrain.net.members import _entries
 from p2ptrain.net.members._entries import SignedEntry
 from p2ptrain.net.trust.identity import read_private, write_private
-from p2ptrain.protocol._summaries import AUTHORS_MAX, FOLDER
+from p2ptrain.protocol._summaries import AUTHORS_MAX, FOLDER, Entry
 from p2ptrain.protocol.errors import RemoteProtocolError
 from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.types import PeerId
@@ -41,6 +42,14 @@ def set_withdrawn(folder: SwarmFolder, withdraws: bool) -> None:
 def is_void(signed: SignedEntry, is_revoked: Callable[[PeerId], bool]) -> bool:
     """Return whether the author is revoked, or the member that admitted it."""
     return is_revoked(signed.member.peer) or bool(signed.member.issuer and is_revoked(signed.member.issuer))
+
+
+def in_stage(signed: SignedEntry, stage: int) -> Entry:
+    """Return what counts of an entry. A later stage begins with the adapters of the one before."""
+    entry = signed.entry
+    if signed.stage == stage:
+        return entry
+    return Entry(entry.author) if entry.lesson or entry.learnt else replace(entry, tuned=None)
 
 
 class SummaryStore:

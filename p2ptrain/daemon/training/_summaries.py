@@ -13,7 +13,6 @@ from typing import Annotated
 import msgspec
 from aiohttp import web
 from msgspec import Meta, Struct
-from msgspec.structs import replace
 
 from p2ptrain.daemon.driver import Driver
 from p2ptrain.daemon.peers.network import SwarmNetwork
@@ -32,8 +31,9 @@ from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol import inputs, limits
-from p2ptrain.protocol._summaries import AUTHORS_MAX, Entry, summary_bytes_max
+from p2ptrain.protocol._summaries import AUTHORS_MAX, Entry, adapter_bytes_max, summary_bytes_max
 from p2ptrain.protocol.errors import P2PTrainError, RemoteProtocolError
+from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import PeerName, Piece, decode
 from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds, plural
@@ -91,7 +91,7 @@ class Conversation(Struct):
 
 
 class SummaryExchange:
-    """Build it before listening, in a swarm whose head is solved."""
+    """Build it before listening, in a swarm that has summaries."""
 
     def __init__(
         self, folder: SwarmFolder, identity: Identity, network: SwarmNetwork, driver: Driver, book: PeerBook
@@ -104,7 +104,8 @@ class SummaryExchange:
         self._book = book
         self._store = SummaryStore(folder)
         self._store.sweep()
-        self._bytes_max = summary_bytes_max(len(str(folder.manifest().task_config["classes"]).split("\n")))
+        self._manifest = folder.manifest()
+        self._bytes_max = _bytes_max(self._manifest)
         self._peers: dict[PeerId, Conversation] = {}
         self._fetching: set[BlobId] = set()
         self._request_rates = Buckets(2 / REST_S, 16, limits.PEERS_MAX)
@@ -188,10 +189,7 @@ class SummaryExchange:
 
     def _tell_node(self) -> None:
         me = self._identity.peer
-        entries = {
-            peer: one.entry if one.stage == self._stage else replace(one.entry, tuned=None)
-            for peer, one in self._store.entries.items()
-        }
+        entries = {peer: _summaries.in_stage(one, self._stage) for peer, one in self._store.entries.items()}
         entries |= {PeerId(peer): Entry(PeerId(peer)) for peer in self._network.manager.state.dropped}
         is_left_out = self._is_left_out(me) or _summaries.is_withdrawn(self._folder)
         pooled = inputs.Pooled(
@@ -247,16 +245,17 @@ class SummaryExchange:
         node, me = self._driver.node, self._identity.peer
         known = {me, *node.bootstraps, *self._store.entries, *self._peers}
         missing = [peer for peer in node.members if peer not in known and not self._is_left_out(peer)]
+        lacks = "the head lacks {} pictures" if self._manifest.solves_head else "the model lacks {} chats"
         found = []
         if me in self._network.manager.state.dropped:
-            found.append("the founder has dropped your summary, so the head lacks your pictures")
+            found.append(f"the founder has dropped your summary, so {lacks.format('your')}")
         if node.state is State.FINISHED and any(map(self._lacks_own_part, node.bootstraps)):
             found.append(
                 "the server is still copying your summary or the model; stay online until it has them"
             )
         if missing and not node.bootstraps and me not in node.bootstraps:
             found.append(
-                f"the head lacks the pictures of {plural(len(missing), 'member')}; without a server, "
+                f"{lacks.format('the')} of {plural(len(missing), 'member')}; without a server, "
                 "summaries pass only between members that are online together"
             )
         return found
@@ -337,6 +336,13 @@ class SummaryExchange:
                 await download(self._driver, [source], one.blob, one.size_bytes, self._store.path, timeout_s)
         finally:
             self._fetching -= blobs
+
+
+def _bytes_max(manifest: Manifest) -> int:
+    settings = manifest.task_config
+    if manifest.solves_head:
+        return summary_bytes_max(len(str(settings["classes"]).split("\n")))
+    return adapter_bytes_max(manifest.plan.parameters if manifest.plan else 0, int(settings["lora"] or 0))
 
 
 def _newer(one: Holding, other: Holding) -> list[PeerId]:

@@ -4,12 +4,15 @@ from p2ptrain.node._ending.best import BestEnding
 from p2ptrain.node._ending.common import CommonEnding
 from p2ptrain.node._ending.contract import Ending, Parts
 from p2ptrain.node._ending.last import LastEnding
+from p2ptrain.node._ending.solved.combined import CombinedEnding
 from p2ptrain.node._ending.solved.ending import SolvedEnding
 from p2ptrain.protocol.effects import Split
 
 
 def ending_for(parts: Parts) -> Ending:
     manifest = parts.ctx.manifest
+    if manifest.combines_adapters:
+        return CombinedEnding(parts)
     if manifest.solves_head:
         return SolvedEnding(parts)
     # A script owns its weights, and a personal model or a set of columns is not what is offered.

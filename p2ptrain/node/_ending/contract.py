@@ -1,7 +1,7 @@
 """The contract between a node and its ending.
 
-An ending writes `Context.result`, and returns requested effects as a strategy does. Three of them are meant
-for the node: `SendReport`, `Finish` once the result is settled, and `REOPENED`.
+An ending writes `Context.result`, and returns requested effects as a strategy does. Four of them are meant
+for the node: `Train`, `SendReport`, `Finish` once the result is settled, and `REOPENED`.
 """
 
 from abc import ABC, abstractmethod
@@ -12,6 +12,7 @@ from p2ptrain.coordination.contract import Context
 from p2ptrain.node._requests import Requests
 from p2ptrain.node._run import Run
 from p2ptrain.node.early_stopping import EarlyStopping
+from p2ptrain.node.lifecycle import ChatsView
 from p2ptrain.protocol.effects import Effect, Finish, Note, Split
 from p2ptrain.protocol.inputs import Evaluated, Pooled, TrainerReady
 from p2ptrain.protocol.messages import Report
@@ -115,6 +116,14 @@ class Ending(ABC):
     @abstractmethod
     def overall(self, now: float) -> Overall | None:
         """Return the score on all members' held-out data, if their data differ."""
+
+    @property
+    def goal(self) -> int:
+        """The step at which it stops this member at the latest; 0 if the manifest says that."""
+        return 0
+
+    def chats(self) -> ChatsView | None:
+        return None
 
     def activity(self) -> str:
         """Say what it does in place of the strategy; usually empty."""

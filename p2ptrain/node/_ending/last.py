@@ -68,7 +68,8 @@ class LastEnding(Ending):
         if best is not None and not ctx.holds(best.offer.blob):
             best = None
         is_open = not self._result_is_best and ctx.result.kept is None
-        ctx.result = Result(best, None, False, is_open, ctx.result.later_loss, None, data)
+        before = ctx.result
+        ctx.result = Result(best, None, False, is_open, before.later_loss, None, data, unseen=before.unseen)
 
     @property
     def _result_is_best(self) -> bool:

@@ -29,6 +29,9 @@ EDITION = _features.NEWEST_EDITION
 
 NEW_TOKENS_MAX = 65_536
 
+SHORT_ANSWER_TOKENS = 64
+"""A few sentences."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class Config(PretrainedConfig, DialectConfig):
@@ -52,6 +55,9 @@ class Config(PretrainedConfig, DialectConfig):
     chat_format: how a `model` reads conversations: `own`, `chatml` or `plain`; by default its own template.
     marks, own_head: derived from a `model`: the ids of special tokens that it must learn, and whether it has
         an output layer of its own although its config calls that tied.
+    rehearse: mix chats that a `model` has written itself into one's own, so that it keeps what it knew.
+    memorise: learn a small file of chats whole, with none held out in the end.
+    combine: members train their adapters apart, and combine them. A plan turns these three on where they fit.
     sources, founders_bytes: derived from several `--data`.
     start: the weights with which a later stage begins; see `p2ptrain swarm next`.
     form, template, example_tokens, answer_tokens: derived from the founder's conversations: how the model is
@@ -83,6 +89,9 @@ class Config(PretrainedConfig, DialectConfig):
     chat_format: str = added_setting("")
     marks: str = added_setting("")
     own_head: bool = added_setting(False)
+    rehearse: bool = added_setting(False)
+    memorise: bool = added_setting(False)
+    combine: bool = added_setting(False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "optimizer", self.optimizer or ("adamw" if self.model else "muon"))
@@ -110,6 +119,10 @@ class Config(PretrainedConfig, DialectConfig):
             raise ManifestError("only the frozen base of `lora` can have fewer `bits`", "add `--set lora=16`")
         if self.lora and not self.model:
             raise ManifestError("`lora` needs a pretrained model", "add `--set model=NAME`")
+        if (self.rehearse or self.memorise) and not (self.model and self.data == "own"):
+            raise ManifestError("`rehearse` and `memorise` need a `model` and own files", "leave them out")
+        if self.combine and not (self.lora and self.data == "own"):
+            raise ManifestError("`combine` needs `lora` and each member's own files", "leave it out")
         if self.label_smoothing:
             raise ManifestError("the task `text` does not support `label_smoothing`", "leave it out")
         if self.size and self.model:
@@ -178,6 +191,11 @@ class Config(PretrainedConfig, DialectConfig):
         if split == "test" and (self.size == SCALE or self.example_tokens):
             return HELD_MAX if self.example_tokens else SCALE_TEST_EXAMPLES
         return (TEST_BATCHES if split == "test" else VALIDATION_BATCHES) * (4 if self.model else 16)
+
+    @property
+    def has_short_answers(self) -> bool:
+        """Whether it makes sense to count the answers that are right word for word."""
+        return 0 < self.answer_tokens <= SHORT_ANSWER_TOKENS
 
     @property
     def evaluated_at_once(self) -> int:

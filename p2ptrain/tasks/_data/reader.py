@@ -104,10 +104,13 @@ def _texts(collection: Collection) -> dict[str, documents.Text]:
 
 def _examples(cfg: Config, collection: Collection, context_max: int = CONTEXT_MAX) -> Examples:
     name = cache_key(cfg.base, cfg.schema, cfg.template or cfg.chat_format, cfg.train_on)
-    found = Examples(collection, vocabulary.chat_encoder(cfg), name, cfg.context, context_max)
+    encoder = vocabulary.chat_encoder(cfg)
+    found = Examples(collection, encoder, name, cfg.context, context_max, memorises=cfg.memorise)
     title = "{:,} examples for training, {:,} for validation, {:,} for testing".format(
         *map(len, found.spans.values())
     )
+    if found.is_memorised:
+        title = f"{len(found.spans['train']):,} examples for training, which are few enough to learn them all"
     _show_once(collection.folder, title, *found.account.lines())
     return found
 
@@ -255,9 +258,10 @@ def data(cfg: Config, split: str) -> Any:
     if cfg.knows_answers and collection.contents.form:
         own = _examples(cfg, collection)
         usual = _answer_tokens(list(map(own.tokens, own.some("train", SAMPLE_RECORDS))))
-        return ExampleSet(
-            own, own.spans[split] if split == "train" else own.some(split, cfg.held_examples(split)), usual
-        )
+        if split == "train":  # an earlier stage may have trained on the late ones
+            return ExampleSet(own, own.spans[split], usual, own.late if cfg.combine and not cfg.start else 0)
+        count = cfg.held_examples("test" if own.is_memorised and cfg.combine else split)
+        return ExampleSet(own, own.some(split, count), usual)
     tokens = _tokens(_texts(collection)[split], vocabulary.text_encoder(cfg), cache_key(cfg.schema, cfg.base))
     windows = documents.TextWindows(
         tokens, split, cfg.context, EXAMPLES_MAX if split == "train" else cfg.held_examples(split)

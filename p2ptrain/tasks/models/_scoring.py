@@ -10,14 +10,16 @@ import time
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
-from itertools import chain, pairwise
+from itertools import chain, islice, pairwise
 from pathlib import Path
 from typing import IO, Any
 
 import numpy as np
 import torch
+from msgspec.structs import replace as replace_fields
 from tokenizers import Tokenizer
 from torch import Tensor
+from torch.nn.functional import pad
 from torch.nn.utils.rnn import pad_sequence
 
 from p2ptrain import _proxies
@@ -25,18 +27,19 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import KIB
 from p2ptrain.protocol.types import clean
 from p2ptrain.tasks._data import vocabulary
-from p2ptrain.tasks._data.config import Config
-from p2ptrain.tasks._data.records.collection import Reader, collect
+from p2ptrain.tasks._data.config import SHORT_ANSWER_TOKENS, Config
+from p2ptrain.tasks._data.records.collection import Collection, Reader, collect
 from p2ptrain.tasks._data.records.kinds import TYPED, BadRecordError
 from p2ptrain.tasks._data.shards.conversations import usable_tokens
 from p2ptrain.tasks._data.sources.account import Account
 from p2ptrain.tasks._data.tokens.corpus import read_tokenizer
 from p2ptrain.tasks._data.tokens.documents import MARGIN_BYTES, passages
 from p2ptrain.tasks._data.tokens.encoder import TextEncoder
-from p2ptrain.tasks._data.tokens.examples import IGNORED, example_of
+from p2ptrain.tasks._data.tokens.examples import IGNORED, Example, example_of
 from p2ptrain.tasks._data.tokens.template import ChatEncoder
 from p2ptrain.tasks.models import pretrained
 from p2ptrain.tasks.models._loss import next_token
+from p2ptrain.tasks.models._packing import whole_answers
 from p2ptrain.tasks.own_files import hub
 from p2ptrain.trainer.activity import doing
 from p2ptrain.trainer.data.folders import parse_path
@@ -120,8 +123,7 @@ def score(model: Model, source: Path, reader: Reader) -> Evaluation:
 
     The loss is in nats a token, and the examples are windows. Raises ConfigError.
     """
-    reader = replace(reader, is_verbatim=True, by_content=True, splits=False, fine_tunes=bool(model.chat))
-    collection = collect(source, reader)
+    collection = _whole(model, source, reader)
     started = time.perf_counter()
     collection.contents.account.show(str(collection.contents))
     text = _Text(model)
@@ -131,12 +133,35 @@ def score(model: Model, source: Path, reader: Reader) -> Evaluation:
     text.account.show()
     if not sums:
         raise ConfigError(f"nothing in {source} can be scored", "; ".join(text.account.lines()[:3]))
-    nats, right, tokens = torch.cat(sums, 1)
+    nats, right, tokens, answers = torch.cat(sums, 1)
     loss, error = mean_and_error(nats / tokens, tokens)
     accuracy, accuracy_error = mean_and_error(right / tokens, tokens)
     bits = float(nats.sum()) / math.log(2) / max(1, text.size)
     seconds = time.perf_counter() - started
-    return Evaluation(loss, error, accuracy, accuracy_error, len(tokens), seconds, bits_per_byte=bits)
+    measured = Evaluation(loss, error, accuracy, accuracy_error, len(tokens), seconds, bits_per_byte=bits)
+    has_answers = model.chat and "document" not in collection.contents.kinds
+    is_short = float(tokens.mean()) <= SHORT_ANSWER_TOKENS
+    return replace_fields(measured, answers=float(answers.mean())) if has_answers and is_short else measured
+
+
+def _whole(model: Model, source: Path, reader: Reader) -> Collection:
+    reader = replace(reader, is_verbatim=True, by_content=True, splits=False, fine_tunes=bool(model.chat))
+    return collect(source, reader)
+
+
+def first_examples(model: Model, source: Path, reader: Reader, count: int) -> list[Example]:
+    """Return the first conversations of a text."""
+    collection = _whole(model, source, reader)
+    with collection.file.open("rb") as stream:
+        windows = list(islice(_Text(model).windows(stream, collection.index()[:, 0]), count))
+    return [
+        {
+            "input_ids": torch.cat([inputs, targets[-1:].clamp(min=0)]),
+            "labels": pad(targets, (1, 0), value=IGNORED),
+        }
+        for inputs, targets in windows
+        if targets[0] == IGNORED
+    ]
 
 
 class _Text:
@@ -218,14 +243,15 @@ def _batches(windows: Iterator[Window]) -> Iterator[list[Window]]:
 
 
 def _sums(net: Any, batch: list[Window]) -> Tensor:
-    """Return float64 of shape (3, windows): the nats, the right guesses and the tokens of each."""
+    """Return float64 of shape (4, windows): the nats, right guesses, tokens and share of right answers."""
     device = next(net.parameters()).device
     inputs = pad_sequence([one for one, _ in batch], batch_first=True).to(device)
     targets = pad_sequence([one for _, one in batch], batch_first=True, padding_value=IGNORED).to(device)
     nats, likeliest = next_token(net, inputs, targets.flatten().clamp(min=0))
     counts = targets != IGNORED
     terms = nats.view_as(targets) * counts, likeliest.view_as(targets) == targets, counts
-    return torch.stack([one.sum(1).cpu().double() for one in terms])
+    answers = whole_answers(counts, counts & ~terms[1])
+    return torch.stack([*(one.sum(1).cpu().double() for one in terms), answers.cpu().double()])
 
 
 def token_bytes(cfg: Config, batches: Iterable[Any]) -> float:

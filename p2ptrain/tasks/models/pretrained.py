@@ -31,6 +31,8 @@ CPU_F32_BYTES_MAX = 4 * 10**9
 BASE_SHARE = 0.75
 """A base model that would take more than this share of the memory is quantised."""
 
+ROUNDING = 1e-4
+
 UNSAFE = ("implementation", "auto_map", "kernel", "transformers_weights", "quantization", "custom_")
 """Config keys containing these words can make transformers load other code or files."""
 
@@ -119,6 +121,7 @@ def load(cfg: PretrainedConfig, rank: int, bits: int, new: NewTokens | None = No
         _restore_buffer_types(net, stored_dtype(cfg))
     net.has_plain_head = has_plain_head(net)
     net.separates_examples = bool(getattr(cfg, "form", "")) and _separates_examples(net)
+    net.takes_masks = net.separates_examples and _takes_masks(net)
     return with_adapters(net, cfg, rank) if rank else net
 
 
@@ -251,6 +254,22 @@ def _separates_examples(net: Any) -> bool:
     except (TypeError, ValueError, RuntimeError):
         return False
     return torch.equal(one.logits[0, 2:], other.logits[0, 2:])
+
+
+@torch.no_grad()
+def _takes_masks(net: Any) -> bool:
+    """Return whether a mask over all pairs of tokens decides alone what each one sees."""
+    if getattr(net.config.get_text_config(), "sliding_window", None):
+        return False
+    sees = torch.tensor([[1, 0, 0], [1, 1, 0], [1, 0, 1]], device=net.device)
+    mask = ((1 - sees) * torch.finfo(net.dtype).min).to(net.dtype)[None, None]
+    positions = torch.tensor([[0, 1, 1]], device=net.device)
+    try:
+        masked = net(**_probe(net, [5, 7, 6]), position_ids=positions, attention_mask=mask).logits[0, -1]
+    except (TypeError, ValueError, RuntimeError, IndexError):
+        return False
+    plain = net(**_probe(net, [5, 6])).logits[0, -1]
+    return bool((masked - plain).norm() <= ROUNDING * plain.norm())
 
 
 def hidden_states(net: Any, tokens: Tensor, **options: Tensor) -> Tensor:

@@ -52,7 +52,8 @@ class Examples(Protocol):
 
     Optional extras: `batch_at(indices)` returns a whole batch; `labels` holds every example's class (int64,
     shape (count,)); `groups` holds a group number or name per example (see `GroupedPartition`);
-    `caveats` holds sentences that are shown beside every score.
+    `caveats` holds sentences that are shown beside every score. `is_memorised` says that the training data
+    is to be learnt by heart, and its last `late` examples then wait for round 1.
     """
 
     def __len__(self) -> int: ...
@@ -90,6 +91,7 @@ class BatchLoader:
         self._collate = collate or default_collate
         self.groups = _groups(examples)
         self.caveats: tuple[str, ...] = tuple(getattr(examples, "caveats", ()))
+        self.is_memorised = getattr(examples, "is_memorised", False) is True
         self._batch_at = getattr(examples, "batch_at", None) if collate is None else None
         self._tensors = tensors_of(examples) if collate is None else None
         if self._tensors and sum(tensor.nbytes for tensor in self._tensors) <= _data_budget_bytes(device):
@@ -219,9 +221,11 @@ class Selection:
 
     balance: float | None = None
     round = 0
+    is_memorised = False
 
     def __init__(self, source: BatchLoader, indices: Tensor) -> None:
         self.source = source
+        self.is_memorised = source.is_memorised
         self._indices = indices.to(source.index_device)
         self.index_device, self.prefetches = source.index_device, source.prefetches
 
@@ -282,6 +286,18 @@ class TrainingSelection(Selection):
             self.round, self._indices = round_, self._partition.training(round_).to(self.index_device)
 
 
+class _LateSelection(Selection):
+    """Training examples of which the last `late` join in round 1. Until then, others come twice."""
+
+    def __init__(self, source: BatchLoader, late: int) -> None:
+        self._all = torch.arange(len(source))
+        self._early = self._all % (len(source) - late)
+        super().__init__(source, self._early)
+
+    def set_round(self, round_: int) -> None:
+        self.round, self._indices = round_, self._all if round_ else self._early
+
+
 class Streamed(Dataset[Any], ABC):
     """Training data that no member has whole, so it divides and orders itself. See `tasks/_data/batches/`."""
 
@@ -298,12 +314,16 @@ class Streamed(Dataset[Any], ABC):
 
 
 class Splits(NamedTuple):
-    """A peer's disjoint splits. `alike` is the subset of `test` with the local class frequencies."""
+    """A peer's disjoint splits. `alike` is the subset of `test` with the local class frequencies.
+
+    `late` has the training examples that wait for round 1, if any do.
+    """
 
     training: Selection
     validation: Selection
     test: Selection
     alike: Selection
+    late: Selection | None = None
 
 
 def split(
@@ -322,6 +342,9 @@ def split(
         own = examples._select(setup, end, device, task.collate, notify)
         return Splits(own, shuffled("validation"), whole, whole)
     train = BatchLoader(examples, device, task.collate)
+    if late := getattr(examples, "late", 0):
+        whole, waiting = shuffled("test"), Selection(train, torch.arange(len(train))[-late:])
+        return Splits(_LateSelection(train, late), shuffled("validation"), whole, whole, waiting)
     test = BatchLoader(load(task, cfg, "test"), device, task.collate)
     labels = train.labels() if setup.by_class else None
     groups, holds_out = train.groups, task.validation is None

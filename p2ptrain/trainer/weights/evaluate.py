@@ -23,6 +23,9 @@ BATCH_SMALL = 32
 WEIGHT = "example_weight"
 """A metric with each example's weight in the mean, around 1, for examples that differ in length."""
 
+ANSWERS = "answers"
+"""A metric with the share of each chat's answers that are right word for word."""
+
 _Weighted = tuple[Tensor, Tensor]
 """Values and the number of examples behind each: float64, both of shape (n,)."""
 
@@ -33,6 +36,7 @@ class Score(NamedTuple):
     loss, error: the mean loss and its standard error, which is infinite for a single value.
     accuracy, accuracy_error: the same for accuracy; NaN if the task has none.
     losses, weights: the terms of the mean, shape (n,): one per example, group or batch.
+    answers: the mean of the metric `ANSWERS`; NaN if the task has none.
     """
 
     loss: float
@@ -41,6 +45,7 @@ class Score(NamedTuple):
     losses: Tensor
     weights: Tensor
     accuracy_error: float = nan
+    answers: float = nan
 
     @property
     def noise(self) -> float:
@@ -89,6 +94,7 @@ class Evaluator:
 
     def _score(self, examples: Selection) -> Score:
         losses, accuracies = list[_Weighted](), list[_Weighted]()
+        right_answers = 0.0
         with evaluating(self._net), doing("evaluating", len(examples)) as activity:
             for begin in range(0, len(examples), self._batch_size):
                 activity.done = begin
@@ -97,13 +103,13 @@ class Evaluator:
                 count, weights = end - begin, metrics.get(WEIGHT)
                 losses.append(_weighted(loss, count, weights))
                 accuracies.append(_weighted(torch.as_tensor(metrics.get("accuracy", nan)), count, weights))
+                right_answers += count * float(torch.as_tensor(metrics.get(ANSWERS, nan)).float().mean())
         groups = examples.groups
         loss, weights = _concatenate(losses, groups)
         are_groups = len(loss) < sum(len(one) for one, _ in losses)
         accuracy, accuracy_error = mean_and_error(*_concatenate(accuracies, groups), are_groups=are_groups)
-        return Score(
-            *mean_and_error(loss, weights, are_groups=are_groups), accuracy, loss, weights, accuracy_error
-        )
+        mean, error = mean_and_error(loss, weights, are_groups=are_groups)
+        return Score(mean, error, accuracy, loss, weights, accuracy_error, right_answers / len(examples))
 
     def token_bytes(self, examples: Selection) -> float:
         """See `Task.token_bytes`; 0 for a task without."""

@@ -151,7 +151,8 @@ def headline(model: ViewModel, width: int) -> Text:
         of = f" of {count(node.steps)}" if node.steps else ""
         tested = node.test_loss is not None
         loss, accuracy = (node.test_loss, node.test_accuracy) if tested else (node.loss, node.accuracy)
-        on, run = "test " if tested else "", progress.progress_of(status)
+        is_learnt = node.chats is not None and node.chats.is_memorised
+        on, run = "test " if tested and not is_learnt else "", progress.progress_of(status)
         on = f"your {on}" if node.has_own_data and node.peers else on
         measured = progress.measured(run)
         if not on and (latest := _curve.latest(status.account)):  # the chart below shows the same
@@ -163,6 +164,8 @@ def headline(model: ViewModel, width: int) -> Text:
         second = ("perplexity", progress.perplexity(loss)) if run.is_text else ("accuracy", percent(accuracy))
         if token_bytes := run.test_token_bytes if tested else run.token_bytes:
             second = "bits per byte", progress.shown_bits_per_byte(loss, token_bytes)
+        if node.chats and node.accuracy:
+            second = "answers right", percent(node.accuracy, 0)
         pieces += [
             (4, _named("step", count(node.step) + of)),
             (1, shown),

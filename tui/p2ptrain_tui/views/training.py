@@ -77,7 +77,8 @@ def _best(model: ViewModel) -> Text:
     which = (
         "fetched" if result.weights == "fetched" else "best" if result.step is None else f"step {result.step}"
     )
-    which = "solved head" if result.solved_from else which
+    if result.solved_from:
+        which = "adapter" if model.status.node.chats else "solved head"
     return labelled("export", f"{which}, loss {number(result.loss)} here")
 
 

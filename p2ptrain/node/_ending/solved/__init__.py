@@ -1,10 +1,12 @@
-"""Solves the head of a pretrained model from the members' summaries; see `Manifest.solves_head`.
+"""Solves a picture model's head, or a chat model's adapter, from the members' summaries.
 
     pool.py       what follows from the members' entries: the models, the weights to tune on, the result
     keeper.py     does whatever this member still owes to that, one request at a time
     ending.py     the node's side: when the strategy starts, and when the run ends or opens again
+    lessons.py    the keeper of an adapter, which also trains it; see `Manifest.combines_adapters`
+    combined.py   the node's side of that
 
-Nothing here depends on the order in which entries arrive. A member goes through these states:
+The result does not depend on the order in which entries arrive. With a head, a member has these states:
 
     opening   it summarises its pictures, and solves the head from all summaries
     tuning    the strategy fine-tunes the model below that head; skipped with `freeze`

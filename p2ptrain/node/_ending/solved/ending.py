@@ -18,9 +18,9 @@ REFUSED_SHOWN = 3
 class SolvedEnding(LastEnding):
     """Holds the strategy back until there is a head, and solves that again after the strategy."""
 
-    def __init__(self, parts: Parts) -> None:
+    def __init__(self, parts: Parts, keeper: HeadKeeper | None = None) -> None:
         super().__init__(parts)
-        self._head = HeadKeeper(parts.ctx, parts.blobs)
+        self._head = keeper or HeadKeeper(parts.ctx, parts.blobs)
         self._steps_reason = ""
         self._requests.expect(TAG, self._on_reply)
 
@@ -81,7 +81,7 @@ class SolvedEnding(LastEnding):
         return [SendReport(Report(run.step, run.samples, best.offer.loss, best.accuracy))]
 
     def _on_done(self) -> list[Effect]:
-        if self.has_begun or self._ctx.manifest.only_solves:
+        if self.has_begun or self._ctx.manifest.runs_no_strategy:
             return [self._outcome()]
         self.holds_strategy = False
         return []
@@ -136,5 +136,5 @@ class SolvedEnding(LastEnding):
             for peer, one in head.pool.entries.items()
             if one.summary and one.summary.blob in head.refused
         ]
-        failed = [f"the head is not up to date: {head.failure}"] if head.failure and head.has_work else []
+        failed = [f"the result is not up to date: {head.failure}"] if head.failure and head.has_work else []
         return [*super().warnings(), *refused[:REFUSED_SHOWN], *failed]

@@ -265,7 +265,7 @@ class HeadKeeper:
         return self._ask("", Summarise(TAG, weights.blob if weights else None), then)
 
     def _solve(self, model: Model) -> list[Effect]:
-        doing = f"solving the head from {plural(len(model.summaries), 'member')}"
+        doing = self._solving(model)
 
         def on_solved(event: inputs.Solved) -> list[Effect]:
             if model.weights is None:
@@ -276,7 +276,7 @@ class HeadKeeper:
             return self._ask(doing, Evaluate(TAG, (SOLVED,)), on_evaluated)
 
         def on_evaluated(event: inputs.Evaluated) -> list[Effect]:
-            figure = figure_of(event)
+            figure = self._figure_of(event)
             if not math.isfinite(figure.loss):  # a verdict must be finite, and this one must lose
                 figure = Figure(1e9, 0.0)
             return self._ask(doing, Publish(TAG, SOLVED, codec="f32"), partial(self._keep, model, figure))
@@ -284,9 +284,18 @@ class HeadKeeper:
         weights = model.weights.blob if model.weights else None
         return self._ask(doing, Solve(TAG, model.summaries, SOLVED, weights), on_solved)
 
-    def _keep(self, model: Model, figure: Figure, event: inputs.Published) -> list[Effect]:
+    def _solving(self, model: Model) -> str:
+        return f"solving the head from {plural(len(model.summaries), 'member')}"
+
+    def _figure_of(self, event: inputs.Evaluated) -> Figure:
+        return figure_of(event)
+
+    def _steps_in(self, model: Model) -> int:
         proposal = self.pool.proposal
-        work = proposal.rank[1] if model.weights and proposal and proposal.rank else 0
+        return proposal.rank[1] if model.weights and proposal and proposal.rank else 0
+
+    def _keep(self, model: Model, figure: Figure, event: inputs.Published) -> list[Effect]:
+        work = self._steps_in(model)
         offer = Offer(event.blob, event.size_bytes, figure.loss)
         self._measured[model.name] = Best(offer, figure.accuracy, work, work)
         fields = {"members": len(self.pool.authors), "loss": figure.loss, "accuracy": figure.accuracy}

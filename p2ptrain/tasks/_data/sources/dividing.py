@@ -100,6 +100,17 @@ def divide(reading: Reading, ledger: Ledger | None, *, holds_groups: bool = True
     return Division(splits, None if whole is None else groups, tuple(caveats))
 
 
+def entered(keys: Numbers, found: Numbers, ledger: Ledger | None) -> Numbers:
+    """Enter splits that are final. Return them without the held-out examples that were trained on before."""
+    if ledger is None:
+        return found
+    with ledger.changing() as entries:
+        found = np.where((found != TRAIN) & (entries.splits_of(keys) == TRAIN), LEFT_OUT, found)
+        entries.add(keys, found)
+        entries.forget_held_out(entries.known["key"])
+    return found
+
+
 def drawn_splits(given: Any) -> list[int]:
     """Return the held-out splits of which the user has given no files."""
     return [one for one in (VALIDATION, TEST) if one not in given]

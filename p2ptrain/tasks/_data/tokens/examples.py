@@ -6,9 +6,9 @@ Tokens are stored as int32, with the bits of an untrained one inverted.
 from array import array
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
-from itertools import groupby
+from itertools import accumulate, groupby
 from pathlib import Path
 from typing import IO, Any
 
@@ -19,6 +19,7 @@ from filelock import FileLock
 from torch import Tensor
 from torch.utils.data import Dataset
 
+from p2ptrain.protocol._scorecard import LEARNT
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks._data.records.collection import Collection
 from p2ptrain.tasks._data.records.kinds import TYPED, BadRecordError, from_bytes
@@ -41,11 +42,27 @@ CONTEXT_MAX = 8192
 """Nothing is padded, so room to spare is free. Beyond the usual, the longest hundredth is cut."""
 
 HELD_MAX = 256
+
+SMALL_ANSWER_TOKENS = 25_000
+"""A file with up to so many in all its answers can be learnt by heart: about 100 kB (guess)."""
+
+LATE_EVERY = 8
+"""One in so many examples of a small file is trained on only after the model has been tested on it."""
+
+REHEARSED_SHARE = 0.25
+REHEARSED_WEIGHT_MAX = 3.0
+"""This share of the examples brings one of the base's own, which counts for at most so many of them."""
+
 SHOWN_CHARS = 600
 SHOWN_PARTS = 8
 
 Example = dict[str, Tensor]
-"""`input_ids` and `labels`, int64 of shape (tokens,), and `weight`: trained tokens over their mean."""
+"""`input_ids` and `labels`, int64 of shape (tokens,), and `weight`: trained tokens over their mean.
+
+It may bring one of the base's own chats along, whose keys begin with `REHEARSED`.
+"""
+
+REHEARSED = "rehearsed_"
 
 
 def stored_tokens(encoder: ChatEncoder, stored: bytes, note: Note) -> Any:
@@ -95,12 +112,26 @@ def show(example: Example | Tensor, tokenizer: Any) -> None:
 class Examples:
     """A collection's examples. `name` identifies the encoder. A `context` of 0 is chosen, up to `limit`.
 
+    With `memorises`, a small file is learnt whole, apart from splits that the user has named. Its trained
+    examples then stand in for the held-out ones.
+
+    Attributes:
+        is_memorised: whether that is so.
+        late: how many of the last training examples may serve as a test before they are trained on.
+
     Raises:
         ConfigError: too few are usable.
     """
 
     def __init__(
-        self, collection: Collection, encoder: ChatEncoder, name: str, context: int, limit: int
+        self,
+        collection: Collection,
+        encoder: ChatEncoder,
+        name: str,
+        context: int,
+        limit: int,
+        *,
+        memorises: bool = False,
     ) -> None:
         self._file = collection.folder / f"{name}.examples"
         self._begin = encoder.text.begin
@@ -126,7 +157,13 @@ class Examples:
         found, repeated = splits.assign(index[:, 4], given, share)
         leaked = records[found == splits.LEFT_OUT]
         self.caveats: tuple[str, ...] = ()
-        if collection.is_remembered and len(index) and (ledger := Ledger.of_swarm("examples")):
+        self.late = 0
+        self.is_memorised = memorises and self._is_small(index)
+        ledger = Ledger.of_swarm("examples") if collection.is_remembered and len(index) else None
+        if self.is_memorised:
+            found = np.where(np.isin(found, dividing.drawn_splits(given)), splits.TRAIN, found)
+            found = dividing.entered(index[:, 4], found, ledger)
+        elif ledger:
             likeness = copies.likeness(lambda some: _fields(collection, records[some]))
             division = dividing.divide(dividing.Reading(index[:, 4], found, given, likeness), ledger)
             doubtful = records[(division.splits == splits.LEFT_OUT) & (found != splits.LEFT_OUT)]
@@ -139,9 +176,28 @@ class Examples:
             "record", splits.REPEATED, *collection.places(records[repeated]), count=len(repeated)
         )
         self.spans = {name: self._spans(index[found == at]) for at, name in enumerate(splits.SPLITS)}
+        if self.is_memorised:
+            self._let_trained_stand_in(index[found == splits.TRAIN])
         if not all(map(len, self.spans.values())):
             problem = f"{len(index)} records are usable, too few to train, validate and test"
             raise ConfigError(problem, "; ".join(self.account.lines()[:3]) or "add some")
+
+    def _is_small(self, index: Any) -> bool:
+        if not len(splits.SPLITS) <= len(index) <= SMALL_ANSWER_TOKENS:
+            return False
+        counts = accumulate(int((self.tokens(span) >= 0).sum()) for span in self._spans(index))
+        return all(count <= SMALL_ANSWER_TOKENS for count in counts)
+
+    def _let_trained_stand_in(self, trained: Any) -> None:
+        named = self.spans["test"] if len(self.spans["test"]) else self.spans["validation"]
+        # By content, so that other examples can come and go meanwhile.
+        is_late = (trained[:, 4] % LATE_EVERY == 0) & (len(named) == 0)
+        is_late &= 2 * is_late.sum() <= len(trained)
+        late = self._spans(trained[is_late])
+        own = np.concatenate([self._spans(trained[~is_late]), late])
+        self.late = len(late)
+        self.spans = {"train": own, "validation": own, "test": named if len(named) else own}
+        self.caveats = () if len(named) else (f"{LEARNT}; {dividing.ON_NEW_DATA}",)
 
     def _spans(self, index: Any) -> Any:
         """Return each example's start and length, and whether it goes on with a document."""
@@ -150,7 +206,7 @@ class Examples:
         for start, length, answer in index[:, :3].tolist():
             for at in [0] if answer else range(0, length - 1, room - 1):
                 spans.extend((start + at, min(length - at, self.context if answer else room), bool(at)))
-        return np.array(spans).reshape(-1, 3)
+        return np.array(spans, np.int64).reshape(-1, 3)
 
     def tokens(self, span: Any) -> Any:
         start, length, goes_on = map(int, span)
@@ -165,9 +221,20 @@ class Examples:
 
 @dataclass(frozen=True, eq=False)
 class ExampleSet(Dataset[Example]):
+    """One split. For `late` and `is_memorised`, see `loader.Examples`.
+
+    rehearsed: the stored tokens of the base's own chats, once the trainer has them.
+    """
+
     examples: Examples
     spans: Any
     answer_tokens: float
+    late: int = 0
+    rehearsed: list[list[int]] = field(default_factory=list)
+
+    @property
+    def is_memorised(self) -> bool:
+        return self.examples.is_memorised
 
     @property
     def caveats(self) -> tuple[str, ...]:
@@ -177,6 +244,15 @@ class ExampleSet(Dataset[Example]):
         return len(self.spans)
 
     def __getitem__(self, index: int) -> Example:
+        example = self.plain(index)
+        if not self.rehearsed or torch.rand(()) >= REHEARSED_SHARE:
+            return example
+        chat = self.rehearsed[int(torch.randint(len(self.rehearsed), ()))]
+        other = example_of(np.array(chat), self.answer_tokens)
+        other["weight"].clamp_(max=REHEARSED_WEIGHT_MAX)
+        return example | {REHEARSED + name: one for name, one in other.items()}
+
+    def plain(self, index: int) -> Example:
         return example_of(self.examples.tokens(self.spans[index]), self.answer_tokens)
 
 
