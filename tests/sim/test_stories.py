@@ -63,3 +63,7 @@ def test_a_home_without_the_record_has_its_best_weights(strategy, tmp_path):
     assert best != last
     (friend.folder.path / "result").unlink()
     assert score(friend.export(), leaver.learner.data["test"]) == best
+
+
+def test_a_member_that_comes_after_a_history_has_ended_takes_its_result(tmp_path):
+    tell("diloco", 191, tmp_path)

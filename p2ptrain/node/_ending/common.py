@@ -18,7 +18,7 @@ from p2ptrain.coordination._figures import Figure, Figures
 from p2ptrain.coordination.bookkeeping import copy_to
 from p2ptrain.coordination.finalisation import SOUP_SLOTS
 from p2ptrain.node._ending.best import BestEnding, risen
-from p2ptrain.node._ending.company import name_of
+from p2ptrain.node._ending.company import name_of, stands_on_history
 from p2ptrain.node._ending.contract import Parts
 from p2ptrain.node._ending.scales import UNUSABLE
 from p2ptrain.node._ending.settling import ADOPT_TAG, Choice, Step, piece_of
@@ -349,7 +349,10 @@ class CommonEnding(BestEnding):
         return []
 
     def _may_take(self, author: PeerId) -> bool:
-        """Take only a result that has this member's files in it."""
+        """Take only a result that has this member's files in it, unless it is too late for any to have them."""
+        ctx = self._ctx
+        if ctx.manifest.has_history and not (self._has_stopped or stands_on_history(ctx, author)):
+            return True
         result = self._company.ended[author].result
         names = [one.member for one in result.judgements] if result else []
         return name_of(self._ctx.me) in names or len(names) == JUDGES_MAX
