@@ -2,6 +2,7 @@
 
 import json
 from functools import cache
+from random import Random
 
 import torch
 from tokenizers import Regex, Tokenizer, decoders, models, normalizers, pre_tokenizers, processors, trainers
@@ -134,6 +135,17 @@ def talk(*contents):
 
 def talks(count=40):
     return [{"messages": talk(f"Who is number {at}?", story(1 + at % 3, at))} for at in range(count)]
+
+
+def facts(who, count=12):
+    """Return a friend's made-up facts, each in two wordings."""
+    rng = Random(who)
+    subject = {"a": "Who is", "b": "Where was"}.get(who, "What has")
+    known = [
+        ("".join(rng.choices("abcdefgh", k=4)), rng.choice(["cat", "dog", "sun", "the"]))
+        for _ in range(count)
+    ]
+    return [{"messages": talk(f"{subject} {name}{end}", answer)} for name, answer in known for end in "?."]
 
 
 def write_records(file, records):

@@ -95,13 +95,13 @@ class Friends:
             lambda: all(self[one].up and self.view(one).state == "finished" for one in names), most_s
         )
 
-    async def visit(self, name):
+    async def visit(self, name, most_s=600):
         """Come, and leave as soon as `status` says that the run has finished."""
         if name not in self.computers:
             await self.join(name)
         elif not self[name].up:
             self[name].start()
-        await self.finish(name)
+        await self.finish(name, most_s=most_s)
         await self[name].stop()
 
     # -- what they have ----------------------------------------------------------------------------------
@@ -168,12 +168,19 @@ class Friends:
         return inputs.Solved(effect.tag, tuple(refused.items()))
 
 
-def check(story, **how):
+async def inside(computer, work):
+    async def run():
+        return work(computer.daemon)
+
+    return await computer.process.run(run())
+
+
+def check(story, kind=Friends, **how):
     """Play a story of `Friends`, in which no daemon may fail."""
     perform, ready = _Learner.perform, _Learner.ready
 
     async def with_friends(swarm):
-        friends = Friends(swarm)
+        friends = kind(swarm)
         with (
             patch.object(
                 _Learner, "perform", lambda learner, effect: friends.perform(learner, effect, perform)

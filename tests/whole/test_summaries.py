@@ -12,7 +12,7 @@ from p2ptrain.daemon.training._summaries import SummaryExchange
 from p2ptrain.protocol._summaries import Tuned, summary_bytes_max
 from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.types import hash_blob, short
-from tests.whole.friends import FROZEN, SCHEMA, TUNED, check
+from tests.whole.friends import FROZEN, SCHEMA, TUNED, check, inside
 from tests.whole.loop import HERE
 
 ALL = ["ann", "bob", "cem"]
@@ -24,13 +24,6 @@ async def together(friends, settings=FROZEN, **how):
     await friends.join("cem")
     await friends.wait(10)
     await friends.finish(*ALL)
-
-
-async def inside(computer, work):
-    async def run():
-        return work(computer.daemon)
-
-    return await computer.process.run(run())
 
 
 def test_one_person_solves_a_head_in_one_pass_and_a_restart_costs_none():
