@@ -112,7 +112,7 @@ def in_turns(folder: Path, settings: list[str]) -> dict[str, Any]:
     """
     with daemons(folder, *FRIENDS, "server") as (*members, server):
         ann, bob, cem = members
-        with _serving(server) as code:
+        with serving(server) as code:
             create(ann, folder / "ann", [*settings, f"classes={','.join(CLASSES)}"], "--seed=1")
             sent = dict.fromkeys(members, 0)
             sent[ann] -= folder_of(ann).manifest().task_config["base_bytes"]
@@ -138,7 +138,7 @@ def in_turns(folder: Path, settings: list[str]) -> dict[str, Any]:
 
 
 @contextmanager
-def _serving(server: LocalDaemon) -> Iterator[str]:
+def serving(server: LocalDaemon) -> Iterator[str]:
     """Run a server on which torch cannot be imported, and yield its code for pairing."""
     blocker = server.home / "blocked" / "torch.py"
     blocker.parent.mkdir()

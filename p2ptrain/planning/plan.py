@@ -153,7 +153,7 @@ def _with_length(
     if tokens and not (counts_together or group or wishes.cycles) and wishes.tokens is None:
         manifest, tokens = replace(manifest, steps=-(-tokens // manifest.step_tokens)), 0
     is_chosen = cfg.data == "own" and cfg.form and wishes.tokens is None and manifest.steps
-    examples = len(text.data(cfg, "train")) if is_chosen and manifest.needs == "0.6.0" else 0
+    examples = len(text.data(cfg, "train")) if is_chosen else 0
     plan = replace(plan, steps=manifest.steps if examples else 0, examples=examples)
     manifest = with_cycles(replace(manifest, tokens=tokens, plan=plan), wishes.cycles)
     manifest.check()
@@ -339,7 +339,8 @@ def _pretrained(
     settings = typed | {"context": _pretrained_context(cfg, hardware, wishes, continues=continues)}
     if continues and not cfg.start:
         settings = {"recipe": "continue", "new_tokens": _continuing.NEW_TOKENS, **settings}
-    settings = _chats.first_settings(manifest, cfg) | settings
+    if tunes_chats := _chats.applies(manifest, cfg):
+        settings = {"memorise": True, **settings}
     if hardware.is_gpu:  # before gigabytes are downloaded
         _counted(
             hub.config_folder(cfg), replace_settings(cfg, context=int(settings["context"] or 0)), hardware
@@ -349,6 +350,10 @@ def _pretrained(
         settings |= hub.pin(cfg, pretrained.check_supported, with_weights=False)
     manifest = _completed(replace(manifest, task_config=settings))
     pinned = read_settings(text.Config, manifest.task_config, "the task text")
+    if tunes_chats:
+        manifest = replace(
+            manifest, task_config={"rehearse": _chats.can_rehearse(pinned), **manifest.task_config}
+        )
     survey = text.survey(replace_settings(pinned, source=cfg.source))
     text_bytes, token_bytes = text_plan.amount(survey, vocabulary.text_encoder(pinned).tokenizer)
     counted = survey.records * pinned.example_tokens * token_bytes  # with the template
@@ -375,9 +380,10 @@ def _pretrained(
     if model is not None:
         plan = _with_memory(plan, model, hardware, pinned.batch_size)
     manifest = replace(manifest, task_config=manifest.task_config | {"base_bytes": base_bytes})
-    is_named = (wishes.has_strategy and not cfg.start) or wishes.tokens or wishes.cycles
-    manifest, plan = _chats.completed(manifest, pinned, plan, typed, wishes.group, may_combine=not is_named)
-    return manifest, plan, counted or text_bytes
+    if tunes_chats or pinned.combine:
+        is_named = (wishes.has_strategy and not cfg.start) or wishes.tokens or wishes.cycles
+        manifest, plan = _chats.completed(manifest, pinned, plan, wishes.group, may_combine=not is_named)
+    return _chats.for_older_versions(manifest), plan, counted or text_bytes
 
 
 def _step_s(manifest: Manifest, model: Footprint, hardware: Hardware) -> Seconds:

@@ -12,17 +12,18 @@ from p2ptrain.planning._group import GroupCosts
 from p2ptrain.tasks._data.tokens import examples
 from tests.cli.friends import said, solved_from
 from tests.own_files import own_cache, write_story
-from tests.tasks.language_models import CHATML, facts, save_model, talks, write_records
+from tests.tasks.language_models import CHATML, SPECIAL, facts, save_model, talks, write_records
 
 pytestmark = [pytest.mark.usefixtures(own_cache.__name__), pytest.mark.filterwarnings("ignore")]
 
 SETTINGS = "rehearse", "memorise", "combine"
+END_OF_TURN = SPECIAL.index("<|im_end|>")
 
 
 @pytest.fixture
 def tuning(tmp_path, monkeypatch):
     monkeypatch.setattr(plan, "TRIAL_S", 0.01)
-    base = save_model(tmp_path / "base", template=CHATML, initializer_range=0.1)
+    base = save_model(tmp_path / "base", template=CHATML, initializer_range=0.1, eos_token_id=END_OF_TURN)
     return "--plan", "--data", write_records(tmp_path / "a.jsonl", facts("a")), f"--set=model={base}"
 
 
@@ -51,6 +52,11 @@ def test_the_plan_chooses_what_fits_and_older_versions_are_told(home, tuning, op
     assert ("at most 200 steps for 24 chats" in printed) == manifest.combines_adapters
     if chosen == SETTINGS[:2]:
         assert manifest.steps == 200
+
+
+def test_a_base_that_cannot_chat_has_no_chats_to_rehearse(home, tuning, tmp_path):
+    create(home, *tuning[:-1], f"--set=model={save_model(tmp_path / 'plain', template=CHATML)}")
+    assert "rehearse" not in home.folder.manifest().task_config
 
 
 def test_plain_text_is_tuned_as_before(home, tuning, tmp_path):

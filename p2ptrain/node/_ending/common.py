@@ -349,7 +349,7 @@ class CommonEnding(BestEnding):
         return []
 
     def _may_take(self, author: PeerId) -> bool:
-        """Take only a result that has this member's files in it, unless it is too late for any to have them."""
+        """Take only a result that has this member's files in it, unless it is too late for that."""
         ctx = self._ctx
         if ctx.manifest.has_history and not (self._has_stopped or stands_on_history(ctx, author)):
             return True
