@@ -1,6 +1,7 @@
 """The docs' tables. Each is a function that yields a header and rows from the stored figures."""
 
 from benchmarks.tables import (
+    chats,
     corpus,
     daemons,
     days,
@@ -20,6 +21,7 @@ from benchmarks.tables.rows import TABLES
 
 __all__ = [
     "TABLES",
+    "chats",
     "corpus",
     "daemons",
     "days",

@@ -3,6 +3,7 @@
 from statistics import fmean
 
 from benchmarks.store import stored
+from benchmarks.tables.chats import runs, shares
 from benchmarks.tables.homes import last_job
 from benchmarks.tables.learning import speedups
 from benchmarks.tables.rows import Rows, latest, table
@@ -27,13 +28,13 @@ def headline() -> Rows:
         REAL,
     )
 
-    losses = {one["way"]: one["loss"] for one in latest("days.own_texts", by="way")}
+    labels = runs("labels")
     yield (
-        "4 friends keep different texts",
-        "loss on all four; lower is better",
-        f"{losses['evenings']:.2f}",
-        f"{losses['alone']:.2f} alone; {losses['pooled']:.2f} if they share the texts",
-        SIMULATED,
+        "2 friends keep different chats, and never meet",
+        "each one's new messages labelled right",
+        shares(labels["apart"]),
+        f"{shares(labels['merged'])} with merged adapters; {shares(labels['pooled'])} if they share the chats",
+        REAL,
     )
 
     solved, flower, pooled = map(_right_on_cifar, ("together", "flower", "logistic"))

@@ -18,6 +18,7 @@ from p2ptrain.protocol._summaries import FOLDER
 from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.types import OWN, hash_blob
 from p2ptrain.sim.toy import SIZE
+from p2ptrain.trainer import swarm_files
 from tests.whole.friends import OWN_FILES, Friends, inside
 from tests.whole.friends import check as check_friends
 from tests.whole.loop import HERE
@@ -216,6 +217,24 @@ def test_a_withdrawn_adapter_leaves_the_model():
         await friends.wait(30)
         await friends.finish("ann", "bob")
         assert friends.knows("ann") == friends.knows("bob") == about(1, 0, 0)
+
+    check(story)
+
+
+@pytest.mark.parametrize("revision", ["", "0" * 40], ids=["a folder", "the hub"])
+def test_a_server_keeps_the_weights_of_a_base_only_if_members_cannot_get_them_elsewhere(revision):
+    files = {"config.json": b"the config", "model.safetensors": b"the weights"}
+    index = json.dumps({name: swarm_files.reference_of([one]) for name, one in files.items()}).encode()
+
+    async def story(friends):
+        base = {"base": swarm_files.reference_of([index]), "revision": revision}
+        await friends.found(CHATS | base, task="text", has_server=True)
+        for content in (index, *files.values()):
+            swarm_files.SwarmFileStore(friends["ann"].folder.files).put([content])
+        await friends.finish("ann")
+        kept = [one.read_bytes() for one in friends["server"].folder.files.glob("?" * 64)]
+        assert (b"the config" in kept, b"the weights" in kept) == (True, not revision)
+        assert await friends.warnings("ann") == ""
 
     check(story)
 
