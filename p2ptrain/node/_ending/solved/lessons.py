@@ -109,8 +109,9 @@ class AdapterKeeper(HeadKeeper):
         is_spoilt = best is not None and (best.accuracy or 0.0) < learnt.answers - _lessons.FORGOTTEN
         if goal or not (self.is_memorised and is_spoilt) or repairs >= _lessons.REPAIRS_MAX:
             return None
-        # Against a member that is away, a second repair would only take what the first has left it.
-        if learnt.beside == self._others_name and repairs:
+        # A repair costs the others some answers, and one that is away cannot win them back.
+        are_here = all(map(self._ctx.is_available, self.pool.authors))
+        if repairs and learnt.beside == self._others_name and not are_here:
             return None
         return Lesson(self._data, step, step + self._steps_max // 2, repairs + 1)
 
