@@ -204,5 +204,6 @@ CONSTANTS: dict[str, dict[str, object]] = {
     "strategies.layerwise": {"SLACK": 1.5, "BACKOFF_MAX": 8},
     "strategies.pipeline": {"POLL_FACTOR": 5},
     "strategies.pipeline.coordinator": {"FOUND": "lead:found"},
+    "tasks.loaders.images": {"UNSUPPORTED_SUFFIXES": (".heic", ".heif", ".avif")},
 }
 """Their rules are gone, so they have no effect."""

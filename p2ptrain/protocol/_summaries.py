@@ -4,14 +4,14 @@ Each member has one `Entry`, which it signs anew whenever it changes. Fields may
 """
 
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Annotated
 
 from msgspec import Meta, Struct
 
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.messages import TAG_BYTES, Natural, PeerName, Piece, Verdict
-from p2ptrain.protocol.types import BlobId
+from p2ptrain.protocol.types import BlobId, clean
 
 FOLDER = "head"
 """The folder of the summaries, beside that of a swarm's blobs."""
@@ -28,10 +28,19 @@ DIRECTIONS_MAX = 64
 CLASS_MIN = 3
 """The mean of one picture is that picture's features, and whoever has one of two can work out the other."""
 
+ABSENT_SHOWN = 8
+
+
+def absence(classes: Sequence[str]) -> str:
+    """Say that no summary has these classes."""
+    names = ", ".join(map(clean, classes[:ABSENT_SHOWN]))
+    more = f" and {len(classes) - ABSENT_SHOWN:,} more" if len(classes) > ABSENT_SHOWN else ""
+    return f"the model cannot answer {names}{more}: no member's summary has such pictures"
+
 
 def summary_bytes_max(classes: int) -> int:
     """Return the size of the largest summary: a row of float32 for each class and direction, and one more."""
-    return limits.KIB + 4 * (FEATURES_MAX + 2) * (classes + DIRECTIONS_MAX + 1)
+    return 2 * limits.KIB + 4 * (FEATURES_MAX + 2) * (classes + DIRECTIONS_MAX + 1)
 
 
 class Tuned(Struct, frozen=True, array_like=True):

@@ -320,10 +320,14 @@ class Summarised(Input, frozen=True):
 
 
 class Solved(Input, frozen=True):
-    """The slot holds the model. `refused` has the summaries that are not in its head, and why."""
+    """The slot holds the model.
+
+    refused: the summaries that are not in its head, and why. absent: the classes that none of the others has.
+    """
 
     tag: str
     refused: tuple[tuple[BlobId, str], ...] = ()
+    absent: tuple[str, ...] = ()
 
 
 HALTED = "halted"

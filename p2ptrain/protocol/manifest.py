@@ -138,7 +138,7 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     corners: Corners = ()
     ends_at: Natural = 0
     objective: Literal["all", "own"] = "all"
-    needs: Literal["", "0.5.0"] = ""
+    needs: Literal["", "0.5.0", "0.6.0"] = ""
 
     @property
     def has_history(self) -> bool:

@@ -4,8 +4,6 @@ from collections import Counter
 from dataclasses import replace
 from typing import Any
 
-import msgspec
-
 from p2ptrain.protocol._summaries import FEATURES_MAX
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import SHARED, Settings
@@ -13,12 +11,13 @@ from p2ptrain.tasks._data.sources import hub_files
 from p2ptrain.tasks._data.sources.account import listed, notify
 from p2ptrain.tasks._pictures.answering import gallery, predict, sample
 from p2ptrain.tasks._pictures.classes import class_settings, compare, small_classes, small_warning
-from p2ptrain.tasks._pictures.config import Config, Preprocessing, timm_config
+from p2ptrain.tasks._pictures.config import EDITION, Config, Preprocessing
 from p2ptrain.tasks._pictures.examples import data, share
 from p2ptrain.tasks._pictures.export import export
 from p2ptrain.tasks._pictures.index import LAYOUT_HINT, ImageIndex, album_of, digest, find_pictures
 from p2ptrain.tasks._pictures.inputs import prepare
 from p2ptrain.tasks._pictures.model import head, model, new_head, new_model
+from p2ptrain.tasks._pictures.pretrained import format_of
 from p2ptrain.tasks.own_files import hub
 from p2ptrain.tasks.own_files._additions import Additions, typed_classes, with_names
 from p2ptrain.trainer import losses, swarm_files
@@ -40,18 +39,17 @@ def inspect(cfg: Config) -> Settings:
     names = with_names(sorted(counts), typed_classes(cfg.classes))
     if len(names) < 2:
         raise ConfigError(f"{root} has only one class: {listed(counts)}", LAYOUT_HINT)
-    found: dict[str, Any] = {}
-    preprocessing: dict[str, Any] = {"input_size": [64]}
+    found: dict[str, Any] = {"edition": EDITION} if cfg.has_second_edition else {}
+    preprocessing, size = Preprocessing(), cfg.size or 64
     if cfg.model:
         check_installed("timm")
-        found = hub.pin(cfg)
-        preprocessing = timm_config(replace(cfg, **found))["pretrained_cfg"]
-    size = cfg.size or preprocessing["input_size"][-1]
+        found |= hub.pin(cfg)
+        preprocessing, size = format_of(replace(cfg, **found))
     counted = listed(f"{one} ({counts[one]})" for one in names)
     notify(f"{len(index):,} images in {len(names)} classes: {counted}")
     notify(f"for example, {index[0][0].relative_to(root)} is `{index[0][1]}`, cut to {size} by {size} pixels")
     found |= cfg.pinned_reader | {
-        "schema": swarm_files.current().put_json(msgspec.convert(preprocessing, Preprocessing)),
+        "schema": swarm_files.current().put_json(preprocessing),
         **class_settings(names, size),
         "size": size,
         "digest": digest(index) if cfg.data == "same" else "",

@@ -1,11 +1,35 @@
 """What a task gives the trainer if its head is solved and not trained; see `Task.head`."""
 
 from collections.abc import Callable, Generator, Iterable
-from typing import Protocol
+from pathlib import Path
+from typing import NamedTuple, Protocol
 
 from torch import nn
 
+from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.types import BlobId
+
+
+class StoredSummaries(NamedTuple):
+    """A head's summaries in a swarm's folder. `others` are those of the other members."""
+
+    folder: Path
+    blobs: tuple[BlobId, ...]
+    others: tuple[BlobId, ...]
+
+    def read(self, blob: BlobId) -> bytes:
+        """A missing summary fails the whole head, since its author is not to blame."""
+        try:
+            return (self.folder / blob).read_bytes()
+        except OSError as error:
+            raise P2PTrainError(f"a summary cannot be read: {error.strerror}", "try again") from None
+
+
+class Outcome(NamedTuple):
+    """Why some summaries are not in a head, and the classes of which it has no examples."""
+
+    refused: dict[BlobId, str]
+    absent: tuple[str, ...]
 
 
 class Head(Protocol):
@@ -19,7 +43,5 @@ class Head(Protocol):
     def summarise(self, net: nn.Module) -> Generator[float, None, tuple[bytes, int] | None]:
         """Yield the share that is done after each batch. Return the summary and its examples, if any."""
 
-    def solve(
-        self, net: nn.Module, blobs: Iterable[BlobId], read: Callable[[BlobId], bytes]
-    ) -> dict[BlobId, str]:
-        """Set the model's head from these summaries. Return why some of them were refused."""
+    def solve(self, net: nn.Module, blobs: Iterable[BlobId], read: Callable[[BlobId], bytes]) -> Outcome:
+        """Set the model's head from these summaries."""

@@ -83,11 +83,11 @@ class HeadSolver:
 
     def solve(self, effect: effects.Solve) -> inputs.Solved:
         net, vector = self._copy(effect.weights)
-        refused = self._head.solve(net, effect.summaries, self._read)
+        refused, absent = self._head.solve(net, effect.summaries, self._read)
         self._weights.refs.put(effect.out, vector.flat.to(self._weights.home))
         if effect.weights is None:
             self._fix([one.detach().clone() for one in self._head.parameters(net)])
-        return inputs.Solved(effect.tag, tuple(refused.items()))
+        return inputs.Solved(effect.tag, tuple(refused.items()), absent)
 
     def alone(self, summary: BlobId) -> nn.Module:
         """Return the pretrained model with a head that is solved from one summary."""

@@ -43,18 +43,25 @@ def storable(state: Mapping[str, Any]) -> dict[str, Tensor]:
     return tensors
 
 
-def write_weights(tensors: Mapping[str, Any], folder: Path, form: str = STATE_DICT) -> None:
+def write_weights(tensors: Mapping[str, Any], folder: Path, form: str = STATE_DICT, edition: int = 0) -> None:
     """Write tensors under the file name that the library expects."""
     name = "adapter_model.safetensors" if form == "peft" else "model.safetensors"
-    save_file(storable(tensors), folder / name, {"format": "pt"})
+    save_file(storable(tensors), folder / name, metadata_of(edition))
+
+
+def metadata_of(edition: int) -> dict[str, str]:
+    """Return a weights file's metadata. With its `edition`, it can be used rightly without its swarm."""
+    return {"format": "pt"} | ({"edition": str(edition)} if edition else {})
 
 
 def write_json(value: object, file: Path) -> None:
     file.write_bytes(msgspec.json.format(msgspec.json.encode(value), indent=2) + b"\n")
 
 
-def write_timm_config(net: Any, folder: Path, labels: list[str] | None = None) -> None:
-    """Write the `config.json` of a timm model."""
+def write_timm_config(
+    net: Any, folder: Path, labels: list[str] | None = None, arguments: Mapping[str, Any] | None = None
+) -> None:
+    """Write the `config.json` of a timm model that was built with these `arguments`."""
     elsewhere = ("url", "file", "hf_hub_id", "hf_hub_filename", "source", "label_names", "label_descriptions")
     known = {name: value for name, value in net.pretrained_cfg.items() if name not in elsewhere}
     config = {
@@ -62,4 +69,5 @@ def write_timm_config(net: Any, folder: Path, labels: list[str] | None = None) -
         "num_classes": net.num_classes,
         "pretrained_cfg": known | {"num_classes": net.num_classes},
     }
+    config |= {"model_args": arguments} if arguments else {}
     write_json(config | ({"label_names": labels} if labels else {}), folder / "config.json")

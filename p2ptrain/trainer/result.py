@@ -24,11 +24,12 @@ from p2ptrain.protocol.types import Seconds
 from p2ptrain.trainer import _scoring
 from p2ptrain.trainer._diloco.fragments import Fragments
 from p2ptrain.trainer._diloco.rule import Values
+from p2ptrain.trainer._head import StoredSummaries
 from p2ptrain.trainer.activity import doing
 from p2ptrain.trainer.data import loader
 from p2ptrain.trainer.data.loader import BatchLoader, Selection
 from p2ptrain.trainer.device import choose_all, release_gpu_memory
-from p2ptrain.trainer.export_files import check_form, storable, write_json, write_weights
+from p2ptrain.trainer.export_files import check_form, metadata_of, storable, write_json, write_weights
 from p2ptrain.trainer.process.hardware import torch_names
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.room import room_for
@@ -110,6 +111,7 @@ class TrainedModel:
     """A task's model, with the swarm's initial weights until others are loaded.
 
     is_personal: the weights are personalised, so they are tested on data like the local training data.
+    summaries: those from which a swarm's head was solved, if it was.
     """
 
     task: Task
@@ -120,6 +122,7 @@ class TrainedModel:
     vector: Vector
     step: int | None = None
     is_personal: bool = False
+    summaries: StoredSummaries | None = None
     memory = b""
 
     @property
@@ -223,7 +226,8 @@ class TrainedModel:
             path.parent.mkdir(parents=True, exist_ok=True)
             part.touch()
             mode = part.stat().st_mode  # follow the umask; safetensors makes files private
-            save_file(tensors, part, {"format": "pt", "task": self.task.name, "version": self.task.version})
+            facts = metadata_of(self.cfg.edition if self.setup.task == "pictures" and self.task.head else 0)
+            save_file(tensors, part, facts | {"task": self.task.name, "version": self.task.version})
             with suppress(OSError):  # the file system may not support permissions
                 part.chmod(mode)
             with part.open("rb") as file:

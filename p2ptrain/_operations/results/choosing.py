@@ -145,7 +145,10 @@ def _load_solved(model: "TrainedModel", folder: "SwarmFolder") -> str:
     if isinstance(folder, PastStage) or not solving.has_summaries(folder):
         return ""
     stored, pool = _result.read(folder), solving.stored_pool(folder)
-    if stored and (best := stored.result.best) and solving.is_current(best, pool):
+    if stored and (best := stored.result.best) and best.solution and solving.is_current(best, pool):
+        for one in (pool.base, pool.tuned):
+            if one and one.name == best.solution.name:
+                model.summaries = solving.summaries_of(folder, pool, one)
         with suppress(WeightsError):  # a daemon has replaced it
             return _take_best(model, folder, stored.result, best)
     return solving.solve_here(model, folder, pool)

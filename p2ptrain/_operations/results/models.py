@@ -1,6 +1,7 @@
 """Loads the model that a swarm has trained."""
 
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -126,3 +127,13 @@ def is_of_first_edition(weights: Path) -> bool:
     from p2ptrain.trainer.weights import importing
 
     return any(name.endswith("0.weight") for name in importing.read(weights, lambda _: None))
+
+
+def edition_of_pictures(weights: Path) -> int:
+    """Return the edition that a picture model's file names. Those from before 0.6.0 name none."""
+    load_torch()
+    from safetensors import SafetensorError, safe_open
+
+    with suppress(OSError, SafetensorError, ValueError), safe_open(weights, "pt") as file:
+        return int((file.metadata() or {}).get("edition", 1))
+    return 1

@@ -83,6 +83,8 @@ def create_swarm(
             swarm_files.use("")
         if manifest.solves_head:
             manifest = replace(manifest, needs="0.5.0", steps=0 if manifest.only_solves else manifest.steps)
+        if manifest.task == "pictures" and "edition" in manifest.task_config:
+            manifest = replace(manifest, needs="0.6.0")
         if manifest.task == "table" and not (has_goal or manifest.steps):
             manifest = replace(manifest, steps=int(manifest.task_config.get("usual_steps") or 0))
         if manifest.task == "table" and "edition" in manifest.task_config:
@@ -148,7 +150,8 @@ def _with_derived_settings(
         return plan(replace(manifest, task_config=settings))
     task = find(manifest.task, manifest.format)
     settings = task.completed(settings)
-    if manifest.task == "pictures" and settings.get("head") == "trained":  # older versions do not know it
-        settings = {name: one for name, one in settings.items() if name != "head"}
+    if manifest.task == "pictures":
+        unknown_to_older = (("head", "trained"), ("edition", 1))
+        settings = {name: one for name, one in settings.items() if (name, one) not in unknown_to_older}
     task.configure(settings)
     return replace(manifest, task_config=settings)

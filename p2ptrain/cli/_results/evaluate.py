@@ -3,6 +3,7 @@
 import math
 import os
 import sys
+from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
 
 import click
@@ -14,6 +15,7 @@ from p2ptrain._operations.results.choosing import local_model
 from p2ptrain._operations.results.models import (
     attached_result,
     build_model,
+    edition_of_pictures,
     is_of_first_edition,
     setup_of,
     spare_device,
@@ -45,6 +47,7 @@ from p2ptrain.trainer import _scorecard_file
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.data.folders import parse_path
 from p2ptrain.trainer.process.messages import Setup
+from p2ptrain.trainer.task import is_file_task
 
 if TYPE_CHECKING:
     from p2ptrain.daemon.storage.swarms import SwarmFolder
@@ -120,9 +123,9 @@ def evaluate(
         _check_personal(home, swarm, task or weights or model)
     load_torch()
     from p2ptrain._operations.results import by_source, whole_file
-    from p2ptrain.trainer.task import is_file_task
 
     cfg: Any = parse_settings(task_set)
+    of_labels: list[str] = []
     if model:
         metrics = {"task": "text", "split": "all", "step": None} | whole_file.measure_other(
             model, context or 0, cfg, device
@@ -155,13 +158,21 @@ def evaluate(
                     metrics["sources"] = sources
         if result.task.name == "text":
             metrics["context"] = context or cfg.context
+        if result.summaries and not (data or personal):
+            from p2ptrain._operations.results.photos import doubts
+            from p2ptrain.cli._results.photos import doubt_lines
+
+            with waiting("evaluating"):
+                metrics["doubtful_labels"] = doubts(result)
+            of_labels = doubt_lines(metrics["doubtful_labels"])
     others = [whole_file.measure_other(one, metrics["context"], cfg, device) for one in beside]
     lines = [*map(_described, [metrics, *others]), *map(by_source.described, metrics.get("sources", ()))]
     if card := metrics.get("scorecard"):
         card = card if data or task or weights or personal else _with_gain(find_swarm(home, swarm), card)
         metrics["scorecard"] = card
         lines += _card_lines(card)
-    text = "\n".join([*lines, *(clean(one, LINE_CHARS_MAX) for one in metrics.get("caveats", ()))])
+    caveats = [clean(one, LINE_CHARS_MAX) for one in metrics.get("caveats", ())]
+    text = "\n".join([*lines, *caveats, *of_labels])
     if not (data or task or model) and _has_other_files(find_swarm(home, swarm)):
         say("this is on your own files; `p2ptrain status` has the score on all members' files")
     print_result(metrics | ({"beside": others} if others else {}), text, json_file)
@@ -219,12 +230,14 @@ def _described(metrics: dict[str, Any]) -> str:
 @click.command(
     "try",
     epilog="\b\nExamples:\n  p2ptrain try shoe.jpg\n  p2ptrain try new.csv -o predictions.csv\n"
+    "  p2ptrain try new-photos --sort sorted\n"
     "  p2ptrain try --task fashion --weights model.safetensors shoe.jpg",
 )
 @click.argument("words", nargs=-1, metavar="[SWARM] [PROMPT]")
 @click.option(
     "-o", "out", metavar="FILE", help="Write the predictions for a table or folder to this CSV file."
 )
+@click.option("--sort", metavar="DIR", help="Copy the pictures into DIR, with a folder for each class.")
 @weights_options
 @device_option
 @pass_home
@@ -238,8 +251,9 @@ def try_(
     device: str,
     out: str | None = None,
     personal: bool = False,
+    sort: str | None = None,
 ) -> None:
-    """Try the model on PROMPT: the start of a text, an image or a folder of them, a row or a whole table.
+    """Try the model on PROMPT: the start of a text, images or folders of them, a row or a whole table.
 
     Without PROMPT, a language model starts a chat. Training continues in the meantime.
     """
@@ -247,6 +261,8 @@ def try_(
     swarm, prompt = _split_swarm_and_prompt(home, list(words)) if task is None else (None, " ".join(words))
     if personal:
         _check_personal(home, swarm, task or weights)
+    if sort and (task or find_swarm(home, swarm).manifest().task) != "pictures":
+        raise ConfigError("--sort needs the task `pictures`", "leave it out")
     if (attached := _attached_swarm(home, swarm, task or task_set or weights)) is not None:
         load_torch()
         sample, is_language_model = loop_sampler(home, attached, setup_of(home, attached, device))
@@ -258,6 +274,8 @@ def try_(
         result = _load_model(
             home, swarm, task, task_set, weights, spare_device(home, device), personal=personal
         )
+        if result.setup.task == "pictures" and is_file_task("pictures"):
+            return _try_pictures(result, words[1:] if swarm else words, out, sort)
         source = parse_path(prompt)
         is_many = out or os.path.isdir(source) or result.task.name != "pictures"
         if result.task.predict and prompt and os.path.exists(source) and is_many:
@@ -273,6 +291,17 @@ def try_(
         chat(sample)
     else:
         _print_sample(sample, prompt)
+
+
+def _try_pictures(result: "TrainedModel", words: tuple[str, ...], out: str | None, sort: str | None) -> None:
+    from p2ptrain._operations.results.photos import sample
+    from p2ptrain.cli._results.photos import predict_many, sources_of
+
+    sources = sources_of(words)
+    if out or sort or sources[1:] or sources[0].is_dir():
+        predict_many(result, sources, parse_path(out) if out else None, parse_path(sort) if sort else None)
+    else:
+        _print_sample(partial(sample, result), str(sources[0]))
 
 
 def _print_sample(sample: Sampler, prompt: str) -> str:
@@ -349,6 +378,8 @@ def _load_model(
         settings = parse_settings(task_set)
         if task == "table" and weights and is_of_first_edition(parse_path(weights)):
             settings.setdefault("edition", 1)
+        if task == "pictures" and weights and settings.get("model"):  # the first edition crops otherwise
+            settings.setdefault("edition", edition_of_pictures(parse_path(weights)))
         result = build_model(Setup(task=task, task_config=settings, device=device))
     if weights is None:
         say("no --weights given: the model is untrained")

@@ -1,19 +1,22 @@
 """What `try` and the gallery answer for a picture, and for a folder of pictures."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks._data.sources.account import Account
+from p2ptrain.tasks._pictures.classifier import scores_and_features
 from p2ptrain.tasks._pictures.config import Config, side_of
+from p2ptrain.tasks._pictures.cutting import cut_of
 from p2ptrain.tasks._pictures.examples import data
 from p2ptrain.tasks._pictures.inputs import prepare
 from p2ptrain.tasks._pictures.reading import load_square
+from p2ptrain.tasks._pictures.solving import Known
 from p2ptrain.tasks.classification import random_gallery
 from p2ptrain.tasks.loaders import images
 from p2ptrain.tasks.loaders.files import walk
@@ -21,32 +24,72 @@ from p2ptrain.trainer import activity
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.process.messages import LabelledImage
 
+NONE_OF_THESE = "none of these"
+HEADER = ("file", "predicted class", "probability", "problem")
 
-def sample(net: nn.Module, cfg: Config, prompt: str) -> str:
+
+class Answer(NamedTuple):
+    """A row of predictions. A file that cannot be read has only a `problem`."""
+
+    name: str
+    label: str
+    probability: float | str
+    problem: str
+
+
+def sample(net: nn.Module, cfg: Config, prompt: str, known: Known | None = None) -> str:
     """List the most likely classes for an image file."""
-    return _format_predictions(_predict(net, cfg, _load_prompt(prompt, side_of(cfg))), cfg.names)
+    chances, is_stranger = _judge(net, cfg, _path_of(prompt), known)
+    names = cfg.names
+    labels = known.labels if known else list(range(len(names)))
+    likeliest = _format_predictions(chances[labels], [names[at] for at in labels])
+    return f"{NONE_OF_THESE}; it is least unlike:\n{likeliest}" if is_stranger else likeliest
 
 
 def predict(net: nn.Module, cfg: Config, source: Path) -> Iterator[list[Any]]:
     """Yield the likeliest class of each picture in a folder. An unreadable one gets a row with the reason."""
-    account, found = Account(), list(walk(source))
-    yield ["file", "predicted class", "probability", "problem"]
-    with activity.doing("pictures", len(found)) as progress:
-        for file in found:
-            name, progress.done = (
-                file.name if file == source else file.relative_to(source).as_posix(),
-                progress.done + 1,
-            )
-            if file != source and file.suffix.lower() not in images.SUFFIXES:
+    found = pictures_in([source])
+    yield list(HEADER)
+    yield from map(list, answers(net, cfg, found, None))
+
+
+def pictures_in(sources: Sequence[Path]) -> dict[str, Path]:
+    """Return these files and the pictures in these folders, by the names that their rows get."""
+    account, found = Account(), {}
+    for source in sources:
+        for file in walk(source):
+            base = source if source.is_dir() else source.parent
+            name = (file if sources[1:] else file.relative_to(base)).as_posix()
+            if file == source or file.suffix.lower() in images.SUFFIXES:
+                found[name] = file
+            else:
                 account.leave_out("file", "not a picture", name)
-                continue
+    account.show()
+    return found
+
+
+def answers(net: nn.Module, cfg: Config, pictures: dict[str, Path], known: Known | None) -> Iterator[Answer]:
+    account = Account()
+    with activity.doing("pictures", len(pictures)) as progress:
+        for progress.done, (name, file) in enumerate(pictures.items()):
             try:
-                share, best = _predict(net, cfg, load_square(file, side_of(cfg))[None])[0].max(0)
-                yield [name, cfg.names[best], round(float(share), 4), ""]
+                chances, is_stranger = _judge(net, cfg, file, known)
             except ConfigError as error:
                 account.note("file", "unreadable, so without a prediction", name)
-                yield [name, "", "", error.message]
+                yield Answer(name, "", "", error.message)
+                continue
+            share, best = chances.max(0)
+            yield Answer(name, cfg.names[best], round(float(share), 4), NONE_OF_THESE if is_stranger else "")
     account.show()
+
+
+def _judge(net: nn.Module, cfg: Config, file: Path, known: Known | None) -> tuple[Tensor, bool]:
+    """Return the probabilities of a picture's classes, and whether it is unlike them all."""
+    pixels = load_square(file, side_of(cfg), cut_of(cfg))[None]
+    if known is None:
+        return _predict(net, cfg, pixels)[0], False
+    scores, features = scores_and_features(net, _prepared(net, cfg, pixels))
+    return scores[0].float().softmax(0), float(known.likeness(features)) < known.likeness_min
 
 
 def gallery(net: nn.Module, cfg: Config) -> list[LabelledImage]:
@@ -54,8 +97,11 @@ def gallery(net: nn.Module, cfg: Config) -> list[LabelledImage]:
 
 
 def _predict(net: nn.Module, cfg: Config, pixels: Tensor) -> Tensor:
-    batch = pixels.to(next(net.parameters()).device), torch.zeros(len(pixels))
-    return torch.softmax(net(prepare(cfg, batch, False)[0]).float(), 1)
+    return torch.softmax(net(_prepared(net, cfg, pixels)).float(), 1)
+
+
+def _prepared(net: nn.Module, cfg: Config, pixels: Tensor) -> Tensor:
+    return prepare(cfg, (pixels.to(next(net.parameters()).device), torch.zeros(len(pixels))), False)[0]
 
 
 @torch.no_grad()
@@ -63,16 +109,17 @@ def classify_by_timm(net: Any, prompt: str) -> str:
     """Classify an image file with the timm model of a custom training loop."""
     preprocessing = net.pretrained_cfg
     mean, std = torch.tensor([preprocessing["mean"], preprocessing["std"]]).view(2, 3, 1, 1)
-    scores = net((_load_prompt(prompt, preprocessing["input_size"][-1]) / 255 - mean) / std)
-    return _format_predictions(scores.softmax(1), [f"class {number}" for number in range(net.num_classes)])
+    pixels = load_square(_path_of(prompt), preprocessing["input_size"][-1])[None]
+    scores = net((pixels / 255 - mean) / std)
+    return _format_predictions(scores[0].softmax(0), [f"class {number}" for number in range(net.num_classes)])
 
 
-def _load_prompt(prompt: str, side: int) -> Tensor:
+def _path_of(prompt: str) -> Path:
     if not prompt:
         raise ConfigError("no image was given", "give the path of an image file")
-    return load_square(folders.parse_path(prompt), side)[None]
+    return folders.parse_path(prompt)
 
 
 def _format_predictions(probabilities: Tensor, names: list[str]) -> str:
-    best = probabilities[0].topk(min(3, len(names)))
+    best = probabilities.topk(min(3, len(names)))
     return "\n".join(f"{names[at]}: {100 * share:.0f} %" for share, at in zip(*best, strict=True))

@@ -1,16 +1,22 @@
 """Compares the classes of a member's folders with the swarm's, and finds those that are too small."""
 
+import difflib
+import unicodedata
 from collections import Counter
 from collections.abc import Sequence
 
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import SHARED, Settings
+from p2ptrain.protocol.types import clean
 from p2ptrain.tasks import own_files
-from p2ptrain.tasks._data.sources.account import listed, notify
+from p2ptrain.tasks._data.sources.account import LISTED, listed, notify
 from p2ptrain.tasks._pictures.config import Config
 from p2ptrain.tasks._pictures.index import ImageIndex, digest, find_pictures
 from p2ptrain.tasks.own_files._additions import NewClassesError
 from p2ptrain.trainer.libraries import check_installed
+
+NEAR = 0.75
+"""Names with this share of letters in common may be one class, as `box` and `boxes` are."""
 
 
 def small_classes(cfg: Config, index: ImageIndex) -> list[str]:
@@ -33,6 +39,19 @@ def class_settings(names: Sequence[str], size: int) -> Settings:
     }
 
 
+def near_name(name: str, known: Sequence[str]) -> str | None:
+    """Return the class that a name may be another spelling of. Other digits make another class."""
+
+    def letters(text: str) -> str:
+        return "".join(filter(str.isalnum, unicodedata.normalize("NFKD", text.casefold())))
+
+    def digits(text: str) -> str:
+        return "".join(filter(str.isdigit, text))
+
+    by_letters = {letters(one): one for one in known if letters(one) and digits(one) == digits(name)}
+    return next(map(by_letters.get, difflib.get_close_matches(letters(name), by_letters, 1, NEAR)), None)
+
+
 def compare(cfg: Config) -> None:
     """Raise ConfigError if this member's pictures do not fit the swarm, and say what differs otherwise."""
     check_installed(*["timm"] * bool(cfg.model))
@@ -45,6 +64,9 @@ def compare(cfg: Config) -> None:
     if extra := [own[one] for one in own if one not in known]:
         problem = f"the classes differ: only here: {listed(extra)}; only in the swarm: {lacking or 'none'}"
         hint = "rename those folders, or move them away"
+        for name in extra[:LISTED]:
+            if near := near_name(name, cfg.names):
+                notify(f"did you mean `{clean(near)}`? If so, rename your folder `{clean(name)}` to that")
         raise NewClassesError(problem, hint, extra) if cfg.data == "own" else ConfigError(problem, hint)
     if lacking:
         notify(f"the classes differ: you have no images of {lacking}, so other members must supply them")

@@ -1,5 +1,6 @@
 """Finds the last layer of a timm model, and reads the features that go into it."""
 
+import hashlib
 from typing import Any
 
 import torch
@@ -7,6 +8,7 @@ from torch import Tensor, nn
 
 from p2ptrain.protocol._summaries import FEATURES_MAX
 from p2ptrain.trainer.weights.evaluate import evaluating
+from p2ptrain.trainer.weights.vector import raw_bytes
 
 
 def layer_of(net: Any) -> nn.Linear | nn.Conv2d:
@@ -18,10 +20,24 @@ def layer_of(net: Any) -> nn.Linear | nn.Conv2d:
 
 def features(net: nn.Module, pictures: Tensor) -> Tensor:
     """Return the last layer's input for prepared pictures, as float64 of shape (n, features) on the CPU."""
+    return scores_and_features(net, pictures)[1]
+
+
+def scores_and_features(net: nn.Module, pictures: Tensor) -> tuple[Tensor, Tensor]:
     seen: list[Tensor] = []
     with layer_of(net).register_forward_pre_hook(lambda _, inputs: seen.append(inputs[0])), evaluating(net):
-        net(pictures)
-    return seen[-1].flatten(1).cpu().double()
+        scores = net(pictures)
+    return scores, seen[-1].flatten(1).cpu().double()
+
+
+def fingerprint(net: nn.Module) -> str:
+    """Return a digest of the weights on which the features depend."""
+    whole = hashlib.sha256()
+    of_head = set(map(id, layer_of(net).parameters()))
+    for tensor in net.state_dict(keep_vars=True).values():
+        if id(tensor) not in of_head and tensor.is_floating_point():
+            whole.update(raw_bytes(tensor))
+    return whole.hexdigest()
 
 
 def is_solvable(net: Any, pictures: Tensor) -> bool:

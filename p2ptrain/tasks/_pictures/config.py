@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 from msgspec import Meta, Struct
 
@@ -17,6 +17,9 @@ from p2ptrain.trainer.task import added_setting
 
 Colours = tuple[float, float, float]
 
+EDITION = 2
+RECOMMENDED = "--set model=timm/vit_small_patch14_dinov2.lvd142m --set size=224"
+
 
 @dataclass(frozen=True, kw_only=True)
 class Config(HasGroups, PretrainedConfig):
@@ -29,6 +32,7 @@ class Config(HasGroups, PretrainedConfig):
     groups: which pictures are held out together: `auto` for bursts, `folders` for subfolders, or `none`.
     classes: those of the founder's folders, one per line. Name others that members bring, with commas.
     start: the weights with which a later stage begins; see `p2ptrain swarm add`.
+    edition: of the rules for pictures and their head; 2, or 1 if you name a `reader`.
     """
 
     size: int = 0
@@ -42,14 +46,14 @@ class Config(HasGroups, PretrainedConfig):
     head: str = added_setting("trained")
     class_min: int = added_setting(CLASS_MIN)
     groups: str | int | bool = added_setting("")
+    edition: int = added_setting(0)
 
     def __post_init__(self) -> None:
         super().__post_init__()
         own_files.check_range("size", self.size or 16, 16, 1024)
         if self.freeze and not self.model:
-            raise ManifestError(
-                "`freeze` needs a pretrained model", "add `--set model=timm/resnet18.a1_in1k`"
-            )
+            raise ManifestError("`freeze` needs a pretrained model", f"add `{RECOMMENDED}`")
+        own_files.check_range("edition", self.edition, 0, EDITION)
         own_files.check_choice("head", self.head, ("solved", "trained", "auto"))
         if self.groups and not self.has_no_groups:
             own_files.check_choice("groups", str(self.groups), ("auto", "folders", "none"))
@@ -59,6 +63,14 @@ class Config(HasGroups, PretrainedConfig):
                 "a solved head needs a pretrained model, and pictures that stay with their owners",
                 "leave out `head`",
             )
+
+    @property
+    def has_second_edition(self) -> bool:
+        """Whether it reads phones' photos, follows all of a model's config, and fits its percentages.
+
+        An existing swarm that names no edition has the first. A `reader` is named to admit older versions.
+        """
+        return self.edition == EDITION or not (self.edition or self.schema or self.reader)
 
     @property
     def names(self) -> list[str]:
@@ -75,7 +87,9 @@ class Preprocessing(Struct, frozen=True):
 
     mean: Colours = (0.5, 0.5, 0.5)
     std: Colours = (0.25, 0.25, 0.25)
-    crop_pct: Annotated[float, Meta(ge=0.5)] = 0.875
+    crop_pct: Annotated[float, Meta(ge=0.5, le=2)] = 0.875
+    crop_mode: Literal["center", "squash", "border"] = "center"
+    interpolation: Literal["nearest", "bilinear", "bicubic", "box", "hamming", "lanczos"] = "bicubic"
 
 
 @lru_cache(maxsize=4)
@@ -92,5 +106,5 @@ def timm_config(cfg: Config) -> dict[str, Any]:
     """Return the pretrained model's `config.json`. Raises ConfigError unless it is timm's."""
     config = hub.read_json(hub.folder_of(cfg) / "config.json")
     if not str(config.get("architecture", "")).isidentifier() or "pretrained_cfg" not in config:
-        raise ConfigError(f"{listed([cfg.model])} is not a timm model", "try timm/resnet18.a1_in1k")
+        raise ConfigError(f"{listed([cfg.model])} is not a timm model", f"try `{RECOMMENDED}`")
     return config

@@ -17,6 +17,7 @@ from p2ptrain.tasks._data.sources import hub_files
 from p2ptrain.tasks._data.sources.account import notify
 from p2ptrain.tasks._pictures.classes import compare
 from p2ptrain.tasks._pictures.config import Config, side_of
+from p2ptrain.tasks._pictures.cutting import cut_of
 from p2ptrain.tasks._pictures.index import ImageIndex, album_of
 from p2ptrain.tasks._pictures.reading import ImageFolder, load_picture
 
@@ -25,13 +26,19 @@ VALIDATION_MAX, TEST_MAX = 256, 2048
 
 def share(cfg: Config, index: ImageIndex) -> Settings:
     """Store the images as the model sees them. Their names and full size stay with the founder."""
-    side = side_of(cfg)
+    side, cut = side_of(cfg), cut_of(cfg)
+
+    def stored(file: Path) -> bytes:
+        picture = load_picture(file, side)
+        if cut and cut.schema.crop_mode != "center":  # the model sees more than the central square
+            picture = cut.square(picture, side)
+        return tensors.to_jpeg(picture, side)
 
     def encode(examples: Sequence[tuple[Path, int]]) -> tuple[bytes, int]:
         pictures = []
         for file, label in examples:
             try:
-                pictures.append((tensors.to_jpeg(load_picture(file, side), side), label))
+                pictures.append((stored(file), label))
             except ConfigError as error:
                 notify(f"left out: {error.message}")
         return msgspec.msgpack.encode(pictures), len(pictures)
@@ -48,7 +55,7 @@ def data(cfg: Config, split: str) -> Dataset[Any]:
         return datasets.dataset(cfg, split, partial(tensors.open_pictures, side_of(cfg), len(cfg.names)))
     album = album_of(cfg, is_whole=split == "all")
     examples = examples_of(cfg, album.pictures, split)
-    folder = ImageFolder(examples, side_of(cfg))
+    folder = ImageFolder(examples, side_of(cfg), cut_of(cfg))
     folder.caveats = album.caveats
     if album.groups and split in ("test", "all"):
         folder.groups = [album.groups[file] for file, _ in examples]

@@ -1,28 +1,22 @@
 """A picture model's head, as `trainer/_head_solver.py` and the commands use it."""
 
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable
 from dataclasses import dataclass
-from typing import Protocol
+from functools import partial
 
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import interpolate
 
 from p2ptrain.protocol.types import BlobId
-from p2ptrain.tasks._pictures import classifier, solving, summary
+from p2ptrain.tasks._pictures import classifier, solving, summary, trial
+from p2ptrain.tasks._pictures.config import Config
+from p2ptrain.tasks._pictures.features import Extractor
+from p2ptrain.tasks._pictures.reading import ImageFolder
+from p2ptrain.trainer._head import Outcome
 
 MADE_UP, PATCHES = 8, 6
 """The number of made-up pictures, and the patches of colour along each side of them."""
-
-
-class Pictures(Protocol):
-    """See `ImageFolder`."""
-
-    labels: Tensor
-
-    def read(self, at: int) -> Tensor | None: ...
-
-    def stamp(self) -> str: ...
 
 
 @dataclass(frozen=True)
@@ -33,11 +27,10 @@ class PictureHead:
     prepare: crops and normalises uint8 pictures of `side` pixels.
     """
 
-    pictures: Callable[[], Pictures]
+    cfg: Config
+    pictures: Callable[[], ImageFolder]
     prepare: Callable[[Tensor], Tensor]
     side: int
-    batch_size: int
-    class_min: int
 
     def stamp(self) -> str:
         return self.pictures().stamp()
@@ -50,37 +43,50 @@ class PictureHead:
 
     def summarise(self, net: nn.Module) -> Generator[float, None, tuple[bytes, int] | None]:
         pictures = self.pictures()
-        sums = summary.Sums(*_shape(net))
-        for done, pixels, labels in self._batches(pictures):
-            sums.add(self._features(net, pixels), labels)
+        labels = pictures.labels.long()
+        # Small classes must not shape the scatter.
+        wanted = (labels.bincount()[labels] >= self.cfg.class_min).nonzero()[:, 0]
+        for_trial = wanted[:: 1 + len(wanted) // trial.PICTURES_MAX]
+        sums, kept = summary.Sums(*_shape(net)), []
+        for done, numbers, features in self.extractor(net).batches(pictures, wanted.tolist()):
+            sums.add(features, labels[numbers])
+            is_kept = torch.isin(numbers, for_trial)
+            kept.append((numbers[is_kept], features[is_kept]))
             yield done
-        found = sums.summary(self.class_min)
+        found = sums.summary(self.cfg.class_min)
+        if found and self.cfg.has_second_edition:
+            numbers, features = map(torch.cat, zip(*kept, strict=True))
+            groups = torch.tensor(pictures.groups)[numbers] if pictures.groups else numbers
+            found = trial.with_trial(found, features, labels[numbers], groups)
         return found and (found.encode(), int(found.counts.sum()))
 
-    def _batches(self, pictures: Pictures) -> Iterator[tuple[float, Tensor, Tensor]]:
-        """Yield each readable picture once, except in small classes, which must not shape the scatter."""
-        labels = pictures.labels.long()
-        wanted = (labels.bincount()[labels] >= self.class_min).nonzero()[:, 0].tolist()
-        for first in range(0, len(wanted), self.batch_size):
-            some = wanted[first : first + self.batch_size]
-            found = {at: pixels for at in some if (pixels := pictures.read(at)) is not None}
-            if found:
-                yield (first + len(some)) / len(wanted), torch.stack([*found.values()]), labels[[*found]]
+    def extractor(self, net: nn.Module) -> Extractor:
+        cfg = self.cfg
+        name = f"{cfg.base} {cfg.schema} {cfg.size} {classifier.fingerprint(net)}"
+        return Extractor(partial(self._features, net), name, _shape(net)[1], cfg.batch_size)
 
-    def solve(
-        self, net: nn.Module, blobs: Iterable[BlobId], read: Callable[[BlobId], bytes]
-    ) -> dict[BlobId, str]:
-        classes, features = _shape(net)
-        solution = solving.solve(
-            blobs,
-            lambda blob: summary.decode(read(blob), classes, features),
-            classes,
-            self._features(net, self._made_up()),
-        )
+    def solve(self, net: nn.Module, blobs: Iterable[BlobId], read: Callable[[BlobId], bytes]) -> Outcome:
+        solution = self.solution(net, blobs, read)
         with torch.no_grad():
             for parameter, values in zip(self.parameters(net), solution[:2], strict=True):
                 parameter.copy_(values.view(parameter.shape))
-        return solution.refused
+        return Outcome(solution.refused, solution.known.absent(self.cfg.names))
+
+    def solution(
+        self, net: nn.Module, blobs: Iterable[BlobId], read: Callable[[BlobId], bytes]
+    ) -> solving.Solution:
+        classes, features = _shape(net)
+        return solving.solve(
+            blobs,
+            lambda blob: summary.decode(read(blob), classes, features),
+            classes,
+            self.usual_features(net),
+            is_fitted=self.cfg.has_second_edition,
+        )
+
+    def usual_features(self, net: nn.Module) -> Tensor:
+        """Return the features of some pictures that every member has; see `solving.solve`."""
+        return self._features(net, self._made_up())
 
     def _features(self, net: nn.Module, pixels: Tensor) -> Tensor:
         return classifier.features(net, self.prepare(pixels.to(classifier.layer_of(net).weight.device)))

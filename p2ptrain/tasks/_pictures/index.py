@@ -21,11 +21,12 @@ from p2ptrain.tasks._pictures import bursts
 from p2ptrain.tasks._pictures.bursts import Shot
 from p2ptrain.tasks._pictures.config import Config
 from p2ptrain.tasks._pictures.likeness import Thumbnails
-from p2ptrain.tasks.loaders import files, images
+from p2ptrain.tasks.loaders import _phones, files, images
 from p2ptrain.trainer.activity import doing
 from p2ptrain.trainer.data import folders
 
 LAYOUT_HINT = "use one folder of images per class, such as photos/cats and photos/dogs"
+FIRST_EDITION = "this swarm reads no HEIC, AVIF or over 67 megapixels; convert them, or create a new swarm"
 IMAGES_MIN = 8
 PROBE_BYTES = 16_384
 
@@ -55,6 +56,7 @@ class Rules(NamedTuple):
     groups: str = "auto"
     holds_groups: bool = True
     is_whole: bool = False
+    reads_phones: bool = True
 
 
 def find(root: Path, *, by_name: bool = True, is_first: bool = False) -> ImageIndex:
@@ -88,7 +90,7 @@ def _build_index(root: Path, paths: tuple[Path, ...], rules: Rules) -> Album:
     given = _take_splits(folders, is_first) if by_name else {}
     with doing("checking the pictures", len(paths)) as activity:
         for activity.done, file in enumerate(paths):
-            if reason := _unusable(file, folders, given, times):
+            if reason := _unusable(file, folders, given, times, rules):
                 leave_out(file, reason)
                 continue
             name = clean(files.portable_name(Path(folders[file][0])), 255).strip()
@@ -165,7 +167,9 @@ def _divided(
     return division
 
 
-def _unusable(file: Path, folders: Folders, given: dict[Path, int], times: dict[Path, float]) -> str:
+def _unusable(
+    file: Path, folders: Folders, given: dict[Path, int], times: dict[Path, float], rules: Rules
+) -> str:
     """Return why a file is left out, or else enter when it was taken."""
     if file.suffix.lower() not in images.SUFFIXES:
         return "not a picture"
@@ -175,11 +179,23 @@ def _unusable(file: Path, folders: Folders, given: dict[Path, int], times: dict[
         return "not in a class folder"
     try:
         times[file] = images.time_of(file)
+        if not rules.reads_phones and _is_beyond_first_edition(file):
+            return FIRST_EDITION
     except OSError as error:
         return str(error.strerror)
     except ValueError as error:
         return f"{error}; {getattr(error, 'hint', files.REPLACE_HINT)}"
     return ""
+
+
+def _is_beyond_first_edition(file: Path) -> bool:
+    """Return whether a picture is readable only since 0.6.0. An older swarm's examples must not change."""
+    try:
+        images.size_of(file)
+    except files.UnusableFileError:
+        return True
+    with file.open("rb") as stream:
+        return _phones.is_container(stream.read(8))
 
 
 def _take_splits(folders: Folders, is_first: bool) -> dict[Path, int]:
@@ -251,7 +267,10 @@ def find_pictures(cfg: Config, root: Path | None = None) -> ImageIndex:
 def album_of(cfg: Config, root: Path | None = None, *, is_whole: bool = False) -> Album:
     is_first = not cfg.feature_set.detects_dialects
     groups = "none" if cfg.has_no_groups else str(cfg.groups or "auto")
-    rules = Rules(cfg.splits, is_first, cfg.ledger("pictures"), groups, cfg.holds_groups, is_whole)
+    reads_phones = is_whole or cfg.has_second_edition
+    rules = Rules(
+        cfg.splits, is_first, cfg.ledger("pictures"), groups, cfg.holds_groups, is_whole, reads_phones
+    )
     return _album(root or folders.user_data(), rules)
 
 

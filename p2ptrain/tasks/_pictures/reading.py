@@ -15,6 +15,7 @@ from torch.utils.data import Dataset
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks._data.shards import tensors
 from p2ptrain.tasks._data.sources.account import notify
+from p2ptrain.tasks._pictures.cutting import Cut
 from p2ptrain.tasks.classification import FILE_BYTES_MAX
 from p2ptrain.tasks.loaders import files, images
 from p2ptrain.trainer import activity
@@ -23,9 +24,10 @@ AWAY_S, POLL_S = 10.0, 0.2
 """Training waits this long for a picture that has gone, as it does during a sync or on a network disk."""
 
 
-def load_square(file: Path, side: int) -> Tensor:
-    """Centre-crop and resize an image to uint8 of shape (3, side, side). Raises ConfigError."""
-    return tensors.to_square(load_picture(file, side), side)
+def load_square(file: Path, side: int, cut: Cut | None = None) -> Tensor:
+    """Crop and resize an image to uint8 of shape (3, side, side). Raises ConfigError."""
+    picture = load_picture(file, side)
+    return tensors.to_square(cut.square(picture, side) if cut else picture, side)
 
 
 def load_picture(file: Path, side: int) -> Image.Image:
@@ -40,8 +42,11 @@ class ImageFolder(Dataset[tuple[Tensor, Tensor]]):
     groups: list[int] | None = None
     caveats: tuple[str, ...] = ()
 
-    def __init__(self, examples: list[tuple[Path, int]], side: int, *, caches: bool = True) -> None:
+    def __init__(
+        self, examples: list[tuple[Path, int]], side: int, cut: Cut | None = None, *, caches: bool = True
+    ) -> None:
         self._caches = caches
+        self._cut = cut
         self._files, self._side = [file for file, _ in examples], side
         self.labels = torch.tensor([label for _, label in examples])
         self._cache = files.cache() / "pictures"
@@ -74,7 +79,7 @@ class ImageFolder(Dataset[tuple[Tensor, Tensor]]):
         while not (self._gone or os.path.exists(file)) and time.monotonic() < deadline:
             time.sleep(POLL_S)
         try:
-            pixels = self._pixels(file)
+            pixels = self._pixels(at)
             self._failed.pop(at, None)
             self._gone.discard(at)
         except ConfigError as error:
@@ -87,13 +92,21 @@ class ImageFolder(Dataset[tuple[Tensor, Tensor]]):
             activity.warnings[id(self)] = next((f"{counted}: {one}" for one in self._failed.values()), "")
         return pixels
 
-    def _pixels(self, file: Path) -> Tensor:
+    def cache_file(self, at: int, *depends_on: object) -> Path:
+        """Return the place for something that is made of an image as it is now. Raises OSError."""
+        file, shape = self._files[at], (3, self._side, self._side)
+        stat, rules = file.stat(), (*(self._cut or ()), *depends_on)
+        return (
+            self._cache / f"{images.cache_key(str(file), stat.st_size, stat.st_mtime_ns, shape, *rules)}.npy"
+        )
+
+    def _pixels(self, at: int) -> Tensor:
+        file, shape = self._files[at], (3, self._side, self._side)
         with files.reading(file):
-            stat, shape = file.stat(), (3, self._side, self._side)
-        cache_file = self._cache / f"{images.cache_key(str(file), stat.st_size, stat.st_mtime_ns, shape)}.npy"
+            stat, cache_file = file.stat(), self.cache_file(at)
         if (cached := images.load_cached(cache_file, shape)) is not None:
             return torch.from_numpy(np.array(cached))
-        pixels = load_square(file, self._side)
+        pixels = load_square(file, self._side, self._cut)
         with suppress(OSError):
             self._cache.mkdir(parents=True, exist_ok=True)
             # A file that is smaller than its pixels is quick to decode.

@@ -22,20 +22,20 @@ from torch import Tensor
 
 from p2ptrain import _system
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.tasks.loaders import files
+from p2ptrain.tasks.loaders import _phones, files
 from p2ptrain.tasks.loaders.download import SPARE_BYTES
 from p2ptrain.tasks.loaders.files import UnusableFileError
 
 Bytes = npt.NDArray[np.uint8]
 
 PIXELS_MAX = 1 << 26
-"""67 megapixels, or 200 MB in RGB. Larger images are treated as decompression bombs."""
+"""67 megapixels, or 200 MB in RGB. Larger images are treated as decompression bombs.
+
+A JPEG, HEIC or AVIF that is wanted at a small size may have twice as many, as a phone's photo does.
+"""
 
 FORMATS = ("JPEG", "PNG", "WEBP", "BMP", "GIF", "TIFF")
-UNSUPPORTED_SUFFIXES = (".heic", ".heif", ".avif")
-"""These files are listed too, so that the user gets an error instead of a missing class."""
-
-SUFFIXES = (".jpg", ".jpeg", ".jfif", ".png", ".webp", ".bmp", ".gif", ".tif", ".tiff", *UNSUPPORTED_SUFFIXES)
+SUFFIXES = (".jpg", ".jpeg", ".jfif", ".png", ".webp", ".bmp", ".gif", ".tif", ".tiff", *_phones.SUFFIXES)
 RESIZE_HINT = "make the image smaller"
 EXIF_TRANSPOSES = {
     2: Image.Transpose.FLIP_LEFT_RIGHT,
@@ -82,13 +82,13 @@ class LabelledImages(NamedTuple):
 def decode(content: bytes, channels: int = 3, side: int = 0) -> Bytes:
     """Decode an image as a viewer would show it: uint8 of shape (height, width, 1 or 3).
 
-    If only `side` pixels a side are needed, a large JPEG may be decoded at a lower resolution to save time.
+    If only `side` pixels a side are needed, a large photo may come at a lower resolution.
 
     Raises:
         ValueError: the image is damaged, unsupported or too large.
     """
     with _opened(io.BytesIO(content), side) as image:
-        plain = np.asarray(_as_displayed(image).convert(MODES[channels]), dtype=np.uint8)
+        plain = np.asarray(_as_displayed(image, side).convert(MODES[channels]), dtype=np.uint8)
     return plain.reshape(*plain.shape[:2], channels)
 
 
@@ -105,7 +105,7 @@ def size_of(file: Path) -> tuple[int, int]:
 
 def time_of(file: Path) -> float:
     """Return when a photo was taken, in seconds by its camera's clock, or NaN. Raises as `size_of` does."""
-    with file.open("rb") as content, _opened(content) as image, suppress(*PILLOW_ERRORS):
+    with file.open("rb") as content, _opened(content, 1) as image, suppress(*PILLOW_ERRORS):
         if "exif" in image.info:
             taken = image.getexif().get_ifd(ExifTags.IFD.Exif)[ExifTags.Base.DateTimeOriginal]
             return datetime.fromisoformat(taken[:19].replace(":", "-", 2)).replace(tzinfo=UTC).timestamp()
@@ -115,7 +115,7 @@ def time_of(file: Path) -> float:
 def thumbnail(file: Path, side: int) -> bytes:
     """Return a picture in grey, squeezed to a square. Raises as `size_of` does."""
     with file.open("rb") as content, _opened(content, side) as image:
-        return _as_displayed(image).convert("L").resize((side, side), Image.Resampling.BOX).tobytes()
+        return _as_displayed(image, side).convert("L").resize((side, side), Image.Resampling.BOX).tobytes()
 
 
 def _orientation(image: Image.Image) -> int:
@@ -126,8 +126,10 @@ def _orientation(image: Image.Image) -> int:
     return 1
 
 
-def _as_displayed(image: Image.Image) -> Image.Image:
+def _as_displayed(image: Image.Image, side: int) -> Image.Image:
     """Rotate an image upright, reduce it to 8 bits per channel, and make transparent areas white."""
+    if side and image.format in _phones.FORMATS:
+        image = _phones.shrunk(image, 2 * side)
     if (turn := EXIF_TRANSPOSES.get(_orientation(image))) is not None:
         image = image.transpose(turn)
     if image.mode == "F":
@@ -142,12 +144,14 @@ def _as_displayed(image: Image.Image) -> Image.Image:
 @contextmanager
 def _opened(content: IO[bytes], side: int = 0) -> Iterator[Image.Image]:
     head = content.read(12)
+    formats = _phones.formats_for(content) if _phones.is_container(head) else FORMATS
     try:
-        with warnings.catch_warnings(action="ignore"), Image.open(content, formats=FORMATS) as image:
+        with warnings.catch_warnings(action="ignore"), Image.open(content, formats=formats) as image:
             if side:
                 image.draft(None, (2 * side, 2 * side))
             width, height = image.size
-            if width * height > PIXELS_MAX:
+            is_shrunk = side and image.format in _phones.FORMATS
+            if width * height > (2 * PIXELS_MAX if is_shrunk else PIXELS_MAX):
                 raise UnusableFileError(f"it has too many pixels ({width} x {height})", RESIZE_HINT)
             yield image
     except UnusableFileError:
@@ -157,9 +161,10 @@ def _opened(content: IO[bytes], side: int = 0) -> Iterator[Image.Image]:
     except UnidentifiedImageError:
         if head.startswith((b"\xff\xd8", b"\x89PNG")):
             raise ValueError("its header is damaged") from None
-        other = "not a JPEG, PNG, WebP, BMP, GIF or TIFF"
-        kind = "HEIC or AVIF, which is not supported" if head[4:8] == b"ftyp" else other
-        raise UnusableFileError(f"it is {kind}", "save the image as JPEG or PNG") from None
+        if _phones.is_container(head):
+            raise _phones.refusal() from None
+        problem = "it is not a JPEG, PNG, HEIC, AVIF, WebP, BMP, GIF or TIFF"
+        raise UnusableFileError(problem, "save the image as JPEG or PNG") from None
     except PILLOW_ERRORS as error:
         raise ValueError(str(error) or type(error).__name__) from None
 

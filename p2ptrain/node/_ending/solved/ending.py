@@ -7,6 +7,7 @@ from p2ptrain.node._ending.contract import REOPENED, Parts
 from p2ptrain.node._ending.last import LastEnding
 from p2ptrain.node._ending.solved.keeper import TAG, HeadKeeper
 from p2ptrain.node.lifecycle import State
+from p2ptrain.protocol._summaries import absence
 from p2ptrain.protocol.effects import Effect, Evaluate, Fetch, Finish, SendReport, SetTimer
 from p2ptrain.protocol.inputs import FetchFailed, Input, Pooled, TimerFired, TrainerReady
 from p2ptrain.protocol.messages import Report
@@ -137,4 +138,5 @@ class SolvedEnding(LastEnding):
             if one.summary and one.summary.blob in head.refused
         ]
         failed = [f"the head is not up to date: {head.failure}"] if head.failure and head.has_work else []
-        return [*super().warnings(), *refused[:REFUSED_SHOWN], *failed]
+        absent = [absence(head.absent)] if head.absent else []
+        return [*super().warnings(), *refused[:REFUSED_SHOWN], *absent, *failed]

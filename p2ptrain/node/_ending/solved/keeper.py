@@ -53,6 +53,7 @@ class HeadKeeper:
     has_tuned: whether the strategy has ended.
     failure: why the last request to the trainer has failed; empty once one has succeeded.
     refused: why summaries are not in the head.
+    absent: the classes of which the head has no pictures.
     """
 
     def __init__(self, ctx: Context, blobs: BlobIndex) -> None:
@@ -61,6 +62,7 @@ class HeadKeeper:
         self._given = inputs.Pooled()
         self.pool = Pool()
         self.refused: dict[BlobId, str] = {}
+        self.absent: tuple[str, ...] = ()
         self.is_running = self.has_tuned = False
         self.failure = self._doing = self._data = ""
         self._own = Entry(ctx.me)
@@ -270,6 +272,7 @@ class HeadKeeper:
         def on_solved(event: inputs.Solved) -> list[Effect]:
             if model.weights is None:
                 self._fixed, self.refused = model.name, dict(event.refused)
+                self.absent = event.absent
                 self._take_stock()
             if self._held(model) is not None or not self.pool.authors:
                 return []
