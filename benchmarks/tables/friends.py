@@ -107,6 +107,44 @@ def friends_fashion() -> Rows:
     return _friends_pictures("fashion")
 
 
+PHOTO_MODELS = {
+    "timm/vit_small_patch14_dinov2.lvd142m": "DINOv2",
+    "timm/mobilenetv3_large_100.ra_in1k": "MobileNetV3",
+}
+
+
+def _real_photos(*keys: str) -> Rows:
+    for one in {(one["model"], one["data"]): one for one in stored("pictures.photos")}.values():
+        figures = (
+            mean_and_span((deal[key] for deal in one["deals"]), 1)
+            if key == "right"
+            else f"{fmean(deal[key] for deal in one['deals']):.1f}"
+            for key in keys
+        )
+        yield one["data"], PHOTO_MODELS[one["model"]], *figures, f"{one['photo_s']:.3f} s"
+
+
+@table
+def real_photos() -> Rows:
+    yield (
+        "photos",
+        "model",
+        "right, %",
+        "`try` claims",
+        "logistic regression: right",
+        "it claims",
+        "one photo",
+    )
+    yield from _real_photos("right", "claimed", "logistic", "logistic_claimed")
+
+
+@table
+def real_photos_in_use() -> Rows:
+    refused = '"none of these" for flowers, %', "for photos of the classes"
+    yield "photos", "model", *refused, "sorted into a class", "right among those"
+    yield from (row[:-1] for row in _real_photos("strangers_refused", "refused", "sorted", "sorted_right"))
+
+
 @table
 def many_pictures() -> Rows:
     memories = "memory as reading begins", "memory as reading ends", "peak memory"

@@ -146,15 +146,18 @@ def trained(name: str, settings: dict[str, Any], seed: int) -> TrainedModel:
         splits = loader.split(task, model.cfg, model.device, setup)
         model.vector.load(_at_home.alone(task, model.cfg, setup, splits, model.device).trainer.vector.flat)
         return model
-    head = task.head(model.cfg)
-    reading = head.summarise(model.net.eval())
+    summary = summary_of(model)
+    task.head(model.cfg).solve(model.net, [hash_blob(summary)], lambda _: summary)
+    return model
+
+
+def summary_of(model: TrainedModel) -> bytes:
+    reading = model.task.head(model.cfg).summarise(model.net.eval())
     try:
         while True:
             next(reading)
     except StopIteration as end:
-        summary = end.value[0]
-    head.solve(model.net, [hash_blob(summary)], lambda _: summary)
-    return model
+        return end.value[0]
 
 
 def figure(measured: Evaluation) -> tuple[float, float]:

@@ -2,7 +2,8 @@
 
 A swarm keeps the two numbers that it began with, or its examples, its held-out data and its model would
 change. A founder may name lower ones, to admit members of an earlier version. To add a rule, add a field,
-raise the newest number, and say in `FeatureSet.of` from which number on it holds.
+raise the newest number, and say in `FeatureSet.of` from which number on it holds. Tables and pictures
+number their editions by themselves, in their `config.py`.
 """
 
 from dataclasses import dataclass

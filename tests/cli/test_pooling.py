@@ -24,7 +24,7 @@ def test_two_friends_follow_the_guide(homes, tmp_path, monkeypatch):
     owls = (write_pictures(Path("their-photos"), ["green"], 20) / "green").rename("their-photos/owls")
     shutil.copy(owls / "0.png", "new.jpg")
     Path("timm").mkdir()
-    write_resnet(Path("timm", "resnet18.a1_in1k"))
+    write_resnet(Path("timm", "vit_small_patch14_dinov2.lvd142m"))
     page = (ROOT / "docs" / "POOLING.md").read_text("utf-8")
     commands = map(shell_words, re.findall(r"^p2ptrain (.*)", page, re.M))
     start, invite, join, privacy, status, evaluate, try_, export, stop, restart = commands

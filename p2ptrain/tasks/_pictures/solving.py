@@ -26,11 +26,12 @@ SHRINKAGE = 0.5
 TEMPERATURE = 4.0
 """Divides the scores in the first edition."""
 
-USUAL_MULTIPLE, USUAL_WEIGHT, MODESTY = 1.7, 8.0, 4.0
+USUAL_MULTIPLE, USUAL_WEIGHT, MODESTY = 1.25, 8.0, 16.0
 """See `_temperature`. A factor of two from the usual multiple must lower the trials' total loss by half the
 second figure. Classes of as many pictures as the third raise the temperature by 41 %.
 
-These and `DEVIATIONS` were chosen with three models, on flowers, DTD, ETH-80, Tiny ImageNet and CIFAR-10."""
+These and `DEVIATIONS` were chosen with three models, on flowers, DTD, ETH-80, Tiny ImageNet, CIFAR-10 and
+Fashion-MNIST."""
 
 FACTORS = torch.logspace(-3, 3, STEPS, base=2, dtype=torch.float64)
 """The multiples of the usual temperature that a trial measures."""
