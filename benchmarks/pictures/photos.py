@@ -169,7 +169,7 @@ def logistic(deal: Deal, source: InProcess) -> dict[str, float]:
 @click.option("--labels", type=Path, help="A camera trap's `file,class` lines. Otherwise: CLASS/files.")
 @click.option("--classes", default="", help="Those of the labels to use, separated by commas.")
 @click.option(
-    "--own", multiple=True, default=[31], help="The friends' photos of a class. Of 31, they train on 25."
+    "--own", multiple=True, default=[37], help="The friends' photos of a class. Of 37, they train on 25."
 )
 @click.option("--model", default=DINO)
 @click.option("--deals", default=5)
