@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Generator, Iterable
 from pathlib import Path
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, runtime_checkable
 
 from torch import nn
 
@@ -25,15 +25,8 @@ class StoredSummaries(NamedTuple):
             raise P2PTrainError(f"a summary cannot be read: {error.strerror}", "try again") from None
 
 
-class Outcome(NamedTuple):
-    """Why some summaries are not in a head, and the classes of which it has no examples."""
-
-    refused: dict[BlobId, str]
-    absent: tuple[str, ...]
-
-
 class Head(Protocol):
-    """A model's last layer, which is solved from summaries of the members' examples."""
+    """A picture model's last layer, or a chat model's adapter, which is solved from members' summaries."""
 
     def stamp(self) -> str:
         """Return a digest that changes when this member's training examples do."""
@@ -43,5 +36,15 @@ class Head(Protocol):
     def summarise(self, net: nn.Module) -> Generator[float, None, tuple[bytes, int] | None]:
         """Yield the share that is done after each batch. Return the summary and its examples, if any."""
 
-    def solve(self, net: nn.Module, blobs: Iterable[BlobId], read: Callable[[BlobId], bytes]) -> Outcome:
-        """Set the model's head from these summaries."""
+    def solve(
+        self, net: nn.Module, blobs: Iterable[BlobId], read: Callable[[BlobId], bytes]
+    ) -> dict[BlobId, str]:
+        """Set the model's head from these summaries. Return why some of them were refused."""
+
+
+@runtime_checkable
+class HasClasses(Protocol):
+    """A head that predicts classes."""
+
+    def absent(self, net: nn.Module, summaries: Iterable[bytes]) -> tuple[str, ...]:
+        """Return the classes that none of these valid summaries has; none if there is no summary at all."""

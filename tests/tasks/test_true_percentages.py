@@ -98,7 +98,7 @@ def test_pictures_of_no_class_are_told_from_those_of_the_classes():
     is_stranger = (known.likeness(features) < known.likeness_min).float()
     assert float(is_stranger[labels < 3].mean()) < 0.1
     assert float(is_stranger[labels >= 3].mean()) > 0.9
-    assert known.absent(list("abcdef")) == ("d", "e", "f")
+    assert known.labels == [0, 1, 2]
 
 
 def test_nothing_is_called_a_stranger_if_no_picture_could_be_held_out():

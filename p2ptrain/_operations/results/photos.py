@@ -36,6 +36,6 @@ def _known(model: TrainedModel) -> Known | None:
         return None
     with waiting("reading the summaries"):
         known = new_head(model.cfg).solution(model.net, stored.blobs, stored.read).known
-    if absent := known.absent(model.cfg.names):
+    if absent := [name for at, name in enumerate(model.cfg.names) if at not in known.labels]:
         warn(absence(absent))
     return known

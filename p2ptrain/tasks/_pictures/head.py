@@ -13,7 +13,6 @@ from p2ptrain.tasks._pictures import classifier, solving, summary, trial
 from p2ptrain.tasks._pictures.config import Config
 from p2ptrain.tasks._pictures.features import Extractor
 from p2ptrain.tasks._pictures.reading import ImageFolder
-from p2ptrain.trainer._head import Outcome
 
 MADE_UP, PATCHES = 8, 6
 """The number of made-up pictures, and the patches of colour along each side of them."""
@@ -65,12 +64,18 @@ class PictureHead:
         name = f"{cfg.base} {cfg.schema} {cfg.size} {classifier.fingerprint(net)}"
         return Extractor(partial(self._features, net), name, _shape(net)[1], cfg.batch_size)
 
-    def solve(self, net: nn.Module, blobs: Iterable[BlobId], read: Callable[[BlobId], bytes]) -> Outcome:
+    def solve(
+        self, net: nn.Module, blobs: Iterable[BlobId], read: Callable[[BlobId], bytes]
+    ) -> dict[BlobId, str]:
         solution = self.solution(net, blobs, read)
         with torch.no_grad():
             for parameter, values in zip(self.parameters(net), solution[:2], strict=True):
                 parameter.copy_(values.view(parameter.shape))
-        return Outcome(solution.refused, solution.known.absent(self.cfg.names))
+        return solution.refused
+
+    def absent(self, net: nn.Module, summaries: Iterable[bytes]) -> tuple[str, ...]:
+        present = {at for one in summaries for at in summary.decode(one, *_shape(net)).labels.tolist()}
+        return tuple(name for at, name in enumerate(self.cfg.names) if present and at not in present)
 
     def solution(
         self, net: nn.Module, blobs: Iterable[BlobId], read: Callable[[BlobId], bytes]

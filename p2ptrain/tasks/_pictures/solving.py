@@ -67,10 +67,6 @@ class Known(NamedTuple):
         """Return each picture's cosine to the nearest class."""
         return (normalize(features) @ normalize(self.means).T).amax(1)
 
-    def absent(self, names: list[str]) -> tuple[str, ...]:
-        """Return the names of the other classes; none while there is no summary at all."""
-        return tuple(names[at] for at in sorted({*range(len(names))} - {*self.labels}) if self.labels)
-
 
 class Solution(NamedTuple):
     """A head as float32 of the shapes (classes, features) and (classes,), and why summaries are not in it."""
