@@ -20,9 +20,13 @@ def sample(model: TrainedModel, prompt: str) -> str:
 
 
 def answers(model: TrainedModel, pictures: dict[str, Path]) -> Iterator[answering.Answer]:
-    known = _known(model)
-    with evaluating(model.net), user_code("`predict` fails"):
-        yield from answering.answers(model.net, model.cfg, pictures, known)
+    known = _known(model)  # now, so that its warning does not come between the rows
+
+    def rows() -> Iterator[answering.Answer]:
+        with evaluating(model.net), user_code("`predict` fails"):
+            yield from answering.answers(model.net, model.cfg, pictures, known)
+
+    return rows()
 
 
 def doubts(model: TrainedModel) -> list[labels.Doubt]:
