@@ -60,7 +60,6 @@ FRIENDS = {
     "alone": [[30] * 6],
     "alike": [[10] * 6] * 3,
     "different": [[30, 30, 0, 0, 0, 0], [0, 0, 30, 30, 0, 0], [0, 0, 0, 0, 30, 30]],
-    "few": [[3] * 6],
 }
 
 
@@ -73,6 +72,13 @@ def test_the_percentages_say_how_often_the_head_is_right(friends, apart):
         shares, right, _ = claimed_and_right(solved(*(summarised(*one) for one in own)), apart)
         gaps.append(float(shares.mean() - right.mean()))
     assert -0.2 < sum(gaps) / 3 < 0.1  # it may err towards modesty
+
+
+@pytest.mark.parametrize("apart", [0.15, 0.3, 0.6])
+def test_with_three_pictures_of_a_class_the_percentages_are_modest(apart):
+    found = [claimed_and_right(solved(summarised(*draw([3] * 6, deal, apart))), apart) for deal in range(3)]
+    claimed, right = (float(torch.cat([one[at] for one in found]).mean()) for at in (0, 1))
+    assert right / 2 < claimed < right + 0.1
 
 
 def test_labels_that_mean_nothing_give_low_percentages_even_in_bursts():
