@@ -10,7 +10,7 @@ from p2ptrain.protocol import effects, inputs
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.types import BlobId
-from p2ptrain.trainer._head import Head
+from p2ptrain.trainer._head import HasClasses, Head
 from p2ptrain.trainer.activity import doing
 from p2ptrain.trainer.training.trainer import Trainer
 from p2ptrain.trainer.weights.blobs import BlobMissingError, BlobStorage
@@ -89,7 +89,9 @@ class HeadSolver:
         self._weights.refs.put(effect.out, vector.flat.to(self._weights.home))
         if effect.weights is None:
             self._fix([one.detach().clone() for one in self._head.parameters(net)])
-        return inputs.Solved(effect.tag, tuple(refused.items()))
+        used = (self._read(blob) for blob in effect.summaries if blob not in refused)
+        absent = self._head.absent(net, used) if isinstance(self._head, HasClasses) else ()
+        return inputs.Solved(effect.tag, tuple(refused.items()), absent)
 
     def alone(self, summary: BlobId) -> nn.Module:
         """Return the pretrained model with a head that is solved from one summary."""
