@@ -28,12 +28,12 @@ def headline() -> Rows:
         REAL,
     )
 
-    labels = runs("labels")
+    apart, merged, pooled = (shares(runs("labels")[way]) for way in ("apart", "merged", "pooled"))
     yield (
         "2 friends keep different chats, and never meet",
         "each one's new messages labelled right",
-        shares(labels["apart"]),
-        f"{shares(labels['merged'])} with merged adapters; {shares(labels['pooled'])} if they share the chats",
+        apart,
+        f"{merged} with merged adapters; {pooled} if they share the chats",
         REAL,
     )
 
