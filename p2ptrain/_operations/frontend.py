@@ -4,11 +4,15 @@ import logging
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import clean
+
+if TYPE_CHECKING:
+    from p2ptrain.daemon.storage.swarms import SwarmFolder
 
 LINE_CHARS_MAX = 2000
 
@@ -44,6 +48,9 @@ class Frontend:
 
     def waiting(self, what: str, *, at_once: bool) -> AbstractContextManager[Activity]:
         return nullcontext(Activity(what))
+
+    def turn_to(self, folder: "SwarmFolder") -> None:
+        """Note the swarm that an operation is about."""
 
     def has_named_data(self) -> bool:
         """Return whether the user has named files for this operation, in place of the swarm's."""

@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from p2ptrain._operations.frontend import say
+from p2ptrain._operations.frontend import current, say
 from p2ptrain._polling import poll
 from p2ptrain.control.api import Status
 from p2ptrain.control.client import Client
@@ -22,7 +22,9 @@ def find_swarm(home: Home, name: str | None) -> "SwarmFolder":
     """Return the named swarm, or the one joined last. Raise ConfigError if there is no unique match."""
     from p2ptrain.daemon.storage.swarms import Swarms
 
-    return Swarms(home.swarms).find(name)
+    folder = Swarms(home.swarms).find(name)
+    current().turn_to(folder)
+    return folder
 
 
 def connect(home: Home) -> Client:

@@ -1,9 +1,15 @@
-"""Waits for a daemon to hand over its work and exit, or kills it."""
+"""Waits for a daemon to hand over its work and exit, or kills it. Says how to switch it to another swarm."""
+
+from typing import TYPE_CHECKING
 
 from p2ptrain._operations.frontend import say, waiting
 from p2ptrain._polling import poll
+from p2ptrain.control.api import Status
 from p2ptrain.control.client import Client
 from p2ptrain.protocol.errors import P2PTrainError
+
+if TYPE_CHECKING:
+    from p2ptrain.daemon.storage.swarms import SwarmFolder
 
 
 def wait_for_hand_over(client: Client, pid: int) -> None:
@@ -47,3 +53,21 @@ def kill_daemon(pid: int) -> None:
             daemon.wait()
     except psutil.NoSuchProcess:
         pass
+
+
+def already_running(running: Status) -> str:
+    details = f"pid {running.pid}, {running.node.state}, started by {running.started_by}"
+    return f"already running ({details}) in the swarm `{running.swarm.name}`"
+
+
+def how_to_switch(wanted: "SwarmFolder") -> str:
+    name = wanted.manifest().name
+    return f"to switch to `{name}`: `p2ptrain stop`, then `p2ptrain start {wanted.path.name[:8]}`"
+
+
+def refuse_to_switch(running: Status, wanted: "SwarmFolder", hint: str = "") -> None:
+    """Raise P2PTrainError if the daemon runs another swarm."""
+    if wanted.swarm.hex() != running.swarm.id:
+        raise P2PTrainError(
+            f"{already_running(running)}; swarms run one at a time", hint or how_to_switch(wanted)
+        )

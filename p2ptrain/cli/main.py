@@ -16,7 +16,7 @@ import click
 from click.shell_completion import CompletionItem
 
 from p2ptrain import __version__
-from p2ptrain.cli._common import streams
+from p2ptrain.cli._common import _subject, streams
 from p2ptrain.cli._common.options import HOME_HELP
 from p2ptrain.cli._common.output import QUIET, Exit, paint, report_error, say
 from p2ptrain.cli._common.progress import status_line
@@ -277,6 +277,7 @@ def enable_escape_codes() -> None:
 def main() -> None:
     """Run a command, turning any error into a message and an exit code."""
     streams.supply_missing()
+    _subject.begin_command()
     use_utf8()
     enable_escape_codes()
     try:

@@ -19,7 +19,7 @@ import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
-from p2ptrain import __version__, _system
+from p2ptrain import __version__, _files, _system
 from p2ptrain.control import api
 from p2ptrain.control.formatting import clock
 from p2ptrain.control.routes import METRICS, ROUTES, WATCH, Route
@@ -38,7 +38,6 @@ from p2ptrain.net.event_loop import loop_time
 from p2ptrain.net.members.invite import Invite
 from p2ptrain.net.members.invite_link import link_of
 from p2ptrain.net.trust.certificates import wall_clock
-from p2ptrain.net.trust.identity import write_private
 from p2ptrain.node._checkpoints import SAVE_NOW
 from p2ptrain.node.lifecycle import State, Trigger, next_state
 from p2ptrain.protocol import inputs
@@ -231,7 +230,7 @@ class ControlServer:
         self._server = await asyncio.get_running_loop().create_server(self._accept, "127.0.0.1", 0)
         self._port = self._server.sockets[0].getsockname()[1]
         endpoint = api.Endpoint(os.getpid(), self._port, self._token, __version__, *self._started)
-        write_private(self._path, msgspec.json.encode(endpoint))
+        _files.write(self._path, msgspec.json.encode(endpoint))
         self._write_metrics_files()
 
     async def close(self) -> None:
@@ -270,10 +269,8 @@ class ControlServer:
         """Write the files with which Prometheus finds the daemon after each start (CONTROL.md)."""
         folder = self._path.with_name("metrics")
         folder.mkdir(mode=0o700, exist_ok=True)
-        write_private(folder / "token", self._metrics_token.encode())
-        write_private(
-            folder / "targets.json", msgspec.json.encode([{"targets": [f"127.0.0.1:{self._port}"]}])
-        )
+        _files.write(folder / "token", self._metrics_token.encode())
+        _files.write(folder / "targets.json", msgspec.json.encode([{"targets": [f"127.0.0.1:{self._port}"]}]))
 
     @web.middleware
     async def _guard(

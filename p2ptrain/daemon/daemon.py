@@ -11,7 +11,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from p2ptrain import __version__
+from p2ptrain import __version__, _files
 from p2ptrain.control.api import PauseCommand
 from p2ptrain.coordination.contract import weighs_layers
 from p2ptrain.daemon import _signals
@@ -32,7 +32,7 @@ from p2ptrain.daemon.reporting.recorder import NoteLog, ProgressRecorder, Traini
 from p2ptrain.daemon.reporting.status import Components, StatusReporter
 from p2ptrain.daemon.resources.enforcer import ResourceEnforcer, Sensors
 from p2ptrain.daemon.resources.sensors import SystemSensors
-from p2ptrain.daemon.storage import _consent, _snapshots, _stages
+from p2ptrain.daemon.storage import _consent, _damage, _snapshots, _stages
 from p2ptrain.daemon.storage._result import ResultFile
 from p2ptrain.daemon.storage.config import Config, stays_awake, without_training_rules
 from p2ptrain.daemon.storage.history import History
@@ -138,9 +138,11 @@ class Daemon:
     async def run_without_signals(self) -> None:
         """Run until stopped, within a command that handles Ctrl+C by itself."""
         asyncio.get_running_loop().set_exception_handler(log_loop_error)
+        damage = _damage.find(self._folder)  # before anything replaces those files
         _stages.enter(self._folder)
         _consent.assume_if_older(self._folder)
         self._build()
+        self._reporter.damage = damage
         has_started = False
         try:
             catalogue = _snapshots.stored(self._folder) if self._manifest.has_history else b""
@@ -150,6 +152,7 @@ class Daemon:
             await self._listen()
             self._page.listen(self._config)
             await self._control.start()
+            _damage.take_inventory(self._folder)
             logger.info("started as %s in the swarm %s", self.name, self._manifest.name)
             self._driver.feed(inputs.Started(self._network.known(), self._folder.held_blobs()))
             self._briefing.update()
@@ -465,6 +468,8 @@ class Daemon:
         self._watch_feed.close()
         with contextlib.suppress(OSError):  # the next start tries again
             _stages.enter(self._folder)
+        if has_started:
+            _damage.take_inventory(self._folder)
         await self._control.close()
         logger.info("stopped")
 
@@ -477,7 +482,7 @@ class Daemon:
             await asyncio.sleep(0.1)
         if self._driver.node.context.board.is_stranded:
             with contextlib.suppress(OSError):
-                self._home.unsent.touch()
+                _files.mark(self._home.unsent)
 
     async def _wait_until_saved(self) -> None:
         """Wait for the final checkpoint. If there is none, leave the cause for `p2ptrain stop`."""

@@ -16,7 +16,7 @@ from xml.sax.saxutils import escape
 
 from msgspec import Struct
 
-from p2ptrain import _system
+from p2ptrain import _files, _system
 from p2ptrain.control.client import Client
 from p2ptrain.daemon.storage.home import VARIABLE, Home, usual_home
 from p2ptrain.net.reach.client import LOCAL_NETWORK_HINT
@@ -173,7 +173,7 @@ class Launchd:
     def install(self, *, linger: bool, start: bool) -> str:
         """Write the property list, which launchd loads at login or when started."""
         self._file.parent.mkdir(parents=True, exist_ok=True)
-        self._file.write_text(self.text(), encoding="utf-8")
+        _files.write(self._file, self.text().encode(), _files.USUAL)
         if start:
             self.stop()  # an older definition may be loaded
             self.start()
@@ -271,7 +271,7 @@ class Systemd:
         """Write the unit. Without lingering, it stops when the user logs out."""
         self._require_systemd()
         self._folder.mkdir(parents=True, exist_ok=True)
-        self._file.write_text(self.text(), encoding="utf-8")
+        _files.write(self._file, self.text().encode(), _files.USUAL)
         command("systemctl", "--user", "daemon-reload")
         command("systemctl", "--user", "enable", *(["--now"] if start else []), self._unit)
         if self._lingers():
@@ -282,7 +282,7 @@ class Systemd:
             command("loginctl", "--no-ask-password", "enable-linger")
         except P2PTrainError:
             return "it runs while you are logged in; to keep it running: `sudo loginctl enable-linger $USER`"
-        (self._folder / LINGER_MARKER).touch()
+        _files.mark(self._folder / LINGER_MARKER)
         return "it starts at boot and keeps running while you are logged out (lingering is on)"
 
     def uninstall(self) -> str:

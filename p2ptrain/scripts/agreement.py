@@ -16,6 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 from torch import Tensor
 
+from p2ptrain import _files
 from p2ptrain.coordination.claims import claim_limit
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.trainer.loop.first_weights import stall_detector
@@ -92,7 +93,7 @@ class Agreement:
         same = [one for one in results if one.statement.result == self.own.result]
         if same and 2 * len(same) >= len(results):  # a majority, with this member
             with suppress(OSError):
-                self._mark.write_text(self.own.result, "ascii")
+                _files.write(self._mark, self.own.result.encode())
             return ""
         return "; ".join([self._explain(one) for one in partners if one not in same][:3]) or ALONE
 

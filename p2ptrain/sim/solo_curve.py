@@ -19,6 +19,7 @@ import msgspec
 from filelock import FileLock
 from msgspec import Struct
 
+from p2ptrain import _cache
 from p2ptrain.protocol.effects import Train
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim import speedup
@@ -168,11 +169,11 @@ class SoloCurve:
             with suppress(OSError):  # without a cache, the next benchmark only takes longer
                 self.folder.mkdir(parents=True, exist_ok=True)
                 locked.enter_context(FileLock(f"{file}.lock"))
-            with suppress(OSError, ValueError):
-                return float(file.read_text(encoding="ascii"))
+            if known := _cache.load(file):
+                return float(known)
             loss = self._train(steps, rate, *rest)
             with suppress(OSError):
-                file.write_text(f"{loss!r}\n", encoding="ascii")
+                _cache.store(file, repr(loss).encode())
         return loss
 
     def _train(self, steps: int, rate: float, batches: int = 1, schedule: int = 0) -> float:

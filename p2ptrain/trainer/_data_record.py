@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from p2ptrain import _system
+from p2ptrain import _files, _system
 from p2ptrain.protocol._scorecard import Scorecard
 
 FILE = "data.json"
@@ -34,6 +34,4 @@ def caveats(folder: Path, card: Scorecard | None) -> tuple[str, ...]:
 
 def write(folder: Path, record: DataRecord) -> None:
     with suppress(OSError):  # the resource policy reports a full disk
-        new = folder / f"{FILE}.new"
-        new.write_bytes(msgspec.json.encode(record))
-        _system.move(new, folder / FILE)
+        _files.write(folder / FILE, msgspec.json.encode(record))

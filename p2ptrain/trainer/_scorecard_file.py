@@ -5,7 +5,7 @@ from pathlib import Path
 
 import msgspec
 
-from p2ptrain import _system
+from p2ptrain import _files, _system
 from p2ptrain.protocol._scorecard import Scorecard
 
 FILE = "scorecard.json"
@@ -24,6 +24,4 @@ def read(folder: Path, test_loss: float | None) -> Scorecard | None:
 
 def write(folder: Path, card: Scorecard) -> None:
     with suppress(OSError):  # the resource policy reports a full disk
-        new = folder / f"{FILE}.new"
-        new.write_bytes(msgspec.json.encode(card))
-        _system.move(new, folder / FILE)
+        _files.write(folder / FILE, msgspec.json.encode(card))

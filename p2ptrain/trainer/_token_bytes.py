@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from p2ptrain import _system
+from p2ptrain import _files
 
 FILE = "token-bytes.json"
 
@@ -23,6 +23,4 @@ def read(folder: Path) -> dict[str, float]:
 
 def write(folder: Path, split: str, token_bytes: float) -> None:
     with suppress(OSError):  # the resource policy reports a full disk
-        new = folder / f"{FILE}.new"
-        new.write_bytes(msgspec.json.encode(read(folder) | {split: token_bytes}))
-        _system.move(new, folder / FILE)
+        _files.write(folder / FILE, msgspec.json.encode(read(folder) | {split: token_bytes}))

@@ -4,7 +4,6 @@ import hashlib
 import math
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
@@ -16,7 +15,7 @@ from msgspec.structs import replace
 from safetensors.torch import save_file
 from torch import nn
 
-from p2ptrain import _system
+from p2ptrain import _files
 from p2ptrain.protocol._scorecard import Scorecard
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError, WeightsError
 from p2ptrain.protocol.manifest import Settings
@@ -226,20 +225,14 @@ class TrainedModel:
     def save(self, path: Path) -> str:
         """Write the state dict and return the file's SHA-256. Raises ConfigError on failure."""
         tensors = storable(self.net.state_dict())
-        part = path.with_name(f"{path.name}.part")
+        facts = metadata_of(self.cfg.edition if self.setup.task == "pictures" and self.task.head else 0)
         try:
-            path.parent.mkdir(parents=True, exist_ok=True)
-            part.touch()
-            mode = part.stat().st_mode  # follow the umask; safetensors makes files private
-            facts = metadata_of(self.cfg.edition if self.setup.task == "pictures" and self.task.head else 0)
-            save_file(tensors, part, facts | {"task": self.task.name, "version": self.task.version})
-            with suppress(OSError):  # the file system may not support permissions
-                part.chmod(mode)
-            with part.open("rb") as file:
-                digest = hashlib.file_digest(file, "sha256").hexdigest()
-            _system.move(part, path)
+            _files.make_folder(path.parent, _files.USUAL_FOLDER)
+            with _files.new_version(path, _files.USUAL) as new:
+                save_file(tensors, new, facts | {"task": self.task.name, "version": self.task.version})
+                with new.open("rb") as file:
+                    digest = hashlib.file_digest(file, "sha256").hexdigest()
         except (OSError, safetensors.SafetensorError) as error:
-            _system.discard(part)
             raise ConfigError(f"{path} cannot be written: {error}", "choose another path with -o") from None
         return digest
 
@@ -247,7 +240,8 @@ class TrainedModel:
 def write_card(card: ModelCard, path: Path) -> None:
     """Write a model card as JSON. Raises ConfigError on failure."""
     try:
-        write_json(card, path)
+        with _files.new_version(path, _files.USUAL) as new:
+            write_json(card, new)
     except OSError as error:
         raise ConfigError(
             f"{path} cannot be written: {error.strerror}", "choose another path with -o"

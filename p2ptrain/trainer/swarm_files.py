@@ -17,7 +17,7 @@ from typing import TypeVar
 
 import msgspec
 
-from p2ptrain import _cache, _system
+from p2ptrain import _cache, _files, _system
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.types import BlobId, Ref, blob_id, chunk_digest
@@ -79,7 +79,7 @@ def pieces_of(file: Path) -> Iterator[bytes]:
 
 def link(source: Path, target: Path) -> None:
     """Hard-link an immutable file, or copy it if links are unsupported."""
-    target.parent.mkdir(parents=True, exist_ok=True)
+    _files.make_folder(target.parent)
     try:
         os.link(source.resolve(), target)
     except FileExistsError:
@@ -87,9 +87,11 @@ def link(source: Path, target: Path) -> None:
     except OSError:
         new = target.with_name(f"{target.name}.{os.getpid()}.new")
         try:
-            _system.move_blob(shutil.copyfile(source, new), target)
+            _files.sync(shutil.copyfile(source, new))
+            _system.move_blob(new, target)
         finally:
             _system.discard(new)
+    _files.sync_names(target.parent)
 
 
 @dataclass(frozen=True)
@@ -102,18 +104,31 @@ class SwarmFileStore:
     def path(self, reference: str) -> Path:
         return self.folder / parse(reference)[0]
 
+    def has(self, reference: str) -> bool:
+        """Return whether a file is here. One that was cut is deleted, to be fetched again."""
+        path = self.path(reference)
+        blob, size_bytes = parse(reference)
+        try:
+            # The reference may be wrong, and then the file stays.
+            if path.stat().st_size == size_bytes or parse(reference_of(pieces_of(path)))[0] == blob:
+                return True
+        except FileNotFoundError:
+            return False
+        _system.discard(path)
+        return False
+
     def put(self, pieces: Pieces) -> str:
         """Write a file and return its reference."""
-        self.folder.mkdir(parents=True, exist_ok=True)
+        _files.make_folder(self.folder)
         new = self.folder / f"{os.getpid()}-{threading.get_ident()}.new"
         try:
             with new.open("wb") as stream:
                 stream.writelines(pieces)
-                stream.flush()
-                os.fsync(stream.fileno())
             reference = reference_of(pieces_of(new))
-            if not self.path(reference).exists():
+            if not self.has(reference):
+                _files.sync(new)
                 _system.move_blob(new, self.path(reference))
+                _files.sync_names(self.folder)
         finally:
             _system.discard(new)
         return reference
@@ -129,7 +144,7 @@ class SwarmFileStore:
             ConfigError: the file does not arrive.
         """
         path, (blob, size) = self.path(reference), parse(reference)
-        if not path.exists() and self.ask is not None:
+        if not self.has(reference) and self.ask is not None:
             if not 0 < size <= limits.BLOB_BYTES_MAX:
                 raise ConfigError(
                     f"members cannot send {what}: {size:,} bytes", "load the same model as they do"

@@ -104,6 +104,7 @@ def test_a_member_adds_words_or_turns_replacing_off(homes, tmp_path, reader):
 
 
 def test_an_existing_swarm_reads_its_files_as_before(writer):
+    writer.folder.drop_inventory()
     (writer.folder.files / rules.FILE).unlink()
     assert [200, f"write to {KIM.email}"] in writer.call("privacy", "--json").json["repeated"]
     assert not (writer.folder.files / rules.FILE).exists()

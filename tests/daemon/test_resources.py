@@ -331,7 +331,7 @@ def test_over_the_disk_limit_it_deletes_files_before_pausing(harness: Build) -> 
 
 def test_unchanged_state_is_not_written_again(harness: Build, monkeypatch: pytest.MonkeyPatch) -> None:
     node, written = harness(), list[object]()
-    monkeypatch.setattr(module, "write_private", lambda _, kept: written.append(kept))
+    monkeypatch.setattr("p2ptrain._files.write", lambda _, kept: written.append(kept))
 
     async def scenario() -> None:
         node.enforcer.start()

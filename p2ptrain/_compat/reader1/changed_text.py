@@ -4,7 +4,7 @@ from pathlib import Path
 
 from filelock import FileLock
 
-from p2ptrain import _full_disk
+from p2ptrain import _cache, _full_disk
 from p2ptrain._compat.reader1.corpus import held_out_blocks
 from p2ptrain.protocol.limits import MIB
 from p2ptrain.tasks._data.sources.ledger import CHANGED, Ledger, Passage
@@ -23,7 +23,8 @@ def part_of(corpus: Corpus, split: str) -> Corpus | None:
             return None
         folder = corpus.file.with_name(entries.name)
         with FileLock(corpus.file.parent.with_name("lock")):
-            is_divided = (folder / "divided").exists() or _divide(corpus, entries.passages, folder)
+            is_divided = _cache.unseal(folder / "divided") is not None
+            is_divided = is_divided or _divide(corpus, entries.passages, folder)
         if not is_divided:  # it is another text, or the first
             entries.lost = entries.lost or (CHANGED if entries.origin else "")
             entries.origin = entries.latest = corpus.digest
@@ -52,5 +53,5 @@ def _divide(corpus: Corpus, passages: list[Passage], folder: Path) -> bool:
                     stream.seek(start)
                     out.writelines(stream.read(min(MIB, stop - at)) for at in range(start, stop, MIB))
                 out.write(b" " * (BLOCK_BYTES_MIN - out.tell()))  # a corpus has at least one block
-        (folder / "divided").touch()
+        _cache.seal(folder / "divided", [folder / name / "text" for name in SPLITS])
     return True

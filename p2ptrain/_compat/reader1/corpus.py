@@ -11,6 +11,7 @@ import numpy as np
 import numpy.typing as npt
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 
+from p2ptrain import _cache
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import KIB, MIB
 from p2ptrain.tasks._data.personal.replacing import Replacer
@@ -81,22 +82,23 @@ def read_corpus(
     found = list(walk(source))
     texts = [one for one in found if any_file or one == source or _kind(one) in (*PLAIN, *LINES, ".parquet")]
     with cache_folder((str(source), field, chat_name, *filter(None, [replacing])), texts) as folder:
-        file, mark = folder / "text", folder / "digest"
-        if not (mark.exists() and mark.stat().st_size and file.exists()):
+        file = folder / "text"
+        digest = (_cache.unseal(folder / "seal") or b"").decode()
+        if not digest:
             if others := sorted(set(found) - set(texts)):
                 notify(f"skipped files that are not text: {listed(one.name for one in others)}")
             pieces = (piece for one in texts for piece in _pieces(one, field, chat))
             replacer = Replacer(replacing or Rules())
             digest = _write(file, replacer.replaced_pieces(pieces), sum(one.stat().st_size for one in texts))
             (folder / REPLACED).write_text(json.dumps(replacer.counts), encoding="ascii")
-            mark.write_text(digest, encoding="ascii")
+            _cache.seal(folder / "seal", [file, folder / REPLACED], digest.encode())
     size = file.stat().st_size
     if size < BYTES_MIN:
         raise ConfigError(
             f"{source} holds {size:,} bytes of text, but training needs at least {BYTES_MIN:,}",
             "use a longer text, or a folder of .txt, .md, .jsonl or .parquet files",
         )
-    return Corpus(file, size, mark.read_text(encoding="ascii"))
+    return Corpus(file, size, digest)
 
 
 def _write(file: Path, pieces: Iterable[str], expected: int) -> str:

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from p2ptrain import _files
 from p2ptrain._operations.frontend import waiting, warn
 from p2ptrain.daemon.storage.swarms import SwarmFolder
-from p2ptrain.net.trust.identity import write_private
 from p2ptrain.trainer.data import _mix
 
 FILE = "data-stamp"
@@ -18,7 +18,7 @@ FILE = "data-stamp"
 def save(folder: SwarmFolder) -> None:
     with suppress(OSError):  # the readers explain it
         if files := files_of(folder):
-            write_private(folder.path / FILE, " ".join([*_outside(folder, files), _content(files)]).encode())
+            _files.write(folder.path / FILE, " ".join([*_outside(folder, files), _content(files)]).encode())
 
 
 def has_changed(folder: SwarmFolder) -> bool:
@@ -39,8 +39,11 @@ def matcher(folder: SwarmFolder) -> Callable[[list[tuple[Path, int]]], bool]:
     return lambda sizes: stamped == [_digest([(str(one), size) for one, size in sizes])]
 
 
-def warn_if_changed(folder: SwarmFolder) -> bool:
-    """Warn if the swarm's files differ from their stamp. Return whether it will train on the new ones."""
+def warn_if_changed(folder: SwarmFolder, on_new: Callable[[], None] = lambda: None) -> None:
+    """Warn if the swarm's files differ from their stamp, and stamp them if it will train on the new ones.
+
+    `on_new` comes before the stamp, so that a command that is killed in between calls it again.
+    """
     with suppress(OSError):
         is_new = has_changed(folder)
         path = " or ".join(_mix.local_paths(folder.own_data().path))
@@ -50,13 +53,12 @@ def warn_if_changed(folder: SwarmFolder) -> bool:
             warn(
                 f"{path} has changed, but the swarm keeps the old data; for the new, run `p2ptrain {command}`"
             )
-            return False
+            return
         if is_new:
             warn(f"{path} has changed: new examples are trained on from now")
+            on_new()
         if _stored(folder)[:3] != _outside(folder, files_of(folder)):
             save(folder)
-        return is_new
-    return False
 
 
 def _stored(folder: SwarmFolder) -> list[str]:

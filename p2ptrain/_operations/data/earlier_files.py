@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from p2ptrain import _files
 from p2ptrain._operations.data import data_stamp
 from p2ptrain._operations.frontend import waiting, warn
 from p2ptrain._operations.tasks.loading import load_torch
@@ -42,7 +43,7 @@ def recover_split(folder: SwarmFolder) -> None:
                 return _read(folder, earlier)
     warn("it is not known how the files were before, so examples that were trained on may now be held out")
     with suppress(OSError):
-        (folder.files / swarm_files.UNKNOWN_LEDGER).touch()
+        _files.mark(folder.files / swarm_files.UNKNOWN_LEDGER)
 
 
 def _candidates(folder: SwarmFolder) -> Iterator[Sizes]:

@@ -13,6 +13,12 @@ def train_on(home: Home, folder: SwarmFolder) -> None:
     manifest = folder.manifest()
     if not (manifest.steps or manifest.tokens) or not _result.has_ended(folder):
         return
+    stored = _result.read(folder)
+    if stored is not None and stored.goal not in (
+        "",
+        _result.goal_of(folder),
+    ):  # it has been lengthened since
+        return
     first = decode_manifest(folder.stage_manifest())
     name = "steps" if manifest.steps else "tokens"
     so_far: int = getattr(manifest, name)

@@ -1,8 +1,9 @@
 """A text that every computer with Python has, for a first run without a download."""
 
 import os
+from pathlib import Path
 
-from p2ptrain import _cache, _full_disk
+from p2ptrain import _cache, _files, _full_disk
 
 NAME = "python-docs"
 
@@ -11,13 +12,31 @@ def resolved(data: str | None) -> str | None:
     """Return a file with the pages of Python's `help()` if `--data` asks for them, or else `data`."""
     if data != NAME or os.path.exists(NAME):
         return data
+    _write_unless_whole()
+    return str(_file())
+
+
+def repair(path: str) -> None:
+    """Write the text again, if a swarm reads it at this path and it has been damaged or deleted."""
+    if path == str(_file()):
+        _write_unless_whole()
+
+
+def _file() -> Path:
+    return _cache.path() / f"{NAME}.txt"
+
+
+def _write_unless_whole() -> None:
+    file = _file()
+    seal = file.with_suffix(".seal")
+    if _cache.unseal(seal) is not None:
+        return
     from pydoc_data.topics import topics
 
-    file = _cache.folder() / f"{NAME}.txt"
-    if not file.exists():
-        # The pages overlap, and repeated text would be both trained on and held out.
-        paragraphs = dict.fromkeys(one for page in topics.values() for one in page.split("\n\n"))
-        with _full_disk.filling(file.parent, cleans=True):
-            file.parent.mkdir(parents=True, exist_ok=True)
-            file.write_text("\n\n".join(paragraphs), "utf-8")
-    return str(file)
+    # The pages overlap, and repeated text would be both trained on and held out.
+    paragraphs = dict.fromkeys(one for page in topics.values() for one in page.split("\n\n"))
+    text = "\n\n".join(paragraphs).replace("\n", os.linesep).encode()
+    with _full_disk.filling(_cache.folder(), cleans=True):
+        if not file.exists() or file.read_bytes() != text:  # a new time would have the text read again
+            _files.write(file, text)
+        _cache.seal(seal, [file])

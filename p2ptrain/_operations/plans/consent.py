@@ -3,9 +3,8 @@
 The file `agreed` has the last manifest that the user accepted. Without it, that is the swarm's first.
 """
 
-from p2ptrain import _system
+from p2ptrain import _files, _system
 from p2ptrain.daemon.storage.swarms import SwarmFolder
-from p2ptrain.net.trust.identity import write_private
 from p2ptrain.planning import _stage
 from p2ptrain.protocol.manifest import decode_manifest
 
@@ -32,7 +31,7 @@ def _agreed(folder: SwarmFolder) -> bytes:
 
 
 def agree(folder: SwarmFolder, manifest: bytes) -> None:
-    write_private(folder.path / "agreed", manifest)
+    _files.write(folder.path / "agreed", manifest)
 
 
 def objection(folder: SwarmFolder) -> str:

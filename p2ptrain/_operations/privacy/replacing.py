@@ -3,14 +3,14 @@
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 import msgspec
 
+from p2ptrain import _files
+from p2ptrain.daemon.storage import _damage
 from p2ptrain.daemon.storage.config import load_config
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.daemon.storage.swarms import SwarmFolder
-from p2ptrain.net.trust.identity import write_private
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.tasks._data.personal import rules
@@ -31,7 +31,7 @@ def begin(home: Home, manifest: Manifest, files: Path) -> None:
 
 def refresh(home: Home, folder: SwarmFolder) -> None:
     """Apply changed settings, unless the membership is from before there were rules."""
-    if not (folder.files / rules.FILE).exists():
+    if not _has_rules(folder):
         return
     wanted = chosen(home)
     with suppress(ConfigError):
@@ -42,26 +42,30 @@ def refresh(home: Home, folder: SwarmFolder) -> None:
 
 def carry_over(home: Home, folder: SwarmFolder, files: Path) -> None:
     """Put the rules among the files of a swarm's next stage."""
-    if (folder.files / rules.FILE).exists():
+    if _has_rules(folder):
         _write(files, chosen(home))
+
+
+def _has_rules(folder: SwarmFolder) -> bool:
+    return (folder.files / rules.FILE).exists() or _damage.has_gone(folder, _damage.RULES)
 
 
 @contextmanager
 def before_joining(home: Home, manifest: Manifest) -> Iterator[Path]:
     """Yield a stand-in for the files of a swarm that this computer may join."""
-    with TemporaryDirectory(prefix="joining-", dir=home.path) as files:
-        begin(home, manifest, Path(files))
-        yield Path(files)
+    with _files.staging(home.path, "joining-") as files:
+        begin(home, manifest, files)
+        yield files
 
 
 @contextmanager
 def on_trial(home: Home, folder: SwarmFolder) -> Iterator[Path]:
     """Yield a stand-in for a swarm's files, so that data which is only looked at stays out of its ledger."""
-    with TemporaryDirectory(prefix="joining-", dir=home.path) as files:
-        carry_over(home, folder, Path(files))
-        yield Path(files)
+    with _files.staging(home.path, "joining-") as files:
+        carry_over(home, folder, files)
+        yield files
 
 
 def _write(files: Path, wanted: Rules) -> None:
-    files.mkdir(parents=True, exist_ok=True)
-    write_private(files / rules.FILE, msgspec.json.encode(wanted))
+    _files.make_folder(files)
+    _files.write(files / rules.FILE, msgspec.json.encode(wanted))

@@ -7,7 +7,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
-from p2ptrain import __version__, _full_disk, _system
+from p2ptrain import __version__, _files, _full_disk
 from p2ptrain._operations.results.choosing import LAST, swarm_model
 from p2ptrain._operations.results.model_card import MARK, Card, shareable
 from p2ptrain._operations.results.models import shared_result, trained_result
@@ -25,6 +25,8 @@ UNKNOWN_LICENCE = "unknown: ask the author of the task's package"
 
 EXPORTED_FILES = re.compile(r"(adapter_|generation_)?(config\.json|model.*\.safetensors(\.index\.json)?)")
 """Left over from an earlier export, these files would be loaded instead of the new ones."""
+
+README = "README.md"
 
 GGUF_FILES = re.compile(r"(model|adapter)\.gguf|Modelfile")
 
@@ -115,7 +117,7 @@ def save_with_card(result: "TrainedModel", path: Path, measured: "Evaluation | N
 
 def check_folder(out: Path) -> None:
     """Raise ConfigError unless the folder is new, empty or an earlier export."""
-    card = out / "README.md"
+    card = out / README
     is_ours = card.is_file() and MARK.encode() in card.read_bytes()
     if not is_ours and out.exists() and (out.is_file() or any(f.name[0] != "." for f in out.iterdir())):
         raise ConfigError(f"{out} already exists and is not an earlier export", "choose another path with -o")
@@ -128,23 +130,39 @@ def write_folder(
     from p2ptrain.tasks.own_files import _licence
 
     out = out.resolve()
-    out.parent.mkdir(parents=True, exist_ok=True)
-    with (
-        _full_disk.filling(out, "-o"),
-        TemporaryDirectory(prefix=".p2ptrain-", dir=out if out.exists() else out.parent) as new,
-    ):
-        note, readme = _export(result, form, Path(new), card.manifest), Path(new, "README.md")
-        card = replace(card, licence_file=next((one.name for one in _licence.files_in(Path(new))), ""))
+    _files.make_folder(out.parent, _files.USUAL_FOLDER)
+    with _full_disk.filling(out, "-o"), _files.staging(_beside_or_in(out), ".p2ptrain-") as new:
+        note, readme = _export(result, form, new, card.manifest), new / README
+        card = replace(card, licence_file=next((one.name for one in _licence.files_in(new)), ""))
         readme.write_text(card.text(form, result.parameters, result.step or 0, note), "utf-8", newline="\n")
+        files = [entry for entry in new.iterdir() if entry.is_file()]
         mode = readme.stat().st_mode  # follow the umask; safetensors makes its files private
-        out.mkdir(exist_ok=True)
-        for old in [entry for entry in out.iterdir() if outdated_files(form).fullmatch(entry.name)]:
-            _system.patiently(old.unlink)
-        for file in (files := [entry for entry in Path(new).iterdir() if entry.is_file()]):
+        for file in files:
             if file.stat().st_mode != mode:
                 file.chmod(mode)
-            _system.move(file, out / file.name)
+            _files.sync(file)
+        _put_in_place(files, out, outdated_files(form))
     return note, [out / file.name for file in files]
+
+
+def _beside_or_in(out: Path) -> Path:
+    """An existing folder may be on another disk than its parent."""
+    _files.delete_leftovers(out.parent, ".p2ptrain-")
+    return out if out.exists() else out.parent
+
+
+def _put_in_place(files: list[Path], out: Path, outdated: re.Pattern[str]) -> None:
+    """Move files into an export's folder, so that it never lacks weights, and a killed run can be repeated.
+
+    The card is what marks an export. So a first one comes first, and a later one only after its weights.
+    """
+    _files.make_folder(out, _files.USUAL_FOLDER)
+    is_first = not (out / README).exists()
+    for file in sorted(files, key=lambda one: (one.name == README) != is_first):
+        _files.move(file, out / file.name)
+    for old in set(out.iterdir()) - {out / file.name for file in files}:
+        if outdated.fullmatch(old.name):
+            _files.remove(old)
 
 
 def outdated_files(form: str) -> re.Pattern[str]:

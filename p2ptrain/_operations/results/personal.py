@@ -7,7 +7,7 @@ import hashlib
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from p2ptrain import _system
+from p2ptrain import _files
 from p2ptrain._operations.data import data_stamp
 from p2ptrain._operations.frontend import waiting
 from p2ptrain.control.formatting import number
@@ -39,13 +39,8 @@ def make_personal(folder: "SwarmFolder", model: "TrainedModel") -> str:
             model.vector.load(saved.get_tensor("weights").to(model.device))
             return str(facts["words"])
     words = _train(folder, model)
-    with suppress(OSError, SafetensorError):  # a full disk only costs time
-        save_file(
-            {"weights": model.vector.flat.cpu()},
-            new := file.with_suffix(".new"),
-            {"key": key, "words": words},
-        )
-        _system.move(new, file)
+    with suppress(OSError, SafetensorError), _files.new_version(file) as new:  # a full disk only costs time
+        save_file({"weights": model.vector.flat.cpu()}, new, {"key": key, "words": words})
     return words
 
 

@@ -1,15 +1,20 @@
 """Widens a swarm's model by a member's classes, categories or columns."""
 
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from p2ptrain import _files
 from p2ptrain._operations.frontend import confirm, say, waiting, warn
-from p2ptrain._operations.home import RESTART_S, daemon_status, notify_daemon
-from p2ptrain._operations.swarms.stages import begin, check_room
+from p2ptrain._operations.home import RESTART_S, daemon_status
+from p2ptrain._operations.swarms.stages import add_files, check_room, enter, sign
 from p2ptrain._polling import poll
+from p2ptrain.daemon.storage import _stages
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.protocol.manifest import Settings
+from p2ptrain.trainer import swarm_files
+from p2ptrain.trainer.swarm_files import SwarmFileStore
 
 if TYPE_CHECKING:
     from p2ptrain.daemon.storage.swarms import SwarmFolder
@@ -18,24 +23,41 @@ if TYPE_CHECKING:
 
 def grant(home: Home, folder: "SwarmFolder", module: Any, additions: "Additions", yes: bool) -> None:
     additions.check()
-    check_room(folder)
     manifest = folder.manifest()
-    settings = manifest.task_config | module.widened(module.task.configure(manifest.task_config), additions)
-    if all(settings.get(name) == manifest.task_config.get(name) for name in ("schema", "classes")):
-        return say("the model has all of that already")
-    warn("\n  ".join(["the model gets:", *additions.lines()]))
-    origin = "the members' summaries" if manifest.solves_head else "the trained model"
-    confirm(f"Add this, and begin a new run from {origin}?", yes)
+    with _files.staging(home.path, "founding-") as new:
+        settings = _widened(folder, module, additions, new)
+        if all(settings.get(name) == manifest.task_config.get(name) for name in ("schema", "classes")):
+            say("the model has all of that already")
+            if not _stages.has_entered(folder):  # the command that added it was interrupted
+                _restart(home, folder)
+            return
+        check_room(folder)
+        warn("\n  ".join(["the model gets:", *additions.lines()]))
+        origin = "the members' summaries" if manifest.solves_head else "the trained model"
+        confirm(f"Add this, and begin a new run from {origin}?", yes)
+        add_files(new, folder.files)
     settings.pop("start", None)
     if not manifest.solves_head:  # the summaries stay, and fit only the pretrained model
         settings |= _start_from_trained(home, folder, settings)
-    begin(home, folder, replace(manifest, task_config=settings))
+    sign(folder, replace(manifest, task_config=settings))
+    _restart(home, folder)
+
+
+def _widened(folder: "SwarmFolder", module: Any, additions: "Additions", new: Path) -> Settings:
+    """Return the settings of the wider model, whose files go into the folder `new`."""
+    settings = folder.manifest().task_config
+    schema = SwarmFileStore(folder.files).get(str(settings["schema"]), "the classes or columns")
+    swarm_files.link(schema, new / schema.name)
+    with swarm_files.using(new):
+        return dict(settings | module.widened(module.task.configure(settings), additions))
+
+
+def _restart(home: Home, folder: "SwarmFolder") -> None:
     was_running = daemon_status(home, folder) is not None
-    notify_daemon(home, folder)
+    enter(home, folder)
     if was_running:  # the member may try to join as soon as this command has ended
         with waiting("restarting with the new model"):
             poll(lambda: _runs_current_stage(home, folder), RESTART_S)
-    return None
 
 
 def _runs_current_stage(home: Home, folder: "SwarmFolder") -> bool:

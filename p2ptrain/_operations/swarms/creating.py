@@ -1,19 +1,20 @@
 """Creates a swarm, or recognises the one that the same wishes have created before."""
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import count
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 from msgspec.structs import replace
 
-from p2ptrain import _full_disk, _system
+from p2ptrain import _files, _full_disk
 from p2ptrain._operations.data import data_stamp
+from p2ptrain._operations.plans import plan_text
 from p2ptrain._operations.plans.planner import with_safe_momentum
 from p2ptrain._operations.privacy import replacing
 from p2ptrain._operations.swarms.manifests import with_steps
 from p2ptrain._operations.tasks.loading import load_torch, short_name
+from p2ptrain.daemon.storage import _damage
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.daemon.storage.swarms import OwnData, SwarmFolder, Swarms, new_seed
 from p2ptrain.net.trust.identity import Identity
@@ -49,8 +50,23 @@ def free_name(swarms: Swarms, task: str, wanted: str | None) -> str:
     return wanted or next(name for name in names if not is_taken(name))
 
 
-def create_swarm(
+@contextmanager
+def founding(home: Home) -> Iterator[Path]:
+    """Yield a folder for the draft of a swarm, which is none of the home's until `adopt` is called."""
+    with _full_disk.filling(home.path, "--home"), _files.staging(home.path, "founding-") as place:
+        yield place
+
+
+def adopt(home: Home, draft: SwarmFolder) -> SwarmFolder:
+    """Make a draft one of the home's swarms. That is the last write, so a repeated command does the rest."""
+    plan_text.set_budget(home, plan_text.budget_for(home, draft.manifest()))
+    _damage.take_inventory(draft)
+    return Swarms(home.swarms).take_in(draft)
+
+
+def draft_swarm(
     home: Home,
+    place: Path,
     identity: Identity,
     manifest: Manifest,
     own: OwnData,
@@ -59,22 +75,18 @@ def create_swarm(
     *,
     has_goal: bool = True,
 ) -> SwarmFolder:
-    """Create a swarm, with the settings that its task derives from the user's files, and any `plan` adds.
+    """Create a swarm in `place`, with the settings that its task derives from the files, and `plan` adds.
 
     Unless the user `has_goal`, a table's run gets its usual steps.
 
     Raises:
-        P2PTrainError: a setting or a file is invalid. Nothing is left on disk.
+        P2PTrainError: a setting or a file is invalid.
     """
     folders.set_user_data(own.path)
     if own.path and epochs and not (folders.hub_data() or folders.mixed_data()):
         folders.use(own.path)
-    with (
-        _full_disk.filling(home.path, "--home"),
-        TemporaryDirectory(prefix="founding-", dir=home.path) as staging,
-        _reading_ahead(manifest, own),
-    ):
-        swarm_files.use(files := Path(staging, "files"))
+    with _full_disk.filling(home.path, "--home"), _reading_ahead(manifest, own):
+        swarm_files.use(files := place / "draft" / "files")
         try:
             replacing.begin(home, manifest, files)
             derive = _with_pipeline_settings if manifest.strategy == "pipeline" else _with_derived_settings
@@ -90,9 +102,9 @@ def create_swarm(
         if manifest.task == "table" and "edition" in manifest.task_config:
             manifest = replace(manifest, needs="0.5.0")
         node_setup(manifest, identity.peer)
-        folder = Swarms(home.swarms).create(manifest, identity, new_seed())
+        folder = Swarms(place).create(manifest, identity, new_seed())
         if files.exists():
-            _system.move(files, folder.files)
+            _files.move(files, folder.files)
     if own != OwnData():
         folder.save_own_data(own)
         data_stamp.save(folder)

@@ -18,6 +18,18 @@ if TYPE_CHECKING:
 GOAL_FIELDS = {"steps", "tokens", "target_loss"}
 
 
+def check(folder: "SwarmFolder", changes: dict[str, Any]) -> None:
+    """Raise ConfigError if this computer cannot give the swarm that goal."""
+    manifest = folder.manifest()
+    if manifest.only_solves and changes.keys() <= GOAL_FIELDS:
+        return
+    if (
+        changes.get("tokens") and manifest.plan is None
+    ):  # released versions may be members, and count only steps
+        raise ConfigError(f"`{folder.title}` was created without a plan in tokens", "set `steps`")
+    folder.need_root()
+
+
 def change(home: Home, folder: "SwarmFolder", changes: dict[str, Any]) -> bool:
     """Change fields of the manifest, and return whether members had to be told."""
     poll(lambda: not _is_restarting(home), RESTART_S)
@@ -34,8 +46,7 @@ def change(home: Home, folder: "SwarmFolder", changes: dict[str, Any]) -> bool:
     if lengths and before.tokens and manifest.tokens:
         done = _steps_done(home, folder) * before.step_tokens
         manifest = replace(manifest, corners=redirected(before.corners, before.tokens, done, manifest.tokens))
-    if manifest.tokens and manifest.plan is None:  # released versions may be members, and count only steps
-        raise ConfigError(f"`{folder.title}` was created without a plan in tokens", "set `steps`")
+    check(folder, changes)
     is_goal = changes.keys() <= {*GOAL_FIELDS, "ends_at"}
     must_tell = is_goal and (folder.has_others() or _is_running(home, folder))
     if not must_tell:

@@ -56,8 +56,8 @@ def current_membership(home: Home, invitation: Invitation) -> SwarmFolder | None
     return None
 
 
-def _may_stop(running: Status) -> bool:
-    """Return whether joining may stop the running daemon.
+def may_stop(running: Status) -> bool:
+    """Return whether switching to another swarm may stop the running daemon.
 
     Others rely on a server, and a service or a user's own loop is not this command's to end.
     """
@@ -69,7 +69,7 @@ def what_follows(running: Status | None, *, here: bool = False) -> str:
     begins = "training starts " + ("in this terminal" if here else "in the background, until `p2ptrain stop`")
     if running is None:
         return begins
-    if _may_stop(running):
+    if may_stop(running):
         return f"the current run in `{running.swarm.name}` is saved and stopped; {begins}"
     return f"p2ptrain keeps running in `{running.swarm.name}` until you switch"
 
@@ -79,7 +79,7 @@ def obstacle_to_start(folder: SwarmFolder, running: Status | None) -> str:
     manifest, name = folder.manifest(), folder.path.name[:8]
     if manifest.needs_files and not folder.own_data().path:
         return "`p2ptrain start --data FILE_OR_FOLDER`"
-    if running is not None and not _may_stop(running):
+    if running is not None and not may_stop(running):
         return f"to switch from `{running.swarm.name}`, run `p2ptrain stop`, then `p2ptrain start {name} -d`"
     return ""
 

@@ -8,6 +8,7 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
+from p2ptrain import _files
 from p2ptrain._operations.frontend import warn
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.net.members.invite import PREFIX
@@ -24,7 +25,7 @@ from p2ptrain.net.members.swarm_list import (
     verify_entry,
 )
 from p2ptrain.net.members.web import FETCH_S, fetch_all
-from p2ptrain.net.trust.identity import read_private, write_private
+from p2ptrain.net.trust.identity import read_private
 from p2ptrain.protocol.errors import ConfigError, InviteError, P2PTrainError
 
 SOURCES_MAX = 64
@@ -106,7 +107,7 @@ class ListSources:
         )
         self._home.prepare()
         self._folder.mkdir(exist_ok=True)
-        write_private(self._path(location), msgspec.msgpack.encode(source))
+        _files.write(self._path(location), msgspec.msgpack.encode(source))
         self.followed[location] = source
 
     def _path(self, location: str) -> Path:

@@ -1,17 +1,17 @@
 """Moves a swarm on to another stage, which begins with the trained weights."""
 
 import gc
+import hashlib
 import math
 import secrets
 import shutil
 from contextlib import suppress
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from p2ptrain import _full_disk, _system
+from p2ptrain import _files, _full_disk
 from p2ptrain._operations.frontend import confirm, say, waiting, warn
 from p2ptrain._operations.home import daemon_status, notify_daemon, settings_or_defaults
 from p2ptrain._operations.plans import group_wishes
@@ -67,39 +67,48 @@ def advance(
     home: Home, folder: "SwarmFolder", path: str, settings: Settings, options: dict[str, Any], yes: bool
 ) -> None:
     """Plan the next stage on the data at `path`, ask, and begin it. `options` has `tokens` and the group."""
-    from p2ptrain._operations.data import data_stamp
     from p2ptrain._operations.plans import plan_text
     from p2ptrain._operations.privacy import replacing, screen
+    from p2ptrain.daemon.storage.swarms import Coming
 
-    own = folder.own_data()
     stage = folder.stage() + 1
     _warn_unless_finished(home, folder)
-    with (
-        _full_disk.filling(home.path, "--home"),
-        TemporaryDirectory(prefix="founding-", dir=home.path) as new,
-    ):
-        start, here = _take_over(home, folder, Path(new))
+    with _full_disk.filling(home.path, "--home"), _files.staging(home.path, "founding-") as new:
+        start, here = _take_over(home, folder, new)
         gc.collect()  # a model has cycles, and planning may load the base again
         folders.set_user_data(path)
-        replacing.carry_over(home, folder, Path(new))
-        manifest = _planned(home, folder, here, settings | {"start": start}, options, Path(new))
+        replacing.carry_over(home, folder, new)
+        manifest = _planned(home, folder, here, settings | {"start": start}, options, new)
         lines = plan_text.founder_lines(manifest, settings_or_defaults(home), is_brief=True)
         warn("\n".join(["the plan:", *lines]))
         if manifest.needs_files and not screen.is_alone(folder):
-            warn("\n".join(screen.short(manifest, path, Path(new), is_founder=True)))
+            warn("\n".join(screen.short(manifest, path, new, is_founder=True)))
         confirm(f"Begin stage {stage}?", yes)
-        _add_files(Path(new), folder.files)
-        replacing.refresh(home, folder)
-    folder.save_own_data(replace(own, path=path, earlier=(*own.earlier, own.path)))
-    data_stamp.save(folder)
+        add_files(new, folder.files)
+    replacing.refresh(home, folder)
+    folder.save_own_data(replace(folder.own_data(), coming=Coming(stage, path, _wish(path, options))))
     plan_text.set_budget(home, plan_text.budget_for(home, manifest))
-    begin(home, folder, manifest)
-    notify_daemon(home, folder)
+    sign(folder, manifest)
+    enter(home, folder)
 
 
-def begin(home: Home, folder: "SwarmFolder", manifest: Manifest) -> None:
-    """Sign the next stage's manifest. The caller tells the daemon."""
-    from p2ptrain.daemon.storage import _consent, _stages
+def is_repeated(folder: "SwarmFolder", path: str, options: dict[str, Any]) -> bool:
+    """Return whether the same command has begun the current stage, and that has not ended."""
+    from p2ptrain.daemon.storage import _result, _stages
+
+    coming = folder.own_data().coming
+    if coming is None or (coming.stage, coming.wish) != (folder.stage(), _wish(path, options)):
+        return False
+    return not (_stages.has_entered(folder) and _result.has_ended(folder))
+
+
+def _wish(path: str, options: dict[str, Any]) -> str:
+    return hashlib.sha256(ascii((path, sorted(options.items()))).encode()).hexdigest()
+
+
+def sign(folder: "SwarmFolder", manifest: Manifest) -> None:
+    """Sign the next stage's manifest. With this one write the stage has begun, and `enter` follows."""
+    from p2ptrain.daemon.storage import _consent
 
     stage = folder.stage() + 1
     was_private = _consent.is_private(folder)
@@ -108,9 +117,21 @@ def begin(home: Home, folder: "SwarmFolder", manifest: Manifest) -> None:
             state, stage=stage, manifest=manifest.encode(), aim=None, was_private=was_private
         )
     )
+
+
+def enter(home: Home, folder: "SwarmFolder") -> None:
+    """Bring this computer's files and its daemon to the signed stage. This can be repeated."""
+    from p2ptrain._operations.data import data_stamp
+    from p2ptrain.daemon.storage import _stages
+
+    stage = folder.stage()
+    folder.save_own_data(folder.own_data())  # earlier versions do not know `coming`
+    if folder.manifest().task == "text" and not _stages.has_entered(folder):
+        data_stamp.save(folder)
     with suppress(AlreadyRunningError), lock_home(home):  # a daemon does this when it restarts
         _stages.enter(folder)
     say(f"`{folder.title}` is in stage {stage}; `p2ptrain export --stage {stage - 1}` gives the model before")
+    notify_daemon(home, folder)
 
 
 def check_can_advance(folder: "SwarmFolder") -> None:
@@ -277,7 +298,7 @@ def _same_group(before: Manifest) -> dict[str, Any]:
     return group
 
 
-def _add_files(new: Path, files: Path) -> None:
+def add_files(new: Path, files: Path) -> None:
     from p2ptrain.tasks._data.storage.cache import ShardCache
     from p2ptrain.trainer import swarm_files
 
@@ -285,4 +306,5 @@ def _add_files(new: Path, files: Path) -> None:
     for file in new.glob("?" * 64):
         swarm_files.link(file, files / file.name)
     for file in new.glob(f"{swarm_files.LEDGER_PREFIX}*"):
-        _system.move(file, files / file.name)
+        _files.sync(file)
+        _files.move(file, files / file.name)

@@ -18,7 +18,7 @@ import msgspec
 
 from p2ptrain import __version__
 from p2ptrain._operations.frontend import LINE_CHARS_MAX as LINE_CHARS_MAX
-from p2ptrain.cli._common import streams
+from p2ptrain.cli._common import _subject, streams
 from p2ptrain.control.api import SCHEMA
 from p2ptrain.control.formatting import table as table
 from p2ptrain.protocol.errors import (
@@ -207,7 +207,7 @@ def report_error(error: BaseException) -> int:
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
             return Exit.OK
         case P2PTrainError():
-            print_error(error.message, error.hint)
+            print_error(_subject.named_in(error.message), error.hint)
             return exit_code(error)
         case OSError() if error.errno in DISK_FULL:
             from p2ptrain import _full_disk

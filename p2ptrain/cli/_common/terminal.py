@@ -1,11 +1,15 @@
 """The terminal as the front end of operations."""
 
 from contextlib import AbstractContextManager
+from typing import TYPE_CHECKING
 
 import click
 
 from p2ptrain._operations.frontend import Activity, Frontend
-from p2ptrain.cli._common import output, progress
+from p2ptrain.cli._common import _subject, output, progress
+
+if TYPE_CHECKING:
+    from p2ptrain.daemon.storage.swarms import SwarmFolder
 
 
 class Terminal(Frontend):
@@ -23,6 +27,9 @@ class Terminal(Frontend):
 
     def waiting(self, what: str, *, at_once: bool) -> AbstractContextManager[Activity]:
         return progress.waiting(what, at_once=at_once)
+
+    def turn_to(self, folder: "SwarmFolder") -> None:
+        _subject.turn_to(folder)
 
     def has_named_data(self) -> bool:
         context = click.get_current_context(silent=True)

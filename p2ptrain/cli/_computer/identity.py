@@ -5,8 +5,9 @@ from pathlib import Path
 import click
 
 from p2ptrain._operations.home import node_identity
+from p2ptrain.cli._common import _subject
 from p2ptrain.cli._common.context import pass_home
-from p2ptrain.cli._common.output import json_option, print_result, say
+from p2ptrain.cli._common.output import json_option, print_result, say, warn
 from p2ptrain.control.formatting import human_bytes
 from p2ptrain.daemon.storage import backup as backups
 from p2ptrain.daemon.storage.home import Home, lock_home
@@ -41,14 +42,19 @@ def show(home: Home, json_file: str | None) -> None:
 def backup(home: Home, file: Path, yes: bool) -> None:
     """Back up the identity, memberships and swarm keys to FILE.
 
-    Anyone with this file can impersonate this computer, so treat it like a password. It contains no weights.
+    Anyone with this file can impersonate this computer, so treat it like a password. It contains no weights,
+    but can hold parts of your files, and says so.
     """
     if file.exists() and not yes:
         raise ConfigError(f"{file} already exists", "choose another file, or add --yes to overwrite it")
+    for folder in Swarms(home.swarms).all():
+        _subject.tell_damage(folder)  # a damaged file is damaged in the backup too
     swarms = backups.back_up(home, file)
-    say(f"wrote {file}: this identity and {plural(swarms, 'swarm')}")
+    say(f"wrote {file}: this identity and {plural(swarms, 'swarm')}, without weights or other settings")
+    if private := backups.private_contents(file):
+        warn("\n  ".join(["of your own files, it holds:", *private]))
     if left_out := backups.left_out_bytes(home, file):
-        say(f"{human_bytes(left_out)} of shared data did not fit: keep a server that has it")
+        warn(f"{human_bytes(left_out)} of shared data did not fit: keep a server that has it")
     say("treat it like a password; restore it on any computer with `p2ptrain identity restore FILE`")
 
 

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
 
 import click
 from msgspec.structs import replace
@@ -16,7 +18,7 @@ from p2ptrain._operations.data.files import (
 )
 from p2ptrain._operations.plans.plan_text import member_lines
 from p2ptrain._operations.privacy import replacing, screen
-from p2ptrain._operations.swarms.creating import free_name, is_meant
+from p2ptrain._operations.swarms.creating import adopt, founding, free_name, is_meant
 from p2ptrain.cli._common.output import warn
 from p2ptrain.cli._everyday.consent import ask_about
 from p2ptrain.cli._everyday.front_door.first_swarm import HOW_TO_MEET
@@ -29,6 +31,31 @@ from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import _mix
 
 
+@dataclass(frozen=True)
+class Choice:
+    """The swarm that some options mean, before anything has been changed for them.
+
+    folder: a swarm of the home, or the draft of a new one.
+    path: other files for that swarm, which the user has agreed to.
+    """
+
+    folder: SwarmFolder
+    is_new: bool = False
+    path: str = ""
+
+    def apply(self, home: Home) -> SwarmFolder:
+        name = self.folder.manifest().name
+        if self.is_new:
+            folder = adopt(home, self.folder)
+            warn(f"created the swarm `{name}`; run `p2ptrain invite` to let others join")
+            warn(HOW_TO_MEET)
+            return folder
+        if self.path:
+            self.folder.save_own_data(replace(self.folder.own_data(), path=self.path))
+            warn(f"the swarm `{name}` now trains on {self.path}")
+        return self.folder
+
+
 def swarm_for(
     home: Home,
     swarm: str | None,
@@ -39,7 +66,25 @@ def swarm_for(
     strategy: str | None = None,
     name: str | None = None,
 ) -> str:
-    """Return the id of the swarm to start. The same options resume a swarm; different ones create a new one.
+    """Return the id of the swarm that `choose` finds, after creating or changing it."""
+    with founding(home) as place:
+        return (
+            choose(home, place, swarm, task, settings, data, creating, strategy, name).apply(home).swarm.hex()
+        )
+
+
+def choose(
+    home: Home,
+    place: Path,
+    swarm: str | None,
+    task: str | None,
+    settings: tuple[str, ...],
+    data: str | None,
+    creating: Sequence[str] = (),
+    strategy: str | None = None,
+    name: str | None = None,
+) -> Choice:
+    """Choose the swarm to start. The same options resume a swarm; different ones draft a new one in `place`.
 
     `creating` holds further options for `swarm create`. Without `strategy`, any will do. A new swarm gets
     `name`, or one after its task.
@@ -56,7 +101,9 @@ def swarm_for(
             matches = [other for other in matches if (plan := other.manifest().plan) and plan.people]
         latest = max(matches, key=lambda other: other.record().joined_at, default=None)
         named = [f"--strategy={strategy}"] if strategy else []
-        folder = latest or _create(home, task, settings, path, [*creating, *named], name)
+        if latest is None:
+            return Choice(_draft(home, place, task, settings, path, [*creating, *named], name), is_new=True)
+        folder = latest
     elif swarm is None and not swarms.all():
         raise ConfigError("no task was given", "add `--task text`, `--task pictures` or `--task table`")
     else:
@@ -78,9 +125,8 @@ def swarm_for(
                 "leave out --data, or use `--task` without SWARM to create a new swarm",
             )
         _check_and_ask(home, folder, path, yes="--yes" in creating)
-        folder.save_own_data(replace(folder.own_data(), path=path))
-        warn(f"the swarm `{folder.manifest().name}` now trains on {path}")
-    return folder.swarm.hex()
+        return Choice(folder, path=path)
+    return Choice(folder)
 
 
 def _check_and_ask(home: Home, folder: SwarmFolder, path: str, *, yes: bool) -> None:
@@ -91,13 +137,19 @@ def _check_and_ask(home: Home, folder: SwarmFolder, path: str, *, yes: bool) -> 
             ask_about(screen.short(folder.manifest(), path, files, is_founder=False), yes)
 
 
-def _create(
-    home: Home, task: str, settings: tuple[str, ...], path: str, options: Sequence[str], name: str | None
+def _draft(
+    home: Home,
+    place: Path,
+    task: str,
+    settings: tuple[str, ...],
+    path: str,
+    options: Sequence[str],
+    name: str | None,
 ) -> SwarmFolder:
-    """Create a swarm in a subprocess: this process may become the daemon, which must not load torch."""
-    swarms = Swarms(home.swarms)
-    name = free_name(swarms, task, name)
+    """Draft a swarm in a subprocess: this process may become the daemon, which must not load torch."""
+    name = free_name(Swarms(home.swarms), task, name)
     args = ["swarm", "create", "--quiet", f"--task={task}", f"--name={name}", f"--data={path}", *options]
+    args.append(f"--draft={place}")
     if SHARING in settings and task in SENT and not _mix.is_on_hub(path):
         confirm_sharing(task, path, "--yes" in options)  # here, since this process draws the status line
         args.append("--agreed")
@@ -107,9 +159,7 @@ def _create(
     sys.stderr.write((done.stderr or b"").decode(errors="replace"))
     if done.returncode:
         raise click.exceptions.Exit(done.returncode)
-    warn(f"created the swarm `{name}`; run `p2ptrain invite` to let others join")
-    warn(HOW_TO_MEET)
-    return swarms.find(name)
+    return Swarms(place).find(None)
 
 
 def describe(manifest: Manifest) -> list[str]:

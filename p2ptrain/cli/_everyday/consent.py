@@ -27,8 +27,9 @@ def ask_before_others_come(folder: SwarmFolder, yes: bool) -> None:
         _consent.give(folder, folder.swarm_state())
 
 
-def screen_of(folder: SwarmFolder) -> list[str]:
-    path = folder.own_data().path
+def screen_of(folder: SwarmFolder, path: str = "") -> list[str]:
+    """Return what leaves of the swarm's files, or of those at `path` that are about to replace them."""
+    path = path or folder.own_data().path
     return screen.short(folder.manifest(), path, folder.files, is_founder=folder.root() is not None)
 
 

@@ -110,6 +110,12 @@ def run_trainer_node(home: Home, swarm: str | None, options: StartOptions) -> No
     _run_locked(home, config, choose, StartMode.PAUSED if options.paused else StartMode.TRAIN, options)
 
 
+def check_options(home: Home, folder: SwarmFolder, options: StartOptions) -> None:
+    """Raise ConfigError if a daemon would refuse this swarm, the settings or these options."""
+    _override(load_config(home.config), options)
+    _check_task(folder, options.task)
+
+
 def _override(config: Config, options: StartOptions) -> Config:
     """Apply the command-line options to the config, and validate the result."""
 
@@ -224,14 +230,18 @@ def _choose_swarm(home: Home, swarm: str | None, task: str | None) -> SwarmFolde
     swarms = Swarms(home.swarms)
     if swarms.all() or swarm is not None:
         folder = swarms.find(swarm)
-        if task not in (None, folder.manifest().task):
-            raise ConfigError(
-                f"the swarm `{folder.manifest().name}` trains {folder.manifest().task}, not {task}",
-                f"create another swarm with `p2ptrain swarm create --task {task}`",
-            )
-        refuse_attached(folder.manifest().task)
+        _check_task(folder, task)
         return folder
     return first_swarm.create_unasked(home, task)
+
+
+def _check_task(folder: SwarmFolder, task: str | None) -> None:
+    if task not in (None, folder.manifest().task):
+        raise ConfigError(
+            f"the swarm `{folder.manifest().name}` trains {folder.manifest().task}, not {task}",
+            f"create another swarm with `p2ptrain swarm create --task {task}`",
+        )
+    refuse_attached(folder.manifest().task)
 
 
 @contextmanager

@@ -8,7 +8,14 @@ import click
 
 from p2ptrain._operations.home import connect, daemon_status, find_swarm
 from p2ptrain._operations.plans import group_wishes
-from p2ptrain._operations.stopping import kill_daemon, wait_for_exit, wait_for_hand_over
+from p2ptrain._operations.stopping import (
+    already_running,
+    how_to_switch,
+    kill_daemon,
+    refuse_to_switch,
+    wait_for_exit,
+    wait_for_hand_over,
+)
 from p2ptrain.cli._common import group_flags, keyboard
 from p2ptrain.cli._common.context import pass_home, starter
 from p2ptrain.cli._common.options import (
@@ -23,7 +30,7 @@ from p2ptrain.cli._common.options import (
     tokens_option,
     yes_option,
 )
-from p2ptrain.cli._common.output import is_quiet, say, warn
+from p2ptrain.cli._common.output import is_quiet, say
 from p2ptrain.cli._common.progress import waiting
 from p2ptrain.cli._everyday.background import DETACHED, START_TIMEOUT_S, STARTUP_DISK_BYTES, start_detached  # noqa: F401
 from p2ptrain.cli._everyday.status import require_terminal, show_top
@@ -34,6 +41,7 @@ from p2ptrain.protocol.errors import ConfigError, NoAnswerError, P2PTrainError
 from p2ptrain.protocol.validation import Duration
 
 if TYPE_CHECKING:
+    from p2ptrain.cli._swarms.publish import Publication
     from p2ptrain.daemon.storage.swarms import SwarmFolder
 
 STOP_TIMEOUT_S = 150.0
@@ -88,7 +96,8 @@ def start(
 
     If you have no swarm yet, this asks whether to join a neighbour, to paste a link or to begin one. With
     --task, --name or --yes, or without a terminal, it begins one and trains alone until others join. For a
-    text, it chooses the model's size, the run's length and the strategy, and prints that plan.
+    text, it chooses the model's size, the run's length and the strategy, and prints that plan. Other files or
+    another task switch to their swarm, and the current run is saved.
     """
     if top:
         require_terminal()
@@ -109,12 +118,23 @@ def start(
         from p2ptrain.cli._everyday.front_door.menu import Menu
 
         swarm = Menu(home, is_detached=detach or top).run().swarm.hex()
-    swarm = _prepare_swarm(home, swarm, running, options)
-    task, device, server, yes = (options[name] for name in ("task", "device", "server", "yes"))
+    task, device, yes = (options[name] for name in ("task", "device", "yes"))
+    publication = None
+    if options["name"] is not None and not (swarm or _describes_swarm(options) or home.has_swarms()):
+        from p2ptrain._operations.swarms import naming
+        from p2ptrain.cli._everyday.front_door import first_swarm
+
+        swarm = first_swarm.create_unasked(home, task, naming.checked("name", options["name"])).swarm.hex()
+    elif _describes_swarm(options) or options["name"] is not None:
+        from p2ptrain.cli._everyday import _preparing
+
+        swarm, publication, running = _preparing.prepare(home, swarm, running, options, upload, _stop)
+    elif running is not None and swarm is not None:
+        refuse_to_switch(running, find_swarm(home, swarm))
     if not started_by:
         _mention_changes(home, swarm, yes)
     if running is not None:
-        _report_running(running, find_swarm(home, swarm), is_explicit=swarm is not None)
+        _report_running(running, find_swarm(home, swarm))
     elif detach or top:
         flags = {"--task": task, "--device": device, "--started-by": started_by or starter()}
         flags["--for"] = None if for_s is None else f"{for_s:f}s"
@@ -126,12 +146,12 @@ def start(
     else:
         from p2ptrain.cli._everyday.foreground import StartOptions, run_trainer_node
 
-        _publish(home, swarm, server, yes)  # the daemon pairs once it runs
+        _publish(home, swarm, publication)  # the daemon pairs once it runs
         if not started_by:
             say("running until you press Ctrl+C or close this terminal; use -d to run in the background")
         run_trainer_node(home, swarm, StartOptions(paused, task, for_s, device, upload, verbose, started_by))
         return
-    _publish(home, swarm, server, yes)
+    _publish(home, swarm, publication)
     if top:
         show_top(home)
 
@@ -139,12 +159,8 @@ def start(
 def _may_ask(home: Home, options: dict[str, Any]) -> bool:
     """Return whether this is a first start, which says nothing about a swarm, with a person to ask."""
     has_chosen = _describes_swarm(options) or any(options[name] for name in ("task", "name", "yes"))
-    is_new = not (_has_swarms(home) or home.control.exists())  # a server that waits has no swarm yet
+    is_new = not (home.has_swarms() or home.control.exists())  # a server that waits has no swarm yet
     return is_new and not (has_chosen or is_quiet()) and keyboard.is_attended()
-
-
-def _has_swarms(home: Home) -> bool:
-    return any(one.is_dir() for one in home.swarms.iterdir())
 
 
 def _describes_swarm(options: dict[str, Any]) -> bool:
@@ -154,53 +170,12 @@ def _describes_swarm(options: dict[str, Any]) -> bool:
     return has_goal or any(options[name] for name in names)
 
 
-def _prepare_swarm(
-    home: Home, swarm: str | None, running: Status | None, options: dict[str, Any]
-) -> str | None:
-    """Find, create or change the swarm that the options describe. Without such options, return `swarm`."""
-    task, data, device = options["task"], options["data"], options["device"]
-    goal = {name: int(options[name]) for name in ("steps", "tokens") if options[name] is not None}
-    if len(goal) > 1:
-        raise click.UsageError("give --steps or --tokens, not both.")
-    if not _describes_swarm(options) and options["name"] is None:
-        return swarm
-    from p2ptrain._operations.data.files import resolve_data_path, typed_settings
-    from p2ptrain._operations.swarms import naming
-    from p2ptrain.cli._everyday import choosing
-    from p2ptrain.cli._everyday.front_door import first_swarm
-    from p2ptrain.cli._swarms.swarm import change_settings
-
-    new_name = None if options["name"] is None else naming.checked("name", options["name"])
-    if not (swarm or _has_swarms(home)):
-        if not _describes_swarm(options):
-            return first_swarm.create_unasked(home, task, new_name).swarm.hex()
-        if not (task or data or options["task_set"]):
-            task = first_swarm.DEFAULT_TASK
-    before = running and find_swarm(home, running.swarm.id).own_data()
-    path = resolve_data_path(data)
-    typed = typed_settings(options["task_set"], path, shares=options["share_data"])
-    creating = ["--plan", *(f"--{name}={count}" for name, count in goal.items()), *group_flags.flags(options)]
-    creating += [f"--objective={options['objective']}"] if options["objective"] else []
-    known = list(home.swarms.iterdir())
-    creating += [*["--yes"] * options["yes"], *([f"--device={device}"] if device else [])]
-    folder = find_swarm(
-        home, choosing.swarm_for(home, swarm, task, typed, data, creating, options["strategy"], new_name)
-    )
-    if new_name not in (None, folder.manifest().name):
-        say(f"`{folder.title}` keeps its name; `p2ptrain swarm set name=…` changes it")
-    if options["objective"] not in (None, folder.manifest().objective) and folder.path in known:
-        warn(f"`{folder.title}` keeps its objective; `p2ptrain swarm create` makes another swarm")
-    if group_wishes.given(options) and folder.path in known:
-        say(f"`{folder.title}` keeps its plan; `swarm finish` and `swarm set tokens=…` change its length")
-    if goal and _is_new_goal(folder, goal.get("steps", 0), goal.get("tokens", 0)):
-        change_settings(home, folder, goal)
-    if running and before != find_swarm(home, running.swarm.id).own_data():
-        warn("restart to use the new data: `p2ptrain stop`, then `p2ptrain start`")
-    return folder.swarm.hex()
+def _stop() -> None:
+    click.get_current_context().invoke(stop)
 
 
 def _mention_changes(home: Home, swarm: str | None, yes: bool) -> None:
-    from p2ptrain._operations.data import data_stamp, earlier_files, new_data
+    from p2ptrain._operations.data import data_stamp, earlier_files, new_data, sample_text
     from p2ptrain._operations.privacy import replacing
     from p2ptrain.cli._everyday import consent
 
@@ -208,50 +183,22 @@ def _mention_changes(home: Home, swarm: str | None, yes: bool) -> None:
         folder = find_swarm(home, swarm)
         if not daemon_status(home):
             replacing.refresh(home, folder)
+        sample_text.repair(folder.own_data().path)
         earlier_files.recover_split(folder)
-        if data_stamp.warn_if_changed(folder):
-            new_data.train_on(home, folder)
+        data_stamp.warn_if_changed(folder, lambda: new_data.train_on(home, folder))
         consent.ask_if_more_is_needed(home, swarm, yes)
 
 
-def _is_new_goal(folder: "SwarmFolder", steps: int, tokens: int) -> bool:
-    """People repeat their first command every day, and that must not undo `swarm finish`."""
-    from p2ptrain.protocol.manifest import decode_manifest
+def _publish(home: Home, swarm: str | None, publication: "Publication | None") -> None:
+    if publication is not None:
+        from p2ptrain.cli._swarms.publish import carry_out
 
-    manifest = folder.manifest()
-    if (manifest.steps, manifest.tokens) == (steps, tokens):
-        return False
-    # In a swarm that a released version can have, `--tokens` always sets the goal, unless it has a date.
-    is_kept = manifest.corners and (manifest.has_history or manifest.ends_at)
-    first = decode_manifest(folder.record().manifest)
-    if (is_kept and 0 < tokens == first.tokens) or (
-        folder.stage() > 1 and (steps, tokens) == (first.steps, first.tokens)
-    ):
-        say("the goal has been changed since, and stays; `p2ptrain swarm set tokens=…` changes it again")
-        return False
-    return True
+        carry_out(home, find_swarm(home, swarm), publication)
 
 
-def _publish(home: Home, swarm: str | None, server: str | None, yes: bool) -> None:
-    if server:
-        from p2ptrain.cli._swarms.publish import publish_swarm
-
-        publish_swarm(home, find_swarm(home, swarm), server=server, yes=yes, may_start=False)
-
-
-def _report_running(running: Status, wanted: "SwarmFolder", *, is_explicit: bool) -> None:
-    """Report the running daemon and how to switch swarms. Fail if the user named a different swarm."""
-    details = f"pid {running.pid}, {running.node.state}, started by {running.started_by}"
-    message = f"already running ({details}) in the swarm `{running.swarm.name}`"
-    if wanted.swarm.hex() == running.swarm.id:
-        say(f"{message}; nothing to do")
-        return
-    change = f"`p2ptrain stop`, then `p2ptrain start {wanted.path.name[:8]}`"
-    if is_explicit:
-        raise P2PTrainError(
-            f"{message}; swarms run one at a time", f"to switch to `{wanted.manifest().name}`: {change}"
-        )
-    say(f"{message}; to switch to `{wanted.manifest().name}`: {change}")
+def _report_running(running: Status, wanted: "SwarmFolder") -> None:
+    is_wanted = wanted.swarm.hex() == running.swarm.id
+    say(f"{already_running(running)}; {'nothing to do' if is_wanted else how_to_switch(wanted)}")
 
 
 @click.command(epilog="\b\nExamples:\n  p2ptrain stop\n  p2ptrain stop --now")

@@ -28,7 +28,7 @@ from p2ptrain.cli._common.output import LINE_CHARS_MAX, say, warn
 from p2ptrain.cli._everyday.consent import ask_about
 from p2ptrain.cli._everyday.front_door import neighbours
 from p2ptrain.control.api import Status
-from p2ptrain.daemon.storage import _consent
+from p2ptrain.daemon.storage import _consent, _damage
 from p2ptrain.daemon.storage.config import Config, load_config
 from p2ptrain.daemon.storage.home import Home, modules_of, untrusted_module_error
 from p2ptrain.daemon.storage.swarms import OwnData, SwarmFolder, Swarms, new_seed, own_identity
@@ -93,10 +93,7 @@ def accept_welcome(
             lacks=lacks,
             yes=yes,
         )
-    folder = save_membership(home, welcome, invite, trusted, ask=ask)
-    plan_text.set_budget(home, budget)
-    if path:
-        folder.save_own_data(OwnData(path))
+    folder = save_membership(home, welcome, invite, trusted, ask=ask, data=path, budget=budget)
     obstacle = obstacle_to_start(folder, running)
     if is_held_back and not obstacle:
         obstacle = "the model was not downloaded; to try in spite of the memory: `p2ptrain start`"
@@ -251,9 +248,18 @@ def _terms(config: Config, identity: Identity, profile: Profile | None, traffic:
 
 
 def save_membership(
-    home: Home, welcome: Welcome, invite: Invite | None, trusted: Collection[str], *, ask: bool
+    home: Home,
+    welcome: Welcome,
+    invite: Invite | None,
+    trusted: Collection[str],
+    *,
+    ask: bool,
+    data: str = "",
+    budget: int = 0,
 ) -> SwarmFolder:
     """Save a membership, along with an issuer's invite, which the founder must see.
+
+    `data` and `budget` are as in `confirm_membership`.
 
     The user must approve every local module that the swarm runs, through `trusted` or at a prompt.
 
@@ -268,14 +274,23 @@ def save_membership(
             warn(f"  runs here    `{clean(module)}`: whichever module has that name on this computer")
             click.confirm("Do you know this module and want to run it?", default=False, abort=True, err=True)
     known = [one.path for one in Swarms(home.swarms).all()]
-    folder = Swarms(home.swarms).add(welcome, new_seed())
-    if folder.path not in known:
-        replacing.begin(home, folder.manifest(), folder.files)
-        _consent.give(folder, read_state(welcome.membership.root_key, welcome.state))
-    if folder.stage() > 1:
-        agree(folder, current_manifest(welcome))
-    if invite is not None and invite.role is Role.ISSUER:
-        folder.save_claim(invite)
+    state = read_state(welcome.membership.root_key, welcome.state)
+
+    def furnish(folder: SwarmFolder) -> None:
+        if folder.path not in known:
+            replacing.begin(home, decode_manifest(current_manifest(welcome)), folder.files)
+            _consent.give(folder, state)
+        if folder.stage() > 1:
+            agree(folder, current_manifest(welcome))
+        if invite is not None and invite.role is Role.ISSUER:
+            folder.save_claim(invite)
+        if data:
+            folder.save_own_data(OwnData(data))
+        plan_text.set_budget(home, budget)
+
+    folder = Swarms(home.swarms).add(welcome, new_seed(), furnish)
+    replacing.refresh(home, folder)
+    _damage.take_inventory(folder)
     manifest = folder.manifest()
     say(f"joined `{manifest.name}`: task {manifest.task}, strategy {manifest.strategy}")
     return folder

@@ -1,11 +1,20 @@
 """`swarm next`: move a swarm on to another stage."""
 
-from typing import Any
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from p2ptrain._operations.home import daemon_status, find_swarm
-from p2ptrain._operations.swarms.stages import advance, catch_up, check_can_advance, next_settings
+from p2ptrain._operations.swarms.stages import (
+    advance,
+    catch_up,
+    check_can_advance,
+    enter,
+    is_repeated,
+    next_settings,
+)
 from p2ptrain.cli._common import group_flags
 from p2ptrain.cli._common.context import pass_home
 from p2ptrain.cli._common.options import (
@@ -19,9 +28,14 @@ from p2ptrain.cli._common.options import (
 )
 from p2ptrain.cli._common.output import say
 from p2ptrain.cli._everyday.background import start_detached
+from p2ptrain.cli._everyday.start import stop
 from p2ptrain.daemon.storage.home import Home
+from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.manifest import SHARED
 from p2ptrain.trainer.data import _mix
+
+if TYPE_CHECKING:
+    from p2ptrain.daemon.storage.swarms import SwarmFolder
 
 
 @click.command(
@@ -47,17 +61,37 @@ def next_stage(home: Home, /, name: str | None, yes: bool, **options: Any) -> No
     from p2ptrain._operations.data.files import confirm_sharing, resolve_data_path
 
     folder = find_swarm(home, name)
-    check_can_advance(folder)
     path = resolve_data_path(options["data"] or folder.own_data().path)
+    if is_repeated(folder, path, options):
+        say("this command has begun the current stage; for another like it, first end that: `swarm finish`")
+        enter(home, folder)
+        return
+    check_can_advance(folder)
     typed = parse_settings(options["task_set"])
     settings = next_settings(
         folder.manifest(), typed, path, has_new_data=bool(options["data"]), shares=options["share_data"]
     )
     if options["share_data"] or (settings.get("data") == SHARED and not _mix.is_on_hub(path)):
         confirm_sharing("text", path, yes)
-    if folder.manifest().has_history and folder.has_others():
-        if daemon_status(home) is None:
-            say("starting p2ptrain, to fetch the swarm's newest model")
-            start_detached(home, ["start", folder.swarm.hex()])
+    with _newest_model(home, folder, yes):
+        advance(home, folder, path, settings, options, yes)
+
+
+@contextmanager
+def _newest_model(home: Home, folder: "SwarmFolder", yes: bool) -> Iterator[None]:
+    """Fetch the swarm's newest model. A daemon that was started for that stops again if no stage begins."""
+    if not (folder.manifest().has_history and folder.has_others()):
+        yield
+        return
+    starts = daemon_status(home) is None
+    if starts:
+        say("starting p2ptrain, to fetch the swarm's newest model")
+        start_detached(home, ["start", folder.swarm.hex()])
+    try:
         catch_up(home, folder, yes)
-    advance(home, folder, path, settings, options, yes)
+        yield
+    except (P2PTrainError, click.Abort):
+        if starts:
+            with suppress(P2PTrainError):  # the first error is the one to tell
+                click.get_current_context().invoke(stop)
+        raise

@@ -1,6 +1,6 @@
 """`publish` and `unpublish`: open a swarm to the public, and close it again."""
 
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 from msgspec.structs import asdict, replace
@@ -102,6 +102,33 @@ def publish_swarm(
     Raises:
         UnreachableError: a server whose code was given did not pair in time. The daemon keeps trying.
     """
+    starts = bool(server and may_start) and not folder.manifest().is_attached and not daemon_status(home)
+    wanted = ask_to_publish(folder, given, server=server, yes=yes, is_open=is_open, starts=starts)
+    carry_out(home, folder, wanted, json_file)
+
+
+class Publication(NamedTuple):
+    """What the user has agreed to. `server` is as typed, and `named` is the server that is to be paired."""
+
+    profile: Profile
+    is_open: bool
+    server: str | None
+    named: Server | None
+    starts: bool
+    yes: bool
+
+
+def ask_to_publish(
+    folder: SwarmFolder,
+    given: dict[str, Any],
+    *,
+    server: str | None,
+    yes: bool,
+    is_open: bool | None = None,
+    starts: bool = False,
+    path: str = "",
+) -> Publication:
+    """Say what becomes public, and ask. This changes nothing. For `path`, see `screen_of`."""
     folder.need_root()
     before, known = folder.swarm_state().profile, ServerList(folder).all()
     if is_open is None:
@@ -114,12 +141,16 @@ def publish_swarm(
     if server:
         named = name_server(folder, server, with_page=not given.get("pages"))
         profile = with_server_pages(folder, profile, named)
-    starts = bool(server and may_start) and not folder.manifest().is_attached and not daemon_status(home)
     lines = _consequences(folder, profile, is_open=is_open) + _server_terms(named if server else None, starts)
     if screen.is_due(folder):
-        lines += screen_of(folder)
+        lines += screen_of(folder, path)
     (say if yes else warn)("\n".join(lines))
     confirm(f"Publish `{folder.title}`?", yes)
+    return Publication(profile, is_open, server, named, starts, yes)
+
+
+def carry_out(home: Home, folder: SwarmFolder, wanted: Publication, json_file: str | None = None) -> None:
+    profile, is_open, server, named, starts, yes = wanted
     _consent.give(folder, folder.swarm_state())
     invite = public_invite(home, folder, profile) if is_open else None
     set_profile(folder, replace(profile, invite=invite.encode() if invite else ""))

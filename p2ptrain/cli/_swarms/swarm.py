@@ -2,7 +2,9 @@
 
 import secrets
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -61,6 +63,7 @@ from p2ptrain.protocol import _features, _summaries
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import AUTO, SHARED, Manifest
 from p2ptrain.protocol.types import clean, peer_text, short
+from p2ptrain.protocol.validation import Size
 from p2ptrain.trainer.data import _mix
 
 if TYPE_CHECKING:
@@ -105,14 +108,13 @@ def swarm() -> None:
 @click.option("--up", type=RATE, help="Members' upload speed to plan for.  [default: 20Mbit]")
 @yes_option
 @click.option("--agreed", is_flag=True, hidden=True, help="`start` has asked about sharing.")
+@click.option("--draft", type=click.Path(path_type=Path), hidden=True, help="Leave it here, for `start`.")
 @pass_home
 def create(home: Home, /, task: str, name: str | None, **options: Any) -> None:
     """Create a swarm. This computer admits its members."""
     from p2ptrain._operations.data.files import SHARING, confirm_sharing, resolve_data_path, typed_settings
-    from p2ptrain._operations.plans import plan_text
-    from p2ptrain._operations.swarms.creating import create_swarm
+    from p2ptrain._operations.swarms.creating import adopt, draft_swarm, founding
     from p2ptrain.cli._everyday.consent import ask_before_others_come
-    from p2ptrain.cli._tasks import alternatives
     from p2ptrain.daemon.storage.swarms import OwnData, own_identity
     from p2ptrain.trainer.task import check_known, is_file_task
 
@@ -156,31 +158,46 @@ def create(home: Home, /, task: str, name: str | None, **options: Any) -> None:
     planner = _planner(home, manifest, path, options, bases.append)
     has_goal = _has_steps() or options["target_loss"] is not None
     own = OwnData(path, typed)
-    folder = create_swarm(home, identity, manifest, own, options["epochs"], planner, has_goal=has_goal)
-    if options["visible"]:
-        try:
-            ask_before_others_come(folder, options["yes"])
-            folder.show(True)
-        except click.Abort:
-            warn("the swarm stays hidden")
-    if planner is not None:  # shown even with `-q`, which `start` uses
-        lines = plan_text.founder_lines(
-            folder.manifest(), settings_or_defaults(home), uplink=options["up"] or UPLINK, is_brief=True
+    with nullcontext(options["draft"]) if options["draft"] else founding(home) as place:
+        folder = draft_swarm(
+            home, place, identity, manifest, own, options["epochs"], planner, has_goal=has_goal
         )
-        lines += plan_text.shortfall(folder.manifest(), options)
-        lines += alternatives.crowd_lines(folder.manifest(), options)
-        warn("\n".join(["the plan:", *lines]))
-        strategy = folder.manifest().strategy
-        plan_text.set_budget(home, plan_text.budget_for(home, folder.manifest()))
-        if note := plan_text.budget_note(folder.manifest(), settings_or_defaults(home)):
-            warn(note[0])
-        for base in bases:
-            command = alternatives.base_command(base, options)
-            warn("\n".join(alternatives.base_lines(base, ("command", command))))
+        if options["visible"]:
+            try:
+                ask_before_others_come(folder, options["yes"])
+                folder.show(True)
+            except click.Abort:
+                warn("the swarm stays hidden")
+        if planner is not None:
+            _show_plan(home, folder.manifest(), bases, options)
+        if not options["draft"]:
+            folder = adopt(home, folder)
     warn_if_judged_by_own_data(folder.manifest())
+    strategy = folder.manifest().strategy
     say(f"created the swarm `{manifest.name}` ({folder.swarm.hex()[:8]}): task {task}, strategy {strategy}")
     start = "the recommended command, or `p2ptrain start` all the same" if bases else "`p2ptrain start`"
     say(f"next: {start}, then `p2ptrain invite` to let others join")
+
+
+def _show_plan(
+    home: Home, manifest: Manifest, bases: "list[Recommendation]", options: dict[str, Any]
+) -> None:
+    """Show it even with `-q`, which `start` uses."""
+    from p2ptrain._operations.plans import plan_text
+    from p2ptrain.cli._tasks import alternatives
+
+    config = settings_or_defaults(home)
+    lines = plan_text.founder_lines(manifest, config, uplink=options["up"] or UPLINK, is_brief=True)
+    lines += plan_text.shortfall(manifest, options)
+    lines += alternatives.crowd_lines(manifest, options)
+    warn("\n".join(["the plan:", *lines]))
+    if budget := plan_text.budget_for(home, manifest):  # it is set with the swarm
+        config = replace(config, limits=replace(config.limits, budget=Size(budget)))
+    if note := plan_text.budget_note(manifest, config):
+        warn(note[0])
+    for base in bases:
+        command = alternatives.base_command(base, options)
+        warn("\n".join(alternatives.base_lines(base, ("command", command))))
 
 
 def _has_steps() -> bool:

@@ -8,6 +8,7 @@ from typing import Any
 
 import click
 
+from p2ptrain import _files
 from p2ptrain._operations.home import daemon_status
 from p2ptrain._operations.swarms.invites import reachability
 from p2ptrain._operations.swarms.list_sources import ListSources, locate
@@ -22,7 +23,6 @@ from p2ptrain.net.members.invite_link import ID_CHARS, link_of, valid_pages
 from p2ptrain.net.members.swarm_list import ENTRIES_MAX, STALE_AFTER, ListedSwarm, merge, sighting, write_list
 from p2ptrain.net.members.swarm_state import Profile
 from p2ptrain.net.trust.certificates import wall_clock
-from p2ptrain.net.trust.identity import write_private
 from p2ptrain.protocol.errors import ConfigError, writing
 from p2ptrain.protocol.types import plural
 
@@ -85,7 +85,7 @@ def swarms(
         say(f"{plural(len(merged) - len(kept), 'swarm')} not seen lately; --all includes those")
     if write is not None:
         with writing(write):
-            write_private(write.resolve(), write_list(own_identity(home), kept, now))
+            _files.write(write.resolve(), write_list(own_identity(home), kept, now))
             write.chmod(0o644)  # for the web server
         say(f"wrote {write}; host it anywhere, and others run: p2ptrain swarms --from URL")
         if len(kept) > ENTRIES_MAX:

@@ -16,6 +16,7 @@ from p2ptrain.daemon.doctor import gpu as graphics
 from p2ptrain.daemon.doctor.findings import broken, failure, ok, skipped, warning
 from p2ptrain.daemon.doctor.gpu import TorchProbe
 from p2ptrain.daemon.doctor.shared_data import shared_data
+from p2ptrain.daemon.storage import _damage
 from p2ptrain.daemon.storage.config import Config
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms
@@ -61,6 +62,7 @@ def examine(home: Home) -> tuple[Finding, ...]:
             config_found,
             daemon,
             membership,
+            *(_damage.find(folder) if folder and not status else ()),  # a daemon tells them itself
             _port(config, folder, status),
             network.internet(),
             network.networks(config.network),

@@ -19,6 +19,7 @@ from aiohttp import web
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from p2ptrain import _files
 from p2ptrain.control.api import Account
 from p2ptrain.control.svg import badge
 from p2ptrain.daemon.page._health import Health
@@ -47,7 +48,7 @@ from p2ptrain.net.members.swarm_list import own_list
 from p2ptrain.net.members.swarm_state import Profile
 from p2ptrain.net.reach.client import ask, read_message, reply_with
 from p2ptrain.net.trust.certificates import wall_clock
-from p2ptrain.net.trust.identity import Identity, write_private
+from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol import limits
 from p2ptrain.protocol._scorecard import TOO_GOOD
 from p2ptrain.protocol.errors import P2PTrainError, RemoteProtocolError, UnreachableError
@@ -235,7 +236,7 @@ class SwarmPage:
         if self._network.manager.state.profile is not None and not self._was_published:
             self._was_published = True
             with suppress(OSError):  # the resource policy reports a full disk
-                write_private(self._marker, b"")
+                _files.write(self._marker, b"")
 
     def _start(self, server: PageServer, host: str, port: int) -> None:
         self._site()  # the first build is slow, and no visitor should wait for it

@@ -12,6 +12,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
+from p2ptrain import _files
 from p2ptrain.daemon.peers.contacts import saved_contacts
 from p2ptrain.daemon.public.owners import cast_vote, is_owner
 from p2ptrain.daemon.storage import _consent
@@ -31,7 +32,7 @@ from p2ptrain.net.members.invite import (
 from p2ptrain.net.members.succession import Motion, VoteAction
 from p2ptrain.net.members.swarm_state import SwarmState
 from p2ptrain.net.trust.certificates import Role, wall_clock
-from p2ptrain.net.trust.identity import read_private, write_private
+from p2ptrain.net.trust.identity import read_private
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.messages import Contact
@@ -116,7 +117,7 @@ class Invites:
         while len(kept) >= INVITES_MAX:
             kept.remove(min(kept, key=lambda record: record.expires == NO_END))
         kept.append(InviteRecord(invite.key, invite.expires, invite.uses, invite.is_uncounted))
-        write_private(self._path, msgspec.msgpack.encode(kept))
+        _files.write(self._path, msgspec.msgpack.encode(kept))
 
     def listed(self, now: datetime) -> list[InviteView]:
         """Return all invites, newest first."""

@@ -5,9 +5,10 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
+from p2ptrain import _files
 from p2ptrain.control.api import Done, PeerCommand
 from p2ptrain.daemon.storage.swarms import SwarmFolder
-from p2ptrain.net.trust.identity import read_private, write_private
+from p2ptrain.net.trust.identity import read_private
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ConfigError, writing
 from p2ptrain.protocol.types import PeerId, clean, peer_from_text, peer_text, short
@@ -66,7 +67,7 @@ class PeerBook:
             raise ConfigError(f"{self._path} cannot hold more than {limits.PEERS_MAX} peers")
         data = msgspec.json.encode({peer_text(one): entry for one, entry in entries.items()})
         with writing(self._path):
-            write_private(self._path, msgspec.json.format(data) + b"\n")
+            _files.write(self._path, msgspec.json.format(data) + b"\n")
         self._entries = entries
 
 

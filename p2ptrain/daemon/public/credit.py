@@ -19,6 +19,7 @@ from typing import Any, TypeVar
 import msgspec
 from aiohttp import web
 
+from p2ptrain import _files
 from p2ptrain.control.api import DeviceView
 from p2ptrain.daemon.driver import Driver
 from p2ptrain.daemon.peers.network import SwarmNetwork
@@ -28,7 +29,7 @@ from p2ptrain.net.channel.server import peer_of, throttle
 from p2ptrain.net.event_loop import Background, loop_time
 from p2ptrain.net.reach.client import ask, read_body, reply_with
 from p2ptrain.net.trust.certificates import SwarmVerifier, check_member, wall_clock
-from p2ptrain.net.trust.identity import Identity, write_private
+from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import Offence, RemoteProtocolError, UnreachableError
 from p2ptrain.protocol.manifest import decode_manifest
@@ -77,7 +78,7 @@ T = TypeVar("T")
 def write_checked(path: Path, value: object) -> None:
     """Write msgpack and its checksum atomically. May raise OSError."""
     body = msgspec.msgpack.encode(value)
-    write_private(path, hashlib.sha256(body).digest() + body)
+    _files.write(path, hashlib.sha256(body).digest() + body)
 
 
 def read_checked(path: Path, kind: type[T]) -> T:

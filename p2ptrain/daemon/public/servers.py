@@ -10,6 +10,7 @@ from filelock import FileLock
 from msgspec import Struct
 from msgspec.structs import replace
 
+from p2ptrain import _files
 from p2ptrain.daemon.peers.contacts import ContactBook
 from p2ptrain.daemon.peers.invites import entry_points
 from p2ptrain.daemon.peers.membership import MembershipManager
@@ -25,7 +26,7 @@ from p2ptrain.net.members.server_pairing import Capacity, Handover, PairingCode,
 from p2ptrain.net.reach.client import explain
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.certificates import Membership, Role, wall_clock
-from p2ptrain.net.trust.identity import read_private, write_private
+from p2ptrain.net.trust.identity import read_private
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.types import PeerId, Seconds
@@ -101,7 +102,7 @@ class ServerList:
         with self._lock:
             before = self.all()
             if (after := change(before)) != before:
-                write_private(self._path, msgspec.msgpack.encode(after))
+                _files.write(self._path, msgspec.msgpack.encode(after))
 
     def update(self, server: Server) -> None:
         """Replace the entry with the same key, unless a command has removed it meanwhile."""

@@ -10,7 +10,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
-from p2ptrain import strategies
+from p2ptrain import _files, strategies
 from p2ptrain.control import api
 from p2ptrain.daemon.control_server import ControlServer, DaemonCommands
 from p2ptrain.daemon.peers.reachability import is_only_here, is_public_address, own_addresses
@@ -31,7 +31,7 @@ from p2ptrain.net.members.server_pairing import (
     ServerDetails,
 )
 from p2ptrain.net.trust.certificates import wall_clock
-from p2ptrain.net.trust.identity import read_private, write_private
+from p2ptrain.net.trust.identity import read_private
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.protocol.manifest import decode_manifest
 from p2ptrain.protocol.types import SwarmId, clean
@@ -84,7 +84,7 @@ def save_unpaired(home: Home, options: ServerOptions | None) -> None:
     if options is None:
         (home.path / UNPAIRED_FILE).unlink(missing_ok=True)
     else:
-        write_private(home.path / UNPAIRED_FILE, msgspec.msgpack.encode(options))
+        _files.write(home.path / UNPAIRED_FILE, msgspec.msgpack.encode(options))
 
 
 def paired_options(folder: SwarmFolder) -> ServerOptions | None:
@@ -201,7 +201,7 @@ def _accept(home: Home, options: ServerOptions, config: Config, handover: Handov
         folder = Swarms(home.swarms).add(welcome, new_seed())
         folder.save_record(replace(folder.record(), port=port))
         used = replace(options, code=None, network=network)
-        write_private(folder.path / PAIRED_FILE, msgspec.msgpack.encode(used))
+        _files.write(folder.path / PAIRED_FILE, msgspec.msgpack.encode(used))
     except OSError as error:
         raise P2PTrainError(f"the membership cannot be saved: {error.strerror}") from None
     logger.info("paired with the founder of %s", clean(manifest.name))

@@ -25,6 +25,7 @@ from aiohttp import web
 from msgspec import Meta
 from msgspec.structs import replace
 
+from p2ptrain import _files
 from p2ptrain.coordination.bookkeeping import finite_or_inf
 from p2ptrain.daemon.driver import Driver
 from p2ptrain.daemon.reporting.logs import logger
@@ -38,7 +39,7 @@ from p2ptrain.net.members.state_gossip import EXCHANGES_BURST, EXCHANGES_PER_S
 from p2ptrain.net.members.succession import COPIES_MAX, KeptCopy, with_copy
 from p2ptrain.net.members.swarm_state import SuccessionRules
 from p2ptrain.net.reach.client import ask, reply_with
-from p2ptrain.net.trust.identity import read_private, write_private
+from p2ptrain.net.trust.identity import read_private
 from p2ptrain.node.lifecycle import State
 from p2ptrain.node.roles import has_one_model
 from p2ptrain.protocol import inputs, limits
@@ -286,7 +287,7 @@ class WeightKeeper:
         return [one for one in self._copies if not one.is_evaluated and one.offer.blob not in self._evaluated]
 
     def _store(self, copies: list[KeptCopy]) -> None:
-        write_private(self._folder.kept / "index", msgspec.msgpack.encode(copies))
+        _files.write(self._folder.kept / "index", msgspec.msgpack.encode(copies))
         self._copies = copies
         self._delete_unused()
 

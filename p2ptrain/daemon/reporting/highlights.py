@@ -19,7 +19,7 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from p2ptrain import _system
+from p2ptrain import _files, _system
 from p2ptrain.control.api import Milestone
 from p2ptrain.control.formatting import human_bytes, human_seconds, milestone, number
 from p2ptrain.control.milestones import SOLO_S, newly_reached, sentence_of
@@ -28,7 +28,6 @@ from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.daemon.training.trainer import TrainerProcess
 from p2ptrain.net.event_loop import in_daemon_thread, loop_time
 from p2ptrain.net.trust.certificates import wall_clock
-from p2ptrain.net.trust.identity import write_private
 from p2ptrain.node.lifecycle import NodeView
 from p2ptrain.node.node import Node
 from p2ptrain.protocol.errors import P2PTrainError
@@ -299,7 +298,7 @@ class Highlights:
     def _save(self, data: bytes) -> None:
         try:
             if data != self._written:
-                write_private(self._file, data)
+                _files.write(self._file, data)
                 self._written = data
         except OSError as error:
             logger.warning("%s cannot be written: %s", self._file, error.strerror)

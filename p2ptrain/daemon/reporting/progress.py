@@ -14,7 +14,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
-from p2ptrain import _system
+from p2ptrain import _files, _system
 from p2ptrain.control.api import Account, Contribution, Progress, RecentSample
 from p2ptrain.control.formatting import percentages
 from p2ptrain.control.progress import DATED_S, OLD_S, TEXT_TASKS
@@ -23,7 +23,6 @@ from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.daemon.training.trainer import TrainerProcess
 from p2ptrain.net.event_loop import loop_time
 from p2ptrain.net.trust.certificates import wall_clock
-from p2ptrain.net.trust.identity import write_private
 from p2ptrain.node.lifecycle import NodeView, State
 from p2ptrain.node.node import Node
 from p2ptrain.protocol.errors import P2PTrainError
@@ -310,7 +309,7 @@ class ProgressTracker:
     def _save(self, data: bytes) -> None:
         with suppress(OSError):  # the resource policy reports a full disk
             if data != self._written:
-                write_private(self._file, data)
+                _files.write(self._file, data)
                 self._written = data
 
 

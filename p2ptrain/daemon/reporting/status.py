@@ -89,6 +89,7 @@ class StatusReporter:
         self._build = build()
         self.result_file: ResultFile | None = None
         self.summaries: SummaryExchange | None = None
+        self.damage: list[Finding] = []
         self._manifest = parts.folder.manifest()
         self._last_point = next(reversed(read(parts.folder.path, or_empty=True)), None)
 
@@ -157,7 +158,7 @@ class StatusReporter:
     def troubles(self) -> list[Finding]:
         """Return what is wrong with this computer or its connections, for `status` and `doctor` alike."""
         parts = self._parts
-        found = [*parts.network.troubles(), parts.trainer.watchdog.trouble]
+        found = [*parts.network.troubles(), parts.trainer.watchdog.trouble, *self.damage]
         rule = parts.enforcer.manners
         if rule.reason == "disk_full" and parts.driver.node.state == State.SERVING:  # a server does not pause
             seen = "this server cannot store the swarm's work"

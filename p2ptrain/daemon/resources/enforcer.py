@@ -15,7 +15,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
-from p2ptrain import _system
+from p2ptrain import _files, _system
 from p2ptrain.control.api import DeviceView, DiskView, LineView, Manners, PauseCommand
 from p2ptrain.coordination.budget import PER_DAY
 from p2ptrain.daemon.reporting.logs import logger
@@ -27,7 +27,6 @@ from p2ptrain.daemon.training.trainer import TrainerProcess
 from p2ptrain.net.event_loop import Background, in_daemon_thread, loop_time
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.certificates import wall_clock
-from p2ptrain.net.trust.identity import write_private
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.types import Seconds
@@ -398,7 +397,7 @@ class ResourceEnforcer:
             with self._saving:  # the last writer must save the latest state
                 state = self._state
                 if state != self._written:
-                    write_private(self._file, msgspec.json.encode(state))
+                    _files.write(self._file, msgspec.json.encode(state))
                     self._written = state
         except OSError as error:  # the disk rule deals with a full disk
             logger.warning("%s cannot be written: %s", self._file, error.strerror)

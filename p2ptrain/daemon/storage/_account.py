@@ -4,11 +4,10 @@ from contextlib import suppress
 
 import msgspec
 
-from p2ptrain import _system
+from p2ptrain import _files, _system
 from p2ptrain.control.api import Account
 from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.daemon.storage.swarms import SwarmFolder
-from p2ptrain.net.trust.identity import write_private
 
 FILE = "account.json"
 
@@ -26,4 +25,4 @@ def read(folder: SwarmFolder) -> Account:
 
 def store(folder: SwarmFolder, account: Account) -> None:
     with suppress(OSError):  # the resource policy reports a full disk
-        write_private(folder.path / FILE, msgspec.json.encode(account))
+        _files.write(folder.path / FILE, msgspec.json.encode(account))

@@ -13,10 +13,10 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from p2ptrain import _system
+from p2ptrain import _files, _system
+from p2ptrain.daemon.storage import _damage
 from p2ptrain.daemon.storage.swarms import SwarmFolder
 from p2ptrain.net.members.swarm_state import SwarmState
-from p2ptrain.net.trust.identity import write_private
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.manifest import Manifest, decode_manifest
 
@@ -40,14 +40,14 @@ def is_given(folder: SwarmFolder) -> bool:
 
 def give(folder: SwarmFolder, state: SwarmState) -> None:
     """Agree to the audience of this state, which is the one that the user was told of."""
-    write_private(folder.path / FILE, str(openings(state)).encode())
+    _files.write(folder.path / FILE, str(openings(state)).encode())
 
 
 def assume_if_older(folder: SwarmFolder) -> None:
     """Call this before a newer state can arrive."""
     if folder.root() is None and not is_given(folder):
         with suppress(OSError, P2PTrainError):  # a full disk; the next start tries again
-            give(folder, folder.swarm_state())
+            give(folder, SwarmState() if _damage.has_gone(folder, FILE) else folder.swarm_state())
 
 
 def has_audience_grown(folder: SwarmFolder, manifest: Manifest, state: SwarmState) -> bool:

@@ -16,10 +16,11 @@ from pathlib import Path
 from filelock import FileLock
 from msgspec.structs import replace
 
+from p2ptrain import _files
 from p2ptrain.net.members._rebase import rebase
 from p2ptrain.net.members.swarm_state import SwarmState, is_newer, read_state, sign_state
 from p2ptrain.net.trust.authority import Root
-from p2ptrain.net.trust.identity import read_private, write_private
+from p2ptrain.net.trust.identity import read_private
 from p2ptrain.protocol.errors import ConfigError, RemoteProtocolError
 
 SETTLED_LEAD = 1000
@@ -59,8 +60,8 @@ class Decisions:
                 signed = sign_state(root, dated, before, NO_TIME)
                 read_state(self._root_key, signed)
                 if self.base() is None:
-                    write_private(self._base, raw)
-                write_private(self._state, signed)
+                    _files.write(self._base, raw)
+                _files.write(self._state, signed)
         return after
 
     def settle(self, root: Root, now: datetime) -> None:
@@ -70,8 +71,8 @@ class Decisions:
                 return
             state = read_state(self._root_key, self._read())
             leading = replace(state, version=state.version + SETTLED_LEAD)
-            write_private(self._state, sign_state(root, state, leading, now))
-            self._base.unlink()
+            _files.write(self._state, sign_state(root, state, leading, now))
+            _files.remove(self._base)
 
     def receive(self, raw: bytes, root: Callable[[], Root | None]) -> None:
         """Save a signed state unless a newer one is on disk, and apply the provisional decisions to it."""
@@ -81,10 +82,10 @@ class Decisions:
                 return
             base = self.base()
             if base is None or (key := root()) is None:
-                write_private(self._state, raw)
+                _files.write(self._state, raw)
                 return
-            write_private(self._state, self._rebased(key, base, own, raw))
-            write_private(self._base, raw)
+            _files.write(self._state, self._rebased(key, base, own, raw))
+            _files.write(self._base, raw)
 
     def _rebased(self, root: Root, base: SwarmState, own: bytes, received: bytes) -> bytes:
         theirs = read_state(self._root_key, received)

@@ -14,14 +14,13 @@ from typing import Annotated, TypeVar
 import msgspec
 from msgspec import Meta, Struct
 
-from p2ptrain import _system
+from p2ptrain import _files, _system
 from p2ptrain.control._result import ResultView
 from p2ptrain.coordination._result import Last, Result
 from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.daemon.storage import _snapshots, history
 from p2ptrain.daemon.storage.swarms import SwarmFolder
 from p2ptrain.net.trust.certificates import wall_clock
-from p2ptrain.net.trust.identity import write_private
 from p2ptrain.protocol.messages import Natural, Piece
 
 T = TypeVar("T")
@@ -37,6 +36,8 @@ class Stored(Struct, frozen=True):
     ended_at: float = 0.0
     ended_with: Last | None = None
     """The last weights of that end. A finished run is reopened at every start, and ends again."""
+    goal: str = ""
+    """The swarm's goal, as `goal_of` gave it to the daemon."""
 
 
 class Standing(Struct, frozen=True, array_like=True):
@@ -122,12 +123,12 @@ def offered(folder: SwarmFolder) -> Fetched | None:
 
 
 def store_offered(folder: SwarmFolder, fetched: Fetched) -> None:
-    write_private(downloads(folder) / "offered", msgspec.msgpack.encode(fetched))
+    _files.write(downloads(folder) / "offered", msgspec.msgpack.encode(fetched))
 
 
 def accept(folder: SwarmFolder, fetched: Fetched) -> None:
     """Make downloaded weights the result, and delete those that were fetched before."""
-    write_private(downloads(folder) / "accepted", msgspec.msgpack.encode(fetched))
+    _files.write(downloads(folder) / "accepted", msgspec.msgpack.encode(fetched))
     _prune(folder, fetched)
 
 
@@ -192,6 +193,7 @@ class ResultFile:
         self._folder = folder
         self.stored = read(folder) or Stored(Result())
         self._seen = self.stored.result
+        self._goal = goal_of(folder)
 
     def update(self, result: Result) -> None:
         """Store the node's record. Call it before the node's effects delete the weights of the last one."""
@@ -199,11 +201,11 @@ class ResultFile:
         if result is self._seen:
             return
         self._seen = result
-        self.stored = _dated(result, before)
-        if _without_news(result) == _without_news(before.result):
+        self.stored = msgspec.structs.replace(_dated(result, before), goal=self._goal)
+        if _without_news(result) == _without_news(before.result) and before.goal == self._goal:
             return
         try:
-            write_private(_file(self._folder), msgspec.msgpack.encode(self.stored))
+            _files.write(_file(self._folder), msgspec.msgpack.encode(self.stored))
         except OSError as error:  # the next change is stored whole
             logger.warning("the record of the result could not be stored: %s", error)
         place = downloads(self._folder)

@@ -4,11 +4,10 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from p2ptrain import _system
+from p2ptrain import _files, _system
 from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.daemon.storage.swarms import SwarmFolder
 from p2ptrain.net.blobs.server import PIECES
-from p2ptrain.net.trust.identity import write_private
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.types import clean
@@ -44,7 +43,7 @@ def with_retained(folder: SwarmFolder, catalogue: Catalogue) -> Catalogue:
 
 def store(folder: SwarmFolder, data: bytes) -> None:
     try:
-        write_private(_file(folder), data)
+        _files.write(_file(folder), data)
     except OSError as error:  # the next change is stored whole
         logger.warning("the list of snapshots could not be stored: %s", error)
 

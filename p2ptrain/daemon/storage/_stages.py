@@ -11,9 +11,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from p2ptrain import _system
+from p2ptrain import _files, _system
 from p2ptrain.daemon.storage.swarms import OwnData, SwarmFolder
-from p2ptrain.net.trust.identity import write_private
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest, decode_manifest
 from p2ptrain.tasks._data.storage.cache import ShardCache
@@ -76,19 +75,25 @@ def enter(folder: SwarmFolder) -> None:
     if stage == 1:
         return
     if (held := _held(folder)) < stage:
+        folder.drop_inventory()
         archive = _archive(folder, held)
-        archive.mkdir(parents=True, exist_ok=True)
+        _files.make_folder(archive)
         for path in [one for name in RUN_FILES for one in folder.path.glob(name)]:
             if not (archive / path.name).exists():
-                _system.move(path, archive / path.name)
+                _files.move(path, archive / path.name)
         ShardCache(folder.files).forget_places()
         if held == 1:
-            write_private(archive / "manifest", folder.record().manifest)
+            _files.write(archive / "manifest", folder.record().manifest)
     folder.prepare()
-    _archive(folder, stage).mkdir(parents=True, exist_ok=True)
-    write_private(_archive(folder, stage) / "manifest", folder.stage_manifest())
+    _files.make_folder(_archive(folder, stage))
+    _files.write(_archive(folder, stage) / "manifest", folder.stage_manifest())
     for earlier in range(1, stage):
         _prune(_archive(folder, earlier))
+
+
+def has_entered(folder: SwarmFolder) -> bool:
+    """Return whether the files of a run in the swarm's folder are those of the current stage."""
+    return _held(folder) >= folder.stage()
 
 
 def _prune(archive: Path) -> None:

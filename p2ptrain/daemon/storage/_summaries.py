@@ -12,13 +12,13 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from p2ptrain import _system
+from p2ptrain import _files, _system
 from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.daemon.storage.swarms import SwarmFolder
 from p2ptrain.net.blobs.chunks import clear_parts
 from p2ptrain.net.members import _entries
 from p2ptrain.net.members._entries import SignedEntry
-from p2ptrain.net.trust.identity import read_private, write_private
+from p2ptrain.net.trust.identity import read_private
 from p2ptrain.protocol._summaries import AUTHORS_MAX, FOLDER, Entry
 from p2ptrain.protocol.errors import RemoteProtocolError
 from p2ptrain.protocol.messages import Piece
@@ -33,10 +33,7 @@ def is_withdrawn(folder: SwarmFolder) -> bool:
 
 
 def set_withdrawn(folder: SwarmFolder, withdraws: bool) -> None:
-    if withdraws:
-        (folder.path / WITHDRAWN).touch()
-    else:
-        (folder.path / WITHDRAWN).unlink(missing_ok=True)
+    _files.mark(folder.path / WITHDRAWN, withdraws)
 
 
 def is_void(signed: SignedEntry, is_revoked: Callable[[PeerId], bool]) -> bool:
@@ -102,7 +99,7 @@ class SummaryStore:
     def remove(self, authors: Iterable[PeerId]) -> None:
         gone = [self.entries.pop(one) for one in authors]
         try:
-            write_private(self.path / "entries", msgspec.msgpack.encode([*map(_raw, self.entries.values())]))
+            _files.write(self.path / "entries", msgspec.msgpack.encode([*map(_raw, self.entries.values())]))
         except OSError as error:  # the next change is stored whole
             logger.warning("the members' summaries could not be stored: %s", error)
         self.discard([file for one in gone for file in one.entry.files])
@@ -114,7 +111,7 @@ class SummaryStore:
 
     def sweep(self) -> None:
         """Delete what no entry names. Call this before the trainer or a download can add a file."""
-        self.path.mkdir(mode=0o700, exist_ok=True)
+        _files.make_folder(self.path)
         clear_parts(self.path)
         named = self._named()
         for file in self.path.glob("?" * 64):

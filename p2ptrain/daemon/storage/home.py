@@ -19,6 +19,7 @@ from pathlib import Path
 
 import platformdirs
 
+from p2ptrain import _files
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import clean
@@ -44,6 +45,10 @@ class Home:
         self.log = path / "daemon.log"
         self.swarms = path / "swarms"
 
+    def has_swarms(self) -> bool:
+        """Return whether any swarm has a folder here, even a damaged one."""
+        return any(one.is_dir() for one in self.swarms.iterdir())
+
     def prepare(self) -> None:
         """Create the folder so that only the user can read it, or raise ConfigError."""
         if str(self.path).encode(errors="ignore").decode() != str(self.path):
@@ -52,8 +57,8 @@ class Home:
                 "rename that folder, or choose another with --home",
             )
         try:
-            self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
-            self.swarms.mkdir(mode=0o700, exist_ok=True)
+            _files.make_folder(self.path)
+            _files.make_folder(self.swarms)
         except OSError as error:
             raise ConfigError(
                 f"the home folder {self.path} cannot be created: {error.strerror}",

@@ -13,6 +13,7 @@ import tomlkit
 from msgspec import Meta
 from tomlkit.exceptions import TOMLKitError
 
+from p2ptrain import _files
 from p2ptrain.control.api import Done, SetCommand, Setting, Settings
 from p2ptrain.daemon.storage.config import (
     Config,
@@ -27,7 +28,6 @@ from p2ptrain.daemon.storage.config import (
     settings,
     variable,
 )
-from p2ptrain.net.trust.identity import write_private
 from p2ptrain.protocol.errors import ConfigError, writing
 from p2ptrain.protocol.validation import Size
 from p2ptrain.trainer.data import folders
@@ -122,8 +122,8 @@ def _edited(path: Path, name: str, value: Any) -> bytes:
 def replace_file(path: Path, data: bytes) -> None:
     """Replace the file atomically, following symlinks, or raise ConfigError."""
     with writing(path):
-        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        write_private(path.resolve(), data)
+        _files.make_folder(path.parent)
+        _files.write(path.resolve(), data)
 
 
 def in_toml(value: Any) -> str:

@@ -16,6 +16,7 @@ paired            this server's options, if it joined by pairing; see `unpaired.
 standby           the key that admits members while the founder is away, on stewards' computers
 votes, own-votes  the founder's heartbeat and the owners' votes, see `net/members/succession.py`
 kept/             the swarm's best weights, see `weight_keeper.py`
+inventory         which of the lasting files were here, see `_damage.py`
 visible           exists if non-members on the local network may ask to join
 blobs/            weights that peers may fetch
 files/            files shared by all members, see `trainer/swarm_files.py` and `tasks/_data/storage/`
@@ -49,6 +50,7 @@ from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from msgspec import Struct
 
+from p2ptrain import _files
 from p2ptrain.daemon.storage._decisions import Decisions
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.net.members.admission import Admission, AdmissionBook, Welcome, decode_book
@@ -57,7 +59,7 @@ from p2ptrain.net.members.succession import OwnerVote, VoteTally, decode_votes
 from p2ptrain.net.members.swarm_state import SwarmState, read_state
 from p2ptrain.net.trust.authority import Issuer, Root, decode_issuer, decode_root, decode_standby
 from p2ptrain.net.trust.certificates import Clock, Membership, Role, decode_membership, wall_clock
-from p2ptrain.net.trust.identity import Identity, read_private, write_private
+from p2ptrain.net.trust.identity import Identity, read_private
 from p2ptrain.protocol.errors import ConfigError, InviteError, P2PTrainError, RemoteProtocolError, reading
 from p2ptrain.protocol.manifest import Manifest, decode_manifest, of_stage
 from p2ptrain.protocol.signed_envelope import sender_of
@@ -67,6 +69,8 @@ T = TypeVar("T")
 
 VOTES, OWN_VOTES = "votes", "own-votes"
 """The daemon writes the first file and commands the second, so that neither loses the other's votes."""
+
+INVENTORY = "inventory"
 
 FOUNDER_HINT = "run this on the computer that created the swarm"
 PORT_FIRST = 10_000
@@ -101,15 +105,25 @@ class SwarmRecord(Struct, frozen=True, forbid_unknown_fields=True):
     seed: int = 0
 
 
+class Coming(Struct, frozen=True):
+    """The data of a stage that the founder has asked for. `wish` is a digest of that command's options."""
+
+    stage: int
+    path: str
+    wish: str
+
+
 class OwnData(Struct, frozen=True):
     """The user's `--data` path, and the `--set` options if this computer created the swarm. Never shared.
 
     earlier: the paths of the stages before.
+    coming: stored before its stage is signed, and in force from then on, so that both change at once.
     """
 
     path: str = ""
     typed: tuple[str, ...] = ()
     earlier: tuple[str, ...] = ()
+    coming: Coming | None = None
 
 
 class SwarmFolder:
@@ -162,7 +176,11 @@ class SwarmFolder:
             return SwarmState()
 
     def own_data(self) -> OwnData:
-        return _decode(self.path / "data", OwnData) if (self.path / "data").exists() else OwnData()
+        own = _decode(self.path / "data", OwnData) if (self.path / "data").exists() else OwnData()
+        if own.coming is not None and own.coming.path and own.coming.stage <= self.stage():
+            taken = msgspec.structs.replace(own.coming, path="")
+            return OwnData(own.coming.path, own.typed, (*own.earlier, own.path), taken)
+        return own
 
     def held_blobs(self) -> tuple[BlobId, ...]:
         """Return the complete blobs, oldest first."""
@@ -303,7 +321,7 @@ class SwarmFolder:
 
     def prepare(self) -> None:
         for path in (self.path, self.blobs, self.checkpoint):
-            path.mkdir(mode=0o700, parents=True, exist_ok=True)
+            _files.make_folder(path)
 
     @property
     def visible(self) -> bool:
@@ -312,38 +330,35 @@ class SwarmFolder:
 
     def show(self, on: bool) -> None:
         """Set `visible`. The daemon checks it every few seconds."""
-        if on:
-            (self.path / "visible").touch()
-        else:
-            (self.path / "visible").unlink(missing_ok=True)
+        _files.mark(self.path / "visible", on)
 
     def save_own_data(self, data: OwnData) -> None:
-        write_private(self.path / "data", msgspec.msgpack.encode(data))
+        _files.write(self.path / "data", msgspec.msgpack.encode(data))
 
     def save_claim(self, invite: Invite | None) -> None:
         """Save the issuer invite, which is secret, or delete it if None."""
         if invite is None:
-            (self.path / "claim").unlink(missing_ok=True)
+            _files.remove(self.path / "claim")
         else:
-            write_private(self.path / "claim", invite.encode().encode())
+            _files.write(self.path / "claim", invite.encode().encode())
 
     def save_record(self, record: SwarmRecord) -> None:
-        write_private(self.path / "swarm.msgpack", msgspec.msgpack.encode(record))
+        _files.write(self.path / "swarm.msgpack", msgspec.msgpack.encode(record))
 
     def save_membership(self, membership: Membership) -> None:
-        write_private(self.path / "membership", membership.encode())
+        _files.write(self.path / "membership", membership.encode())
 
     def save_admitted(self, book: AdmissionBook) -> None:
-        write_private(self.path / "admissions", book.encode())
+        _files.write(self.path / "admissions", book.encode())
 
     def save_issuer(self, issuer: Issuer) -> None:
-        write_private(self.path / "issuer", issuer.encode())
+        _files.write(self.path / "issuer", issuer.encode())
 
     def save_standby(self, standby: Issuer) -> None:
-        write_private(self.path / "standby", standby.encode())
+        _files.write(self.path / "standby", standby.encode())
 
     def save_votes(self, votes: list[OwnerVote], name: str = VOTES) -> None:
-        write_private(self.path / name, msgspec.msgpack.encode(votes))
+        _files.write(self.path / name, msgspec.msgpack.encode(votes))
 
     def save_state(self, raw: bytes) -> None:
         """Save a signed state, unless a newer one is already on disk."""
@@ -361,7 +376,7 @@ class SwarmFolder:
         return self.decisions().decide(self.need_root(), change, clock())
 
     def save_contacts(self, contacts: dict[PeerId, bytes]) -> None:
-        write_private(self.path / "contacts.msgpack", msgspec.msgpack.encode(contacts))
+        _files.write(self.path / "contacts.msgpack", msgspec.msgpack.encode(contacts))
 
     def count_boot(self, clock: Clock = wall_clock, above: int = 0) -> SwarmRecord:
         """Assign a new boot number. Call this before signing anything."""
@@ -387,8 +402,13 @@ class SwarmFolder:
         self.save_record(msgspec.structs.replace(self.record(), manifest=encoded, manifest_signature=signed))
         self.decide(lambda state: msgspec.structs.replace(state, aim=None))
 
+    def drop_inventory(self) -> None:
+        """Call this before files are deleted or moved on purpose, so that they are not missed."""
+        _files.remove(self.path / INVENTORY)
+
     def forget(self) -> None:
         """Delete what was learned: weights, checkpoints, history."""
+        self.drop_inventory()
         for folder in (self.blobs, self.checkpoint, self.kept, self.path / "fetched"):
             shutil.rmtree(folder, ignore_errors=True)
         for path in [
@@ -429,7 +449,10 @@ class Swarms:
 
     def all(self) -> list[SwarmFolder]:
         """Return all swarms, including damaged ones, sorted by id."""
-        return [SwarmFolder(path.parent) for path in sorted(self._folder.glob("*/swarm.msgpack"))]
+        found = {
+            one.parent for name in ("swarm.msgpack", INVENTORY) for one in self._folder.glob(f"*/{name}")
+        }
+        return [SwarmFolder(path) for path in sorted(found)]
 
     def find(self, name: str | None) -> SwarmFolder:
         """Return the swarm with this name or id prefix, or by default the one joined last.
@@ -460,7 +483,7 @@ class Swarms:
         issuer = root.appoint(now)
         encoded = manifest.encode()
         folder = self._make(root.swarm)
-        write_private(folder.path / "root", root.encode())
+        _files.write(folder.path / "root", root.encode())
         folder.save_issuer(issuer)
         admission = folder.admission()
         assert admission is not None
@@ -469,20 +492,32 @@ class Swarms:
         folder.save_record(SwarmRecord(encoded, signature, free_port(), now.isoformat(), seed=seed))
         return folder
 
-    def add(self, welcome: Welcome, seed: int) -> SwarmFolder:
-        """Save a joined swarm and its contacts, replacing its record if that is damaged."""
+    def add(
+        self, welcome: Welcome, seed: int, furnish: Callable[[SwarmFolder], None] = lambda _: None
+    ) -> SwarmFolder:
+        """Save a joined swarm and its contacts, replacing its record if that is damaged.
+
+        `furnish` writes the member's own files. The record comes last, because it makes the folder a swarm.
+        """
         folder = self._make(welcome.membership.swarm)
         folder.save_membership(welcome.membership)
         if welcome.state:
             with contextlib.suppress(ConfigError):  # a damaged file is reported when it is needed
                 folder.save_state(welcome.state)
+        folder.save_contacts({sender_of(raw): raw for raw in welcome.contacts})
+        furnish(folder)
         try:
             folder.record()
         except ConfigError:
             signed = welcome.manifest, welcome.manifest_signature
             folder.save_record(SwarmRecord(*signed, free_port(), wall_clock().isoformat(), seed=seed))
-        folder.save_contacts({sender_of(raw): raw for raw in welcome.contacts})
         return folder
+
+    def take_in(self, draft: SwarmFolder) -> SwarmFolder:
+        """Move in a swarm that was created in a staging folder, all at once."""
+        _files.sync(draft.path)
+        _files.move(draft.path, self._folder / draft.path.name)
+        return SwarmFolder(self._folder / draft.path.name)
 
     def _make(self, swarm: SwarmId) -> SwarmFolder:
         folder = SwarmFolder(self._folder / swarm.hex()[:16])

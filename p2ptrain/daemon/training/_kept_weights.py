@@ -5,7 +5,6 @@ Fragments that fit in memory are kept up to date there, and the others are worke
 """
 
 import hashlib
-import os
 from collections import deque
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,8 +13,8 @@ import msgspec
 import numpy as np
 from msgspec import Struct
 
+from p2ptrain import _files
 from p2ptrain.daemon.reporting.logs import logger
-from p2ptrain.net.trust.identity import write_private
 from p2ptrain.protocol import shared_effects
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.inputs import Checked, Encoded, Shared
@@ -170,9 +169,9 @@ class KeptWeights:
             return
         index = Index(self._label, self._stored, list(self._undo))
         for blob in index.blobs - self._synced:
-            with (self._folder / FOLDER / blob).open("rb+") as file:
-                os.fsync(file.fileno())
-        write_private(self._folder / INDEX, msgspec.msgpack.encode(index))
+            _files.sync(self._folder / FOLDER / blob)
+        _files.sync_names(self._folder / FOLDER)
+        _files.write(self._folder / INDEX, msgspec.msgpack.encode(index))
         self._synced = index.blobs
         for blob in set(self._shelf.names()) - self._synced:
             self._shelf.drop(blob)

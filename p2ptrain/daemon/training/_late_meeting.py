@@ -5,10 +5,10 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from p2ptrain import _files
 from p2ptrain.coordination import _lessons
 from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.daemon.storage.swarms import SwarmFolder
-from p2ptrain.net.trust.identity import write_private
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest, decode_manifest
 from p2ptrain.protocol.types import PeerId, peer_text
@@ -53,7 +53,7 @@ def _once_for(folder: SwarmFolder, names: set[str], steps_of: Callable[[Manifest
             return False
         manifest = folder.manifest()
         steps = steps_of(manifest)
-        write_private(file, " ".join(sorted(met | new)).encode())
+        _files.write(file, " ".join(sorted(met | new)).encode())
         folder.decide(lambda state: replace(state, aim=(steps, manifest.target_loss)))
         logger.info("%s: training goes on to %s steps", why, f"{steps:,}")
         return True

@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import tempfile
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
@@ -11,7 +10,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 
-from p2ptrain import _system
+from p2ptrain import _files, _system
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.protocol.types import PeerId
 
@@ -36,18 +35,7 @@ def nickname(peer: PeerId) -> str:
 
 def write_private(path: Path, data: bytes) -> None:
     """Write a file atomically, with mode 0600."""
-    handle, name = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
-    temporary = Path(name)
-    try:
-        with open(handle, "wb") as file:
-            file.write(data)
-            file.flush()
-            os.fsync(file.fileno())
-        _system.move(temporary, path)
-    except BaseException:
-        _system.discard(temporary)
-        raise
-    _sync_folder(path.parent)
+    _files.write(path, data)
 
 
 def read_private(path: Path) -> bytes:
@@ -57,16 +45,6 @@ def read_private(path: Path) -> bytes:
             with contextlib.suppress(OSError):
                 os.fchmod(file.fileno(), 0o600)
         return file.read(PRIVATE_BYTES_MAX)
-
-
-def _sync_folder(folder: Path) -> None:
-    """Make a rename durable. Systems that cannot open folders do so on their own."""
-    with contextlib.suppress(OSError):
-        handle = os.open(folder, os.O_RDONLY)
-        try:
-            os.fsync(handle)
-        finally:
-            os.close(handle)
 
 
 class Identity:
@@ -101,7 +79,7 @@ class Identity:
 
     def save(self, path: Path) -> None:
         """Write the identity file with mode 0600. May raise OSError."""
-        write_private(path, self.private_pem())
+        _files.write(path, self.private_pem())
 
     def sign(self, data: bytes) -> bytes:
         """Return a 64-byte signature."""

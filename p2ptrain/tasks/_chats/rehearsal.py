@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 import torch
 
-from p2ptrain import _system
+from p2ptrain import _cache
 from p2ptrain.tasks._chats.replies import Tokens, asking, continued, tokens_of
 from p2ptrain.tasks._data import vocabulary
 from p2ptrain.tasks._data.config import Config
@@ -71,14 +71,11 @@ def _questions(net: Any, cfg: Config, openings: list[str]) -> list[str]:
 
 def _read(file: Path) -> list[Tokens]:
     try:
-        return msgspec.json.decode(file.read_bytes(), type=list[Tokens])
-    except (OSError, ValueError):
+        return msgspec.json.decode(_cache.load(file) or b"", type=list[Tokens])
+    except ValueError:
         return []
 
 
 def _write(file: Path, chats: list[Tokens]) -> None:
     with suppress(OSError):  # they can be written again
-        file.parent.mkdir(parents=True, exist_ok=True)
-        new = file.with_suffix(".new")
-        new.write_bytes(msgspec.json.encode(chats))
-        _system.move(new, file)
+        _cache.store(file, msgspec.json.encode(chats))

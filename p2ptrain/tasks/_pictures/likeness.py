@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from p2ptrain import _system
+from p2ptrain import _cache
 from p2ptrain.tasks._data.sources.dividing import Likeness
 from p2ptrain.tasks._data.sources.splits import Numbers
 from p2ptrain.tasks.loaders import files, images
@@ -38,8 +38,8 @@ class Thumbnails:
             files.cache() / "pictures" / f"{hashlib.sha256(os.fsencode(root)).hexdigest()[:24]}.thumbs"
         )
         self._made: dict[int, bytes] = {}
-        with suppress(OSError, msgspec.DecodeError):
-            cached = msgspec.msgpack.decode(self._file.read_bytes(), type=dict[int, bytes])
+        with suppress(msgspec.DecodeError):
+            cached = msgspec.msgpack.decode(_cache.load(self._file) or b"", type=dict[int, bytes])
             self._made = {key: cached[key] for key in self._keys if len(cached.get(key, b"")) == SIDE * SIDE}
         self._stored = len(self._made)
 
@@ -71,11 +71,8 @@ class Thumbnails:
     def save(self) -> None:
         """A full disk only costs time."""
         if len(self._made) > self._stored:
-            new = self._file.with_suffix(f".{os.getpid()}")
             with suppress(OSError):
-                new.parent.mkdir(parents=True, exist_ok=True)
-                new.write_bytes(msgspec.msgpack.encode(self._made))
-                _system.move(new, self._file)
+                _cache.store(self._file, msgspec.msgpack.encode(self._made))
 
 
 def points(thumbnails: Any) -> Any:

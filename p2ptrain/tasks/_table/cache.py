@@ -10,6 +10,7 @@ import torch
 from safetensors.torch import save_file
 from torch import Tensor
 
+from p2ptrain import _cache
 from p2ptrain.tasks._data.sources.groups import Groups
 from p2ptrain.tasks.loaders import files
 
@@ -32,9 +33,12 @@ class ParsedCache:
         seen = [(one.st_size, one.st_mtime_ns, one.st_ctime_ns) for one in map(Path.stat, sources)]
         self._stamp = f"{VERSION} {seen}"
         self._file = files.cache() / "tables" / f"{name}.safetensors"
+        self._seal = self._file.with_suffix(".seal")
 
     def load(self, key: str) -> Tensor | None:
         """Return the rows that were saved under this key, unless the file has changed."""
+        if _cache.unseal(self._seal) is None:
+            return None
         with suppress(OSError, safetensors.SafetensorError), safetensors.safe_open(self._file, "pt") as saved:
             facts = saved.metadata() or {}
             if facts.get("key") == f"{self._stamp} {key}":
@@ -55,6 +59,8 @@ class ParsedCache:
                 tensors["groups"] = torch.from_numpy(groups.numbers)
                 facts |= {"groups": groups.plural, "named": "yes" if groups.is_named else ""}
             save_file(tensors, self._file, facts)
+            _cache.seal(self._seal, [self._file])
             saved = sorted(self._file.parent.glob("*.safetensors"), key=lambda one: one.stat().st_mtime)
             for old in saved[:-TABLES_MAX]:
                 old.unlink()
+                old.with_suffix(".seal").unlink(missing_ok=True)

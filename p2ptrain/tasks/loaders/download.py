@@ -25,7 +25,7 @@ from urllib.parse import urlsplit
 import certifi
 from filelock import FileLock, Timeout
 
-from p2ptrain import _system
+from p2ptrain import _cache, _system
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import GIB, KIB, MIB
 from p2ptrain.protocol.rate_limit import backoff
@@ -60,6 +60,8 @@ TLS_HINT = (
 )
 
 BAR_WIDTH, REDRAW_S, LOG_LINES = 30, 0.1, 4
+
+_SEAL = ".seal"
 
 
 class StderrProgress:
@@ -150,7 +152,19 @@ def fetch(info: DatasetInfo, folder: Path) -> Path:
                 with writing(folder):
                     folder.mkdir(exist_ok=True)
                 get(file, folder / file.name, info.title)
+        _seal(info, folder)
     return folder
+
+
+def _seal(info: DatasetInfo, folder: Path) -> None:
+    found = (folder / name for layout in info.layouts for name in layout)
+    with writing(folder):
+        _cache.seal(folder / _SEAL, filter(Path.is_file, found))
+
+
+def has_changed(folder: Path) -> bool:
+    """Return whether the files that p2ptrain has put into a folder may have been damaged since."""
+    return (folder / _SEAL).exists() and _cache.unseal(folder / _SEAL) is None
 
 
 def unpack_local(info: DatasetInfo, file: Path, folder: Path) -> Path:
@@ -168,6 +182,7 @@ def unpack_local(info: DatasetInfo, file: Path, folder: Path) -> Path:
                     f"download it again from {archive.urls[0]}",
                 )
             archives.unpack(folder, file)
+            _seal(info, folder)
     return folder
 
 

@@ -5,6 +5,7 @@ import glob
 import gzip
 import hashlib
 import io
+import shutil
 import struct
 import unicodedata
 import zlib
@@ -74,6 +75,9 @@ def find(dataset: str, files: Sequence[str] = ()) -> Path:
     """
     info = SETS.get(dataset) or DatasetInfo(dataset, ())
     layouts = (tuple(files),) if files else info.layouts
+    cached = cache() / (info.folders or (dataset,))[0]
+    if download.has_changed(cached) and not any(_is_official(cached, one, dataset) for one in layouts):
+        shutil.rmtree(cached, ignore_errors=True)
     holding = {
         folder: layout
         for folder in folders(dataset)
@@ -86,7 +90,7 @@ def find(dataset: str, files: Sequence[str] = ()) -> Path:
     for folder in copies:  # a single copy needs no check here, because its reader verifies it
         if len(copies) + len(archives) == 1 or _is_official(folder, holding[folder], dataset):
             return folder
-    cached, failures = cache() / (info.folders or (dataset,))[0], []
+    failures = []
     for archive in archives:
         try:
             return download.unpack_local(info, archive, cached)

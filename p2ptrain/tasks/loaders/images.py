@@ -2,7 +2,6 @@
 
 import hashlib
 import io
-import os
 import shutil
 import struct
 import warnings
@@ -20,7 +19,7 @@ import torch
 from PIL import ExifTags, Image, UnidentifiedImageError
 from torch import Tensor
 
-from p2ptrain import _system
+from p2ptrain import _cache
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks.loaders import _phones, files
 from p2ptrain.tasks.loaders.download import SPARE_BYTES
@@ -184,6 +183,8 @@ def cache_key(*parts: object) -> str:
 
 def load_cached(file: Path, shape: Sequence[int]) -> Bytes | None:
     """Memory-map a cached array, copy-on-write. Return None if the file is missing or damaged."""
+    if not _cache.is_whole(file):
+        return None
     try:
         array = np.load(file, mmap_mode="c", allow_pickle=False)
     except (OSError, ValueError, EOFError):
@@ -197,16 +198,11 @@ def fits_on_disk(folder: Path, shape: Sequence[int]) -> bool:
 
 def write_cached(file: Path, shape: Sequence[int], pieces: Iterable[Bytes]) -> None:
     """Write an array piece by piece, and replace the file atomically. Raises OSError."""
-    temporary = file.with_name(f"{file.name}.{os.getpid()}.part")
-    try:
-        with temporary.open("wb") as out:
-            header = {"descr": "|u1", "fortran_order": False, "shape": tuple(shape)}
-            np.lib.format.write_array_header_1_0(out, header)
-            for piece in pieces:
-                out.write(piece.tobytes())
-        _system.move_blob(temporary, file)
-    finally:
-        temporary.unlink(missing_ok=True)
+    with _cache.storing(file) as out:
+        header = {"descr": "|u1", "fortran_order": False, "shape": tuple(shape)}
+        np.lib.format.write_array_header_1_0(out, header)
+        for piece in pieces:
+            out.write(piece.tobytes())
 
 
 def read_images(folder: Traversable, split: str, dataset: str = "") -> LabelledImages:

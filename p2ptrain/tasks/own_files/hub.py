@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from p2ptrain import _full_disk, _proxies
+from p2ptrain import _full_disk, _proxies, _system
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.tasks.loaders import files
 from p2ptrain.tasks.loaders.download import OFFLINE
@@ -139,9 +139,10 @@ def folder_of(cfg: PretrainedConfig) -> Path:
         raise ManifestError("the model's files do not match the swarm's manifest")
     folder, asks_hub = store.folder / f"model-{swarm_files.parse(cfg.base)[0][:16]}", bool(cfg.revision)
     for name, reference in index.items():
-        if asks_hub and not store.path(reference).exists():
+        if asks_hub and not store.has(reference):
             asks_hub = _download(cfg, name, reference)
-        if not (folder / name).exists():
+        if not (folder / name).exists() or (folder / name).stat().st_size != swarm_files.parse(reference)[1]:
+            _system.discard(folder / name)
             swarm_files.link(store.get(reference, f"the model's {name}"), folder / name)
     if not all(str(name) in index and WEIGHTS.fullmatch(name) for name in _shards(folder)):
         raise ManifestError("the model's index refers to files other than its own safetensors")

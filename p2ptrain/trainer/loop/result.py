@@ -13,7 +13,7 @@ import torch
 from msgspec import Struct
 from torch import Tensor, nn
 
-from p2ptrain import _system
+from p2ptrain import _files
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.inputs import Evaluated
 from p2ptrain.protocol.limits import MIB
@@ -115,9 +115,7 @@ def write_score(setup: Setup, step: int, event: Evaluated) -> None:
 
 
 def _write(file: Path, value: object) -> None:
-    new = file.with_suffix(".new")
-    new.write_bytes(msgspec.json.encode(value))
-    _system.move(new, file)
+    _files.write(file, msgspec.json.encode(value))
 
 
 def _library_model(net: nn.Module, configs: Path) -> tuple[str, dict[str, Any]]:
@@ -173,10 +171,10 @@ class LoopResult:
 
     def save(self, file: Path) -> str:
         """Write the state dict to one file, and return the note from `export`."""
-        file.parent.mkdir(parents=True, exist_ok=True)
-        with TemporaryDirectory() as folder:
+        _files.make_folder(file.parent, _files.USUAL_FOLDER)
+        with TemporaryDirectory() as folder, _files.new_version(file, _files.USUAL) as new:
             note = self.export(export_files.STATE_DICT, Path(folder))
-            shutil.copyfile(Path(folder, "model.safetensors"), file)
+            shutil.copyfile(Path(folder, "model.safetensors"), new)
         return note
 
     def export(self, form: str, folder: Path) -> str:

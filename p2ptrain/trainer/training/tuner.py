@@ -296,8 +296,8 @@ class Tuner:
         trainer = self._trainer
         trainer.compute_mode.bf16 |= self._on_cpu and self._setup.precision == "auto" and cpu_has_bf16()
         try:
-            known = msgspec.json.decode(self._file.read_bytes(), type=Choices)
-        except (OSError, ValueError, msgspec.DecodeError):
+            known = msgspec.json.decode(_cache.load(self._file) or b"", type=Choices)
+        except ValueError:
             return False
         trainer.accumulation.count = min(
             max(known.count, trainer.accumulation.count_min), trainer.accumulation.count_max
@@ -312,8 +312,7 @@ class Tuner:
         trainer = self._trainer
         choices = Choices(trainer.accumulation.count, trainer.compute_mode.bf16, trainer.decoder.recomputes)
         with suppress(OSError):
-            self._file.parent.mkdir(parents=True, exist_ok=True)
-            self._file.write_bytes(msgspec.json.encode(replace(choices, compiles=self._compiles)))
+            _cache.store(self._file, msgspec.json.encode(replace(choices, compiles=self._compiles)))
 
 
 def _file_of(trainer: Trainer, setup: Setup) -> Path:

@@ -20,7 +20,7 @@ import safetensors
 from msgspec import Struct
 from torch import Tensor
 
-from p2ptrain import _system
+from p2ptrain import _files, _system
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.limits import MIB
 from p2ptrain.trainer.activity import Activity, doing
@@ -97,7 +97,7 @@ class MemoryCheckpoints:
 class FolderCheckpoints:
     def __init__(self, folder: Path) -> None:
         self._folder, self._count = folder, 0
-        folder.mkdir(parents=True, exist_ok=True)
+        _files.make_folder(folder)
         for leftover in (*folder.glob(f"*{PART}"), *folder.glob(UNFINISHED)):
             with suppress(OSError):
                 leftover.unlink(missing_ok=True)
@@ -135,8 +135,7 @@ class FolderCheckpoints:
         latest, previous = self._folder / LATEST, self._folder / PREVIOUS
         older = _waiting(self._folder)
         newest = self._folder / _WAITING.format(max(older, default=0) + 1)
-        _system.move(part, newest)
-        _flush_folder(self._folder)
+        _files.move(part, newest)
         if [path for path in older.values() if not _system.discard(path)]:
             return
         with suppress(PermissionError):
@@ -228,14 +227,3 @@ def _explained(part: Path) -> Iterator[None]:
         raise WeightsError(
             f"the checkpoint could not be written to {part.parent}: {error}", "free some disk space"
         ) from error
-
-
-def _flush_folder(folder: Path) -> None:
-    """Make the renames durable. Windows cannot open folders, and orders renames itself."""
-    if os.name == "nt":
-        return
-    handle = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(handle)
-    finally:
-        os.close(handle)

@@ -2,8 +2,10 @@
 
 from datetime import datetime
 
+from p2ptrain import _files
 from p2ptrain._operations.tasks.loading import short_name
 from p2ptrain.cli._common.output import warn
+from p2ptrain.daemon.storage import _damage
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms, new_seed, own_identity
 from p2ptrain.protocol.errors import ConfigError
@@ -33,7 +35,11 @@ def create(home: Home, task: str | None, name: str | None) -> SwarmFolder:
         codec=AUTO,
         seed=datetime.now().microsecond,
     )
-    return Swarms(home.swarms).create(manifest, own_identity(home), new_seed())
+    identity = own_identity(home)
+    with _files.staging(home.path, "founding-") as place:
+        draft = Swarms(place).create(manifest, identity, new_seed())
+        _damage.take_inventory(draft)
+        return Swarms(home.swarms).take_in(draft)
 
 
 def create_unasked(home: Home, task: str | None, name: str | None = None) -> SwarmFolder:

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import msgspec
 
+from p2ptrain import _files
+
 REPEATS_MAX = 3
 """With its own turn that is four, up to which text is nearly as good as new (arXiv 2305.16264)."""
 
@@ -28,4 +30,4 @@ class Repeats:
         self._counts[shard] += 1
         if self._file is not None:
             with suppress(OSError):
-                self._file.write_bytes(msgspec.json.encode(dict(self._counts)))
+                _files.write(self._file, msgspec.json.encode(dict(self._counts)))

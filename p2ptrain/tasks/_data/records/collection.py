@@ -4,7 +4,6 @@ import hashlib
 import re
 from array import array
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
 from pathlib import Path
@@ -14,6 +13,7 @@ import msgspec
 import numpy as np
 from msgspec import Struct
 
+from p2ptrain import _cache
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import KIB, MIB
 from p2ptrain.protocol.types import plural
@@ -39,8 +39,11 @@ from p2ptrain.tasks._data.sources.rows import Dialect
 from p2ptrain.tasks.loaders.files import walk
 from p2ptrain.trainer.activity import doing
 
-VERSION = 3
+VERSION = 4
 """Rises whenever files would be read differently."""
+
+DIVIDED = "divided"
+"""The seal of the splits that `documents.py` makes of the records."""
 
 _USUAL_RATIO = 4
 """Of text to its compressed form, for the progress bar."""
@@ -165,10 +168,8 @@ def collect(source: Path, reader: Reader) -> Collection:
     known = present if reader.by_content else selection.known_files(source, present)
     watched = [one for one in known if len(known) == 1 or suffix_of(one) not in selection.BESIDE_DATA]
     with cache_folder((str(source), reader, VERSION), watched) as folder:
-        with suppress(OSError, msgspec.DecodeError):
-            return Collection(
-                folder, msgspec.json.decode((folder / "contents").read_bytes(), type=Contents), reader
-            )
+        if (cached := _cache.unseal(folder / "contents")) and _has_text(folder, reader):
+            return Collection(folder, msgspec.json.decode(cached, type=Contents), reader)
         with (folder / "records").open("wb") as records, (folder / "places").open("wb") as places:
             writer = _Writer(reader, records, places)
             for file in sorted(set(present) - set(known)):
@@ -187,9 +188,15 @@ def collect(source: Path, reader: Reader) -> Collection:
                 or f"use more text, as {listed(PLAIN + record_files.SUFFIXES, 20)}",
             )
         (folder / "index").write_bytes(writer.index)
-        # Written last, because it marks the cache as complete.
-        (folder / "contents").write_bytes(msgspec.json.encode(contents))
+        _cache.seal(folder / "records.seal", [folder / "records"])
+        _cache.seal(folder / "contents", [folder / "places", folder / "index"], msgspec.json.encode(contents))
     return Collection(folder, contents, reader)
+
+
+def _has_text(folder: Path, reader: Reader) -> bool:
+    """Return whether the records are whole, or else the splits that have replaced them."""
+    needs_records = reader.keeps_records or (folder / "records").exists()
+    return _cache.unseal(folder / ("records.seal" if needs_records else DIVIDED)) is not None
 
 
 class _Writer:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from p2ptrain import _full_disk
+from p2ptrain import _files, _full_disk
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.tasks._data.records.collection import Reader
 from p2ptrain.tasks._data.records.hub_text import LINES, PARQUET, PLAIN, HubRecords
@@ -175,5 +175,6 @@ def as_corpus(texts: list[bytes]) -> Corpus:
     file = files.cache() / "text" / f"sample-{digest}"
     with _full_disk.filling(file.parent, cleans=True):
         file.parent.mkdir(parents=True, exist_ok=True)
-        file.write_bytes(text)
+        if not file.exists() or file.read_bytes() != text:
+            _files.write(file, text)
     return Corpus(file, len(text), digest)

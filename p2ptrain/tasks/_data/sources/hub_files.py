@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from p2ptrain import _full_disk, _system
+from p2ptrain import _files, _full_disk
 from p2ptrain.control.formatting import human_bytes
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import MIB
@@ -157,7 +157,8 @@ def download(address: str, wanted: list[HubFile]) -> Path:
     done = 0
     with StderrProgress(f"downloading {source.repository}", total) as progress:
         for number, file in enumerate(wanted):
-            if not (target := folder / file.path.replace(":", "_")).exists():
+            target = folder / file.path.replace(":", "_")
+            if not target.exists() or target.stat().st_size != file.size_bytes:
                 with _full_disk.filling(target.parent, cleans=True), files.reading(target):
                     _download(source, number, target, lambda count, before=done: progress.at(before + count))  # type: ignore[misc]
             done += file.size_bytes
@@ -174,23 +175,20 @@ def download_splits(address: str, splits: dict[str, list[HubFile]]) -> Path:
     card = f"---\n{json.dumps({'configs': [{'data_files': entries}]}, ensure_ascii=False)}\n---\n".encode()
     file = folder / layout.CARD
     if not file.exists() or file.read_bytes() != card:  # a new time would have the text read again
-        file.write_bytes(card)
+        _files.write(file, card)
     return folder
 
 
 def _download(source: HubSet, number: int, target: Path, report: Callable[[int], None]) -> None:
     file = source.files[number]
-    partial_file = target.with_name(f".{target.name}.part")
     git_hash = hashlib.sha1(b"blob %d\0" % file.size_bytes, usedforsecurity=False)
     digest = hashlib.sha256() if len(file.etag) == 64 else git_hash
     target.parent.mkdir(parents=True, exist_ok=True)
-    with partial_file.open("wb") as stream:
+    with _files.new_version(target) as new, new.open("wb") as stream:
         for start in range(0, file.size_bytes, PIECE_BYTES):
             part = HubRange(number, start, min(start + PIECE_BYTES, file.size_bytes))
             digest.update(content := patiently(partial(hub.read_range, source, part)))
             stream.write(content)
             report(part.stop)
-    if digest.hexdigest() != file.etag:
-        partial_file.unlink()
-        raise hub.changed(source, file)
-    _system.move(partial_file, target)
+        if digest.hexdigest() != file.etag:
+            raise hub.changed(source, file)

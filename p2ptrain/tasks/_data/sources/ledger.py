@@ -5,7 +5,6 @@ beside the checkpoint. The copy replaces a ledger that is damaged, missing or ol
 weights when a stage ends.
 """
 
-import os
 import secrets
 import zlib
 from collections.abc import Iterator
@@ -20,7 +19,7 @@ from filelock import FileLock
 from msgspec import Struct
 from msgspec.structs import replace
 
-from p2ptrain import _system
+from p2ptrain import _files, _system
 from p2ptrain.tasks._data.sources.account import notify
 from p2ptrain.tasks._data.sources.splits import LEFT_OUT, TRAIN, Numbers, are_among
 from p2ptrain.trainer import _data_record, swarm_files
@@ -206,7 +205,7 @@ class Ledger:
         if self.scored is not None:
             yield self.read()
             return
-        self.file.parent.mkdir(parents=True, exist_ok=True)
+        _files.make_folder(self.file.parent)
         with FileLock(self.file.with_name(f".{self.file.name}.lock")):
             entries = self.read()
             yield entries
@@ -236,11 +235,5 @@ def _write(file: Path, content: bytes) -> None:
     with suppress(OSError):
         if file.read_bytes() == content:
             return
-    new = file.with_name(f".{file.name}.new")
     with suppress(OSError):
-        with new.open("wb") as stream:
-            stream.write(content)
-            stream.flush()
-            os.fsync(stream.fileno())
-        _system.move(new, file)
-    _system.discard(new)
+        _files.write(file, content)

@@ -118,8 +118,14 @@ class TokenCache:
 
     @property
     def done(self) -> int:
-        """The number of cached blocks."""
-        return self._ends.stat().st_size // 8 if self._ends.exists() and self._file.exists() else 0
+        """The number of cached blocks, up to the first that is damaged."""
+        try:
+            ends = np.fromfile(self._ends, "<i8")
+            stored = self._file.stat().st_size // self._dtype.itemsize
+        except FileNotFoundError:
+            return 0
+        is_whole = (np.diff(ends, prepend=0) > 0) & (ends <= stored)
+        return len(ends) if is_whole.all() else int(is_whole.argmin())
 
     def block(self, number: int) -> npt.NDArray[np.int64]:
         """Return a block's tokens. Reading only that block keeps resident memory small."""
@@ -127,7 +133,9 @@ class TokenCache:
             ends = _read(self._ends, 8 * (number - 1), 16) if number else bytes(8) + _read(self._ends, 0, 8)
             if len(ends) == 16:
                 begin, end = (self._dtype.itemsize * count for count in struct.unpack("<qq", ends))
-                return np.frombuffer(_read(self._file, begin, end - begin), self._dtype).astype(np.int64)
+                is_written = (begin > 0 or not number) and begin < end <= self._file.stat().st_size
+                if is_written:  # a power cut can leave zeros among the ends
+                    return np.frombuffer(_read(self._file, begin, end - begin), self._dtype).astype(np.int64)
         return np.array(self._encode(range(number, number + 1))[0], np.int64)
 
     def fill_in_background(self) -> None:

@@ -4,6 +4,7 @@ import shutil
 from array import array
 from collections.abc import Iterator
 from contextlib import suppress
+from pathlib import Path
 from typing import IO, Any, NamedTuple
 
 import msgspec
@@ -12,10 +13,10 @@ import torch
 from filelock import FileLock
 from torch import Tensor
 
-from p2ptrain import _full_disk, _system
+from p2ptrain import _cache, _full_disk, _system
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import KIB, MIB
-from p2ptrain.tasks._data.records.collection import Collection
+from p2ptrain.tasks._data.records.collection import DIVIDED, Collection
 from p2ptrain.tasks._data.records.kinds import END
 from p2ptrain.tasks._data.sources import splits
 from p2ptrain.tasks._data.sources.account import Account
@@ -79,23 +80,32 @@ class Documents(NamedTuple):
 def divide(collection: Collection) -> Documents:
     """Move the held-out documents into files of their own, once. Raises ConfigError."""
     folder = collection.folder
-    mark = collection.folder / "divided"
     with FileLock(folder.parent / "lock"):
-        if not mark.exists():
+        if (account := _cache.unseal(folder / DIVIDED)) is None:
             try:
                 with _full_disk.filling(folder):
-                    mark.with_suffix(".new").write_bytes(msgspec.json.encode(_write_splits(collection)))
+                    account = _write_and_seal(collection)
             except _full_disk.DiskFullError:
                 shutil.rmtree(folder, ignore_errors=True)  # the records are of no use undivided
                 raise
-            _system.move(mark.with_suffix(".new"), mark)
             if not collection.reader.keeps_records:
                 with suppress(OSError):
                     collection.file.unlink()
     remembering.remember(collection)
     digest = collection.contents.digest
     texts = {one: Text(folder / one, (folder / one).stat().st_size, digest) for one in splits.SPLITS}
-    return Documents(texts, msgspec.json.decode(mark.read_bytes(), type=Account))
+    return Documents(texts, msgspec.json.decode(account, type=Account))
+
+
+def _write_and_seal(collection: Collection) -> bytes:
+    """Write the splits, and return their encoded account."""
+    folder = collection.folder
+    for earlier in [*folder.glob("*.ends"), *folder.glob("*.tokens"), folder / remembering.STAND_INS]:
+        _system.discard(earlier)  # they are of a division that was damaged
+    account = msgspec.json.encode(_write_splits(collection))
+    written = (folder / name for name in (*splits.SPLITS, "reading", remembering.STAND_INS))
+    _cache.seal(folder / DIVIDED, filter(Path.exists, written), account)
+    return account
 
 
 def _write_splits(collection: Collection) -> Account:

@@ -5,7 +5,6 @@ Tokens are stored as int32, with the bits of an untrained one inverted.
 
 from array import array
 from collections.abc import Iterator
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import accumulate, groupby
@@ -19,6 +18,7 @@ from filelock import FileLock
 from torch import Tensor
 from torch.utils.data import Dataset
 
+from p2ptrain import _cache
 from p2ptrain.protocol._scorecard import LEARNT
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks._data.records.collection import Collection
@@ -271,8 +271,8 @@ def _tokenised(collection: Collection, encoder: ChatEncoder, file: Path) -> tupl
     """Fill `file`, once. Each row of the index has the start, length, first trained token, record and key."""
     mark = file.with_suffix(".index")
     with FileLock(collection.folder.parent / "lock"):
-        with suppress(OSError, msgspec.DecodeError):
-            account, stored = msgspec.msgpack.decode(mark.read_bytes(), type=tuple[Account, bytes])
+        if cached := _cache.unseal(mark):
+            account, stored = msgspec.msgpack.decode(cached, type=tuple[Account, bytes])
             return account, np.frombuffer(stored, np.int64).reshape(-1, 5)
         account = Account()
         index = array("q")
@@ -300,7 +300,7 @@ def _tokenised(collection: Collection, encoder: ChatEncoder, file: Path) -> tupl
                         start += out.write(tokens.tobytes()) // 4
                 except BadRecordError as error:
                     account.leave_out("record", str(error), place)
-        mark.write_bytes(msgspec.msgpack.encode((account, index.tobytes())))
+        _cache.seal(mark, [file], msgspec.msgpack.encode((account, index.tobytes())))
     return account, np.array(index, np.int64).reshape(-1, 5)
 
 
