@@ -6,17 +6,19 @@ new one, and never a part of either. All of them raise OSError.
 
 import os
 import re
-import secrets
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from random import Random
 
 from p2ptrain import _system
 
 PRIVATE, USUAL = 0o600, 0o666
 PRIVATE_FOLDER, USUAL_FOLDER = 0o700, 0o777
 """Modes, before the umask. What the user has asked for gets the usual one."""
+
+_names = Random()  # noqa: S311 - they only have to differ
 
 
 def write(path: Path, data: bytes, mode: int = PRIVATE) -> None:
@@ -53,6 +55,7 @@ def staging(parent: Path, prefix: str) -> Iterator[Path]:
         yield folder
     finally:
         shutil.rmtree(folder, ignore_errors=True)
+        sync_names(parent)
 
 
 def sync(path: Path) -> None:
@@ -112,7 +115,7 @@ def make_folder(path: Path, mode: int = PRIVATE_FOLDER) -> None:
 
 
 def _own_suffix() -> str:
-    return f"{os.getpid()}-{secrets.token_hex(3)}.new"
+    return f"{os.getpid()}-{_names.getrandbits(24):06x}.new"
 
 
 def delete_leftovers(folder: Path, prefix: str) -> None:

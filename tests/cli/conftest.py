@@ -1,5 +1,6 @@
 """Command-line tests use the same homes and tasks as the daemon's."""
 
+from tests.cli.computers import drafts_here, pc  # noqa: F401
 from tests.daemon.conftest import (  # noqa: F401
     forked_daemons,
     forked_trainers,
