@@ -18,7 +18,7 @@ PRIVATE, USUAL = 0o600, 0o666
 PRIVATE_FOLDER, USUAL_FOLDER = 0o700, 0o777
 """Modes, before the umask. What the user has asked for gets the usual one."""
 
-_names = Random()  # noqa: S311 - they only have to differ
+_names = Random()
 
 
 def write(path: Path, data: bytes, mode: int = PRIVATE) -> None:

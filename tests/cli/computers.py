@@ -39,7 +39,9 @@ def pc(homes, tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "disk" / "cache"))
     for name in (folders.VARIABLE, folders.OWN_VARIABLE, swarm_files.VARIABLE):
         monkeypatch.setenv(name, os.environ.get(name, ""))
-    return homes("disk/home")
+    home = homes("disk/home")
+    succeeds(home, "config", "set", "training.precision", "f32")  # `auto` goes by timings, and moves the loss
+    return home
 
 
 @pytest.fixture
@@ -120,7 +122,7 @@ def state_of(home):
                 "examples": folder.root() and examples(folder),  # a member has no tokeniser yet
             }
         )
-    exports = {one.name: _without_dates(one) for one in home.home.parent.glob("out/*")}
+    exports = {one.name: _without_dates(one) for one in home.home.parent.glob("out/*") if one.is_file()}
     return {
         "swarms": sorted(swarms, key=lambda one: one["manifest"].name),
         "settings": (home.home / "config.toml").read_text("utf-8"),

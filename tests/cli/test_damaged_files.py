@@ -57,7 +57,7 @@ def what_the_user_has(home):
     """Return that, and all that was said meanwhile. A command that fails must name the cause."""
     loader.load_cached.cache_clear()  # the commands here share one process
     has, said = {}, ""
-    for command in (["evaluate", "--json"], ["invite", "--list"], ["identity", "show"], ["config", "list"]):
+    for command in (["evaluate", "--json"], ["invite", "list"], ["identity", "show"], ["config", "list"]):
         outcome = home.call(*command)
         said += outcome.err
         has[command[0]] = outcome.code or re.sub(r'"seconds": [\d.e-]+|in \d+ \w+', "", outcome.out)
@@ -108,7 +108,7 @@ def test_a_damaged_file_is_repaired_or_named(pc, tmp_path, kind, extent):
             silent.append(
                 (name, harm, {key: has.get(key) for key in sound if has.get(key) != sound[key]}, said)
             )
-    assert silent == [], f"TEST_SEED={SEED}"
+    assert silent == [], f"TEST_SEED={SEED}\n{sound}\n" + "\n".join(map(str, silent))
 
 
 def test_deleted_rules_come_back_and_status_names_a_damaged_file(pc, tmp_path):

@@ -3,6 +3,7 @@
 import zipfile
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from p2ptrain.daemon.peers.peer_book import PeerBook
@@ -107,3 +108,31 @@ def test_a_backup_says_how_much_shared_data_it_lacks(founder: Home, tmp_path: Pa
     founder.folder.files.mkdir(exist_ok=True)
     (founder.folder.files / ("a" * 64)).write_bytes(bytes(20_000_000))
     assert "20.0 MB of shared data did not fit" in founder.call("identity", "backup", tmp_path / "large").err
+
+
+def test_a_backup_has_a_ledger_of_any_size_and_says_what_it_holds(
+    founder: Home, homes: MakeHome, tmp_path: Path
+) -> None:
+    assert "your own files" not in founder.call("identity", "backup", tmp_path / "plain").err
+    ledger = msgspec.msgpack.encode({"table": bytes(20_000_000)})
+    founder.folder.files.mkdir()
+    (founder.folder.files / "splits-text").write_bytes(ledger[:100])
+    (founder.folder.checkpoint / "ledger-text").write_bytes(ledger)
+    assert "passages of your own text" in founder.call("-q", "identity", "backup", tmp_path / "backup").err
+    new = homes("new")
+    assert new.call("identity", "restore", tmp_path / "backup").code == 0
+    assert (new.folder.files / "splits-text").read_bytes() == ledger, "the whole copy was saved"
+
+
+@pytest.mark.parametrize("name", ["identity.pem", "swarm.msgpack", "root"])
+@pytest.mark.parametrize(
+    "harm", [Path.unlink, lambda file: file.write_bytes(b"")], ids=["deleted", "emptied"]
+)
+def test_a_backup_repairs_what_it_is_recommended_for(name, harm, founder: Home, tmp_path: Path) -> None:
+    founder.call("identity", "backup", tmp_path / "backup")
+    [file] = founder.home.rglob(name)
+    whole = file.read_bytes()
+    harm(file)
+    assert name in founder.call("invite").err
+    assert founder.call("identity", "restore", tmp_path / "backup").code == 0
+    assert file.read_bytes() == whole

@@ -118,10 +118,13 @@ def test_shared_text_is_not_changed(homes, tmp_path):
 
 def test_a_backup_has_the_rules_and_the_consent(writer, homes, tmp_path):
     writer.invite()
+    assert writer.call("config", "set", "privacy.words", "Mill Road").code == 0
+    assert writer.call("privacy").code == 0
     assert writer.call("identity", "backup", tmp_path / "backup.zip").code == 0
     restored = homes("restored")
     assert restored.call("identity", "restore", tmp_path / "backup.zip").code == 0
-    assert rules.read(restored.folder.files) == rules.Rules(True)
+    assert rules.read(restored.folder.files) == rules.Rules(True, ("Mill Road",))
+    assert "Mill Road" in restored.call("config", "get", "privacy.words").out, "or `start` would drop it"
     assert _consent.is_given(restored.folder)
 
 

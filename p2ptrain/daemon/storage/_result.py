@@ -202,7 +202,8 @@ class ResultFile:
             return
         self._seen = result
         self.stored = msgspec.structs.replace(_dated(result, before), goal=self._goal)
-        if _without_news(result) == _without_news(before.result) and before.goal == self._goal:
+        ends_another_goal = result.is_final and before.goal != self._goal
+        if _without_news(result) == _without_news(before.result) and not ends_another_goal:
             return
         try:
             _files.write(_file(self._folder), msgspec.msgpack.encode(self.stored))
