@@ -28,3 +28,11 @@ def different_chats() -> Rows:
     facts, labels = runs("facts"), runs("labels")
     for way, name in WAYS.items():
         yield name, shares(facts[way]), facts[way]["general"], shares(labels[way]), labels[way]["general"]
+
+
+@table
+def large_chats() -> Rows:
+    row = stored("chats.large")[-1]
+    yield "training", "test loss"
+    yield "as in a new swarm", f"{row['with']:.4f}"
+    yield "with `rehearse=false` and `memorise=false`", f"{row['without']:.4f}"

@@ -68,6 +68,7 @@ ELSEWHERE = {
     "swarm succession --after": "test_succession_commands.py: needs owners",
     "swarm summaries": "test_summaries.py: needs pictures and a pretrained model",
     "swarm vote": "test_succession_commands.py",
+    "try new-photos --sort": "test_photos.py: needs pictures",
     "swarms --from": "test_swarms.py: needs a web server",
     "task check fashion": "test_task.py; the example beside it is run",
     "task compare": "test_task_compare.py",

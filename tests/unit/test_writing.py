@@ -14,7 +14,26 @@ from p2ptrain import _cache, _files
 SOURCE = Path(p2ptrain.__file__).parent
 
 OTHER_WAYS = {
-    "the two ways themselves": "_files.py _cache.py _system.py",
+    "the two ways themselves": "_files.py _cache.py",
+    "a seal follows": """_compat/reader1/changed_text.py _compat/reader1/corpus.py tasks/_table/cache.py
+        tasks/_data/records/collection.py tasks/_data/tokens/documents.py tasks/_data/tokens/examples.py
+        tasks/_data/tokens/remembering.py tasks/loaders/archives.py tasks/loaders/download.py""",
+    "it grows, and its reader stops at damage": "daemon/storage/journal.py tasks/_data/tokens/corpus.py",
+    "a hash names it or is in it, and is checked": """net/blobs/chunks.py net/blobs/pull.py scripts/link.py
+        tasks/_data/storage/cache.py trainer/_diloco/pieces.py trainer/swarm_files.py trainer/weights/blobs.py
+        trainer/weights/checkpoint.py""",
+    "in a staging folder, which is synced as a whole": """_operations/results/exporting.py tasks/text.py
+        _operations/swarms/stages.py tasks/_table/export.py tasks/gguf_export/__init__.py
+        trainer/_older_readers.py trainer/export_files.py trainer/loop/result.py""",
+    "it is of no use once the process has ended": """_bench/local_swarm.py _bench/text.py _bench/transfer.py
+        _operations/data/earlier_files.py daemon/service.py net/trust/tls.py trainer/weights/store.py
+        tasks/_data/records/record_files.py tasks/gguf_export/_outlook.py""",
+    "a log, or a note that the disk is full": """cli/_common/streams.py cli/_everyday/background.py
+        cli/_everyday/pair_server.py daemon/daemon.py""",
+    "a command's output, which may be a pipe or must overwrite nothing": """_operations/results/sorting.py
+        cli/_common/output.py cli/_everyday/status.py cli/_results/credit.py cli/_results/predictions.py
+        cli/_results/report/__init__.py cli/_tasks/demo.py cli/_tasks/task.py""",
+    "/proc": "daemon/processes.py trainer/training/memory.py",
 }
 
 CALLS = {

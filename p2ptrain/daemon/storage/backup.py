@@ -173,7 +173,7 @@ def restore(home: Home, file: Path) -> int:
             f"{file} is not a p2ptrain backup: {error}", "`p2ptrain identity backup` creates one"
         ) from None
     home.prepare()
-    if _has_identity(home) and read_private(home.identity) != identity and Swarms(home.swarms).all():
+    if _is_a_member(home) and read_private(home.identity) != identity:
         raise ConfigError(
             f"{home.path} is already in a swarm under another identity",
             "restore into another folder with --home, or leave those swarms first",
@@ -194,9 +194,12 @@ def restore(home: Home, file: Path) -> int:
     return len(swarms)
 
 
-def _has_identity(home: Home) -> bool:
-    with suppress(ConfigError):  # it is damaged, which is what a backup is for
-        return home.identity.exists() and bool(Identity.load(home.identity))
+def _is_a_member(home: Home) -> bool:
+    """Return False also if the home's identity is damaged, or was made anew in place of a lost one."""
+    for folder in Swarms(home.swarms).all():
+        with suppress(ConfigError):
+            if folder.membership().member.peer == Identity.load(home.identity).peer:
+                return True
     return False
 
 
