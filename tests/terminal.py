@@ -14,8 +14,11 @@ ESCAPE_CODES = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 class Terminal:
     """Linux only. The terminal controls the command, so Ctrl+C works."""
 
-    def __init__(self, command, **options):
+    def __init__(self, command, columns=0, **options):
+        import termios
+
         self._keyboard, screen = os.openpty()
+        termios.tcsetwinsize(screen, (40, columns))
         streams = dict.fromkeys(("stdin", "stdout", "stderr"), screen)
         # A shell's background job ignores SIGINT, and the command would inherit that from pytest.
         launcher = ["env", "--default-signal=INT", "setsid", "--ctty"]

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
+from p2ptrain import _brief
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import clean
 
@@ -83,6 +84,12 @@ def current() -> Frontend:
 def say(text: str) -> None:
     """Tell the user something that may be left out."""
     current().say(text)
+
+
+def detail(text: str) -> None:
+    """Tell the user something that a brief command leaves out."""
+    if not _brief.is_on():
+        say(text)
 
 
 def warn(text: str) -> None:

@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from p2ptrain._operations.frontend import current, say
+from p2ptrain._operations.frontend import current, detail, say
 from p2ptrain._polling import poll
 from p2ptrain.control.api import Status
 from p2ptrain.control.client import Client
@@ -51,7 +51,7 @@ def notify_daemon(home: Home, folder: "SwarmFolder") -> None:
     except (NoAnswerError, NotRunningError):  # it may be restarting for the previous change
         poll(lambda: daemon_status(home, folder), RESTART_S)
         connect(home).reload()
-    say("online members are being notified; the rest will be when they reconnect")
+    detail("online members are being notified; the rest will be when they reconnect")
 
 
 def node_identity(home: Home) -> tuple[str, str]:

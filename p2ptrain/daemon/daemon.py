@@ -139,6 +139,7 @@ class Daemon:
         """Run until stopped, within a command that handles Ctrl+C by itself."""
         asyncio.get_running_loop().set_exception_handler(log_loop_error)
         damage = _damage.find(self._folder)  # before anything replaces those files
+        _damage.discard_spoilt_weights(self._folder)
         _stages.enter(self._folder)
         _consent.assume_if_older(self._folder)
         self._build()

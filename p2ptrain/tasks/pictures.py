@@ -8,7 +8,7 @@ from p2ptrain.protocol._summaries import FEATURES_MAX
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import SHARED, Settings
 from p2ptrain.tasks._data.sources import hub_files
-from p2ptrain.tasks._data.sources.account import listed, notify
+from p2ptrain.tasks._data.sources.account import detail, listed, notify
 from p2ptrain.tasks._pictures.answering import gallery, predict, sample
 from p2ptrain.tasks._pictures.classes import class_settings, compare, small_classes, small_warning
 from p2ptrain.tasks._pictures.config import EDITION, Config, Preprocessing
@@ -47,7 +47,7 @@ def inspect(cfg: Config) -> Settings:
         preprocessing, size = format_of(replace(cfg, **found))
     counted = listed(f"{one} ({counts[one]})" for one in names)
     notify(f"{len(index):,} images in {len(names)} classes: {counted}")
-    notify(f"for example, {index[0][0].relative_to(root)} is `{index[0][1]}`, cut to {size} by {size} pixels")
+    detail(f"for example, {index[0][0].relative_to(root)} is `{index[0][1]}`, cut to {size} by {size} pixels")
     found |= cfg.pinned_reader | {
         "schema": swarm_files.current().put_json(preprocessing),
         **class_settings(names, size),

@@ -27,6 +27,7 @@ from p2ptrain.tasks._data.records.kinds import Conversation
 from p2ptrain.tasks._data.records.plain import as_document
 from p2ptrain.tasks._data.shards.text import Survey
 from p2ptrain.tasks._data.sources import hub_files
+from p2ptrain.tasks._data.sources.account import detail
 from p2ptrain.tasks._data.tokens import new_tokenizer, scripts
 from p2ptrain.tasks._data.tokens.corpus import BYTES_PER_TOKEN, Corpus, read_tokenizer
 from p2ptrain.tasks._data.tokens.examples import Example
@@ -101,7 +102,7 @@ def inspect(cfg: Config) -> Settings:
     else:
         found |= _from_scratch(cfg)
     found |= _reader(cfg).found(replace(cfg, **found), context_max)
-    notify(f"{human_bytes(survey(cfg).text_bytes)} of text: {found['about']}")
+    detail(f"{human_bytes(survey(cfg).text_bytes)} of text: {found['about']}")
     found |= hub_files.settings_of(cfg.source) if cfg.source else {}
     return found | ({"digest": _reader(cfg).digest(cfg)} if cfg.data == "same" else {})
 

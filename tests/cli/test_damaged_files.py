@@ -123,3 +123,12 @@ def test_deleted_rules_come_back_and_status_names_a_damaged_file(pc, tmp_path):
     pc.until(lambda status: status.node.test_loss is not None, "it does not end")
     succeeds(pc, "stop")
     assert _damage.find(pc.folder) == []
+
+
+def test_a_run_whose_best_weights_were_cut_says_so_and_ends_again(pc, tmp_path):
+    succeeds(pc, "swarm", "create", *SWARMS["text"](tmp_path))
+    trains_to_the_end(pc)
+    for file in pc.folder.blobs.glob("?" * 64):
+        file.write_bytes(file.read_bytes()[:100])
+    assert "the weights of the result" in str(trains_to_the_end(pc).warnings)
+    assert _damage.find(pc.folder) == []

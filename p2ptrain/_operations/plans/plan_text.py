@@ -26,13 +26,21 @@ BUDGET = "limits.budget"
 
 AWAKE = "stays awake while it trains on mains; to let it sleep: p2ptrain config set when.keep_awake false"
 
+AWAKE_IN_BRIEF = "stays awake while it trains, by the setting `when.keep_awake`"
+
 NEEDS_SERVER = "without a server (--server), the work of members who are not online together is lost"
 
 _Rows = list[tuple[str, str]]
 
 
 def founder_lines(
-    manifest: Manifest, config: Config, computers: int = 4, uplink: float = UPLINK, *, is_brief: bool = False
+    manifest: Manifest,
+    config: Config,
+    computers: int = 4,
+    uplink: float = UPLINK,
+    *,
+    is_brief: bool = False,
+    has_server: bool = False,
 ) -> list[str]:
     """Describe a manifest's plan, for one computer, for two and for `computers`.
 
@@ -50,6 +58,8 @@ def founder_lines(
         rows += _continuing_rows(manifest)
     if is_group:
         rows += _group_rows(manifest)
+        if plan.people > 1 and not has_server:
+            rows.append(("", NEEDS_SERVER))
     elif manifest.combines_adapters:
         rows += _combining_rows(manifest)
     else:
@@ -192,7 +202,6 @@ def _group_rows(manifest: Manifest) -> _Rows:
         ("the server", serves),
         *[("", relays)] * (plan.people > 1),
         ("", f"{human_bytes(_server.disk_bytes(manifest))} of disk for the model"),
-        *[("", NEEDS_SERVER)] * (plan.people > 1),
     ]
 
 
@@ -371,6 +380,12 @@ def budget_note(manifest: Manifest, config: Config, *, is_set: bool = False) -> 
     outcome = "starting or joining sets it" if is_set else "members exchange less, and gain little"
     lacks = f"the plan needs {BUDGET} = {Size(needed)} a day, but it is {own}: {outcome}"
     return indented([("budget", lacks)] if 0 < own < needed else [])
+
+
+def limit_lines(manifest: Manifest, config: Config) -> list[str]:
+    """Return a line if the user's own limits keep it from part of a group's run."""
+    is_group = manifest.plan and manifest.plan.people and manifest.tokens
+    return indented(_limited_rows(manifest, config)) if is_group else []
 
 
 def _limited_rows(manifest: Manifest, config: Config) -> _Rows:

@@ -4,6 +4,7 @@ import textwrap
 from collections.abc import Sequence
 from pathlib import Path
 
+from p2ptrain import _brief
 from p2ptrain._operations.privacy import disclosure
 from p2ptrain._operations.privacy.disclosure import Disclosure
 from p2ptrain._operations.swarms.summaries import what_a_summary_reveals
@@ -31,6 +32,11 @@ LEARNT = {
     "table": "It can tell what is usual in your rows.",
     "pictures": "It can tell what your pictures show.",
 }
+LEARNT_OF_ANY = "It can reveal what your files hold."
+
+PIPELINE = "The others in your pipeline get each one's label and activations."
+
+BRIEF_NAMES = 3
 
 
 def is_alone(folder: SwarmFolder) -> bool:
@@ -49,11 +55,40 @@ def short(manifest: Manifest, path: str, files: Path, *, is_founder: bool) -> li
     try:
         if manifest.needs_files:
             found = disclosure.of(manifest, path, files, is_founder=is_founder)
+            if _brief.is_on():
+                return _in_brief(found, manifest, is_founder=is_founder)
             rows = _rows(found, manifest, is_founder=is_founder, is_short=True)
     except P2PTrainError as error:
         rows = [("not known", f"what is taken from them: {error.message}")]
     last = ("more", "`p2ptrain privacy` shows all of it, and how to keep more at home")
     return ["what leaves this computer:", *_wrapped([*_general(manifest, path), *rows, last])]
+
+
+def _in_brief(found: Disclosure, manifest: Manifest, *, is_founder: bool) -> list[str]:
+    """Name each kind of thing that leaves, with a few of them."""
+    rows = [
+        (
+            "your files",
+            f"stay here, but all members keep the model. {LEARNT.get(manifest.task, LEARNT_OF_ANY)}",
+        )
+    ]
+    if manifest.strategy == "pipeline":
+        rows.append(("examples", PIPELINE))
+    if manifest.has_summaries:
+        what = "holds your answers" if manifest.combines_adapters else "hints at your pictures"
+        rows.append(("", f"They keep a summary too, which {what}."))
+    names = [*found.classes, *(one for values in found.categories.values() for one in values)]
+    if is_founder and found.words:
+        rows.append(("words", f"the tokeniser has {_listed(found.words, BRIEF_NAMES - 1)}"))
+    if is_founder and names:
+        rows.append(("names", f"they get your classes and categories: {_listed(names, BRIEF_NAMES)}"))
+    if is_founder and found.numbers:
+        rows.append(("numbers", "they get each column's name, centre and spread"))
+    if is_founder and manifest.task_config.get("model") and not manifest.task_config.get("revision"):
+        rows.append(("base model", f"they get {manifest.task_config['model']}, with its weights"))
+    if manifest.task == "text" and not found.replaced:
+        rows.append(("replaced", "nothing: not even e-mail addresses, phone numbers and keys"))
+    return [f"  {label:<12} {text}".replace("\0", " ") for label, text in rows]
 
 
 def full(folder: SwarmFolder, found: Disclosure) -> list[str]:
@@ -81,13 +116,13 @@ def _audience(folder: SwarmFolder) -> str:
 def _general(manifest: Manifest, path: str) -> Rows:
     if not manifest.needs_files:
         return [("the model", "It has read private files in an earlier stage, and can recite them.")]
-    learnt = LEARNT.get(manifest.task, "It can reveal what your files hold.")
+    learnt = LEARNT.get(manifest.task, LEARNT_OF_ANY)
     rows = [
         ("your files", f"stay here: {path}"),
         ("the model", f"goes to every member and server, and cannot be recalled. {learnt}"),
     ]
     if manifest.strategy == "pipeline":
-        rows.append(("examples", "The others in your pipeline get each one's label and activations."))
+        rows.append(("examples", PIPELINE))
     return rows
 
 

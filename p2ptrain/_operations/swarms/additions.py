@@ -10,7 +10,6 @@ from p2ptrain._operations.frontend import confirm, say, waiting, warn
 from p2ptrain._operations.home import RESTART_S, daemon_status
 from p2ptrain._operations.swarms.stages import add_files, check_room, enter, sign
 from p2ptrain._polling import poll
-from p2ptrain.daemon.storage import _stages
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.protocol.manifest import Settings
 from p2ptrain.trainer import swarm_files
@@ -22,6 +21,8 @@ if TYPE_CHECKING:
 
 
 def grant(home: Home, folder: "SwarmFolder", module: Any, additions: "Additions", yes: bool) -> None:
+    from p2ptrain.daemon.storage import _stages
+
     additions.check()
     manifest = folder.manifest()
     with _files.staging(home.path, "founding-") as new:

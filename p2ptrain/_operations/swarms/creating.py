@@ -64,6 +64,21 @@ def adopt(home: Home, draft: SwarmFolder) -> SwarmFolder:
     return Swarms(home.swarms).take_in(draft)
 
 
+def create_swarm(
+    home: Home,
+    identity: Identity,
+    manifest: Manifest,
+    own: OwnData,
+    epochs: int | None,
+    plan: Callable[[Manifest], Manifest] | None = None,
+    *,
+    has_goal: bool = True,
+) -> SwarmFolder:
+    """Draft a swarm and adopt it, with no question in between."""
+    with founding(home) as place:
+        return adopt(home, draft_swarm(home, place, identity, manifest, own, epochs, plan, has_goal=has_goal))
+
+
 def draft_swarm(
     home: Home,
     place: Path,

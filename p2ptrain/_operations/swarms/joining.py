@@ -7,7 +7,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from p2ptrain._operations.frontend import say, waiting
+from p2ptrain._operations.frontend import detail, say, waiting
 from p2ptrain._operations.swarms.invites import validity
 from p2ptrain._operations.swarms.list_sources import ListSources
 from p2ptrain.control.api import Status
@@ -104,7 +104,7 @@ def redeem_invite(invite: Invite, identity: Identity) -> Welcome:
     invite.check_expiry(wall_clock())
     where = list(dict.fromkeys(str(Address(entry.host, entry.port)) for entry in invite.entry_points))
     more = f" and {len(where) - ADDRESSES_SHOWN} more" if len(where) > ADDRESSES_SHOWN else ""
-    say(f"  contacting   {', '.join(where[:ADDRESSES_SHOWN])}{more}")
-    say(f"  invite       {validity(invite)}")
+    detail(f"  contacting   {', '.join(where[:ADDRESSES_SHOWN])}{more}")
+    detail(f"  invite       {validity(invite)}")
     with waiting("asking to join"):
         return asyncio.run(join_by_invite(invite, identity, partial(is_dialable, loopback=True)))

@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from p2ptrain._operations.frontend import LINE_CHARS_MAX, say
+from p2ptrain._operations.frontend import LINE_CHARS_MAX, detail
 from p2ptrain._operations.swarms.invites import reachability
 from p2ptrain.daemon.page.summary_writer import PUBLIC_DATA_TASKS
 from p2ptrain.daemon.peers.contacts import saved_contacts
@@ -67,7 +67,7 @@ def public_invite(home: Home, folder: SwarmFolder, profile: Profile) -> Invite:
         return replace(
             decode_invite(profile.invite), entry_points=entry_points(folder, node, addresses, absent)
         )
-    say(ensure_succession(folder))
+    detail(ensure_succession(folder))
     return Invites(folder).make(node, addresses, absent, None, None)
 
 

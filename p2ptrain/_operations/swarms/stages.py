@@ -69,6 +69,7 @@ def advance(
     """Plan the next stage on the data at `path`, ask, and begin it. `options` has `tokens` and the group."""
     from p2ptrain._operations.plans import plan_text
     from p2ptrain._operations.privacy import replacing, screen
+    from p2ptrain.daemon.public.servers import ServerList
     from p2ptrain.daemon.storage.swarms import Coming
 
     stage = folder.stage() + 1
@@ -79,7 +80,10 @@ def advance(
         folders.set_user_data(path)
         replacing.carry_over(home, folder, new)
         manifest = _planned(home, folder, here, settings | {"start": start}, options, new)
-        lines = plan_text.founder_lines(manifest, settings_or_defaults(home), is_brief=True)
+        has_server = bool(ServerList(folder).all())
+        lines = plan_text.founder_lines(
+            manifest, settings_or_defaults(home), is_brief=True, has_server=has_server
+        )
         warn("\n".join(["the plan:", *lines]))
         if manifest.needs_files and not screen.is_alone(folder):
             warn("\n".join(screen.short(manifest, path, new, is_founder=True)))

@@ -16,7 +16,7 @@ from typing import Any
 import click
 import msgspec
 
-from p2ptrain import __version__
+from p2ptrain import __version__, _brief
 from p2ptrain._operations.frontend import LINE_CHARS_MAX as LINE_CHARS_MAX
 from p2ptrain.cli._common import _subject, streams
 from p2ptrain.control.api import SCHEMA
@@ -151,9 +151,38 @@ def say(text: str) -> None:
         warn(text)
 
 
+def detail(text: str) -> None:
+    """Print a note that a person at a terminal can do without, unless they gave `--verbose`."""
+    if not _brief.is_on():
+        say(text)
+
+
+def print_for_reading(text: str) -> None:
+    """Print a result, which a brief command wraps at words."""
+    click.echo("\n".join(map(_brief.fitted, text.split("\n"))) if _brief.is_on() else text)
+
+
+def _choose_brevity(_: click.Context, __: click.Parameter, is_verbose: bool) -> bool:
+    _brief.turn(not is_verbose and is_live() and sys.stdout is not None and sys.stdout.isatty())
+    return is_verbose
+
+
+def verbose_option(*, is_passed: bool = False, also: str = "") -> Any:
+    """Make a command brief in a terminal, and give it `--verbose`."""
+    return click.option(
+        "-v",
+        "--verbose",
+        is_flag=True,
+        expose_value=is_passed,
+        callback=_choose_brevity,
+        help=f"Print all details{also}.",
+    )
+
+
 def warn(text: str) -> None:
     """Print to stderr even with `--quiet`. The text is sanitised, since peers may control parts of it."""
-    click.echo("\n".join(clean(line, LINE_CHARS_MAX) for line in text.splitlines()), err=True)
+    lines = (_brief.fitted(clean(line, LINE_CHARS_MAX)) for line in text.splitlines())
+    click.echo("\n".join(lines), err=True)
 
 
 def confirm(question: str, yes: bool) -> None:

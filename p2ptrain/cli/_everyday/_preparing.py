@@ -98,6 +98,8 @@ def _choose(
         creating.append(f"--objective={options['objective']}")
     if options["yes"]:
         creating.append("--yes")
+    if options["server"]:
+        creating.append("--with-server")
     if device:
         creating.append(f"--device={device}")
     return choose(home, place, swarm, task, typed, data, creating, options["strategy"], name)

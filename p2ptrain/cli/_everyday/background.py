@@ -8,8 +8,9 @@ from typing import Any
 
 import click
 
+from p2ptrain import _brief
 from p2ptrain._operations.home import daemon_status
-from p2ptrain.cli._common.output import say, warn
+from p2ptrain.cli._common.output import detail, say, warn
 from p2ptrain.cli._common.progress import POLL_INTERVAL_S, waiting
 from p2ptrain.control.api import Status
 from p2ptrain.daemon.storage.home import Home
@@ -47,7 +48,7 @@ def start_detached(home: Home, args: list[str]) -> None:
             process.terminate()
             raise
     message = output.read_text(encoding="utf-8", errors="replace")
-    sys.stderr.write(message)
+    sys.stderr.write("".join(f"{_brief.fitted(line)}\n" for line in message.splitlines()))
     if process.returncode and not message:
         raise P2PTrainError(f"the daemon exited with code {process.returncode}", "`p2ptrain start` shows why")
     if process.returncode is not None:
@@ -57,7 +58,13 @@ def start_detached(home: Home, args: list[str]) -> None:
     say(f"started, pid {status.pid}, in the swarm `{status.swarm.name}` (task: {status.swarm.task})")
     if shutil.disk_usage(home.path).free < DISK_FREE_MIN:
         warn(f"the disk holding {home.path} is nearly full: training will wait until you free some space")
-    say("check progress with `p2ptrain status`; stop with `p2ptrain stop`")
+    if _brief.is_on():
+        say("it runs in the background, until `p2ptrain stop`")
+        say(
+            "watch with `p2ptrain top`"
+            + (", add friends with `p2ptrain invite`" if status.swarm.issuer else "")
+        )
+    detail("check progress with `p2ptrain status`; stop with `p2ptrain stop`")
 
 
 def _first_answer(home: Home, process: "subprocess.Popen[bytes]") -> Status | None:

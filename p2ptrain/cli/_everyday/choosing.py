@@ -9,6 +9,7 @@ from pathlib import Path
 import click
 from msgspec.structs import replace
 
+from p2ptrain import _brief
 from p2ptrain._operations.data.files import (
     SENT,
     SHARING,
@@ -47,8 +48,11 @@ class Choice:
         name = self.folder.manifest().name
         if self.is_new:
             folder = adopt(home, self.folder)
-            warn(f"created the swarm `{name}`; run `p2ptrain invite` to let others join")
-            warn(HOW_TO_MEET)
+            if _brief.is_on():
+                warn(f"created the swarm `{name}`")
+            else:
+                warn(f"created the swarm `{name}`; run `p2ptrain invite` to let others join")
+                warn(HOW_TO_MEET)
             return folder
         if self.path:
             self.folder.save_own_data(replace(self.folder.own_data(), path=self.path))
@@ -156,7 +160,9 @@ def _draft(
     command = [sys.executable, "-m", "p2ptrain", "--home", str(home.path), *args]
     piped = None if sys.stderr is sys.__stderr__ else subprocess.PIPE
     done = subprocess.run([*command, *(f"--set={pair}" for pair in settings)], stderr=piped, check=False)
-    sys.stderr.write((done.stderr or b"").decode(errors="replace"))
+    for line in (done.stderr or b"").decode(errors="replace").splitlines():
+        if not _brief.is_repeated(line):
+            sys.stderr.write(f"{_brief.fitted(line)}\n")
     if done.returncode:
         raise click.exceptions.Exit(done.returncode)
     return Swarms(place).find(None)

@@ -6,6 +6,7 @@ from contextlib import suppress
 
 import click
 
+from p2ptrain import _brief
 from p2ptrain._operations.home import find_swarm, settings_or_defaults
 from p2ptrain._operations.plans import plan_text
 from p2ptrain._operations.plans.consent import agree, read_anew, unagreed
@@ -36,6 +37,8 @@ def screen_of(folder: SwarmFolder, path: str = "") -> list[str]:
 def ask_about(lines: list[str], yes: bool) -> None:
     """Show a screen, and raise click.Abort if the user declines. A script without a terminal goes on."""
     asks = not yes and _can_answer()
+    if _brief.is_on():
+        lines = [*lines, f"  more         {_brief.MORE}"]
     (warn if asks else say)("\n".join(lines))
     if asks:
         click.confirm(QUESTION, abort=True, err=True)

@@ -16,7 +16,7 @@ from p2ptrain.daemon.storage.home import Home
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.types import clean
 
-SAMPLE_WIDTH, SAMPLE_LINES = 90, 5
+SAMPLE_WIDTH, SAMPLE_LINES = 76, 5
 
 
 class _OnTested(logging.Handler):
@@ -73,6 +73,7 @@ def ending(status: Status, sample: str) -> list[str]:
             'next: `p2ptrain try "Some words"` continues your text',
             "      `p2ptrain export --as gguf` writes the model for Ollama",
             "      `p2ptrain advise text --people 12` plans a real run with your friends",
+            "      with `--data FILE`, it says whether an open model would be a better start",
         ]
     else:
         lines.append("next: `p2ptrain try` runs the model, and `p2ptrain export` saves it")

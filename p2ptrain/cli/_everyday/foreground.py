@@ -11,11 +11,12 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from p2ptrain import _brief
 from p2ptrain._operations.data.files import require_data
 from p2ptrain._operations.home import daemon_status
 from p2ptrain._operations.plans import idle_gpu
 from p2ptrain._operations.plans.consent import objection
-from p2ptrain._operations.plans.plan_text import AWAKE
+from p2ptrain._operations.plans.plan_text import AWAKE, AWAKE_IN_BRIEF
 from p2ptrain._operations.privacy import replacing
 from p2ptrain._operations.swarms import server_limits
 from p2ptrain._operations.tasks.loading import allow_local_import, warn_if_missing
@@ -102,7 +103,7 @@ def run_trainer_node(home: Home, swarm: str | None, options: StartOptions) -> No
             warn_if_gpu_idles()
             idle_gpu.offer_new_plan(folder)
         if stays_awake(config, folder.manifest()):
-            warn(f"this computer {AWAKE}")
+            warn(f"this computer {AWAKE_IN_BRIEF if _brief.is_on() else AWAKE}")
         (home.path / BOOTSTRAP_FILE).unlink(missing_ok=True)
         save_unpaired(home, None)
         return folder

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from p2ptrain import _brief
 from p2ptrain._operations.home import connect, daemon_status, find_swarm
 from p2ptrain._operations.plans import group_wishes
 from p2ptrain._operations.stopping import (
@@ -30,7 +31,7 @@ from p2ptrain.cli._common.options import (
     tokens_option,
     yes_option,
 )
-from p2ptrain.cli._common.output import is_quiet, say
+from p2ptrain.cli._common.output import is_quiet, say, verbose_option
 from p2ptrain.cli._common.progress import waiting
 from p2ptrain.cli._everyday.background import DETACHED, START_TIMEOUT_S, STARTUP_DISK_BYTES, start_detached  # noqa: F401
 from p2ptrain.cli._everyday.status import require_terminal, show_top
@@ -46,6 +47,9 @@ if TYPE_CHECKING:
 
 STOP_TIMEOUT_S = 150.0
 """Longer than a daemon waits for its trainer."""
+
+UNTIL_CLOSED = "running until you press Ctrl+C or close this terminal; use -d to run in the background"
+HOW_TO_WATCH = "watch with `p2ptrain top`, add friends with `p2ptrain invite`; Ctrl+C stops"
 
 PAUSE_HINT = "try 15m, 3h, until 22:00 or until resumed"
 
@@ -76,7 +80,7 @@ PAUSE_HINT = "try 15m, 3h, until 22:00 or until resumed"
 @click.option("--for", "for_s", type=DURATION, help="Save and stop after this time.")
 @click.option("--device", metavar="NAME", help="auto, cpu, mps, cuda or cuda:<number>, for this run only.")
 @click.option("--upload", type=RATE, help="Upload limit for weights, for this run only.")
-@click.option("-v", "--verbose", is_flag=True, help="Print every log message.")
+@verbose_option(is_passed=True, also=", and every log message")
 @click.option("--started-by", default="", hidden=True, help="Service manager to show in `status`.")
 @pass_home
 def start(
@@ -148,11 +152,12 @@ def start(
 
         _publish(home, swarm, publication)  # the daemon pairs once it runs
         if not started_by:
-            say("running until you press Ctrl+C or close this terminal; use -d to run in the background")
+            say(HOW_TO_WATCH if _brief.is_on() else UNTIL_CLOSED)
         run_trainer_node(home, swarm, StartOptions(paused, task, for_s, device, upload, verbose, started_by))
         return
     _publish(home, swarm, publication)
     if top:
+        _brief.turn(on=False)  # `top` shows the whole output of the commands that it runs
         show_top(home)
 
 

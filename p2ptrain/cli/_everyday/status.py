@@ -10,11 +10,23 @@ from typing import TYPE_CHECKING
 
 import click
 
+from p2ptrain import _brief
 from p2ptrain._operations.home import connect
 from p2ptrain.cli._common import streams
 from p2ptrain.cli._common.context import pass_home
-from p2ptrain.cli._common.output import LINE_CHARS_MAX, Exit, json_option, paint, say, write_json
+from p2ptrain.cli._common.output import (
+    LINE_CHARS_MAX,
+    Exit,
+    json_option,
+    say,
+    verbose_option,
+    write_json,
+)
 from p2ptrain.cli._common.progress import status_line_hidden, waiting
+from p2ptrain.cli._everyday import _status_in_brief
+from p2ptrain.cli._everyday._status_in_brief import COLOURS as COLOURS
+from p2ptrain.cli._everyday._status_in_brief import GLYPHS as GLYPHS
+from p2ptrain.cli._everyday._status_in_brief import state_of, until
 from p2ptrain.control import (
     _account,
     _build,
@@ -29,7 +41,7 @@ from p2ptrain.control import (
 )
 from p2ptrain.control.api import Contribution, DeviceView, Status
 from p2ptrain.control.client import Client
-from p2ptrain.control.formatting import clock, human_bytes, human_seconds
+from p2ptrain.control.formatting import human_bytes, human_seconds
 from p2ptrain.control.recording import read_recording
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.protocol.errors import ConfigError, ControlError, writing
@@ -38,10 +50,6 @@ from p2ptrain.protocol.types import clean, plural
 if TYPE_CHECKING:
     from p2ptrain_tui.theme import Graph
 
-GLYPHS = {"waiting": "◌", "starting": "◌", "paused": "◌", "recovering": "✖"}
-"""All other states are healthy."""
-
-COLOURS = {"waiting": "warning", "starting": "warning", "paused": "warning", "recovering": "failure"}
 UNHEALTHY_REASONS = ("disk_full",)
 """Pause reasons that need the user's attention."""
 
@@ -57,16 +65,18 @@ CLEAR_SCREEN = "\x1b[H\x1b[J"
 )
 @click.option("--watch", is_flag=True, help="Refresh every second; with --json, write JSON lines.")
 @json_option
+@verbose_option()
 @pass_home
 def status(home: Home, watch: bool, json_file: str | None) -> None:
     """Show what the daemon is doing, why, and until when."""
     client = connect(home)
+    describe = _status_in_brief.describe if _brief.is_on() else format_status
     if watch:
         if json_file is not None:
             return _record(client, json_file)
         with contextlib.suppress(KeyboardInterrupt):
             while True:
-                shown = format_status(_build.with_warning(client.status()))
+                shown = describe(_build.with_warning(client.status()))
                 click.echo(f"{CLEAR_SCREEN if sys.stdout.isatty() else ''}{shown}\n")
                 time.sleep(WATCH_EVERY_S)
         return
@@ -74,8 +84,8 @@ def status(home: Home, watch: bool, json_file: str | None) -> None:
     if json_file is not None:
         write_json(current, json_file)
     else:
-        click.echo(format_status(current))
-        if sys.stdout.isatty():  # a script must not use up the user's summary
+        click.echo(describe(current))
+        if sys.stdout.isatty() and not _brief.is_on():  # the summary of an absence has been seen
             with contextlib.suppress(ControlError):  # older daemons have none
                 client.seen()
     if current.node.state == "recovering" or current.manners.reason in UNHEALTHY_REASONS:
@@ -99,24 +109,21 @@ def _record(client: Client, json_file: str) -> None:
 def headline(status: Status, now: float | None = None) -> str:
     """Return the state, the step and the loss in one line. `now` is Unix time."""
     node, run, now = status.node, progress.progress_of(status), now or datetime.now().timestamp()
-    shown = formatting.state(status)
-    glyph = paint(GLYPHS.get(shown, "●"), COLOURS.get(shown, "ok"))
-    state = f"{shown} ".ljust(10)
     if node.state == "serving":
-        return f"{glyph} {state}{status.swarm.name}"
+        return state_of(status)
     of = f" of {node.steps}" if node.steps else ""
     step = "" if node.measured_step in (None, node.step) else f"step {node.measured_step}"
     when = ", ".join(filter(None, (step, progress.ago(progress.measured(run), now))))
     loss = _scores.own(status, run.token_bytes)
     loss = _aged(f"{loss} ({when})" if when else loss, progress.measured(run), now)
-    return f"{glyph} {state}{status.swarm.name}   step {node.step}{of}   {loss}"
+    return f"{state_of(status)}   step {node.step}{of}   {loss}"
 
 
 def format_status(status: Status, now: float | None = None) -> str:
     node, run, now = status.node, progress.progress_of(status), now or datetime.now().timestamp()
     admits = "admitting, " if node.state == "serving" and status.swarm.issuer else ""
     lines = [
-        ("why", f"{admits}{node.reason}{_until(node.until)}"),
+        ("why", f"{admits}{node.reason}{until(node.until)}"),
         *(("warning", one.text) for one in _account.warnings(status)),
         ("members", _roster.head_count(roster) if len(roster := _roster.members(status)) > 1 else ""),
         ("this PC", "   ".join([status.name, *map(_device, status.devices)])),
@@ -208,7 +215,7 @@ def _rules(status: Status) -> str:
     if policy.sentence and policy.sentence in status.node.reason:
         return ""
     seen = ", ".join(rule.seen for rule in policy.rules if rule.verdict != "unknown")
-    restriction = f"{policy.sentence}{_until(policy.until)}" if policy.reason else ""
+    restriction = f"{policy.sentence}{until(policy.until)}" if policy.reason else ""
     return "; ".join(filter(None, [restriction or seen, policy.next]))
 
 
@@ -242,20 +249,6 @@ def _contribution(status: Status) -> str:
     )
     by = f", started by {status.started_by}" if status.started_by else ""
     return f"{node.samples:,} samples{share}   up {human_seconds(status.uptime_s)}{by}"
-
-
-def _until(when: str) -> str:
-    """Format an ISO time as local time plus the time remaining. Other text is shown unchanged."""
-    if not when:
-        return ""
-    try:
-        moment = datetime.fromisoformat(when)
-    except ValueError:
-        return f" ({when})"
-    now = datetime.now().astimezone()
-    left = (moment.astimezone() - now).total_seconds()
-    more = f", in {human_seconds(left)}" if left > 0 else ""
-    return f" (until {clock(moment.astimezone(), now)}{more})"
 
 
 @click.command(

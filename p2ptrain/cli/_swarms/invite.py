@@ -14,7 +14,17 @@ from p2ptrain._operations.swarms.publishing import members_who_pause
 from p2ptrain._operations.swarms.summaries import who_must_meet
 from p2ptrain.cli._common.context import pass_home
 from p2ptrain.cli._common.options import DURATION, swarm_option, yes_option
-from p2ptrain.cli._common.output import LINE_CHARS_MAX, is_quiet, json_option, say, table, warn, write_json
+from p2ptrain.cli._common.output import (
+    LINE_CHARS_MAX,
+    is_quiet,
+    json_option,
+    print_for_reading,
+    say,
+    table,
+    verbose_option,
+    warn,
+    write_json,
+)
 from p2ptrain.cli._everyday.consent import ask_before_others_come
 from p2ptrain.cli.main import DefaultGroup
 from p2ptrain.control.api import Status
@@ -75,6 +85,7 @@ def invite() -> None:
 @click.option("--qr", is_flag=True, help="Also show a QR code.")
 @yes_option
 @json_option
+@verbose_option()
 @pass_home
 def make(
     home: Home,
@@ -133,7 +144,7 @@ def make(
         )
         return
     if message or (sys.stdout.isatty() and not is_quiet()):
-        click.echo(f"{text}\n")
+        print_for_reading(f"{text}\n")
     else:
         click.echo(link if passed_on and link else created.encode())
         say(f"This invite is {validity(created)}. {_reach(created, status)}")

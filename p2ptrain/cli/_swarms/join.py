@@ -15,7 +15,7 @@ from p2ptrain._operations.swarms.joining import (
 from p2ptrain._server_install import require_torch
 from p2ptrain.cli._common.context import pass_home
 from p2ptrain.cli._common.options import remembered_data_option, trust_option, yes_option
-from p2ptrain.cli._common.output import say, warn
+from p2ptrain.cli._common.output import detail, say, verbose_option, warn
 from p2ptrain.cli._everyday.start import start, stop
 from p2ptrain.cli._swarms.joining import accept_welcome, request_membership
 from p2ptrain.control.api import Status
@@ -38,6 +38,7 @@ from p2ptrain.protocol.errors import ConfigError
 @click.option("--no-start", is_flag=True, help="Only join; train later with `p2ptrain start`.")
 @remembered_data_option
 @trust_option
+@verbose_option()
 @pass_home
 def join(
     home: Home,
@@ -94,7 +95,9 @@ def join(
         context.invoke(stop)
     context.invoke(start, swarm=folder.swarm.hex(), detach=background)
     if background:
-        say("p2ptrain now runs in the background, even if you close this terminal; watch it: `p2ptrain top`")
+        detail(
+            "p2ptrain now runs in the background, even if you close this terminal; watch it: `p2ptrain top`"
+        )
         status = daemon_status(home)
         if status is not None and status.node.state == "paused":
             warn(f"not training yet: {status.node.reason}; see `p2ptrain status`")

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import click
 
-from p2ptrain import strategies
+from p2ptrain import _brief, strategies
 from p2ptrain._operations.data.files import check_compatible, resolve_data_path
 from p2ptrain._operations.home import settings_or_defaults
 from p2ptrain._operations.plans import fit, plan_text
@@ -21,12 +21,12 @@ from p2ptrain._operations.swarms.joining import (
     redeem_invitation,
     what_follows,
 )
-from p2ptrain._operations.tasks.listing import catalogue, data_label
 from p2ptrain._operations.tasks.loading import warn_if_missing
 from p2ptrain.cli._common import keyboard
 from p2ptrain.cli._common.output import LINE_CHARS_MAX, say, warn
 from p2ptrain.cli._everyday.consent import ask_about
 from p2ptrain.cli._everyday.front_door import neighbours
+from p2ptrain.cli._swarms import _terms
 from p2ptrain.control.api import Status
 from p2ptrain.daemon.storage import _consent, _damage
 from p2ptrain.daemon.storage.config import Config, load_config
@@ -36,9 +36,9 @@ from p2ptrain.net.interfaces import usable_interfaces
 from p2ptrain.net.members.admission import Welcome
 from p2ptrain.net.members.invite import Invite
 from p2ptrain.net.members.invite_link import TEXT_CHARS_MAX, Invitation, read_invitation
-from p2ptrain.net.members.swarm_state import Profile, SwarmState, read_state
+from p2ptrain.net.members.swarm_state import SwarmState, read_state
 from p2ptrain.net.trust.certificates import Role
-from p2ptrain.net.trust.identity import Identity, nickname
+from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import InviteError, UnreachableError
 from p2ptrain.protocol.manifest import Manifest, decode_manifest
 from p2ptrain.protocol.types import clean
@@ -168,23 +168,15 @@ def confirm_membership(
         click.Abort: the user declined.
     """
     manifest = decode_manifest(current_manifest(welcome))
-    task, strategy = clean(manifest.task, LINE_CHARS_MAX), clean(manifest.strategy)
     check_known(manifest.task)
     strategies.check_known(manifest.strategy)
-    listed = next((entry for entry in catalogue() if entry.name == manifest.task), None)
-    about = f": {listed.title}; data: {data_label(listed.needs)}" if listed else ", a module you must install"
-    about = "" if listed and manifest.shares_data else about
     show = warn if ask else say  # users must see what they agree to, even with `-q`
     state = read_state(welcome.membership.root_key, welcome.state)
     show(f"  swarm        {clean(state.name or manifest.name)} ({welcome.membership.swarm.hex()[:8]})")
     if state.description:
         show(f"  about        {clean(state.description, LINE_CHARS_MAX)}")
-    show(f"  trains       {task}{about}")
-    config = config or Config()
-    for line in plan_text.member_lines(manifest, config):
-        show(line)
-    show(f"  strategy     {strategy}: see `p2ptrain strategy show {strategy}`")
-    for line in _terms(config, identity, state.profile, plan_text.traffic(manifest, config, budget)):
+    describe = _terms.in_brief if _brief.is_on() else _terms.in_full
+    for line in describe(manifest, config or Config(), identity, state.profile, budget):
         show(line)
     if plan:
         show(f"  then         {plan}")
@@ -195,7 +187,9 @@ def confirm_membership(
     if is_shown:
         show("\n".join(_what_leaves(manifest, state, data, yes=yes)))
     if ask:
-        click.confirm("Join?", default=not lacks, abort=True, err=True)
+        click.confirm(
+            f"Join{f' ({_brief.MORE})' if _brief.is_on() else ''}?", default=not lacks, abort=True, err=True
+        )
     if manifest.shares_data and data:
         warn(f"{data} is not used: this swarm has its own data")
         data = ""
@@ -212,38 +206,9 @@ def _what_leaves(manifest: Manifest, state: SwarmState, path: str, *, yes: bool)
     """Return the screen on a newcomer's files. Raises ConfigError if they do not fit the swarm."""
     check_compatible(manifest, path, yes=yes)
     lines = screen.short(manifest, path, swarm_files.current().folder, is_founder=False)
-    return lines + ["this swarm is public: anyone may join, and copy the model"] * bool(
-        _consent.openings(state)
-    )
-
-
-def _terms(config: Config, identity: Identity, profile: Profile | None, traffic: str) -> list[str]:
-    """Describe what membership takes and gives, under this computer's own limits."""
-    limits = config.limits
-    duty = min(limits.duty, limits.in_use.duty)
-    battery = "" if config.when.on_battery else ", none on battery"
-    if config.network.relay:
-        traffic += (
-            f", and {f'up to {limits.relay_per_day}' if limits.relay_per_day else 'any amount'} as a relay"
-        )
-    if limits.per_day:
-        traffic = f"at most {limits.per_day} a day"
-    if limits.per_month:
-        traffic += f"; at most {limits.per_month} a month"
-    name = config.name or nickname(identity.peer)
-    licence = f" ({clean(profile.licence, LINE_CHARS_MAX)})" if profile and profile.licence else ""
-    lines = [
-        f"  you give     computing time: at most {duty} while you use this computer{battery}",
-        f"               traffic: {traffic}; see `p2ptrain config list`",
-        f"  you get      the model that all members train{licence}: `p2ptrain try`, `p2ptrain export`",
-        f"  others see   your IP address, the name {name}, your training results; never files or programs",
-        "               your GPU's model and speed, p2ptrain's version, when you train, and kinds of failure",
-    ]
-    if profile is not None:
-        lines.append(
-            "  in public    that name and your contribution, unless: `p2ptrain config set credit false`"
-        )
-        lines.append("               your IP address, if new members can join through this computer")
+    is_told = _brief.is_on() and state.profile is not None and bool(state.profile.invite)  # among the terms
+    if _consent.openings(state) and not is_told:
+        lines.append("this swarm is public: anyone may join, and copy the model")
     return lines
 
 

@@ -5,6 +5,7 @@ from typing import Any, NamedTuple
 import click
 from msgspec.structs import asdict, replace
 
+from p2ptrain import _brief
 from p2ptrain._operations.home import daemon_status, find_swarm, notify_daemon
 from p2ptrain._operations.privacy import screen
 from p2ptrain._operations.swarms import server_limits
@@ -25,7 +26,16 @@ from p2ptrain._operations.swarms.publishing import (
 )
 from p2ptrain.cli._common.context import pass_home
 from p2ptrain.cli._common.options import yes_option
-from p2ptrain.cli._common.output import confirm, json_option, say, warn, write_json
+from p2ptrain.cli._common.output import (
+    confirm,
+    detail,
+    json_option,
+    print_for_reading,
+    say,
+    verbose_option,
+    warn,
+    write_json,
+)
 from p2ptrain.cli._everyday.background import start_detached
 from p2ptrain.cli._everyday.consent import screen_of
 from p2ptrain.cli._swarms.invite import invite_message
@@ -70,6 +80,7 @@ WATCH_S = 900.0
 @click.option("--open/--invite-only", "is_open", default=None, help="Let anyone join.  [default: open]")
 @yes_option
 @json_option
+@verbose_option()
 @pass_home
 def publish(home: Home, /, name: str | None, **options: Any) -> None:
     """Describe a swarm in public, and let anyone join it. NAME is the swarm (default: the one joined last).
@@ -141,11 +152,18 @@ def ask_to_publish(
     if server:
         named = name_server(folder, server, with_page=not given.get("pages"))
         profile = with_server_pages(folder, profile, named)
-    lines = _consequences(folder, profile, is_open=is_open) + _server_terms(named if server else None, starts)
+    if _brief.is_on():
+        lines = _in_brief(folder, profile, named if server else None, is_open=is_open) + _server_terms(
+            None, starts
+        )
+    else:
+        lines = _consequences(folder, profile, is_open=is_open) + _server_terms(
+            named if server else None, starts
+        )
     if screen.is_due(folder):
         lines += screen_of(folder, path)
     (say if yes else warn)("\n".join(lines))
-    confirm(f"Publish `{folder.title}`?", yes)
+    confirm(f"Publish `{folder.title}`{f' ({_brief.MORE})' if _brief.is_on() else ''}?", yes)
     return Publication(profile, is_open, server, named, starts, yes)
 
 
@@ -203,7 +221,7 @@ def _report(home: Home, folder: SwarmFolder, unpaired: Server | None, json_file:
     if not profile.pages:
         say("for a page and links, add --server HOST, or --page URL if a server already serves one")
     if not profile.source:
-        say("to tell newcomers where to get p2ptrain, add --source URL")
+        detail("to tell newcomers where to get p2ptrain, add --source URL")
     if profile.listed:
         lists = f"{profile.pages[0]}/swarms.json" if profile.pages else "`p2ptrain swarms --write FILE`"
         say(f"list maintainers can get its entry from {lists}")
@@ -218,7 +236,7 @@ def _report(home: Home, folder: SwarmFolder, unpaired: Server | None, json_file:
         say("this link works once the server is paired; `p2ptrain publish` then prints a message to send:")
         click.echo(link)
     elif message:
-        click.echo(f"\n{message}")
+        print_for_reading(f"\n{message}")
 
 
 @click.command(epilog="\b\nExample:\n  p2ptrain unpublish friends")
@@ -278,6 +296,29 @@ def _consequences(folder: SwarmFolder, profile: Profile, *, is_open: bool) -> li
     lines.append(
         f"  lists        {'anyone may list this swarm' if profile.listed else 'none, without --list'}"
     )
+    return lines
+
+
+def _in_brief(folder: SwarmFolder, profile: Profile, server: Server | None, *, is_open: bool) -> list[str]:
+    manifest = folder.manifest()
+    shows_samples = profile.samples and not _consent.was_private(folder, folder.swarm_state())
+    seen = f"progress, nicknames{', samples' if shows_samples else ''}, and the IP addresses to join by"
+    lines = [f"  anyone sees  {seen}"]
+    if profile.about:  # it may have been written for members only
+        lines.append(f"               this description: {profile.about}")
+    if is_open:
+        lines.append("  anyone may   join, see all members' IP addresses and copy the model")
+        lines += [f"               {one}" for one in members_who_pause(folder)]
+    elif profile.invite:
+        lines.append("  revoked      the public invite that the page shows")
+    if manifest.shares_data:
+        lines.append("  the data     anyone who joins gets all of it, and can pass it on")
+    elif not (has_public_data(folder) or screen.is_due(folder)):
+        lines.append("  the data     stays here, but the model can reveal it")
+    if profile.listed:
+        lines.append("  lists        anyone may list this swarm")
+    if server is not None and server.code is not None:
+        lines.append(f"  server       {server.host} gets what members get, and may admit others")
     return lines
 
 

@@ -11,6 +11,7 @@ import click
 from click.core import ParameterSource
 from msgspec.structs import asdict, replace
 
+from p2ptrain import _brief
 from p2ptrain._operations.home import connect, find_swarm, notify_daemon, settings_or_defaults
 from p2ptrain._operations.plans import group_wishes
 from p2ptrain._operations.swarms import goal
@@ -108,6 +109,7 @@ def swarm() -> None:
 @click.option("--up", type=RATE, help="Members' upload speed to plan for.  [default: 20Mbit]")
 @yes_option
 @click.option("--agreed", is_flag=True, hidden=True, help="`start` has asked about sharing.")
+@click.option("--with-server", is_flag=True, hidden=True, help="`start` has been given one.")
 @click.option("--draft", type=click.Path(path_type=Path), hidden=True, help="Leave it here, for `start`.")
 @pass_home
 def create(home: Home, /, task: str, name: str | None, **options: Any) -> None:
@@ -183,17 +185,28 @@ def _show_plan(
     home: Home, manifest: Manifest, bases: "list[Recommendation]", options: dict[str, Any]
 ) -> None:
     """Show it even with `-q`, which `start` uses."""
-    from p2ptrain._operations.plans import plan_text
+    from p2ptrain._operations.plans import in_brief, plan_text
     from p2ptrain.cli._tasks import alternatives
 
     config = settings_or_defaults(home)
-    lines = plan_text.founder_lines(manifest, config, uplink=options["up"] or UPLINK, is_brief=True)
+    budget = plan_text.budget_for(home, manifest) or config.limits.budget  # it is set with the swarm
+    note = plan_text.budget_note(
+        manifest, replace(config, limits=replace(config.limits, budget=Size(budget)))
+    )
+    if _brief.is_on():
+        lines = in_brief.founder_lines(manifest, config.limits.data) + alternatives.doubts(
+            manifest, bases, options
+        )
+        lines += note
+        warn("\n".join(lines))
+        return
+    lines = plan_text.founder_lines(
+        manifest, config, uplink=options["up"] or UPLINK, is_brief=True, has_server=options["with_server"]
+    )
     lines += plan_text.shortfall(manifest, options)
     lines += alternatives.crowd_lines(manifest, options)
     warn("\n".join(["the plan:", *lines]))
-    if budget := plan_text.budget_for(home, manifest):  # it is set with the swarm
-        config = replace(config, limits=replace(config.limits, budget=Size(budget)))
-    if note := plan_text.budget_note(manifest, config):
+    if note:
         warn(note[0])
     for base in bases:
         command = alternatives.base_command(base, options)

@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2ptrain._operations.data.files import resolve_data_path
 from p2ptrain._operations.plans import group_wishes
-from p2ptrain._operations.plans.plan_text import in_hours, indented
+from p2ptrain._operations.plans.plan_text import in_hours, indented, shortfall
 from p2ptrain.cli._common import data_flags, group_flags
 from p2ptrain.cli._common.options import parse_settings
 from p2ptrain.control.progress import rounded
@@ -49,6 +49,22 @@ def base_lines(base: "Recommendation", last_row: tuple[str, str]) -> list[str]:
         last_row,
     ]
     return ["recommended: continue an open model, rather than train from scratch", *indented(rows)]
+
+
+def doubts(manifest: Manifest, bases: "list[Recommendation]", options: dict[str, Any]) -> list[str]:
+    """Say in brief why a group may want another plan. One person's run gets its advice when it has ended."""
+    if not (manifest.plan and manifest.plan.people and manifest.tokens):
+        return []
+    found = []
+    if bases:
+        found.append(f"continuing {bases[0].model} would give a better model")
+    elif shortfall(manifest, options):
+        found.append("the text is used up early; more would give a better model")
+    if too_many := crowd(manifest, options):
+        found.append(f"only {too_many.useful} members can usefully train at once")
+    if manifest.plan.people > 1 and not options["with_server"]:
+        found.append("without --server, members must be online together")
+    return indented([("" if at else "note", one) for at, one in enumerate(found)])
 
 
 def crowd(manifest: Manifest, options: dict[str, Any]) -> Crowd | None:

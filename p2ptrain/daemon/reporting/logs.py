@@ -16,6 +16,7 @@ from pathlib import Path
 from threading import Lock
 from typing import Any, Generic, Literal, TypeVar
 
+from p2ptrain import _brief
 from p2ptrain.control.api import Event
 from p2ptrain.control.formatting import number, percent
 from p2ptrain.protocol.effects import Note
@@ -116,7 +117,18 @@ class ConsoleFormatter(EscapingFormatter):
         brief = logging.makeLogRecord({**record.__dict__, "exc_info": None, "exc_text": None})
         if sentence := getattr(record, "sentence", ""):
             brief.msg, brief.args = sentence, ()
-        return super().format(brief)
+        return "\n".join(map(_brief.fitted, super().format(brief).splitlines()))
+
+
+def _is_news(record: logging.LogRecord) -> bool:
+    """Leave out of a brief terminal what its command says in other words."""
+    if not _brief.is_on() or record.levelno >= logging.WARNING:
+        return True
+    message = record.getMessage()
+    if getattr(record, "event", "") in ("trainer_ready", "tested") or message.startswith("tuned: "):
+        return False
+    source, _, line = message.partition(": ")
+    return source != "trainer" or not _brief.is_repeated(line)
 
 
 def log_loop_error(_: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
@@ -159,6 +171,7 @@ def logging_to(path: Path, *, console: int | None) -> Iterator[None]:
         terminal = logging.StreamHandler(sys.stderr)
         terminal.setFormatter(ConsoleFormatter("%(asctime)s %(message)s", "%H:%M:%S"))
         terminal.setLevel(console)
+        terminal.addFilter(_is_news)
         logger.addHandler(terminal)
     try:
         yield

@@ -15,6 +15,7 @@ import msgspec
 
 from p2ptrain import _files, _system
 from p2ptrain.control.api import Finding
+from p2ptrain.daemon.storage import _result
 from p2ptrain.daemon.storage.swarms import INVENTORY, SwarmFolder
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.trainer import swarm_files
@@ -57,6 +58,12 @@ def _safetensors(file: Path) -> None:
         raise ValueError
 
 
+def _settings(file: Path) -> None:
+    """A user may make an empty file, so that is named only if it has had settings."""
+    if not file.stat().st_size:
+        raise FileNotFoundError
+
+
 def _stamp(file: Path) -> None:
     if [len(one) for one in file.read_bytes().split()] != [64] * 4:
         raise ValueError
@@ -68,7 +75,7 @@ CONSENT = "consent"
 
 LASTING = (
     Lasting("../../identity.pem", "this computer's key", BACKUP, _not_empty),
-    Lasting("../../config.toml", "your settings", "check them with `p2ptrain config list`", Path.stat),
+    Lasting("../../config.toml", "your settings", "check them with `p2ptrain config list`", _settings),
     Lasting("../../peers.json", "your aliases and bans", BACKUP, _json),
     Lasting("../../manners.json", "your pause and the traffic so far", "the traffic counts from 0", _json),
     Lasting("swarm.msgpack", "the swarm's manifest", f"{BACKUP}, or join again", _msgpack),
@@ -110,10 +117,34 @@ def find(folder: SwarmFolder) -> list[Finding]:
         if state == "damaged" or (state == "missing" and name in (listed or [])):
             seen = f"{_path(folder, name)} is {state}: it had {kind.holds}"
             found.append(Finding(f"file {name}", "warning", seen, kind.repair))
+    for file in _spoilt_weights(folder):
+        seen = f"{file} is damaged or missing: it had the weights of the result"
+        found.append(Finding("file of the result", "warning", seen, "`p2ptrain start` chooses anew"))
     if listed is None:
         seen = f"{folder.path / INVENTORY} is damaged: it had the list of this swarm's files"
         found.append(Finding(f"file {INVENTORY}", "warning", seen, "`p2ptrain start` writes it again"))
     return found
+
+
+def discard_spoilt_weights(folder: SwarmFolder) -> None:
+    """Call this before a node starts. It can do without a file, but not with one that cannot be read."""
+    for file in _spoilt_weights(folder):
+        _system.discard(file)
+
+
+def _spoilt_weights(folder: SwarmFolder) -> Iterator[Path]:
+    if (stored := _result.read(folder)) is None:
+        return
+    result = stored.result
+    for offer in filter(None, {result.offer, result.settled_offer}):
+        file = folder.blobs / offer.blob
+        try:
+            if file.stat().st_size != offer.size_bytes:
+                yield file
+        except OSError:
+            # Until the end, a daemon may be replacing them.
+            if result.is_final and result.kept is not None and offer == result.offer:
+                yield file
 
 
 def has_gone(folder: SwarmFolder, name: str) -> bool:
@@ -172,6 +203,13 @@ def _path(folder: SwarmFolder, name: str) -> Path:
     return folder.path.parents[1] / Path(name).name if name.startswith("..") else folder.path / name
 
 
+def _has_come_back(file: Path) -> bool:
+    try:
+        return file.stat().st_size > 0
+    except OSError:
+        return False
+
+
 def _state_of(folder: SwarmFolder, kind: Lasting, name: str) -> str:
     """Return "whole", "damaged" or "missing"."""
     file = _path(folder, name)
@@ -179,7 +217,7 @@ def _state_of(folder: SwarmFolder, kind: Lasting, name: str) -> str:
         kind.check(file)
     except FileNotFoundError:
         is_being_saved = name == CHECKPOINT and any(folder.path.glob("checkpoint/checkpoint.newer.*"))
-        return "whole" if is_being_saved or file.exists() else "missing"
+        return "whole" if is_being_saved or _has_come_back(file) else "missing"
     except OSError:  # another program has it open, or its reader explains that
         return "whole"
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError):

@@ -12,6 +12,7 @@ from p2ptrain.protocol.manifest import Settings
 from p2ptrain.tasks._data import vocabulary
 from p2ptrain.tasks._data.config import Config
 from p2ptrain.tasks._data.shards.text import Survey
+from p2ptrain.tasks._data.sources.account import detail
 from p2ptrain.tasks._data.tokens.extension import SAMPLE_BYTES
 from p2ptrain.tasks.own_files import listed, notify
 
@@ -53,7 +54,7 @@ def pin(cfg: Config, survey: Survey, head: Tensor) -> Settings:
     if not ids:
         return {}
     names = [str(encoder.tokenizer.id_to_token(at)) for at in ids]
-    notify(f"these tokens are new to the base, so their embeddings are trained: {listed(names)}")
+    detail(f"these tokens are new to the base, so their embeddings are trained: {listed(names)}")
     return {"marks": " ".join(map(str, ids))}
 
 

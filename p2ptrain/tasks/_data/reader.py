@@ -24,7 +24,7 @@ from p2ptrain.tasks._data.records.plain import as_document
 from p2ptrain.tasks._data.shards import conversations, hub_survey, mixture
 from p2ptrain.tasks._data.shards import text as shards
 from p2ptrain.tasks._data.shards.text import Survey
-from p2ptrain.tasks._data.sources.account import Account, notify
+from p2ptrain.tasks._data.sources.account import Account, detail, notify
 from p2ptrain.tasks._data.sources.splits import key_of
 from p2ptrain.tasks._data.storage import supply
 from p2ptrain.tasks._data.storage.index import ShardIndex, load_index
@@ -89,8 +89,9 @@ def _collection(path: Path, reader: Reader) -> Collection:
 
 @cache
 def _show_once(_folder: Path, title: str, *lines: str) -> None:
-    for line in (title, *(f"  {one}" for one in lines)):
-        notify(line)
+    (notify if lines else detail)(title)
+    for line in lines:
+        notify(f"  {line}")
 
 
 def _texts(collection: Collection) -> dict[str, documents.Text]:

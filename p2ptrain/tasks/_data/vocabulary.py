@@ -14,6 +14,7 @@ from p2ptrain.tasks._data.config import Config
 from p2ptrain.tasks._data.records.kinds import BadRecordError, Conversation
 from p2ptrain.tasks._data.records.plain import END_TOKEN, PLAIN
 from p2ptrain.tasks._data.shards.text import Survey
+from p2ptrain.tasks._data.sources.account import detail
 from p2ptrain.tasks._data.tokens import extension
 from p2ptrain.tasks._data.tokens.corpus import read_tokenizer
 from p2ptrain.tasks._data.tokens.encoder import TextEncoder
@@ -181,10 +182,10 @@ def pin_extended(cfg: Config, survey: Survey) -> Settings:
         return {"new_tokens": 0}
     found = extension.for_texts(base, [one.survey.sample for one in survey.sources], cfg.new_tokens)
     if found is None:
-        notify("the tokeniser stays as it is: new tokens would save little on this text")
+        detail("the tokeniser stays as it is: new tokens would save little on this text")
         return {"new_tokens": 0}
     count = found.tokenizer.get_vocab_size() - base.get_vocab_size()
-    notify(f"added {count:,} tokens to the tokeniser, so the text takes {100 * found.ratio:.0f} % as many")
+    detail(f"added {count:,} tokens to the tokeniser, so the text takes {100 * found.ratio:.0f} % as many")
     return {"schema": swarm_files.current().put([found.tokenizer.to_str().encode()]), "new_tokens": count}
 
 

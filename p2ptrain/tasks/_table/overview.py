@@ -4,7 +4,7 @@ import torch
 from torch import Tensor
 
 from p2ptrain.tasks._data.sources import splits
-from p2ptrain.tasks._data.sources.account import Account, listed, notify
+from p2ptrain.tasks._data.sources.account import Account, detail, listed, notify
 from p2ptrain.tasks._data.sources.dividing import Division
 from p2ptrain.tasks._data.sources.groups import described
 from p2ptrain.tasks._table import predictions
@@ -22,12 +22,12 @@ def show(
     notify(f"{len(rows):,} rows: {purpose(schema.target)}")
     for kind, title in (("number", "numbers"), ("date", "dates"), ("category", "categories")):
         if names := [one.name for one in schema.inputs if one.kind == kind and not one.is_constant]:
-            notify(f"  {title + ':':<12}{listed(names, 30)}")
+            detail(f"  {title + ':':<12}{listed(names, 30)}")
     if constants := listed((one.name for one in schema.inputs if one.is_constant), 30):
-        notify(f"  constant:   {constants}; kept, since other members may have other values")
+        detail(f"  constant:   {constants}; kept, since other members may have other values")
     if left_out:
         notify(f"  left out:   {listed(left_out, 30)}")
-    notify(f"  rows:       {splits.summary(rows[:, -1].long().numpy())}")
+    detail(f"  rows:       {splits.summary(rows[:, -1].long().numpy())}")
     if division.groups:
         notify(f"  groups:     {described(division.groups)}")
     account.show()
@@ -46,6 +46,6 @@ def _show_example(schema: TableSchema, row: Tensor) -> None:
         return f"{column.name}={shown(predictions.answers(column, torch.tensor([[value]]))[0], column.std)}"
 
     *given, trained = map(cell, (*schema.inputs, schema.target), row.tolist())
-    notify("the first row, as the model sees it:")
-    notify(f"  given    {listed(given, 12)}")
-    notify(f"  trained  {trained}")
+    detail("the first row, as the model sees it:")
+    detail(f"  given    {listed(given, 12)}")
+    detail(f"  trained  {trained}")

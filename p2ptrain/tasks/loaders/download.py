@@ -25,7 +25,7 @@ from urllib.parse import urlsplit
 import certifi
 from filelock import FileLock, Timeout
 
-from p2ptrain import _cache, _system
+from p2ptrain import _brief, _cache, _system
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import GIB, KIB, MIB
 from p2ptrain.protocol.rate_limit import backoff
@@ -95,7 +95,7 @@ class StderrProgress:
                 filled = round(BAR_WIDTH * min(share, 1.0))
                 bar = "#" * filled + "." * (BAR_WIDTH - filled)
                 write_stderr(f"\r{self._what} [{bar}] {self._amount(done)}{self._remaining(done)}\x1b[K")
-        elif int(share * LOG_LINES) > self._shown:
+        elif int(share * LOG_LINES) > self._shown and not _brief.is_on():
             self._shown = int(share * LOG_LINES)
             write_stderr(f"{self._what}: {self._amount(done)}\n")
 

@@ -15,12 +15,12 @@ from p2ptrain.tasks._data.records.hub_text import LINES, PARQUET, PLAIN, HubReco
 from p2ptrain.tasks._data.shards import holding
 from p2ptrain.tasks._data.shards.text import END, Survey
 from p2ptrain.tasks._data.sources import hub_files, layout
+from p2ptrain.tasks._data.sources.account import detail
 from p2ptrain.tasks._data.storage import supply
 from p2ptrain.tasks._data.storage.hub import read_range
 from p2ptrain.tasks._data.storage.index import SHARDS_MAX, SOURCES_MAX, Blob, HubFile, HubSet
 from p2ptrain.tasks._data.tokens.corpus import Corpus
 from p2ptrain.tasks.loaders import files
-from p2ptrain.tasks.own_files import notify
 from p2ptrain.trainer import swarm_files
 
 HUB_SHARD_BYTES = 10**6
@@ -105,7 +105,7 @@ class Sampler:
         stored_bytes = sum(one.size_bytes for one in hub.files)
         if count < HUB_SHARDS_MIN:
             return None
-        notify(f"reading a sample of {hub.repository} from Hugging Face")
+        detail(f"reading a sample of {hub.repository} from Hugging Face")
         wanted = min(max(OPENING_MIN, round(OPENING_BYTES * count / stored_bytes)), count - 1)
         opening = self._opening(hub, wanted)
         sampled = self._text_of(hub, self._pinned)
@@ -114,7 +114,7 @@ class Sampler:
         text_bytes = round(stored_bytes * sum(map(len, texts)) / sum(sizes[one] for one in opening))
         contents = sampled.contents
         if records := sum(contents.kinds.values()):
-            notify(f"the sample has {records:,} records")
+            detail(f"the sample has {records:,} records")
             contents.account.show()
         records = records * text_bytes // sum(map(len, texts))
         own = [self._cut(self._splits[name], {}) for name in ("validation", "test") if self._splits[name]]

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 
 from msgspec import Struct
 
+from p2ptrain import _brief
 from p2ptrain.protocol.types import clean
 
 LISTED = 8
@@ -86,6 +87,12 @@ def listed(names: Iterable[str], limit: int = LISTED) -> str:
 
 def notify(line: str) -> None:
     """Write a message to stderr. The daemon copies its trainer's stderr to the log."""
-    if sys.stderr is not None:
-        sys.stderr.write(f"{clean(line, 1000)}\n")
+    if sys.stderr is not None and not _brief.is_repeated(line):
+        sys.stderr.write(f"{_brief.fitted(clean(line, 1000))}\n")
         sys.stderr.flush()
+
+
+def detail(line: str) -> None:
+    """Like `notify`, for what only describes the files or the work. A brief command leaves it out."""
+    if not _brief.is_on():
+        notify(line)

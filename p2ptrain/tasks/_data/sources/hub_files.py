@@ -18,6 +18,7 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import MIB
 from p2ptrain.protocol.manifest import Settings
 from p2ptrain.tasks._data.sources import layout, packed
+from p2ptrain.tasks._data.sources.account import detail
 from p2ptrain.tasks._data.storage import hub
 from p2ptrain.tasks._data.storage.index import SOURCES_MAX, HubFile, HubRange, HubSet
 from p2ptrain.tasks.loaders import files, images
@@ -91,7 +92,7 @@ def data_files(address: str, kinds: Sequence[Collection[str]], subset: str = "")
     sizes = {path: one.size_bytes for path, one in present.items()}
     choice = layout.choose(sizes, _card(address), kinds, ":all" if is_one_file else subset)
     choice.check(address, present, kinds)
-    notify(str(choice))
+    detail(str(choice))
     unused = set(present).difference(*choice.splits.values())
     if others := sorted(one for one in unused if not NOT_DATA.fullmatch(one)):
         notify(f"left out other files: {listed(others)}")

@@ -25,7 +25,7 @@ from p2ptrain.tasks._data.records.collection import Collection
 from p2ptrain.tasks._data.records.kinds import TYPED, BadRecordError, from_bytes
 from p2ptrain.tasks._data.records.plain import as_document
 from p2ptrain.tasks._data.sources import copies, dividing, splits
-from p2ptrain.tasks._data.sources.account import Account, notify
+from p2ptrain.tasks._data.sources.account import Account, detail
 from p2ptrain.tasks._data.sources.ledger import Ledger
 from p2ptrain.tasks._data.tokens import shingles
 from p2ptrain.tasks._data.tokens.corpus import BLOCK_BYTES_MAX
@@ -94,7 +94,7 @@ def show(example: Example | Tensor, tokenizer: Any) -> None:
     else:
         ids = example["input_ids"]
         labels = example["labels"]
-    notify(f"an example of {len(ids):,} tokens, as the model sees it:")
+    detail(f"an example of {len(ids):,} tokens, as the model sees it:")
     parts = [(is_trained, len(list(run))) for is_trained, run in groupby((labels != IGNORED).tolist())]
     count = 0
     before = ""
@@ -104,9 +104,9 @@ def show(example: Example | Tensor, tokenizer: Any) -> None:
         before = whole
         half = SHOWN_CHARS // (6 if len(parts) == 1 else 2)
         text = text if len(text) < 2 * half else f"{text[:half]} [...] {text[-half:]}"
-        notify(f"  {'trained' if is_trained else 'given':<9}{text}")
+        detail(f"  {'trained' if is_trained else 'given':<9}{text}")
     if len(parts) > SHOWN_PARTS:
-        notify(f"  and {len(parts) - SHOWN_PARTS} more parts")
+        detail(f"  and {len(parts) - SHOWN_PARTS} more parts")
 
 
 class Examples:
