@@ -36,17 +36,35 @@ _PERSON = (
 _NAME = "name|surname|forename|nickname|login|nom|prenom|nombre|apellidos?|nome|cognome|naam"
 _ADDRESS = "address|addr|street|adresse|anschrift|strasse|direccion|indirizzo|endereco|adres"
 _PHONE = "(?:tele)?phone|tel|telefono?e?|mobile?|movil|cell|handy|fax|whatsapp|msisdn"
-_ACCOUNT = "account|acct|acc|iban|card|ssn|socialsecurity|passport|licen[cs]e|policy|konto|compte|cuenta|tax"
+_ACCOUNT = (
+    "account|acct|acc|iban|card|ssn|socialsecurity|passport|licen[cs]e|policy|konto|compte|cuenta|tax(?!$)"
+)
 _NUMBER = "id|no|nr|num|number|nummer|numero|code|ref"
 _BESIDE = (
     "first|last|full|given|family|middle|maiden|display|vor|nach|home|work|office|primary|emergency|billing"
     "|shipping|delivery|mailing|postal|line|bank|credit|debit|created|sold|assigned|by|to|of|de|du|del|s"
 )
-_THINGS = re.compile(
-    "product|item|article|model|make|brand|car|city|town|county|country|state|region|district|area|place"
-    "|location|neighbo|station|airport|store|shop|branch|team|club|school|universit|compan|employer|title|job"
-    "|occupation|role|position|department|course|subject|major|categor|type|class|kind|species|breed|colou?r"
-    "|status|plan|method|reason|diagnos|condition|drug|genre|industry|sector|origin|destination|produkt|stadt"
+_THING = (
+    "product|item|article|model|make|brand|city|town|county|country|state|region|district|area|place"
+    "|location|neighbou?rhood|station|airport|store|shop|branch|team|club|school|university|company|employer"
+    "|title|occupation|role|position|department|course|subject|major|category|type|class|kind|species|breed"
+    "|colou?r|status|plan|method|reason|diagnosis|condition|drug|genre|industry|sector|origin|destination"
+    "|produkt|stadt|^car|^job"
+)
+_ROLE = (
+    "holder|giver|keeper|worker|carer|technician|engineer|mechanic|assistant|officer|director|lead|leader|coach"
+    "|captain|clerk|cashier|operator|advis[eo]r|consultant|therapist|surgeon|instructor|guardian|leiter"
+)
+_OF_ANYTHING = "name|description|desc|label|text|line|group|level|code|detail|full|short|long|new|old|[a-z]"
+
+_IS_THING = re.compile(f"(?:{_THING})(?:e?s)?(?:name|description|desc|line|group)?$")
+_IS_PERSON = re.compile(f"(?:^(?:{_PERSON})|{_ROLE}|manager|owner|person|member)s?(?:name)?$")
+_SAYS_NOTHING = re.compile(f"(?:{_OF_ANYTHING})s?")
+"""Of a heading's main word. In a compound such as `cardholder`, the last part decides."""
+
+_COUNTS = re.compile(rf"(?:no|nr|num|number) of .*|(?:.* |[a-z]*(?:of|num))?(?:{_PERSON}|cell)s")
+_AMOUNT = re.compile(
+    r"(?:[A-Za-z ]+ than |[<>=~ ]*)(?!0\d)\d[\d,.' ]*(?:(?:[-\u2013]|to )[\d,. ]+)?\+?[a-z ]*"
 )
 
 
@@ -88,16 +106,36 @@ def identifies(heading: str, cells: Sequence[str], categories: Sequence[str] = (
     which a column of numbers has none.
     """
     cells = [one.strip()[:CELL_CHARS_MAX] for one in cells[:CELLS_MAX] if one.strip()]
-    letters = _squeezed(heading)
-    return _by_heading(letters, cells, is_text=bool(categories)) or _by_cells(letters, cells, categories)
+    words = _words(heading)
+    is_text = bool(categories)
+    held = "" if _is_count(words, cells, is_text=is_text) else _by_heading(words, cells, is_text=is_text)
+    return held or _by_cells(_main_word(words), cells, categories)
 
 
-def _squeezed(heading: str) -> str:
-    """Return only a heading's letters, in lower case and without accents."""
-    return "".join(filter(str.isalpha, unicodedata.normalize("NFKD", heading.casefold())))[:HEADING_CHARS_MAX]
+def _words(heading: str) -> list[str]:
+    """Return a heading's words, also those of `camelCase`, in lower case and without accents."""
+    spaced = re.sub("(?<=[a-z])(?=[A-Z])", " ", heading[: 2 * HEADING_CHARS_MAX]).replace("#", " no ")
+    letters = unicodedata.normalize("NFKD", spaced.casefold())
+    return re.findall(r"[^\W\d_]+", "".join(one for one in letters if not unicodedata.combining(one)))
 
 
-def _by_heading(heading: str, cells: Sequence[str], *, is_text: bool) -> str:
+def _main_word(words: Sequence[str]) -> str:
+    """Return what a heading is about: `manager` for `Store manager name` and `Manager of store`."""
+    for phrase in re.split(" (?:of|de|du|del|der|des|at|in|for) ", " ".join(words)):
+        if telling := [one for one in phrase.split() if not _SAYS_NOTHING.fullmatch(one)]:
+            return re.sub("(?<!spec)ies$", "y", telling[-1])
+    return ""
+
+
+def _is_count(words: Sequence[str], cells: Sequence[str], *, is_text: bool) -> bool:
+    """Recognise `Customers` over 250 or over `1-5`. Long figures that are no numbers may be their phones."""
+    if is_text and _are_mostly(cells, lambda one: _digits(one) > 6):
+        return False
+    return bool(_COUNTS.fullmatch(" ".join(words))) and _are_mostly(cells, _AMOUNT.fullmatch)
+
+
+def _by_heading(words: Sequence[str], cells: Sequence[str], *, is_text: bool) -> str:
+    heading = "".join(words)[:HEADING_CHARS_MAX]
     has_many = len(cells) > (FEW if is_text else FEW_NUMBERS)
     are_long_codes = _are_mostly(cells, lambda one: _digits(one) >= 6 and _is_code(one))
     if _NAMES_PHONES.fullmatch(heading) and are_long_codes:
@@ -107,20 +145,21 @@ def _by_heading(heading: str, cells: Sequence[str], *, is_text: bool) -> str:
     if _NAMES_ADDRESSES.fullmatch(heading) and is_text and has_many:
         return ADDRESSES
     if not _NAMES_PEOPLE.fullmatch(heading):
-        return ""
+        return NAMES if _IS_PERSON.search(_main_word(words)) and _are_mostly(cells, _is_full_name) else ""
     if _are_mostly(cells, lambda one: _digits(one) > 0 and _is_code(one)):
-        return ACCOUNTS if has_many or are_long_codes else ""
+        is_numbered = is_text or re.search(f"^id|(?:{_NUMBER})s?$", heading)  # or else it may count them
+        return ACCOUNTS if (has_many and is_numbered) or are_long_codes else ""
     are_names = has_many or _NAMES_PART.search(heading) or _are_mostly(cells, _is_full_name)
     return NAMES if is_text and are_names else ""
 
 
 def _is_numbered(heading: str, cells: Sequence[str]) -> bool:
-    """Tell `account no` from `tax` and `card`, which may hold amounts."""
+    """Tell `account no` from `card`, which may hold amounts."""
     is_named_so = re.search(f"(?:{_NUMBER}|account|konto)$", heading) is not None
     return is_named_so and len(cells) > FEW and _are_mostly(cells, _is_code)
 
 
-def _by_cells(heading: str, cells: Sequence[str], categories: Sequence[str]) -> str:
+def _by_cells(main_word: str, cells: Sequence[str], categories: Sequence[str]) -> str:
     replacer = Replacer(Rules(details=True))
     if _are_mostly(cells, _ACCOUNT_FORM.fullmatch) or (len(cells) > FEW and all(map(_is_card, cells))):
         return ACCOUNTS
@@ -133,7 +172,7 @@ def _by_cells(heading: str, cells: Sequence[str], categories: Sequence[str]) -> 
     if _are_mostly(cells, _STREET.search, 0.5) or _are_mostly(cells, _IP_ADDRESS.fullmatch):
         return ADDRESSES
     are_names = len(cells) >= NAMES_MIN and _are_mostly(cells, _is_full_name)
-    return NAMES if are_names and not _THINGS.search(heading) else ""
+    return NAMES if are_names and not _IS_THING.search(main_word) else ""
 
 
 def _are_mostly(cells: Sequence[str], fits: Callable[[str], object], share: float = MOSTLY) -> bool:
