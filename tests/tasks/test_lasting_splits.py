@@ -10,6 +10,7 @@ from PIL import Image
 
 from p2ptrain.tasks import pictures, table, text
 from p2ptrain.tasks._data import vocabulary
+from p2ptrain.tasks._data.personal import replacing, rules
 from p2ptrain.tasks._data.sources.splits import SPLITS
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
@@ -256,6 +257,46 @@ def test_conversations_stay(tmp_path, remembers):
 
     changes = [lambda: write(range(-60, 100)), lambda: write(Random(0).sample(range(-60, 100), 140))]
     stay_through(member, read, changes, remembers)
+
+
+@pytest.mark.parametrize("every", [7, 10_000], ids=["many details", "one detail"])
+@pytest.mark.parametrize(("name", "reader"), [("a.txt", 1), ("a.txt", 4), ("a.jsonl", 4), ("chats.jsonl", 4)])
+def test_newer_finders_read_the_text_again_and_hold_out_nothing_trained(
+    tmp_path, monkeypatch, name, reader, every
+):
+    texts = [lines([one]) + f"password: kT3x9Qw{one}\n" * (one % every == 0) for one in range(1500)]
+    settings = {"size": "140k", "reader": reader}
+    if name == "a.txt":
+        (tmp_path / name).write_text("".join(texts))
+    elif name == "a.jsonl":
+        write_records(tmp_path / name, [{"text": one} for one in texts])
+    else:
+        write_records(tmp_path / name, [{"messages": talk("Who?", one)} for one in texts[:300]])
+        settings = {"model": save_model(tmp_path / "m", template=CHATML)}
+    (tmp_path / "files").mkdir()
+    (tmp_path / "files" / rules.FILE).write_text('{"details":true,"words":[]}')
+
+    def read():
+        tokenizer = vocabulary.text_encoder(member.cfg).tokenizer
+        found = {}
+        for split, data in zip(SPLITS, map(member.data, SPLITS), strict=True):
+            if name == "chats.jsonl":
+                pieces = [data[at]["input_ids"] for at in range(len(data))]
+            else:
+                pieces = map(data._block, range(data._blocks))
+            found[split] = "".join(tokenizer.decode(one.tolist()) for one in pieces)
+        return {one: split for split in SPLITS for one in WORD.findall(found[split])}, "".join(found.values())
+
+    with monkeypatch.context() as release:
+        release.setattr(rules.Rules, "__repr__", lambda _: "Rules(details=True, words=())")  # as in 0.5.0
+        release.delitem(replacing.FINDERS, replacing.KEY)
+        member = Member(tmp_path, text, tmp_path / name, **settings)
+        before, seen = read()
+        assert "kT3x9Qw" in seen
+    after, seen = read()
+    assert "kT3x9Qw" not in seen
+    assert all(before[one] != "train" for one in moved(before, after))
+    assert sum(one == "test" for one in after.values()) > sum(one == "test" for one in before.values()) / 2
 
 
 def test_two_swarms_on_one_file_keep_their_own_splits(tmp_path):

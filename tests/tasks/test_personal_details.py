@@ -2,12 +2,15 @@
 
 import csv
 import gzip
+import quopri
 import random
+import string
 import time
 from pydoc_data.topics import topics
 
 import pytest
 
+from benchmarks.training import details as benchmark
 from p2ptrain.tasks import table
 from p2ptrain.tasks._data.personal.columns import identifies
 from p2ptrain.tasks._data.personal.replacing import REACH_CHARS, Replacer
@@ -55,6 +58,18 @@ AFTER_A_LABEL = {
     "2026-01-02 10:30 020 7946 0123 020 7946 0124": "2026-01-02 10:30 [phone] [phone]",
     "请写信给kim@example.org谢谢": "请写信给[email]谢谢",
     "kim@example.org,lee@example.org;+1 415 555 0123": "[email],[email];[phone]",
+    f"**API key:** {RANDOM}": "**API key:** [key]",
+    "*415-555-0123* 5 pm, or 415-555-0124=20": "*[phone]* 5 pm, or [phone]=20",
+    "password: sunshine": "password: [key]",
+    '"password": "correct horse battery staple"': '"password": "[key]"',
+    "The password for the router is hunter2024.": "The password for the router is [key].",
+    "phone: 612 34 56 70, 612 34 56 71 or 612 34 56 72": "phone: [phone], [phone] or [phone]",
+    "12/03/24, 18:05 - 0151 23456789: hi": "12/03/24, 18:05 - [phone]: hi",
+    "hi @\u2068447400123456\u2069": "hi @\u2068[phone]\u2069",
+    '"from": "447400123456"': '"from": "[phone]"',
+    "有事打13812345678吧": "有事打[phone]吧",
+    "\uff10\uff19\uff10-1234-5678": "[phone]",
+    "or j=C3=B6rg=40exam=\r\nple.org=20": "or [email]=20",
 }
 
 INTACT = [
@@ -81,6 +96,27 @@ INTACT = [
         "sk-learn-compatible-estimator",
         "call(1234567)",
     ),
+    *(
+        "password: required\n",
+        "password: Optional[str] = None",
+        "password=self.password,",
+        "password: ********",
+    ),
+    *(
+        "password: ${DB_PASSWORD}",
+        "password = $_POST['password'];",
+        'getpass("Password: ")',
+        "PWD=/home/kim/src",
+    ),
+    *(
+        "password is case-sensitive.",
+        "let him pass: twenty-one",
+        "bus pass: 2*30=60",
+        '["password", "username"]',
+    ),
+    *("postgres://user:password@localhost/db", "http://host:8080/a@b", "password_length = 1234567"),
+    *("iPhone: 1299000", "Phone: $1299000", "phone: 15000", "phones.\n#### 655502", "call 2500000 people"),
+    *("date -d @1700000000", "人口13812345678元", "5 012 345 678", "01 02 03 04", "0101 1010", "08-12 14-18"),
 ]
 
 
@@ -103,6 +139,67 @@ def test_dates_sums_versions_and_code_stay_intact():
     assert [one for one in INTACT if replaced(f"so {one} it is") != f"so {one} it is"] == []
     manual = "\n".join(topics.values())
     assert replaced(manual) == manual
+
+
+@pytest.mark.parametrize(
+    "form",
+    [
+        *("Password = {}", '{{"password":"{}","user":"kim"}}', '{{\\"password\\": \\"{}\\"}}', "DB_PASS={}"),
+        *("<password>{}</password>", "<td>Password</td><td>{}</td>", "| Password | {} |", "Password:\n{}\n"),
+        *(
+            "**Password**: `{}`",
+            "Password (wifi): {}",
+            "--password {} -h db",
+            "user kim pass: {}",
+            "Пароль: {}",
+        ),
+        *("User Id=sa;Password={};Initial Catalog=shop", "jdbc:mysql://db/shop?password={}&ssl=true"),
+        *("redis://:{}@cache:6379/0", "curl -u kim:{} -v", "mysql -p{} shop", "define('DB_PASSWORD', '{}');"),
+    ],
+)
+def test_only_the_password_is_replaced_whatever_sign_it_has(form):
+    for sign in string.punctuation:
+        assert replaced(form.format(f"kT3x{sign}9Qw7z")) == form.format("[key]")
+
+
+@pytest.mark.parametrize("label", ["Phone", "Mobile No.", "Telefoonnummer", "homePhone", "Тел.", "電話番号"])
+def test_a_phone_number_is_found_after_any_punctuation(label):
+    forms = (
+        "**{}:** ",
+        "<b>{}</b>: ",
+        "{}\t",
+        "{}\u00a0: ",
+        "{}\uff1a",
+        "{}:\n",
+        "{} (daytime) - ",
+        "'{}' => '",
+    )
+    for form in forms:
+        assert replaced(f"{form.format(label)}612 34 56 70") == f"{form.format(label)}[phone]"
+        assert "[phone]" not in replaced(f"{form.format('Total')}612 34 56 70")
+
+
+def test_nearly_all_generated_details_are_replaced():
+    for kind, some in benchmark.planted(seed=0, count=2000).items():
+        share = sum(one.is_replaced() for one in some) / len(some)
+        assert share >= (0.97 if kind.startswith("phone") else 0.99), kind
+
+
+def test_generated_sums_stay_sums():
+    rng = random.Random(0)
+    for _ in range(500):
+        a, b, c = (rng.randrange(10 ** rng.randint(7, 13)) for _ in range(3))
+        d, e, f = rng.randrange(200, 1000), rng.randrange(200, 1000), rng.randrange(1000, 10_000)
+        for text in (f"x = {a} + {b} + {c}", f"{a} * {b}", f"{d}-{e}-{f} = {d - e - f}", f"it may reach {a}"):
+            assert replaced(text) == text
+
+
+def test_encoded_mail_loses_the_same_details_as_plain_mail():
+    details = "jörg_b@bücher.example", "+44 20 7946 0123", "password: kT3x=9Qw7z", "Mill Road"
+    for at in range(80):
+        plain = f"{'Grüße ' * 14}{'-' * at} {' und '.join(details)} dazu"
+        encoded = replaced(quopri.encodestring(plain.encode()).decode(), "Mill Road")
+        assert quopri.decodestring(encoded).decode() == replaced(plain, "Mill Road")
 
 
 def test_own_words_are_replaced_whole_in_any_case_and_spelling():
@@ -146,6 +243,7 @@ def test_a_detail_is_found_wherever_a_long_line_is_cut():
         "password ",
         " ",
         BLOCK[:31],
+        *benchmark.HARD_UNITS,
     ],
 )
 def test_one_long_line_takes_linear_time(unit):
@@ -162,10 +260,32 @@ def test_every_text_of_a_conversation_is_replaced():
     mail = "kim@example.org"
     call = {"type": "function", "function": {"name": "send", "arguments": {"to": [mail], "copies": 2}}}
     talk = Conversation([{"role": "user", "content": mail}, {"role": "assistant", "tool_calls": [call]}])
-    changed = with_texts(talk, lambda text: replaced(text, "user"))
+    changed = with_texts(talk, Replacer(Rules(True, ("user",))).replaced)
     assert changed.messages[0] == {"role": "user", "content": "[email]"}
     assert changed.messages[1]["tool_calls"][0]["function"]["arguments"] == {"to": ["[email]"], "copies": 2}
-    assert with_texts(Completion(mail, mail), replaced) == Completion("[email]", "[email]")
+    assert with_texts(Completion(mail, mail), Replacer(Rules(True)).replaced) == Completion(
+        "[email]", "[email]"
+    )
+
+
+def test_the_arguments_of_a_tool_are_read_with_their_names():
+    def changed(arguments):
+        call = {"type": "function", "function": {"name": "save", "arguments": arguments}}
+        talk = Conversation([{"role": "assistant", "tool_calls": [call]}])
+        return with_texts(talk, Replacer(Rules(True)).replaced).messages[0]["tool_calls"][0]["function"][
+            "arguments"
+        ]
+
+    assert changed({"newPassword": 'a", b 3;x', "api_key": RANDOM}) == {
+        "newPassword": "[key]",
+        "api_key": "[key]",
+    }
+    assert changed({"phones": ["6123456", 6123457]}) == {"phones": ["[phone]", "[phone]"]}
+    assert changed({"phone": {"home": "6123456"}}) == {"phone": {"home": "[phone]"}}
+    assert changed({"field": "password", "value": "sunshine"}) == {"field": "password", "value": "[key]"}
+    schema = {"password": {"type": "string", "description": "At least 8 signs", "maxLength": 1000000}}
+    for harmless in (schema, {"commit": RANDOM, "amount": 6123456, "phone": True, "password": ""}):
+        assert changed(harmless) == harmless
 
 
 # -- tables --------------------------------------------------------------------------------------------
@@ -173,6 +293,7 @@ def test_every_text_of_a_conversation_is_replaced():
 NAMES = [one.name for one in people(20)]
 SURNAMES = [one.split()[1] for one in NAMES]
 NUMBERS = [str(4155550100 + 7 * at) for at in range(20)]
+COUNTS = [str(5 + 7 * at) for at in range(20)]
 
 
 @pytest.mark.parametrize(
@@ -203,6 +324,17 @@ NUMBERS = [str(4155550100 + 7 * at) for at in range(20)]
         ("tax", [f"{at}.25" for at in range(20)], ""),
         ("owner", ["0", "1", "2", "3"], ""),
         ("seconds", NUMBERS, ""),
+        *((one, NAMES, "people's names") for one in ("Cardholder Name", "Planner", "School principal")),
+        *((one, NAMES[:3], "people's names") for one in ("Caregiver", "storemanager", "Manager of store")),
+        *((one, NAMES, "") for one in ("Name of store", "productname", "City of birth", "Manager's store")),
+        *((one, COUNTS, "") for one in ("Customers", "no_of_employees", "Staff", "# of members", "numUsers")),
+        *((one, NUMBERS, "") for one in ("Passengers", "mobile users", "tax")),
+        ("no_employees", ["1-5", "6-25", "26-100", "100-500", "500-1000", "More than 1000"], ""),
+        *((one, COUNTS, "account numbers") for one in ("CustomerID", "Employee Number", "Customer #")),
+        ("Contacts", [f"612 34 56 {at:02}" for at in range(20)], "account numbers"),
+        ("Customer", NUMBERS, "account numbers"),
+        ("Customers", [f"C{at}" for at in range(20)], "account numbers"),
+        ("Customers", NAMES, "people's names"),
     ],
 )
 def test_a_column_is_known_by_its_heading_or_its_cells(heading, cells, held):

@@ -4,6 +4,8 @@ import re
 from collections.abc import Iterator
 from itertools import pairwise
 
+from p2ptrain.tasks._data.personal import labels, passwords
+
 CHARS_MAX = 8192
 """The longest key. An RSA key of 8,192 bits has 6,400 characters."""
 
@@ -32,12 +34,9 @@ _BLOCK = re.compile(
 )
 
 _LABELLED = re.compile(
-    r"(?:key|secret|token|bearer|(?P<password>pass(?:word|wort|wd|phrase)))"
-    r"[\"']?(?: ?[:=] ?| is:? | ist | )[\"'`]?"
-    r"(?P<value>(?(password)[\w!#$%&*+/@^~?-]{8,255}+|[\w+/-]{16,255}+={0,2}))(?![\w(\[]|\.\w)",
-    re.ASCII | re.IGNORECASE,
+    rf"(?:key|secret|token|bearer){labels.GAP}\\?[{''.join(labels.QUOTES)}*]{{0,2}}"
+    r"(?P<value>[a-z0-9_+/-]{16,255}+={0,2})(?![a-z0-9_(\[]|\.[a-z0-9_])"
 )
-_NAME_IN_CODE = re.compile(r"[_$%/-]*+[A-Za-z]++[0-9]{0,4}+(?:[_/-]++[A-Za-z]*+[0-9]{0,4}+)+")
 
 CHANGES_MIN = 4
 """A random key changes between digits and letters at least this often, and a name in code seldom."""
@@ -47,10 +46,10 @@ def find(text: str) -> Iterator[tuple[int, int]]:
     spans = [one.span() for one in _BLOCK.finditer(text)]
     for word in _MAY_BE_PREFIXED.finditer(text):
         spans += [one.span() for one in _BY_PREFIX.finditer(text, *word.span()) if not _is_prose(one[0])]
-    for found in _LABELLED.finditer(text):
-        if _is_password(found["value"]) if found["password"] else _is_random(found["value"]):
+    for found in _LABELLED.finditer(labels.lowered(text)):
+        if _is_random(found["value"]) and not found["listed"]:
             spans.append(found.span("value"))
-    yield from sorted(spans)
+    yield from sorted([*spans, *passwords.find(text)])
 
 
 def _is_prose(word: str) -> bool:
@@ -61,8 +60,3 @@ def _is_prose(word: str) -> bool:
 def _is_random(word: str) -> bool:
     changes = sum(one != other for one, other in pairwise(map(str.isdigit, filter(str.isalnum, word))))
     return changes >= CHANGES_MIN
-
-
-def _is_password(word: str) -> bool:
-    is_mixed = any(map(str.isdigit, word)) and any(map(str.isalpha, word))
-    return _is_random(word) or (is_mixed and not _NAME_IN_CODE.fullmatch(word))

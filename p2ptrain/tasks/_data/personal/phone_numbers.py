@@ -10,24 +10,30 @@ from functools import lru_cache
 
 import phonenumbers
 
+from p2ptrain.tasks._data.personal import phone_context
+from p2ptrain.tasks._data.personal.phone_context import Hint
+
 DIGITS_MIN, DIGITS_MAX = 7, 15
 
-TRUNK_REGIONS = ("DE", "GB", "FR", "IN", "JP", "NL", "AU", "CN")
-"""Their numbers begin with 0. Together they allow nearly all that other such countries do."""
+LABELLED_DIGITS_MIN = 5
+"""Small countries have such numbers, and others do within a town."""
 
-LOOK_CHARS = 40
+TRUNK_REGIONS = ("DE", "GB", "FR", "IN", "JP", "NL", "AU", "CN")
+"""Their numbers begin with 0. They confirm one that has no groups, or stands among other figures."""
+
+LOOK_CHARS = 60
 """The words before a number that can say what it is."""
 
 _DASH = r"\-\u2010-\u2013"
 _SPACE = r" \u00a0\u202f"
 _GAP = rf"(?:[{_SPACE}]?[()][{_SPACE}{_DASH}]?| [{_DASH}/] |[{_SPACE}{_DASH}./])"
-_REST = rf"(?:{_GAP}?[0-9]){{{DIGITS_MIN - 1},{DIGITS_MAX + 2}}}"
+_REST = rf"(?:{_GAP}?[0-9]){{{LABELLED_DIGITS_MIN - 1},{DIGITS_MAX + 2}}}"
 _ALONE = r"(?<![\w+])(?<![0-9][.:/-])"
 
-_RUN = re.compile(rf"[0-9](?:{_GAP}?+[0-9]){{{DIGITS_MIN - 1},}}+")
+_RUN = re.compile(rf"[0-9](?:{_GAP}?+[0-9]){{{LABELLED_DIGITS_MIN - 1},}}+")
 _CANDIDATE = re.compile(rf"(?:(?<![A-Za-z0-9+])\(?\+ ?|{_ALONE}\(?)[0-9]{_REST}", re.ASCII)
 _HAS_FORM = re.compile(
-    r"(?:[0-9] )?\([0-9]{2}|\(?(?:\+|0[1-9]|00 ?[1-9]|(?:1\D{1,2})?[0-9]{3}\D{1,2}[0-9]{3}\D[0-9]{4})"
+    r"(?:[0-9] )?\([0-9]{2}|\(?(?:\+|0[ -]?[1-9]|00 ?[1-9]|(?:1\D{1,2})?[0-9]{3}\D{1,2}[0-9]{3}\D[0-9]{4})"
 )
 _GOES_ON = re.compile(r"(?!x|ext)[A-Za-z0-9_]|[.:/-][0-9]")
 _BREAK = re.compile(rf"(?<=[0-9])(?:[{_SPACE}]|$)")
@@ -35,51 +41,70 @@ _BREAK = re.compile(rf"(?<=[0-9])(?:[{_SPACE}]|$)")
 _AMERICAN = re.compile(r"(?:1\D{1,2})?\(?[0-9]{3}\D{1,2}[0-9]{3}\D[0-9]{4}")
 _WITH_AREA = re.compile(r"(?:[0-9] )?\([0-9]{2,3}\) ?[0-9]{3,5}-(?:[0-9]{4}|[0-9]{2}-[0-9]{2})")
 _DATE = re.compile(
-    r"[0-9]{1,2}(\D)[0-9]{1,2}\1(?:(?:19|20)[0-9]{2}(?![0-9])|[0-9]{2}(?![0-9]|\1))"
+    r"[0-9]{1,2}(\D)[0-9]{1,2}\1(?:(?:19|20)[0-9]{2}(?![0-9])|(?<! )[0-9]{2}(?![0-9]|\1))"
     r"|(?:19|20)[0-9]{2}\D(?:[0-9]{1,2}\D[0-9]{1,2}|(?:19|20)[0-9]{2})(?![0-9])"
+    r"|0[0-9]{3}-[01][0-9]-[0-3][0-9](?![0-9-])"
     r"|[0-9]{2}/(?:19|20)[0-9]{2}(?![0-9])"
 )
 _THOUSANDS = re.compile(r"\+? ?[0-9]{1,3}(?:\D[0-9]{3})+")
-_UNIT = re.compile(r",[0-9]{1,2}(?![0-9])| ?(?:[$€£¥%]|[A-Z]{3}\b)")
+_AFTER_A_ZERO = re.compile(
+    r"\(?0(?:[1-9][0-9]{0,4}(?: 1(?=\)))?|[ -][1-9][0-9]{2})\)?(?:\D{1,3}[0-9]{2,8}){1,4}"
+)
+_CODE = re.compile(
+    r"[0-9]{2}(\D+)(?:[0-9]{2}\1)+[0-9]{2}|[0-9]{4}(?:\D+[0-9]{4})+|[0-9]{2}(\D)[0-9]{2}\D+[0-9]{2}\2[0-9]{2}"
+)
+"""Bytes, the numbers of a lottery, or times of day."""
 
-_CALLING = re.compile(
-    r"(?:\b|_)(?:t[eé]l|(?:tele|télé|cell)?phone|tel[eé]fono?e?|mobile?|móvil|cell|handy|fax|whatsapp|sms"
-    r"|call|ring|text|dial|reach|my number|电话|電話|手机|тел(?:ефон)?)"
-    r"(?:[ _.:=#,\"'-]{1,4}(?:me|us|him|her|them|at|on|is|no|nr|number|nummer|ist)\b){0,3}[ .:=#\"'-]{1,4}$",
-    re.IGNORECASE,
-)
-_NUMBERING = re.compile(
-    r"\b(?:isbn(?:-1[03])?|issn|doi|order|invoice|serial|part|sku|version|build|id|ref)"
-    r"(?:[ .]{1,2}(?:no|nr|number|is))?[ .:=#\"']{1,4}$",
-    re.IGNORECASE,
-)
+_NEXT_IN_A_LIST = re.compile(r"[\"']?(?: ?[,;/、，] ?| (?:or|and|oder|ou|o) |或)[\"']?")
+
+_OTHER_DIGIT = re.compile(r"[^\D0-9]")
+_WIDE_SIGNS = str.maketrans("＋－（）", "+-()")
 
 
 def find(text: str) -> Iterator[tuple[int, int]]:
+    if not text.isascii() and _OTHER_DIGIT.search(text):
+        text = _OTHER_DIGIT.sub(lambda digit: str(int(digit[0])), text).translate(_WIDE_SIGNS)
+    listed = 0  # the end of a number whose label also holds for the next in a list
     for run in _RUN.finditer(text):
+        is_short = sum(map(str.isdigit, run[0])) < DIGITS_MIN
+        if is_short and not phone_context.may_have_label(_before(text, run.start())):
+            continue
         at = max(0, run.start() - len("(+ "))
         while found := _CANDIDATE.search(text, at, run.end()):
             start = found.start()
-            end = _end_of_number(text, found, is_first=start <= run.start())
+            is_first = start <= run.start()
+            if listed and _NEXT_IN_A_LIST.fullmatch(text, listed, start):
+                hint = Hint.MENTIONED
+            else:
+                hint = phone_context.hint(_before(text, start)) if is_first else Hint.NONE
+            end = _end_of_number(text, found, hint, is_first=is_first)
             if end:
+                listed = end if hint >= Hint.MENTIONED else 0
                 yield start, end
             at = end or start + 1
 
 
-def _end_of_number(text: str, found: re.Match[str], *, is_first: bool) -> int:
+def _end_of_number(text: str, found: re.Match[str], hint: Hint, *, is_first: bool) -> int:
     """Return where the phone number at the start of some digits ends; 0 if there is none."""
     start = found.start()
-    before = text[max(0, start - LOOK_CHARS) : start]
-    is_announced = is_first and bool(_CALLING.search(before))
-    if not (is_announced or _HAS_FORM.match(found[0])) or _DATE.match(found[0]) or _NUMBERING.search(before):
+    if not (hint or _HAS_FORM.match(found[0])) or _DATE.match(found[0]):
+        return 0
+    before = _before(text, start)
+    if phone_context.numbers_a_thing(before):
         return 0
     # Other figures may follow a number, as in "0123 24 hours".
     ends = [start + one.start() for one in _BREAK.finditer(found[0])]
     numbers = [text[start:end] for end in reversed(ends) if not _GOES_ON.match(text, end)]
-    numbers = [one for one in numbers if _may_be_number(one, before, _after(text, start + len(one)))]
+    numbers = [one for one in numbers if _may_be_number(one, before, _after(text, start + len(one)), hint)]
     chosen = next(filter(_exists, numbers), None)
-    chosen = chosen or next((one for one in numbers if is_announced or _is_plausible(one)), None)
+    chosen = chosen or next((one for one in numbers if _fits(one, hint) or _is_plausible(one)), None)
+    if not chosen and is_first and found[0] in numbers and _has_trunk_form(found[0]):
+        chosen = found[0]
     return start + len(chosen) if chosen else 0
+
+
+def _before(text: str, start: int) -> str:
+    return text[max(0, start - LOOK_CHARS) : start]
 
 
 def _after(text: str, end: int) -> str:
@@ -90,14 +115,22 @@ def _groups(number: str) -> list[str]:
     return re.findall("[0-9]+", number)
 
 
-def _may_be_number(number: str, before: str, after: str) -> bool:
+def _may_be_number(number: str, before: str, after: str, hint: Hint) -> bool:
     """Rule out decimals, sums and the members of a row of like figures."""
     groups = _groups(number)
-    if not DIGITS_MIN <= sum(map(len, groups)) <= DIGITS_MAX + 2 or number.count("(") != number.count(")"):
+    count = sum(map(len, groups))
+    fewest = LABELLED_DIGITS_MIN if hint == Hint.LABELLED else DIGITS_MIN
+    if not fewest <= count <= DIGITS_MAX + 2 or number.count("(") != number.count(")"):
+        return False
+    if phone_context.is_in_a_sum(number, before, after):
         return False
     if "." in number and not re.fullmatch(r"(?:\(?\+?[0-9]{1,4}\)? )?[0-9+]+(?:\.[0-9]{2,}){2,}", number):
         return bool(re.fullmatch(r"\([0-9]{3}\) ?[0-9]{3}\.[0-9]{4}", number))
-    if _THOUSANDS.fullmatch(number) and (_UNIT.match(after) or before.rstrip().endswith(tuple("$€£¥"))):
+    is_short = count < DIGITS_MIN
+    may_be_amount = is_short or hint == Hint.IN_CHINESE or _THOUSANDS.fullmatch(number)
+    if may_be_amount and phone_context.has_unit(before, after):
+        return False
+    if is_short and re.fullmatch(r"[0-9]+(?:00|99)|[0-9]+ 000", number):  # a phone's price
         return False
     if len(groups) == 1:
         return not re.search("[0-9],$", before) or number[0] == "+"
@@ -113,7 +146,8 @@ def _exists(number: str) -> bool:
     groups = _groups(number)
     digits = "".join(groups)
     if "+" in number:
-        return (len(groups) > 1 or len(digits) >= 10) and _is_valid(number)
+        is_figure = len(groups) == 1 and len(digits) < 10 and (" " in number or digits.endswith("000"))
+        return not is_figure and _is_valid(number)
     if digits.startswith("00"):
         return len(groups) > 1 and len(digits) > 10 and _is_valid(f"+{digits[2:]}")
     if not digits.startswith("0"):
@@ -122,6 +156,28 @@ def _exists(number: str) -> bool:
         return 10 <= len(digits) <= 12 and any(_is_mobile(number, one) for one in TRUNK_REGIONS)
     is_grouped = len(groups) <= 5 and 2 <= len(groups[0]) <= 6 and min(map(len, groups)) >= 2
     return is_grouped and 9 <= len(digits) <= 12 and any(_is_valid(number, one) for one in TRUNK_REGIONS)
+
+
+def _fits(number: str, hint: Hint) -> bool:
+    """Return whether a number is what the text before it leads one to expect."""
+    groups = _groups(number)
+    digits = "".join(groups)
+    if hint == Hint.LINKED:
+        return number == digits and (_exists(f"+{digits}") or _is_plausible(f"+{digits}"))
+    if hint == Hint.IN_CHINESE:
+        return number == digits and len(digits) == 11 and _is_mobile(number, "CN")
+    if hint == Hint.POSSIBLE and number == digits:
+        return _is_valid(f"+{digits}") if len(digits) > 10 else _is_valid(digits, "US")
+    if hint == Hint.POSSIBLE:
+        return len(digits) >= 8 and min(map(len, groups)) >= 2 and not _THOUSANDS.fullmatch(number)
+    is_amount = digits.endswith("000") and (number == digits or _THOUSANDS.fullmatch(number))
+    return hint == Hint.LABELLED or (hint == Hint.MENTIONED and not is_amount)
+
+
+def _has_trunk_form(number: str) -> bool:
+    """Accept a leading 0 and groups. Between them, the countries that write so use nearly every range."""
+    is_long_enough = 8 <= sum(map(str.isdigit, number)) <= 13
+    return is_long_enough and bool(_AFTER_A_ZERO.fullmatch(number)) and not _CODE.fullmatch(number)
 
 
 def _is_plausible(number: str) -> bool:

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from p2ptrain.tasks._data.personal import emails, keys, phone_numbers
+from p2ptrain.tasks._data.personal import emails, keys, labels, phone_numbers, quoted_printable
 from p2ptrain.tasks._data.personal.rules import Rules
 
 REACH_CHARS = 2 * keys.CHARS_MAX
@@ -14,6 +14,8 @@ REACH_CHARS = 2 * keys.CHARS_MAX
 
 BEFORE_CHARS = 100
 """A finder looks back no further than this."""
+
+NAME_CHARS_MAX = 60
 
 _SPACED = r"[^\W_\u2e80-\ud7ff\u0e00-\u0e7f]"
 """A letter or digit of a script in which a word has ends."""
@@ -55,7 +57,11 @@ class Replacer:
 
     def details(self, text: str) -> Iterator[Detail]:
         """Yield the details in order. Those that overlap become one."""
-        found = [Detail(*span, kind) for kind, find in self._finders.items() for span in find(text)]
+        found = self._found(text)
+        if mail := quoted_printable.decoded(text):
+            found += [
+                Detail(*mail.as_written(start, end), kind) for start, end, kind in self._found(mail.text)
+            ]
         last = None
         for detail in sorted(found, key=lambda one: (one.start, -one.end)):
             if last is not None and detail.start < last.end:
@@ -67,8 +73,16 @@ class Replacer:
         if last is not None:
             yield last
 
-    def replaced(self, text: str) -> str:
-        return self._replaced_between(text, 0, len(text))[0] if self._finders else text
+    def _found(self, text: str) -> list[Detail]:
+        return [Detail(*span, kind) for kind, find in self._finders.items() for span in find(text)]
+
+    def replaced(self, text: str, name: str = "") -> str:
+        """`name` is that of the field which holds the text. It can say what the text is, as a label does."""
+        if not self._finders:
+            return text
+        before, after = labels.around_value(name[-NAME_CHARS_MAX:]) if name else ("", "")
+        start = len(before)
+        return self._replaced_between(before + text + after, start, start + len(text))[0]
 
     def replaced_pieces(self, pieces: Iterable[str]) -> Iterator[str]:
         """Yield the replaced pieces of one long text, which may be cut within a detail."""

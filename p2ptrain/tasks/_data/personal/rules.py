@@ -15,6 +15,9 @@ from p2ptrain.trainer import swarm_files
 
 FILE = "replacing"
 
+VERSION = 2
+"""Rises whenever the same rules would replace something else."""
+
 
 class Rules(Struct, frozen=True):
     """`details` stands for e-mail addresses, phone numbers and keys. `words` are the member's own."""
@@ -24,6 +27,11 @@ class Rules(Struct, frozen=True):
 
     def __bool__(self) -> bool:
         return self.details or bool(self.words)
+
+    def __repr__(self) -> str:
+        """Caches and the ledger know rules by this, so a new `VERSION` counts as a change of the text."""
+        version = f", version={VERSION}" if self else ""
+        return f"Rules(details={self.details}, words={self.words}{version})"
 
 
 def read(folder: Path | None) -> Rules | None:

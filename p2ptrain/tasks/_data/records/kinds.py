@@ -17,6 +17,8 @@ TYPED = b"\1"
 _STRUCTURE = ("role", "type")
 """Templates compare these fields with fixed words."""
 
+_NAMING, _NAMED = ("name", "key", "field", "label", "selector"), ("value", "text")
+
 Found = tuple[str, Any, int | None]
 """A record's place, its value, and the split that the file puts it in."""
 
@@ -49,22 +51,36 @@ class BadRecordError(ValueError):
     """Why a record is left out."""
 
 
-def with_texts(record: Record, change: Callable[[str], str]) -> Record:
-    """Return a record with every text in it changed, also in the arguments of tools. Roles stay."""
+def with_texts(record: Record, change: Callable[[str, str], str]) -> Record:
+    """Return a record with every text in it changed, also in the arguments of tools. Roles stay.
+
+    `change` takes a text and the names of the fields that hold it. A number that it changes becomes text.
+    """
     if isinstance(record, str):
-        return change(record)
+        return change(record, "")
     if isinstance(record, Completion):
-        return Completion(change(record.prompt), change(record.completion))
+        return Completion(change(record.prompt, ""), change(record.completion, ""))
 
-    def changed(value: Any) -> Any:
+    def changed(value: Any, names: str) -> Any:
         if isinstance(value, dict):
-            return {name: one if name in _STRUCTURE else changed(one) for name, one in value.items()}
+            return {
+                name: one if name in _STRUCTURE else changed(one, _names_of(name, value, names))
+                for name, one in value.items()
+            }
         if isinstance(value, list):
-            return list(map(changed, value))
-        return change(value) if isinstance(value, str) else value
+            return [changed(one, names) for one in value]
+        if isinstance(value, str | int) and (text := change(str(value), names)) != str(value):
+            return text
+        return value
 
-    parts = {name: changed(getattr(record, name)) for name in ("messages", "tools", "options")}
+    parts = {name: changed(getattr(record, name), "") for name in ("messages", "tools", "options")}
     return replace(record, **parts)
+
+
+def _names_of(name: str, fields: dict[str, Any], outer: str) -> str:
+    """A form may give a value's name beside it, as in `{"field": "password", "value": ...}`."""
+    beside = (fields[one] for one in _NAMING if isinstance(fields.get(one), str))
+    return next(beside, f"{outer} {name}") if name in _NAMED else f"{outer} {name}"
 
 
 def to_bytes(record: Conversation | Completion) -> bytes:
