@@ -3,7 +3,6 @@
 import json
 import os
 import sysconfig
-import time
 from pathlib import Path
 from pydoc_data.topics import topics
 from statistics import mean
@@ -35,12 +34,10 @@ def main(files: tuple[Path, ...], steps: int) -> None:
     texts["Python's modules"] = "\n".join(one.read_text("utf-8") for one in modules)
     rows = []
     for name, text in texts.items():
-        began = time.process_time()
         details = list(Replacer(Rules(details=True)).details(text))
-        speed = len(text) / 1e6 / (time.process_time() - began)
         for hit in sorted({f"{one.kind.placeholder} {text[one.start : one.end]}" for one in details}):
             click.echo(f"{name}: {hit}", err=True)
-        row = {"text": name, "megabytes": len(text) / 1e6, "mb_s": speed, "hits": len(details)}
+        row = {"text": name, "megabytes": len(text) / 1e6, "hits": len(details)}
         for replaces in (False, True) if details else ():
             scores = [bits_per_byte(text, seed, steps, replaces=replaces) for seed in SEEDS]
             row["replaced" if replaces else "as_it_is"] = mean(scores)

@@ -165,8 +165,22 @@ def different_texts() -> Rows:
 
 
 @table
+def details() -> Rows:
+    yield "made-up details", "tried", "replaced"
+    for one in latest("training.details")[-1]["details"]:
+        yield one["kind"], f"{one['count']:,}", f"{100 * one['replaced'] / one['count']:.1f} %"
+
+
+@table
+def false_hits() -> Rows:
+    yield "text", "speed", "hits"
+    for one in latest("training.details")[-1]["texts"]:
+        yield one["text"], f"{one['mb_s']:.0f} MB/s", one["hits"]
+
+
+@table
 def replacing() -> Rows:
-    yield "text", "size", "speed", "hits", "bits per byte without replacing", "bits per byte with replacing"
+    yield "text", "size", "hits", "bits per byte without replacing", "bits per byte with replacing"
     for one in latest("daemons.replacing")[-1]["texts"]:
         scores = (f"{one[name]:.3f}" if one["hits"] else "not trained" for name in ("as_it_is", "replaced"))
-        yield one["text"], f"{one['megabytes']:.1f} MB", f"{one['mb_s']:.0f} MB/s", one["hits"], *scores
+        yield one["text"], f"{one['megabytes']:.1f} MB", one["hits"], *scores

@@ -28,7 +28,7 @@ PASSWORD_FORMS = (
     "DB_PASSWORD={}",
     "'password' => '{}',",
     "Mot de passe\u00a0: {}",
-    "密码：{}",  # noqa: RUF001 - the Chinese colon
+    "密码：{}",
 )
 CONNECTION_FORMS = "Server=db1;Uid=shop;Pwd={};Database=shop", "postgres://shop:{}@localhost/shop"
 PHONE_FORMS = (
@@ -37,7 +37,7 @@ PHONE_FORMS = (
     "Tel.\t{}",
     "| Mobile | {} |",
     "Téléphone\u00a0: {}",
-    "我的电话：{}",  # noqa: RUF001 - the Chinese colon
+    "我的电话：{}",
     "call me on {} tonight",
 )
 MESSENGER_FORMS = "thanks @{}", "https://wa.me/{}"
