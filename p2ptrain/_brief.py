@@ -38,6 +38,11 @@ def turn(on: bool) -> None:
         os.environ.pop(VARIABLE, None)
 
 
+def with_more(question: str) -> str:
+    """Add to a question how to see all that it is about."""
+    return f"{question} ({MORE})" if is_on() else question
+
+
 def is_repeated(line: str) -> bool:
     """Return whether a brief command has said this of the files. Several steps each read them anew."""
     was_said = line.strip() in _said

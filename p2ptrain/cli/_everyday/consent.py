@@ -37,11 +37,9 @@ def screen_of(folder: SwarmFolder, path: str = "") -> list[str]:
 def ask_about(lines: list[str], yes: bool) -> None:
     """Show a screen, and raise click.Abort if the user declines. A script without a terminal goes on."""
     asks = not yes and _can_answer()
-    if _brief.is_on():
-        lines = [*lines, f"  more         {_brief.MORE}"]
     (warn if asks else say)("\n".join(lines))
     if asks:
-        click.confirm(QUESTION, abort=True, err=True)
+        click.confirm(_brief.with_more(QUESTION), abort=True, err=True)
 
 
 def _can_answer() -> bool:

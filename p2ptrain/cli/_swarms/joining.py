@@ -187,9 +187,7 @@ def confirm_membership(
     if is_shown:
         show("\n".join(_what_leaves(manifest, state, data, yes=yes)))
     if ask:
-        click.confirm(
-            f"Join{f' ({_brief.MORE})' if _brief.is_on() else ''}?", default=not lacks, abort=True, err=True
-        )
+        click.confirm(_brief.with_more("Join?"), default=not lacks, abort=True, err=True)
     if manifest.shares_data and data:
         warn(f"{data} is not used: this swarm has its own data")
         data = ""

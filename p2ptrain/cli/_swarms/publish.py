@@ -163,7 +163,7 @@ def ask_to_publish(
     if screen.is_due(folder):
         lines += screen_of(folder, path)
     (say if yes else warn)("\n".join(lines))
-    confirm(f"Publish `{folder.title}`{f' ({_brief.MORE})' if _brief.is_on() else ''}?", yes)
+    confirm(_brief.with_more(f"Publish `{folder.title}`?"), yes)
     return Publication(profile, is_open, server, named, starts, yes)
 
 
