@@ -1,4 +1,4 @@
-"""The mathematics of `gossip`, with its constants. GOSSIP.md explains them.
+"""The mathematics of `gossip`, with its constants.
 
     every step:        own += the optimiser's step, for `gain` times the batch
     every `interval`:  own += ratio / (1 + ratio) * (their snapshot - own snapshot)

@@ -14,6 +14,9 @@ Use it when the model is too large for `gossip` to exchange often.
 #     history      a chain of records; a *term* is a stretch of it that one leader wrote
 #     work         the examples that weights have been trained on
 #     snapshot     the shared weights at one record, for a member that cannot replay the records
+#     keyframe     a record after which all members round their shared weights alike, so that a small
+#                  snapshot is exact; the local weights keep the difference, and send it with the next update
+#     piece        a blob with one slice, or with one fragment of a snapshot
 #     server       a member without a trainer: it follows or leads like any other, but is in no round
 #     candidacy    how a member that follows nobody announces its work in an election
 #     upstream     the member that one tries or follows

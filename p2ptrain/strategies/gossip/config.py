@@ -44,8 +44,8 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         `--objective own` does. 0 refuses those that raise it. Any other value lets them raise it by 5 % and
         a further this * (loss + 1). With that objective, attached loops default to 0.1.
     alike_from: two peers count equally if one has at least this share of the other's steps or is at most
-        four rounds behind; otherwise they are weighted by steps. Stale weights count far less; see
-        GOSSIP.md. With 0 all count equally (guess).
+        four rounds behind; otherwise they are weighted by steps. Stale weights count far less.
+        With 0 all count equally (guess).
     race: begin with a short race between learning rates, from a hundredth to fifty times the task's.
     """
 

@@ -1,4 +1,4 @@
-"""Credit for members' work, timed and signed by other members. CREDIT.md explains the rules.
+"""Credit for members' work, timed and signed by other members. CREDIT.md describes it for users.
 
 This module holds what front ends see. Text from peers is sanitised, but not escaped.
 """

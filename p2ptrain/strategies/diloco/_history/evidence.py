@@ -1,9 +1,10 @@
-"""Decides how far a member believes the work of a history that it cannot replay. UNTRUSTED.md states this.
+"""Decides how far a member believes the work of a history that it cannot replay.
 
 Anybody can copy the swarm's weights and claim more work for them. So the claim must be borne out by
 trust, by witnesses or by the time that has passed. Otherwise the weights must show it by a lower loss.
 A claim that is not borne out is *unproven*. Its holders are then called over, and come if the caller is
 trusted or has more members, and its loss is about as low. So one side always gives way.
+UNTRUSTED.md says what a liar can still gain.
 """
 
 import math

@@ -1,7 +1,7 @@
 """Spot-checks the members whose pieces this one has averaged. The verdicts affect only credit.
 
 A step changes all fragments, so the examples of one round show in a member's next piece of each. The judge
-keeps those pieces, and only then draws an example. No message is sent. CREDIT.md has the rules.
+keeps those pieces, and only then draws an example. No message is sent. CREDIT.md has its limits.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
