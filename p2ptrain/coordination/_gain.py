@@ -1,8 +1,8 @@
-"""How much sooner a group reaches a loss than one computer. The plan, `status` and the page all use this.
+"""How much sooner a group reaches a loss than one computer. The plan and `diloco` use this.
 
 Only the noise in a gradient shrinks with more examples (McCandlish 2018, arXiv 1812.06162). Noise and signal
 are equal at the *critical batch*, so members whose own batches come near it gain little from each other.
-docs/RESULTS.md compares the formula with what was measured.
+docs/RESULTS.md compares the formula with what was measured. Other strategies have theirs in `speedup.py`.
 """
 
 SCALE_PARAMETERS = 140_000
