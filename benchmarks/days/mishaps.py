@@ -32,7 +32,7 @@ class Mishap:
 
     def __str__(self) -> str:
         who = ",".join("server" if one == SERVER else str(one) for one in self.who)
-        strength = f"={self.strength:g}" * bool(self.strength)
+        strength = f"={self.strength:g}" if self.strength else ""
         return f"{self.kind}{strength}:{who}:{self.begin / HOUR:.3f}-{self.end / HOUR:.3f}"
 
     @classmethod

@@ -126,9 +126,8 @@ def draw(rows: list[Row], figure: Figure) -> None:
     for axes, title in zip(figure.subplots(1, len(panels), squeeze=False)[0], panels, strict=True):
         for (label, some), colour in zip(panels[title].items(), COLOURS, strict=False):
             if curve := mean_curve([row["curve"] for row in some]):
-                axes.plot(
-                    range(1, len(curve) + 1), curve, color=colour, label=label, marker="." * (len(curve) == 1)
-                )
+                marker = "." if len(curve) == 1 else ""
+                axes.plot(range(1, len(curve) + 1), curve, color=colour, label=label, marker=marker)
             else:
                 axes.axhline(100 * some[0]["accuracy"], color="grey", linestyle=DASHES[1], label=label)
         axes.set(title=title, xlabel="rounds", ylabel="accuracy of the global model, %")

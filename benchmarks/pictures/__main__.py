@@ -46,8 +46,8 @@ def together(data: str, seed: int, size: int, tune: int, trained: int, extra: tu
     settings = [
         f"model={RESNET}",
         f"size={size}",
-        *["freeze=true"] * (not tune),
-        *["head=trained"] * bool(trained),
+        *([] if tune else ["freeze=true"]),
+        *(["head=trained"] if trained else []),
     ]
     way = f"tuned {tune}" if tune else f"trained {trained}" if trained else "together"
     with dealt(data, seed) as folder:

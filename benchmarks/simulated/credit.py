@@ -12,7 +12,7 @@ import argparse
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from random import Random
 from typing import Any, NamedTuple
 
@@ -172,7 +172,7 @@ class Replay:
             return
         is_connected = witness in self._links[peer] or (peer == CHEATER and "asking everyone" in self.cheats)
         reply = self.members[witness].reply(self.now, peer, self._record(peer), is_connected=is_connected)
-        with suppress(*[RemoteProtocolError] * bool(self.cheats)):
+        with suppress(RemoteProtocolError) if self.cheats else nullcontext():
             self.members[peer].on_reply(witness, reply)
         if peer == CHEATER and reply.receipt and witness not in FRIENDS:
             self._signed[witness] = [*self._signed.pop(witness, []), reply.receipt]

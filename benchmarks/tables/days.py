@@ -117,7 +117,7 @@ def against_plan() -> Rows:
     yield "case", "figure", "planned", "simulated"
     for case in ("pair", "scattered", "fortnight", "continents-350m"):
         runs = {one["seed"]: one for one in stored("days") if one["case"] == case and "last_day" in one}
-        label = f"`{case}`, {len(runs)} run{'s' * (len(runs) > 1)}"
+        label = f"`{case}`, {len(runs)} run{'s' if len(runs) > 1 else ''}"
         for name, planned in planned_totals(Settings(**USUAL | CASES[case])).items():
             title, digits, unit = PLANNED[name]
             found = span((one for run in runs.values() for one in run[name]), digits)

@@ -67,7 +67,7 @@ def flower_rates() -> Rows:
     for rate in (0.03, 0.05, 0.06, 0.15, 0.3):
         is_default = rate == 0.05
         runs = _class_runs(task="mnist", way="flower", skew=0.1, set="" if is_default else f"lr={rate}")
-        yield f"{rate}{', the default' * is_default}", _accuracy(runs), len(runs)
+        yield f"{rate}{', the default' if is_default else ''}", _accuracy(runs), len(runs)
 
 
 @table

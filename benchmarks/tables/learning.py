@@ -73,7 +73,7 @@ def editions() -> Rows:
     runs = latest("prototype.editions", by="run")
     for one in sorted(runs, key=lambda one: (one["members"], -one["steps"], one["edition"], one["level"])):
         tokens = one["members"] * one["steps"] * one["batch"] * SIZES[one["size"]].context
-        edition = f"{one['edition']}{', with levelled means' * one['level']}"
+        edition = f"{one['edition']}{', with levelled means' if one['level'] else ''}"
         yield one["members"], f"{tokens / 1e6:.2f} million", edition, f"{one['loss']:.3f}", f"`{one['run']}`"
 
 

@@ -10,7 +10,8 @@ def roles() -> Rows:
     yield "slow member", *(f"`{name}`" for name in names)
     for one in stored("simulated.roles"):
         case = f"one of {one['peers']}, {one['slowdown']} times as slow"
-        case += ", with data that no other has" * (one["parts"] > 1)
+        if one["parts"] > 1:
+            case += ", with data that no other has"
         shares = f"{100 * one['without_roles']:.0f}, {100 * one['with_roles']:.0f}"
         rows.setdefault(case, {})[one["strategy"]] = shares
     yield from ((case, *map(row.get, names)) for case, row in rows.items())
@@ -51,7 +52,8 @@ def generations() -> Rows:
     for program, peers in {"generations": "16 daemons", "generations_model": "100 modelled"}.items():
         for one in latest(f"simulated.{program}"):
             joined = f"{one['joined']:,} of {one['joined'] + one['refused']:,}"
-            joined += f"; slowest {one['slowest_s']:.1f} s" * bool(one["slowest_s"])
+            if one["slowest_s"]:
+                joined += f"; slowest {one['slowest_s']:.1f} s"
             yield (
                 peers,
                 one["arguments"] and f"`{one['arguments']}`",

@@ -24,7 +24,7 @@ def tokens(folder: Path, file: Path) -> list[int]:
 
 
 def perplexity(folder: Path, file: Path, context: int, chunks: int) -> float:
-    adapter = ["--lora", folder / "adapter.gguf"] * (folder / "adapter.gguf").exists()
+    adapter = ["--lora", folder / "adapter.gguf"] if (folder / "adapter.gguf").exists() else []
     sizes = "-c", context, "-b", context, "--chunks", chunks, "-t", 1
     for _ in range(20):  # on a busy machine, it may exit before its logging thread has printed
         printed = "".join(

@@ -179,7 +179,9 @@ def _timed_alone(
 def _config(workload: TextWorkload, threads: int) -> str:
     others = CONFIG.partition("[training]")[0].replace("threads = 1", f"threads = {threads}\nbudget = 0")
     training = f'device = "{choose(workload.device)}"\nprecision = "{workload.precision}"\n'
-    return f"{others}[training]\n{training}" + "compile = false\n" * workload.no_compile
+    if workload.no_compile:
+        training += "compile = false\n"
+    return f"{others}[training]\n{training}"
 
 
 def _create_swarm(

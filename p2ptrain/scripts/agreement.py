@@ -83,7 +83,9 @@ class Agreement:
         """Return None while that may change, "" if the result is agreed, and otherwise why it is not."""
         present = [one for one in partners if one.is_connected and not one.is_mute]
         offers = [one.statement for one in present if one.statement.result not in ("", *self._reasons)]
-        best = min([*offers, *[self.own] * bool(self.own.result)], key=_rank, default=self.own)
+        if self.own.result:
+            offers.append(self.own)
+        best = min(offers, key=_rank, default=self.own)
         if best.result != self.own.result and len(self._reasons) < REFUSED_MAX:
             self._consider(best)
             return None

@@ -70,9 +70,9 @@ class Attached:
         self._stated_at = self._moved_at = self._said_at = 0.0
         if self.steps and link.resumes:
             how = "has finished" if self.done else "resumes"
-            hint = "; if the script loads its own checkpoint, pass `step=`" * (
-                request.step is None and not self.done
-            )
+            hint = ""
+            if request.step is None and not self.done:
+                hint = "; if the script loads its own checkpoint, pass `step=`"
             link.warn(f"this member {how} at step {self.steps}, with the weights it saved{hint}")
         elif not link.loop.keeps_start:
             link.warn("this model's weights were reinitialised from the swarm's seed")
@@ -90,16 +90,14 @@ class Attached:
         loop, gain, (writes, resets) = self._link.loop, self._link.gain, self._shared
         self._shared = loop.vector.writes, self._trainer.resets
         has_reset = loop.optimizer is not None and resets != self._trainer.resets
+        shared = ["disagreement", "_info", "slot", "_reseeds"] if writes < 0 else ["disagreement"]
         message = {
             "weights": "all" if writes < 0 else writes != loop.vector.writes,
             "optimizer": map_tensors(loop.optimizer.state_dict(), torch.Tensor.cpu)
             if loop.optimizer and has_reset
             else None,
             "progress": (self.steps, self.samples, self.lr_scale, gain.gain, gain.power),
-            "attributes": {
-                name: vars(self)[name]
-                for name in ("disagreement", *["_info", "slot", "_reseeds"] * (writes < 0))
-            },
+            "attributes": {name: vars(self)[name] for name in shared},
         }
         self._ranks.broadcast(message | {"result": outcome})
         return outcome
@@ -263,10 +261,11 @@ class Attached:
             self._said_at = now
             self._agreement.state(pulse=int(now) * (not self._agreement.own.result))  # this is no stall
             logger.warning("p2ptrain: waiting for %s; if you press Ctrl+C, %s", awaited, COLLECT)
-        is_stuck = link.failure and not self._agreement.own.result
-        return link.lost or (
-            link.failure if is_stuck else f"still waiting for {awaited}; {COLLECT}" * (now > deadline)
-        )
+        if link.lost:
+            return link.lost
+        if link.failure and not self._agreement.own.result:
+            return link.failure
+        return f"still waiting for {awaited}; {COLLECT}" if now > deadline else ""
 
     def wait_for(self, others: int = 1, timeout_s: Seconds = 60.0) -> bool:
         """Wait, without training, for `others` training peers, and return whether they connected."""

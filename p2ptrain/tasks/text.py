@@ -146,7 +146,11 @@ def compare(cfg: Config) -> None:
 
 
 def _check_libraries(cfg: Config) -> None:
-    check_installed("transformers", *["peft"] * bool(cfg.lora), *["bitsandbytes"] * (cfg.bits == 4))
+    check_installed("transformers")
+    if cfg.lora:
+        check_installed("peft")
+    if cfg.bits == 4:
+        check_installed("bitsandbytes")
 
 
 def survey(cfg: Config) -> Survey:
@@ -253,7 +257,8 @@ def text(cfg: Config) -> str:
 
 
 def export(net: nn.Module, cfg: Config, form: str, folder: Path) -> str:
-    export_files.check_form(form, "transformers", "gguf", *["peft", "gguf-adapter"] * bool(cfg.lora))
+    adapter_forms = ["peft", "gguf-adapter"] if cfg.lora else []
+    export_files.check_form(form, "transformers", "gguf", *adapter_forms)
     if cfg.new_tokens and form in ("peft", "gguf-adapter"):
         raise ConfigError(
             "the base model lacks the new tokens, so adapters alone do not work",

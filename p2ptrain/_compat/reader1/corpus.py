@@ -134,7 +134,7 @@ def _pieces(file: Path, field: str, chat: Chat | None) -> Iterator[str]:
             piece = blanks + piece.replace(END, "")
             yield (text := piece.rstrip("\n"))
             blanks, has_text = piece[len(text) :][:KIB], has_text or bool(text)
-        yield END * has_text
+        yield END if has_text else ""
 
 
 def _lines(file: Path) -> Iterator[tuple[str, Any]]:

@@ -34,7 +34,8 @@ class Windows(ShardWindows):
         for length in (usual, 2 * usual, 16 * self.context, 400 * (self.context + 2)):
             piece = text[start : start + length]
             while len(piece) < length:  # the shard starts over
-                piece += END * (not piece.endswith(END)) + text[: length - len(piece)]
+                again = text[: length - len(piece)]
+                piece += again if piece.endswith(END) else END + again
             if len(tokens := self._tokens(piece)) > self.context + 1:  # the last may be half a word
                 return torch.tensor(tokens[: self.context + 1])
         raise ManifestError("the swarm's tokeniser cannot encode its text")

@@ -36,8 +36,10 @@ def lines(comparison: Comparison) -> list[str]:
             ]
         is_right = reply.model == reply.wanted
         parts = {"asked": reply.question, "file": "" if is_right else reply.wanted}
-        parts |= {"model": reply.model + " (right)" * is_right or "(nothing)", "base": reply.base}
-        found += [""] * bool(reply.wanted)
+        answer = f"{reply.model} (right)" if is_right else reply.model
+        parts |= {"model": answer or "(nothing)", "base": reply.base}
+        if reply.wanted:
+            found.append("")
         found += [f"  {name:<6} {_shortened(text)}" for name, text in parts.items() if text]
     return found
 

@@ -76,7 +76,7 @@ class Card:
     def text(self, form: str, parameters: int, step: int, note: str) -> str:
         facts = self._facts() | {"trained parameters": f"{parameters:,}", "steps trained here": f"{step:,}"}
         names = [
-            f"- {_literal(name)}" + f": {human_seconds(seconds)} of training" * bool(seconds)
+            f"- {_literal(name)}" + (f": {human_seconds(seconds)} of training" if seconds else "")
             for name, seconds in self.contributors[:CONTRIBUTORS_MAX]
         ]
         names += [f"- and {more:,} more"] if (more := len(self.contributors) - len(names)) else []

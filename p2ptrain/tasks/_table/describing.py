@@ -86,7 +86,7 @@ def infer_schema(
         left_out += [f"{one.name} ({ONE_VALUE})" for one in inputs]
         raise ConfigError(
             f"no column is left to predict from: {listed(left_out)}",
-            "add numbers or categories" + ", or give `--set keep=NAME`" * bool(personal),
+            "add numbers or categories" + (", or give `--set keep=NAME`" if personal else ""),
         )
     invited = Additions(tuple(typed_classes(cfg.classes)))
     inputs.sort(key=lambda one: one.is_optional)  # only the others decide a row's split

@@ -73,7 +73,7 @@ class OwnTable:
                 if split == splits.TRAIN:
                     raise
                 account.leave_out("file", f"it has no column `{target}`", file.name)
-        self._prefixes = [f"{file.name} " * (len(files) > 1) for file in tables]
+        self._prefixes = [f"{file.name} " if len(files) > 1 else "" for file in tables]
         for prefix, table in zip(self._prefixes, tables.values(), strict=True):
             entries = table.account.entries.items()
             account.extend(

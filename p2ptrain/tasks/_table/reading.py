@@ -60,7 +60,8 @@ class RawColumn:
         self, name: str, texts: Iterable[str] = (), codes: Iterable[int] = (), *, cells: Any = None
     ) -> None:
         if cells is None:
-            cells = pa.chunked_array([list(map(list(texts).__getitem__, codes))], pa.string())
+            texts = list(texts)
+            cells = pa.chunked_array([[texts[code] for code in codes]], pa.string())
         self.name, self.cells = name, cells
 
     @classmethod

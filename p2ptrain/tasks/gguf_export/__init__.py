@@ -39,7 +39,9 @@ def convert(
     config = read_json(exported / "config.json")
     architecture = Architecture(config)
     stops: Any = (architecture.config | config | read_json(exported / GENERATION)).get("eos_token_id")
-    vocabulary = Vocabulary(exported, stops if isinstance(stops, list) else [stops] * (stops is not None))
+    if not isinstance(stops, list):
+        stops = [] if stops is None else [stops]
+    vocabulary = Vocabulary(exported, stops)
     writer = gguf.GGUFWriter(out / MODEL, architecture.name)
     architecture.describe(writer)
     vocabulary.describe(writer, architecture.config["vocab_size"])
@@ -47,6 +49,7 @@ def convert(
     _describe_origin(writer, origin, terms)
     rows = _trained_rows(exported, architecture) if base else {}
     _write(writer, base or exported, lambda stored: _with_rows(architecture.weights(stored), rows))
+    lines, options = [f"FROM ./{MODEL}"], f"-m {MODEL}"
     if base:
         writer = gguf.GGUFWriter(out / ADAPTER, architecture.name)
         writer.add_type(gguf.GGUFType.ADAPTER)
@@ -56,7 +59,9 @@ def convert(
         )
         _describe_origin(writer, origin, terms)
         _write(writer, exported, architecture.adapters)
-    lines = [f"FROM ./{MODEL}", *[f"ADAPTER ./{ADAPTER}"] * bool(base), *modelfile.lines(vocabulary)]
+        lines.append(f"ADAPTER ./{ADAPTER}")
+        options += f" --lora {ADAPTER}"
+    lines += modelfile.lines(vocabulary)
     if needed := modelfile.version_note(architecture.name, vocabulary):
         notify(needed)
         lines.append(f"# {needed}")
@@ -64,7 +69,7 @@ def convert(
         (out / file.name).write_bytes(file.read_bytes())
         lines.append(modelfile.licence(file.read_text("utf-8-sig", "replace")))
     (out / "Modelfile").write_bytes("\n".join([*lines, ""]).encode())
-    return f"With llama.cpp: `llama-cli -m {MODEL}{f' --lora {ADAPTER}' * bool(base)}`\n\n{needed}".strip()
+    return f"With llama.cpp: `llama-cli {options}`\n\n{needed}".strip()
 
 
 def _describe_origin(writer: Any, origin: PretrainedConfig | None, terms: list[Path]) -> None:

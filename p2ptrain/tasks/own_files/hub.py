@@ -51,8 +51,11 @@ def pin(
     if check and not is_local:  # before gigabytes are downloaded
         check(read_json(_snapshot(repository, cfg.revision, ["config.json"]) / "config.json"))
     has_terms = cfg.feature_set.pins_licence
-    weights = ["model.safetensors", "model*-*-of-*.safetensors"] * with_weights
-    wanted = [*others, CARD, *_licence.PATTERNS * has_terms, *weights]
+    wanted = [*others, CARD]
+    if has_terms:
+        wanted += _licence.PATTERNS
+    if with_weights:
+        wanted += ["model.safetensors", "model*-*-of-*.safetensors"]
     folder = local if is_local else _snapshot(repository, cfg.revision, wanted)
     names = sorted(one.name for one in folder.iterdir() if one.name in others or WEIGHTS.fullmatch(one.name))
     if "config.json" not in names or ((with_weights or is_local) and not any(map(WEIGHTS.fullmatch, names))):

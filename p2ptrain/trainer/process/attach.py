@@ -158,7 +158,7 @@ def _difference(swarm: Settings, local: Settings) -> str:
         return f"it has {local['tensors']} tensors, which do not match the swarm's {swarm.get('tensors')}"
     for their, our in zip(theirs, ours, strict=False):
         if their != our:
-            counts = f", and {len(ours)} tensors against {len(theirs)}" * (len(ours) != len(theirs))
+            counts = f", and {len(ours)} tensors against {len(theirs)}" if len(ours) != len(theirs) else ""
             return f"it has {our} where the swarm's has {clean(their, 300)}{counts}"
     return f"it has {len(ours)} tensors where the swarm's has {len(theirs)}"
 

@@ -131,7 +131,7 @@ def _with_copies(known: Numbers, reading: Reading, entries: Entries, *, is_in_do
     gone = stored[~are_among(stored, np.sort(reading.keys))]
     if not len(old) + len(gone):
         return known.copy()
-    of_gone = np.frombuffer(b"".join(map(entries.prints.__getitem__, gone.tolist())), np.uint8)
+    of_gone = np.frombuffer(b"".join(entries.prints[key] for key in gone.tolist()), np.uint8)
     before = np.concatenate([reading.likeness.prints(old), of_gone.reshape(-1, prints.shape[1])])
     splits = np.concatenate([known[old], entries.splits_of(gone)])
     originals, distances = reading.likeness.originals(before, splits, prints)
