@@ -66,7 +66,7 @@ def sync(path: Path) -> None:
         sync_names(path)
         return
     try:
-        file = _system.patiently(lambda: path.open("rb+" if os.name == "nt" else "rb"))
+        file = _system.retry_while_locked(lambda: path.open("rb+" if os.name == "nt" else "rb"))
     except PermissionError:  # Windows syncs only what may be written, and we have not written this
         return
     with file:
@@ -94,7 +94,7 @@ def move(source: Path, target: Path) -> None:
 def remove(path: Path) -> None:
     """Delete a file, if it is there."""
     with suppress(FileNotFoundError):
-        _system.patiently(path.unlink)
+        _system.retry_while_locked(path.unlink)
         sync_names(path.parent)
 
 

@@ -21,7 +21,7 @@ OWN_GROUP = 0x0200 if sys.platform == "win32" else 0
 WAITS_S = (0.005, 0.02, 0.05, 0.1, 0.2, 0.4, 0.8) if sys.platform == "win32" else ()
 
 
-def patiently(action: Callable[[], T]) -> T:
+def retry_while_locked(action: Callable[[], T]) -> T:
     for wait_s in WAITS_S:
         try:
             return action()
@@ -32,7 +32,7 @@ def patiently(action: Callable[[], T]) -> T:
 
 def move(source: Path, target: Path) -> None:
     """Rename a file or folder atomically, replacing any file there."""
-    patiently(lambda: source.replace(target))
+    retry_while_locked(lambda: source.replace(target))
 
 
 def move_blob(source: Path, target: Path) -> None:
@@ -49,7 +49,7 @@ def move_blob(source: Path, target: Path) -> None:
 def discard(path: Path) -> bool:
     """Delete a file that does no harm if it stays. Return whether it is gone."""
     try:
-        patiently(lambda: path.unlink(missing_ok=True))
+        retry_while_locked(lambda: path.unlink(missing_ok=True))
     except OSError:
         return False
     return True

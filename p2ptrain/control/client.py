@@ -39,7 +39,9 @@ class Client:
 
     def __init__(self, control: Path) -> None:
         try:
-            self.endpoint = msgspec.json.decode(_system.patiently(control.read_bytes), type=api.Endpoint)
+            self.endpoint = msgspec.json.decode(
+                _system.retry_while_locked(control.read_bytes), type=api.Endpoint
+            )
         except FileNotFoundError:
             raise NotRunningError(NOT_RUNNING, START_HINT) from None
         except PermissionError:

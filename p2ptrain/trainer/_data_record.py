@@ -22,7 +22,7 @@ class DataRecord(Struct, frozen=True):
 
 def read(folder: Path) -> DataRecord:
     try:
-        return msgspec.json.decode(_system.patiently((folder / FILE).read_bytes), type=DataRecord)
+        return msgspec.json.decode(_system.retry_while_locked((folder / FILE).read_bytes), type=DataRecord)
     except (OSError, ValueError):
         return DataRecord()
 

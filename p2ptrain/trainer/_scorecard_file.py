@@ -16,7 +16,7 @@ def read(folder: Path, test_loss: float | None) -> Scorecard | None:
     if test_loss is None:
         return None
     try:
-        card = msgspec.json.decode(_system.patiently((folder / FILE).read_bytes), type=Scorecard)
+        card = msgspec.json.decode(_system.retry_while_locked((folder / FILE).read_bytes), type=Scorecard)
     except (OSError, ValueError):
         return None
     return card if card.loss == test_loss else None

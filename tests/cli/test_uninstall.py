@@ -22,5 +22,5 @@ def test_what_is_cached_lies_in_a_folder_that_is_named(
     shown = home.call("config", "path", "--json").json
     named = [Path(one) for name, one in shown.items() if name != "schema"]
     files = [one for one in (tmp_path / "cache").rglob("*") if one.is_file()]
-    assert len(files) == 2
+    assert len(files) == 3, "the text, its seal and the tokeniser"
     assert [one for one in files if not any(map(one.is_relative_to, named))] == []

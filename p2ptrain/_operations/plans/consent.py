@@ -27,7 +27,7 @@ def read_anew(folder: SwarmFolder) -> list[str]:
 
 def _agreed(folder: SwarmFolder) -> bytes:
     file = folder.path / "agreed"
-    return _system.patiently(file.read_bytes) if file.exists() else folder.record().manifest
+    return _system.retry_while_locked(file.read_bytes) if file.exists() else folder.record().manifest
 
 
 def agree(folder: SwarmFolder, manifest: bytes) -> None:

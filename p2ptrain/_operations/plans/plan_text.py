@@ -71,10 +71,9 @@ def founder_lines(
     rows += [*_memory_rows(manifest), ("disk", _disk(costs, config))]
     if plan.result:
         rows.append(("result", clean(plan.result, 400)))
-    rows += [
-        *[("sources", str(task.get("sources")))] * bool(task.get("sources")),
-        ("length", _length(manifest)),
-    ]
+    if task.get("sources"):
+        rows.append(("sources", str(task["sources"])))
+    rows.append(("length", _length(manifest)))
     if is_group and plan.days:
         rows.append(("text", "each member brings about as much as you; to send them yours, add --share-data"))
         rows.append(
@@ -183,7 +182,6 @@ def _group_rows(manifest: Manifest) -> _Rows:
     who = f"{plan.people} people" if plan.people > 1 else "one person"
     took = plural(group.whole_days, "day") if group.days > 1 else in_hours(3600 * group.days * plan.hours)
     costs = Costs(manifest)
-    sends_data = costs.founders_bytes > 0
     together = min(plan.people, AT_ONCE_MAX)
     speedup = costs.speedup(together)
     who_meets = "all" if together == plan.people else together
@@ -194,15 +192,16 @@ def _group_rows(manifest: Manifest) -> _Rows:
         serves += f", or up to {human_bytes(group.server_received_max)} if members never meet"
     sent, received = (human_bytes(one + group.relayed) for one in (group.server_sent, group.server_received))
     relays = f"if routers make it relay for everybody, it sends {sent} and receives {received}"
-    return [
-        ("end", f"{last:%A} {last.day} {last:%B %Y}: {took} for {who} with {plan.hours:g} h a day"),
-        *[("", f"they begin up to {group.apart:g} h apart (--apart)"), ("gain", gain)] * (plan.people > 1),
-        ("each member", f"{sends}; receives {human_bytes(group.received)}, with its downloads"),
-        *[("", f"you also send the data once: {human_bytes(costs.founders_bytes)}")] * sends_data,
-        ("the server", serves),
-        *[("", relays)] * (plan.people > 1),
-        ("", f"{human_bytes(_server.disk_bytes(manifest))} of disk for the model"),
-    ]
+    rows = [("end", f"{last:%A} {last.day} {last:%B %Y}: {took} for {who} with {plan.hours:g} h a day")]
+    if plan.people > 1:
+        rows += [("", f"they begin up to {group.apart:g} h apart (--apart)"), ("gain", gain)]
+    rows.append(("each member", f"{sends}; receives {human_bytes(group.received)}, with its downloads"))
+    if costs.founders_bytes > 0:
+        rows.append(("", f"you also send the data once: {human_bytes(costs.founders_bytes)}"))
+    rows.append(("the server", serves))
+    if plan.people > 1:
+        rows.append(("", relays))
+    return [*rows, ("", f"{human_bytes(_server.disk_bytes(manifest))} of disk for the model")]
 
 
 def shortfall(manifest: Manifest, options: dict[str, Any]) -> list[str]:

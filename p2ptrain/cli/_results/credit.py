@@ -63,7 +63,7 @@ def credit(
     lines = [
         [
             str(place),
-            row.name + " (you)" * (row == own.row),
+            f"{row.name} (you)" if row == own.row else row.name,
             row.id[:8],
             row.card,
             *_cells(figures(row), is_checked),
@@ -72,7 +72,7 @@ def credit(
         if show_all or place <= ROWS_SHOWN or row == own.row
     ]
     title = f"members in {everyone.week}" if week else "members in total"
-    heading = ["", title, "id", "GPU", *["checked"] * is_checked, *COLUMNS]
+    heading = ["", title, "id", "GPU", *(["checked"] if is_checked else []), *COLUMNS]
     click.echo(
         "\n" + (table([heading, *lines], "r   rrrr" + "r" * is_checked) if rows else "no members to list")
     )
@@ -187,7 +187,7 @@ def _show_own(own: OwnCredit, is_checked: bool) -> None:
         click.echo("no credit yet: it starts when this computer trains with another member")
     else:
         periods = [*row.weeks.items(), ("total", row.total)]
-        heading = ["your credit", *["checked"] * is_checked, *COLUMNS]
+        heading = ["your credit", *(["checked"] if is_checked else []), *COLUMNS]
         lines = [[name, *_cells(one, is_checked)] for name, one in periods]
         click.echo(table([heading, *lines], " rrrr" + "r" * is_checked))
         if row.unconfirmed_s:
@@ -197,7 +197,7 @@ def _show_own(own: OwnCredit, is_checked: bool) -> None:
 def _cells(figures: Figures, is_checked: bool = False) -> list[str]:
     times = map(human_seconds, (figures.training_s, figures.online_s))
     return [
-        *[checked(figures)] * is_checked,
+        *([checked(figures)] if is_checked else []),
         *times,
         f"{figures.examples:,}",
         human_bytes(figures.served_bytes),

@@ -113,7 +113,10 @@ def export(
             say(f"to run it, in {path}: {LOADING[form]}")
         if repository:
             address = push(files, repository, outdated_files(form).fullmatch, is_public=public)
-            say(f"uploaded to {address}" + "; a new repository is private without --public" * (not public))
+            say(
+                f"uploaded to {address}"
+                + ("" if public else "; a new repository is private without --public")
+            )
         return note
 
     if snapshot is not None and (manifest.is_attached or stage):

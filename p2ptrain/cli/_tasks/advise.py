@@ -220,7 +220,8 @@ def _plan_text(home: Home, config: Config, options: dict[str, Any]) -> tuple[dic
 def _command(task: str, options: dict[str, Any], settings: list[str], flags: list[str]) -> str:
     """Return the command that creates the swarm, from any folder."""
     data = data_flags.flags(resolve_data_path(options["data"]))
-    data += ["--share-data"] * options["share_data"]
+    if options["share_data"]:
+        data.append("--share-data")
     pairs = [word for pair in settings for word in ("--set", pair)]
     codec = ["--codec", options["codec"]] if options["codec"] != AUTO else []
     return shell_line(["p2ptrain", "swarm", "create", "--task", task, *data, *pairs, *codec, *flags])

@@ -26,10 +26,12 @@ def base_command(base: "Recommendation", options: dict[str, Any], verb: str = "s
     words = ["p2ptrain", *verb.split(), "--task", "text", *data_flags.flags(data)]
     if mixes_in_general_text(base.manifest.task_config):
         words += ["--data", str(_mix.Choice(GENERAL_TEXT, GENERAL_SHARE))]
-    if base.manifest.task_config.get("data") == SHARED:
-        words += ["--share-data"] * (not _mix.is_on_hub(data))
+    if base.manifest.task_config.get("data") == SHARED and not _mix.is_on_hub(data):
+        words.append("--share-data")
     pairs = [one for one in options["task_set"] if parse_settings((one,)).keys() & {*OF_THE_FILES, "data"}]
-    pairs += [f"model={base.model}", "recipe=continue", *[f"lora={base.lora}"] * bool(base.lora)]
+    pairs += [f"model={base.model}", "recipe=continue"]
+    if base.lora:
+        pairs.append(f"lora={base.lora}")
     return shell_line(
         [*words, *(word for pair in pairs for word in ("--set", pair)), *group_flags.flags(options)]
     )
@@ -45,9 +47,10 @@ def base_lines(base: "Recommendation", last_row: tuple[str, str]) -> list[str]:
         ),
         ("base", f"{base.model}: {rounded(base.parameters)} parameters, licence {base.licence}"),
         ("trains", f"{trained}, in about {in_hours(base.seconds)} of computing; all need the extra `models`"),
-        *[("", "tokens and times are rough: the base's tokeniser was not fetched")] * (not base.is_counted),
-        last_row,
     ]
+    if not base.is_counted:
+        rows.append(("", "tokens and times are rough: the base's tokeniser was not fetched"))
+    rows.append(last_row)
     return ["recommended: continue an open model, rather than train from scratch", *indented(rows)]
 
 

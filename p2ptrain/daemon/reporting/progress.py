@@ -315,7 +315,7 @@ class ProgressTracker:
 
 def load_record(file: Path, counts: str) -> ProgressRecord:
     try:
-        record = msgspec.json.decode(_system.patiently(file.read_bytes), type=ProgressRecord)
+        record = msgspec.json.decode(_system.retry_while_locked(file.read_bytes), type=ProgressRecord)
     except FileNotFoundError:
         return ProgressRecord(counts)
     except (OSError, msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

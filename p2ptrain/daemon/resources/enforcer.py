@@ -100,7 +100,7 @@ class EnforcerState(Struct, frozen=True):
 def load(path: Path) -> EnforcerState:
     """Load the saved state, or the defaults if the file is missing or unreadable."""
     try:
-        return msgspec.json.decode(_system.patiently(path.read_bytes), type=EnforcerState)
+        return msgspec.json.decode(_system.retry_while_locked(path.read_bytes), type=EnforcerState)
     except (OSError, msgspec.DecodeError, UnicodeDecodeError):
         return EnforcerState()
 

@@ -15,7 +15,7 @@ FILE = "account.json"
 def read(folder: SwarmFolder) -> Account:
     file = folder.path / FILE
     try:
-        return msgspec.json.decode(_system.patiently(file.read_bytes), type=Account)
+        return msgspec.json.decode(_system.retry_while_locked(file.read_bytes), type=Account)
     except FileNotFoundError:
         return Account()
     except (OSError, msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

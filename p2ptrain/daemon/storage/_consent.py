@@ -55,7 +55,7 @@ def has_audience_grown(folder: SwarmFolder, manifest: Manifest, state: SwarmStat
     if not (manifest.has_own_data and openings(state) and is_given(folder)) or folder.root() is not None:
         return False
     try:
-        return int(_system.patiently((folder.path / FILE).read_bytes)) < openings(state)
+        return int(_system.retry_while_locked((folder.path / FILE).read_bytes)) < openings(state)
     except (OSError, ValueError):  # asking once more does no harm
         return True
 

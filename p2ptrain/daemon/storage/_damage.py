@@ -34,11 +34,11 @@ class Lasting(NamedTuple):
 
 
 def _msgpack(file: Path) -> None:
-    msgspec.msgpack.decode(_system.patiently(file.read_bytes), type=msgspec.Raw)
+    msgspec.msgpack.decode(_system.retry_while_locked(file.read_bytes), type=msgspec.Raw)
 
 
 def _json(file: Path) -> None:
-    json.loads(_system.patiently(file.read_bytes))
+    json.loads(_system.retry_while_locked(file.read_bytes))
 
 
 def _not_empty(file: Path) -> None:
@@ -49,7 +49,7 @@ def _not_empty(file: Path) -> None:
 
 def _safetensors(file: Path) -> None:
     """Compare the size with the header's. The checksum is for whoever reads the tensors."""
-    with _system.patiently(lambda: file.open("rb")) as stream:
+    with _system.retry_while_locked(lambda: file.open("rb")) as stream:
         header_bytes = int.from_bytes(stream.read(8), "little")
         header = json.loads(stream.read(min(header_bytes, swarm_files.JSON_BYTES_MAX)))
         size = stream.seek(0, 2)
@@ -163,7 +163,9 @@ def take_inventory(folder: SwarmFolder) -> None:
 def _inventory(folder: SwarmFolder) -> list[str] | None:
     """Return None if it is damaged."""
     try:
-        return msgspec.json.decode(_system.patiently((folder.path / INVENTORY).read_bytes), type=list[str])
+        return msgspec.json.decode(
+            _system.retry_while_locked((folder.path / INVENTORY).read_bytes), type=list[str]
+        )
     except FileNotFoundError:
         return []
     except (OSError, ValueError):

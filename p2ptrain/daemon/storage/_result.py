@@ -91,7 +91,7 @@ def downloads(folder: SwarmFolder) -> Path:
 
 def _read(file: Path, kind: type[T]) -> T | None:
     try:
-        return msgspec.msgpack.decode(_system.patiently(file.read_bytes), type=kind)
+        return msgspec.msgpack.decode(_system.retry_while_locked(file.read_bytes), type=kind)
     except (OSError, msgspec.DecodeError, UnicodeDecodeError):
         return None
 

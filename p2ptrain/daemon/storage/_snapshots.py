@@ -22,7 +22,7 @@ def _file(folder: SwarmFolder) -> Path:
 
 def stored(folder: SwarmFolder) -> bytes:
     try:
-        return _system.patiently(_file(folder).read_bytes)
+        return _system.retry_while_locked(_file(folder).read_bytes)
     except FileNotFoundError:
         return b""
 

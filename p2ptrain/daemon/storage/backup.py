@@ -102,7 +102,7 @@ def _own_files(folder: SwarmFolder) -> Iterator[tuple[str, bytes]]:
     }
     ledgers = {one.name: one for one in folder.files.glob(f"{LEDGER_PREFIX}*") if _is_ledger(one)}
     for name, one in sorted((copies | ledgers).items()):
-        yield f"files/{name}", _system.patiently(one.read_bytes)
+        yield f"files/{name}", _system.retry_while_locked(one.read_bytes)
 
 
 def _is_ledger(file: Path) -> bool:

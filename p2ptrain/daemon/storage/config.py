@@ -303,7 +303,9 @@ def load_config(path: Path, environment: Mapping[str, str] = os.environ) -> Conf
 def read_file(path: Path) -> bytes:
     """Return the file as UTF-8 (empty if it is missing), or raise ConfigError."""
     with reading(path), suppress(FileNotFoundError):
-        data = _system.patiently(path.read_bytes).removeprefix(BOM_UTF8)  # PowerShell writes a BOM, or UTF-16
+        data = _system.retry_while_locked(path.read_bytes).removeprefix(
+            BOM_UTF8
+        )  # PowerShell writes a BOM, or UTF-16
         is_wide = data.startswith((BOM_UTF16_LE, BOM_UTF16_BE))
         return data.decode("utf-16", "replace").encode() if is_wide else data
     return b""

@@ -40,7 +40,7 @@ def write_private(path: Path, data: bytes) -> None:
 
 def read_private(path: Path) -> bytes:
     """Read a private file and, where possible, reset loose permissions to 0600. May raise OSError."""
-    with _system.patiently(lambda: path.open("rb")) as file:
+    with _system.retry_while_locked(lambda: path.open("rb")) as file:
         if os.name == "posix" and os.fstat(file.fileno()).st_mode & 0o077:
             with contextlib.suppress(OSError):
                 os.fchmod(file.fileno(), 0o600)

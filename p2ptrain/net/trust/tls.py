@@ -130,7 +130,7 @@ def present(context: PeerContext, identity: Identity, membership: Membership) ->
             file.write(chain.encode() + identity.private_pem())
         context.load_cert_chain(name)
     finally:
-        _system.patiently(Path(name).unlink)
+        _system.retry_while_locked(Path(name).unlink)
 
 
 def allow_non_members(context: PeerContext, admits: bool) -> None:

@@ -39,7 +39,7 @@ def read(folder: Path | None) -> Rules | None:
     if folder is None or not (file := folder / FILE).exists():
         return None
     with reading(file):
-        content = _system.patiently(file.read_bytes)
+        content = _system.retry_while_locked(file.read_bytes)
     try:
         return msgspec.json.decode(content, type=Rules)
     except (msgspec.DecodeError, UnicodeDecodeError):

@@ -222,7 +222,7 @@ class Ledger:
 def _decode(file: Path) -> Entries | None:
     """Return None if the file is missing or damaged."""
     try:
-        entries = msgspec.msgpack.decode(_system.patiently(file.read_bytes), type=Entries)
+        entries = msgspec.msgpack.decode(_system.retry_while_locked(file.read_bytes), type=Entries)
     except (OSError, msgspec.DecodeError, UnicodeDecodeError):
         return None
     is_of_release = not (entries.serial or entries.checksum)

@@ -80,7 +80,7 @@ class ShardCache:
         for marker in list(self._markers.glob("hub-*")):
             with suppress(UnicodeError, ManifestError):
                 _system.discard(self.store.path(marker.read_text("ascii")))
-            _system.patiently(marker.unlink)
+            _system.retry_while_locked(marker.unlink)
         _system.discard(self.store.folder / "repeats.json")
 
     def _marker(self, reference: str) -> Path:
