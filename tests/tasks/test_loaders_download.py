@@ -1,6 +1,7 @@
 """Downloads from a local server: complete, resumed, refused, corrupt and concurrent."""
 
 import errno
+import hashlib
 import io
 import shutil
 import socket
@@ -10,6 +11,7 @@ import tarfile
 import threading
 import time
 from collections.abc import Iterator
+from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from types import SimpleNamespace
@@ -121,7 +123,17 @@ def test_a_file_is_downloaded_once(server, monkeypatch, capsys):
     assert files.find("toy") == folder
     assert server.requests == [""]
     assert "Toy, a: 1.0 of 1.0 MB" in capsys.readouterr().err
-    assert [path.name for path in folder.iterdir()] == ["a"]
+    assert sorted(path.name for path in folder.iterdir()) == [".seal", "a"]
+
+
+@pytest.mark.parametrize(("name", "downloads"), [("a", 2), (".seal", 1)])
+def test_a_file_that_was_cut_is_downloaded_again(server, monkeypatch, name, downloads):
+    digests = {"a": hashlib.sha256(CONTENT).hexdigest()}
+    monkeypatch.setitem(SETS, "toy", replace(toy(server), digests=digests))
+    file = files.find("toy") / name
+    file.write_bytes(file.read_bytes()[:10])
+    assert (files.find("toy") / "a").read_bytes() == CONTENT
+    assert len(server.requests) == downloads
 
 
 @pytest.mark.parametrize("size", [len(CONTENT), 0])

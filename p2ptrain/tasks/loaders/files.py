@@ -76,8 +76,10 @@ def find(dataset: str, files: Sequence[str] = ()) -> Path:
     info = SETS.get(dataset) or DatasetInfo(dataset, ())
     layouts = (tuple(files),) if files else info.layouts
     cached = cache() / (info.folders or (dataset,))[0]
-    if download.has_changed(cached) and not any(_is_official(cached, one, dataset) for one in layouts):
-        shutil.rmtree(cached, ignore_errors=True)
+    if download.has_changed(cached):
+        present = (one for one in info.layouts if not _missing(cached, one))
+        if not any(_is_official(cached, one, dataset) for one in present):
+            shutil.rmtree(cached, ignore_errors=True)
     holding = {
         folder: layout
         for folder in folders(dataset)
