@@ -15,7 +15,7 @@ from p2ptrain._operations.plans import plan_text as shown
 from p2ptrain._operations.swarms import server_limits
 from p2ptrain._operations.swarms.finishing import steps_within
 from p2ptrain.cli._everyday import choosing
-from p2ptrain.cli._everyday.start import _is_new_goal
+from p2ptrain.cli._everyday._preparing import _is_new_goal
 from p2ptrain.cli._swarms import finish
 from p2ptrain.control.api import Progress
 from p2ptrain.daemon.reporting import _daily_pace

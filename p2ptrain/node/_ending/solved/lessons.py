@@ -237,7 +237,7 @@ class AdapterKeeper(HeadKeeper):
 
     def _summarise_lesson(self, lesson: Lesson) -> list[Effect]:
         assert self._latest is not None
-        members = len({*self.pool.authors, self._ctx.me})
+        members = len(dict.fromkeys((*self.pool.authors, self._ctx.me)))
         learnt = Learnt(self._latest[1].accuracy or 0.0, lesson.repair, members, lesson.beside)
 
         def then(event: inputs.Summarised) -> list[Effect]:
