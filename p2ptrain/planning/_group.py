@@ -6,7 +6,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from p2ptrain.planning import rounds
-from p2ptrain.planning.costs import TOGETHER_OVERHEAD, Costs
+from p2ptrain.planning.costs import START_S, TOGETHER_OVERHEAD, Costs
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.strategies.diloco._history.limits import CYCLE_MAX_S
@@ -119,7 +119,8 @@ class GroupCosts:
 
     A plan without people counts as a pair that never stops.
 
-    days: of training; the last may be a part.
+    days: until the end; the last may be a part.
+    cycles: at least one, as even the shortest run ends only once every weight has travelled.
     sent: by each member. It does not depend on who else is online.
     received: by the average member, with its data and any base. It is less for one that often trains alone.
     server_received, server_received_max: at the plan's hours, and if no two members ever meet.
@@ -134,18 +135,22 @@ class GroupCosts:
         self.hours = plan.hours or 24.0
         self.apart = plan.apart or APART
         member_s = (costs.steps(self.people) or 0.0) * plan.step_s * TOGETHER_OVERHEAD
-        self.days = member_s / 3600 / self.hours
-
         together = max(2, self.people)
+        run_s = START_S + member_s + rounds.shortest_s(together) if member_s else 0.0
+        self.days = run_s / 3600 / self.hours
+
         interval_s = costs.interval_s(together)
-        self.cycles = member_s / interval_s if interval_s else 0.0
-        self.sent = self.cycles * costs.exchanged(together)
+        self.cycles = max(1.0, member_s / interval_s) if member_s and interval_s else 0.0
+        exchanged = self.cycles * costs.exchanged(together)
+        # Members test their uplinks with each other. In a short run, that is most of the traffic.
+        tests = rounds.FIRST_TESTS_BYTES if self.cycles and self.people > 1 else 0.0
+        self.sent = exchanged + tests
         visits = self.whole_days if self.hours < 24 else 1
         arriving = visits * ARRIVAL_BYTES * plan.parameters
         data = costs.downloaded_data(self.people)
         base = 0 if manifest.task_config.get("start") else costs.base_bytes
         # Nothing comes back for what goes to the server.
-        for_server = self.sent * _server_share(self.people, self.hours, self.apart)
+        for_server = exchanged * _server_share(self.people, self.hours, self.apart)
         self.received = self.sent - for_server + arriving + data + base
 
         fragments = int(manifest.strategy_config.get("fragments") or rounds.FRAGMENTS)
@@ -156,8 +161,9 @@ class GroupCosts:
         self.server_sent += returning * arriving
         kept = costs.founders_bytes + costs.served_base_bytes
         self.server_sent += (self.people - 1) * costs.served_base_bytes
-        self.server_received = self.people * for_server + kept
-        self.server_received_max = self.people * self.sent + kept
+        first_weights = ARRIVAL_BYTES * plan.parameters
+        self.server_received = max(self.people * for_server, first_weights) + kept
+        self.server_received_max = max(self.people * exchanged, first_weights) + kept
 
         partners = _partners(self.people, self.hours, self.apart)
         talking = 2 * self.cycles * fragments * PIECE_BYTES + member_s * PAIR_BYTES_PER_S

@@ -32,6 +32,9 @@ MEMORY_BYTES = 10
 TEST_BYTES = 1.4e6
 """What a test of a usual uplink sends."""
 
+FIRST_TESTS_BYTES = 2 * 2.43e6
+"""What the two tests at the start send on a fast uplink."""
+
 
 def testing_bytes(run_s: Seconds) -> float:
     """Return what a member sends to measure its uplink: twice at the start, and then every hour."""

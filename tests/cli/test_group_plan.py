@@ -15,16 +15,18 @@ from p2ptrain._operations.plans import plan_text as shown
 from p2ptrain._operations.swarms import server_limits
 from p2ptrain._operations.swarms.finishing import steps_within
 from p2ptrain.cli._everyday import choosing
-from p2ptrain.cli._everyday.start import _is_new_goal
+from p2ptrain.cli._everyday._preparing import _is_new_goal
 from p2ptrain.cli._swarms import finish
 from p2ptrain.control.api import Progress
 from p2ptrain.daemon.reporting import _daily_pace
 from p2ptrain.daemon.storage.config import Config, LimitSettings, load_config
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.net.members.server_pairing import Capacity
-from p2ptrain.planning import _server
+from p2ptrain.net.speed_test import PIECES_BYTES
+from p2ptrain.planning import _server, rounds
 from p2ptrain.planning import text as text_plan
 from p2ptrain.planning._group import GroupCosts
+from p2ptrain.planning.costs import START_S
 from p2ptrain.planning.hardware import named_card
 from p2ptrain.protocol._schedule import decay, redirected
 from p2ptrain.tasks import text
@@ -78,7 +80,8 @@ def test_the_plan_says_what_relaying_for_everybody_takes(home):
 
 def test_fewer_cycles_save_traffic_and_cost_time(home):
     few, many = (planned(home, "--people", "8", "--cycles", count) for count in ("50", "500"))
-    assert many["group"]["sent"] == pytest.approx(10 * few["group"]["sent"])
+    few_sent, many_sent = (one["group"]["sent"] - rounds.FIRST_TESTS_BYTES for one in (few, many))
+    assert many_sent == pytest.approx(10 * few_sent)
     assert many["seconds"]["8"] < 0.9 * few["seconds"]["8"]
 
 
@@ -294,3 +297,13 @@ def test_start_sets_the_first_goal_again_in_a_swarm_of_a_released_version(home, 
     home.folder.change(manifest)
     home.folder.decide(lambda state: replace(state, aim=(0, None), tokens=10**9, corners=((10**8, 0.04),)))
     assert _is_new_goal(home.folder, 0, manifest.tokens)
+
+
+@pytest.mark.parametrize("people", [1, 3, 12])
+@pytest.mark.parametrize("tokens", ["100k", "500k", "5M"])
+def test_the_shortest_run_still_starts_and_sends_every_weight(home, people, tokens):
+    plan = planned(home, "--people", people, "--gpu", "RTX 4090", "--set", "size=1m", "--tokens", tokens)
+    group = plan["group"]
+    assert 3600 * group["days"] * group["hours"] > START_S
+    assert group["sent"] >= rounds.cycle_bytes(10**6, 2) + (people > 1) * 2 * sum(PIECES_BYTES)
+    assert group["server_received_max"] >= group["server_received"] > 10**6
