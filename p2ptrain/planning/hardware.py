@@ -7,6 +7,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from p2ptrain import _machine
+from p2ptrain.planning import _timing
 from p2ptrain.planning._footprint import SMALLEST, Footprint, Layout, of_gpt
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import GIB
@@ -189,5 +190,7 @@ def _timed(target: torch.device, setup: Setup) -> Hardware:
         mode.apply(lambda model, batch: model(batch).mean(), net, tokens).backward()
         device.synchronise(target)
 
-    flops = tokens.numel() * flops_per_token(size) / device.best_step_time(step)
+    step()  # the first is slow
+    step_s = _timing.when_idle(_timing.measure(step, device.TRIAL_S), step, target)
+    flops = tokens.numel() * flops_per_token(size) / step_s
     return replace(untimed(target, setup), flops=flops, muon_flops=flops, is_here=True)

@@ -1,10 +1,8 @@
 """Makes the plan of a run, for `start`, `swarm create` and `advise`."""
 
-import time
 from collections.abc import Callable
 from dataclasses import replace as replace_settings
 from pathlib import Path
-from statistics import median
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -13,7 +11,7 @@ from p2ptrain.control.formatting import human_bytes
 from p2ptrain.coordination import _gain
 from p2ptrain.coordination.averaging_rule import COST_SHARE, TEXT_APART
 from p2ptrain.coordination.exchange_timer import usual_steps
-from p2ptrain.planning import _bases, _chats, _continuing, _footprint, rounds
+from p2ptrain.planning import _bases, _chats, _continuing, _footprint, _timing, rounds
 from p2ptrain.planning import text as text_plan
 from p2ptrain.planning._footprint import SMALLEST, Footprint
 from p2ptrain.planning._group import Group, with_cycles
@@ -459,16 +457,14 @@ def _time_steps(trainer: Trainer, setup: Setup) -> Seconds:
         trainer.compute_mode.bf16 |= (
             setup.precision == "auto" and fastest_precision(trainer.compute_mode.device) == "bf16"
         )
-    first_s = device.time_step(step)
-    if first_s > TRIAL_S:  # tuning would take a minute
-        return first_s if first_s > 3 * TRIAL_STEP_MAX_S else device.time_step(step)
+    target, first = trainer.compute_mode.device, _timing.measure(step)
+    if first.wall_s > TRIAL_S:  # tuning would take a minute
+        timing = first if first.wall_s > 3 * TRIAL_STEP_MAX_S else _timing.measure(step)
+        return _timing.when_idle(timing, step, target)
     if trainer.decoder.layers:
         tuner = Tuner(trainer, replace(setup, compile=False))
         while not tuner.is_settled:
             tuner.take_step()
     else:
         tune(trainer, replace(setup, compile=False))
-    end, times = time.perf_counter() + TRIAL_S, list[Seconds]()
-    while len(times) < 2 or time.perf_counter() < end:
-        times.append(device.time_step(step))
-    return median(times)
+    return _timing.when_idle(_timing.measure(step, TRIAL_S, steps=2), step, target)
