@@ -31,7 +31,7 @@ POLL_S = 0.5
 
 
 class ModelSoup:
-    """The best result so far.
+    """The best result so far. `name` is that of the member whose result is `first`.
 
     ref: its weights.
     loss: its last evaluated loss; inf before the first evaluation.
@@ -40,7 +40,8 @@ class ModelSoup:
     others: the peers whose results it includes.
     """
 
-    def __init__(self, first: Ref) -> None:
+    def __init__(self, first: Ref, name: str = "this computer") -> None:
+        self._name = name
         self.ref = first
         self.loss = math.inf
         self.why = "this computer's result is the best known"
@@ -66,8 +67,9 @@ class ModelSoup:
         self.loss = own
         if mixed < min(own, alone):
             self.ref, self.loss, self._parts = self._spare_slot(), mixed, self._parts + 1
-            self.why = f"the mean of {self._parts} results is better than each"
             self.others = (*self.others, name)
+            earlier = (self._name, *self.others[:-1]) if self.is_own else self.others[:-1]
+            self.why = f"the mean of the results of {', '.join(earlier)} and {name} is the best"
         elif alone < own:
             self.ref, self.loss, self._parts = other, alone, 1
             self.why = f"the result of {name} is the best"
@@ -110,7 +112,7 @@ class Finalisation:
 
     def begin(self, ctx: Context, own: Progress) -> list[Effect]:
         """Start waiting for stragglers. The best local weights must already be published."""
-        self._soup = ModelSoup(own.keep.offer.blob if own.keep.offer else OWN)
+        self._soup = ModelSoup(own.keep.offer.blob if own.keep.offer else OWN, short(ctx.me))
         self._until = ctx.now + self._settle_s
         return [SetTimer("settle", 0.0)]
 

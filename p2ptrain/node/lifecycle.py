@@ -118,7 +118,7 @@ class TrainerLifetime:
 class PeerView(Struct, frozen=True):
     """What this node knows about a member. `age_s` is the age of its report; for `data`, see `Contact`.
 
-    last_move: as in `NodeView`.
+    last_move, adopted_from: as in `NodeView`.
     """
 
     peer: str
@@ -139,6 +139,7 @@ class PeerView(Struct, frozen=True):
     data: str = ""
     paused: bool = False
     last_move: str = ""
+    adopted_from: str = ""
 
 
 class ChatsView(Struct, frozen=True):
@@ -168,6 +169,7 @@ class NodeView(Struct, frozen=True):
     gpu_fault: why it has stopped training until its GPU passes a test; usually empty.
     rollbacks, rolled_back_steps: how often the swarm went back to a snapshot, and the steps that it gave up.
     last_move: the last jump to other weights, such as "restarted at step 350"; empty if there was none.
+    adopted_from: if that was to another member's weights, its short id.
     has_own_data: whether each member brings its data, so that all those figures are of this one's.
     overall: the common model's score on all members' held-out data, if that differs.
     race: how the race for the learning rate stands, or what it chose; empty without one.
@@ -206,3 +208,4 @@ class NodeView(Struct, frozen=True):
     overall: Overall | None = None
     race: str = ""
     chats: ChatsView | None = None
+    adopted_from: str = ""

@@ -141,6 +141,7 @@ class Node(StrategyRunner):
             rollbacks=self.context.board.rollbacks,
             rolled_back_steps=self.context.board.rolled_back_steps,
             last_move=_describe(self._last_move),
+            adopted_from=self._last_move.source if self._last_move else "",
             overall=self._ending.overall(now),
             has_own_data=self._setup.manifest.has_own_data,
             race=self.context.board.race,
@@ -198,6 +199,7 @@ class Node(StrategyRunner):
             banned=record.is_banned,
             data=clean(contact.data, limits.SUMMARY_CHARS_MAX) if contact else "",
             last_move=_describe(report.last_move if report else None),
+            adopted_from=clean(report.last_move.source) if report and report.last_move else "",
         )
 
     # -- network -----------------------------------------------------------------------------------

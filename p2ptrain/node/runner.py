@@ -252,7 +252,8 @@ class StrategyRunner:
 
     def _note(self, effect: Note) -> list[Effect]:
         if effect.event in MOVES:
-            self._last_move = Move(effect.event, self._run.step)
+            source = str(effect.fields.get("from", "")) if effect.event == "adopted" else ""
+            self._last_move = Move(effect.event, self._run.step, source[:8])
         return [effect]
 
     def _sign_report(self, report: Report) -> list[Effect]:

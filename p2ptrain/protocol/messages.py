@@ -82,10 +82,14 @@ MOVES = ("restarted", "adopted", "moved")
 
 
 class Move(Struct, frozen=True, array_like=True, gc=False):
-    """One of `MOVES`, and the step at which it happened. Later versions may add kinds."""
+    """One of `MOVES`, and the step at which it happened. Later versions may add kinds.
+
+    source: the short id of the member whose weights were adopted; otherwise empty.
+    """
 
     kind: Annotated[str, Meta(max_length=16)]
     step: Natural
+    source: Annotated[str, Meta(max_length=8)] = ""
 
 
 VERDICTS_MAX = 16

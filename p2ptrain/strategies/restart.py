@@ -310,7 +310,12 @@ class Strategy(BaseStrategy[Phase]):
         scale = self._own.lr_scale = self._inherit(ctx, claim.offer.lr_scale)
         self._begin_from(measured)
         blob, noise = claim.offer.blob, claim.noise
-        fields = {"from": short(claim.signed.sender), "loss": measured, "step": self._own.step}
+        fields = {
+            "from": short(claim.signed.sender),
+            "loss": measured,
+            "step": self._own.step,
+            "lr_scale": scale,
+        }
         note = Note("adopted", fields | ({"how": str(RestartFrom.PERTURBED)} if noise else {}))
         if not noise:
             return [note, Adopt("adopt", blob, OptimizerState.KEEP, scale)]

@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from p2ptrain.node.lifecycle import State
+from p2ptrain.protocol.types import short
 from p2ptrain.sim.conformance import SimSwarm, scenario
 from p2ptrain.sim.faults import Faults
 from p2ptrain.strategies import names
@@ -117,3 +118,15 @@ def test_averaging_is_claimed_only_if_it_happened(peers, said):
     them = swarm("gossip", peers)
     assert them.finish()
     assert all(said in reason for reason in reasons(them))
+
+
+def test_members_learn_whose_weights_another_has_adopted():
+    them = swarm("restart", 4, steps=5000, strategy_config={"explore": 0.0})
+    them.world.run(1)
+
+    def adopters():
+        return [peer for peer in them.hosts[0].node.view(them.world.now).peers if peer.adopted_from]
+
+    assert them.world.run_until(lambda: bool(adopters()), 200)
+    adopter = adopters()[0]
+    assert adopter.adopted_from in {short(host.setup.me) for host in them.hosts} - {adopter.short}

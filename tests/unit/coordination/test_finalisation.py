@@ -69,3 +69,12 @@ def test_the_soup_is_never_worse_than_the_best_single_result(seed: int) -> None:
         best = min(best, own, alone)
         assert soup.loss <= best, seed
         own = soup.loss
+
+
+def test_a_soup_names_those_whose_results_are_in_it() -> None:
+    soup = ModelSoup(blob(1), "ann")
+    soup.judge(blob(2), "bert", (3.0, 3.0, 2.0))
+    assert "ann and bert" in soup.why
+    soup.judge(blob(3), "cleo", (2.0, 1.0, 1.5))
+    soup.judge(blob(4), "dora", (1.0, 1.0, 0.5))
+    assert "of cleo and dora" in soup.why
