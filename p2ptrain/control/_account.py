@@ -4,6 +4,7 @@
 """
 
 import re
+from collections.abc import Mapping
 from datetime import datetime
 from typing import Literal, NamedTuple
 
@@ -11,6 +12,7 @@ from p2ptrain.control import _history, _roster, _scorecard, _scores, claims, pro
 from p2ptrain.control._run import Account
 from p2ptrain.control.api import Status
 from p2ptrain.control.formatting import clock
+from p2ptrain.node.lifecycle import NodeView, PeerView
 from p2ptrain.protocol.types import plural
 
 SEARCHES = ("restart", "polytope")
@@ -51,6 +53,8 @@ def work(status: Status, now: float) -> str:
 
 def _delivery(status: Status, account: Account, now: float) -> str:
     node = status.node
+    if status.swarm.strategy in SEARCHES and node.state == "finished":
+        return "The search is over"
     if status.swarm.strategy in SEARCHES and node.loss is not None:
         better = sum(one.loss is not None and one.loss < node.loss for one in node.peers)
         return f"You search behind {plural(better, 'other')}" if better else "Your weights lead the search"
@@ -71,6 +75,19 @@ def _delivery(status: Status, account: Account, now: float) -> str:
 def activity(status: Status) -> str:
     """Say what the strategy does. The hash of the shared weights is left to JSON and the log."""
     return re.sub(r", shared weights [0-9a-f]{8}", "", status.node.activity)
+
+
+def move(member: NodeView | PeerView, strategy: str, names: Mapping[str, str]) -> str:
+    """Describe a member's last jump to other weights. `names` are those of `_roster.names`."""
+    if not member.adopted_from:
+        return member.last_move
+    source = names.get(member.adopted_from, member.adopted_from)
+    return adoption(source, strategy) + member.last_move.removeprefix("adopted")
+
+
+def adoption(source: str, strategy: str) -> str:
+    verb = "restarted from" if strategy == "restart" else "adopted"
+    return f"{verb} {source}'s weights"
 
 
 def situation(status: Status, now: float) -> Notice:

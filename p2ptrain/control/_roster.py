@@ -47,6 +47,13 @@ def name_of(member: Member) -> str:
     return member.name or member.peer[:8]
 
 
+def names(status: Status) -> dict[str, str]:
+    """Return the name of each member by its short id, this one's too."""
+    found = {one.short: one.name for one in status.node.peers if one.name}
+    found |= {one.peer[:8]: one.name for one in members(status) if one.name}
+    return found | {status.peer[:8]: status.name}
+
+
 def state_of(member: Member) -> State:
     """Return a member's state. One that left while it failed keeps the reason, for a founder who was away."""
     state = STATES.get(member.state, State("unknown"))

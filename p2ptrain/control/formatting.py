@@ -141,7 +141,7 @@ def credit(own: OwnCredit | None, facts_max: int = 3) -> str:
     """Describe what peers have credited this node with; empty if there is nothing to say."""
     if own is None or not own.enabled or own.moved_to:
         return ""
-    if own.row is None:
+    if own.row is None or not is_witnessed(own.row.total):
         return "peers have taken in your work; figures follow" if own.taken_in else ""
     total = own.row.total
     facts = [f"{checked(total)} checked"] if total.checked else []
@@ -151,8 +151,13 @@ def credit(own: OwnCredit | None, facts_max: int = 3) -> str:
         else []
     )
     facts += [f"{human_bytes(total.served_bytes)} served"] if total.served_bytes else []
-    facts.append(f"{human_seconds(total.online_s)} online")
+    facts += [f"{human_seconds(total.online_s)} online"] if total.online_s else []
     return ", ".join(facts[:facts_max]) + ("" if own.row.confirmed else " (unconfirmed)")
+
+
+def is_witnessed(figures: Figures) -> bool:
+    """Return whether a peer has vouched for anything. The examples are the member's own count."""
+    return figures != Figures(examples=figures.examples)
 
 
 def checked(figures: Figures) -> str:

@@ -50,10 +50,9 @@ def check_known(reference: str) -> None:
     if reference in names() or is_import_path(reference) or reference in installed():
         return
     near = difflib.get_close_matches(reference, known(), n=1)
-    others = f"available: {', '.join(known())}; install a package to add others"
-    raise ManifestError(
-        f"there is no strategy `{reference}` here", f"did you mean `{near[0]}`?" if near else others
-    )
+    guess = f"did you mean `{near[0]}`? " if near else ""
+    hint = f"{guess}available: {', '.join(known())}; install a package to add others"
+    raise ManifestError(f"there is no strategy `{reference}` here", hint)
 
 
 def load(reference: str) -> Rules:

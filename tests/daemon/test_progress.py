@@ -12,6 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from p2ptrain.cli._everyday.status import format_status
+from p2ptrain.control._run import Account, Member
 from p2ptrain.control.api import Progress, RecentSample, Status
 from p2ptrain.control.client import Client
 from p2ptrain.daemon.daemon import StartMode
@@ -24,6 +25,7 @@ from p2ptrain.protocol.inputs import Assigned
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.swarm.report_store import ReportStore
 from p2ptrain.trainer.process.messages import SampleReply
+from tests.cli.plans import DOZEN
 from tests.daemon.helpers import p2ptrain
 from tests.tui.made import frames
 from tests.whole import computers, seal
@@ -173,3 +175,24 @@ def test_a_server_shows_the_progress_and_does_not_count_itself(tmp_path: Path, m
     assert world.loop.failures == []
     ranked, _, helping = p2ptrain("--home", tmp_path / "pc0", "credit").out.partition("helping")
     assert ("pc1" in ranked, "pc0" in ranked) == (True, False), ranked + helping
+
+
+@pytest.mark.parametrize(("friend", "has_end"), [("training", True), ("paused", False)])
+def test_friends_who_take_turns_get_no_end_while_one_is_missing(tmp_path, friend, has_end):
+    plan = replace(DOZEN.plan, people=2, days=14.0)
+    own_files = DOZEN.task_config | {"data": "own"}
+    manifest = replace(
+        DOZEN, task_config=own_files, objective="all", rounds=2, format=2, tokens=10**6, plan=plan
+    )
+    writer, loop = Writer(), VirtualLoop()
+    writer.setup.manifest = manifest
+    writer.context = SimpleNamespace(board=SimpleNamespace(changes=0, is_current=True))
+    tracker = ProgressTracker(tmp_path, writer, writer)
+    members = [Member(peer="a" * 52, state=state, is_online=True) for state in ("awaits_turn", friend)]
+    tracker.account = Account(members=tuple(members))
+
+    async def view() -> Progress:
+        return tracker.view()
+
+    assert (loop.run_until_complete(view()).ends is not None) == has_end
+    loop.close()

@@ -143,7 +143,8 @@ def module_of(rules: Rules) -> ModuleType:
 
 
 def module_document(rules: Rules) -> str:
-    return inspect.getdoc(module_of(rules)) or ""
+    """Return the docstring of the strategy's module. A built-in package describes itself in `__init__.py`."""
+    return inspect.getdoc(sys.modules.get(f"p2ptrain.strategies.{rules.name}") or module_of(rules)) or ""
 
 
 def summary_of(rules: Rules) -> str:

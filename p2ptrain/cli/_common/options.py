@@ -16,6 +16,12 @@ from p2ptrain.protocol.validation import Count, Duration, Quantity, Rate, Share,
 
 HOME_HELP = "Folder for p2ptrain's files (env: P2PTRAIN_HOME)."
 
+STRATEGY_HELP = (
+    "How peers cooperate: allreduce, diloco, federated, gossip, layerwise, parameter_server, pipeline, "
+    "polytope, restart, or the import path of your own."
+)
+"""Spelt out, as importing the strategies would slow down every command."""
+
 FORMATIONS = ["static", "dynamic", "stochastic", "hybrid"]
 PARTITION_FIELDS = ("pool", "skew", "balance", "classes", "uneven", "formation", "keep", "disjoint")
 
@@ -85,9 +91,9 @@ device_option = click.option(
 trust_option = click.option(
     "--trust", "trusted", multiple=True, metavar="MODULE:NAME", help="Let the swarm run this local module."
 )
-strategy_option = click.option("--strategy", default="gossip", show_default=True, help="How peers cooperate.")
+strategy_option = click.option("--strategy", default="gossip", show_default=True, help=STRATEGY_HELP)
 planned_strategy_option = click.option(
-    "--strategy", metavar="TEXT", help="How peers cooperate.  [default: gossip; diloco for a large `text`]"
+    "--strategy", metavar="TEXT", help=f"{STRATEGY_HELP}  [default: gossip; diloco for a large `text`]"
 )
 objective_option = click.option(
     "--objective",

@@ -8,7 +8,7 @@ from p2ptrain._operations.home import find_swarm
 from p2ptrain._operations.results.credit import credit_files, read_credit
 from p2ptrain.cli._common.context import pass_home
 from p2ptrain.cli._common.output import confirm, json_option, say, table, write_json
-from p2ptrain.control.formatting import checked, human_bytes, human_seconds, is_helper
+from p2ptrain.control.formatting import checked, human_bytes, human_seconds, is_helper, is_witnessed
 from p2ptrain.control.svg import badge
 from p2ptrain.daemon.public.credit import read_checked, write_checked
 from p2ptrain.daemon.storage.home import Home, lock_home
@@ -183,7 +183,7 @@ def _show_own(own: OwnCredit, is_checked: bool) -> None:
         click.echo(f"your credit has moved to the computer {own.moved_to[:8]}")
     elif row is None:
         click.echo(f"credit is off, and pages do not show you; {TURN_ON}")
-    elif not row.weeks and row.total == Figures():
+    elif not any(map(is_witnessed, [row.total, *row.weeks.values()])):
         click.echo("no credit yet: it starts when this computer trains with another member")
     else:
         periods = [*row.weeks.items(), ("total", row.total)]

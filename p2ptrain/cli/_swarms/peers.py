@@ -9,6 +9,7 @@ from p2ptrain.cli._common.context import pass_home
 from p2ptrain.cli._common.output import json_option, say, table, write_json
 from p2ptrain.cli.main import DefaultGroup
 from p2ptrain.control import _roster
+from p2ptrain.control._names import with_names
 from p2ptrain.control.api import Account, PeerCommand, Status
 from p2ptrain.control.formatting import human_bytes, human_seconds, number, percent, round_trip
 from p2ptrain.control.progress import perplexity, progress_of
@@ -63,6 +64,7 @@ def _roster_rows(account: Account) -> list[list[str]]:
 
 def _print_connections(status: Status) -> None:
     traffic = {entry.peer: entry for entry in status.traffic}
+    names = _roster.names(status)
     is_text = progress_of(status).is_text
     second = "PERPLEXITY" if is_text else "ACCURACY"
     rows = [["", "PEER", "NAME", "PATH", "RTT", "STEP", "LOSS", second, "↑", "↓", "SEEN", "ERROR"]]
@@ -73,9 +75,9 @@ def _print_connections(status: Status) -> None:
                 "●" if peer.connected else "✖",
                 peer.short,
                 peer.name,
-                link.path or "—",
+                with_names(link.path, names.get) or "—",
                 round_trip(link.rtt_s),
-                "bootstrap" if not peer.trains else "—" if peer.step is None else str(peer.step),
+                "server" if not peer.trains else "—" if peer.step is None else str(peer.step),
                 number(peer.loss),
                 perplexity(peer.loss) if is_text else percent(peer.accuracy),
                 human_bytes(link.bytes_sent),

@@ -12,6 +12,7 @@ from typing import NamedTuple
 import psutil
 from msgspec import Struct
 
+from p2ptrain.control._names import with_names
 from p2ptrain.control.api import Checkup, Finding
 from p2ptrain.daemon.doctor import reachability
 from p2ptrain.daemon.doctor.findings import failure, ok, warning
@@ -24,7 +25,7 @@ from p2ptrain.net.reach.dial_back import DialBackResult
 from p2ptrain.net.router.portmap import PortState
 from p2ptrain.net.transport import Transport
 from p2ptrain.protocol.errors import RemoteProtocolError, UnreachableError
-from p2ptrain.protocol.types import PeerId, Seconds
+from p2ptrain.protocol.types import PeerId, Seconds, short
 
 CONNECT_S: Seconds = 1.0
 
@@ -180,7 +181,8 @@ async def examine(here: CheckupContext) -> Checkup:
     relays = transport.rendezvous.reservations.relays
     results = reachability.classify(seen, near, partial(_host, transport))
     paths = transport.weight_paths()
-    rows = [(here.name(peer), str(paths.get(peer, "")), trip) for peer, trip in trips]
+    names = {short(peer): here.name(peer) for peer in connected}
+    rows = [(here.name(peer), with_names(str(paths.get(peer, "")), names.get), trip) for peer, trip in trips]
     return Checkup(
         (
             reachability.clock(seen),

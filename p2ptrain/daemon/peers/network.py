@@ -302,6 +302,8 @@ class SwarmNetwork:
 
     def name_of(self, prefix: str) -> str:
         """Return the alias or name of the peer with this id prefix, falling back to the prefix."""
+        if prefix == short(self.membership.member.peer):
+            return self.name
         return self._book.alias(prefix) or self.contacts.name(prefix) or prefix
 
     def _name(self, peer: PeerId) -> str:

@@ -147,8 +147,9 @@ def summarise(before: Tally, after: Tally, milestones: tuple[Milestone, ...]) ->
         facts.append(f"this computer trained on {after.samples - before.samples:,} examples")
     if (examples := after.credit.checked - before.credit.checked) > 0:
         facts.append(f"{examples:,} of your examples passed peers' checks")
-    elif (examples := after.credit.examples - before.credit.examples) > 0:
-        facts.append(f"peers credited you with {examples:,} examples")
+    elif after.samples > before.samples and after.credit.training_s > before.credit.training_s:
+        credited = human_seconds(after.credit.training_s - before.credit.training_s)
+        facts.append(f"peers credited you with {credited} of training")
     elif (served := after.credit.served_bytes - before.credit.served_bytes) > 0:
         facts.append(f"peers downloaded {human_bytes(served)} of weights from you")
     news = {one.key.partition(":")[0]: one.text for one in milestones if one.time > before.time}

@@ -16,6 +16,7 @@ from pathlib import Path
 from threading import Lock
 from typing import Any, Generic, Literal, TypeVar
 
+from p2ptrain.control._names import with_names
 from p2ptrain.control.api import Event
 from p2ptrain.control.formatting import number, percent
 from p2ptrain.protocol.effects import Note
@@ -248,7 +249,11 @@ SENTENCES: Mapping[str, tuple[str, ...]] = {
     "checked": ("checked {peer}'s weights: loss {loss}, claimed {claimed}",),
     "target_reached": ("reached the target: loss {loss}",),
     "restarted": ("restarted ({how}) at step {step}",),
-    "adopted": ("adopted the weights of {from}: loss {loss}",),
+    "result": ("found a better result, with the weights of {from}: loss {loss}",),
+    "adopted": (
+        "restarted from {from}'s weights: loss {loss}, with {lr_scale} times the given learning rate",
+        "adopted {from}'s weights: loss {loss}",
+    ),
     "moved": ("moved through the mean of {from}'s chain: loss {loss}, was {before}",),
     "chain_met": ("met the chain of {from}, {hop} hops long",),
     "round": ("round {round} closed: {participants} took part",),
@@ -282,7 +287,8 @@ def _format_field(name: str, value: Any, name_of: Callable[[str], str]) -> str:
         return name_of(value) if value else "no peer"
     if isinstance(value, float):
         return percent(value) if name == "accuracy" else number(value)
-    return ", ".join(map(str, value)) if isinstance(value, list | tuple) else str(value)
+    text = ", ".join(map(str, value)) if isinstance(value, list | tuple) else str(value)
+    return with_names(text, name_of)
 
 
 def describe(note: Note) -> str:

@@ -18,6 +18,7 @@ from p2ptrain import _files, _system
 from p2ptrain.control.api import Account, Contribution, Progress, RecentSample
 from p2ptrain.control.formatting import percentages
 from p2ptrain.control.progress import DATED_S, OLD_S, TEXT_TASKS
+from p2ptrain.coordination.budget import DAY_S
 from p2ptrain.daemon.reporting import _daily_pace
 from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.daemon.training.trainer import TrainerProcess
@@ -152,6 +153,8 @@ class ProgressTracker:
         speed = self._members_speed(now)
         at_this_pace = now + left / speed if speed else self._pace.reaches(goal, now)
         end = _daily_pace.end(now, left, at_this_pace, daily=daily, last_per_s=record.steps_per_s, plan=plan)
+        if end.at is not None and end.at < now + DAY_S and self._depends_on_absent():
+            end = _daily_pace.End()
         if (
             manifest.has_history
             and not is_halted
@@ -179,6 +182,15 @@ class ProgressTracker:
             test_token_bytes=token_bytes.get("test", 0.0),
             stage=self._stage,
         )
+
+    def _depends_on_absent(self) -> bool:
+        """Return whether members take turns, and one is missing. No pace then tells when the run ends."""
+        plan = self._manifest.plan
+        if not (self._manifest.learns_from_all and self._manifest.has_history and plan and plan.days):
+            return False
+        members = self.account.members if self.account else ()
+        present = sum(one.is_online and one.state in ("training", "awaits_turn") for one in members)
+        return present < plan.people
 
     def _members_speed(self, now: float) -> float | None:
         """Return the steps a second of all who train now, as each has measured them; None if none has.

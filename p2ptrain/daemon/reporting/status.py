@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from p2ptrain import __version__
 from p2ptrain.control import _roster
 from p2ptrain.control._build import build
+from p2ptrain.control._names import with_names
 from p2ptrain.control._run import Member
 from p2ptrain.control.api import SCHEMA, Account, Finding, PeerTraffic, Point, Status, SwarmView
 from p2ptrain.coordination.pacing import TogetherView
@@ -130,7 +131,7 @@ class StatusReporter:
             disk=parts.enforcer.disk,
             asking=len(network.join_requests.requests().requests),
             listens=network.listens,
-            warnings=tuple(filter(None, warnings)),
+            warnings=tuple(self._named(one) for one in warnings if one),
             role=parts.roles.view,
             milestones=parts.highlights.milestones,
             away=parts.highlights.away,
@@ -171,7 +172,7 @@ class StatusReporter:
         is_faulty = bool(parts.driver.node.view(loop_time(), with_peers=False).gpu_fault)
         found = []
         for warning in (*parts.driver.node.warnings(), *parts.trainer.slowed):
-            seen, _, repair = warning.partition("; ")
+            seen, _, repair = self._named(warning).partition("; ")
             found.append(Finding("training", "failure" if is_faulty else "warning", seen, repair))
         return found
 
@@ -236,7 +237,15 @@ class StatusReporter:
             )
         account = self._parts.progress.account
         roster = {one.peer: one for one in account.members} if account and node.peers else {}
-        return replace(node, peers=tuple(self._peer(one, roster.get(one.peer)) for one in node.peers))
+        return replace(
+            node,
+            reason=self._named(node.reason),
+            activity=self._named(node.activity),
+            peers=tuple(self._peer(one, roster.get(one.peer)) for one in node.peers),
+        )
+
+    def _named(self, text: str) -> str:
+        return with_names(text, self._parts.network.name_of)
 
     def _with_role(self, node: NodeView) -> NodeView:
         """Adjust the node's view to its role.
@@ -252,6 +261,7 @@ class StatusReporter:
         return node
 
     def _peer(self, peer: PeerView, member: Member | None) -> PeerView:
+        peer = replace(peer, trouble=self._named(peer.trouble))
         state = _roster.state_of(member) if member else None
         # Without a trainer it sends no report.
         if state and (state.word == _roster.FAILING or (state.word == "paused" and peer.step is None)):

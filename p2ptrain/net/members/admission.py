@@ -75,17 +75,18 @@ class Refusal(StrEnum):
 
 
 _NEW_INVITE = "ask for a new invite"
+_ADMITTER = "the server or computer that admits members"
 _MESSAGES = {
-    Refusal.MALFORMED: ("the issuer did not understand the request", "update p2ptrain on both sides"),
-    Refusal.FORGED: ("the issuer does not recognise this invite as its swarm's", _NEW_INVITE),
+    Refusal.MALFORMED: (f"{_ADMITTER} did not understand the request", "update p2ptrain on both sides"),
+    Refusal.FORGED: (f"{_ADMITTER} does not recognise this invite as its swarm's", _NEW_INVITE),
     Refusal.EXPIRED: ("this invite has expired", _NEW_INVITE),
     Refusal.USED_UP: ("this invite has no uses left", _NEW_INVITE),
     Refusal.REVOKED: ("the swarm has revoked this invite or this peer", "ask the person who invited you"),
     Refusal.FULL: ("the swarm is full", "try again when a member has left"),
-    Refusal.BUSY: ("the issuer is busy", "try again in a minute"),
-    Refusal.CLOSED: ("the issuer's own certificate has expired", "tell the swarm's founder"),
+    Refusal.BUSY: (f"{_ADMITTER} is busy", "try again in a minute"),
+    Refusal.CLOSED: (f"the certificate of {_ADMITTER} has expired", "tell the swarm's founder"),
     Refusal.DISK_FULL: (
-        "the server or computer that admits members cannot save: its disk is full",
+        f"{_ADMITTER} cannot save: its disk is full",
         "ask the swarm's founder to free some space there, then try again",
     ),
 }
@@ -382,7 +383,7 @@ class Renewer:
 
 
 def _failure_message(expires: datetime, now: datetime, failures: list[str]) -> str:
-    why = "; ".join(failures) or "no issuer is known to be online"
+    why = "; ".join(failures) or "neither the founder nor a server is known to be online"
     if now >= expires:
         return f"the certificate expired on {expires:%Y-%m-%d}: join again with an invite ({why})"
     return f"the certificate expires on {expires:%Y-%m-%d %H:%M} UTC and could not be renewed yet ({why})"

@@ -396,7 +396,7 @@ def _refusal(word: bytes) -> RefusedError:
         return JoinRefusedError(Refusal(word.decode()))
     except ValueError:
         return RefusedError(
-            "the issuer refused for a reason that this version does not know", "update p2ptrain"
+            "the swarm refused for a reason that this version does not know", "update p2ptrain"
         )
 
 

@@ -181,5 +181,5 @@ def _proved_peer(connection: PeerObject | PeerSocket) -> PeerId | None:
     if context.refused(peer):
         raise ssl.SSLCertVerificationError("this peer is refused here")
     if member.issuer is not None and context.distrusted(member.issuer):
-        raise ssl.SSLCertVerificationError("the issuer of its certificate was revoked")
+        raise ssl.SSLCertVerificationError("the member that admitted it was revoked")
     return peer
