@@ -2,6 +2,7 @@
 
 import ctypes
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -186,3 +187,18 @@ def test_an_interrupted_demo_cleans_up(
     assert run.leftovers == []
     assert run.stderr.endswith("interrupted\n")
     assert "Traceback" not in run.stderr
+
+
+@pytest.mark.thorough
+@pytest.mark.usefixtures("short_timers", "slow_steps")
+def test_restart_selection_names_the_restarts_and_the_winner(
+    demo: Callable[..., Demo], tmp_path: Path
+) -> None:
+    run = demo("--strategy", "restart", "--task", PACED, "--steps", str(3 * STEPS), "--json", "demo.json")
+    assert run.process.wait(4 * PATIENCE_S) == 0, run.stderr
+    result = msgspec.json.decode((tmp_path / "demo.json").read_bytes(), type=DemoResult)
+    name = "|".join(row.name for row in result.peers)
+    assert re.search(rf"Who won: .* of ({name})", run.stdout)
+    for move in result.moves:  # two peers may stay too close for any
+        assert re.match(rf"({name}) restarted from ({name})'s weights", move)
+        assert move in run.stderr

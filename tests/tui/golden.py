@@ -84,7 +84,21 @@ def writing() -> list[Frame]:
     return [*earlier, replace(last, status=replace(last.status, progress=run, sample=sample))]
 
 
+def searching() -> list[Frame]:
+    """Restart selection, in which one member has begun anew and another from a third's weights."""
+    *earlier, last = frames(peers=3)
+    first, second, third = last.status.node.peers
+    peers = (
+        replace(first, last_move="adopted at step 1500", adopted_from=second.short),
+        second,
+        replace(third, last_move="restarted at step 350"),
+    )
+    status = replace(last.status, swarm=replace(last.status.swarm, strategy="restart"))
+    return [*earlier, replace(last, status=replace(status, node=replace(status.node, peers=peers)))]
+
+
 TOURS = {
+    "search": Tour(searching, {"search": ()}),
     "run": Tour(lambda: fortnight(names=HOSTILE), {"run": (), "roster": ("2",), "chat": ("v",)}),
     "writing": Tour(writing, {"writing": ()}),
     "back": Tour(back, {"back": (), "milestones": ("3",)}),

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 from p2ptrain_tui.connection import EVENTS_MAX, POINTS_MAX, ViewModel
 from p2ptrain_tui.theme import GlyphFilter
-from p2ptrain_tui.views import end_time, fit
+from p2ptrain_tui.views import end_time, fit, recent_events, truncated
 from p2ptrain_tui.views.charts import ChartLine, bar, chart, resample, sparkline, tick_values
 from p2ptrain_tui.views.computer import headline
 from p2ptrain_tui.views.peers import (
@@ -19,14 +19,15 @@ from p2ptrain_tui.views.peers import (
     leaderboard,
     rows,
 )
-from p2ptrain_tui.views.training import ACCURACY, LOSS, series, trend
+from p2ptrain_tui.views.training import ACCURACY, LOSS, lineage, series, trend
 from rich.segment import Segment
 from rich.text import Text
 from textual.color import Color
 
-from p2ptrain.control.api import Frame, Point
+from p2ptrain.control.api import Event, Frame, PeerTraffic, Point
 from p2ptrain.control.progress import progress_of
-from tests.tui.made import frames
+from tests.tui.golden import searching
+from tests.tui.made import fortnight, frames
 
 
 @pytest.fixture(scope="module")
@@ -178,3 +179,53 @@ def test_a_distant_end_time_includes_the_day() -> None:
     shown = [end_time((friday + timedelta(days=days)).isoformat(), friday.timestamp()) for days in (0, 3, 30)]
     assert shown == ["21:30", "21:30 on Monday", "21:30 on 2027-01-17"]
     assert end_time("you resume", friday.timestamp()) == "you resume"
+
+
+def viewed(frame: Frame, **changes) -> ViewModel:
+    """Return a view without events, turns or points."""
+    return ViewModel(Frame(frame.time, replace(frame.status, **changes)))
+
+
+def test_weights_are_local_only_if_nobody_else_has_trained_them() -> None:
+    shared = fortnight(peers=2)[-1]
+    partner = shared.status.node.peers[0].name
+    assert partner in lineage(viewed(shared), 80, 5).plain
+    assert "local" in lineage(viewed(shared, node=replace(shared.status.node, peers=())), 80, 5).plain
+
+    gossip = next(frames(peers=2))
+    assert "local" in lineage(viewed(gossip), 80, 5).plain
+    assert partner in lineage(ViewModel(replace(gossip, turns=())), 80, 5).plain, "its exchanges are long ago"
+
+
+def test_long_events_wrap_at_words(model: ViewModel) -> None:
+    text = "milestone: validation accuracy reached 90 % after a very long evening"
+    view = ViewModel(Frame(model.time, model.status, (Event(1, model.time, "info", "milestone", text),)))
+    shown = recent_events(view, 36, 9).plain
+    assert shown.split()[1:] == text.split()
+    assert max(map(len, shown.splitlines())) <= 36
+
+
+@pytest.mark.parametrize(
+    ("width", "shown"), [(27, "validation accuracy reached"), (22, "validation accuracy…"), (5, "vali…")]
+)
+def test_a_row_is_cut_after_a_word(width: int, shown: str) -> None:
+    assert truncated(Text("validation accuracy reached"), width).plain == shown
+
+
+def test_a_relay_is_named(model: ViewModel) -> None:
+    relay, other = model.status.node.peers[:2]
+    traffic = (PeerTraffic(other.peer, f"relay through {relay.short}", 0, 0),)
+    paths = {row.path for row in rows(viewed(Frame(model.time, model.status), traffic=traffic))}
+    assert f"relay through {relay.name}" in paths
+
+
+def test_a_search_shows_who_restarted_from_whom_and_no_leader_once_it_is_over() -> None:
+    frame = searching()[-1]
+    _, source, *_ = frame.status.node.peers
+    shown = leaderboard(viewed(frame), 80, 9).plain
+    assert f"restarted from {source.name}'s weights at step 1500" in shown
+    assert "leads" in shown
+    assert (
+        "leads"
+        not in leaderboard(viewed(frame, node=replace(frame.status.node, state="finished")), 80, 9).plain
+    )

@@ -192,9 +192,8 @@ class ViewModel:
             self.points[:middle] = self.points[:middle:2]
         self.turns.extend(frame.turns)
         self.events.extend(frame.events)
-        self.names = {peer.short: peer.name for peer in frame.status.node.peers if peer.name}
+        self.names = _roster.names(frame.status)
         self.members = {one.peer: one for one in _roster.members(frame.status)}
-        self.names |= {peer[:8]: one.name for peer, one in self.members.items() if one.name}
         self.traffic: dict[str, PeerTraffic] = {one.peer: one for one in frame.status.traffic}
         self.rates.append(self._rate(frame.status))
 

@@ -29,13 +29,17 @@ from p2ptrain.cli._common.options import (
 )
 from p2ptrain.cli._common.output import check_writable, json_option, print_result, say, table
 from p2ptrain.cli._common.progress import poll, waiting
+from p2ptrain.control import _account, _roster
+from p2ptrain.control.api import Status
 from p2ptrain.control.formatting import human_bytes, percent
 from p2ptrain.control.svg import SHARE, TIMES, XY, Chart, ChartCurve, choose_scale, draw
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.daemon.storage.swarms import Swarms
+from p2ptrain.installation import shell_line
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.manifest import Manifest, decode_manifest
 from p2ptrain.protocol.types import PeerId, peer_from_text
+from p2ptrain.strategies import check_known
 from p2ptrain.trainer.process.messages import take_pipes
 
 STEPS = {"fashion": 3000, "digits": 20_000}
@@ -74,7 +78,11 @@ class DemoPeer(Struct, frozen=True):
 
 
 class DemoResult(Struct, frozen=True):
-    """The result of a demo, on test data. `killed` is empty if the run ended before the first checkpoint."""
+    """The result of a demo, on test data. `killed` is empty if the run ended before the first checkpoint.
+
+    moves: the peers' jumps to other weights, in order, and as sentences.
+    outcome: whose weights became the result.
+    """
 
     task: str
     strategy: str
@@ -86,6 +94,8 @@ class DemoResult(Struct, frozen=True):
     returned: bool
     resumed_from_step: int
     picture: str
+    moves: tuple[str, ...] = ()
+    outcome: str = ""
 
 
 class BaselineJob(Struct, frozen=True):
@@ -120,11 +130,14 @@ def demo(picture: str, keep: bool, json_file: str | None, **options: Any) -> Non
     """Train with several local daemons, kill and restart one, and compare with training alone."""
     started = time.monotonic()
     parse_settings(options["task_set"])
+    check_known(options["strategy"])
     check_writable(Path(picture))
     with sigterm_as_interrupt(), _homes(keep) as folder, contextlib.ExitStack() as stack:
         members = _start_swarm(folder, stack, options)
         killed = members[-1]
-        killed_at, resumed_from = _watch(members, killed)
+        say(f"to look closer: {shell_line(['p2ptrain', '--home', str(members[0].home), 'top'])}")
+        moves = _Moves()
+        killed_at, resumed_from = _watch(members, killed, moves)
         manifest, alone = _train_alone(members)
         rows = [_row(member, item) for member, item in zip(members, alone, strict=True)]
     result = DemoResult(
@@ -138,6 +151,8 @@ def demo(picture: str, keep: bool, json_file: str | None, **options: Any) -> Non
         returned=bool(killed_at) and killed.finished,
         resumed_from_step=resumed_from,
         picture=picture,
+        moves=tuple(moves.told),
+        outcome=members[0].status.node.reason.removeprefix("all steps done; ") if members[0].status else "",
     )
     Path(picture).write_text(comparison_chart(result, standalone=True)[0], encoding="utf-8")
     print_result(result, format_result(result), json_file, is_costly=True)
@@ -175,7 +190,20 @@ def _start_swarm(folder: Path, stack: contextlib.ExitStack, options: dict[str, A
     return members
 
 
-def _watch(members: list[LocalDaemon], killed: LocalDaemon) -> tuple[int, int]:
+class _Moves:
+    """Tells of each jump to other weights once. Only members of a search make any."""
+
+    def __init__(self) -> None:
+        self.told: list[str] = []
+
+    def follow(self, status: Status) -> None:
+        move = _account.move(status.node, status.swarm.strategy, _roster.names(status))
+        if move and (sentence := f"{status.name} {move}") not in self.told:
+            self.told.append(sentence)
+            say(sentence)
+
+
+def _watch(members: list[LocalDaemon], killed: LocalDaemon, moves: _Moves) -> tuple[int, int]:
     """Show progress until all finish. Kill and restart one daemon, and return its steps at both points."""
     steps = members[0].status.node.steps if members[0].status else 0
     killed_at = resumed_from = 0
@@ -187,7 +215,8 @@ def _watch(members: list[LocalDaemon], killed: LocalDaemon) -> tuple[int, int]:
             if now > deadline:
                 raise P2PTrainError("the demo did not finish in time", "rerun with --keep and read the logs")
             for member in members:
-                member.refresh()
+                if member.refresh() and member.status is not None:
+                    moves.follow(member.status)
             activity.what = _progress(members, steps)
             saved = killed.status.node.saved_step if killed.status else 0
             if not killed_at and killed.step >= KILL_AT * steps and saved:
@@ -196,7 +225,7 @@ def _watch(members: list[LocalDaemon], killed: LocalDaemon) -> tuple[int, int]:
                 say(f"killed {killed.name} after step {killed_at}; the others keep training")
             if returns_at is not None and now >= returns_at:
                 returns_at = None
-                with waiting(f"restarting {killed.name} from its checkpoint"):
+                with waiting(f"resuming {killed.name} from its checkpoint"):
                     killed.start()
                     resumed_from = _resumed_step(killed)
                 say(f"{killed.name} is back and resumes from step {resumed_from}")
@@ -307,10 +336,12 @@ def format_result(result: DemoResult) -> str:
         for row in result.peers
     ]
     better = sum(map(_gained, result.peers))
+    winner = [f"Who won: {result.outcome}."] if result.strategy in _account.SEARCHES else []
     lines = [
         "",
         f"{result.task} with {result.strategy}, {result.steps} steps each; accuracy on unseen data:",
         table([head, *rows], right=" rrrrrrrr"),
+        *winner,
         f"{better} of {len(rows)} peers did better together than alone, in the same number of steps.",
         f"{result.killed} was killed after step {result.killed_at_step} and resumed from its checkpoint at "
         f"step {result.resumed_from_step}."

@@ -119,6 +119,7 @@ class OverviewScreen(BaseScreen):
 
     def show(self, model: ViewModel) -> None:
         self.set_class(model.status.sample is not None, "-writes")
+        self.set_class(model.status.swarm.strategy in _account.SEARCHES, "-searches")
         super().show(model)
         self.call_after_refresh(self._make_room)
 

@@ -3,14 +3,15 @@
 A panel's function takes the model, a width and a height in cells, and returns text that fits.
 """
 
-import re
 import textwrap
 from collections.abc import Iterable, Sequence
 from datetime import datetime
 from itertools import groupby
 
+from rich.console import Console
 from rich.text import Text
 
+from p2ptrain.control import _names
 from p2ptrain.control.api import Event
 from p2ptrain.control.formatting import clock
 from p2ptrain.protocol.types import clean
@@ -20,7 +21,11 @@ from p2ptrain_tui.theme import BAD, DIM, WARN
 LINE_CHARS_MAX = 1000
 LABEL_WIDTH = 10
 
-PEER = re.compile(r"\b[a-z2-7]{8}\b")
+WORD_CELLS_MAX = 16
+"""A longer word, such as an address, is cut in the middle rather than left out."""
+
+_WRAPPER = Console()
+"""Rich needs one to wrap. It prints nothing."""
 
 STYLES = {"debug": DIM, "info": "", "warning": WARN, "error": BAD}
 SYMBOLS = {"debug": " ", "info": " ", "warning": "▲", "error": "✖"}
@@ -42,9 +47,34 @@ def safe_text(text: str, style: str = "", chars_max: int = LINE_CHARS_MAX) -> Te
 
 
 def truncated(text: Text, width: int) -> Text:
+    """Cut a text that is too wide after its last whole word."""
     short = text.copy()
     short.truncate(max(0, width), overflow="ellipsis")
-    return short
+    if short.plain == text.plain:
+        return short
+    kept = text.plain[: len(short.plain)].rpartition(" ")[0].rstrip()
+    if not kept or len(short.plain) - len(kept) > WORD_CELLS_MAX:
+        return short
+    return short[: len(kept)].append("…", DIM)
+
+
+def hanging(head: Text, text: Text, width: int) -> list[Text]:
+    """Wrap a text at words, to the right of its head."""
+    rows = text.wrap(_WRAPPER, max(10, width - head.cell_len), overflow="fold")
+    for row in rows:
+        row.rstrip()
+    return [Text.assemble(" " * head.cell_len if at else head, row) for at, row in enumerate(rows)]
+
+
+def newest(entries: Sequence[tuple[Text, Text]], width: int, height: int) -> Text:
+    """Stack as many of the last (head, text) entries as fit whole."""
+    rows: list[Text] = []
+    for head, text in reversed(entries):
+        more = hanging(head, text, width)
+        if rows and len(rows) + len(more) > height:
+            break
+        rows[:0] = more
+    return lines(*rows[:height], width=width)
 
 
 def lines(*rows: Text, width: int) -> Text:
@@ -62,7 +92,7 @@ def fit(pieces: list[tuple[int, Text]], width: int, gap: str = "   ") -> Text:
 
 def with_names(text: str, model: ViewModel) -> str:
     """Replace short peer ids with names."""
-    return PEER.sub(lambda found: model.names.get(found[0], found[0]), text)
+    return _names.with_names(text, model.names.get)
 
 
 def count(number: float) -> str:
@@ -96,15 +126,18 @@ def paragraph(label: str, message: str, width: int) -> list[Text]:
 def recent_events(model: ViewModel, width: int, height: int) -> Text:
     """Show the latest events, newest last, collapsing repeats."""
     listed = filter(_is_for_people, model.events)
-    rows = []
+    entries = []
     for is_exchange, group in groupby(listed, key=lambda event: event.name in EXCHANGE_EVENTS):
         for message, times in tally(group) if is_exchange else ((event.text, [event]) for event in group):
             last = times[-1]
             style = "" if is_exchange else STYLES[last.level]
-            text = Text().append(f"{time_of(last.time)[:5]} ", DIM).append(f"{SYMBOLS[last.level]} ", style)
-            text.append_text(safe_text(with_names(message, model), style))
-            rows.append(text.append(repeat_count(times), DIM))
-    return lines(*rows[-height:], width=width)
+            text = safe_text(with_names(message, model), style).append(repeat_count(times), DIM)
+            entries.append((dated(last.time, SYMBOLS[last.level], style), text))
+    return newest(entries, width, height)
+
+
+def dated(time: float, symbol: str, style: str) -> Text:
+    return Text.assemble((f"{time_of(time)[:5]} ", DIM), (f"{symbol} ", style))
 
 
 def _is_for_people(event: Event) -> bool:

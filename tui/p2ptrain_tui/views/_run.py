@@ -49,7 +49,8 @@ NAME_WIDTH = 13
 def wrapped(notice: _account.Notice, style: str, width: int) -> list[Text]:
     """Return all of a notice and its key, in as many rows as that takes."""
     width = max(10, width)
-    broken = textwrap.wrap(clean(notice.text, LINE_CHARS_MAX), width, break_on_hyphens=False)
+    text = clean(notice.text, LINE_CHARS_MAX).replace(" %", "\0%")  # the sign stays with its figure
+    broken = [row.replace("\0", " ") for row in textwrap.wrap(text, width, break_on_hyphens=False)]
     rows = [Text().append(part, style) for row in broken for part in chop_cells(row, width)]
     if key := KEYS.get(notice.remedy):
         if rows and rows[-1].cell_len + len(key) + 3 <= width:

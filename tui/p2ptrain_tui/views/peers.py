@@ -7,16 +7,15 @@ from typing import Any, NamedTuple
 from rich.cells import set_cell_size
 from rich.text import Text
 
-from p2ptrain.control import _roster
+from p2ptrain.control import _account, _roster
 from p2ptrain.control._account import SEARCHES as SEARCHES
-from p2ptrain.control.api import PeerTraffic
 from p2ptrain.control.formatting import human_bytes, human_seconds, number, percent, round_trip
 from p2ptrain.control.progress import OLD_S, perplexity, progress_of, quality
-from p2ptrain.node.lifecycle import PeerView
+from p2ptrain.node.lifecycle import NodeView, PeerView
 from p2ptrain.protocol.types import clean
 from p2ptrain_tui.connection import ViewModel
 from p2ptrain_tui.theme import BAD, DIM, GOOD, OTHER, WARN
-from p2ptrain_tui.views import count, labelled, lines, paragraph, safe_text
+from p2ptrain_tui.views import LINE_CHARS_MAX, count, labelled, lines, paragraph, safe_text, with_names
 from p2ptrain_tui.views._run import LOOKS
 from p2ptrain_tui.views.computer import quota
 
@@ -59,6 +58,7 @@ class PeerRow(NamedTuple):
     speed: float | None = None
     version: str = ""
     note: str = ""
+    has_adopted: bool = False
 
     @property
     def order(self) -> tuple[int, str]:
@@ -70,15 +70,21 @@ def rows(model: ViewModel) -> list[PeerRow]:
     node = model.status.node
     own = PeerRow(
         model.status.peer, model.status.name, True, "●", "you", GOOD, node.accuracy, node.loss, node.step,
-        "", None, model.rates[-1].up, model.rates[-1].down, None, "", node.state != "serving", node.last_move,
+        "", None, model.rates[-1].up, model.rates[-1].down, None, "", node.state != "serving",
     )  # fmt: skip
+    own = _with_move(own, node, model)
     own = own if own.trains else own._replace(step=None)
     peers = {peer.peer: peer for peer in node.peers}
     for peer in sorted(model.members.keys() - {own.peer, *peers}):  # the node has forgotten those that left
         one = model.members[peer]
         peers[peer] = PeerView(peer, peer[:8], one.name, False, "", trains=one.state != "serving")
-    found = [own, *(_row(peer, model.traffic.get(peer.peer)) for peer in peers.values())]
+    found = [own, *(_with_move(_row(peer, model), peer, model) for peer in peers.values())]
     return [_with_roster(row, model) for row in found]
+
+
+def _with_move(row: PeerRow, member: NodeView | PeerView, model: ViewModel) -> PeerRow:
+    move = _account.move(member, model.status.swarm.strategy, model.names)
+    return row._replace(last_move=move, has_adopted=member.last_move.startswith("adopted"))
 
 
 def _with_roster(row: PeerRow, model: ViewModel) -> PeerRow:
@@ -112,7 +118,8 @@ def leaderboard(model: ViewModel, width: int, height: int) -> Text:
     if own is not None and own not in shown:
         shown[-1] = own
     if model.status.swarm.strategy in SEARCHES:
-        written = [_search_row(row, leads=row is known[0]) for row in shown]
+        is_over = model.status.node.state == "finished"  # the line above the tabs then says who won
+        written = [_search_row(row, leads=row is known[0] and not is_over) for row in shown]
     else:
         written = [_leaderboard_row(row, width, is_text=progress_of(model.status).is_text) for row in shown]
     if len(shown) < len(known):
@@ -158,16 +165,17 @@ def age(seconds: float | None) -> str:
 
 def _quality(row: PeerRow) -> tuple[bool, float, bool]:
     """Sort by loss, with the author of weights before those who adopted them. Peers with none come last."""
-    return row.loss is None, row.loss or 0.0, row.last_move.startswith("adopted")
+    return row.loss is None, row.loss or 0.0, row.has_adopted
 
 
-def _row(peer: PeerView, traffic: PeerTraffic | None) -> PeerRow:
-    path = traffic.path if traffic else ""
+def _row(peer: PeerView, model: ViewModel) -> PeerRow:
+    traffic = model.traffic.get(peer.peer)
+    path = clean(with_names(traffic.path, model), LINE_CHARS_MAX) if traffic else ""
     symbol, label, style = _state(peer, path)
     return PeerRow(
         peer.peer, peer.name or peer.short, False, symbol, label, style, peer.accuracy, peer.loss, peer.step,
         path, traffic.rtt_s if traffic else None, traffic.up if traffic else 0.0,
-        traffic.down if traffic else 0.0, peer.age_s, peer.trouble, peer.trains, peer.last_move,
+        traffic.down if traffic else 0.0, peer.age_s, peer.trouble, peer.trains,
     )  # fmt: skip
 
 
@@ -198,6 +206,7 @@ def _leaderboard_row(row: PeerRow, width: int, *, is_text: bool) -> Text:
     for piece in (f"{age(row.age_s)} ago" if is_old else second, route):
         if not piece.endswith("—") and width - text.cell_len > len(piece):
             text.append(f" {piece} ", DIM)
+    text.rstrip()
     return text
 
 

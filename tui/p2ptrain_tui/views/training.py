@@ -8,7 +8,8 @@ from typing import NamedTuple
 from msgspec.structs import replace
 from rich.text import Text
 
-from p2ptrain.control._account import Notice
+from p2ptrain.control import _roster, _scores
+from p2ptrain.control._account import Notice, adoption
 from p2ptrain.control.api import Event, Point, Turn
 from p2ptrain.control.formatting import milestone, number, percent, percentages
 from p2ptrain.control.progress import ago, is_old, measured, progress_of, quality, sample_age, sentence
@@ -18,25 +19,30 @@ from p2ptrain_tui.views import (
     EXCHANGE_EVENTS,
     _run,
     count,
+    dated,
     fit,
     labelled,
     lines,
+    newest,
     repeat_count,
     safe_text,
     tally,
-    time_of,
-    with_names,
 )
 from p2ptrain_tui.views.charts import ChartLine, bar, chart
 
 SYMBOLS = {"restarted": "○", "adopted": "◆", "caught_up": "▲", "result": "✔"}
 TEMPLATES = {
     "restarted": "restarted ({1})",
-    "adopted": "weights from {0}",
+    "adopted": "{2}",
     "caught_up": "caught up with the swarm",
     "result": "final weights from {0}",
 }
-"""A template for each kind of `Turn`: {0} is `parents` and {1} is `how`."""
+"""A template for each kind of `Turn`: {0} is `parents`, {1} is `how`, and {2} says how those were adopted."""
+
+ONE_MODEL = ("diloco", "pipeline")
+"""Under these strategies, members work on the same weights from the first step."""
+
+PARTNERS_SHOWN = 3
 
 GOAL_BAR_WIDTH = 24
 
@@ -125,15 +131,8 @@ def time_spent(model: ViewModel, width: int, height: int) -> Text:
 
 def milestones(model: ViewModel, width: int, height: int) -> Text:
     """Show as many of the latest milestones as fit, newest last."""
-    rows: list[Text] = []
-    for one in reversed(model.status.milestones):
-        wrapped = textwrap.wrap(milestone(one), max(10, width - 2))
-        if rows and len(rows) + len(wrapped) > height:
-            break
-        rows[:0] = [
-            Text.assemble(("  " if at else "✔ ", GOOD), safe_text(row)) for at, row in enumerate(wrapped)
-        ]
-    return lines(*rows[:height], width=width)
+    entries = [(Text("✔ ", GOOD), safe_text(milestone(one))) for one in model.status.milestones]
+    return newest(entries, width, height)
 
 
 def lineage(model: ViewModel, width: int, height: int) -> Text:
@@ -142,31 +141,53 @@ def lineage(model: ViewModel, width: int, height: int) -> Text:
     history += [
         event for event in model.events if event.name in EXCHANGE_EVENTS and event.name not in TEMPLATES
     ]
-    rows = []
+    entries = []
     for kind, group in groupby(sorted(history, key=lambda one: one.time), key=type):
         if kind is Turn:
             turns = [one for one in group if isinstance(one, Turn)]
-            rows += [_turns(list(same), model) for _, same in groupby(turns, key=lambda turn: turn.event)]
+            alike = groupby(turns, key=lambda turn: (turn.event, turn.parents))
+            entries += [_turns(list(same), model) for _, same in alike]
         else:
-            rows += _exchanges([one for one in group if isinstance(one, Event)])
-    return lines(*rows[-height:], width=width) if rows else Text("local training only", DIM)
+            entries += _exchanges([one for one in group if isinstance(one, Event)])
+    # Rounds and summaries are no events, and an exchange may be older than the events that are kept.
+    if (not entries or model.status.swarm.strategy in ONE_MODEL) and (shared := _shared(model)):
+        entries.append((Text("● ", GOOD), safe_text(shared)))
+    return newest(entries, width, height) if entries else Text("local training only", DIM)
 
 
-def _exchanges(events: list[Event]) -> list[Text]:
-    rows = []
-    for text, times in tally(events):
-        row = Text().append(f"{time_of(times[-1].time)[:5]} ", DIM).append("· ", FAINT)
-        rows.append(row.append_text(safe_text(text, DIM)).append(repeat_count(times), DIM))
-    return rows
+def _shared(model: ViewModel) -> str:
+    """Say who else has trained the weights; empty if nobody has."""
+    status = model.status
+    if status.result is not None and status.result.solved_from:
+        return _scores.solved(status.result.solved_from, is_text=progress_of(status).is_text)
+    if status.swarm.strategy not in ONE_MODEL and not any(point.rounds for point in model.points):
+        return ""
+    others = {one.peer: one.name or one.short for one in status.node.peers if one.samples}
+    others |= {one.peer: _roster.name_of(one) for one in _roster.members(status)[1:] if one.samples}
+    names = sorted(others.values())
+    if not names:  # their reports may be yet to come
+        return "the swarm's shared weights" if status.node.peers else ""
+    if len(names) > PARTNERS_SHOWN:
+        return f"trained together with {len(names)} members"
+    return f"trained together with {', '.join(names)}"
 
 
-def _turns(same: list[Turn], model: ViewModel) -> Text:
-    """Show the last of several consecutive turns of one kind."""
+def _exchanges(events: list[Event]) -> list[tuple[Text, Text]]:
+    return [
+        (dated(times[-1].time, "·", FAINT), safe_text(text + repeat_count(times), DIM))
+        for text, times in tally(events)
+    ]
+
+
+def _turns(same: list[Turn], model: ViewModel) -> tuple[Text, Text]:
+    """Show the last of several consecutive turns of one kind, with the same parents."""
     last = same[-1]
-    row = Text().append(f"{time_of(last.time)[:5]} ", DIM).append(f"{SYMBOLS.get(last.event, '·')} ", GOOD)
-    parents = with_names(last.parents, model) or "no peer"
-    text = TEMPLATES.get(last.event, last.event).format(parents, last.how or "locally")
-    return row.append_text(safe_text(text)).append(f"{repeat_count(same)}, step {last.step}", DIM)
+    names = model.names | {"own": "this computer"}
+    parents = ", ".join(names.get(one, one) for one in last.parents.split(", ")) or "no peer"
+    adopted = adoption(parents, model.status.swarm.strategy)
+    text = safe_text(TEMPLATES.get(last.event, last.event).format(parents, last.how or "locally", adopted))
+    text.append(f"{repeat_count(same)}, step {last.step}", DIM)
+    return dated(last.time, SYMBOLS.get(last.event, "·"), GOOD), text
 
 
 class ChartMetric(NamedTuple):
