@@ -95,7 +95,7 @@ def test_it_admits_and_introduces_while_the_founder_is_off(homes: MakeHome) -> N
     assert "serving" in shown
     assert "admitting" in shown
     assert "2 peers" in shown
-    assert "bootstrap" in first.call("peers").out
+    assert "server" in first.call("peers").out.partition("MEMBER")[0]
     assert bootstrap.terminate() == 0
     assert bootstrap.call("replay", bootstrap.folder.journal, "--json").json["divergences"] == []
 
