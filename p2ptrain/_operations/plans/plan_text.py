@@ -186,6 +186,8 @@ def _group_rows(manifest: Manifest) -> _Rows:
     speedup = costs.speedup(together)
     who_meets = "all" if together == plan.people else together
     gain = f"{speedup:.1f} times as fast as one of them, to the same loss, if {who_meets} train at once"
+    if speedup <= 1:
+        gain = "none: one computer is faster for so short a run"
     sends = f"sends {human_bytes(group.sent)}, {human_bytes(group.sent_a_day)} a day"
     serves = f"sends {human_bytes(group.server_sent)}; receives {human_bytes(group.server_received)}"
     if plan.people > 1:
@@ -325,8 +327,11 @@ def member_lines(manifest: Manifest, config: Config) -> list[str]:
         rows.append(("sleep", AWAKE))
     rows += _memory_rows(manifest)
     if plan.people and manifest.tokens:
-        days = plural(GroupCosts(manifest).whole_days, "day")
-        planned = f"planned as {days} of {plan.hours:g} h for {plural(plan.people, 'member')}"
+        group = GroupCosts(manifest)
+        took = f"{plural(group.whole_days, 'day')} of {plan.hours:g} h"
+        if group.days < 1:
+            took = in_hours(3600 * group.days * plan.hours)
+        planned = f"planned as {took} for {plural(plan.people, 'member')}"
         rows.append(("time", f"{_length(manifest)}, {planned}; leave at any time"))
         return indented(rows + _limited_rows(manifest, config))
     took = f"; the founder's {plan.device} needs {in_hours(costs.seconds(1))}" if costs.seconds(1) else ""
@@ -344,6 +349,8 @@ def traffic(manifest: Manifest, config: Config, budget: int) -> str:
     raised = f", for which {BUDGET} rises from {own} to {Size(budget)}" if budget > own else ""
     if manifest.plan and manifest.plan.people and manifest.tokens:
         group = GroupCosts(manifest)
+        if group.days < 1:
+            return f"about {human_bytes(group.sent)} in all{raised}"
         daily = f"about {human_bytes(group.sent_a_day)} each way in {group.hours:g} h"
         return f"{daily}, {human_bytes(group.sent)} in all{raised}"
     if budget <= own and 0 < own < Costs(manifest).budget:

@@ -50,12 +50,17 @@ def describe(status: Status) -> str:
 
 def _why(status: Status) -> str:
     """Explain any state but plain training or serving."""
-    node, rule = status.node, status.manners
-    shown = formatting.state(status)
-    if shown in ("training", "serving"):
-        return rule.sentence if rule.reason else ""
-    if node.state == "training" and not status.is_stalled:
-        return _account.activity(status) or node.reason
+    node = status.node
+    limit = status.manners.sentence if status.manners.reason else ""
+    if status.asking:
+        return "a computer on the local network wants to join: `p2ptrain swarm admit`"
+    if node.state == "serving":
+        return limit
+    has_problem = status.is_stalled or (status.account is not None and node.partners is None)
+    if node.state == "training" and not has_problem:
+        activity = _account.activity(status)
+        is_held_up = activity.startswith("waiting") or formatting.state(status) != "training"
+        return activity if is_held_up else limit
     return f"{node.reason}{until(node.until)}"
 
 

@@ -1,6 +1,7 @@
 """`swarm`: manage swarms and their members."""
 
 import secrets
+import sys
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
@@ -70,6 +71,7 @@ from p2ptrain.trainer.data import _mix
 if TYPE_CHECKING:
     from p2ptrain.daemon.storage.swarms import SwarmFolder
     from p2ptrain.planning._bases import Recommendation
+    from p2ptrain.protocol.types import PeerId
 
 
 GOAL_FIELDS = goal.GOAL_FIELDS
@@ -213,6 +215,12 @@ def _show_plan(
         warn("\n".join(alternatives.base_lines(base, ("command", command))))
 
 
+def _called(member: "PeerId") -> str:
+    from p2ptrain.net.trust.identity import nickname
+
+    return f"{nickname(member)} ({short(member)})"
+
+
 def _has_steps() -> bool:
     return click.get_current_context().get_parameter_source("steps") is not ParameterSource.DEFAULT
 
@@ -275,6 +283,9 @@ def list_(home: Home, json_file: str | None) -> None:
     else:
         head = ["NAME", "ID", "TASK", "STRATEGY", "ROLE"]
         rows = [[f["name"], f["id"][:8], f["task"], f["strategy"], f["role"]] for f in details]
+        if sys.stdout.isatty():  # a script may know the role's own name
+            for row, facts in zip(rows, details, strict=True):
+                row[-1] = "founder" if Path(facts["folder"], "root").exists() else row[-1]
         click.echo(table([head, *rows]))
 
 
@@ -473,7 +484,7 @@ def revoke(home: Home, peer: str, name: str | None, undo: bool, yes: bool) -> No
     if undo:
         confirm_votes(folder)
     folder.decide(lambda state: state.readmit(member) if undo else state.revoke(member))
-    say(f"{short(member)} {'is a member again' if undo else 'was revoked'}")
+    say(f"{_called(member)} {'is a member again' if undo else 'was revoked'}")
     notify_daemon(home, folder)
 
 
@@ -495,7 +506,7 @@ def delegate(home: Home, peer: str, name: str | None) -> None:
         raise ConfigError("this computer created the swarm and can already admit members")
     certificate = root.delegate(member, wall_clock())
     folder.decide(lambda state: state.delegate(certificate))
-    say(f"{short(member)} can now admit and renew members; new invites will include it")
+    say(f"{_called(member)} can now admit and renew members; new invites will include it")
     notify_daemon(home, folder)
 
 
