@@ -19,6 +19,7 @@ def founder_lines(manifest: Manifest, data_bytes: int) -> list[str]:
     `data_bytes` is this computer's limit for cached data.
     """
     rows = [*_model(manifest), ("time", _time(manifest))]
+    is_for_friends = manifest.combines_adapters and manifest.plan is not None and manifest.plan.people > 1
     if _is_group(manifest):
         group = GroupCosts(manifest)
         rows.append(
@@ -29,6 +30,9 @@ def founder_lines(manifest: Manifest, data_bytes: int) -> list[str]:
         )
         most = human_bytes(group.server_sent + group.relayed)
         rows.append(("", f"a server sends {human_bytes(group.server_sent)}, or {most} as everybody's relay"))
+    elif is_for_friends:
+        rows.append(("traffic", traffic(manifest)))
+    if _is_group(manifest) or is_for_friends:
         rows.append(("needs", _needs(manifest, data_bytes)))
     return indented(rows)
 
@@ -37,9 +41,6 @@ def member_lines(manifest: Manifest, data_bytes: int) -> list[str]:
     """Tell someone who is about to join of the model, the time, and what the computer needs."""
     rows = _model(manifest)
     settings = manifest.task_config
-    if isinstance(size := settings.get("base_bytes"), int):
-        base = f"{settings.get('model')}: {human_bytes(size)}, licence {settings.get('licence')}"
-        rows.append(("download", clean(base, TEXT_CHARS_MAX)))
     if manifest.shares_data:
         licence = f", licence {clean(str(settings['data_licence']))}" if settings.get("data_licence") else ""
         rows.append(("data", f"comes with the swarm{licence}; you need none"))
@@ -64,8 +65,13 @@ def _is_group(manifest: Manifest) -> bool:
 
 
 def _model(manifest: Manifest) -> Rows:
-    about = clean(str(manifest.task_config.get("about") or f"the task {manifest.task}"), TEXT_CHARS_MAX)
-    return [("trains", about)]
+    settings = manifest.task_config
+    rows = [("trains", str(settings.get("about") or f"the task {manifest.task}"))]
+    if isinstance(size := settings.get("base_bytes"), int):
+        rows.append(
+            ("base model", f"{settings.get('model')}: {human_bytes(size)}, licence {settings.get('licence')}")
+        )
+    return [(label, clean(text, TEXT_CHARS_MAX)) for label, text in rows]
 
 
 def _time(manifest: Manifest) -> str:
