@@ -6,7 +6,6 @@ it. Warnings, and whatever was left out of the user's files, are never details.
 
 import os
 import re
-import shutil
 import sys
 import textwrap
 
@@ -53,8 +52,10 @@ def is_repeated(line: str) -> bool:
 
 def fitted(line: str) -> str:
     """Wrap a line at words if stderr is a terminal."""
-    is_terminal = sys.stderr is not None and sys.stderr.isatty()
-    return wrapped(line, shutil.get_terminal_size((0, 0)).columns) if is_terminal else line
+    try:
+        return wrapped(line, os.get_terminal_size(sys.stderr.fileno()).columns)
+    except (AttributeError, OSError, ValueError):  # a pipe, or pythonw on Windows
+        return line
 
 
 def wrapped(line: str, width: int) -> str:

@@ -24,9 +24,8 @@ def typed():
     opened = []
 
     def run(home, *words):
-        variables = {name: one for name, one in os.environ.items() if name != "COLUMNS"}
         command = sys.executable, "-m", "p2ptrain", "--home", home.home, *words
-        opened.append(Terminal(command, WIDTH, env=variables | {MARK: str(home.home), "TERM": "xterm"}))
+        opened.append(Terminal(command, WIDTH, env=os.environ | {MARK: str(home.home), "TERM": "xterm"}))
         return opened[-1]
 
     yield run

@@ -1,6 +1,8 @@
 """A command that a power cut has stopped at any of its writes can be run again, and gives the same result."""
 
 import pytest
+import torch
+from safetensors.torch import save_file
 
 from p2ptrain.cli._everyday import start
 from tests.cli.computers import (
@@ -71,7 +73,13 @@ def test_join(pc, homes, tmp_path, extent):
     succeeds(pc, "swarm", "create", "--task=digits")
     succeeds(pc, "swarm", "leave", "digits", "--yes")  # it has an identity, to which the invite is bound
     command = "join", founder.invite(), "--data", write_letters(tmp_path / "b.txt", 1), "--yes"
-    [swarm] = survives_every_cut(pc, extent, *command)["swarms"]
+
+    def founder_forgets_the_attempts():
+        """Or it would ask for a pause between them."""
+        succeeds(founder, "stop")
+        founder.start_paused()
+
+    [swarm] = survives_every_cut(pc, extent, *command, after_a_cut=founder_forgets_the_attempts)["swarms"]
     assert (swarm["rules"].details, swarm["consent"]) == (True, True)
 
 
@@ -88,6 +96,7 @@ def test_export(pc, tmp_path, extent, form, is_first):
     )
     if not is_first:
         succeeds(pc, *command)
+        save_file({"earlier": torch.ones(3)}, out / "model.safetensors")
 
     def has_weights():
         assert is_first or state_of(pc)["exports"]["model.safetensors"]

@@ -17,6 +17,7 @@ from msgspec.msgpack import decode
 
 from p2ptrain import api, compat
 from p2ptrain.coordination.contract import Context
+from p2ptrain.daemon.storage import _damage
 from p2ptrain.daemon.storage.journal import events
 from p2ptrain.daemon.storage.swarms import Swarms
 from p2ptrain.swarm.reputation import Reputation
@@ -67,6 +68,7 @@ def test_the_homes_and_backups_of_later_releases_open(released):
             assert_within(
                 answer, p2ptrain("--home", released / "home", *command.split(), name, "--json").json
             )
+    assert [found for one in Swarms(released / "home" / "swarms").all() for found in _damage.find(one)] == []
     assert p2ptrain("--home", released / "new", "identity", "restore", released / "backup").code == 0
     assert len(Swarms(released / "new" / "swarms").all()) == len(swarms)
 

@@ -70,6 +70,9 @@ def _stamp(file: Path) -> None:
 
 
 CHECKPOINT = "checkpoint/checkpoint.safetensors"
+_MOVED_CHECKPOINTS = "checkpoint.newer.*", "before-restart.*"
+"""One that is being saved, and one that a script has put aside."""
+
 RULES = "files/replacing"
 CONSENT = "consent"
 
@@ -218,8 +221,8 @@ def _state_of(folder: SwarmFolder, kind: Lasting, name: str) -> str:
     try:
         kind.check(file)
     except FileNotFoundError:
-        is_being_saved = name == CHECKPOINT and any(folder.path.glob("checkpoint/checkpoint.newer.*"))
-        return "whole" if is_being_saved or _has_come_back(file) else "missing"
+        has_moved = name == CHECKPOINT and any(any(folder.checkpoint.glob(one)) for one in _MOVED_CHECKPOINTS)
+        return "whole" if has_moved or _has_come_back(file) else "missing"
     except OSError:  # another program has it open, or its reader explains that
         return "whole"
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
