@@ -19,8 +19,8 @@ from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.inputs import Evaluated, Trained
 from p2ptrain.protocol.manifest import Settings
 from p2ptrain.protocol.types import OWN, Seconds
+from p2ptrain.trainer import _image_recipe, result
 from p2ptrain.trainer import recipe as recipes
-from p2ptrain.trainer import result
 from p2ptrain.trainer.data.loader import load_cached, split
 from p2ptrain.trainer.device import describe, keep_freed_memory
 from p2ptrain.trainer.engine import Engine
@@ -70,6 +70,11 @@ class SoloProgress(Struct, frozen=True):
     is_measured: bool = False
 
 
+def _with_recipe(setup: Setup) -> Setup:
+    """A run on one computer is always new, so it trains as a new swarm would."""
+    return replace(setup, task_config=_image_recipe.for_run(setup.task, setup.task_config))
+
+
 class SoloRun:
     """A training run with progress reports. `device` and `notices` are texts for the user.
 
@@ -78,7 +83,7 @@ class SoloRun:
     """
 
     def __init__(self, setup: Setup) -> None:
-        self._setup = setup
+        self._setup = setup = _with_recipe(setup)
         keep_freed_memory()
         with user_code("the task cannot be trained"):
             self.parts = parts_of_task(setup)
@@ -235,14 +240,14 @@ class StudyResult(Struct, frozen=True, kw_only=True):
 def check(task: str, settings: Settings) -> float | None:
     """Return the learning rate, or None if the task sets it. Raises ManifestError for bad settings."""
     found = find(task)
-    recipe = recipes.of(found, found.configure(settings))
+    recipe = recipes.of(found, found.configure(_image_recipe.for_run(task, settings)))
     return recipe.rate if found.optimizer is None else None
 
 
 def train(setup: Setup, epochs: int) -> StudyResult:
     """Train for `setup.steps`, or for `epochs` if that is 0. See `Engine` for the errors."""
     if setup.steps == 0:
-        setup = replace(setup, steps=epochs * steps_per_epoch(setup))
+        setup = replace(setup, steps=epochs * steps_per_epoch(_with_recipe(setup)))
     engine = SoloRun(setup).engine
     curve = [_point(engine, 0, nan)]
     seconds, samples = 0.0, 0

@@ -20,7 +20,7 @@ from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest, Settings
 from p2ptrain.strategies import node_setup
-from p2ptrain.trainer import swarm_files
+from p2ptrain.trainer import _image_recipe, swarm_files
 from p2ptrain.trainer.data import _mix, folders
 from p2ptrain.trainer.task import find, is_file_task
 
@@ -66,6 +66,7 @@ def create_swarm(
     Raises:
         P2PTrainError: a setting or a file is invalid. Nothing is left on disk.
     """
+    manifest = _image_recipe.for_swarm(manifest)
     folders.set_user_data(own.path)
     if own.path and epochs and not (folders.hub_data() or folders.mixed_data()):
         folders.use(own.path)
