@@ -173,8 +173,8 @@ def main(task: str, recipes: tuple[str, ...], source: str, **options: Any) -> No
     for seed in map(int, options["seeds"].split(",")):
         for name in recipes:
             settings = parse_settings(options["changes"])
+            settings = _image_recipe.for_run(task, settings) if name == "new" else settings
             manifest = Manifest(name=task, task=task, task_config=settings, seed=seed, codec=AUTO)
-            manifest = _image_recipe.for_swarm(manifest) if name == "new" else manifest
             found = (
                 pictures(manifest, **run, data=source) if task == "pictures" else built_in(manifest, **run)
             )

@@ -38,6 +38,8 @@ def for_swarm(manifest: Manifest) -> Manifest:
     """
     if manifest.strategy != "gossip" or manifest.has_race or manifest.format == 1:
         return manifest
+    if not manifest.has_alike_parts:  # skewed parts of `cifar10` did worse with it (measured)
+        return manifest
     return replace(manifest, task_config=for_run(manifest.task, manifest.task_config))
 
 
