@@ -11,6 +11,7 @@ from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms, new_seed, own_id
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import NAME_CHARS_MAX
 from p2ptrain.protocol.manifest import AUTO, Manifest, Settings
+from p2ptrain.trainer import _image_recipe
 from p2ptrain.trainer.task import check_known, is_file_task
 
 DEFAULT_TASK = "fashion"
@@ -37,7 +38,7 @@ def create(home: Home, task: str | None, name: str | None) -> SwarmFolder:
     )
     identity = own_identity(home)
     with _files.staging(home.path, "founding-") as place:
-        draft = Swarms(place).create(manifest, identity, new_seed())
+        draft = Swarms(place).create(_image_recipe.for_swarm(manifest), identity, new_seed())
         _damage.take_inventory(draft)
         return Swarms(home.swarms).take_in(draft)
 
