@@ -83,7 +83,8 @@ def test_shards_outlive_the_founder_and_a_wrong_one_is_caught(homes, tmp_path, s
     assert "has its own data" in stranger.call("start", "--data", tmp_path).err
 
 
-def test_a_member_without_the_hub_gets_the_data_from_the_server(homes, hub, tmp_path, monkeypatch):
+def test_a_member_without_the_hub_gets_the_data_from_the_server(homes, hub, tmp_path, monkeypatch, shorten):
+    shorten("strategies.diloco._history.election.AWAIT_FOUNDER_S", 1.0)  # the server has no weights
     founder, server, stranger = map(homes, ("founder", "server", "stranger"))
     write_parquet(tmp_path / "stories" / "train.parquet", records(2000), 50)
     small_model = "--set", "context=16", "--set", "batch_size=32", "--set", "optimizer=adamw"
