@@ -35,6 +35,9 @@ def some(items, extent, count):
 @pytest.fixture
 def pc(homes, tmp_path, monkeypatch):
     """A home in `disk`, with the cache beside it. The user's own files lie elsewhere."""
+    from p2ptrain.tasks._data.tokens.corpus import TokenCache
+
+    monkeypatch.setattr(TokenCache, "fill_in_background", TokenCache.fill)  # or it writes after its command
     (tmp_path / "disk").mkdir()
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "disk" / "cache"))
     for name in (folders.VARIABLE, folders.OWN_VARIABLE, swarm_files.VARIABLE):

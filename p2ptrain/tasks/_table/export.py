@@ -1,5 +1,6 @@
 """Exports a table's model with a `predict.py` and a copy of the reading code, to run without p2ptrain."""
 
+import re
 from importlib.resources import files
 from pathlib import Path
 from zipfile import ZIP_DEFLATED, ZipFile
@@ -13,6 +14,7 @@ PACKAGE = "p2ptrain_reader"
 NEEDS = "torch safetensors numpy pyarrow msgspec chardet python-calamine"
 
 MODULES = (
+    "_brief",
     "protocol/errors",
     "protocol/limits",
     "protocol/types",
@@ -60,7 +62,7 @@ def write(folder: Path) -> None:
             archive.writestr(Path(PACKAGE, package, "__init__.py").as_posix(), "")
         for module in MODULES:
             source = files("p2ptrain").joinpath(f"{module}.py").read_text("utf-8")
-            archive.writestr(f"{PACKAGE}/{module}.py", source.replace("from p2ptrain.", f"from {PACKAGE}."))
+            archive.writestr(f"{PACKAGE}/{module}.py", re.sub(r"from p2ptrain\b", f"from {PACKAGE}", source))
 
 
 def export(net: nn.Module, cfg: Config, form: str, folder: Path) -> str:
