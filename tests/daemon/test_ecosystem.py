@@ -7,6 +7,8 @@ import re
 import runpy
 import sys
 from pathlib import Path
+from secrets import token_hex
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -178,8 +180,10 @@ def start_of(home):
 
 
 @forks
-def test_the_trainer_example(homes, story, gpt2):
+def test_the_trainer_example(homes, story, gpt2, monkeypatch):
     require("peft"), require("tensorboardX"), require("transformers").Trainer  # imported before the fork
+    # Its files are named by the host and the second, so a run within one second would overwrite its own.
+    monkeypatch.setattr("tensorboardX.event_file_writer.socket", SimpleNamespace(gethostname=token_hex))
     words = "trainer_lora.py", story, f"--model={gpt2}", "--steps=30", "--context=16"
     home = together(homes, *words, "--report-to=tensorboard")
     assert any(b"swarm/members" in one.read_bytes() for one in home.home.rglob("events.out.*"))
