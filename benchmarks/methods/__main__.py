@@ -3,6 +3,8 @@
 python -m benchmarks.methods layerwise                 # a few minutes
 python -m benchmarks.methods layerwise --form cpu      # what the manual reports
 python -m benchmarks.methods federated --form full --only "setting=VGG-16, independent"
+
+After an interruption, the same command goes on. To begin anew, delete `benchmarks/results/unfinished`.
 """
 
 import gc
@@ -14,6 +16,7 @@ import click
 
 from benchmarks.methods.common import Form, Row, Run
 from benchmarks.methods.experiments import EXPERIMENTS, draw
+from benchmarks.methods.unfinished import Unfinished
 from benchmarks.store import store
 from p2ptrain.cli._common import plots
 from p2ptrain.cli._common.context import use_data
@@ -55,6 +58,8 @@ def main(
     except P2PTrainError as error:
         raise click.ClickException(str(error)) from None
     draw(name, rows, plot)
+    for run in runs:
+        Unfinished(name, form, run.names).remove()
     click.echo(f"wrote {plot}", err=True)
 
 
@@ -64,6 +69,10 @@ def _words(run: Run) -> list[str]:
 
 def _measure(name: str, form: str, run: Run, position: str) -> Row:
     click.echo(f"{position}: {'; '.join(_words(run))}", err=True)
+    kept = Unfinished(name, form, run.names)
+    if result := kept.load():
+        click.echo("  done before the interruption", err=True)
+        return run.names | result
     began = time.monotonic()
     result = run.measure()
     gc.collect()  # a world is a cycle that holds every member's model
@@ -73,6 +82,7 @@ def _measure(name: str, form: str, run: Run, position: str) -> Row:
         click.echo(json.dumps(row))
     else:
         store(row)
+        kept.save(json.loads(json.dumps(result)))
     return run.names | result
 
 

@@ -1,6 +1,6 @@
 """The tasks that these experiments need beyond the built-in ones. Any swarm can train them too:
 
-p2ptrain swarm create --task benchmarks.methods.tasks:narrow_vgg --strategy federated
+p2ptrain swarm create --task benchmarks.methods.tasks:small_mobilenet --strategy federated
 """
 
 from dataclasses import dataclass, replace
@@ -11,9 +11,6 @@ from torch import Tensor, channels_last, nn
 from p2ptrain.tasks import cifar10, fashion, mnist, tiny_imagenet
 from p2ptrain.tasks.classification import PhotoConfig
 from p2ptrain.trainer.task import Task
-
-VGG_16 = ((2, 1), (2, 2), (3, 4), (3, 8), (3, 8))
-"""For each stage, its convolutions and its channels as a multiple of the first (Simonyan 2014)."""
 
 
 class _ChannelsLast(nn.Module):
@@ -28,25 +25,7 @@ def _convolution(inputs: int, outputs: int, kernel: int = 3, stride: int = 1) ->
     return [convolution, nn.BatchNorm2d(outputs), nn.ReLU()]
 
 
-# -- VGG-16 and MobileNetV3, small enough for a CPU ------------------------------------------------
-
-
-@dataclass(frozen=True, kw_only=True)
-class NarrowConfig(PhotoConfig):
-    """width: the channels of the first stage, of which the real VGG-16 has 64."""
-
-    width: int = 8
-
-
-def _narrow_vgg(cfg: NarrowConfig) -> nn.Module:
-    layers: list[nn.Module] = [_ChannelsLast()]
-    channels = 3
-    for convolutions, multiple in VGG_16:
-        for _ in range(convolutions):
-            layers += _convolution(channels, multiple * cfg.width)
-            channels = multiple * cfg.width
-        layers.append(nn.MaxPool2d(2))
-    return nn.Sequential(*layers, nn.Flatten(), nn.Linear(channels, cifar10.SPEC.classes))
+# -- a MobileNetV3 that is small enough for a CPU --------------------------------------------------
 
 
 def _small_mobilenet(_: Any) -> nn.Module:
@@ -58,7 +37,6 @@ def _small_mobilenet(_: Any) -> nn.Module:
     return nn.Sequential(_ChannelsLast(), net)
 
 
-narrow_vgg = replace(cifar10.task, name="narrow_vgg", model=_narrow_vgg, config=NarrowConfig)
 small_mobilenet = replace(tiny_imagenet.task, name="small_mobilenet", model=_small_mobilenet)
 
 

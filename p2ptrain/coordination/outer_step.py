@@ -73,6 +73,12 @@ class OuterStep:
         """Whether the mean is the result. The other rules lengthen the step themselves and use no gain."""
         return not self._is_adaptive and (self._rate, self._momentum) == (1.0, 0.0)
 
+    def set_momentum(self, momentum: float) -> None:
+        """Change the momentum of the next steps."""
+        self._momentum = momentum
+        if self.is_plain:  # such steps leave no record of their move
+            self._begun.clear()
+
     def forget(self, ranges: Ranges = ()) -> None:
         """Reset the momentum."""
         self._begun.pop(ranges, None)

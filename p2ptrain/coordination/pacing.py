@@ -260,8 +260,13 @@ class Pacing:
         step_s, self._is_asked = self.gauges.step_s, True
         if ctx.is_alone() or not step_s:
             return self.round_steps(ctx, named or usual)
-        steps = math.ceil(self.share * (named or usual))
-        return min(max(steps, round(self.budget.interval_s() / step_s)), STEPS_MAX)
+        return self.within_budget(math.ceil(self.share * (named or usual)))
+
+    def within_budget(self, steps: int) -> int:
+        """Lengthen a round as far as the traffic budget requires."""
+        step_s, self._is_asked = self.gauges.step_s, True
+        least = round(self.budget.interval_s() / step_s) if step_s else 0
+        return min(max(steps, least), STEPS_MAX)
 
     def round_steps(self, ctx: PacingContext, usual: int) -> int:
         """Lengthen the rounds of a lone node, for which the work between rounds is wasted."""

@@ -1,7 +1,7 @@
 """Chooses how a new run trains a convolutional network from scratch. Does not import torch.
 
 The choice is written into the run's settings. The tasks' own defaults stay, so older swarms keep their
-recipe, and older members understand new swarms.
+recipe, and older members understand a new swarm unless its manifest `needs` a version.
 """
 
 from msgspec.structs import replace
@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from p2ptrain.protocol.manifest import Manifest, Settings
 from p2ptrain.trainer.task import is_file_task
 
-CIFAR: Settings = {
+PHOTOS: Settings = {
     "optimizer": "muon",
     "lr": 0.006,
     "lr_final": 0.0,
@@ -20,32 +20,62 @@ CIFAR: Settings = {
 PICTURES: Settings = {"optimizer": "muon"}
 """Both were chosen on validation data. The small network of `fashion` did worse with Muon (measured)."""
 
+FEDERATED: Settings = PHOTOS | {"lr": 0.008, "batch_size": 64, "label_smoothing": 0.1}
+"""For edition 2 of `federated`, which raises this rate with the number of nodes."""
+
+PHOTO_TASKS = ("cifar10",)
+NEW_MODEL = "vgg16_narrow"
+MODELS = ("cnn3", NEW_MODEL)
+
 OF_AN_OPTIMIZER = ("optimizer", "lr", "momentum", "weight_decay", "clip")
 """Whoever sets one of these means it for the optimiser that they name, or else for the task's own."""
+
+BESIDE_THE_METHOD = {"round_steps", "quorum", "examples", "report_s", "ask_again_s", "silence_s", "settle_s"}
+"""The settings of `federated` that do not ask for another way to move the global weights."""
+
+BALANCE_MIN = 0.8
+"""Parts that differ more than this were not measured under `federated`."""
 
 
 def for_run(task: str, typed: Settings) -> Settings:
     """Return the settings of a new run, which include all that the user has `typed`."""
-    if any(name in typed for name in OF_AN_OPTIMIZER):
-        return typed
     return _recipe(task, typed) | typed
 
 
 def for_swarm(manifest: Manifest) -> Manifest:
     """Return a new swarm's manifest with its recipe. Nothing must yet be derived from the founder's files.
 
-    The recipes were measured only under plain `gossip`. Format 1 admits version 0.1.0, which has no Muon.
+    The recipes were measured only under plain `gossip` and `federated`.
     """
-    if manifest.strategy != "gossip" or manifest.has_race or manifest.format == 1:
+    typed = manifest.task_config
+    if manifest.format == 1:  # it admits version 0.1.0, which has no Muon
         return manifest
-    if not manifest.has_alike_parts:  # skewed parts of `cifar10` did worse with it (measured)
-        return manifest
-    return replace(manifest, task_config=for_run(manifest.task, manifest.task_config))
+    if typed.get("model") == NEW_MODEL:
+        manifest = replace(manifest, needs="0.6.0")
+    if _is_plain_gossip(manifest):
+        return replace(manifest, task_config=for_run(manifest.task, typed))
+    if _is_plain_federated(manifest) and _recipe(manifest.task, typed) is PHOTOS:
+        rounds = manifest.strategy_config | {"edition": 2}
+        return replace(manifest, task_config=FEDERATED | typed, strategy_config=rounds, needs="0.6.0")
+    return manifest
+
+
+def _is_plain_gossip(manifest: Manifest) -> bool:
+    """Skewed parts of `cifar10` did worse with the recipe (measured)."""
+    return manifest.strategy == "gossip" and not manifest.has_race and manifest.has_alike_parts
+
+
+def _is_plain_federated(manifest: Manifest) -> bool:
+    is_plain = manifest.strategy == "federated" and manifest.strategy_config.keys() <= BESIDE_THE_METHOD
+    is_balanced = not manifest.skew and (manifest.balance is None or manifest.balance >= BALANCE_MIN)
+    return is_plain and is_balanced and manifest.has_comparable_losses
 
 
 def _recipe(task: str, typed: Settings) -> Settings:
-    if task == "cifar10" and typed.get("model", "cnn3") == "cnn3":
-        return CIFAR
+    if any(name in typed for name in OF_AN_OPTIMIZER):
+        return {}
+    if task in PHOTO_TASKS and typed.get("model", "cnn3") in MODELS:
+        return PHOTOS
     if task == "pictures" and is_file_task(task) and not typed.get("model"):
         is_older = typed.get("schema") or typed.get("reader") or typed.get("edition") == 1
         return {} if is_older else PICTURES

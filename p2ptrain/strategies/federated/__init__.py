@@ -37,15 +37,16 @@ from p2ptrain.coordination.deltas import untrained
 from p2ptrain.coordination.download_queue import DownloadQueue
 from p2ptrain.coordination.global_weights import NewestWeights
 from p2ptrain.coordination.layer_blocks import ranges_of
-from p2ptrain.coordination.outer_step import OuterStep
+from p2ptrain.coordination.outer_step import Outer, OuterStep
 from p2ptrain.coordination.robust_mixing import RobustMixing
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Effect, Finish, Send, SetTimer
 from p2ptrain.protocol.messages import Message, Offer
 from p2ptrain.protocol.types import PeerId, short
+from p2ptrain.strategies.federated import _sizing
 from p2ptrain.strategies.federated.client import PHASES, ClientJob, FederatedClient, Phase
 from p2ptrain.strategies.federated.coordinator import FederatedCoordinator
-from p2ptrain.strategies.federated.protocol import USUAL_STEPS, Columns, Config, Known, Task, Update
+from p2ptrain.strategies.federated.protocol import USUAL_STEPS, Columns, Config, Have, Known, Task, Update
 from p2ptrain.strategies.federated.vertical import VerticalStrategy
 
 __all__ = ["MESSAGES", "PHASES", "Config", "Phase", "Strategy"]
@@ -57,7 +58,7 @@ RESULT_TRIES = 3
 """Attempts to fetch the final weights before falling back to the local ones (guess)."""
 
 
-MESSAGES: tuple[type[Message], ...] = (Task, Update, Known, Columns)
+MESSAGES: tuple[type[Message], ...] = (Task, Update, Known, Columns, Have)
 
 
 def build(config: Config) -> contract.Strategy:
@@ -84,7 +85,8 @@ class Strategy:
         self._downloads: DownloadQueue[object] = DownloadQueue()
         self._newest = NewestWeights()
         self._client = client = FederatedClient(config, self._downloads)
-        outer = OuterStep(config.outer, config.outer_rate, config.momentum)
+        kind = Outer.NESTEROV if config.follows_size else config.outer
+        outer = OuterStep(kind, config.outer_rate, config.momentum)
         self._coordinator = FederatedCoordinator(config, outer, self._downloads, self._newest, client.own)
         self._election = self._coordinator.election
         self._task: Task | None = None
@@ -107,6 +109,8 @@ class Strategy:
         client.round_steps = config.epochs * ready.epoch_steps or config.round_steps or USUAL_STEPS
         # With personal heads, other peers' losses cannot be checked here.
         aggregator.alike = ctx.manifest.has_alike_parts and not config.is_personal
+        if config.follows_size:
+            aggregator.tested_share = _sizing.tested_share
         if config.is_personal:
             layers = len(ready.layers)
             client.body = ranges_of(ready.layers, (0, max(0, layers - config.head)))
@@ -239,6 +243,8 @@ class Strategy:
                 return self._coordinator.send_task(ctx, sender) or [Send(sender, self._known())]
             case Task():
                 return self._on_task(ctx, sender, message)
+            case Have():
+                return self._client.on_have(ctx, sender, message)
             case Update():
                 return self._on_update(ctx, sender, message)
             case Known():

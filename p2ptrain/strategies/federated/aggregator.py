@@ -80,6 +80,7 @@ class Aggregator:
 
     Attributes:
         alike: the data are IID, so each delta must be good by itself and claims can be checked.
+        tested_share: for a number of such deltas, the share of each that is evaluated.
         body: the shared ranges; empty means all. Evaluation takes the rest from the changing local weights.
         statistics: the untrained ranges, which deltas carry as final values.
         count, losses: the number of deltas in the mean, and their claimed losses.
@@ -89,6 +90,7 @@ class Aggregator:
     def __init__(self, examples: int, *, speeds: bool) -> None:
         self._examples, self._speeds = examples, speeds
         self.alike = True
+        self.tested_share: Callable[[int], float] = lambda _: 0.5
         self.body: Ranges = ()
         self.statistics: Ranges = ()
         self.mixing = RobustMixing()
@@ -111,7 +113,7 @@ class Aggregator:
     def open(self, base: BlobId, parts: int) -> None:
         """Start a mean of `parts` expected deltas from `base`."""
         self._base, self._base_loss = base, None
-        self._share = 0.5 if self.alike else 1 / max(2, parts)
+        self._share = self.tested_share(parts) if self.alike else 1 / max(2, parts)
         self.count, self._total, self.losses, self._claimed = 0, 0.0, [], []
         self.close()
 

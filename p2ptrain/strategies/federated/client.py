@@ -32,8 +32,9 @@ from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published, TimerFired, Trained
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ranges, Ref, Slot, short
+from p2ptrain.strategies.federated import _relay, _sizing
 from p2ptrain.strategies.federated.aggregator import LIMIT_NON_IID, MIX, SLACK_NON_IID, loss_limit
-from p2ptrain.strategies.federated.protocol import Algorithm, Config, Task, Update
+from p2ptrain.strategies.federated.protocol import Algorithm, Config, Have, Task, Update
 
 DELTA = Slot(Ref("way"))
 CONTROL = Slot(Ref("control"))
@@ -138,6 +139,7 @@ class FederatedClient:
         self._adopted_round = 0
         self._anchor = Anchor()
         self._partner_rounds = 0
+        self._follower = _relay.Follower()
 
     def _advance(self, cause: str) -> None:
         self.phase = PHASES[self.phase, cause]
@@ -165,8 +167,21 @@ class FederatedClient:
         self._tag.advance()
         control = offered(job.task.control, job.task.control_bytes) if self._config.has_control else None
         self._control = control.blob if control else None
-        effects = self._downloads.add(ctx, job.author, offer_of(job.task), job)
+        effects = self._follower.begin(ctx, job.author, job.task) or self._download(ctx, job)
         return effects + (self._downloads.add(ctx, job.author, control, job) if control else [])
+
+    def _download(self, ctx: Context, job: ClientJob) -> list[Effect]:
+        assert self._follower.source is not None
+        return self._downloads.add(ctx, self._follower.source, offer_of(job.task), job)
+
+    def _bypass_relay(self, ctx: Context, job: ClientJob) -> list[Effect]:
+        self._follower.source = job.author
+        return self._download(ctx, job)
+
+    def on_have(self, ctx: Context, sender: PeerId, have: Have) -> list[Effect]:
+        job = self.job if self.phase is Phase.FETCH else None
+        has_come = self._follower.on_have(sender, have, job.task if job else None)
+        return self._download(ctx, job) if job and has_come else []
 
     def on_fetched(self, ctx: Context) -> list[Effect]:
         job = self.job
@@ -175,12 +190,12 @@ class FederatedClient:
         if self._control is not None and not ctx.holds(self._control):
             return []
         self._advance("weights downloaded")
-        return self._check(ctx, job)
+        return [*_relay.announce(ctx, job.task), *self._check(ctx, job)]
 
     def review(self, ctx: Context) -> list[Effect]:
         """Check that the blobs that the job needs are still being downloaded."""
         job = self.job
-        if self.phase is not Phase.FETCH or job is None:
+        if self.phase is not Phase.FETCH or job is None or self._follower.source is None:
             return []
         for blob in filter(None, (self._control, job.task.blob)):
             if not (ctx.holds(blob) or self._downloads.wants(blob)):
@@ -197,6 +212,8 @@ class FederatedClient:
             return self.on_fetched(ctx)
         if blob != job.task.blob:
             return []
+        if job.task.relay is not None and self._follower.source != job.author:
+            return self._bypass_relay(ctx, job)
         return self._abandon(ctx, "download failed")
 
     def _check(self, ctx: Context, job: ClientJob) -> list[Effect]:
@@ -227,9 +244,7 @@ class FederatedClient:
         if not job.is_last:
             has_partner = any(map(ctx.can_take_part, ctx.scores.others))
             self._partner_rounds = self._partner_rounds + 1 if has_partner else 0
-        needs_momentum = (ctx.pacing.gain or 1) > 1
-        state = OptimizerState.KEEP if needs_momentum else OptimizerState.RESET
-        adopt = Adopt(self._tag("adopt"), self.adopted, state, ranges=self.body)
+        adopt = self._adopt(ctx, self.adopted)
         if job.is_last:
             self._advance("final weights accepted")
             return [adopt, *self._evaluate_result(self.adopted)]
@@ -241,6 +256,15 @@ class FederatedClient:
         if ctx.has_partners_with_other_data and not due:
             evaluation = self.own.report()  # partners keep step by the reports
         return [adopt, *evaluation, *self._train(ctx, job)]
+
+    def _adopt(self, ctx: Context, weights: BlobId) -> Adopt:
+        """A node's own momentum is reset, unless it serves a gain or replaces the outer one."""
+        keeps, lr_scale = (ctx.pacing.gain or 1) > 1, None
+        if self._config.follows_size:
+            nodes = 1 + len(ctx.active_partners())
+            keeps, lr_scale = nodes == 1, self.own.lr_scale * _sizing.rate_factor(nodes)
+        state = OptimizerState.KEEP if keeps else OptimizerState.RESET
+        return Adopt(self._tag("adopt"), weights, state, lr_scale, self.body)
 
     def _is_plausible(self, ctx: Context, job: ClientJob, event: Evaluated) -> bool:
         """Return whether an honest coordinator could have sent the new global weights.
@@ -292,7 +316,7 @@ class FederatedClient:
             effects.append(Combine(self._tag("shift"), SHIFT, terms))
             guide = Guide(shift=SHIFT)
         effects += self._limit.allow(ctx.now, job.task.deadline_s)
-        scales = self._config.scale_lr and self._config.is_plain
+        scales = self._config.scale_lr and self._config.is_plain and not self._config.follows_size
         steps = min(job.task.steps, STEPS_MAX) or self.round_steps
         if ctx.manifest.learns_from_all and self._config.is_plain:
             effects += self._anchor.pull(ctx, self.own.step)
@@ -309,6 +333,8 @@ class FederatedClient:
                 return self._on_trained(ctx, event)
             case TimerFired(key=WorkLimit.TIMER), Phase.TRAIN:
                 return [Halt()]
+            case TimerFired(key=_relay.Follower.TIMER), Phase.FETCH if job and self._follower.source is None:
+                return self._bypass_relay(ctx, job)
             case LearnFailed(tag="train"), Phase.TRAIN:
                 return self._abandon(ctx, "failed")
             case LearnFailed(tag="train"), Phase.HALT:

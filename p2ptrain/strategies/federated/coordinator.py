@@ -23,7 +23,9 @@ from p2ptrain.protocol.effects import Combine, Effect, Evaluate, Note, Publish, 
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, PeerUp, Published, TimerFired
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import BlobId, PeerId, Ranges, Seconds
+from p2ptrain.strategies.federated import _sizing
 from p2ptrain.strategies.federated._clipped import ClippedAggregator
+from p2ptrain.strategies.federated._relay import Groups
 from p2ptrain.strategies.federated.aggregator import (
     MEAN,
     SPEEDS,
@@ -106,6 +108,7 @@ class FederatedCoordinator:
         self._idle = 0
         self._released: list[PeerId] = []
         self._body: Ranges = ()
+        self._groups = Groups()
 
     def share(self, body: Ranges, statistics: Ranges) -> None:
         """Restrict the global weights to `body`, unless it is empty. Its `statistics` are not trained."""
@@ -200,8 +203,9 @@ class FederatedCoordinator:
             return self._conclude(ctx, number)
         asked = self._peers.draw(ctx, self._config, number, working)
         if self._config.is_plain and not self._config.round_steps:
-            self._round.plan(ctx.pacing.round_steps(ctx, ctx.pacing.interval(USUAL_STEPS)))
+            self._round.plan(ctx.pacing.round_steps(ctx, self._round_steps(ctx, len(asked))))
         self._round.open(ctx.now, asked)
+        self._form_groups(ctx, number, asked)
         for peer in self._peers.stuck(ctx):  # its connection may have recovered
             self._round.ask(ctx.now, peer)
         recent = {one: at for one, at in self._received.items() if at >= number - STALE_MAX}
@@ -216,6 +220,16 @@ class FederatedCoordinator:
             effects += self._download_delta(ctx, peer, update)
         return effects + self._handover.on_opened(ctx)
 
+    def _round_steps(self, ctx: Context, nodes: int) -> int:
+        """A run with a fixed length gets the rounds that it needs, and any other those that save time."""
+        if self._config.follows_size and ctx.manifest.steps:
+            return ctx.pacing.within_budget(_sizing.round_steps(nodes, ctx.manifest.steps))
+        return ctx.pacing.interval(USUAL_STEPS)
+
+    def _form_groups(self, ctx: Context, number: int, clients: list[PeerId]) -> None:
+        if self._config.follows_size:
+            self._groups = Groups([peer for peer in clients if peer != ctx.me], ctx.manifest.seed, number)
+
     def is_over(self, number: int) -> bool:
         """Return whether a round number is past the planned rounds."""
         return 0 < self._config.rounds < number
@@ -227,6 +241,7 @@ class FederatedCoordinator:
         if best is not None and COLLAPSE * loss < self._last_loss and ctx.holds(best.blob):
             self._newest.set(number, best)
         self._round.open(ctx.now, ())
+        self._form_groups(ctx, number, ctx.active_partners())
         return [*self._broadcast(ctx, without=ctx.me), *self._handover.on_concluded(ctx.now)]
 
     def _broadcast(self, ctx: Context, without: PeerId | None = None) -> list[Effect]:
@@ -248,6 +263,8 @@ class FederatedCoordinator:
             control_bytes=control.size_bytes if control else 1,
             counted=self.aggregator.counted.get(peer, 0) if control else 0,
             steps=self._round.steps,
+            relay=self._groups.relays.get(peer),
+            followers=self._groups.followers.get(peer, ()),
         )
 
     def send_task(self, ctx: Context, peer: PeerId) -> list[Effect]:
@@ -355,17 +372,22 @@ class FederatedCoordinator:
         weights, before = self._newest.weights, self._newest.before
         assert weights is not None
         before = before if before is not None and ctx.holds(before) else None
+        if self._config.follows_size:
+            self._outer.set_momentum(_sizing.momentum(self.aggregator.count))
         step = self._outer.step(self._tag("step"), weights.blob, before, MEAN)
         mean = Combine(self._tag("step"), MEAN, ((1.0, weights.blob), (1.0, MEAN)))
         is_last = self._own.is_done(ctx) or self.is_over(self._newest.round + 1)
         codec = None if is_last else ctx.pacing.weights_codec
+        if codec and self._config.follows_size:
+            codec = "bf16"  # the mean of many deltas is smaller than the rounding of int8
         return [mean, *step, *self._feedback.publish(self._tag("global"), MEAN, codec, self._body)]
 
     def _on_moved(self, ctx: Context, old: Offer, new: Offer) -> list[Effect]:
         self._next = new
         refs = (old.blob, new.blob)
         evaluate = Evaluate(self._tag("record"), refs, examples_max=RECORD_EXAMPLES, ranges=self._body)
-        ctx.pacing.budget.add((self.aggregator.count - 1) * new.size_bytes)
+        copies = len(self._groups.followers) or self.aggregator.count - 1
+        ctx.pacing.budget.add(copies * new.size_bytes)
         return [*self._feedback.on_published(new.blob, self._body), evaluate]
 
     def _record(self, ctx: Context, new: Offer, event: Evaluated) -> list[Effect]:

@@ -1,5 +1,6 @@
 """The settings and messages of `federated`, on which all members must agree."""
 
+import math
 import zlib
 from enum import StrEnum
 from typing import Annotated, Literal
@@ -10,9 +11,12 @@ from msgspec.structs import replace
 
 from p2ptrain.coordination.outer_step import Outer
 from p2ptrain.coordination.setting_types import NonNegative, Positive, PositiveInt, PositiveShare, Share
+from p2ptrain.protocol import limits
 from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Number, PeerName
 
 USUAL_STEPS = 50
+
+FOLLOWERS_MAX = math.isqrt(limits.PEERS_MAX) + 2
 
 
 class Algorithm(StrEnum):
@@ -51,6 +55,8 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     ask_again_s: an unanswered request is repeated after this time (guess).
     silence_s: a coordinator that is silent for this long is replaced (guess).
     settle_s: a finished member waits this long for the others, or a quarter of the term so far (guess).
+    edition: 2, which new swarms of convolutional networks get, is plain `fedavg` for Muon. The round's length,
+        the outer momentum and the learning rate then follow from the number of members and the run's length.
     """
 
     mode: Literal["horizontal", "vertical", "transfer"] = "horizontal"
@@ -73,6 +79,7 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     silence_s: Positive = 15.0
     settle_s: NonNegative = 20.0
     scale_lr: bool = True
+    edition: Literal[1, 2] = 1
 
     @property
     def is_plain(self) -> bool:
@@ -82,6 +89,11 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
             self.algorithm is Algorithm.FEDAVG and self.outer is Outer.AVERAGE and not self.outer_rate
         )
         return is_average and self.mode == "horizontal" and not has_plan
+
+    @property
+    def follows_size(self) -> bool:
+        """Whether `_sizing.py` sets the rounds, and `_relay.py` spreads their weights."""
+        return self.edition == 2 and self.is_plain and self.scale_lr
 
     @property
     def is_buffered(self) -> bool:
@@ -108,6 +120,8 @@ class Task(Message, frozen=True):
     control, control_bytes: SCAFFOLD's global control variate, the mean delta per step.
     counted: the number of the recipient's update in that variate; 0 if none.
     steps: the length of this round; 0 follows the settings.
+    relay: the client that will have the weights for the recipient; None means the coordinator.
+    followers: the clients for which the recipient is the relay.
     """
 
     term: Natural
@@ -122,6 +136,14 @@ class Task(Message, frozen=True):
     control_bytes: BlobBytes = 1
     counted: Natural = 0
     steps: Natural = 0
+    relay: PeerName | None = None
+    followers: Annotated[tuple[PeerName, ...], Meta(max_length=FOLLOWERS_MAX)] = ()
+
+
+class Have(Message, frozen=True):
+    """A relay tells a follower that it has these global weights."""
+
+    blob: BlobName
 
 
 class Update(Message, frozen=True):

@@ -50,8 +50,8 @@ WEIGHTS, WEIGHTS_FILE = "resnet20_cifar10", "resnet20-12fca82f.th"
 class ImageConfig(Recipe):
     """Settings shared by the image tasks.
 
-    model: `cnn2`, `cnn3`, `mlp`, `resnet20`; with the extra `zoo` also `vgg16`, `vgg19`, `resnet50`,
-        `resnet152`, `inceptionv4`, `mobilenetv3`.
+    model: `cnn2`, `cnn3`, `mlp`, `resnet20`, `vgg16_narrow`; with the extra `zoo` also `vgg16`, `vgg19`,
+        `resnet50`, `resnet152`, `inceptionv4`, `mobilenetv3`.
     width: width of the first layer, if the model allows a choice; 0 uses the model's default.
     dropout: dropout rate, if the model has one; a negative value uses the model's default.
     """

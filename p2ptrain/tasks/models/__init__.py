@@ -19,7 +19,7 @@ from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.trainer.task import suggest
 from p2ptrain.trainer.training._pooling import with_safe_pooling
 
-PIXELS_MIN = {"cnn2": 3, "cnn3": 8, "vgg16": 32, "vgg19": 32, "inceptionv4": 13}
+PIXELS_MIN = {"cnn2": 3, "cnn3": 8, "vgg16": 32, "vgg16_narrow": 32, "vgg19": 32, "inceptionv4": 13}
 """The smallest image side that survives a model's downsampling. Other models accept any size."""
 
 BLOCKS_PER_STAGE = 3
@@ -29,6 +29,12 @@ SMALL_SIDE_MAX = 64
 
 INCEPTION_SIDE_MIN = 75
 """The smallest image side that survives the standard Inception-v4."""
+
+VGG_16_STAGES = ((2, 1), (2, 2), (3, 4), (3, 8), (3, 8))
+"""For each stage, its convolutions and its channels as a multiple of the first."""
+
+QUICK_STATISTICS = 0.3
+"""Batch norm's momentum. At the usual 0.1, its statistics lag behind rounds of a few steps."""
 
 VGG_MAP_SIDE = 7
 """The side of the feature map that VGG's classifier expects."""
@@ -275,12 +281,36 @@ def vgg(blocks: int, *, in_channels: int, size: int, classes: int, dropout: floa
     return net  # type: ignore[no-any-return]
 
 
+def vgg16_narrow(*, in_channels: int, size: int, classes: int, width: int = 16) -> nn.Module:
+    """The small variant of VGG-16 for a CPU. At a quarter of its width of 64, it has 923,130 parameters.
+
+    A convolution begins by passing its input on, so the deep network learns as soon as a shallow one would
+    (Jordan 2024, arXiv 2404.00498).
+    """
+    layers: list[nn.Module] = []
+    channels = in_channels
+    for convolutions, multiple in VGG_16_STAGES:
+        for _ in range(convolutions):
+            convolution = nn.Conv2d(channels, multiple * width, 3, padding=1, bias=False)
+            if layers:
+                nn.init.dirac_(convolution.weight[:channels])
+            channels = multiple * width
+            layers += [
+                convolution,
+                nn.BatchNorm2d(channels, momentum=QUICK_STATISTICS),
+                nn.ReLU(inplace=True),
+            ]
+        layers.append(nn.MaxPool2d(2))
+    return nn.Sequential(*layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(channels, classes))
+
+
 MODELS: dict[str, Callable[..., nn.Module]] = {
     "cnn2": cnn2,
     "cnn3": cnn3,
     "mlp": mlp,
     "resnet20": ResNet20,
     "vgg16": partial(vgg, 16),
+    "vgg16_narrow": vgg16_narrow,
     "vgg19": partial(vgg, 19),
     "resnet50": partial(resnet, 50),
     "resnet152": partial(resnet, 152),
