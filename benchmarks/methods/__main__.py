@@ -82,7 +82,7 @@ def _measure(name: str, form: str, run: Run, position: str) -> Row:
         click.echo(json.dumps(row))
     else:
         store(row)
-        kept.save(json.loads(json.dumps(result)))
+        kept.save(result)
     return run.names | result
 
 

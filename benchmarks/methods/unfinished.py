@@ -1,10 +1,12 @@
 """Keeps what an interrupted experiment has done, so that the same command goes on from there."""
 
 import hashlib
-import io
+import json
 from typing import Any
 
-import torch
+import safetensors
+import safetensors.torch
+from torch import Tensor
 
 from benchmarks.store import RESULTS
 from p2ptrain import _files
@@ -13,19 +15,24 @@ FOLDER = RESULTS / "unfinished"
 
 
 class Unfinished:
-    """A file of tensors and plain values. It is found again by the text of `key`."""
+    """A file of named values, each a tensor or fit for JSON. It is found again by the text of `key`."""
 
     def __init__(self, *key: object) -> None:
         self._path = FOLDER / hashlib.sha256(repr(key).encode()).hexdigest()[:16]
 
-    def load(self) -> Any:
-        """Return what was saved, or None."""
-        return torch.load(self._path, weights_only=True) if self._path.exists() else None
+    def load(self) -> dict[str, Any]:
+        """Return what was saved, which is empty if nothing was."""
+        if not self._path.exists():
+            return {}
+        with safetensors.safe_open(self._path, "pt") as file:
+            plain = json.loads(file.metadata()["plain"])
+        return plain | safetensors.torch.load_file(self._path)  # type: ignore[no-any-return]
 
-    def save(self, value: object) -> None:
-        torch.save(value, content := io.BytesIO())
+    def save(self, values: dict[str, Any]) -> None:
+        tensors = {name: value for name, value in values.items() if isinstance(value, Tensor)}
+        plain = {name: value for name, value in values.items() if name not in tensors}
         _files.make_folder(FOLDER)
-        _files.write(self._path, content.getvalue())
+        _files.write(self._path, safetensors.torch.save(tensors, {"plain": json.dumps(plain)}))
 
     def remove(self) -> None:
         self._path.unlink(missing_ok=True)

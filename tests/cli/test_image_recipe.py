@@ -2,6 +2,7 @@
 
 import pytest
 
+from p2ptrain.cli._common.context import simulation_manifest
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.tasks import cifar10
 from p2ptrain.trainer import solo
@@ -37,13 +38,35 @@ def test_a_manifest_without_a_recipe_trains_as_before():
         ("--set=optimizer=adam", {"optimizer": "adam"}),
         ("--set=weight_decay=0.001", {"weight_decay": 0.001}),
         ("--set=model=resnet20", {"model": "resnet20"}),
-        ("--strategy=federated", {}),
+        ("--strategy=restart", {}),
+        ("--strategy=federated --set=lr=0.03", {"lr": 0.03}),
+        ("--strategy=federated --set=outer=nesterov", {}),
+        ("--strategy=federated --set=epochs=5", {}),
+        ("--strategy=federated --parts=4 --skew=0.1", {}),
+        ("--strategy=federated --compatible", {}),
         ("--parts=4 --skew=0.1", {}),
         ("--compatible", {}),
     ],
 )
 def test_other_wishes_get_no_recipe(homes, options, settings):
-    assert founded(homes, "cifar10", *options.split()).task_config == settings
+    manifest = founded(homes, "cifar10", *options.split())
+    assert manifest.task_config == settings
+    assert "edition" not in manifest.strategy_config
+
+
+def test_a_new_federation_has_its_recipe_and_keeps_a_typed_round(homes):
+    manifest = founded(homes, "cifar10", "--strategy=federated", "--set=round_steps=7")
+    assert manifest.strategy_config == {"round_steps": 7, "edition": 2}
+    assert (manifest.task_config["optimizer"], manifest.needs) == ("muon", "0.6.0")
+
+
+@pytest.mark.parametrize("strategy", ["gossip", "federated", "restart"])
+def test_a_simulation_trains_as_a_new_swarm_would(homes, strategy):
+    options = {"strategy": strategy, "task_set": ("model=vgg16_narrow",), "strategy_set": (), "data": None}
+    simulated = simulation_manifest("cifar10", options)
+    real = founded(homes, "cifar10", f"--strategy={strategy}", "--set=model=vgg16_narrow")
+    assert (simulated.task_config, simulated.strategy_config) == (real.task_config, real.strategy_config)
+    assert real.needs == "0.6.0", "older members do not have this model"
 
 
 @pytest.mark.parametrize(

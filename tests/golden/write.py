@@ -40,7 +40,7 @@ from p2ptrain.strategies.allreduce import protocol as words
 from p2ptrain.strategies.diloco import _messages as rounds
 from p2ptrain.strategies.diloco._history.reading import DataRead
 from p2ptrain.strategies.diloco._state import catalogue
-from p2ptrain.strategies.federated.protocol import Columns, Known, Task, Update
+from p2ptrain.strategies.federated.protocol import Columns, Forwarding, Known, Task, Update
 from p2ptrain.strategies.gossip import Answer, Busy, Give, Receipt, Swap, Took
 from p2ptrain.strategies.gossip._race.team import Entry as RaceEntry
 from p2ptrain.strategies.gossip._race.team import Standing
@@ -205,6 +205,8 @@ STRATEGIES: dict[str, dict[str, Message]] = {
     "federated": {
         "federated-task": Task(2, 17, BLOB, 407_080, True, False, 99, 12.5, BLOB, 407_080),
         "federated-task-counted": Task(2, 17, BLOB, 407_080, True, False, 99, 12.5, BLOB, 407_080, 98),
+        "federated-task-grouped": Task(2, 17, BLOB, 407_080, steps=2, forwarder=AUTHOR, followers=(AUTHOR,)),
+        "federated-forwarding": Forwarding(BLOB),
         "federated-task-shortest": Task(2, 17, BLOB, 407_080),
         "federated-update": Update(2, 17, 99, 850, BLOB, 407_080, 50, 1600, 0.25, 0.5),
         "federated-update-shortest": Update(2, 17, 0, 850),

@@ -1,13 +1,14 @@
 """The experiments of METHODS.md: their settings, their arithmetic, and that each draws its plot."""
 
 import json
+from statistics import fmean
 
 import pytest
 from click.testing import CliRunner
 
-from benchmarks.methods import experiments, federated, one_computer, swarms
+from benchmarks.methods import experiments, federated, one_computer, rounds, swarms, unfinished
 from benchmarks.methods.__main__ import main
-from benchmarks.methods.common import Form
+from benchmarks.methods.common import Form, select
 from benchmarks.methods.one_computer import OneComputer
 from benchmarks.store import stored
 
@@ -58,9 +59,40 @@ def test_one_computer_is_tuned_to_a_rate_that_learns(monkeypatch):
 def test_freeing_a_clients_memory_changes_no_result(monkeypatch):
     setting = federated.Setting("digits", 3, {}, {"round_steps": 4, "outer": "nesterov"}, steps=12)
     thrifty = federated.train(setting, 1, "cpu")
-    monkeypatch.setattr(swarms, "_Client", swarms._Learner)
+    monkeypatch.setattr(swarms.Client, "perform", swarms._Learner.perform)
     assert federated.train(setting, 1, "cpu") == thrifty
     assert len(thrifty["curve"]) == 3
+
+
+def test_an_interrupted_federation_goes_on(monkeypatch, tmp_path, capsys):
+    setting = federated.Setting("digits", 3, {"lr": 0.1}, {"round_steps": 4, "scale_lr": False}, steps=40)
+    monkeypatch.setattr(unfinished, "FOLDER", tmp_path)
+    monkeypatch.setattr(rounds, "SAVE_S", 0.0)
+    whole, save = federated.train(setting, 1, "cpu"), unfinished.Unfinished.save
+
+    def save_and_stop(self, values):
+        save(self, values)
+        if len(values["rounds"]) == 6:
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(unfinished.Unfinished, "save", save_and_stop)
+    with pytest.raises(KeyboardInterrupt):
+        federated.train(setting, 1, "cpu")
+    monkeypatch.setattr(unfinished.Unfinished, "save", save)
+    capsys.readouterr()
+    resumed = federated.train(setting, 1, "cpu")
+    assert "going on after round 6\n  round 7, 70% done" in capsys.readouterr().err
+    assert (resumed["rounds"], resumed["passes"]) == (whole["rounds"], whole["passes"])
+    assert resumed["losses"][:6] == whole["losses"][:6]
+    assert resumed["loss"] == pytest.approx(whole["loss"], rel=0.05)
+    assert not list(tmp_path.iterdir())
+
+
+def test_the_stored_federation_beats_the_source_within_its_costs():
+    for name, published in (("VGG-16, independent", 0.8621), ("VGG-16, balanced", 0.8518)):
+        rows = select(experiments.reported("federated"), setting=name)
+        assert fmean(row["accuracy"] for row in rows) > published
+        assert all(row["nodes"] == 50 and row["passes"] <= 45 and row["sent_bytes"] <= 5.3e9 for row in rows)
 
 
 def test_the_command_runs_what_is_asked_for_and_draws_it(tmp_path):

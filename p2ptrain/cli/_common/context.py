@@ -6,6 +6,7 @@ from functools import wraps
 from typing import Any
 
 import click
+from msgspec.structs import replace
 
 from p2ptrain._operations.data.search import search_in
 from p2ptrain._operations.swarms.manifests import make_manifest
@@ -47,7 +48,8 @@ def use_data(folder: str | None) -> None:
 
 
 def simulation_manifest(task: str, options: dict[str, Any], **fields: Any) -> Manifest:
-    """Build a simulated swarm's manifest, including the settings that the task derives from `--data`."""
+    """Build a simulated swarm's manifest, with the recipe and the derived settings of a new swarm."""
+    from p2ptrain.trainer import _image_recipe
     from p2ptrain.trainer.task import find, is_file_task
 
     strategy = options["strategy"]
@@ -56,11 +58,16 @@ def simulation_manifest(task: str, options: dict[str, Any], **fields: Any) -> Ma
     config, strategy_config = split_settings(task, options["task_set"], strategy, options["strategy_set"])
     if options["data"] or is_file_task(task):
         use_data(options["data"])
-    return make_manifest(
+    manifest = make_manifest(
         name=short_name(task)[:40],
         task=task,
-        task_config=find(task).completed(config) if is_file_task(task) else config,
+        task_config=config,
         strategy=strategy,
         strategy_config=strategy_config,
         **fields,
     )
+    manifest = _image_recipe.for_swarm(manifest)
+    if is_file_task(task):
+        manifest = replace(manifest, task_config=find(task).completed(manifest.task_config))
+        manifest.check()
+    return manifest

@@ -46,7 +46,15 @@ from p2ptrain.protocol.types import PeerId, short
 from p2ptrain.strategies.federated import _sizing
 from p2ptrain.strategies.federated.client import PHASES, ClientJob, FederatedClient, Phase
 from p2ptrain.strategies.federated.coordinator import FederatedCoordinator
-from p2ptrain.strategies.federated.protocol import USUAL_STEPS, Columns, Config, Have, Known, Task, Update
+from p2ptrain.strategies.federated.protocol import (
+    USUAL_STEPS,
+    Columns,
+    Config,
+    Forwarding,
+    Known,
+    Task,
+    Update,
+)
 from p2ptrain.strategies.federated.vertical import VerticalStrategy
 
 __all__ = ["MESSAGES", "PHASES", "Config", "Phase", "Strategy"]
@@ -58,7 +66,7 @@ RESULT_TRIES = 3
 """Attempts to fetch the final weights before falling back to the local ones (guess)."""
 
 
-MESSAGES: tuple[type[Message], ...] = (Task, Update, Known, Columns, Have)
+MESSAGES: tuple[type[Message], ...] = (Task, Update, Known, Columns, Forwarding)
 
 
 def build(config: Config) -> contract.Strategy:
@@ -243,8 +251,8 @@ class Strategy:
                 return self._coordinator.send_task(ctx, sender) or [Send(sender, self._known())]
             case Task():
                 return self._on_task(ctx, sender, message)
-            case Have():
-                return self._client.on_have(ctx, sender, message)
+            case Forwarding():
+                return self._client.on_forwarding(ctx, sender, message)
             case Update():
                 return self._on_update(ctx, sender, message)
             case Known():

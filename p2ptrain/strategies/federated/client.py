@@ -32,9 +32,9 @@ from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published, TimerFired, Trained
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ranges, Ref, Slot, short
-from p2ptrain.strategies.federated import _relay, _sizing
+from p2ptrain.strategies.federated import _forwarding, _sizing
 from p2ptrain.strategies.federated.aggregator import LIMIT_NON_IID, MIX, SLACK_NON_IID, loss_limit
-from p2ptrain.strategies.federated.protocol import Algorithm, Config, Have, Task, Update
+from p2ptrain.strategies.federated.protocol import Algorithm, Config, Forwarding, Task, Update
 
 DELTA = Slot(Ref("way"))
 CONTROL = Slot(Ref("control"))
@@ -139,7 +139,7 @@ class FederatedClient:
         self._adopted_round = 0
         self._anchor = Anchor()
         self._partner_rounds = 0
-        self._follower = _relay.Follower()
+        self._follower = _forwarding.Follower()
 
     def _advance(self, cause: str) -> None:
         self.phase = PHASES[self.phase, cause]
@@ -174,13 +174,13 @@ class FederatedClient:
         assert self._follower.source is not None
         return self._downloads.add(ctx, self._follower.source, offer_of(job.task), job)
 
-    def _bypass_relay(self, ctx: Context, job: ClientJob) -> list[Effect]:
+    def _bypass_forwarder(self, ctx: Context, job: ClientJob) -> list[Effect]:
         self._follower.source = job.author
         return self._download(ctx, job)
 
-    def on_have(self, ctx: Context, sender: PeerId, have: Have) -> list[Effect]:
+    def on_forwarding(self, ctx: Context, sender: PeerId, forwarding: Forwarding) -> list[Effect]:
         job = self.job if self.phase is Phase.FETCH else None
-        has_come = self._follower.on_have(sender, have, job.task if job else None)
+        has_come = self._follower.on_forwarding(sender, forwarding, job.task if job else None)
         return self._download(ctx, job) if job and has_come else []
 
     def on_fetched(self, ctx: Context) -> list[Effect]:
@@ -190,7 +190,7 @@ class FederatedClient:
         if self._control is not None and not ctx.holds(self._control):
             return []
         self._advance("weights downloaded")
-        return [*_relay.announce(ctx, job.task), *self._check(ctx, job)]
+        return [*_forwarding.announce(ctx, job.task), *self._check(ctx, job)]
 
     def review(self, ctx: Context) -> list[Effect]:
         """Check that the blobs that the job needs are still being downloaded."""
@@ -212,8 +212,8 @@ class FederatedClient:
             return self.on_fetched(ctx)
         if blob != job.task.blob:
             return []
-        if job.task.relay is not None and self._follower.source != job.author:
-            return self._bypass_relay(ctx, job)
+        if job.task.forwarder is not None and self._follower.source != job.author:
+            return self._bypass_forwarder(ctx, job)
         return self._abandon(ctx, "download failed")
 
     def _check(self, ctx: Context, job: ClientJob) -> list[Effect]:
@@ -333,8 +333,8 @@ class FederatedClient:
                 return self._on_trained(ctx, event)
             case TimerFired(key=WorkLimit.TIMER), Phase.TRAIN:
                 return [Halt()]
-            case TimerFired(key=_relay.Follower.TIMER), Phase.FETCH if job and self._follower.source is None:
-                return self._bypass_relay(ctx, job)
+            case TimerFired(key=_forwarding.Follower.TIMER), Phase.FETCH if job:
+                return self._bypass_forwarder(ctx, job) if self._follower.source is None else []
             case LearnFailed(tag="train"), Phase.TRAIN:
                 return self._abandon(ctx, "failed")
             case LearnFailed(tag="train"), Phase.HALT:

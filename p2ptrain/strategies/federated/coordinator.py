@@ -25,7 +25,7 @@ from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import BlobId, PeerId, Ranges, Seconds
 from p2ptrain.strategies.federated import _sizing
 from p2ptrain.strategies.federated._clipped import ClippedAggregator
-from p2ptrain.strategies.federated._relay import Groups
+from p2ptrain.strategies.federated._forwarding import Groups
 from p2ptrain.strategies.federated.aggregator import (
     MEAN,
     SPEEDS,
@@ -263,7 +263,7 @@ class FederatedCoordinator:
             control_bytes=control.size_bytes if control else 1,
             counted=self.aggregator.counted.get(peer, 0) if control else 0,
             steps=self._round.steps,
-            relay=self._groups.relays.get(peer),
+            forwarder=self._groups.forwarders.get(peer),
             followers=self._groups.followers.get(peer, ()),
         )
 

@@ -55,8 +55,8 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     ask_again_s: an unanswered request is repeated after this time (guess).
     silence_s: a coordinator that is silent for this long is replaced (guess).
     settle_s: a finished member waits this long for the others, or a quarter of the term so far (guess).
-    edition: 2, which new swarms of convolutional networks get, is plain `fedavg` for Muon. The round's length,
-        the outer momentum and the learning rate then follow from the number of members and the run's length.
+    edition: 2, which new swarms of convolutional networks get, is plain `fedavg` for Muon. A round's
+        steps, the outer momentum and the learning rate follow from the members' number and the run's length.
     """
 
     mode: Literal["horizontal", "vertical", "transfer"] = "horizontal"
@@ -92,7 +92,7 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
     @property
     def follows_size(self) -> bool:
-        """Whether `_sizing.py` sets the rounds, and `_relay.py` spreads their weights."""
+        """Whether `_sizing.py` sets the rounds, and `_forwarding.py` spreads their weights."""
         return self.edition == 2 and self.is_plain and self.scale_lr
 
     @property
@@ -120,8 +120,8 @@ class Task(Message, frozen=True):
     control, control_bytes: SCAFFOLD's global control variate, the mean delta per step.
     counted: the number of the recipient's update in that variate; 0 if none.
     steps: the length of this round; 0 follows the settings.
-    relay: the client that will have the weights for the recipient; None means the coordinator.
-    followers: the clients for which the recipient is the relay.
+    forwarder: the client that will have the weights for the recipient; None means the coordinator.
+    followers: the clients for which the recipient is the forwarder.
     """
 
     term: Natural
@@ -136,12 +136,12 @@ class Task(Message, frozen=True):
     control_bytes: BlobBytes = 1
     counted: Natural = 0
     steps: Natural = 0
-    relay: PeerName | None = None
+    forwarder: PeerName | None = None
     followers: Annotated[tuple[PeerName, ...], Meta(max_length=FOLLOWERS_MAX)] = ()
 
 
-class Have(Message, frozen=True):
-    """A relay tells a follower that it has these global weights."""
+class Forwarding(Message, frozen=True):
+    """A forwarder tells a follower that it has these global weights."""
 
     blob: BlobName
 
