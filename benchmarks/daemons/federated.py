@@ -4,16 +4,17 @@ P2PTRAIN_DATA=FOLDER python -m benchmarks.daemons.federated
 """
 
 import json
+import re
 import time
 from dataclasses import replace
 from typing import Any
 
 import click
 
-from benchmarks.daemons.joining_pays import swarm, wait
+from benchmarks.daemons.joining_pays import journal, swarm, wait
 from benchmarks.methods import federated
 from benchmarks.store import store
-from p2ptrain._bench.local_swarm import LocalDaemon
+from p2ptrain.protocol.inputs import Evaluated
 
 MEMBERS = 4
 LONGEST_S = 3600
@@ -35,21 +36,16 @@ def _on_daemons(steps: int, seed: int) -> dict[str, Any]:
         began = time.monotonic()
         wait(members, lambda one: one.finished, LONGEST_S)
         seconds = time.monotonic() - began
-        logged = [line for member in members for line in _log(member)]
+        log = "".join(member.command("logs", "-n", "100000") for member in members)
         tested = json.loads(members[0].command("evaluate", "--json", "-"))
-    rounds = sorted((one for one in logged if one.get("event") == "round"), key=lambda one: one["round"])
+        inputs = [event for member in members for _, event in journal(member)]
+    records = [one for one in inputs if isinstance(one, Evaluated) and one.tag.startswith("record:")]
     return {
         "seconds": round(seconds),
         "accuracy": tested["accuracy"],
-        "refused": sum(one.get("event") == "refused" for one in logged),
-        "participants": [one["participants"] for one in rounds],
-        "curve": [round(one["accuracy"], 3) for one in rounds],
+        "participants": [int(count) for count in re.findall(r"closed: (\d+) took part", log)],
+        "curve": [round(one.accuracies[1], 3) for one in records],
     }
-
-
-def _log(member: LocalDaemon) -> list[dict[str, Any]]:
-    lines = member.command("logs", "--json", "--level=debug", "-n", "100000").splitlines()
-    return [json.loads(line) for line in lines]
 
 
 if __name__ == "__main__":
