@@ -137,7 +137,8 @@ def _losing_members(status: Status) -> str:
         whose = f"{_roster.kept(one)} of {_roster.name_of(one)}'s work"
         named.append(f"only {whose} reaches the model: {_roster.loss_of_work(one)}")
     more = len(losing) - len(named)
-    return "; ".join([*named, *[f"`p2ptrain peers` shows {more} more"] * (more > 0)])
+    rest = [f"`p2ptrain peers` shows {more} more"] if more > 0 else []
+    return "; ".join([*named, *rest])
 
 
 def _remedy(warning: str, *, is_founder: bool) -> Remedy:

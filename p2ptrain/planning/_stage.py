@@ -45,7 +45,8 @@ def rising(agreed: Manifest, new: Manifest) -> list[str]:
 
 def _rising_costs(agreed: Manifest, new: Manifest) -> list[str]:
     if agreed.task != "text" and _fixed_settings(agreed) == _fixed_settings(new):  # after `swarm add`
-        return ["of your columns"] * (agreed.task_config.get("columns") != new.task_config.get("columns"))
+        is_same = agreed.task_config.get("columns") == new.task_config.get("columns")
+        return [] if is_same else ["of your columns"]
     if agreed.plan is None or new.plan is None:  # nothing was said, so anything may be more
         return ["time", "traffic"]
     before = _costs(agreed)

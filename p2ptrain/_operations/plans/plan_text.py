@@ -249,7 +249,7 @@ def _trade_rows(manifest: Manifest, computers: int) -> _Rows:
         speedup = Costs(other).speedup(computers)
         trade = f"{human_bytes(sent):>7} each, and {computers} are {speedup:.1f} times as fast"
         if cycles == chosen or trade not in lines:
-            lines[trade] = f"{cycles:<5} {trade}{' (chosen)' * (cycles == chosen)}"
+            lines[trade] = f"{cycles:<5} {trade}{' (chosen)' if cycles == chosen else ''}"
     return [("" if at else "--cycles", line) for at, line in enumerate(lines.values()) if len(lines) > 1]
 
 
@@ -317,7 +317,7 @@ def member_lines(manifest: Manifest, config: Config) -> list[str]:
         return indented([*rows, *(("downloads", one) for one in downloads)])
     costs, plan = Costs(manifest), manifest.plan
     has_rounds = manifest.strategy == "diloco"
-    downloads.append(f"{'up to ' * has_rounds}{human_bytes(costs.joining_bytes)} of weights")
+    downloads.append(f"{'up to ' if has_rounds else ''}{human_bytes(costs.joining_bytes)} of weights")
     if manifest.shares_data:
         data = human_bytes(costs.downloaded_data(plan.people or 1))
         downloads.append(f"up to {data} of data, piece by piece as you train")

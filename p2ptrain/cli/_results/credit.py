@@ -74,7 +74,12 @@ def credit(
     title = f"members in {everyone.week}" if week else "members in total"
     heading = ["", title, "id", "GPU", *(["checked"] if is_checked else []), *COLUMNS]
     click.echo(
-        "\n" + (table([heading, *lines], "r   rrrr" + "r" * is_checked) if rows else "no members to list")
+        "\n"
+        + (
+            table([heading, *lines], "r   rrrrr" if is_checked else "r   rrrr")
+            if rows
+            else "no members to list"
+        )
     )
     if len(lines) < len(rows):
         say(f"{len(rows) - len(lines)} more; --all lists them")
@@ -189,7 +194,7 @@ def _show_own(own: OwnCredit, is_checked: bool) -> None:
         periods = [*row.weeks.items(), ("total", row.total)]
         heading = ["your credit", *(["checked"] if is_checked else []), *COLUMNS]
         lines = [[name, *_cells(one, is_checked)] for name, one in periods]
-        click.echo(table([heading, *lines], " rrrr" + "r" * is_checked))
+        click.echo(table([heading, *lines], " rrrrr" if is_checked else " rrrr"))
         if row.unconfirmed_s:
             say(f"another {human_seconds(row.unconfirmed_s)} of training has fewer than three witnesses")
 

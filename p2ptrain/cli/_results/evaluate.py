@@ -329,7 +329,7 @@ def chat(sample: Sampler) -> None:
     if is_interactive:
         say("Chat models reply; other models continue your text. Type /clear to start over or /bye to quit.")
     while True:
-        click.echo(">>> " * is_interactive, nl=False, err=True)
+        click.echo(">>> " if is_interactive else "", nl=False, err=True)
         line = sys.stdin.readline()
         if not line or line.strip() == "/bye":
             break

@@ -41,7 +41,7 @@ def snapshots(home: Home, name: str | None, json_file: str | None) -> None:
     rows = [["ID", "KEPT", "TRAINED ON", "LOSS", "SIZE", ""]]
     for one in kept:
         work = work_text(one.examples, manifest)
-        state = "only here" if one.is_only_here else "abandoned" * one.is_abandoned
+        state = "only here" if one.is_only_here else "abandoned" if one.is_abandoned else ""
         rows.append(
             [one.id, date_text(one.kept_at), work, number(one.loss), human_bytes(one.size_bytes), state]
         )

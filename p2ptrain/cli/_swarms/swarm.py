@@ -372,11 +372,12 @@ def leave(home: Home, name: str, yes: bool) -> None:
     say(f"left `{title}`")
     if has_read_files:
         in_use = copies.delete()
-        say("deleted the cached copies of your files" + ", but for those in use:" * bool(in_use))
+        say("deleted the cached copies of your files" + (", but for those in use:" if in_use else ""))
         for one in in_use:
             warn(f"  {one}")
     if has_others:
-        say("the other members keep the model" + ", with all that it has learnt from you" * has_read_files)
+        learnt = ", with all that it has learnt from you" if has_read_files else ""
+        say(f"the other members keep the model{learnt}")
 
 
 def _traces(folder: "SwarmFolder") -> tuple[bool, bool]:

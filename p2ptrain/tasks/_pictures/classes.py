@@ -54,7 +54,7 @@ def near_name(name: str, known: Sequence[str]) -> str | None:
 
 def compare(cfg: Config) -> None:
     """Raise ConfigError if this member's pictures do not fit the swarm, and say what differs otherwise."""
-    check_installed(*["timm"] * bool(cfg.model))
+    check_installed(*(["timm"] if cfg.model else []))
     if cfg.data == SHARED:
         return
     index = find_pictures(cfg)

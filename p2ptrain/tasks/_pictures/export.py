@@ -11,7 +11,7 @@ from p2ptrain.trainer import export_files
 
 
 def export(net: Any, cfg: Config, form: str, folder: Path) -> str:
-    export_files.check_form(form, *["timm"] * bool(cfg.model))
+    export_files.check_form(form, *(["timm"] if cfg.model else []))
     export_files.write_weights(net.state_dict(), folder, edition=cfg.edition)
     schema, shape = preprocessing_of(cfg.schema), [3, cfg.size, cfg.size]
     image_format = msgspec.to_builtins(schema) | {"input_size": shape}

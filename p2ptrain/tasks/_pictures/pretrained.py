@@ -57,7 +57,7 @@ def load(cfg: Config) -> Any:
     if "img_size" not in arguments:
         net = create(config["architecture"], num_classes=classes, **arguments)
         if net.pretrained_cfg.get("fixed_input_size") and cfg.size != net.pretrained_cfg["input_size"][-1]:
-            hint = "leave out `size`" + f", or {SECOND_EDITION}" * (not cfg.has_second_edition)
+            hint = "leave out `size`" if cfg.has_second_edition else f"leave out `size`, or {SECOND_EDITION}"
             raise ManifestError(f"this model does not accept images of {cfg.size} pixels", hint)
         net.load_state_dict(weights)
         return net

@@ -93,7 +93,7 @@ class Tuner:
     def __str__(self) -> str:
         trainer = self._trainer
         size, decoder = -(-trainer.batch_size // trainer.accumulation.count), trainer.decoder
-        words = [f"micro-batches of {size}{trainer.compute_mode}", "compiled" * decoder.is_compiled]
+        words = [f"micro-batches of {size}{trainer.compute_mode}", "compiled" if decoder.is_compiled else ""]
         return ", ".join(filter(None, [*words, "activations computed twice" * decoder.recomputes]))
 
     def take_step(self) -> Tensor:

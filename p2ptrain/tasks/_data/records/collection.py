@@ -118,7 +118,9 @@ class Contents(Struct):
         return next((one for one in ("conversation", "completion") if one in self.kinds), "")
 
     def __str__(self) -> str:
-        counted = ", ".join(f"{count:,} {kind}{'s' * (count != 1)}" for kind, count in self.kinds.items())
+        counted = ", ".join(
+            f"{count:,} {kind}{'' if count == 1 else 's'}" for kind, count in self.kinds.items()
+        )
         return f"read {counted} from {plural(self.files, 'file')}"
 
 
