@@ -2,10 +2,13 @@
 
 from statistics import fmean
 
+from benchmarks.methods.common import mean_of, select
+from benchmarks.methods.experiments import reported
 from benchmarks.store import stored
 from benchmarks.tables.chats import runs, shares
 from benchmarks.tables.homes import last_job
 from benchmarks.tables.learning import speedups
+from benchmarks.tables.methods import PUBLISHED_FEDERATED
 from benchmarks.tables.rows import Rows, latest, table
 
 REAL, SIMULATED = "real daemons", "simulator"
@@ -37,9 +40,11 @@ def headline() -> Rows:
         REAL,
     )
 
-    solved, flower, pooled = map(_right_on_cifar, ("together", "flower", "logistic"))
-    others = f"{flower} with Flower; {pooled} if they share the pictures"
-    yield "3 friends keep different pictures", "accuracy", solved, others, REAL
+    ours, pooled = map(_right_on_photos, ("right", "logistic"))
+    measure = "accuracy on waste and animals"
+    yield "3 friends keep different photos", measure, ours, f"{pooled} if they share them", "one process"
+
+    yield _federation()
 
     tables = {one["table"]: one for one in latest("simulated.tables", by="table")}
     for name, who, measure in (
@@ -57,13 +62,26 @@ def headline() -> Rows:
         )
 
 
-def _right_on_cifar(way: str) -> str:
-    runs = (
-        one
-        for one in stored("pictures")
-        if (one.get("data"), one.get("size"), one["way"]) == ("cifar10", 64, way)
+def _right_on_photos(key: str) -> str:
+    runs = {one["data"]: one for one in stored("pictures.photos") if "dinov2" in one["model"]}
+    means = (fmean(deal[key] for deal in runs[data]["deals"]) for data in ("waste, 37 of a class", "trap"))
+    return " and ".join(f"{one:.1f}" for one in means) + " %"
+
+
+def _federation() -> tuple[str, ...]:
+    setting = "VGG-16, independent"
+    rows = select(reported("federated"), setting=setting)
+    accuracy, parameters, passes, rounds, sent = (
+        mean_of(rows, key) for key in ("accuracy", "parameters", "passes", "rounds", "sent_bytes")
     )
-    return f"{fmean({one['seed']: one['right'] for one in runs}.values()):.1f} %"
+    costs = f"{parameters / 1e6:.1f}M parameters, {passes:.0f} passes, {rounds:.0f} rounds"
+    return (
+        f"{rows[0]['nodes']} nodes divide CIFAR-10",
+        "VGG-16's accuracy",
+        f"{100 * accuracy:.1f} %: {costs}, up to {sent / 1e9:.1f} GB each",
+        f"{PUBLISHED_FEDERATED[setting]} as published: full width, 450 passes, 90 rounds",
+        SIMULATED,
+    )
 
 
 def _score(runs: list[dict[str, float]]) -> str:

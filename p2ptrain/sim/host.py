@@ -35,6 +35,9 @@ SWARM = SwarmId(bytes(32))
 CERTIFICATE = b"member"
 ASK_INTRODUCER_S = 5.0
 
+DROPPED_MAX = 64
+"""The learner still keeps so many dropped blobs, because a download of one may be under way (guess)."""
+
 Observer = Callable[["Host", Seconds], None]
 Handlers = dict[type[Effect], Callable[["Host", Any], None]]
 
@@ -98,6 +101,7 @@ class Host:
     # Slots on the classes that handle every message speed up large simulations (measured).
     __slots__ = (
         "_contacts",
+        "_dropped",
         "_feeding",
         "_members",
         "_replays",
@@ -146,6 +150,7 @@ class Host:
         self.lies = False
         self.boot = 0
         self.blobs: dict[BlobId, None] = {}
+        self._dropped: list[Drop] = []
         self.catalogue = b""
         self.node: Node
         self.notes: list[tuple[Seconds, Note]] = []
@@ -337,6 +342,11 @@ class Host:
 
     def _drop(self, effect: Drop) -> None:
         self.blobs.pop(effect.blob, None)
+        self._dropped.append(effect)
+        if len(self._dropped) > DROPPED_MAX:
+            oldest = self._dropped.pop(0)
+            if oldest.blob not in self.blobs and oldest not in self._dropped:
+                self.learner.perform(oldest)
 
     def _remember(self, effect: Remember) -> None:
         self._contacts[effect.peer] = self.opener.open_statement(effect.raw)

@@ -11,6 +11,7 @@ from benchmarks.methods.__main__ import main
 from benchmarks.methods.common import Form, select
 from benchmarks.methods.one_computer import OneComputer
 from benchmarks.store import stored
+from p2ptrain.sim import host
 
 every_experiment = pytest.mark.parametrize("name", experiments.EXPERIMENTS)
 
@@ -102,3 +103,11 @@ def test_the_command_runs_what_is_asked_for_and_draws_it(tmp_path):
     assert json.loads(done.stdout)["result"]["seconds"] > 0
     assert (tmp_path / "a.png").read_bytes().startswith(b"\x89PNG")
     assert "no run has these names" in CliRunner().invoke(main, ["restarts", "--only", "peers=3"]).output
+
+
+def test_a_long_simulation_frees_the_weights_of_old_rounds(monkeypatch):
+    monkeypatch.setattr(host, "DROPPED_MAX", 8)
+    setting = federated.Setting("digits", 3, {}, {"round_steps": 1}, steps=60)
+    world = swarms.federation(federated.manifest_of(setting, 1), 3, swarms.LAN, "cpu", is_fast=False)
+    swarms.finish(world)
+    assert all(len(one.learner.blobs._held) <= len(one.blobs) + 8 for one in world.hosts.values())
