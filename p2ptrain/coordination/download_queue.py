@@ -1,6 +1,7 @@
 """Downloads offered weights a few at a time, with retries and backoff."""
 
 import math
+from collections.abc import Callable
 from typing import Generic, TypeVar
 
 from msgspec import Struct
@@ -44,10 +45,13 @@ class DownloadQueue(Generic[T]):
 
     Args:
         at_once: concurrent downloads. The node allows `limits.FETCHES_MAX` in total.
+        has_room: whether another download may start. If that changes, call `go_on`.
     """
 
-    def __init__(self, at_once: int = limits.FETCHES_MAX) -> None:
-        self._at_once = at_once
+    def __init__(
+        self, at_once: int = limits.FETCHES_MAX, has_room: Callable[[], bool] = lambda: True
+    ) -> None:
+        self._at_once, self._has_room = at_once, has_room
         self._waiting: list[QueuedDownload[T]] = []
         self._active: dict[BlobId, QueuedDownload[T]] = {}
 
@@ -72,7 +76,7 @@ class DownloadQueue(Generic[T]):
     def go_on(self, ctx: Context) -> list[Effect]:
         """Start downloads while slots are free. Idle authors go first; distrusted ones are dropped."""
         effects: list[Effect] = []
-        while self._waiting and len(self._active) < self._at_once:
+        while self._waiting and len(self._active) < self._at_once and self._has_room():
             busy = [download.author for download in self._active.values()]
             free = (at for at, download in enumerate(self._waiting) if download.author not in busy)
             download = self._waiting.pop(next(free, 0))

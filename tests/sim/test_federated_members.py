@@ -13,10 +13,10 @@ from p2ptrain.coordination.leader_election import ROUNDS_AHEAD_MAX
 from p2ptrain.coordination.outer_step import Outer, OuterStep
 from p2ptrain.coordination.progress import Progress
 from p2ptrain.node.lifecycle import State
-from p2ptrain.protocol.effects import Evaluate
+from p2ptrain.protocol.effects import Combine, Drop, Evaluate
 from p2ptrain.protocol.inputs import Received
 from p2ptrain.protocol.signed_envelope import Verified
-from p2ptrain.protocol.types import OWN, short
+from p2ptrain.protocol.types import OWN, is_blob, short
 from p2ptrain.sim.conformance import SimSwarm
 from p2ptrain.sim.faults import Faults, Poison, draw
 from p2ptrain.sim.host import Host
@@ -295,3 +295,20 @@ def test_a_coordinator_that_missed_many_rounds_does_not_stop_the_others(missed: 
             host.feed(Received(behind.peer, ahead))
     assert them.finish()
     assert rounds(them)[-1]["round"] > missed
+
+
+@pytest.mark.parametrize("settings", [{}, {"outer": "nesterov"}])
+def test_a_coordinator_of_many_evicts_nothing_that_it_still_needs(settings: dict[str, Any]) -> None:
+    """Its downloads are quicker than its checks, and a node holds only a dozen blobs."""
+    them, missing = swarm(40, steps=40, round_steps=10, **settings), []
+
+    def look(host: Host, _: float) -> None:
+        sums = [one for one in host.effects if isinstance(one, Combine)]
+        dropped = [one.blob for one in host.effects if isinstance(one, Drop)]
+        used = {ref for one in sums for _, ref in one.terms if is_blob(ref)}
+        missing.extend(used - {*host.blobs, *dropped})
+
+    them.world.observers.append(look)
+    assert them.finish()
+    assert max(one["participants"] for one in rounds(them)) == 40
+    assert not missing

@@ -90,7 +90,7 @@ class Strategy:
 
     def __init__(self, config: Config) -> None:
         self._config = config
-        self._downloads: DownloadQueue[object] = DownloadQueue()
+        self._downloads: DownloadQueue[object] = DownloadQueue(has_room=self._has_room)
         self._newest = NewestWeights()
         self._client = client = FederatedClient(config, self._downloads)
         kind = Outer.NESTEROV if config.follows_size else config.outer
@@ -155,8 +155,10 @@ class Strategy:
         return f"coordinating: {coordinator.state}{waiting}"
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
-        before = self._client.phase
+        before, had_room = self._client.phase, self._has_room()
         effects = self._dispatch(ctx, event)
+        if not had_room:
+            effects += self._downloads.go_on(ctx)
         job, phase = self._client.job, self._client.phase
         if not self._coordinator.is_active and job is not None and self._client.adopted == job.task.blob:
             self._newest.set(max(job.task.round, self._newest.round), offer_of(job.task))
@@ -169,6 +171,9 @@ class Strategy:
             personal = "the body was trained together, the head locally"
             effects.append(Finish(f"all steps done; {personal if self._config.is_personal else shared}"))
         return deliver_own(ctx.me, effects, lambda message: self.handle(ctx, PeerMessage(ctx.me, message)))
+
+    def _has_room(self) -> bool:
+        return self._coordinator.aggregator.has_room
 
     def _dispatch(self, ctx: Context, event: Event) -> list[Effect]:
         client, coordinator = self._client, self._coordinator

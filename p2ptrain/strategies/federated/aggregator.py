@@ -41,6 +41,9 @@ smaller, but needs the global weights evaluated every time (guess)."""
 SAMPLES_FACTOR = 8.0
 """A client's claimed examples are capped at this multiple of the median (guess)."""
 
+QUEUE_MAX = 4
+"""Downloads pause while so many deltas await their check, because the node holds only a dozen blobs."""
+
 
 def loss_limit(ctx: Context, step: int, before: float, error: float) -> float:
     """Return the highest acceptable loss of new global weights, whose standard error is `error`."""
@@ -125,6 +128,10 @@ class Aggregator:
     def is_idle(self) -> bool:
         """Whether no delta is being downloaded or evaluated."""
         return not self._expected and self._current is None
+
+    @property
+    def has_room(self) -> bool:
+        return len(self._queue) < QUEUE_MAX
 
     def announce(self, blob: BlobId) -> None:
         """Expect a delta that is being downloaded."""
