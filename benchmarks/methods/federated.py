@@ -23,7 +23,7 @@ from p2ptrain.cli._common.plots import COLOURS, DASHES
 from p2ptrain.protocol.manifest import AUTO, Manifest, Settings
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host
-from p2ptrain.trainer._image_recipe import FEDERATED, for_swarm
+from p2ptrain.trainer._image_recipe import FEDERATED, WEIGHT_DECAY, for_swarm
 
 POOL = 500
 """The validation examples, which are the same for all members."""
@@ -68,7 +68,13 @@ PUBLISHED = {
 
 _VGG = Setting("cifar10", 50, {"model": "vgg16_narrow"}, {}, formation="static", steps=560, is_new=True)
 _MOBILE = Setting(
-    f"{TASKS}:small_mobilenet", 10, FEDERATED, {"edition": 2}, formation="static", steps=300, is_new=True
+    f"{TASKS}:small_mobilenet",
+    10,
+    FEDERATED | WEIGHT_DECAY,
+    {"edition": 2},
+    formation="static",
+    steps=300,
+    is_new=True,
 )
 
 NARROWED = {

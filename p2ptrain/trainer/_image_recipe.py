@@ -20,8 +20,11 @@ PHOTOS: Settings = {
 PICTURES: Settings = {"optimizer": "muon"}
 """Both were chosen on validation data. The small network of `fashion` did worse with Muon (measured)."""
 
-FEDERATED: Settings = PHOTOS | {"lr": 0.008, "batch_size": 64, "label_smoothing": 0.1}
+FEDERATED: Settings = PHOTOS | {"lr": 0.008, "batch_size": 64, "label_smoothing": 0.1, "warmup": 20}
 """For edition 2 of `federated`, which raises this rate with the number of nodes."""
+
+WEIGHT_DECAY: Settings = {"weight_decay": 0.1}
+"""Under batch norm, growing weights shorten the steps too early. That serves only a run without an end."""
 
 PHOTO_TASKS = ("cifar10",)
 NEW_MODEL = "vgg16_narrow"
@@ -42,7 +45,7 @@ def for_run(task: str, typed: Settings) -> Settings:
     return _recipe(task, typed) | typed
 
 
-def for_swarm(manifest: Manifest) -> Manifest:
+def for_swarm(manifest: Manifest, epochs: int | None = None) -> Manifest:
     """Return a new swarm's manifest with its recipe. Nothing must yet be derived from the founder's files.
 
     The recipes were measured only under plain `gossip` and `federated`.
@@ -56,7 +59,8 @@ def for_swarm(manifest: Manifest) -> Manifest:
         return replace(manifest, task_config=for_run(manifest.task, typed))
     if _is_plain_federated(manifest) and _recipe(manifest.task, typed) is PHOTOS:
         rounds = manifest.strategy_config | {"edition": 2}
-        return replace(manifest, task_config=FEDERATED | typed, strategy_config=rounds, needs="0.6.0")
+        recipe = FEDERATED | WEIGHT_DECAY if manifest.steps or epochs else FEDERATED
+        return replace(manifest, task_config=recipe | typed, strategy_config=rounds, needs="0.6.0")
     return manifest
 
 

@@ -60,6 +60,11 @@ def test_a_new_federation_has_its_recipe_and_keeps_a_typed_round(homes):
     assert (manifest.task_config["optimizer"], manifest.needs) == ("muon", "0.6.0")
 
 
+@pytest.mark.parametrize(("length", "decay"), [("--steps=0", None), ("--steps=500", 0.1)])
+def test_only_a_federation_with_an_end_gets_weight_decay(homes, length, decay):
+    assert founded(homes, "cifar10", "--strategy=federated", length).task_config.get("weight_decay") == decay
+
+
 @pytest.mark.parametrize("strategy", ["gossip", "federated", "restart"])
 def test_a_simulation_trains_as_a_new_swarm_would(homes, strategy):
     options = {"strategy": strategy, "task_set": ("model=vgg16_narrow",), "strategy_set": (), "data": None}

@@ -97,7 +97,7 @@ def draft_swarm(
     Raises:
         P2PTrainError: a setting or a file is invalid.
     """
-    manifest = _image_recipe.for_swarm(manifest)
+    manifest = _image_recipe.for_swarm(manifest, epochs)
     folders.set_user_data(own.path)
     if own.path and epochs and not (folders.hub_data() or folders.mixed_data()):
         folders.use(own.path)

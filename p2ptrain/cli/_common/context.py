@@ -66,7 +66,7 @@ def simulation_manifest(task: str, options: dict[str, Any], **fields: Any) -> Ma
         strategy_config=strategy_config,
         **fields,
     )
-    manifest = _image_recipe.for_swarm(manifest)
+    manifest = _image_recipe.for_swarm(manifest, options.get("epochs"))
     if is_file_task(task):
         manifest = replace(manifest, task_config=find(task).completed(manifest.task_config))
         manifest.check()
