@@ -110,31 +110,25 @@ def three_ways() -> Rows:
 def federated_models() -> Rows:
     rows = reported("federated")
     costs = "parameters", "passes", "rounds", "a node sends, GB: usual and most"
-    yield "setting", "nodes", "the source", "ours", *costs, "runs"
+    yield "setting", "nodes", "the source", "ours", "runs", *costs
     for name in values_of(rows, "setting"):
         some = select(rows, setting=name)
-        sent = " and ".join(f"{mean_of(some, key) / 1e9:.1f}" for key in ("median_sent_bytes", "sent_bytes"))
         yield (
             name,
             some[0]["nodes"],
             PUBLISHED_FEDERATED.get(name, ""),
             _accuracy(some),
-            f"{some[0]['parameters']:,}",
-            f"{mean_of(some, 'passes'):.0f}",
-            *((f"{mean_of(some, 'rounds'):.0f}", sent) if some[0]["rounds"] else ("", "")),
             len(some),
+            *_costs(some),
         )
 
 
-@table
-def federated_daemons() -> Rows:
-    run = stored("daemons.federated")[-1]
-    shares = (0.1, 0.25, 0.5, 0.75, 1.0)
-    yield "", *(f"after {100 * share:.0f} % of the rounds" for share in shares), "on the test set", "rounds"
-    for name in ("daemons", "simulator"):
-        curve = run[name]["curve"]
-        scores = [*(curve[math.ceil(share * len(curve)) - 1] for share in shares), run[name]["accuracy"]]
-        yield name, *(f"{100 * score:.1f} %" for score in scores), len(curve)
+def _costs(rows: list[Row]) -> tuple[str, ...]:
+    if "passes" not in rows[0]:
+        return ("not stored",) * 4
+    sent = " and ".join(f"{mean_of(rows, key) / 1e9:.1f}" for key in ("median_sent_bytes", "sent_bytes"))
+    rounds = (f"{mean_of(rows, 'rounds'):.0f}", sent) if rows[0]["rounds"] else ("", "")
+    return f"{rows[0]['parameters']:,}", f"{mean_of(rows, 'passes'):.0f}", *rounds
 
 
 @table
