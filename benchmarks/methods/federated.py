@@ -182,7 +182,8 @@ def _draw_losses(axes: Axes, title: str, lines: dict[str, list[Row]]) -> None:
     for (label, some), colour in zip(lines.items(), COLOURS, strict=False):
         if losses := [fmean(each) for each in zip(*(row.get("losses", ()) for row in some), strict=False)]:
             _draw_curve(axes, losses, colour, label)
-    axes.set(title=title, xlabel="rounds", ylabel="mean training loss of the local models")
+    axes.set(title=title, xlabel="rounds", ylabel="mean loss of the local models")
+    axes.set_visible(bool(axes.lines))
 
 
 def _draw_accuracies(axes: Axes, title: str, lines: dict[str, list[Row]]) -> None:
