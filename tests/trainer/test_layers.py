@@ -20,6 +20,7 @@ COUNTS = {
     "mlp": 3,
     "resnet20": 11,
     "vgg16": 14,
+    "vgg16_narrow": 14,
     "vgg19": 17,
     "resnet50": 18,
     "inceptionv4": 23,
