@@ -270,6 +270,8 @@ class Chaos:
             "seconds": lambda: rng.choice(NUMBERS),
             "newest": lambda: Offer(self._blob(), 64, rng.choice(NUMBERS)) if rng.random() < 0.7 else None,
             "counted": lambda: rng.choice(NATURALS),
+            "forwarder": lambda: rng.choice((None, None, peer(rng.randrange(1, 20)))),
+            "followers": lambda: tuple(peer(rng.randrange(1, 20)) for _ in range(rng.choice((0, 0, 1, 3)))),
             "part": lambda: rng.choice((0, 1, 2, 2**53)),
             "matched": lambda: rng.random() < 0.5,
             "names": lambda: rng.choice((None, self._blob())),

@@ -170,6 +170,8 @@ FIELDS = {
     "given": None,
     "given_bytes": 64,
     "heard": 0,
+    "forwarder": None,
+    "followers": (),
 }
 
 

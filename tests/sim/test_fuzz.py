@@ -22,3 +22,9 @@ def test_no_input_breaks_a_node(strategy: str, seed: int) -> None:
 def test_no_input_breaks_a_race(seed: int) -> None:
     for wild in (False, True):
         Watched("gossip", seed, wild=wild, config={"race": True}).run(INPUTS // 2)
+
+
+@pytest.mark.parametrize("seed", first_of(SEEDS, 2))
+def test_no_input_breaks_a_federation_that_forwards_its_weights(seed: int) -> None:
+    for wild in (False, True):
+        Watched("federated", seed, wild=wild, config={"edition": 2}).run(INPUTS // 2)
