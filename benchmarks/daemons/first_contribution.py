@@ -41,7 +41,7 @@ async def paste(user: Daemon, link: str) -> None:
     command = (sys.executable, "-m", "p2ptrain", "--home", str(user.folder), "join", f"<{link}|join us>")
     process = await user.home.start(sys.executable, "-c", TERMINAL, *command)
     assert process.stdout is not None
-    await process.stdout.readuntil(b"Join? [Y/n]")
+    await process.stdout.readuntil(b"[Y/n]")
     shown, _ = await process.communicate(b"\n")
     assert process.returncode == 0, shown
     assert b"runs in the background" in shown

@@ -67,7 +67,9 @@ def what_the_user_has(home):
             lambda now: now.node.test_loss is not None or now.node.state == "recovering", "no end"
         )
         said += f"{status.warnings} {status.node.reason}"
-        has["run"] = status.node.step, status.node.test_loss, status.caveats
+        # A trainer chooses its kernels by timing them, and they differ in the last bit.
+        loss = status.node.test_loss and round(status.node.test_loss, 5)
+        has["run"] = status.node.step, loss, status.caveats
         succeeds(home, "stop")
         has["files"] = examples(home.folder), rules.read(home.folder.files), _consent.is_given(home.folder)
     except Exception as error:  # noqa: BLE001 - whatever it is, it must name the file

@@ -53,7 +53,7 @@ def test_top_shows_the_race_and_the_target_gives_all_the_winners_model(homes, tm
         assert home.call("export", "-o", tmp_path / f"{at}.safetensors").code == 0
         exported.add(weights_of(tmp_path / f"{at}.safetensors"))
     assert len(exported) == 1
-    assert sum("reached here" in home.now().node.reason for home in everybody) == 1
+    assert len({home.now().node.reason for home in everybody}) == 1, "all name the same winner"
 
 
 def weights_of(path):

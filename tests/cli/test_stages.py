@@ -134,7 +134,8 @@ def test_the_next_stage_starts_from_what_others_trained_while_the_founder_was_aw
 
     with founder._marked():  # the command starts a daemon, which must end with the test
         assert "paused by its owner" in founder.call("swarm", "next", "--tokens=20k", "--yes").err
-    founder.call("resume", "--yes")
+    founder.start()
+    assert founder.call("resume", "--yes").code == 0
     moved = founder.call("swarm", "next", "--tokens=20k", "--yes")
     assert moved.code == 0, moved.err
     server.until(lambda it: it.progress.stage == 2, "it stays in the first stage")

@@ -269,7 +269,7 @@ def test_a_loss_reached_anywhere_stops_everyone(homes: MakeHome) -> None:
         done = home.until(lambda status: status.node.test_loss is not None, "it does not stop")
         assert done.node.state == "finished"
         assert done.node.best_loss is not None
-        is_own = "reached here" in done.node.reason  # otherwise re-evaluated on other held-out data
+        is_own = f"reached by {done.name}:" in done.node.reason  # or evaluated on other held-out data
         assert done.node.best_loss <= (0.5 if is_own else 0.55)
         assert "target reached" in done.node.reason
         assert "nothing to pause" in home.call("pause").err

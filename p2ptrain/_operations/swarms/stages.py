@@ -189,7 +189,8 @@ def catch_up(home: Home, folder: "SwarmFolder", yes: bool) -> None:
         node = status.node
         if node.state in ("paused", "recovering") or node.gpu_fault:
             problem = f"this computer cannot fetch the swarm's newest model now: {node.reason}"
-            raise ConfigError(problem, "see `p2ptrain status`, and `p2ptrain resume` if it is paused")
+            fix = "run `p2ptrain start -d` and see `p2ptrain status`; if it is paused, run `p2ptrain resume`"
+            raise ConfigError(problem, fix)
         activity.what = node.activity or FETCHING
         return status if node.is_current or node.state == "finished" else None
 
