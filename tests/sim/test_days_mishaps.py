@@ -229,9 +229,12 @@ def test_a_slow_fault_stays_out_of_the_shared_weights_so_nothing_is_rolled_back(
     run = late_run(visits, takes_wrong_steps(1, error=0.08, hours=(0.1, 9)))
     host = run.members[1]
     assert run.world.run_until(lambda: count(host, "probation_began"), 3600)
+    server = engine_of(run.server).member
+    last_open = server.history.tip.round
     run.world.run(run.world.now + 10)
     assert "not reaching the model for now, because this computer's loss has risen" in host.node.warnings()[0]
-    run.world.run(run.world.now + 90)  # it still sends its part of the rounds that were open
+    # It still sends its part of the rounds that were open.
+    assert run.world.run_until(lambda: server.history.tip.round >= last_open + server.overlap, 3600)
     before_probation = run.tainted
     run.finish()
     assert (count(host, "diverged"), count(host, "gpu_stopped"), count(host, "gpu_passed")) == (1, 1, 0)

@@ -20,11 +20,13 @@ from p2ptrain.protocol import effects, inputs, shared_effects
 from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.shared_effects import WHOLE
 from p2ptrain.protocol.types import short
+from p2ptrain.sim._history_checks import engine_of
 from p2ptrain.sim.conformance import ended
 from p2ptrain.sim.faults import Poison
 from p2ptrain.strategies.diloco import Config
 from p2ptrain.strategies.diloco._history.ending import Ending
 from p2ptrain.strategies.diloco._history.following import Following as HistoryFollowing
+from p2ptrain.strategies.diloco._history.states import State
 from p2ptrain.strategies.diloco._state import member
 from p2ptrain.trainer._diloco.weights import SharedWeights
 from tests.anything import edge_message
@@ -238,11 +240,18 @@ def test_most_work_survives_when_each_member_crashes_every_minute(seed):
     assert work > 0.6 * sum(host.learner.samples for host in them.hosts), f"seed {seed}"
 
 
+def is_newcomer(host):
+    """One that crashed before its first checkpoint downloads the whole model, which takes two minutes."""
+    if (engine := engine_of(host)) is None:  # the first version keeps no history
+        return False
+    return engine.following.state is State.LOADING and not engine.member.history.applied.round
+
+
 @pytest.mark.parametrize("seed", first_of(range(1, 5), 1))
 def test_members_that_return_take_part_again_soon(seed):
     them, alive = Swarm(8, 1000, faults={"churn": 0.2}, settings=USUAL, seed=seed), []
     for second in range(100, 300, 5):
-        alive.append(len(them.until(second).honest))
+        alive.append(sum(not is_newcomer(host) for host in them.until(second).honest))
     taking_part = fmean(len(record.members) for record in them.between(100, 300))
     assert taking_part > 0.8 * fmean(alive), f"seed {seed}"
 
