@@ -4,7 +4,6 @@ P2PTRAIN_DATA=FOLDER python -m benchmarks.daemons.federated
 """
 
 import json
-import re
 import time
 from dataclasses import replace
 from typing import Any
@@ -36,14 +35,12 @@ def _on_daemons(steps: int, seed: int) -> dict[str, Any]:
         began = time.monotonic()
         wait(members, lambda one: one.finished, LONGEST_S)
         seconds = time.monotonic() - began
-        log = "".join(member.command("logs", "-n", "100000") for member in members)
         tested = json.loads(members[0].command("evaluate", "--json", "-"))
         inputs = [event for member in members for _, event in journal(member)]
     records = [one for one in inputs if isinstance(one, Evaluated) and one.tag.startswith("record:")]
     return {
         "seconds": round(seconds),
         "accuracy": tested["accuracy"],
-        "participants": [int(count) for count in re.findall(r"closed: (\d+) took part", log)],
         "curve": [round(one.accuracies[1], 3) for one in records],
     }
 

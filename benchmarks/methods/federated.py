@@ -23,7 +23,7 @@ from p2ptrain.cli._common.plots import COLOURS, DASHES
 from p2ptrain.protocol.manifest import AUTO, Manifest, Settings
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host
-from p2ptrain.trainer._image_recipe import for_swarm
+from p2ptrain.trainer._image_recipe import FEDERATED, WEIGHT_DECAY, for_swarm
 
 POOL = 500
 """The validation examples, which are the same for all members."""
@@ -67,19 +67,24 @@ PUBLISHED = {
 }
 
 _VGG = Setting("cifar10", 50, {"model": "vgg16_narrow"}, {}, formation="static", steps=560, is_new=True)
-_SHORT_ROUNDS: Settings = {"round_steps": 10, "outer": "nesterov", "momentum": 0.8, "examples": 32}
-_MOBILE = Setting(
-    f"{TASKS}:small_mobilenet", 10, {"optimizer": "adam", "lr": 0.002}, _SHORT_ROUNDS, steps=540
+_MOBILE = replace(
+    _VGG,
+    task=f"{TASKS}:small_mobilenet",
+    nodes=10,
+    recipe=FEDERATED | WEIGHT_DECAY,
+    rounds={"edition": 2},
+    steps=300,
 )
+"""A new swarm chooses no recipe for a task that is not built in, so this names the one of VGG-16."""
 
 NARROWED = {
     "VGG-16, independent": _VGG,
     "VGG-16, balanced": replace(_VGG, balance=0.8),
     "VGG-16, in one place": replace(_VGG, nodes=1, steps=14_000),
     "MobileNetV3, independent": _MOBILE,
-    "MobileNetV3, balanced": replace(_MOBILE, nodes=5, balance=0.9, steps=1080),
+    "MobileNetV3, balanced": replace(_MOBILE, nodes=5, balance=0.9, steps=600),
 }
-"""The settings of a model take equally many examples: 36 passes over CIFAR-10, and 18 over 10,000 images."""
+"""The settings of a model take equally many examples: 36 passes over CIFAR-10, and 20 over 10,000 images."""
 
 SEEDS = {"VGG-16, independent": (1, 2)}
 
@@ -180,10 +185,9 @@ def draw(rows: list[Row], figure: Figure) -> None:
 
 def _draw_losses(axes: Axes, title: str, lines: dict[str, list[Row]]) -> None:
     for (label, some), colour in zip(lines.items(), COLOURS, strict=False):
-        if losses := [fmean(each) for each in zip(*(row.get("losses", ()) for row in some), strict=False)]:
+        if losses := [fmean(each) for each in zip(*(row["losses"] for row in some), strict=False)]:
             _draw_curve(axes, losses, colour, label)
     axes.set(title=title, xlabel="rounds", ylabel="mean loss of the local models")
-    axes.set_visible(bool(axes.lines))
 
 
 def _draw_accuracies(axes: Axes, title: str, lines: dict[str, list[Row]]) -> None:

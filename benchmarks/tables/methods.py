@@ -1,7 +1,7 @@
 """The tables of METHODS.md."""
 
 import math
-from statistics import median
+from statistics import fmean, median
 
 from benchmarks.methods import layerwise, one_computer, optimisers, restarts
 from benchmarks.methods.common import Row, mean_of, select, values_of
@@ -25,6 +25,9 @@ PUBLISHED_FEDERATED = {
     "MobileNetV3, independent": "50.08 %",
     "MobileNetV3, balanced": "40.31 %",
 }
+
+SPAN = 16
+"""Rounds whose accuracies are averaged, because a single one is noisy."""
 
 
 def _accuracy(rows: list[Row]) -> str:
@@ -124,11 +127,20 @@ def federated_models() -> Rows:
 
 
 def _costs(rows: list[Row]) -> tuple[str, ...]:
-    if "passes" not in rows[0]:
-        return ("not stored",) * 4
     sent = " and ".join(f"{mean_of(rows, key) / 1e9:.1f}" for key in ("median_sent_bytes", "sent_bytes"))
     rounds = (f"{mean_of(rows, 'rounds'):.0f}", sent) if rows[0]["rounds"] else ("", "")
     return f"{rows[0]['parameters']:,}", f"{mean_of(rows, 'passes'):.0f}", *rounds
+
+
+@table
+def federated_daemons() -> Rows:
+    run = stored("daemons.federated")[-1]
+    rounds = len(run["simulator"]["curve"])
+    spans = [(begin, min(begin + SPAN, rounds)) for begin in range(0, rounds, SPAN)]
+    yield "rounds", *(f"{begin + 1} to {end}" for begin, end in spans), "on test data"
+    for label, one in (("real daemons", run["daemons"]), ("the simulator", run["simulator"])):
+        means = [fmean(one["curve"][begin:end]) for begin, end in spans]
+        yield label, *(f"{100 * value:.1f} %" for value in (*means, one["accuracy"]))
 
 
 @table
