@@ -120,7 +120,8 @@ def test_pictures_open_in_timm_with_their_classes(home, tmp_path, resnet):
     photos = write_pictures(tmp_path / "photos")
     trained(home, "pictures", photos, f"model={resnet}", "size=32", "freeze=true")
     timm, file = require("timm"), photos / "red" / "2.png"
-    net = timm.create_model(f"local-dir:{exported(home, 'timm')}", pretrained=True).eval()
+    folder = exported(home, "timm")
+    net = timm.create_model(f"local-dir:{folder}", checkpoint_path=f"{folder}/model.safetensors").eval()
     pixels = timm.data.create_transform(**timm.data.resolve_model_data_config(net))(Image.open(file))
     assert net.pretrained_cfg["label_names"] == ["blue", "red"]
     ours = float(re.search(r"red: (\d+)", home.call("try", file).out)[1])

@@ -124,6 +124,13 @@ def write_model(folder, name, arguments=None, **stated):
     return str(folder)
 
 
+def loaded_by_timm(folder, **options):
+    """`pretrained=True` would give the file to `torch.load`, which in torch 2.10 cannot read it."""
+    overlay = {"file": str(folder / "model.safetensors"), "source": ""}
+    create = require("timm").create_model
+    return create(f"local-dir:{folder}", pretrained=True, pretrained_cfg_overlay=overlay, **options).eval()
+
+
 def model_of(**settings):
     completed = pictures.task.completed({"size": 48, "freeze": True, "head": "auto"} | settings)
     return build(Setup(task="pictures", task_config=completed, device="cpu"))
@@ -154,8 +161,8 @@ def test_an_export_has_the_bases_features_and_predicts_as_try_does(photos, tmp_p
     out.mkdir()
     model.export("timm", out)
     sized = {"img_size": 48} if "vit" in name else {}
-    base = timm.create_model(f"local-dir:{tmp_path / 'base'}", pretrained=True, **sized).eval()
-    exported = timm.create_model(f"local-dir:{out}", pretrained=True).eval()
+    base = loaded_by_timm(tmp_path / "base", **sized)
+    exported = timm.create_model(f"local-dir:{out}", checkpoint_path=f"{out}/model.safetensors").eval()
     noise(131, 77).save(file := tmp_path / "new.png")
     pixels = timm.data.create_transform(**timm.data.resolve_data_config(model=exported))(Image.open(file))[
         None

@@ -26,7 +26,7 @@ CONTRIBUTORS_MAX = 200
 LOADING = {
     "transformers": "transformers.AutoModelForCausalLM.from_pretrained(folder)  # see config.json",
     "peft": "peft.PeftModel.from_pretrained(base_model, folder)",
-    "timm": 'timm.create_model(f"local-dir:{folder}", pretrained=True)',
+    "timm": 'timm.create_model(f"local-dir:{folder}", checkpoint_path=f"{folder}/model.safetensors")',
     "state_dict": 'safetensors.torch.load_file(f"{folder}/model.safetensors")',
     **dict.fromkeys(("gguf", "gguf-adapter"), "ollama create my-model -f Modelfile && ollama run my-model"),
 }

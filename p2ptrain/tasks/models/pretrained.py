@@ -154,9 +154,13 @@ def _config(folder: Path, own_head: bool) -> Any:
 
 def skeleton(folder: Path, own_head: bool = False) -> Any:
     """Build a model whose tensors have shapes and no values. The folder needs no weights."""
-    config = _config(folder, own_head)
+    transformers, config = require("transformers"), _config(folder, own_head)
+    model_class = transformers.MODEL_FOR_CAUSAL_LM_MAPPING.get(type(config), None)
+    # Of some multimodal models only the text model is built, and transformers 5.3 does not pick its config.
+    if model_class is not None and model_class.config_class is type(config.get_text_config()):
+        config = config.get_text_config()
     with torch.device("meta"):
-        return require("transformers").AutoModelForCausalLM.from_config(config, trust_remote_code=False)
+        return transformers.AutoModelForCausalLM.from_config(config, trust_remote_code=False)
 
 
 def _base(

@@ -206,7 +206,9 @@ class LoopResult:
         ):
             self.export(form, Path(folder))
             if form == "timm":
-                return library.create_model(f"local-dir:{folder}", pretrained=True).eval(), None
+                # `pretrained=True` goes through `torch.load`, which in torch 2.10 cannot read safetensors.
+                weights = Path(folder, "model.safetensors")
+                return library.create_model(f"local-dir:{folder}", checkpoint_path=str(weights)).eval(), None
             transformers = require("transformers")
             safe = {"trust_remote_code": False, "use_safetensors": True}
             if (configs / "tokenizer_config.json").exists():
