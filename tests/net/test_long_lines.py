@@ -3,7 +3,6 @@
 import asyncio
 import random
 import socket
-from statistics import median
 
 import pytest
 
@@ -149,25 +148,29 @@ async def test_a_path_that_drops_large_packets_is_named(reception, monkeypatch, 
 
 
 async def test_a_line_has_its_delay_and_its_loss():
-    async def round_trips():
-        loop, times = asyncio.get_running_loop(), []
+    """A packet carries its own time of sending, since a busy computer may read it after later ones left."""
+    loop, delays = asyncio.get_running_loop(), []
+
+    async def receive():
+        while True:
+            sent = float(await loop.sock_recv(receiver, 64))
+            delays.append(loop.time() - sent)
+
+    async def send():
         for _ in range(100):
-            began = loop.time()
-            await loop.sock_sendto(asker, b"?", (public.outside, PORT))
-            try:
-                async with asyncio.timeout(0.05):
-                    await loop.sock_recv(echo, 1)
-                times.append(loop.time() - began)
-            except TimeoutError:
-                continue
-        return times
+            await loop.sock_sendto(sender, str(loop.time()).encode(), (public.outside, PORT))
+            await asyncio.sleep(0.02)
+        await asyncio.sleep(1)
 
     async with Lab() as lab:
         public, home = lab.home("server"), lab.home("home", "port-preserving", line=Line(20, loss=0.3))
         with (
-            home.socket(type_=socket.SOCK_DGRAM) as asker,
-            public.socket(PORT, type_=socket.SOCK_DGRAM) as echo,
+            home.socket(type_=socket.SOCK_DGRAM) as sender,
+            public.socket(PORT, type_=socket.SOCK_DGRAM) as receiver,
         ):
-            times = await round_trips()
-    assert 40 < len(times) < 90
-    assert median(times) > 0.009
+            receiving = asyncio.create_task(receive())
+            await send()
+            receiving.cancel()
+            await asyncio.wait([receiving])
+    assert 40 < len(delays) < 90
+    assert min(delays) > 0.009
