@@ -12,13 +12,16 @@ from zlib import crc32
 
 import pytest
 from filelock import FileLock
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 
 from p2ptrain.trainer import swarm_files
 from tests.daemon.startup.stand_in import FAILURES
 from tests.parts import part_of
 
-settings.register_profile("house", deadline=None, print_blob=True, max_examples=50)
+# The first draw reads all imported source for constants, which takes a minute on Wine or a busy computer.
+settings.register_profile(
+    "house", deadline=None, suppress_health_check=[HealthCheck.too_slow], print_blob=True, max_examples=50
+)
 settings.load_profile("house")
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")

@@ -8,7 +8,7 @@ import torch
 from p2ptrain.planning import _timing
 from tests.own_files import own_cache, write_story  # noqa: F401
 
-WORK_S = 0.02
+WORK_S = 0.07  # several of the ticks of 16 ms in which Windows counts CPU time
 CPU = torch.device("cpu")
 
 
