@@ -117,6 +117,17 @@ def test_the_noise_of_local_weights_is_no_reason_for_a_probation(allows_noise, m
     assert any(count(host, "probation_began") for host in story.members) != allows_noise
 
 
+@pytest.mark.parametrize(
+    ("members", "noise", "is_sound"), [(12, 0.07, True), (12, 0.11, False), (4, 0.07, False)]
+)
+def test_a_larger_group_has_noisier_local_weights(members, noise, is_sound):
+    story = HistoryStory(1, [2] * (members - 1), steps=4000)
+    story.wait(400)
+    story.members[-1].learner.noise = noise
+    story.wait(600)
+    assert bool(count(story.members[-1], "probation_began")) != is_sound
+
+
 def test_a_member_with_two_steps_a_minute_is_told_that_it_is_slow():
     run = small_run([online(members(0, to=2), hours=(0, 0.5))])
     for host in run.members:

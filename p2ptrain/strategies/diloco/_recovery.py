@@ -53,8 +53,13 @@ PROBATION_STEPS = 100
 """Sound steps heal most of a rise in a quarter of these (`benchmarks/prototype/healing.py`)."""
 
 LOCAL_NOISE = SPOILT
-"""In a group, sound local weights lie up to this share above the shared ones, whose mean has less noise. It
+"""In a small group, sound local weights lie up to this share above the shared ones, which have less noise. It
 grows with the root of how far the batch has shrunk: 3 % at full size, and 7 % at an eighth (measured)."""
+
+SMALL_GROUP = 4
+LARGE_GROUP = 16
+"""Between these sizes the noise also grows with the root of the members, whose learning rate rises with their
+number: 2.4 % for four, 4.1 % for twelve, and 8 to 15 % for twelve at an eighth (measured on `140k`)."""
 
 RECENT_REQUESTS = 16
 """The noise of a small batch lasts for about so many requests for steps."""
@@ -223,6 +228,14 @@ class Recovery:
             return None
         return Measured(keep.reached, self._rounds.best_work)
 
+    @property
+    def _local_noise(self) -> float:
+        """The share by which sound local weights may lie above the shared ones."""
+        member = self._member
+        shrunk = member.work.batch / max(1.0, min(self._batches, default=math.inf))
+        crowded = min(member.effective_members, LARGE_GROUP) / SMALL_GROUP
+        return LOCAL_NOISE * math.sqrt(max(1.0, shrunk) * max(1.0, crowded))
+
     def _is_spoilt(self, loss: Loss, found: Losses) -> bool:
         if not math.isfinite(loss.validation):
             return True
@@ -305,8 +318,7 @@ class Recovery:
         loss, shared = found.own.validation, found.shared.validation
         if record is None or len(record.members) == 1:
             return False
-        shrunk = self._member.work.batch / max(1.0, min(self._batches, default=math.inf))
-        is_usual = loss <= raised(shared, LOCAL_NOISE * math.sqrt(max(1.0, shrunk)))
+        is_usual = loss <= raised(shared, self._local_noise)
         if not is_usual or self._are_shared_spoilt(found) or self._better_snapshot(shared):
             return False
         if shared <= raised(found.best.validation, DOUBTFUL / 2):
