@@ -26,7 +26,7 @@ def headline() -> Rows:
         "12 homes behind routers; three leave and return",
         "work that reaches the model",
         f"{rounds['kept_percent']:.1f} % of updates; "
-        f"{last_job()['kept_percent']:.1f} % of tokens in a run of minutes",
+        f"{last_job()['kept_percent']:.1f} % of tokens on overloaded cores",
         "100 % on one computer",
         REAL,
     )
