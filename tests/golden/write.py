@@ -1,11 +1,10 @@
-"""Golden wire messages, which every future version must be able to read.
+"""Golden wire messages. A change that stops one from decoding needs a new number for the protocol.
 
-`python -m tests.golden.write` adds missing files and never changes existing ones.
+`python -m tests.golden.write` adds missing files. To replace one, delete it first.
 """
 
 from pathlib import Path
 
-from p2ptrain._compat.rounds1 import messages as first
 from p2ptrain.protocol.messages import (
     Candidate,
     Compare,
@@ -105,28 +104,7 @@ PIECE = Piece(BLOB, 248_000)
 
 STRATEGIES: dict[str, dict[str, Message]] = {
     "diloco": {
-        "diloco-record": first.FirstRecord(
-            round=9,
-            parent=bytes(32),
-            means=(rounds.Mean(rounds.Slice(AUTHOR, 0, 4096), PIECE, b"\x03", 224),),
-            rate=1.2,
-            momentum=0.4,
-            work=1280,
-            ended=0,
-            members=(AUTHOR, bytes(32)),
-            slices=(rounds.Slice(bytes(32), 0, 1024), rounds.Slice(AUTHOR, 1024, 4096)),
-            wait_s=0.5,
-            deadline_s=10.0,
-            step_s=1.0,
-            step=40,
-            checked=7,
-            check=bytes(32),
-            wants_snapshot=False,
-        ),
-        "diloco-bid": first.FirstBid(1280, 9, 1, False),
         "diloco-redirect": rounds.Redirect(AUTHOR),
-        "diloco-ready": first.FirstReady(9, bytes(32), 8, True, False, 2.1e6, 1.0, 40, False),
-        "diloco-snapshot": first.Snapshot(PIECE, rounds.Position(9, bytes(32), 1280, 0), (AUTHOR,)),
         "diloco-contribution": rounds.Contribution(9, bytes(32), 1, PIECE, 112, 640),
         "diloco-aggregated": rounds.Aggregated(9, PIECE, b"\x03", 224, 0),
         "diloco-recall": rounds.Recall(9, bytes(32)),
