@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from contextlib import nullcontext
 from pathlib import Path
 
 import numpy as np
@@ -28,7 +29,7 @@ from p2ptrain.trainer.result import build
 from tests.own_files import own_cache, write_pictures  # noqa: F401
 
 HEIC = Path(__file__).with_name("sideways.heic")
-"""What `write_photo` would write with an encoder, which p2ptrain does not install."""
+"""What `write_photo` writes in the other formats."""
 
 
 @pytest.fixture
@@ -80,10 +81,12 @@ def test_a_photo_that_is_cut_short_is_named(tmp_path, suffix):
             load_picture(file, 64)
 
 
-def test_without_a_decoder_the_user_is_told_which_to_install(monkeypatch):
-    monkeypatch.setattr(_phones, "_has_heif", lambda: False)
-    with pytest.raises(ConfigError, match="pillow-heif"):
-        load_picture(HEIC, 64)
+@pytest.mark.parametrize(("version", "is_safe"), [("1.23.3", False), ("1.9.9", False), ("1.23.10", True)])
+def test_a_decoder_with_a_known_hole_gets_no_picture(monkeypatch, version, is_safe):
+    monkeypatch.setattr("pillow_heif.libheif_version", lambda: version)
+    monkeypatch.setattr(_phones, "_has_heif", _phones._has_heif.__wrapped__)
+    with nullcontext() if is_safe else pytest.raises(ConfigError, match="unsafe"):
+        assert load_picture(HEIC, 64).size == (64, 96)
 
 
 @pytest.mark.parametrize(("settings", "read"), [({}, 3), ({"reader": 2}, 0), ({"schema": "of 0.5.0"}, 0)])

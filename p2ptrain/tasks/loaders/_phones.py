@@ -1,7 +1,5 @@
 """Lets Pillow open HEIC and AVIF, the formats of phones, and decodes such photos in bounded memory."""
 
-import importlib
-import importlib.util
 import os
 import threading
 from functools import cache
@@ -15,8 +13,8 @@ from p2ptrain.tasks.loaders.files import UnusableFileError
 FORMATS = ("AVIF", "HEIF")
 SUFFIXES = (".heic", ".heif", ".hif", ".avif")
 
-DECODERS = ("pillow_heif", "pi_heif")
-"""p2ptrain installs the second, which has no GPL code. The first is newer, so whoever has it gets it."""
+LIBHEIF_MIN = (1, 23, 4)
+"""Earlier ones let a picture run code (CVE-2026-84383). Built from source, pillow-heif has the system's."""
 
 BYTES_MAX = 64 * MIB
 """The decoders read a whole file even for its header."""
@@ -40,15 +38,19 @@ def refusal() -> UnusableFileError:
     """Return the error for such a file that Pillow has not recognised."""
     if _has_heif():
         return UnusableFileError("it is a video, or a damaged HEIC or AVIF", "save the image as JPEG")
-    return UnusableFileError("no decoder for HEIC is installed", "install pillow-heif, or save it as JPEG")
+    return UnusableFileError(
+        "the installed decoder for HEIC is unsafe", "update pillow-heif, or save it as JPEG"
+    )
 
 
 @cache
 def _has_heif() -> bool:
-    name = next(filter(importlib.util.find_spec, DECODERS), None)
-    if name is not None:
-        importlib.import_module(name).register_heif_opener(depth_images=False)
-    return name is not None
+    import pillow_heif
+
+    is_safe = tuple(map(int, pillow_heif.libheif_version().split(".")[:3])) >= LIBHEIF_MIN
+    if is_safe:
+        pillow_heif.register_heif_opener(depth_images=False)
+    return is_safe
 
 
 def shrunk(image: Image.Image, side: int) -> Image.Image:
