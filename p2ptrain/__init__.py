@@ -3,17 +3,13 @@
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from p2ptrain._compat import imports as _imports
-
 if TYPE_CHECKING:
     from p2ptrain.scripts.attached import Attached
     from p2ptrain.scripts.attaching import attach
     from p2ptrain.trainer.task import Task
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 __all__ = ["Attached", "Task", "__version__", "attach"]
-
-_imports.install()
 
 _LAZY = {
     "Task": "p2ptrain.trainer.task",
@@ -24,7 +20,7 @@ _LAZY = {
 
 def __getattr__(name: str) -> Any:
     """Import public names lazily: most commands never need them."""
-    if name in ("api", "hf", "lightning", "compat"):
+    if name in ("api", "hf", "lightning"):
         return importlib.import_module(f"{__name__}.{name}")
     if name not in _LAZY:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

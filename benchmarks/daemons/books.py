@@ -41,7 +41,7 @@ def closed_rounds(homes: Iterable[Path], overlap: int) -> list[Round]:
 
 def _records(file: Path) -> Iterator[tuple[float, Record]]:
     head = msgspec.msgpack.decode(next(journal._frames(file)), type=journal.Header)
-    setup = journal.node_setup(journal.decode_manifest(head.manifest), head.me, head.seed, head.contact)
+    setup = journal.node_setup(journal.read_manifest(head.manifest), head.me, head.seed, head.contact)
     codec = journal.MessageCodec(setup.rules.messages, head.stage)
     opener = journal.Opener(journal._TrustingVerifier(), head.swarm, codec)
     for at, event in journal.events(file):

@@ -1,7 +1,5 @@
 """What exists only because an earlier release offered or stored it. Nothing new belongs here.
 
-imports.py, imports.toml    modules that have moved
-additions.py                names that were split off, renamed or dropped
 best_weights.py             the result of a run that has no record of it
 reader1/                    the data of swarms whose setting `reader` is 1
 rounds1/                    the protocol of `diloco` in swarms whose manifest has `rounds` 1

@@ -31,6 +31,7 @@ from p2ptrain.daemon.storage.home import (
 from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms, new_seed, own_identity
 from p2ptrain.daemon.training.script_news import ScriptNews
 from p2ptrain.daemon.training.trainer import QUIT_S, TrainerProcess
+from p2ptrain.migrations.manifest import read_manifest
 from p2ptrain.net.addresses import is_dialable
 from p2ptrain.net.event_loop import wait_for_event
 from p2ptrain.net.members.invite_link import read_invitation
@@ -40,7 +41,7 @@ from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.protocol.inputs import Input
-from p2ptrain.protocol.manifest import Manifest, decode_manifest
+from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import clean
 from p2ptrain.protocol.validation import explain
 from p2ptrain.strategies import node_setup
@@ -292,7 +293,7 @@ def _join(swarms: Swarms, identity: Identity, request: AttachRequest) -> SwarmFo
     invite = msgspec.structs.replace(invite, entry_points=entry_points)
     invite.check_expiry(wall_clock())
     welcome = asyncio.run(join(invite, identity, partial(is_dialable, loopback=True)))
-    for name, module in modules_of(decode_manifest(welcome.manifest)).items():
+    for name, module in modules_of(read_manifest(welcome.manifest)).items():
         if request.founding.get(name) != module:
             raise untrusted_module_error(module, f'{name}="{clean(module)}"')
     folder = swarms.add(welcome, new_seed())

@@ -13,7 +13,7 @@ SETTINGS = ("rehearse", "memorise", "combine")
 
 def applies(manifest: Manifest, cfg: text.Config) -> bool:
     """A `reader` is named to admit older versions, which know none of this. A stage always has one."""
-    is_new = manifest.needs == "0.6.0" or "reader" not in manifest.task_config
+    is_new = manifest.protocol > 1 or "reader" not in manifest.task_config
     is_plain = manifest.strategy in ("gossip", "diloco") and cfg.data == "own"
     return is_new and is_plain and cfg.feature_set.reads_records and bool(text.survey(cfg).form)
 
@@ -43,6 +43,4 @@ def completed(
 def for_older_versions(manifest: Manifest) -> Manifest:
     """Leave out the settings that are off. With any that is on, older versions are asked to update."""
     settings = {name: one for name, one in manifest.task_config.items() if one or name not in SETTINGS}
-    return replace(
-        manifest, task_config=settings, needs="0.6.0" if settings.keys() & SETTINGS else manifest.needs
-    )
+    return replace(manifest, task_config=settings)

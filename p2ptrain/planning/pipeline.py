@@ -30,9 +30,9 @@ def with_untied_embeddings(manifest: Manifest) -> Manifest:
 def with_split(manifest: Manifest) -> Manifest:
     """Split a large model. Raises ManifestError if the user asks for that and it is impossible."""
     wish = manifest.strategy_config.get("split")
-    if manifest.format == 1 or manifest.codec not in (AUTO, "f32") or manifest.task_config.get("base"):
+    if manifest.codec not in (AUTO, "f32") or manifest.task_config.get("base"):
         if wish:
-            raise ManifestError("`split` cannot go with --compatible, --codec or a pretrained model")
+            raise ManifestError("`split` cannot go with --codec or a pretrained model")
         return manifest
     if not (_has_large_layers(manifest) if wish is None else wish):
         return manifest

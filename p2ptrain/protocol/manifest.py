@@ -10,6 +10,7 @@ from p2ptrain.protocol._schedule import Corners
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.messages import Natural, Number
 from p2ptrain.protocol.validation import explain
+from p2ptrain.protocol.version import PROTOCOL
 
 DOMAIN = b"p2ptrain-manifest-v1\0"
 Word = Annotated[str, Meta(min_length=1, max_length=100)]
@@ -26,22 +27,6 @@ ATTACHED = "attached:"
 KEEP = 0.5
 CLASSES = 2
 """Defaults of `Manifest.keep` and `Manifest.classes` (guess)."""
-
-_NEWER_IN_PLAN = (
-    "people",
-    "hours",
-    "apart",
-    "cycle_steps",
-    "token_bytes",
-    "critical_tokens",
-    "micro_batch",
-    "gpu_bytes",
-    "gpu_bytes_min",
-    "days",
-    "result",
-    "steps",
-    "examples",
-)
 
 
 class Plan(Struct, frozen=True, kw_only=True):
@@ -107,13 +92,12 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     target_loss: the swarm stops when any member reaches it.
     codec: the wire encoding of weights. `auto` uses few bits during training and f32 for results.
     plan: see `Plan`.
-    format: the version of the defaults that `task_config` overrides; 1 if the field is absent.
-    rounds: the version of the protocol of `diloco`; 1 if a manifest with that strategy lacks the field.
+    format: which defaults `task_config` overrides. With 1, checkpoints also hold the frozen weights.
     corners: where the learning rate's schedule turns, because `tokens` was changed during the run.
     ends_at: the Unix time at which a run under `diloco` ends, even without all its `tokens`; 0 for none.
     objective: whose loss a member lowers if members' data differ: that of `all`, or its `own`, by refusing
-        what raises it. It is `own` if such a manifest lacks the field.
-    needs: the oldest version that can take part. Those before 0.5.0 ask to be updated if it is there at all.
+        what raises it.
+    protocol: the protocol's number when the manifest was made. Only `migrations/` goes by it.
     """
 
     name: Annotated[str, Meta(min_length=1, max_length=limits.NAME_CHARS_MAX)]
@@ -139,16 +123,15 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     format: Literal[1, 2] = 2
     tokens: Natural = 0
     plan: Plan | None = None
-    rounds: Literal[1, 2] = 2
     corners: Corners = ()
     ends_at: Natural = 0
     objective: Literal["all", "own"] = "all"
-    needs: Literal["", "0.5.0", "0.6.0"] = ""
+    protocol: Natural = PROTOCOL
 
     @property
     def has_history(self) -> bool:
         """Whether the swarm keeps one history of its weights; see `strategies/diloco`."""
-        return self.strategy == "diloco" and self.rounds == 2
+        return self.strategy == "diloco"
 
     @property
     def has_race(self) -> bool:
@@ -290,21 +273,7 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
     def encode(self) -> bytes:
         """Return the bytes that the root signs."""
-        fields = msgspec.structs.asdict(self)
-        # Released versions reject unknown fields, so those that a swarm does not use are left out.
-        for name, unused in (("format", 1), ("tokens", 0), ("plan", None), ("corners", ()), ("ends_at", 0)):
-            if fields[name] == unused:
-                del fields[name]
-        if not self.needs:
-            del fields["needs"]
-        if not self.has_history:
-            del fields["rounds"]
-        if not self.learns_from_all:
-            del fields["objective"]
-        if self.plan is not None:
-            plan = msgspec.structs.asdict(self.plan)
-            fields["plan"] = {name: one for name, one in plan.items() if one or name not in _NEWER_IN_PLAN}
-        return msgspec.msgpack.encode(fields)
+        return msgspec.msgpack.encode(self)
 
     def check(self) -> None:
         """Raise ManifestError if the settings contradict each other."""
@@ -348,35 +317,6 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
             raise ManifestError(
                 f"`keep` has no effect on {self.formation} parts", "leave out `keep`, or choose `hybrid`"
             )
-
-
-def decode_manifest(data: bytes) -> Manifest:
-    """Decode a manifest. Raises ManifestError if it is damaged, inconsistent or from another version."""
-    try:
-        manifest = msgspec.msgpack.decode(data, type=Manifest)
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise ManifestError(
-            f"the swarm's manifest cannot be read: {error}", "another version of p2ptrain made it; update"
-        ) from None
-    manifest.check()
-    given = msgspec.msgpack.decode(data)
-    if "format" not in given:
-        manifest = msgspec.structs.replace(manifest, format=1)
-    if "rounds" not in given and manifest.strategy == "diloco":
-        manifest = msgspec.structs.replace(manifest, rounds=1)
-    if "objective" not in given and manifest.learns_from_all:
-        manifest = msgspec.structs.replace(manifest, objective="own")
-    return manifest
-
-
-def of_stage(first: bytes, later: bytes) -> bytes:
-    """Return a later stage's manifest, if there is one. Raises ManifestError if it would run other code."""
-    if later:
-        before, after = decode_manifest(first), decode_manifest(later)
-        is_same = (after.task, after.strategy) == (before.task, before.strategy)
-        if not is_same or before.task not in ("text", "pictures", "table"):
-            raise ManifestError("the swarm's new stage has another task or strategy", "leave this swarm")
-    return later or first
 
 
 def read_settings(type_: Any, settings: Settings, where: str) -> Any:

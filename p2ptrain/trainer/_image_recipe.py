@@ -1,7 +1,6 @@
 """Chooses how a new run trains a convolutional network from scratch. Does not import torch.
 
-The choice is written into the run's settings. The tasks' own defaults stay, so older swarms keep their
-recipe, and older members understand a new swarm unless its manifest `needs` a version.
+The choice is written into the run's settings, so that a stored run keeps the recipe of its weights.
 """
 
 from msgspec.structs import replace
@@ -27,8 +26,7 @@ WEIGHT_DECAY: Settings = {"weight_decay": 0.1}
 """Under batch norm, growing weights shorten the steps too early. That serves only a run without an end."""
 
 PHOTO_TASKS = ("cifar10",)
-NEW_MODEL = "vgg16_narrow"
-MODELS = ("cnn3", NEW_MODEL)
+MODELS = ("cnn3", "vgg16_narrow")
 
 OF_AN_OPTIMIZER = ("optimizer", "lr", "momentum", "weight_decay", "clip")
 """Whoever sets one of these means it for the optimiser that they name, or else for the task's own."""
@@ -51,16 +49,12 @@ def for_swarm(manifest: Manifest, epochs: int | None = None) -> Manifest:
     The recipes were measured only under plain `gossip` and `federated`.
     """
     typed = manifest.task_config
-    if manifest.format == 1:  # it admits version 0.1.0, which has no Muon
-        return manifest
-    if typed.get("model") == NEW_MODEL:
-        manifest = replace(manifest, needs="0.6.0")
     if _is_plain_gossip(manifest):
         return replace(manifest, task_config=for_run(manifest.task, typed))
     if _is_plain_federated(manifest) and _recipe(manifest.task, typed) is PHOTOS:
         rounds = manifest.strategy_config | {"edition": 2}
         recipe = FEDERATED | WEIGHT_DECAY if manifest.steps or epochs else FEDERATED
-        return replace(manifest, task_config=recipe | typed, strategy_config=rounds, needs="0.6.0")
+        return replace(manifest, task_config=recipe | typed, strategy_config=rounds)
     return manifest
 
 
@@ -81,6 +75,6 @@ def _recipe(task: str, typed: Settings) -> Settings:
     if task in PHOTO_TASKS and typed.get("model", "cnn3") in MODELS:
         return PHOTOS
     if task == "pictures" and is_file_task(task) and not typed.get("model"):
-        is_older = typed.get("schema") or typed.get("reader") or typed.get("edition") == 1
-        return {} if is_older else PICTURES
+        has_its_own = typed.get("schema") or typed.get("edition") == 1
+        return {} if has_its_own else PICTURES
     return {}

@@ -6,9 +6,9 @@ import msgspec
 import pytest
 
 from p2ptrain.control.api import InviteCommand
+from p2ptrain.migrations.manifest import read_manifest
 from p2ptrain.net.members.swarm_state import SwarmState
 from p2ptrain.protocol.errors import ControlError
-from p2ptrain.protocol.manifest import decode_manifest
 from tests.daemon.helpers import until
 
 
@@ -69,7 +69,7 @@ def test_a_wrong_text_changes_nothing(home, wrong):
 def test_before_anyone_joins_the_name_goes_where_earlier_versions_look(home):
     home.found(task="digits")
     assert home.call("swarm", "set", "name=bard").code == 0
-    assert decode_manifest(home.folder.record().manifest).name == "bard"
+    assert read_manifest(home.folder.record().manifest).name == "bard"
 
 
 def test_states_with_and_without_a_name_are_read_by_both_versions():

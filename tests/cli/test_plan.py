@@ -15,13 +15,13 @@ from p2ptrain.coordination.pacing import Pacing
 from p2ptrain.daemon.storage.config import Config, load_config
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.daemon.training.trainer import trainer_setup
+from p2ptrain.migrations.manifest import read_manifest
 from p2ptrain.planning import hardware, plan, rounds
 from p2ptrain.planning import text as text_plan
 from p2ptrain.planning.costs import START_S, TUNING_EXAMPLES, VALIDATION_EXAMPLES, Costs
 from p2ptrain.planning.hardware import Hardware, named_card
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.inputs import Trained
-from p2ptrain.protocol.manifest import decode_manifest
 from p2ptrain.protocol.validation import Count
 from p2ptrain.strategies import diloco
 from p2ptrain.strategies.diloco._rounds import schedule
@@ -254,7 +254,7 @@ def test_a_swarm_without_a_plan_and_with_reader_2_can_be_joined_by_a_release(hom
     assert b"plan" not in (signed := home.folder.record().manifest)
     assert b"\xa6tokens" not in signed
     assert "without a plan" in home.call("swarm", "set", "tokens=1M").err
-    assert decode_manifest(LARGE.encode()) == LARGE
+    assert read_manifest(LARGE.encode()) == LARGE
 
 
 def test_joining_states_the_costs_and_sets_the_budget_unless_the_user_chose_one(homes):

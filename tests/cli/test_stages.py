@@ -11,9 +11,9 @@ from msgspec.structs import replace
 from safetensors.torch import load_file
 
 from p2ptrain._operations.data import data_stamp
+from p2ptrain.migrations.manifest import of_stage
 from p2ptrain.planning._stage import rising
 from p2ptrain.protocol.errors import ManifestError
-from p2ptrain.protocol.manifest import of_stage
 from p2ptrain.protocol.messages import Leave, News
 from p2ptrain.protocol.signed_envelope import MessageCodec, Opener, Sealer
 from p2ptrain.sim.host import SWARM, SimSigner, SimVerifier

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from p2ptrain.control.client import Client
-from p2ptrain.protocol.manifest import decode_manifest
+from p2ptrain.migrations.manifest import read_manifest
 
 pytestmark = pytest.mark.usefixtures("forked_trainers", "short_timers", "slow_steps")
 
@@ -65,7 +65,7 @@ def test_a_pair_that_880efb69_has_saved_goes_on_from_its_shared_weights(homes, t
     """See `tests/released/record_diloco.py`. Certificates expire, so the swarm's keys are new."""
     shutil.unpack_archive(RELEASED, tmp_path / "released")
     signed = (tmp_path / "released" / "manifest").read_bytes()
-    manifest = decode_manifest(signed)
+    manifest = read_manifest(signed)
     assert (manifest.rounds, manifest.encode()) == (1, signed)
     founder, friend = homes("founder"), homes("friend")
     founder.found(task="digits")

@@ -1,31 +1,21 @@
-"""What the releases stored still opens, and what they offered is still there. See `record*.py`."""
+"""What the releases stored still opens. See `record*.py`."""
 
 import importlib.util
 import json
-import lzma
 import multiprocessing
-import pkgutil
-import re
 import runpy
 import shutil
-import sys
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from msgspec.msgpack import decode
 
-from p2ptrain import api, compat
-from p2ptrain.coordination.contract import Context
 from p2ptrain.daemon.storage import _damage
 from p2ptrain.daemon.storage.journal import events
 from p2ptrain.daemon.storage.swarms import Swarms
-from p2ptrain.swarm.reputation import Reputation
 from tests.daemon.forked_attach import forked_attach  # noqa: F401
 from tests.daemon.helpers import p2ptrain
 from tests.helpers import RELEASED_STRATEGIES
-from tests.released.surface import control_fields, missing_names
-from tests.strategy_helpers import FakeContext
 from tests.systems import only_linux_has
 
 HERE = Path(__file__).parent
@@ -94,109 +84,9 @@ def test_the_best_weights_of_every_release_are_exported(released, monkeypatch):
         assert exported_loss(name, "--last") > 1.5 * shown["lowest"]
 
 
-def test_a_compatible_swarm_has_a_manifest_that_it_can_read(released):
-    home = released / "home"
-    assert p2ptrain("--home", home, "swarm", "create", "--name", "new", "--compatible").code == 0
-    old, new = (decode(Swarms(home / "swarms").find(name).record().manifest) for name in ("gossip", "new"))
-    assert (list(new), new["codec"]) == (list(old), "f32")
-
-
 def test_its_backup_is_restored(released):
     assert p2ptrain("--home", released / "new", "identity", "restore", released / "backup").code == 0
     assert len(p2ptrain("--home", released / "new", "swarm", "list", "--json", "-").json["swarms"]) == 8
-
-
-def options(file):
-    found, command = set(), ""
-    for line in file.read_text(encoding="utf-8").splitlines():
-        command = command if line.startswith(" ") else line
-        found |= {(command, line.split()[0], word) for word in re.findall(r"[\w-]+", line)}
-    return found
-
-
-def test_its_commands_options_routes_and_fields_are_there(released):
-    assert options(released / "commands.txt") - options(HERE.parent / "cli" / "commands.txt") == set()
-    assert set(json.loads((released / "control.json").read_text())) - control_fields() == set()
-
-
-def test_its_classes_functions_and_arguments_are_there(released):
-    missing = set()
-    for name, parts in json.loads((released / "python.json").read_text()).items():
-        missing |= missing_names(name, pkgutil.resolve_name(name), parts)
-    assert sorted(missing) == []
-
-
-def names_of(commit):
-    return json.loads(lzma.decompress((HERE / f"{commit}.json.xz").read_bytes()))
-
-
-def test_every_name_for_users_is_in_the_manual():
-    page = (HERE.parents[1] / "docs" / "reference" / "API.md").read_text("utf-8")
-    assert [name for name in api.__all__ if f"`{name}`" not in page] == []
-
-
-@pytest.mark.filterwarnings("ignore")  # Lightning's, on import
-@pytest.mark.parametrize("commit", ["ce2e060", "880efb69", "14b9c057", "4b1214fa", "d10b9c53", "d62ea2a2"])
-def test_all_those_of_later_releases_are_there_too(commit):
-    """The file has its constants, and `python_names` of its functions and classes, except torch's."""
-    missing = []
-    for name, parts in names_of(commit).items():
-        try:
-            value = pkgutil.resolve_name(name)
-        except AttributeError:
-            missing.append(name)
-            continue
-        missing += [name + part for part in parts and missing_names("", value, parts)]
-    assert [one for one in missing if sys.platform == "linux" or not one.endswith("sendmsg_afalg")] == []
-
-
-def test_a_former_name_can_be_overridden_and_patched(monkeypatch):
-    from p2ptrain.strategy import finalisation, progress
-
-    from p2ptrain.coordination import stragglers
-
-    class Own(progress.Progress):
-        def tell(self):
-            return ["own", *super().tell()]
-
-    assert Own().report() == Own().tell() == ["own"]
-    monkeypatch.setattr(finalisation, "GAPS", 7)
-    assert stragglers.GAPS == 7
-    monkeypatch.undo()
-    assert stragglers.GAPS == finalisation.GAPS == 3
-
-
-@pytest.mark.parametrize("names", [("ledger", "conduct"), ("reports", "reputation")])
-def test_a_context_takes_the_former_names_of_its_arguments(names):
-    given = FakeContext(1)
-    parts = dict(zip(names, (given.reports, Reputation()), strict=True))
-    made = Context(given.me, given.manifest, given.rng, membership=given.membership, blobs=None, **parts)
-    assert made.reports is given.reports
-    assert made.trusts(given.me)
-
-
-@pytest.mark.parametrize(
-    ("module", "name"), [("strategy.finalisation", "BaseStrategy"), ("net.addresses", "AddressBook")]
-)
-def test_a_star_imports_names_that_have_moved(module, name, tmp_path):
-    (tmp_path / "program.py").write_text(f"from p2ptrain.{module} import *")
-    assert name in runpy.run_path(str(tmp_path / "program.py"))
-
-
-@pytest.mark.parametrize(("module", "name"), [("timer", "ExchangeTimer"), ("exchange", "Meeting")])
-def test_a_former_submodule_needs_no_import_of_its_own(module, name, monkeypatch):
-    from p2ptrain.strategies import gossip
-
-    monkeypatch.delitem(vars(gossip), module, raising=False)
-    assert getattr(getattr(gossip, module), name) is getattr(gossip, name)
-
-
-def test_every_old_import_path_leads_to_the_module_of_today():
-    for old, new in compat.moved()["modules"].items():
-        assert importlib.import_module(f"p2ptrain.{old}").__spec__.origin is None, f"{old} is a real module"
-        assert importlib.util.find_spec(f"p2ptrain.{new}").origin
-    for old, new in compat.moved()["names"].items():
-        assert pkgutil.resolve_name(f"p2ptrain.{old}") is pkgutil.resolve_name(f"p2ptrain.{new}")
 
 
 def test_its_task_trains_under_its_strategy(released, monkeypatch):
@@ -225,21 +115,3 @@ def test_its_loop_trains_with_a_partner(released, monkeypatch, capfd):
     )
     main(home=released / "founder")
     assert capfd.readouterr().out.count("agreed True") == 2
-
-
-def test_names_stay_in_modules_that_were_split(tmp_path, monkeypatch):
-    from p2ptrain.tasks.own_files.table import ParsedColumn, read
-
-    from p2ptrain.cli._tasks.simulate import ATTACKS
-    from p2ptrain.tasks import text
-    from p2ptrain.tasks.models import pretrained
-    from p2ptrain.trainer.training.optimizer import ITERATIONS
-
-    (tmp_path / "a.csv").write_text("x,y\n1,b\n2,a\n3,b\n")
-    column = read(tmp_path, "y")[0]["y"]
-    assert (column.texts, list(column.codes)) == ({"b": 0, "a": 1}, [0, 1, 0])
-    assert ParsedColumn(column, "").texts == ["b", "a"]
-    monkeypatch.setattr(text, "F32_BYTES_MAX", 7)
-    assert (pretrained.F32_BYTES_MAX, ITERATIONS, ATTACKS[0]) == (7, 5, "mixed")
-    monkeypatch.undo()
-    assert pretrained.F32_BYTES_MAX == 10**9

@@ -12,8 +12,9 @@ from hypothesis import strategies as st
 from torch import nn
 
 from p2ptrain.coordination.error_feedback import ErrorFeedback
+from p2ptrain.migrations.manifest import read_manifest
 from p2ptrain.protocol.effects import Checkpoint, Fresh, Train
-from p2ptrain.protocol.manifest import Manifest, decode_manifest
+from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.torch_learner import TorchLearner
 from p2ptrain.trainer.recipe import SCHEDULES, Recipe
 from p2ptrain.trainer.task import find
@@ -193,10 +194,10 @@ def test_a_manifest_of_format_1_keeps_the_defaults_that_its_checkpoints_have(tas
     fields = msgspec.structs.asdict(Manifest(name="t", task=task, task_config=settings))
     older = {name: value for name, value in fields.items() if name != "format"}
     for written, expected in ((older, before), (fields, now)):
-        manifest = decode_manifest(msgspec.msgpack.encode(written))
+        manifest = read_manifest(msgspec.msgpack.encode(written))
         cfg = find(task, manifest.format).configure(manifest.task_config)
         assert (cfg.optimizer, cfg.lr) == expected
-        assert decode_manifest(manifest.encode()) == manifest
+        assert read_manifest(manifest.encode()) == manifest
 
 
 @pytest.mark.parametrize(

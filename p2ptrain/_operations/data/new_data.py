@@ -5,7 +5,7 @@ from p2ptrain._operations.swarms import goal
 from p2ptrain.daemon.storage import _result
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.daemon.storage.swarms import SwarmFolder
-from p2ptrain.protocol.manifest import decode_manifest
+from p2ptrain.migrations.manifest import read_manifest
 
 
 def train_on(home: Home, folder: SwarmFolder) -> None:
@@ -19,7 +19,7 @@ def train_on(home: Home, folder: SwarmFolder) -> None:
         _result.goal_of(folder),
     ):  # it has been lengthened since
         return
-    first = decode_manifest(folder.stage_manifest())
+    first = read_manifest(folder.stage_manifest())
     name = "steps" if manifest.steps else "tokens"
     so_far: int = getattr(manifest, name)
     longer = so_far + min(getattr(first, name) or so_far, so_far)

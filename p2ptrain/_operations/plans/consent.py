@@ -5,8 +5,8 @@ The file `agreed` has the last manifest that the user accepted. Without it, that
 
 from p2ptrain import _files, _system
 from p2ptrain.daemon.storage.swarms import SwarmFolder
+from p2ptrain.migrations.manifest import read_manifest
 from p2ptrain.planning import _stage
-from p2ptrain.protocol.manifest import decode_manifest
 
 
 def unagreed(folder: SwarmFolder) -> list[str]:
@@ -15,13 +15,13 @@ def unagreed(folder: SwarmFolder) -> list[str]:
         return []
     current = folder.stage_manifest()
     agreed = _agreed(folder)
-    return [] if agreed == current else _stage.rising(decode_manifest(agreed), decode_manifest(current))
+    return [] if agreed == current else _stage.rising(read_manifest(agreed), read_manifest(current))
 
 
 def read_anew(folder: SwarmFolder) -> list[str]:
     """Return the settings by which this stage may read more of the files, as `NAME=VALUE`."""
     current = folder.manifest()
-    names = _stage.read_anew(decode_manifest(_agreed(folder)), current)
+    names = _stage.read_anew(read_manifest(_agreed(folder)), current)
     return [f"{name}={current.task_config.get(name, '(as the files suggest)')}" for name in names]
 
 

@@ -6,8 +6,8 @@ from p2ptrain.daemon.public.credit import CreditFiles
 from p2ptrain.daemon.storage.config import load_config
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.daemon.storage.swarms import SwarmFolder
+from p2ptrain.migrations.manifest import read_manifest
 from p2ptrain.net.trust.certificates import wall_clock
-from p2ptrain.protocol.manifest import decode_manifest
 from p2ptrain.swarm.credit import CreditTable, OwnCredit
 from p2ptrain.swarm.credit.collector import CreditCollector
 from p2ptrain.swarm.credit.records import BOOTSTRAP_BYTES_MAX, CreditStore
@@ -23,7 +23,7 @@ def read_credit(home: Home, folder: SwarmFolder) -> tuple[OwnCredit, CreditTable
     store = CreditStore(
         BOOTSTRAP_BYTES_MAX,
         saved=files.records(),
-        example_tokens=decode_manifest(folder.record().manifest).example_tokens,
+        example_tokens=read_manifest(folder.record().manifest).example_tokens,
     )
     collector = CreditCollector(files.book(), store, None, lambda: unix_s)
     collector.name, collector.enabled = node_identity(home)[0], load_config(home.config).credit

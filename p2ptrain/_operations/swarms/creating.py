@@ -64,21 +64,6 @@ def adopt(home: Home, draft: SwarmFolder) -> SwarmFolder:
     return Swarms(home.swarms).take_in(draft)
 
 
-def create_swarm(
-    home: Home,
-    identity: Identity,
-    manifest: Manifest,
-    own: OwnData,
-    epochs: int | None,
-    plan: Callable[[Manifest], Manifest] | None = None,
-    *,
-    has_goal: bool = True,
-) -> SwarmFolder:
-    """Draft a swarm and adopt it, with no question in between."""
-    with founding(home) as place:
-        return adopt(home, draft_swarm(home, place, identity, manifest, own, epochs, plan, has_goal=has_goal))
-
-
 def draft_swarm(
     home: Home,
     place: Path,
@@ -109,14 +94,10 @@ def draft_swarm(
             manifest = with_safe_momentum(with_steps(derive(manifest, own, plan), epochs))
         finally:
             swarm_files.use("")
-        if manifest.solves_head:
-            manifest = replace(manifest, needs="0.5.0", steps=0 if manifest.only_solves else manifest.steps)
-        if manifest.task == "pictures" and "edition" in manifest.task_config:
-            manifest = replace(manifest, needs="0.6.0")
+        if manifest.only_solves:
+            manifest = replace(manifest, steps=0)
         if manifest.task == "table" and not (has_goal or manifest.steps):
             manifest = replace(manifest, steps=int(manifest.task_config.get("usual_steps") or 0))
-        if manifest.task == "table" and "edition" in manifest.task_config:
-            manifest = replace(manifest, needs="0.5.0")
         node_setup(manifest, identity.peer)
         folder = Swarms(place).create(manifest, identity, new_seed())
         if files.exists():
@@ -145,10 +126,7 @@ def _with_pipeline_settings(
 
 
 def _with_head(manifest: Manifest) -> Settings:
-    """Let the task `pictures` solve its head, unless another choice of the founder's rules that out.
-
-    A `reader` is named in order to admit older versions, which know only trained heads.
-    """
+    """Let the task `pictures` solve its head, unless another choice of the founder's rules that out."""
     settings = manifest.task_config
     if manifest.task != "pictures" or not is_file_task(manifest.task):
         return settings
@@ -162,7 +140,7 @@ def _with_head(manifest: Manifest) -> Settings:
             "a solved head needs `model`, each member's own pictures, and `gossip` with its usual objective",
             "leave out `head`",
         )
-    return settings if "reader" in settings else {"head": "auto", **settings}
+    return {"head": "auto", **settings}
 
 
 def _with_derived_settings(
@@ -178,8 +156,5 @@ def _with_derived_settings(
         return plan(replace(manifest, task_config=settings))
     task = find(manifest.task, manifest.format)
     settings = task.completed(settings)
-    if manifest.task == "pictures":
-        unknown_to_older = (("head", "trained"), ("edition", 1))
-        settings = {name: one for name, one in settings.items() if (name, one) not in unknown_to_older}
     task.configure(settings)
     return replace(manifest, task_config=settings)

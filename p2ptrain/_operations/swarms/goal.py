@@ -23,9 +23,7 @@ def check(folder: "SwarmFolder", changes: dict[str, Any]) -> None:
     manifest = folder.manifest()
     if manifest.only_solves and changes.keys() <= GOAL_FIELDS:
         return
-    if (
-        changes.get("tokens") and manifest.plan is None
-    ):  # released versions may be members, and count only steps
+    if changes.get("tokens") and manifest.plan is None:
         raise ConfigError(f"`{folder.title}` was created without a plan in tokens", "set `steps`")
     folder.need_root()
 
@@ -50,8 +48,8 @@ def change(home: Home, folder: "SwarmFolder", changes: dict[str, Any]) -> bool:
     is_goal = changes.keys() <= {*GOAL_FIELDS, "ends_at"}
     must_tell = is_goal and (folder.has_others() or _is_running(home, folder))
     if not must_tell:
-        with lock_home(home):  # released versions cannot read a manifest with those two
-            folder.change(replace(manifest, corners=(), ends_at=0))
+        with lock_home(home):
+            folder.change(replace(manifest, corners=(), ends_at=0))  # the swarm's state has those two
     if must_tell or manifest.corners or manifest.ends_at:
         goal = {name: getattr(manifest, name) for name in ("tokens", "corners", "ends_at")}
         folder.decide(lambda state: replace(state, aim=(manifest.steps, manifest.target_loss), **goal))

@@ -13,6 +13,7 @@ from p2ptrain._operations.swarms.list_sources import ListSources
 from p2ptrain.control.api import Status
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms
+from p2ptrain.migrations.manifest import of_stage
 from p2ptrain.net.addresses import Address, is_dialable
 from p2ptrain.net.members.admission import Welcome
 from p2ptrain.net.members.invite import Invite
@@ -23,7 +24,6 @@ from p2ptrain.net.members.web import resolve
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import ConfigError, InviteError
-from p2ptrain.protocol.manifest import of_stage
 
 ADDRESSES_SHOWN = 3
 

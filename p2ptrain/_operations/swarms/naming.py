@@ -10,9 +10,9 @@ from p2ptrain._operations.home import daemon_status, notify_daemon
 from p2ptrain.daemon.public.profile import set_profile
 from p2ptrain.daemon.storage.home import AlreadyRunningError, Home, lock_home
 from p2ptrain.daemon.storage.swarms import SwarmFolder
+from p2ptrain.migrations.manifest import read_manifest
 from p2ptrain.net.members.swarm_state import SwarmState
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.protocol.manifest import decode_manifest
 from p2ptrain.protocol.types import clean
 from p2ptrain.protocol.validation import explain
 
@@ -44,7 +44,7 @@ def change(home: Home, folder: SwarmFolder, texts: dict[str, str]) -> bool:
 
 
 def _rename_manifest(home: Home, folder: SwarmFolder, state: SwarmState) -> None:
-    """Put the name into the manifest, which nobody else has yet. Earlier versions look only there."""
+    """Put the name into the manifest, which nobody else has yet."""
     if state.name and state.aim is None:  # a new manifest would undo a later goal
         with suppress(AlreadyRunningError), lock_home(home):
-            folder.change(replace(decode_manifest(folder.stage_manifest()), name=state.name))
+            folder.change(replace(read_manifest(folder.stage_manifest()), name=state.name))

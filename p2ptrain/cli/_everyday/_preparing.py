@@ -25,7 +25,7 @@ from p2ptrain.cli._swarms.publish import Publication, ask_to_publish
 from p2ptrain.control.api import Status
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.daemon.storage.swarms import OwnData, SwarmFolder
-from p2ptrain.protocol.manifest import decode_manifest
+from p2ptrain.migrations.manifest import read_manifest
 
 
 class Prepared(NamedTuple):
@@ -121,10 +121,8 @@ def _is_new_goal(folder: SwarmFolder, steps: int, tokens: int) -> bool:
     manifest = folder.manifest()
     if (manifest.steps, manifest.tokens) == (steps, tokens):
         return False
-    # In a swarm that a released version can have, `--tokens` always sets the goal, unless it has a date.
-    is_kept = manifest.corners and (manifest.has_history or manifest.ends_at)
-    first = decode_manifest(folder.record().manifest)
-    if (is_kept and 0 < tokens == first.tokens) or (
+    first = read_manifest(folder.record().manifest)
+    if (manifest.corners and 0 < tokens == first.tokens) or (
         folder.stage() > 1 and (steps, tokens) == (first.steps, first.tokens)
     ):
         say("the goal has been changed since, and stays; `p2ptrain swarm set tokens=…` changes it again")

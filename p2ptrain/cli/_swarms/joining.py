@@ -32,6 +32,7 @@ from p2ptrain.daemon.storage import _consent, _damage
 from p2ptrain.daemon.storage.config import Config, load_config
 from p2ptrain.daemon.storage.home import Home, modules_of, untrusted_module_error
 from p2ptrain.daemon.storage.swarms import OwnData, SwarmFolder, Swarms, new_seed, own_identity
+from p2ptrain.migrations.manifest import read_manifest
 from p2ptrain.net.interfaces import usable_interfaces
 from p2ptrain.net.members.admission import Welcome
 from p2ptrain.net.members.invite import Invite
@@ -40,7 +41,7 @@ from p2ptrain.net.members.swarm_state import SwarmState, read_state
 from p2ptrain.net.trust.certificates import Role
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import InviteError, UnreachableError
-from p2ptrain.protocol.manifest import Manifest, decode_manifest
+from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import clean
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.task import check_known
@@ -74,7 +75,7 @@ def accept_welcome(
     The caller then `starts` training, `here` in the terminal or in the background. If the user `insists`,
     it does so even with too little memory. Raises as `confirm_membership` and `save_membership` do.
     """
-    manifest = decode_manifest(current_manifest(welcome))
+    manifest = read_manifest(current_manifest(welcome))
     config = settings_or_defaults(home)
     budget = plan_text.budget_for(home, manifest)
     lacks = fit.shortages(manifest, config)
@@ -167,7 +168,7 @@ def confirm_membership(
         ManifestError: the task or the strategy is not installed.
         click.Abort: the user declined.
     """
-    manifest = decode_manifest(current_manifest(welcome))
+    manifest = read_manifest(current_manifest(welcome))
     check_known(manifest.task)
     strategies.check_known(manifest.strategy)
     show = warn if ask else say  # users must see what they agree to, even with `-q`
@@ -230,7 +231,7 @@ def save_membership(
         ManifestError: a module is not trusted and `ask` is false.
         click.Abort: the user declined.
     """
-    for module in modules_of(decode_manifest(welcome.manifest)).values():
+    for module in modules_of(read_manifest(welcome.manifest)).values():
         if module not in trusted:
             if not ask:
                 raise untrusted_module_error(module, f"--trust {clean(module)}")
@@ -241,7 +242,7 @@ def save_membership(
 
     def furnish(folder: SwarmFolder) -> None:
         if folder.path not in known:
-            replacing.begin(home, decode_manifest(current_manifest(welcome)), folder.files)
+            replacing.begin(home, read_manifest(current_manifest(welcome)), folder.files)
             _consent.give(folder, state)
         if folder.stage() > 1:
             agree(folder, current_manifest(welcome))

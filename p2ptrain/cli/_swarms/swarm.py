@@ -61,9 +61,9 @@ from p2ptrain.cli._swarms.summaries import summaries
 from p2ptrain.control.formatting import human_seconds
 from p2ptrain.daemon.storage.home import Home, lock_home
 from p2ptrain.planning.costs import UPLINK
-from p2ptrain.protocol import _features, _summaries
+from p2ptrain.protocol import _summaries
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.protocol.manifest import AUTO, SHARED, Manifest
+from p2ptrain.protocol.manifest import SHARED, Manifest
 from p2ptrain.protocol.types import clean, peer_text, short
 from p2ptrain.protocol.validation import Size
 from p2ptrain.trainer.data import _mix
@@ -105,7 +105,7 @@ def swarm() -> None:
 @codec_option
 @click.option("--seed", type=NATURAL, help="Seed for the initial weights.  [default: random]")
 @click.option("--visible", is_flag=True, help="Let anyone on the local network see it and ask to join.")
-@click.option("--compatible", is_flag=True, help="Let version 0.1.0 join, by using its slower defaults.")
+@click.option("--compatible", is_flag=True, hidden=True, help="Refused, with what to do instead.")
 @click.option("--plan", is_flag=True, help="Choose size, context and length for `text`, as `start` does.")
 @click.option("--device", metavar="NAME", help="Device to plan for.  [default: as in the settings]")
 @click.option("--up", type=RATE, help="Members' upload speed to plan for.  [default: 20Mbit]")
@@ -137,6 +137,11 @@ def create(home: Home, /, task: str, name: str | None, **options: Any) -> None:
     if (told := group_wishes.given(options)) and (task != "text" or options["epochs"] or options["steps"]):
         raise ConfigError(f"--{next(iter(told))} needs the task `text`, and no --steps or --epochs")
     config, strategy_config = split_settings(task, typed, strategy, options["strategy_set"])
+    if options["compatible"] or ("reader" in config and is_file_task(task)):
+        given = "--compatible" if options["compatible"] else "`reader`"
+        raise ConfigError(
+            "all members need the same version", f"leave out {given}, and update the other members"
+        )
     manifest = make_manifest(
         name=clean(name or short_name(task)),
         task=task,
@@ -148,13 +153,6 @@ def create(home: Home, /, task: str, name: str | None, **options: Any) -> None:
         steps=options["steps"],
         **manifest_fields(options),
     )
-    if "reader" in config and not options["objective"]:  # one is named in order to admit older versions
-        features = _features.of_reader(config["reader"] or _features.NEWEST_READER)
-        manifest = replace(manifest, objective="all" if features.learns_from_all else "own")
-    if options["compatible"]:
-        if is_file_task(task):
-            raise ConfigError(f"version 0.1.0 has no task `{task}`", "leave out --compatible")
-        manifest = replace(manifest, format=1, codec="f32" if manifest.codec == AUTO else manifest.codec)
     is_shared = config.get("data") == SHARED and is_file_task(task)
     if is_shared and not (_mix.is_on_hub(path) or options["agreed"]):
         confirm_sharing(task, path, options["yes"])

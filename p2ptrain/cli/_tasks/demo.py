@@ -36,8 +36,9 @@ from p2ptrain.control.svg import SHARE, TIMES, XY, Chart, ChartCurve, choose_sca
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.daemon.storage.swarms import Swarms
 from p2ptrain.installation import shell_line
+from p2ptrain.migrations.manifest import read_manifest
 from p2ptrain.protocol.errors import P2PTrainError
-from p2ptrain.protocol.manifest import Manifest, decode_manifest
+from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import PeerId, peer_from_text
 from p2ptrain.strategies import check_known
 from p2ptrain.trainer.process.messages import take_pipes
@@ -285,7 +286,7 @@ def _train_baseline(job: BaselineJob) -> Baseline:
     from p2ptrain.sim.torch_learner import TorchLearner
     from p2ptrain.strategies import node_setup
 
-    manifest = decode_manifest(job.manifest).alone()
+    manifest = read_manifest(job.manifest).alone()
     curve: list[AccuracyPoint] = []
 
     def watch(host: Host, _: float) -> None:

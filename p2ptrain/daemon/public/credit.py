@@ -25,6 +25,7 @@ from p2ptrain.daemon.driver import Driver
 from p2ptrain.daemon.peers.network import SwarmNetwork
 from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.daemon.storage.swarms import SwarmFolder
+from p2ptrain.migrations.manifest import read_manifest
 from p2ptrain.net.channel.server import peer_of, throttle
 from p2ptrain.net.event_loop import Background, loop_time
 from p2ptrain.net.reach.client import ask, read_body, reply_with
@@ -32,7 +33,6 @@ from p2ptrain.net.trust.certificates import SwarmVerifier, check_member, wall_cl
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import Offence, RemoteProtocolError, UnreachableError
-from p2ptrain.protocol.manifest import decode_manifest
 from p2ptrain.protocol.messages import decode
 from p2ptrain.protocol.rate_limit import Buckets, TokenBucket, backoff
 from p2ptrain.protocol.types import PeerId, Seconds, remember
@@ -164,7 +164,7 @@ class CreditService:
         self._trains, self._devices = trains, devices
         self._files = CreditFiles(folder, identity, logger.warning)
         bytes_max, setup = MEMBER_BYTES_MAX if trains else BOOTSTRAP_BYTES_MAX, driver.node.setup
-        tokens = decode_manifest(folder.record().manifest).example_tokens
+        tokens = read_manifest(folder.record().manifest).example_tokens
         self._store = CreditStore(bytes_max, folder.record().boots, self._files.records(), tokens)
         self._collector = CreditCollector(self._files.book(), self._store, setup.settings, _unix_s)
         if tokens:

@@ -19,6 +19,7 @@ from p2ptrain.daemon.storage import settings
 from p2ptrain.daemon.storage.config import Config, checked, get, load_config
 from p2ptrain.daemon.storage.home import Home, modules_of, untrusted_module_error
 from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms, new_seed, own_identity
+from p2ptrain.migrations.manifest import read_manifest
 from p2ptrain.net.addresses import Address
 from p2ptrain.net.event_loop import cancel_all
 from p2ptrain.net.members.join import check_welcome
@@ -33,7 +34,6 @@ from p2ptrain.net.members.server_pairing import (
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import read_private
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
-from p2ptrain.protocol.manifest import decode_manifest
 from p2ptrain.protocol.types import SwarmId, clean
 
 UNPAIRED_FILE, PAIRED_FILE = "unpaired", "paired"
@@ -188,7 +188,7 @@ async def _listen(
 def _accept(home: Home, options: ServerOptions, config: Config, handover: Handover) -> None:
     """Verify a handover as `join` verifies a welcome, and save it."""
     welcome = check_welcome(handover.welcome, SwarmId(handover.swarm), own_identity(home).peer, wall_clock)
-    manifest, network, port = decode_manifest(welcome.manifest), options.network, config.network.port
+    manifest, network, port = read_manifest(welcome.manifest), options.network, config.network.port
     for module in modules_of(manifest).values():
         if module not in options.trusted:
             raise untrusted_module_error(module, f"--trust {clean(module)}")

@@ -16,9 +16,10 @@ from msgspec.structs import replace
 from p2ptrain import _files, _system
 from p2ptrain.daemon.storage import _damage
 from p2ptrain.daemon.storage.swarms import SwarmFolder
+from p2ptrain.migrations.manifest import read_manifest
 from p2ptrain.net.members.swarm_state import SwarmState
 from p2ptrain.protocol.errors import P2PTrainError
-from p2ptrain.protocol.manifest import Manifest, decode_manifest
+from p2ptrain.protocol.manifest import Manifest
 
 FILE = "consent"
 
@@ -73,7 +74,7 @@ def was_private(folder: SwarmFolder, state: SwarmState) -> bool:
     for stage in range(2, state.stage):
         with suppress(OSError):
             known.append((folder.path / "stages" / str(stage) / "manifest").read_bytes())
-    return any(reads_private_files(decode_manifest(one)) for one in known)
+    return any(reads_private_files(read_manifest(one)) for one in known)
 
 
 def is_private(folder: SwarmFolder) -> bool:

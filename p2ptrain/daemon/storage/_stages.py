@@ -13,8 +13,9 @@ from msgspec.structs import replace
 
 from p2ptrain import _files, _system
 from p2ptrain.daemon.storage.swarms import OwnData, SwarmFolder
+from p2ptrain.migrations.manifest import read_manifest
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.protocol.manifest import Manifest, decode_manifest
+from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.tasks._data.storage.cache import ShardCache
 from p2ptrain.trainer import _data_record
 
@@ -50,7 +51,7 @@ class PastStage(SwarmFolder):
             raise ConfigError(f"this computer has no weights of stage {stage}", "leave out --stage")
 
     def manifest(self) -> Manifest:
-        return decode_manifest((self._archive / "manifest").read_bytes())
+        return read_manifest((self._archive / "manifest").read_bytes())
 
     def own_data(self) -> OwnData:
         """Return the files that the stage read. Up to 0.5.0, only its founder has noted them."""

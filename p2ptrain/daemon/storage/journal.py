@@ -19,12 +19,12 @@ from msgspec import Struct
 from p2ptrain import _system
 from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.daemon.storage.home import untrusted_module_error
+from p2ptrain.migrations.manifest import read_manifest
 from p2ptrain.node.node import Node
 from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.effects import Effect, digest
 from p2ptrain.protocol.errors import ConfigError, reading
 from p2ptrain.protocol.inputs import Input
-from p2ptrain.protocol.manifest import decode_manifest
 from p2ptrain.protocol.messages import Contact
 from p2ptrain.protocol.signed_envelope import MessageCodec, Opener
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds, SwarmId, clean
@@ -140,7 +140,7 @@ def replay(path: Path, trusted: Collection[str] = ()) -> tuple[int, list[Diverge
     frames = _frames(path)
     try:
         header = msgspec.msgpack.decode(next(frames), type=Header)
-        manifest = decode_manifest(header.manifest)
+        manifest = read_manifest(header.manifest)
         if is_import_path(manifest.strategy) and manifest.strategy not in trusted:
             raise untrusted_module_error(manifest.strategy, f"--trust {clean(manifest.strategy)}")
         setup = node_setup(manifest, header.me, header.seed, header.contact)

@@ -53,6 +53,7 @@ from msgspec import Struct
 from p2ptrain import _files
 from p2ptrain.daemon.storage._decisions import Decisions
 from p2ptrain.daemon.storage.home import Home
+from p2ptrain.migrations.manifest import of_stage, read_manifest
 from p2ptrain.net.members.admission import Admission, AdmissionBook, Welcome, decode_book
 from p2ptrain.net.members.invite import Invite, decode_invite
 from p2ptrain.net.members.succession import OwnerVote, VoteTally, decode_votes
@@ -61,7 +62,7 @@ from p2ptrain.net.trust.authority import Issuer, Root, decode_issuer, decode_roo
 from p2ptrain.net.trust.certificates import Clock, Membership, Role, decode_membership, wall_clock
 from p2ptrain.net.trust.identity import Identity, read_private
 from p2ptrain.protocol.errors import ConfigError, InviteError, P2PTrainError, RemoteProtocolError, reading
-from p2ptrain.protocol.manifest import Manifest, decode_manifest, of_stage
+from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.signed_envelope import sender_of
 from p2ptrain.protocol.types import BlobId, PeerId, Ref, SwarmId, clean, peer_from_text, peer_text, short
 
@@ -144,7 +145,7 @@ class SwarmFolder:
 
     def manifest(self) -> Manifest:
         """Read the manifest, with the latest training goal and the latest name, which is sanitised."""
-        manifest = decode_manifest(self.stage_manifest())
+        manifest = read_manifest(self.stage_manifest())
         state = self._readable_state()
         if aim := state.aim:
             manifest = msgspec.structs.replace(
@@ -210,7 +211,7 @@ class SwarmFolder:
         """
         id_ = self.path.name
         with contextlib.suppress(P2PTrainError):
-            if name == decode_manifest(self.record().manifest).name:
+            if name == read_manifest(self.record().manifest).name:
                 return True
         return bool(name) and (self.title == f"{name} ({id_[:8]})" or id_.startswith(name[: len(id_)]))
 

@@ -9,8 +9,9 @@ from p2ptrain import _files
 from p2ptrain.coordination import _lessons
 from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.daemon.storage.swarms import SwarmFolder
+from p2ptrain.migrations.manifest import read_manifest
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.protocol.manifest import Manifest, decode_manifest
+from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import PeerId, peer_text
 
 FILE = "met-late"
@@ -24,7 +25,7 @@ def lengthen(folder: SwarmFolder, peers: list[PeerId]) -> bool:
     """Add the first goal's steps once more, for members that have ended apart. Return whether it did."""
 
     def steps(manifest: Manifest) -> int:
-        first = decode_manifest(folder.stage_manifest()).steps
+        first = read_manifest(folder.stage_manifest()).steps
         return manifest.steps + min(first or manifest.steps, manifest.steps)
 
     names = set(map(peer_text, peers))

@@ -10,7 +10,8 @@ from msgspec.structs import replace
 from p2ptrain.coordination._different_data.clipping import Clipping
 from p2ptrain.coordination._different_data.scores import SavedScores, split_memory
 from p2ptrain.coordination._figures import Figure, has_declined
-from p2ptrain.protocol.manifest import Manifest, decode_manifest
+from p2ptrain.migrations.manifest import read_manifest
+from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.trainer._diloco import means, rule
 
 OWN_FILES = Manifest(name="friends", task="table", task_config={"schema": "blob:none"})
@@ -19,10 +20,10 @@ OWN_FILES = Manifest(name="friends", task="table", task_config={"schema": "blob:
 def test_a_manifest_of_a_release_keeps_its_members_own_objectives():
     fields = msgspec.msgpack.decode(OWN_FILES.encode())
     del fields["objective"]
-    released = decode_manifest(msgspec.msgpack.encode(fields))
+    released = read_manifest(msgspec.msgpack.encode(fields))
     assert not released.learns_from_all
     assert released.encode() == msgspec.msgpack.encode(fields)
-    assert decode_manifest(OWN_FILES.encode()).learns_from_all
+    assert read_manifest(OWN_FILES.encode()).learns_from_all
 
 
 @pytest.mark.parametrize("fields", [{}, {"parts": 4}, {"parts": 4, "skew": 0.1, "pool": 500}])

@@ -7,8 +7,9 @@ import msgspec
 import pytest
 from msgspec import Meta, Struct
 
+from p2ptrain.migrations.manifest import read_manifest
 from p2ptrain.protocol.errors import ManifestError
-from p2ptrain.protocol.manifest import Manifest, Settings, decode_manifest, read_settings
+from p2ptrain.protocol.manifest import Manifest, Settings, read_settings
 from p2ptrain.strategies import load, names
 from p2ptrain.swarm.report_gossip import ReportGossipConfig
 
@@ -16,7 +17,7 @@ MANIFEST = Manifest(name="t", task="digits", strategy_config={"settle_s": 3.0}, 
 
 
 def test_a_manifest_survives_being_signed_and_sent() -> None:
-    assert decode_manifest(MANIFEST.encode()) == MANIFEST
+    assert read_manifest(MANIFEST.encode()) == MANIFEST
 
 
 def test_equal_manifests_have_equal_bytes() -> None:
@@ -53,13 +54,13 @@ BAD: dict[str, Any] = {
 def test_an_invalid_manifest_is_refused(changes: dict[str, Any]) -> None:
     good = {"name": "t", "task": "digits"}
     with pytest.raises(ManifestError):
-        decode_manifest(msgspec.msgpack.encode({**good, **changes}))
+        read_manifest(msgspec.msgpack.encode({**good, **changes}))
 
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", MANIFEST.encode()[:-1], b"\xff" * 100, b"\x81\xa1\xff\x01"])
 def test_damaged_bytes_are_refused_with_advice(data: bytes) -> None:
     with pytest.raises(ManifestError) as caught:
-        decode_manifest(data)
+        read_manifest(data)
     assert "update" in caught.value.hint
 
 

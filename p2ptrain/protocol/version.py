@@ -1,0 +1,4 @@
+"""The number of the protocol. A peer with another number is refused."""
+
+PROTOCOL = 2
+"""Raise it whenever members of the version before would misunderstand a message or a manifest."""
