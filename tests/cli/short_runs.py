@@ -1,6 +1,6 @@
 """A language model that trains in seconds, and a wait for the end of its run."""
 
-TINY = "--set=size=140k", "--set=reader=3", "--set=context=32", "--set=batch_size=4"
+TINY = "--set=size=140k", "--set=context=32", "--set=batch_size=4"
 
 
 def finishes(home, stage=1):

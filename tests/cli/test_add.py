@@ -90,7 +90,6 @@ def test_a_founder_that_has_stopped_trains_on_when_a_friend_comes(homes, tmp_pat
         ((), True),
         (("--objective", "own"), False),
         (("--set", "unlike=1"), False),
-        (("--set", "reader=2"), False),
     ],
 )
 def test_a_new_swarm_learns_from_all_unless_told_otherwise(home, tmp_path, options, learns_from_all):

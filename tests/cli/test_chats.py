@@ -40,15 +40,13 @@ def create(home, *words):
         (("--set=lora=8", "--set=combine=false"), SETTINGS[:2]),
         (("--set=lora=8", "--strategy=gossip"), SETTINGS[:2]),
         ((), SETTINGS[:2]),
-        (("--set=lora=8", "--set=reader=4"), ()),
         (("--set=lora=8", "--share-data", "--yes"), ()),
     ],
 )
-def test_the_plan_chooses_what_fits_and_older_versions_are_told(home, tuning, options, chosen):
+def test_the_plan_chooses_what_fits(home, tuning, options, chosen):
     printed = create(home, *tuning, *options)
     manifest = home.folder.manifest()
     assert tuple(name for name in SETTINGS if name in manifest.task_config) == chosen
-    assert manifest.needs == "0.6.0" * bool(chosen)
     assert ("at most 200 steps for 24 chats" in printed) == manifest.combines_adapters
     if chosen == SETTINGS[:2]:
         assert manifest.steps == 200

@@ -7,7 +7,6 @@ from types import SimpleNamespace
 
 import click
 import pytest
-from msgspec.structs import replace
 
 from benchmarks import scale
 from benchmarks.tables import learning
@@ -289,14 +288,6 @@ def test_finish_cools_from_where_the_run_is_and_the_daily_start_does_not_undo_it
     assert not _is_new_goal(home.folder, 0, DOZEN.tokens)
     home.call("swarm", "set", "tokens=36B")
     assert home.folder.manifest().ends_at == 0
-
-
-@pytest.mark.parametrize("manifest", [LARGE, replace(LARGE, strategy="diloco", rounds=1)])
-def test_start_sets_the_first_goal_again_in_a_swarm_of_a_released_version(home, manifest):
-    home.found()
-    home.folder.change(manifest)
-    home.folder.decide(lambda state: replace(state, aim=(0, None), tokens=10**9, corners=((10**8, 0.04),)))
-    assert _is_new_goal(home.folder, 0, manifest.tokens)
 
 
 @pytest.mark.parametrize("people", [1, 3, 12])

@@ -23,7 +23,6 @@ def test_a_new_swarm_has_its_recipe_in_the_manifest(homes):
     manifest = founded(homes, "cifar10", "--set=batch_size=8", "--set=augment=false")
     cfg = cifar10.task.configure(manifest.task_config)
     assert (cfg.optimizer, cfg.batch_size, cfg.augment, cfg.lr_final) == ("muon", 8, False, 0)
-    assert not manifest.needs
 
 
 def test_a_manifest_without_a_recipe_trains_as_before():
@@ -43,9 +42,7 @@ def test_a_manifest_without_a_recipe_trains_as_before():
         ("--strategy=federated --set=outer=nesterov", {}),
         ("--strategy=federated --set=epochs=5", {}),
         ("--strategy=federated --parts=4 --skew=0.1", {}),
-        ("--strategy=federated --compatible", {}),
         ("--parts=4 --skew=0.1", {}),
-        ("--compatible", {}),
     ],
 )
 def test_other_wishes_get_no_recipe(homes, options, settings):
@@ -57,7 +54,7 @@ def test_other_wishes_get_no_recipe(homes, options, settings):
 def test_a_new_federation_has_its_recipe_and_keeps_a_typed_round(homes):
     manifest = founded(homes, "cifar10", "--strategy=federated", "--set=round_steps=7")
     assert manifest.strategy_config == {"round_steps": 7, "edition": 2}
-    assert (manifest.task_config["optimizer"], manifest.needs) == ("muon", "0.6.0")
+    assert manifest.task_config["optimizer"] == "muon"
 
 
 @pytest.mark.parametrize(("length", "decay"), [("--steps=0", None), ("--steps=500", 0.1)])
@@ -71,12 +68,11 @@ def test_a_simulation_trains_as_a_new_swarm_would(homes, strategy):
     simulated = simulation_manifest("cifar10", options)
     real = founded(homes, "cifar10", f"--strategy={strategy}", "--set=model=vgg16_narrow")
     assert (simulated.task_config, simulated.strategy_config) == (real.task_config, real.strategy_config)
-    assert real.needs == "0.6.0", "older members do not have this model"
 
 
 @pytest.mark.parametrize(
     ("setting", "optimizer"),
-    [("augment=false", "muon"), ("lr=0.01", None), ("edition=1", None), ("reader=2", None)],
+    [("augment=false", "muon"), ("lr=0.01", None), ("edition=1", None)],
 )
 def test_the_optimiser_of_a_new_swarm_of_pictures(homes, tmp_path, setting, optimizer):
     photos = write_pictures(tmp_path / "photos")

@@ -6,7 +6,6 @@ import msgspec
 import pytest
 
 from p2ptrain.control.api import InviteCommand
-from p2ptrain.migrations.manifest import read_manifest
 from p2ptrain.net.members.swarm_state import SwarmState
 from p2ptrain.protocol.errors import ControlError
 from tests.daemon.helpers import until
@@ -66,19 +65,12 @@ def test_a_wrong_text_changes_nothing(home, wrong):
     assert home.folder.manifest() == before
 
 
-def test_before_anyone_joins_the_name_goes_where_earlier_versions_look(home):
-    home.found(task="digits")
-    assert home.call("swarm", "set", "name=bard").code == 0
-    assert read_manifest(home.folder.record().manifest).name == "bard"
-
-
-def test_states_with_and_without_a_name_are_read_by_both_versions():
+def test_a_stored_state_without_a_name_is_read():
     fields = [(one.name, one.type, one.default) for one in msgspec.structs.fields(SwarmState)]
-    released = msgspec.defstruct("Released", fields[:16], array_like=True)
-    assert released.__struct_fields__[-1] == "restore"
-    encode, decode = msgspec.msgpack.encode, msgspec.msgpack.decode
-    assert decode(encode(released(version=3)), type=SwarmState) == SwarmState(version=3)
-    assert decode(encode(SwarmState(version=3, name="bard")), type=released) == released(version=3)
+    stored = msgspec.defstruct("Stored", fields[:16], array_like=True)
+    assert stored.__struct_fields__[-1] == "restore"
+    state = msgspec.msgpack.decode(msgspec.msgpack.encode(stored(version=3)), type=SwarmState)
+    assert state == SwarmState(version=3)
 
 
 def test_start_names_a_new_swarm_and_repeating_it_undoes_no_renaming(home):

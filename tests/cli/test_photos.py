@@ -29,7 +29,6 @@ def test_a_classifier_is_put_to_use(homes, tmp_path, monkeypatch):
     Path("photos/blue/7.png").rename("photos/red/lost.png")
     settings = f"model={write_resnet(tmp_path / 'resnet')}", "size=32", "freeze=true", "classes=owls"
     home.found("--data=photos", *(f"--set={one}" for one in settings), task="pictures")
-    assert home.folder.manifest().needs == "0.6.0"
     home.start()
     solved_from(home, 1)
     assert "cannot answer owls" in said(home, "status")
@@ -66,13 +65,6 @@ def test_a_classifier_is_put_to_use(homes, tmp_path, monkeypatch):
     copies = {f"sorted/{name}": one for name, one in before.items() if "/" in name}
     assert contents("new") == before | copies | {"sorted/unsure/odd one.png": before["odd one.png"]}
     assert "training folder" in home.call("try", "new", "--sort=photos/more").err
-
-
-def test_a_swarm_of_the_first_edition_admits_older_versions(home, tmp_path):
-    photos, model = write_pictures(tmp_path / "photos"), write_resnet(tmp_path / "resnet")
-    home.found("--data", photos, f"--set=model={model}", "--set=size=32", "--set=edition=1", task="pictures")
-    manifest = home.folder.manifest()
-    assert (manifest.needs, "edition" in manifest.task_config) == ("0.5.0", False)
 
 
 def test_sorting_overwrites_nothing_and_puts_unsure_pictures_apart(tmp_path):

@@ -15,7 +15,6 @@ from p2ptrain.coordination.pacing import Pacing
 from p2ptrain.daemon.storage.config import Config, load_config
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.daemon.training.trainer import trainer_setup
-from p2ptrain.migrations.manifest import read_manifest
 from p2ptrain.planning import hardware, plan, rounds
 from p2ptrain.planning import text as text_plan
 from p2ptrain.planning.costs import START_S, TUNING_EXAMPLES, VALIDATION_EXAMPLES, Costs
@@ -248,13 +247,16 @@ def test_steps_and_tokens_replace_each_other(home, tmp_path, monkeypatch):
     assert "not both" in home.call("start", "--steps", "1", "--tokens", "1").err
 
 
-def test_a_swarm_without_a_plan_and_with_reader_2_can_be_joined_by_a_release(home, tmp_path):
-    home.found("--data", write_story(tmp_path / "a.txt"), "--set=reader=2", task="text")
-    assert home.folder.manifest().task_config["reader"] == 2
-    assert b"plan" not in (signed := home.folder.record().manifest)
-    assert b"\xa6tokens" not in signed
+def test_a_swarm_without_a_plan_takes_no_goal_in_tokens(home, tmp_path):
+    home.found("--data", write_story(tmp_path / "a.txt"), task="text")
     assert "without a plan" in home.call("swarm", "set", "tokens=1M").err
-    assert read_manifest(LARGE.encode()) == LARGE
+
+
+@pytest.mark.parametrize("option", ["--compatible", "--set=reader=2"])
+def test_no_swarm_is_made_for_older_members(home, tmp_path, option):
+    refusal = home.call("swarm", "create", "--task=text", "--data", write_story(tmp_path / "a.txt"), option)
+    assert refusal.code == 2
+    assert "update the other members" in refusal.err
 
 
 def test_joining_states_the_costs_and_sets_the_budget_unless_the_user_chose_one(homes):

@@ -70,7 +70,7 @@ def write_photos(folder, planted):
 
 
 KINDS = {
-    "texts": ("text", write_texts, "size=140k reader=4 context=32 batch_size=4", "transformers gguf"),
+    "texts": ("text", write_texts, "size=140k context=32 batch_size=4", "transformers gguf"),
     "chats": ("text", write_chats, "model=base lora=4", "transformers peft gguf gguf-adapter"),
     "table": ("table", write_orders, "target=late", ""),
     "pictures": ("pictures", write_photos, "size=16", ""),

@@ -85,11 +85,10 @@ def test_a_long_screen_is_cut_and_the_command_shows_all(homes, tmp_path):
     assert len(home.call("privacy", "--json").json["categories"]["j"]) == 90
 
 
-@pytest.mark.parametrize("reader", [1, 4])
-def test_a_member_adds_words_or_turns_replacing_off(homes, tmp_path, reader):
+def test_a_member_adds_words_or_turns_replacing_off(homes, tmp_path):
     home = homes()
     home.call("config", "set", "privacy.words", f"{KIM.name.lower()}, {KIM.street}")
-    settings = "--set=size=140k", "--set=context=32", f"--set=reader={reader}"
+    settings = "--set=size=140k", "--set=context=32"
     made = home.call(
         "swarm", "create", "--task=text", "--data", write_letters(tmp_path / "a.jsonl"), *settings
     )

@@ -61,7 +61,6 @@ def test_a_friend_brings_a_class_and_takes_it_back(homes, founding, tmp_path):
     [
         ((), "solved"),
         (("--set=head=trained",), None),
-        (("--set=reader=2",), None),
         (("--strategy=federated",), None),
     ],
 )

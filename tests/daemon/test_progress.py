@@ -181,9 +181,7 @@ def test_a_server_shows_the_progress_and_does_not_count_itself(tmp_path: Path, m
 def test_friends_who_take_turns_get_no_end_while_one_is_missing(tmp_path, friend, has_end):
     plan = replace(DOZEN.plan, people=2, days=14.0)
     own_files = DOZEN.task_config | {"data": "own"}
-    manifest = replace(
-        DOZEN, task_config=own_files, objective="all", rounds=2, format=2, tokens=10**6, plan=plan
-    )
+    manifest = replace(DOZEN, task_config=own_files, objective="all", format=2, tokens=10**6, plan=plan)
     writer, loop = Writer(), VirtualLoop()
     writer.setup.manifest = manifest
     writer.context = SimpleNamespace(board=SimpleNamespace(changes=0, is_current=True))

@@ -261,27 +261,6 @@ def test_a_newcomer_that_starts_from_kept_weights_is_not_warned_of_the_learning_
     assert play(story, seed) == (set(), [])
 
 
-def test_under_diloco_only_a_member_that_finds_nobody_training_downloads_kept_weights() -> None:
-    async def story(swarm: PublicSwarm) -> None:
-        invite, founder = await swarm.found({"absence_s": 60}, strategy="diloco", rounds=1), swarm.founder
-        plant(founder, 0.0, 0.0)
-        await swarm.enter(invite, trains=False)
-        await asyncio.sleep(45)
-        member = await swarm.enter(invite, nat=True)
-        await asyncio.sleep(45)
-        assert kept_loss(member) > 0.0
-        assert "shared weights" in member.node.view(swarm.world.loop.time()).activity
-        invite = await swarm.invite(founder)
-        await asyncio.gather(member.stop(), founder.stop())
-        await swarm.skip(60)
-        newcomer = await swarm.enter(invite)
-        await asyncio.sleep(45)
-        assert kept_loss(newcomer) == 0.0
-        assert newcomer.node.view(0).loss < 0.2
-
-    check(story)
-
-
 def test_weights_that_arrive_while_the_trainer_restarts_are_still_evaluated() -> None:
     async def story(swarm: PublicSwarm) -> None:
         async def fetch_and_lose_the_trainer(*arguments: Any) -> None:

@@ -1,16 +1,13 @@
 """Checks and changes the name and the description that people see."""
 
-from contextlib import suppress
-
 import msgspec
 from msgspec.structs import replace
 
 from p2ptrain._operations.frontend import LINE_CHARS_MAX, say
 from p2ptrain._operations.home import daemon_status, notify_daemon
 from p2ptrain.daemon.public.profile import set_profile
-from p2ptrain.daemon.storage.home import AlreadyRunningError, Home, lock_home
+from p2ptrain.daemon.storage.home import Home
 from p2ptrain.daemon.storage.swarms import SwarmFolder
-from p2ptrain.migrations.manifest import read_manifest
 from p2ptrain.net.members.swarm_state import SwarmState
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import clean
@@ -36,15 +33,7 @@ def change(home: Home, folder: SwarmFolder, texts: dict[str, str]) -> bool:
     if state.profile is not None:  # it and the listing repeat them
         set_profile(folder, replace(state.profile, about=texts.get("about", state.profile.about)))
     if not (folder.has_others() or daemon_status(home, folder)):
-        _rename_manifest(home, folder, state)
         return False
     say(f"changed `{folder.title}`")
     notify_daemon(home, folder)
     return True
-
-
-def _rename_manifest(home: Home, folder: SwarmFolder, state: SwarmState) -> None:
-    """Put the name into the manifest, which nobody else has yet."""
-    if state.name and state.aim is None:  # a new manifest would undo a later goal
-        with suppress(AlreadyRunningError), lock_home(home):
-            folder.change(replace(read_manifest(folder.stage_manifest()), name=state.name))

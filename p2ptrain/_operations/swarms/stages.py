@@ -24,6 +24,7 @@ from p2ptrain.protocol import _features
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.protocol.manifest import SHARED, Manifest, Settings
 from p2ptrain.protocol.signed_envelope import STAGES_MAX
+from p2ptrain.protocol.version import PROTOCOL
 from p2ptrain.trainer.data import _mix, folders
 
 if TYPE_CHECKING:
@@ -259,7 +260,7 @@ def _planned(
     try:
         # Another seed gives the same text another order.
         manifest = replace(
-            before, task_config=settings, seed=secrets.randbits(32), plan=None, rounds=2, **goal
+            before, task_config=settings, seed=secrets.randbits(32), plan=None, protocol=PROTOCOL, **goal
         )
         group = _same_group(before) | group_wishes.given(options)
         manifest = planned(

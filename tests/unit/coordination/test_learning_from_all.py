@@ -2,33 +2,13 @@
 
 import math
 
-import msgspec
 import numpy as np
 import pytest
-from msgspec.structs import replace
 
 from p2ptrain.coordination._different_data.clipping import Clipping
 from p2ptrain.coordination._different_data.scores import SavedScores, split_memory
 from p2ptrain.coordination._figures import Figure, has_declined
-from p2ptrain.migrations.manifest import read_manifest
-from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.trainer._diloco import means, rule
-
-OWN_FILES = Manifest(name="friends", task="table", task_config={"schema": "blob:none"})
-
-
-def test_a_manifest_of_a_release_keeps_its_members_own_objectives():
-    fields = msgspec.msgpack.decode(OWN_FILES.encode())
-    del fields["objective"]
-    released = read_manifest(msgspec.msgpack.encode(fields))
-    assert not released.learns_from_all
-    assert released.encode() == msgspec.msgpack.encode(fields)
-    assert read_manifest(OWN_FILES.encode()).learns_from_all
-
-
-@pytest.mark.parametrize("fields", [{}, {"parts": 4}, {"parts": 4, "skew": 0.1, "pool": 500}])
-def test_a_swarm_with_comparable_losses_still_admits_releases(fields):
-    assert b"objective" not in replace(OWN_FILES, task_config={}, **fields).encode()
 
 
 def test_memory_of_a_release_has_no_scores():
