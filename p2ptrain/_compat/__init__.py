@@ -2,5 +2,4 @@
 
 best_weights.py             the result of a run that has no record of it
 reader1/                    the data of swarms whose setting `reader` is 1
-rounds1/                    the protocol of `diloco` in swarms whose manifest has `rounds` 1
 """

@@ -52,7 +52,7 @@ class Aggregate(Effect, frozen=True, omit_defaults=True):
 
     claimed: write nothing, but test whether this piece is that mean. The reply is then `Checked`.
     doubted: the indices of parts that are compared with the others, but left out.
-    planned: the examples that the plan expects behind a part; 1 without a plan, and 0 in the first protocol.
+    planned: the examples that the plan expects behind a part; 1 without a plan.
     may_disagree: members' data differ, so no part is left out for its direction.
     """
 

@@ -42,8 +42,7 @@ class Seen:
 
 def engine_of(host: Host) -> Engine | None:
     strategy = host.node.strategy
-    rounds = strategy.rounds if isinstance(strategy, Server | Strategy) else None
-    return rounds if isinstance(rounds, Engine) else None
+    return strategy.rounds if isinstance(strategy, Server | Strategy) else None
 
 
 def _is_cause(event: inputs.Input) -> bool:

@@ -2,7 +2,6 @@
 
 from msgspec.structs import replace
 
-from p2ptrain._compat.rounds1.messages import FirstRecord
 from p2ptrain.protocol import effects
 from p2ptrain.sim.conformance import SimSwarm, StrategyVariant, ended, scenario
 from p2ptrain.sim.faults import Faults
@@ -15,15 +14,12 @@ LIKE, LINE, FRAGMENTS = 125_000_000, 2.5e6, 4
 class Swarm(SimSwarm):
     """records: (time, record) in the order that leaders published them."""
 
-    rounds = 2
-
     def __init__(self, peers=4, steps=200, *, like=LIKE, budget=0, faults=None, settings=None, **options):
         variant, blobs = StrategyVariant("diloco", {"fragments": FRAGMENTS} | (settings or {})), {}
         faults = Faults(upload=LINE, latency_s=0.025, **faults or {})
         described = scenario(
             variant, peers=peers, steps=steps, faults=faults, step_s=1.0, like=like, budget=budget, **options
         )
-        described = replace(described, manifest=replace(described.manifest, rounds=self.rounds))
         super().__init__(described, lambda number: WideLearner(number, blobs))
         self.records = []
         self.world.observers.append(self._observe)
@@ -31,7 +27,7 @@ class Swarm(SimSwarm):
     def _observe(self, host, now):
         for effect in host.effects:
             sent = effect.message if isinstance(effect, effects.Send) else None
-            is_new = isinstance(sent, Record | FirstRecord) and sent.leader == host.peer
+            is_new = isinstance(sent, Record) and sent.leader == host.peer
             if is_new and all(sent != known for _, known in self.records[-200:]):
                 self.records.append((now, sent))
 

@@ -1,6 +1,6 @@
 """The rounds of `diloco`, charged like a model of 125 million parameters on lines of 20 Mbit/s.
 
-Each test runs with both versions of the protocol. `test_days.py` has what only the second can do.
+`test_days.py` has longer runs, with servers and a goal in tokens.
 """
 
 import re
@@ -13,8 +13,6 @@ from statistics import fmean
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain._compat.rounds1.following import Following
-from p2ptrain._compat.rounds1.leader import Leader
 from p2ptrain.coordination import _wear
 from p2ptrain.protocol import effects, inputs, shared_effects
 from p2ptrain.protocol.errors import Offence
@@ -25,7 +23,7 @@ from p2ptrain.sim.conformance import ended
 from p2ptrain.sim.faults import Poison
 from p2ptrain.strategies.diloco import Config
 from p2ptrain.strategies.diloco._history.ending import Ending
-from p2ptrain.strategies.diloco._history.following import Following as HistoryFollowing
+from p2ptrain.strategies.diloco._history.following import Following
 from p2ptrain.strategies.diloco._history.states import State
 from p2ptrain.strategies.diloco._state import member
 from p2ptrain.trainer._diloco.weights import SharedWeights
@@ -34,12 +32,6 @@ from tests.helpers import first_of
 from tests.sim.diloco_swarms import FRAGMENTS, LIKE, LINE, Swarm, notes, with_liars
 
 USUAL = {"fragments": Config().fragments}
-
-
-@pytest.fixture(autouse=True, params=[2, 1], ids=["history", "first"])
-def rounds(request, monkeypatch):
-    monkeypatch.setattr(Swarm, "rounds", request.param)
-    return request.param
 
 
 def held(record):
@@ -74,7 +66,6 @@ def test_a_lone_member_sends_and_encodes_nothing():
 
 
 def spend(them, size_bytes):
-    """The first protocol counts by itself, and the second goes by what its computer has sent."""
     for host in them.hosts:
         host.node.context.pacing.budget.spend(1, size_bytes)
         host.bytes_sent += round(size_bytes)
@@ -94,7 +85,7 @@ def test_a_budget_lengthens_rounds_once_its_burst_is_used():
 
 def test_a_budget_does_not_put_off_the_end():
     them = Swarm(3, 400, like=LIKE // 10, budget=10**9).until(1)
-    spend(them, 0.25e9 if them.rounds == 1 else 0.95e9)
+    spend(them, 0.95e9)
     assert them.agrees()
     assert max(record.wait_s for _, record in them.records) > 100
     assert them.records[-1][0] < 430
@@ -108,11 +99,9 @@ def test_members_with_a_goal_in_steps_train_on_without_a_budget():
     assert them.finish()
 
 
-def test_batches_follow_speeds_so_that_all_take_the_same_steps(rounds):
-    """The fastest member has the task's batch. In the first version, the mean member has."""
-    speeds, batches = {1: ((2.0, 1.0, 0.5, 0.5), (8, 4, 2, 2)), 2: ((1.0, 0.75, 0.5, 0.5), (4, 3, 2, 2))}[
-        rounds
-    ]
+def test_batches_follow_speeds_so_that_all_take_the_same_steps():
+    """The fastest member has the task's batch."""
+    speeds, batches = (1.0, 0.75, 0.5, 0.5), (4, 3, 2, 2)
     them = Swarm(speeds=speeds).until(60)
     before = [(host.learner.step, host.learner.samples) for host in them.hosts]
     work = them.records[-1][1].work
@@ -190,11 +179,11 @@ def test_a_member_that_was_away_for_a_while_ends_with_the_shared_weights():
     assert late.learner.step == 400
 
 
-def test_a_new_leader_does_not_believe_in_a_last_cycle_long_before_the_end(monkeypatch, rounds):
+def test_a_new_leader_does_not_believe_in_a_last_cycle_long_before_the_end(monkeypatch):
     them = Swarm(4, 400).until(60)
     lost, friend = them.leader, them.records[-1][1].members[-1]
-    counting = (Leader, "_final_rounds") if rounds == 1 else (Ending, "rounds_so_far")
-    saying = (Following, "_ready") if rounds == 1 else (HistoryFollowing, "ready")
+    counting = Ending, "rounds_so_far"
+    saying = Following, "ready"
     count, say = getattr(*counting), getattr(*saying)
     monkeypatch.setattr(
         *counting, lambda it, claims: int(it._member.ctx.me == lost.peer) or count(it, claims)
@@ -205,7 +194,7 @@ def test_a_new_leader_does_not_believe_in_a_last_cycle_long_before_the_end(monke
     assert not any(record.ended for _, record in them.until(200).records)
 
 
-def test_a_new_leader_finishes_the_last_cycle(rounds):
+def test_a_new_leader_finishes_the_last_cycle():
     them = Swarm(4, 80, settings=USUAL).until(20)
     assert them.world.run_until(lambda: them.records[-1][1].final >= USUAL["fragments"] - 4, 120, every=0.1)
     count = len(them.records)
@@ -215,7 +204,6 @@ def test_a_new_leader_finishes_the_last_cycle(rounds):
     inherited = next(record for _, record in them.records if record.position().digest == opened[0].parent)
     assert inherited.final >= USUAL["fragments"] - 4 - member.OVERLAP  # the others had not applied the rest
     assert [record.final for record in opened] == [*range(inherited.final + 1, USUAL["fragments"] + 1)]
-    assert rounds == 2 or len(opened) <= 6
 
 
 def test_a_leader_that_dies_with_a_record_that_nobody_could_apply_comes_back_without_a_snapshot():
@@ -242,9 +230,10 @@ def test_most_work_survives_when_each_member_crashes_every_minute(seed):
 
 def is_newcomer(host):
     """One that crashed before its first checkpoint downloads the whole model, which takes two minutes."""
-    if (engine := engine_of(host)) is None:  # the first version keeps no history
-        return False
-    return engine.following.state is State.LOADING and not engine.member.history.applied.round
+    engine = engine_of(host)
+    return (
+        bool(engine) and engine.following.state is State.LOADING and not engine.member.history.applied.round
+    )
 
 
 @pytest.mark.parametrize("seed", first_of(range(1, 5), 1))
@@ -277,7 +266,7 @@ def test_after_a_crash_a_member_downloads_no_mean_again_and_deletes_what_it_does
     }
 
 
-def test_a_member_that_missed_too_much_takes_a_snapshot_from_several(monkeypatch, rounds):
+def test_a_member_that_missed_too_much_takes_a_snapshot_from_several(monkeypatch):
     monkeypatch.setattr(member, "REPLAY_CYCLES", 8)
     them, sources = Swarm(4, 500, like=LIKE // 10).until(20), []
     late = them.followers[0]
@@ -290,7 +279,7 @@ def test_a_member_that_missed_too_much_takes_a_snapshot_from_several(monkeypatch
     )
     them.until(320)
     assert late.note_counts["caught_up"] == 1
-    assert len(sources[0] if rounds == 1 else {one[0] for one in sources}) == 3
+    assert len({one[0] for one in sources}) == 3
     assert late.peer in them.records[-1][1].members
     assert them.cycle_s(200, 320) < 1.2 * them.cycle_s(100, 200), "the others go on"
 
@@ -347,7 +336,7 @@ def test_a_member_whose_shared_weights_differ_notices_and_mends_them():
 
 
 @cache
-def honest_loss(peers, rounds):
+def honest_loss(peers):
     return ended(Swarm(peers, 150)).loss()
 
 
@@ -359,7 +348,7 @@ def test_liars_do_little_harm_and_no_honest_member_is_excluded(role, poison):
     liar = them.followers[-1]
     with_liars([liar], role, poison, them)
     assert them.agrees()
-    assert them.loss() < 1.3 * honest_loss(4, Swarm.rounds)
+    assert them.loss() < 1.3 * honest_loss(4)
     assert them.charged() <= {short(liar.peer)}
     assert role == "contributor" or them.count("wrong_mean")
     assert all(host.peer in record.members for host in them.honest for record in them.between(0, 150))
@@ -455,7 +444,7 @@ def test_records_that_a_restart_undoes_leave_the_local_weights_alone():
 
 
 def test_status_names_the_step_of_the_last_evaluation_and_not_of_the_last_report(monkeypatch):
-    monkeypatch.setattr("p2ptrain.strategies.diloco.REPORT_S", 1000.0)
+    monkeypatch.setattr("p2ptrain.strategies.diloco._evaluation.REPORT_S", 1000.0)
     node = Swarm(2).until(100).hosts[0].node
     assert node.view(100).measured_step <= 2 < 60 < node.reports.of(node.setup.me).report.message.step
 

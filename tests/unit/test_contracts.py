@@ -49,13 +49,11 @@ def test_a_strategy_imports_only_the_core_and_itself(name: str) -> None:
     imported += [alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names]
     for module in imported:
         if module.startswith("p2ptrain"):
-            allowed = ("protocol", "swarm", "coordination", "_compat.rounds1", f"strategies.{name}")
+            allowed = ("protocol", "swarm", "coordination", f"strategies.{name}")
             assert any(f"{module}.".startswith(f"p2ptrain.{one}.") for one in allowed), module
 
 
-@pytest.mark.parametrize(
-    "package", ["protocol", "swarm", "coordination", "node", "strategies", "sim", "_compat/rounds1"]
-)
+@pytest.mark.parametrize("package", ["protocol", "swarm", "coordination", "node", "strategies", "sim"])
 def test_the_core_has_no_impurity_that_needs_no_import(package: str) -> None:
     """Sets and hashes differ between processes, so a journal would not replay."""
     built_in = "set", "frozenset", "hash", "id", "open", "input", "exec", "eval"

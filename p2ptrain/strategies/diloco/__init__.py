@@ -87,7 +87,7 @@ Use it when the model is too large for `gossip` to exchange often.
 #     _state/                      what a member knows: its records, their ancestry, the archiver's catalogue
 #     _messages.py                 what members say to each other
 #
-# Imports point down this list. Older swarms run the strategy in `_compat/rounds1/`.
+# Imports point down this list.
 #
 # This folder is pure. Its effects are carried out elsewhere:
 #

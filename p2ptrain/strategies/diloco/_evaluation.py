@@ -1,7 +1,6 @@
 """Evaluates a member's local weights now and then, and keeps the best to go back to."""
 
 import math
-from collections.abc import Callable
 
 from p2ptrain.coordination import _wear
 from p2ptrain.coordination._decline import is_clearly_worse
@@ -11,13 +10,13 @@ from p2ptrain.protocol.effects import Drop, Effect, Evaluate
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published
 from p2ptrain.protocol.shared_effects import ReadShared
 from p2ptrain.protocol.types import OWN, SNAPSHOT, Seconds
-from p2ptrain.strategies.diloco._rounds.view import RoundsView
+from p2ptrain.strategies.diloco._history.engine import Engine
 
 REPORT_S: Seconds = 5.0
 
 
 class Evaluation:
-    """Runs a member's evaluations. `on_best` is called when the weights of one are kept as its best.
+    """Runs a member's evaluations.
 
     Only weights that were copied for their evaluation can be kept, because training goes on meanwhile.
 
@@ -26,10 +25,7 @@ class Evaluation:
     tag: of the evaluation whose result counts; "" if none does.
     """
 
-    def __init__(
-        self, ctx: Context, own: Progress, rounds: RoundsView, on_best: Callable[[], None] = lambda: None
-    ) -> None:
-        self._on_best = on_best
+    def __init__(self, ctx: Context, own: Progress, rounds: Engine) -> None:
         self._ctx = ctx
         self._own = own
         self._rounds = rounds
@@ -113,7 +109,7 @@ class Evaluation:
         if member.goal and not self._ctx.manifest.target_loss:
             apart_s = _wear.apart_s(member.parameters, is_shared=self._is_backed_up())
             self._may_keep_at = self._ctx.now + apart_s
-        self._on_best()
+        self._rounds.on_best()
         return effects
 
     def _is_backed_up(self) -> bool:

@@ -41,7 +41,6 @@ class Gauges:
         self._scales = scales_batch and ready.batch > 0
         self._batch = self._work.batch
         self._batch_share = 1.0
-        self._batch_factor_max = 1.0  # nobody can slow its steps
         plan = member.ctx.manifest.plan
         self._critical_tokens = plan.critical_tokens if plan else 0
         self._times: deque[Seconds] = deque(maxlen=5)
@@ -59,9 +58,8 @@ class Gauges:
         if record is None or not self._scales or len(record.members) == 1:
             self._batch = work.batch
         elif record.step_s and work.step_s and len(self._times) > 1:
-            wanted = work.batch * min(
-                max(record.step_s / work.step_s, 1 / UNLIKE_MAX), self._batch_factor_max
-            )
+            # No batch grows, since nobody can slow its steps.
+            wanted = work.batch * min(max(record.step_s / work.step_s, 1 / UNLIKE_MAX), 1.0)
             wanted *= self._batch_share
             self._wanted.append(wanted)
             is_off = min(self._wanted) > self._batch * RESIZE or max(self._wanted) < self._batch / RESIZE

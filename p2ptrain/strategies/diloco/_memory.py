@@ -4,7 +4,6 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from p2ptrain._compat.rounds1.engine import RoundsMemory
 from p2ptrain.coordination.contract import Context
 from p2ptrain.coordination.progress import Progress
 from p2ptrain.protocol.inputs import TrainerReady
@@ -14,11 +13,9 @@ from p2ptrain.strategies.diloco._turns import Turn
 
 
 class Memory(Struct, frozen=True):
-    """State that survives a restart. Only the first protocol fills `rounds` and `first_loss`."""
+    """State that survives a restart."""
 
     progress: bytes = b""
-    rounds: RoundsMemory | None = None
-    first_loss: float | None = None
     history: HistoryMemory | None = None
     setbacks: Setbacks | None = None
     turn: Turn | msgspec.UnsetType = msgspec.UNSET

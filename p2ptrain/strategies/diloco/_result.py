@@ -23,8 +23,8 @@ from p2ptrain.protocol.inputs import Evaluated, LearnFailed
 from p2ptrain.protocol.shared_effects import ReadShared
 from p2ptrain.protocol.types import OWN
 from p2ptrain.strategies.diloco._evaluation import Evaluation
+from p2ptrain.strategies.diloco._history.engine import Engine
 from p2ptrain.strategies.diloco._messages import Record
-from p2ptrain.strategies.diloco._rounds.view import RoundsView
 from p2ptrain.strategies.diloco._state.rises import SPOILT, raised
 
 TOLERANCE = 0.1
@@ -50,13 +50,13 @@ class Phase(Enum):
     FINISHED = auto()
 
 
-def exceeds_tolerance(loss: float, good_loss: float) -> bool:
+def _exceeds_tolerance(loss: float, good_loss: float) -> bool:
     """Return whether a loss is NaN, or above a good one by more than `TOLERANCE`."""
     return not loss <= claim_limit(good_loss, TOLERANCE, 0.0)
 
 
 class Result:
-    def __init__(self, ctx: Context, own: Progress, rounds: RoundsView, evaluation: Evaluation) -> None:
+    def __init__(self, ctx: Context, own: Progress, rounds: Engine, evaluation: Evaluation) -> None:
         self._ctx = ctx
         self._own = own
         self._rounds = rounds
@@ -153,7 +153,7 @@ class Result:
         """
         manifest = self._ctx.manifest
         if not manifest.tokens:
-            return exceeds_tolerance(loss, good_loss)
+            return _exceeds_tolerance(loss, good_loss)
         if manifest.has_comparable_losses:
             return not loss <= raised(good_loss, SPOILT)
         return is_ruined(loss, good_loss)

@@ -31,7 +31,7 @@ class Run:
         self._gauges = Gauges(self.rounds.member, ready, scales_batch=config.scale_batch)
         self.rounds.start(memory.history)
         self._steps = Steps(self.rounds.member, own, self._gauges, config, ready)
-        self._evaluation = Evaluation(ctx, own, self.rounds, self.rounds.on_best)
+        self._evaluation = Evaluation(ctx, own, self.rounds)
         self._recovery = Recovery(own, self.rounds, self._evaluation, memory.setbacks)
         self._result = Result(ctx, own, self.rounds, self._evaluation)
         self._anchor = Anchor()

@@ -1,10 +1,7 @@
-"""What the node loads: the messages, and the strategy, which runs the protocol that the manifest names."""
+"""What the node loads: the messages and the strategy."""
 
 import msgspec
 
-from p2ptrain._compat.rounds1 import messages as first_messages
-from p2ptrain._compat.rounds1.engine import Rounds
-from p2ptrain._compat.rounds1.strategy import FirstStrategy
 from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.coordination.progress import Progress
 from p2ptrain.protocol.effects import Effect
@@ -18,13 +15,19 @@ from p2ptrain.strategies.diloco._run import Run
 from p2ptrain.strategies.diloco._state.catalogue import Catalogue
 
 MESSAGES = (
-    *first_messages.MESSAGES,
     messages.Record,
-    messages.WorkClaim,
     messages.Candidacy,
+    messages.Redirect,
     messages.Ready,
     messages.SnapshotOffer,
+    messages.Contribution,
+    messages.Aggregated,
+    messages.Challenge,
+    messages.Proof,
+    messages.Complaint,
+    messages.Recall,
     messages.Holders,
+    messages.WorkClaim,
     messages.VerifyRequest,
     messages.HistoryVerdict,
     messages.LossRequest,
@@ -32,8 +35,7 @@ MESSAGES = (
     Catalogue,
     DataRead,
 )
-"""A message's place is its kind on the wire, so new ones go at the end. The first list also has those
-that both protocols send."""
+"""A message's place is its kind, which is signed. `WorkClaim` must keep it: checkpoints hold claims."""
 
 
 class Strategy:
@@ -41,16 +43,15 @@ class Strategy:
 
     def __init__(self, config: Config) -> None:
         self._config = config
-        self._run: Run | FirstStrategy | None = None
+        self._run: Run | None = None
 
     @property
-    def rounds(self) -> Engine | Rounds | None:
+    def rounds(self) -> Engine | None:
         """The member's rounds, for the simulator's checks; None until the trainer is ready."""
         return self._run.rounds if self._run else None
 
     def start(self, ctx: Context, ready: TrainerReady) -> list[Effect]:
-        protocol = Run if ctx.manifest.has_history else FirstStrategy
-        self._run = protocol(ctx, self._config, ready)
+        self._run = Run(ctx, self._config, ready)
         return self._run.start()
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
