@@ -223,7 +223,11 @@ CODE |= {
 }
 
 
-OWN_FILES = {"importing.py": {"torch.load", "pickle"}, "loaders/images.py": {"np.load"}}
+OWN_FILES = {
+    "importing.py": {"torch.load", "pickle"},
+    "loaders/images.py": {"np.load"},
+    "loaders/cifar.py": {"pickle"},
+}
 """These modules read only local files, with code execution disabled."""
 
 CARDS = {"sources/layout.py": {"yaml"}}

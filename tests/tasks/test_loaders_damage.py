@@ -192,24 +192,18 @@ def test_the_unpickler_raises_only_value_errors(content):
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        (b"cos\nsystem\n(U\x04trueoR.", "'os system'"),
-        (b"c__builtin__\neval\n(U\x011tR.", "'__builtin__ eval'"),
-        (b"cnumpy\nload\n(U\x01xtR.", "'numpy load'"),
-        (b"cnumpy\ndtype\n(U\x01OK\x00K\x01tR.", "calls"),
-        (b"cnumpy\nndarray\n(K\x01tR.", "calls"),
-        (b"(ios\nsystem\n.", "INST"),
-        (b"\x80\x04\x95.", "Python 2"),
-        (b"}q\x01(U\x01ah\x01u.", "contains"),
-        (b"]q\x01h\x01a.", "dict"),
-        (b"}U\x01a}s.", "contains"),
-        (b"U\x01a.", "dict"),
-        (b"T\xff\xff\xff\xff", "not a pickle"),
-        (b"T\xff\xff\xff\x7f", "truncated"),
-        (b"(" * 100 + b"((.", "too deep"),
+        (b"cos\nsystem\n(U\x04truetR.", "os.system"),
+        (b"(U\x04trueios\nsystem\n.", "os.system"),
+        (b"c__builtin__\neval\n(U\x011tR.", "__builtin__.eval"),
+        (b"cnumpy\nload\n(U\x01xtR.", "numpy.load"),
+        (b"}U\x01acnumpy\nndarray\n(K\x01tRs.", "plain arrays"),
+        (b"\x80\x04\x95.", "plain arrays"),
+        (b"]q\x01h\x01a.", "plain arrays"),
+        (b"U\x01a.", "plain arrays"),
+        (b"T\xff\xff\xff\xff", "plain arrays"),
     ],
 )
-def test_an_unsafe_pickle_is_rejected(content, message, monkeypatch):
-    monkeypatch.setattr(cifar, "DEPTH_MAX", 100)
+def test_an_unsafe_pickle_is_rejected(content, message):
     with pytest.raises(ValueError, match=message):
         cifar.loads(content)
 

@@ -122,7 +122,7 @@ def test_a_file_is_downloaded_once(server, monkeypatch, capsys):
     assert (folder / "a").read_bytes() == CONTENT
     assert files.find("toy") == folder
     assert server.requests == [""]
-    assert "Toy, a: 1.0 of 1.0 MB" in capsys.readouterr().err
+    assert "downloading Toy, a" in capsys.readouterr().err
     assert sorted(path.name for path in folder.iterdir()) == [".seal", "a"]
 
 
@@ -326,17 +326,18 @@ def test_another_process_is_waited_for(server, tmp_path, capsys):
     assert server.requests == [""]
 
 
-def test_progress_is_a_bar_on_a_terminal_and_lines_otherwise(monkeypatch, capsys):
+def test_progress_is_a_bar_on_a_terminal_and_a_line_otherwise(monkeypatch, capsys):
     with StderrProgress("Toy", 1_000_000) as progress:
         for done in range(0, 1_000_001, 10_000):
             progress.at(done)
-    assert len(capsys.readouterr().err.splitlines()) == 5
+    assert capsys.readouterr().err == "Toy\n"
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True, raising=False)
     with StderrProgress("Toy", 1_000_000) as progress:
-        progress.at(0)
+        progress.at(400_000)
         progress.at(1_000_000)
     shown = capsys.readouterr().err
-    assert "[##############################] 1.0 of 1.0 MB, 0 s left" in shown
+    assert "Toy: 100%" in shown
+    assert "1.00M/1.00M" in shown
     assert shown.endswith("\n")
     monkeypatch.setattr(sys, "stderr", None)
     with StderrProgress("Toy", 0) as progress:

@@ -6,6 +6,7 @@ import subprocess
 import sys
 import tarfile
 import zipfile
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
@@ -160,26 +161,31 @@ def test_a_local_archive_is_unpacked_into_the_cache(tmp_path, monkeypatch):
     [
         info("../a"),
         info("a/../../b"),
-        info("{tmp}/x"),
-        info("C:\\x"),
-        info("a\\..\\b"),
-        info("x:stream"),
         info("a", tarfile.SYMTYPE, "../../outside"),
-        info("a", tarfile.LNKTYPE, "b"),
+        info("a", tarfile.SYMTYPE, "good"),
+        info("a", tarfile.LNKTYPE, "good"),
         info("a", tarfile.FIFOTYPE),
         info("a", tarfile.CHRTYPE),
         info("a" * 2000),
     ],
-    ids=lambda member: f"{member.name[:9]} {member.type!r}",
+    ids=lambda member: f"{member.name[:9]} {member.type!r} {member.linkname}",
 )
 def test_an_archive_cannot_escape_its_folder(tmp_path, member):
     folder = tmp_path / "in" / "set"
-    member = info(member.name.format(tmp=tmp_path), member.type, member.linkname)
     archive = tar(tmp_path, (info("good"), b"1"), (member, b""))
-    with pytest.raises(ConfigError, match=r"leads out of its folder|link or a device"):
+    with pytest.raises(ConfigError, match="cannot be unpacked"):
         archives.unpack(folder, archive)
-    assert not folder.exists()
     assert list((tmp_path / "in").iterdir()) == []
+
+
+@pytest.mark.parametrize("name", ["../a", "a/../../b", "{tmp}/x", "C:\\x", "a\\..\\..\\b"])
+def test_an_odd_path_is_refused_or_stays_inside(tmp_path, name):
+    name, folder = name.format(tmp=tmp_path), tmp_path / "in" / "set"
+    packed = {tar(tmp_path, (info(name), b"1")), zipped(tmp_path, {name: b"1"})}
+    for archive in packed:
+        with suppress(ConfigError):
+            archives.unpack(folder, archive)
+    assert {path for path in tmp_path.rglob("*") if path.is_file() and folder not in path.parents} == packed
 
 
 def test_leftovers_of_a_killed_unpack_are_removed(tmp_path):
@@ -194,15 +200,16 @@ def test_leftovers_of_a_killed_unpack_are_removed(tmp_path):
     assert {path.name for path in tmp_path.iterdir()} == {"set", archive.name}
 
 
-def test_zips_get_the_same_checks(tmp_path):
+def test_a_zip_makes_no_link(tmp_path):
+    folder = archives.unpack(tmp_path / "set", zipped(tmp_path, {"a": b"../x"}, mode=0o120777))
+    assert not (folder / "a").is_symlink()
+
+
+def test_a_failed_unpack_keeps_the_folder(tmp_path):
     folder = archives.unpack(tmp_path / "set", zipped(tmp_path, {"a/b": b"1", "c": b"2"}))
+    with pytest.raises(ConfigError):
+        archives.unpack(folder, tar(tmp_path, (info("../a"), b"1")))
     assert {path.name for path in folder.rglob("*")} == {"a", "b", "c"}
-    for name in ("../a", str(tmp_path / "a"), "a:b"):
-        with pytest.raises(ConfigError, match="leads out of its folder"):
-            archives.unpack(folder, zipped(tmp_path, {name: b"1"}))
-    with pytest.raises(ConfigError, match="link or a device"):
-        archives.unpack(folder, zipped(tmp_path, {"a": b"c"}, mode=0o120777))
-    assert (folder / "c").read_bytes() == b"2"
 
 
 def test_an_error_without_a_message_gets_one(tmp_path, monkeypatch):

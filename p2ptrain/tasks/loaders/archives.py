@@ -1,29 +1,26 @@
-"""Unpacks untrusted archives, rejecting path traversal, links and excessive sizes."""
+"""Unpacks a data set's archive, within limits and only into its folder."""
 
 import errno
 import gzip
 import lzma
+import os
 import shutil
-import stat
 import tarfile
 import zipfile
 import zlib
-from collections.abc import Iterator
-from pathlib import Path, PurePosixPath
-from typing import IO
+from collections.abc import Iterable
+from itertools import accumulate
+from pathlib import Path
 
 from p2ptrain import _system
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.protocol.limits import GIB, KIB, MIB
+from p2ptrain.protocol.limits import GIB
 
 BYTES_MAX = 4 * GIB
 """The limit on the unpacked size: fifteen times that of the largest known archive."""
 
 ENTRIES_MAX = 200_000
 """Tiny-ImageNet has 120,609 entries, including folders."""
-
-BLOCK_BYTES = MIB
-NAME_CHARS_MAX = KIB
 
 ARCHIVE_ERRORS = (
     OSError,
@@ -50,16 +47,7 @@ def unpack(folder: Path, archive: Path) -> Path:
     shutil.rmtree(staging, ignore_errors=True)
     try:
         staging.mkdir(parents=True)
-        remaining = BYTES_MAX
-        for path, content in entries(archive):
-            target = staging.joinpath(*path.parts)
-            target.parent.mkdir(parents=True, exist_ok=True)
-            with target.open("xb") as out:
-                while block := content.read(min(BLOCK_BYTES, remaining + 1)):
-                    remaining -= len(block)
-                    if remaining < 0:
-                        raise ValueError(f"it unpacks to more than {BYTES_MAX} bytes")
-                    out.write(block)
+        (_unzip if archive.suffix == ".zip" else _untar)(archive, staging)
         inner = list(staging.iterdir())
         whole = inner[0] if len(inner) == 1 and inner[0].is_dir() else staging
         shutil.rmtree(folder, ignore_errors=True)
@@ -75,56 +63,26 @@ def unpack(folder: Path, archive: Path) -> Path:
     return folder
 
 
-def entries(archive: Path) -> Iterator[tuple[PurePosixPath, IO[bytes]]]:
-    """Yield the path and content of each file in a `.zip`, `.tar` or `.tar.gz`.
-
-    Raises:
-        ValueError: an entry has an unsafe path or is not a regular file.
-    """
-    if archive.name.endswith(".zip"):
-        yield from _zipped(archive)
-        return
-    with (
-        archive.open("rb") if archive.suffix == ".tar" else gzip.open(archive) as stream,
-        tarfile.open(fileobj=stream, mode="r:") as tar,
-    ):
-        for count, member in enumerate(tar):
-            path = safe_path(member.name)
-            if count >= ENTRIES_MAX:
-                raise ValueError(f"it holds more than {ENTRIES_MAX} files")
-            if member.isdir():
-                continue
-            content = tar.extractfile(member) if member.isreg() else None
-            if content is None:
-                raise ValueError(f"{member.name!r} is a link or a device")
-            yield path, content
-        rest = 0
-        while block := stream.read(BLOCK_BYTES):  # gzip's checksum comes last
-            rest += len(block)
-            if rest > BYTES_MAX:
-                raise ValueError("it has too much trailing data")
-
-
-def _zipped(archive: Path) -> Iterator[tuple[PurePosixPath, IO[bytes]]]:
+def _unzip(archive: Path, folder: Path) -> None:
     with zipfile.ZipFile(archive) as packed:
-        members = packed.infolist()
-        if len(members) > ENTRIES_MAX:
+        _check_sizes(member.file_size for member in packed.infolist())
+        packed.extractall(folder)  # noqa: S202 - a zip file keeps its paths inside the folder
+
+
+def _untar(archive: Path, folder: Path) -> None:
+    opener = open if archive.suffix == ".tar" else gzip.open
+    with opener(archive, "rb") as stream, tarfile.open(fileobj=stream, mode="r:") as packed:
+        _check_sizes(member.size for member in packed)
+        # Before Python 3.11.13, links can get past the filter (CVE-2025-4517).
+        if any(member.issym() or member.islnk() for member in packed):
+            raise ValueError("it holds a link")
+        packed.extractall(folder, filter="data")
+        stream.seek(0, os.SEEK_END)  # gzip's checksum comes last
+
+
+def _check_sizes(sizes: Iterable[int]) -> None:
+    for count, total in enumerate(accumulate(sizes), 1):
+        if count > ENTRIES_MAX:
             raise ValueError(f"it holds more than {ENTRIES_MAX} files")
-        for member in members:
-            path = safe_path(member.filename)
-            if member.is_dir():
-                continue
-            kind = stat.S_IFMT(member.external_attr >> 16)
-            if kind not in (0, stat.S_IFREG):
-                raise ValueError(f"{member.filename!r} is a link or a device")
-            with packed.open(member) as content:
-                yield path, content
-
-
-def safe_path(name: str) -> PurePosixPath:
-    """Return an entry's path. Raises ValueError if it escapes the folder or is not portable."""
-    path = PurePosixPath(name)
-    odd = any(sign in name for sign in ("\\", ":", "\0")) or len(name) > NAME_CHARS_MAX
-    if odd or path.is_absolute() or ".." in path.parts:
-        raise ValueError(f"the path {name[:80]!r} leads out of its folder")
-    return path
+        if total > BYTES_MAX:
+            raise ValueError(f"it unpacks to more than {BYTES_MAX} bytes")

@@ -1,12 +1,11 @@
 """Reads CIFAR-10 and CIFAR-100 in their binary and Python formats.
 
-The Python format is a pickle, which a restricted unpickler reads without executing any code. It supports only
-the opcodes with which Python 2 wrote dicts, lists, tuples, byte strings, integers and byte arrays. The four
-allowed globals are matched by name and never imported.
+The Python format is a pickle. It gets stand-ins for the names of numpy's arrays and no other name, so it
+cannot run code.
 """
 
-import pickletools
-import warnings
+import io
+import pickle  # noqa: TID251 - see `_Unpickler`
 from importlib.resources.abc import Traversable
 from typing import Any, NamedTuple
 
@@ -24,17 +23,6 @@ PIXELS = CHANNELS * SIDE * SIDE
 
 FILE_BYTES_MAX = 192 * MIB
 """CIFAR-100's training file is 155 MB."""
-
-RECONSTRUCT = ("numpy.core.multiarray _reconstruct", "numpy._core.multiarray _reconstruct")
-ALLOWED_GLOBALS = (*RECONSTRUCT, "numpy ndarray", "numpy dtype")
-
-_MARK, _UINT8 = object(), object()
-_CONSTANTS = {"MARK": _MARK, "NONE": None, "NEWTRUE": True, "NEWFALSE": False}
-_OPERANDS = {"TUPLE1": 1, "TUPLE2": 2, "TUPLE3": 3, "APPEND": 1, "SETITEM": 2}
-"""How many items these opcodes pop. Their plural forms pop everything since the last mark."""
-
-DEPTH_MAX = 1 << 20
-"""The unpickler's stack limit: ten times what CIFAR-100 needs."""
 
 
 class CifarFormat(NamedTuple):
@@ -85,7 +73,9 @@ def class_names(folder: Traversable) -> list[str]:
             names = content.decode("ascii").split()
         else:
             fields = loads(content)
-            listed = fields.get(b"label_names") or fields.get(b"fine_label_names") or []
+            listed = fields.get(b"label_names", fields.get(b"fine_label_names"))
+            if not isinstance(listed, list):
+                raise ValueError("it lists no classes")
             names = [name.decode("ascii") for name in listed if isinstance(name, bytes)]
         if len(names) != form.classes:
             raise ValueError(f"it lists {len(names)} classes instead of {form.classes}")
@@ -139,106 +129,35 @@ def _python(content: bytes) -> CifarBatch:
     return CifarBatch(np.array(labels, np.uint8), pixels)
 
 
-class _Array:
-    """A placeholder for an array, which the BUILD opcode fills."""
+class _Pickled:
+    """Stands in for an array or its type, and keeps what the pickle says of it."""
 
-    content: Bytes | None = None
+    def __init__(self, *arguments: Any) -> None:
+        self.arguments = arguments
+        self.state: Any = None
+
+    def __setstate__(self, state: Any) -> None:
+        self.state = state
+
+    def array(self) -> Bytes:
+        _, shape, kind, by_columns, content = self.state
+        if kind.arguments[0] not in (b"u1", b"|u1") or by_columns:
+            raise ValueError("it contains an array of something other than bytes")
+        array: Bytes = np.frombuffer(content, np.uint8).reshape(shape)
+        return array
 
 
-class _UnpicklingError(ValueError):
-    """The pickle is malformed or uses an unsupported feature."""
+class _Unpickler(pickle.Unpickler):
+    def find_class(self, module: str, name: str) -> Any:
+        if module.partition(".")[0] != "numpy" or name not in ("_reconstruct", "ndarray", "dtype"):
+            raise pickle.UnpicklingError(f"it refers to {f'{module}.{name}'[:80]!r}")
+        return lambda *arguments: _Pickled(*arguments)  # a pickle could change a class's attributes
 
 
 def loads(content: bytes) -> dict[bytes, Any]:
-    """Unpickle a dict of uint8 arrays and lists of integers or bytes. Raises ValueError on anything else."""
-    stack, memo = list[Any](), dict[int, Any]()
+    """Unpickle a dict of plain values and uint8 arrays. Raises ValueError on anything else."""
     try:
-        with warnings.catch_warnings(action="ignore"):  # about invalid escapes in damaged names
-            for opcode, argument, _ in pickletools.genops(content):  # only parses
-                _interpret(opcode.name, argument, stack, memo)
-                if len(stack) > DEPTH_MAX:
-                    raise _UnpicklingError("it is not a pickle of plain arrays (too deep)")
-        (found,) = stack
-    except _UnpicklingError:
-        raise
-    except (ValueError, LookupError, TypeError):
-        raise ValueError("it is truncated, or is not a pickle of plain arrays") from None
-    if type(found) is not dict:
-        raise ValueError("it is not a pickle of a dict")
-    return {name: _plain(value) for name, value in found.items()}
-
-
-def _plain(found: Any) -> Any:
-    """Unwrap an array, and reject any other placeholder."""
-    if type(found) is _Array and found.content is not None:
-        return found.content
-    plain = all(type(item) in (int, bytes) for item in found) if type(found) is list else False
-    if plain or type(found) in (int, bytes):
-        return found
-    raise _UnpicklingError("it contains something other than plain arrays, lists and numbers")
-
-
-def _interpret(opcode: str, argument: Any, stack: list[Any], memo: dict[int, Any]) -> None:
-    """Apply one opcode. Strings become bytes, so a `str` on the stack is always an allowed global's name."""
-    match opcode:
-        case "PROTO" if argument > 2:
-            raise _UnpicklingError("it was not written by Python 2, unlike the official files")
-        case "PROTO" | "STOP":
-            pass
-        case _ if opcode in _CONSTANTS:
-            stack.append(_CONSTANTS[opcode])
-        case "EMPTY_DICT" | "EMPTY_LIST":
-            stack.append({} if opcode == "EMPTY_DICT" else [])
-        case "GLOBAL" if argument not in ALLOWED_GLOBALS:
-            raise _UnpicklingError(f"it refers to {argument[:80]!r}, which plain arrays do not need")
-        case "GLOBAL" | "BININT" | "BININT1" | "BININT2":
-            stack.append(argument)
-        case "BINSTRING" | "SHORT_BINSTRING":
-            stack.append(argument.encode("latin-1"))
-        case "BINPUT" | "LONG_BINPUT":
-            memo[argument] = stack[-1]
-        case "BINGET" | "LONG_BINGET":
-            stack.append(memo[argument])
-        case "TUPLE" | "TUPLE1" | "TUPLE2" | "TUPLE3":
-            stack.append(tuple(_pop_operands(opcode, stack)))
-        case "APPEND" | "APPENDS":
-            items = _pop_operands(opcode, stack)
-            if type(stack[-1]) is not list:
-                raise _UnpicklingError("it appends to something other than a list")
-            stack[-1].extend(items)
-        case "SETITEM" | "SETITEMS":
-            items = _pop_operands(opcode, stack)
-            if type(stack[-1]) is not dict or any(type(name) is not bytes for name in items[::2]):
-                raise _UnpicklingError("it has an invalid dict")
-            stack[-1].update(zip(items[::2], items[1::2], strict=True))
-        case "REDUCE":
-            stack.append(_placeholder(arguments=stack.pop(), function=stack.pop()))
-        case "BUILD":
-            _fill(state=stack.pop(), target=stack[-1])
-        case _:
-            raise _UnpicklingError(f"it is not a pickle of plain arrays (instruction {opcode})")
-
-
-def _pop_operands(opcode: str, stack: list[Any]) -> list[Any]:
-    if opcode in _OPERANDS:
-        return [stack.pop() for _ in range(_OPERANDS[opcode])][::-1]
-    return list(iter(stack.pop, _MARK))[::-1]
-
-
-def _placeholder(function: Any, arguments: Any) -> object:
-    if function in RECONSTRUCT and arguments[0] == "numpy ndarray":
-        return _Array()
-    if function == "numpy dtype" and arguments[0] in (b"u1", b"|u1"):
-        return _UINT8
-    raise _UnpicklingError("it calls a function that plain arrays do not need")
-
-
-def _fill(target: Any, state: Any) -> None:
-    if type(target) is _Array:
-        _, shape, dtype, by_columns, content = state
-        has_shape = type(shape) is tuple and all(type(side) is int and side >= 0 for side in shape)
-        if not (has_shape and dtype is _UINT8 and by_columns is False and type(content) is bytes):
-            raise _UnpicklingError("it contains an array of something other than bytes")
-        target.content = np.frombuffer(content, np.uint8).reshape(shape)
-    elif target is not _UINT8:
-        raise _UnpicklingError("it builds an object that plain arrays do not need")
+        found = _Unpickler(io.BytesIO(content), encoding="bytes").load()
+        return {name: one.array() if isinstance(one, _Pickled) else one for name, one in found.items()}
+    except Exception as error:  # noqa: BLE001 - Python documents no complete list of them
+        raise ValueError(f"it is not a pickle of plain arrays ({str(error)[:100]!r})") from None

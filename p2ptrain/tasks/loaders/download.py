@@ -10,6 +10,7 @@ import os
 import shutil
 import ssl
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -24,6 +25,7 @@ from urllib.parse import urlsplit
 
 import certifi
 from filelock import FileLock, Timeout
+from tqdm import tqdm
 
 from p2ptrain import _brief, _cache, _system
 from p2ptrain.protocol.errors import ConfigError
@@ -59,56 +61,23 @@ TLS_HINT = (
     "SSL_CERT_FILE to its certificate; on a Mac, run Python's `Install Certificates.command`"
 )
 
-BAR_WIDTH, REDRAW_S, LOG_LINES = 30, 0.1, 4
-
 _SEAL = ".seal"
 
 
-class StderrProgress:
-    """Shows progress on stderr: a bar on a terminal, otherwise a few lines. `total` is 0 if unknown."""
+class StderrProgress(tqdm):  # type: ignore[misc]
+    """A bar on a terminal. A log gets one line. `total` is 0 if unknown."""
 
-    def __init__(self, what: str, total: int, unit: str = "") -> None:
-        self._what = what
-        self._total = total
-        self._unit = unit
-        self._started = time.monotonic()
-        self._first: int | None = None
-        self._shown = -1.0
-        self._live = sys.stderr is not None and sys.stderr.isatty()
+    monitor_interval = 0  # no thread
+    _lock = threading.RLock()  # its own lock is a semaphore, which a killed process leaks
 
-    def __enter__(self) -> "StderrProgress":
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        if self._live and self._shown >= 0:
-            write_stderr("\n")
+    def __init__(self, what: str, total: int, unit: str = "B") -> None:
+        is_live = sys.stderr is not None and sys.stderr.isatty()
+        if not (is_live or _brief.is_on()):
+            write_stderr(f"{what}\n")
+        super().__init__(desc=what, total=total or None, unit=unit, unit_scale=True, disable=not is_live)
 
     def at(self, done: int) -> None:
-        """Show the amount done. The time estimate ignores what was already done at the first call."""
-        if self._first is None:
-            self._first = done
-        share = done / self._total if self._total else 0.0
-        if self._live:
-            now = time.monotonic()
-            if now - self._shown >= REDRAW_S or done == self._total:
-                self._shown = now
-                filled = round(BAR_WIDTH * min(share, 1.0))
-                bar = "#" * filled + "." * (BAR_WIDTH - filled)
-                write_stderr(f"\r{self._what} [{bar}] {self._amount(done)}{self._remaining(done)}\x1b[K")
-        elif int(share * LOG_LINES) > self._shown and not _brief.is_on():
-            self._shown = int(share * LOG_LINES)
-            write_stderr(f"{self._what}: {self._amount(done)}\n")
-
-    def _amount(self, done: int) -> str:
-        if self._unit:
-            return f"{done:,} of {self._total:,} {self._unit}" if self._total else f"{done:,} {self._unit}"
-        return f"{done / 1e6:.1f} of {self._total / 1e6:.1f} MB" if self._total else f"{done / 1e6:.1f} MB"
-
-    def _remaining(self, done: int) -> str:
-        worked = done - (self._first or 0)
-        if not self._total or worked <= 0:
-            return ""
-        return f", {(time.monotonic() - self._started) * (self._total - done) / worked:.0f} s left"
+        self.update(done - self.n)
 
 
 def write_stderr(text: str) -> None:
@@ -284,7 +253,7 @@ def _receive(file: Download, url: str, part: Path, title: str) -> None:
         if total > BYTES_MAX:
             raise _PermanentError(f"it is too large at {total} bytes")
         require_space(part.parent, total - received)
-        what = f"{title}, {part.name.removesuffix('.part')}"
+        what = f"downloading {title}, {part.name.removesuffix('.part')}"
         with writing(part), part.open("ab") as out, StderrProgress(what, total) as progress:
             progress.at(received)
             while block := _next(response):
