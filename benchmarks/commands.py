@@ -36,7 +36,6 @@ TABLES = {
         "simulate toy --peers 1000 --loss 20% --for 60s --seed 7 --no-alone",
         ["--strategy restart", "--strategy gossip"],
     ),
-    "overheads": ("bench", ["transfer", "train"]),
     "scaffold": (
         "simulate mnist --peers 10 --parts 10 --strategy federated --skew 0.1 --pool 1000 --steps 920 "
         "--seed 1 --native --no-alone --set round_steps=184 --set participation=0.5 --set lr=0.1",

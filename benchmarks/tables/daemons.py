@@ -5,7 +5,7 @@ from typing import Any
 import numpy as np
 
 from benchmarks.store import stored
-from benchmarks.tables.rows import Rows, latest, results_of, span, table
+from benchmarks.tables.rows import Rows, latest, span, table
 
 
 @table
@@ -75,9 +75,9 @@ def own_texts() -> Rows:
 
 @table
 def overheads() -> Rows:
-    runs, kills = results_of("overheads"), stored("daemons.kill_many")[-1]
+    runs, kills = stored("overheads")[-1], stored("daemons.kill_many")[-1]
     yield "", "measured"
-    for model, one in runs["train"]["models"].items():
+    for model, one in runs["models"].items():
         title = f"speed of two daemons that train `{model}` and exchange, against plain PyTorch loops"
         yield title, f"{one['over_plain_loop']:.2f}"
     title = "speed of an encrypted transfer between two processes, against a plain TLS socket"

@@ -7,8 +7,6 @@ from p2ptrain._bench.throughput import ImageThroughput
 from p2ptrain.control.formatting import human_bytes, number, percent, table
 
 if TYPE_CHECKING:
-    from p2ptrain._bench.codecs import CodecSpeed
-    from p2ptrain._bench.training import TrainingSpeed
     from p2ptrain.sim.speedup import SpeedupResults
 
 
@@ -41,32 +39,3 @@ def throughput_table(figures: ImageThroughput) -> str:
         f"{human_bytes(figures.weights_bytes)} exchanged after each step over modelled links\n"
         + table([["PEERS", *map(str.upper, figures.images_per_s)], *rows], right="rrrrr")
     )
-
-
-def training_table(done: "dict[str, TrainingSpeed]") -> str:
-    head = ["MODEL", "SAMPLES/S", "PLAIN LOOP", "RATIO", "OF PEAK", "PLAIN", "EXCHANGES", "SENT"]
-    rows = [
-        [
-            name,
-            f"{speed.samples_per_s:.1f}",
-            f"{speed.plain_samples_per_s:.1f}",
-            f"{speed.over_plain_loop:.3f}",
-            percent(speed.utilisation),
-            percent(speed.plain_utilisation),
-            f"{speed.exchanges} in {speed.rounds_trained:.1f} rounds",
-            human_bytes(speed.bytes_sent),
-        ]
-        for name, speed in done.items()
-    ]
-    first = next(iter(done.values()))
-    return f"{table([head, *rows], right=' rrrrr')}\non {first.device}, {first.precision}, medians"
-
-
-def codec_table(speeds: "dict[str, CodecSpeed]") -> str:
-    rows = [["CODEC", "ENCODE", "DECODE", "BYTES", "ERROR", "SAVES TIME"]]
-    for name, speed in speeds.items():
-        bandwidth = speed.pays_below_mbit_s
-        pays = "always" if bandwidth is None else f"below {bandwidth:.0f} Mbit/s" if bandwidth else "never"
-        rates = [f"{rate:.2f} GB/s" for rate in (speed.encode_gb_s, speed.decode_gb_s)]
-        rows.append([name, *rates, f"{speed.bytes_per_number:.3f} per value", percent(speed.error), pays])
-    return table(rows, right=" rrrr")

@@ -19,12 +19,12 @@ from torch import Tensor, nn
 from torch.nn.functional import cosine_similarity, cross_entropy
 
 from p2ptrain._bench.pipe import BaselinePipe
-from p2ptrain._bench.plain_loop import matrix_peak
 from p2ptrain.daemon.processes import be_nice
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.device import (
+    best_step_time,
     choose,
     describe,
     keep_freed_memory,
@@ -54,6 +54,11 @@ PAGING = 2.0
 CHECKED_STEPS = 2
 
 SHAPE_NAMES = (("num_hidden_layers", "n_layer"), ("hidden_size", "n_embd"))
+
+PEAK_SIZE = {"cpu": 1024, "cuda": 8192}
+"""Multiplying square matrices of this size reaches a device's peak speed (measured)."""
+
+PEAK_S: Seconds = 1.0
 
 
 class TextProfile(Struct, frozen=True):
@@ -233,6 +238,18 @@ def take_turn(loop: PlainTextLoop | OurLoop, seconds: Seconds) -> TextTurn:
     synchronise(loop.device)
     memory_bytes = torch.cuda.max_memory_allocated(loop.device) if is_cuda else peak_bytes()
     return TextTurn(tokens, time.perf_counter() - started, memory_bytes)
+
+
+def matrix_peak(device: torch.device, dtype: torch.dtype) -> float:
+    """Measure the operations per second of a large matrix product."""
+    size = PEAK_SIZE.get(device.type, PEAK_SIZE["cpu"])
+    matrix = torch.randn(size, size, device=device, dtype=dtype)
+
+    def multiply() -> None:
+        matrix @ matrix
+        synchronise(device)
+
+    return float(2 * size**3 / best_step_time(multiply, PEAK_S))
 
 
 def main() -> None:

@@ -48,7 +48,6 @@ COMMANDS = {
     "history": ("_results.history", "Show the training history."),
     "credit": ("_results.credit", "Show what members have contributed."),
     "task": ("_tasks.task", "List, create, check and run tasks."),
-    "strategies": ("_tasks.strategy", "Describe the built-in strategies and their settings."),
     "strategy": ("_tasks.strategy", "Inspect a strategy, or check your own."),
     "advise": ("_tasks.advise", "Recommend a strategy for your task and network."),
     "demo": ("_tasks.demo", "Watch several daemons train one model on this computer."),

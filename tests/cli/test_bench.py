@@ -1,16 +1,14 @@
 """`bench`: each benchmark measures what it claims to."""
 
-from itertools import count
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 import torch
 
-from p2ptrain._bench import codecs, transfer
+from benchmarks.overheads import transfer
+from benchmarks.overheads.plain_loop import LoopProfile, LoopTurn, PlainLoop
+from benchmarks.overheads.training import MODELS, TASK, DaemonTurn, Workload, read_turns, summarise
 from p2ptrain._bench.local_swarm import LocalDaemon
-from p2ptrain._bench.plain_loop import LoopProfile, LoopTurn, PlainLoop
-from p2ptrain._bench.training import MODELS, TASK, DaemonTurn, Workload, read_turns, summarise
 from p2ptrain.cli._common.options import parse_settings
 from p2ptrain.daemon.storage.journal import Header, Journal, events
 from p2ptrain.daemon.storage.swarms import Swarms
@@ -18,7 +16,6 @@ from p2ptrain.protocol import inputs
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.messages import Contact
 from p2ptrain.trainer.process.messages import Setup
-from p2ptrain.trainer.weights.codecs import CODECS
 from tests.daemon.helpers import Home, p2ptrain
 
 Events = list[tuple[float, inputs.Input]]
@@ -135,26 +132,3 @@ def test_every_transfer_method_moves_the_whole_blob(tmp_path: Path) -> None:
     assert min(*rates, figures.cpu_s_per_gb) > 0
     assert figures.relay_splice_over_blocking_tls == figures.relay_mb_s / figures.blocking_tls_mb_s
     assert list((tmp_path / "parties" / "reader").iterdir()) == [tmp_path / "parties/reader/identity.pem"]
-
-
-def test_every_codec_is_measured_against_plain_copies():
-    figures = codecs.measure(50_000, torch.device("cpu"), rounds=1)
-    assert (figures.numbers, figures.rounds, list(figures.codecs)) == (50_000, 1, list(CODECS))
-    assert min(figures.copy_gb_s, figures.new_copy_gb_s) > 0
-    assert all(min(speed.encode_gb_s, speed.decode_gb_s) > 0 for speed in figures.codecs.values())
-    width = {name: round(speed.bytes_per_number, 2) for name, speed in figures.codecs.items()}
-    assert width == {"f32": 4, "bf16": 2, "int8": 1, "topk": 0.02, "topk3": 0.05, "topk10": 0.18}
-    error = {name: speed.error for name, speed in figures.codecs.items()}
-    assert error["f32"] == 0 < error["bf16"] < error["int8"] < 0.01
-    assert 0.7 < error["topk10"] < error["topk3"] < error["topk"] < 1
-    assert figures.codecs["f32"].pays_below_mbit_s == 0
-
-
-def test_a_codec_saves_time_while_sending_is_slower_than_encoding(monkeypatch):
-    def break_even(clock):
-        ticks = count()
-        monkeypatch.setattr(codecs, "time", SimpleNamespace(perf_counter=lambda: clock(next(ticks))))
-        return codecs.measure(50_000, torch.device("cpu"), rounds=1).codecs["bf16"].pays_below_mbit_s
-
-    assert break_even(lambda tick: tick) is None  # as fast as f32
-    assert break_even(lambda tick: tick**2 / 16) == pytest.approx(0.8)  # one more second saves 100 kB

@@ -24,17 +24,14 @@ SHORTER = {
     "--set optimizer=adam --steps 50 --save digits.safetensors",
     "try --task fashion --weights model.safetensors shoe.jpg": "try --task digits --weights "
     "model.safetensors shoe.jpg",
-    "bench codecs --size 20 --rounds 1": "bench codecs --size 1 --rounds 1",
 }
 """Replacements for examples that are slow or need another model."""
 
 ELSEWHERE = {
     "advise": "test_advise.py: it measures for seconds",
     "bench gpu": "test_gpu_check.py",
-    "bench ring": "test_ring_allreduce.py",
     "bench together": "test_bench.py",
-    "bench train": "test_bench.py",
-    "bench transfer": "test_bench.py",
+    "bench train": "test_bench_text.py",
     "bootstrap": "test_bootstrap.py: needs an inviter",
     "collect": "test_script_promises.py: needs two scripts",
     "credit accept": "test_credit.py: needs a second computer",
@@ -79,7 +76,7 @@ ELSEWHERE = {
 """Prefixes of examples that other tests cover."""
 
 FIRST = ("task new", "swarm create", "swarm set", "start -d")
-LAST = ("stop", "replay", "identity restore", "start --for", "swarm forget", "swarm leave")
+LAST = ("stop", "replay", "identity restore", "start --for", "swarm reset", "swarm leave")
 """Examples that run before the daemon starts, and from when it stops."""
 
 ENDLESS = ("status --watch", "logs -f")

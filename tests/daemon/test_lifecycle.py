@@ -195,9 +195,9 @@ def test_forgetting_deletes_progress_and_keeps_the_identity(home: Home) -> None:
     for path in (folder.checkpoint / "weights", folder.blobs / "blob", folder.journal):
         path.write_bytes(b"learned")
     before = home.call("identity", "show").out
-    assert home.call("swarm", "forget", "test", stdin="n\n").code == 130
+    assert home.call("swarm", "reset", "test", stdin="n\n").code == 130
     assert folder.journal.exists()
-    assert home.call("swarm", "forget", "test", "--yes").code == 0
+    assert home.call("swarm", "reset", "test", "--yes").code == 0
     assert [*folder.checkpoint.iterdir(), *folder.blobs.iterdir()] == []
     assert not folder.journal.exists()
     assert home.call("identity", "show").out == before

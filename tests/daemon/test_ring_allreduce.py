@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from p2ptrain._bench.ring import measure
+from benchmarks.overheads.ring import measure
 from p2ptrain.daemon.training import ring_allreduce
 from p2ptrain.daemon.training.ring_allreduce import RingError, RingPosition, average
 from p2ptrain.protocol.effects import Reduce
@@ -335,7 +335,7 @@ async def test_an_invalid_name_touches_no_file(ring, tmp_path, name):
 
 
 def test_the_benchmark_compares_equal_work():
-    """`p2ptrain bench ring` does the timing; this only checks that every method completes."""
+    """`benchmarks.methods` does the timing; this only checks that every method completes."""
     figures = measure(3, 300_000, 0.0, 1)
     assert figures.identical
     assert figures.bytes_over_least == pytest.approx(1, abs=0.02)

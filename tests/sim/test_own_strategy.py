@@ -237,13 +237,6 @@ def test_strategies_are_listed_and_shown() -> None:
     assert "optimiser steps" in gossip
 
 
-def test_all_strategies_are_explained_at_once() -> None:
-    told = p2ptrain("strategies")
-    assert [line for line in told.out.splitlines() if line in strategies.names()] == strategies.names()
-    facts = p2ptrain("strategies", "--json").json["strategies"]
-    assert all(one["document"] and one["settings"] for one in facts)
-
-
 def test_the_page_of_a_strategy_has_settings_messages_and_states() -> None:
     page = p2ptrain("strategy", "show", "gossip", "--page").out
     assert "| `exchange_steps` | from 0 | 0 | optimiser steps" in page

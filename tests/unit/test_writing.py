@@ -25,7 +25,7 @@ OTHER_WAYS = {
     "in a staging folder, which is synced as a whole": """_operations/results/exporting.py tasks/text.py
         _operations/swarms/stages.py tasks/_table/export.py tasks/gguf_export/__init__.py
         trainer/_older_readers.py trainer/export_files.py trainer/loop/result.py""",
-    "it is of no use once the process has ended": """_bench/local_swarm.py _bench/text.py _bench/transfer.py
+    "it is of no use once the process has ended": """_bench/local_swarm.py _bench/text.py
         _operations/data/earlier_files.py daemon/service.py net/trust/tls.py trainer/weights/store.py
         tasks/_data/records/record_files.py tasks/gguf_export/_outlook.py""",
     "a log, or a note that the disk is full": """cli/_common/streams.py cli/_everyday/background.py

@@ -387,11 +387,11 @@ def _traces(folder: "SwarmFolder") -> tuple[bool, bool]:
         return True, True
 
 
-@swarm.command(epilog="\b\nExample:\n  p2ptrain swarm forget friends --yes")
+@swarm.command(epilog="\b\nExample:\n  p2ptrain swarm reset friends --yes")
 @click.argument("name")
 @yes_option
 @pass_home
-def forget(home: Home, name: str, yes: bool) -> None:
+def reset(home: Home, name: str, yes: bool) -> None:
     """Discard local training progress, but remain a member."""
     folder = find_swarm(home, name)
     with lock_home(home):

@@ -1,6 +1,5 @@
-"""`strategy` and `strategies`: list, describe and check strategies. Descriptions come from their code."""
+"""`strategy`: list, describe and check strategies. Descriptions come from their code."""
 
-import textwrap
 from collections.abc import Iterator
 from types import ModuleType
 from typing import Any
@@ -56,20 +55,6 @@ def show(name: str, as_page: bool, json_file: str | None) -> None:
         click.echo(f"{module_document(rules)}\n\n{_settings(rules)}")
         messages = ", ".join(message.__name__ for message in rules.messages)
         click.echo(f"\nmessages: {messages or 'none'}")
-
-
-@click.command(epilog="\b\nExample:\n  p2ptrain strategies")
-@json_option
-def strategies(json_file: str | None) -> None:
-    """Describe the built-in strategies and their settings."""
-    found = [load(name) for name in built_in_names()]
-    if json_file is not None:
-        write_json({"strategies": [_details(rules) for rules in found]}, json_file)
-        return
-    for rules in found:
-        text = textwrap.fill(summary_of(rules), 100, initial_indent="  ", subsequent_indent="  ")
-        click.echo(f"{rules.name}\n{text}\n\n{textwrap.indent(_settings(rules), '  ')}\n")
-    say("details: `p2ptrain strategy show NAME`; help with choosing: `p2ptrain advise TASK`")
 
 
 @strategy.command(

@@ -1,14 +1,12 @@
 """`bench`: compare p2ptrain's speed with plain baselines on this computer, and measure how it scales."""
 
-import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
-from msgspec import Struct
 
 from p2ptrain import strategies
-from p2ptrain._bench.tables import codec_table, speedup_table, throughput_table, training_table
+from p2ptrain._bench.tables import speedup_table, throughput_table
 from p2ptrain._bench.throughput import STEP_S, SYNTHETIC, ImageThroughput, throughput
 from p2ptrain.cli._common import plots
 from p2ptrain.cli._common.context import simulation_manifest
@@ -22,31 +20,19 @@ from p2ptrain.cli._common.options import (
     strategy_option,
     strategy_set_option,
 )
-from p2ptrain.cli._common.output import json_option, print_result, say
-from p2ptrain.cli._common.output import table as table
+from p2ptrain.cli._common.output import json_option, print_result
 from p2ptrain.cli._common.progress import waiting
 from p2ptrain.cli._computer.bench.gpu_report import gpu
 from p2ptrain.cli._computer.bench.language_model import measure_text
 from p2ptrain.cli._tasks import simulated
-from p2ptrain.control.formatting import human_bytes as human_bytes
-from p2ptrain.control.formatting import number as number
-from p2ptrain.control.formatting import percent as percent
-from p2ptrain.planning import cost_model as cost_model
 from p2ptrain.protocol.manifest import AUTO
-from p2ptrain.protocol.types import plural
 from p2ptrain.sim.scenario import TOY, Scenario
-from p2ptrain.trainer.process.messages import Setup as Setup
-from p2ptrain.trainer.task import find as find
 
 if TYPE_CHECKING:
-    from p2ptrain._bench.codecs import CodecSpeed as CodecSpeed
-    from p2ptrain._bench.training import TrainingSpeed as TrainingSpeed
     from p2ptrain.sim.scale_speedup import ScaleResults
     from p2ptrain.sim.speedup import SpeedupResults
 
 
-MB = 1_000_000
-MODELS = ("cnn", "resnet20", "resnet50")
 PEERS_MAX = 256
 SPEEDUP_AXIS = "times as fast as one computer"
 
@@ -170,136 +156,31 @@ def _scenario(task: str, options: dict[str, Any]) -> Scenario:
     return simulated.with_members(scenario, options)
 
 
-@bench.command("transfer", epilog="\b\nExample:\n  p2ptrain bench transfer --size 10 --rounds 1")
-@click.option("--size", type=click.IntRange(1, 4096), default=100, show_default=True, help="MB per transfer.")
-@click.option("--rounds", type=click.IntRange(1, 1000), default=5, show_default=True, help="Timed rounds.")
-@json_option
-def bench_transfer(size: int, rounds: int, json_file: str | None) -> None:
-    """Compare weight transfers with a plain TLS 1.3 socket, directly and through a relay."""
-    from p2ptrain._bench.transfer import measure
-
-    with waiting("measuring"), tempfile.TemporaryDirectory(prefix="p2ptrain-bench-") as folder:
-        figures = measure(Path(folder), size * MB, rounds)
-    lines = [
-        f"plain socket  {figures.blocking_tls_mb_s:.0f} MB/s, TLS 1.3, data discarded",
-        f"GET           {figures.get_mb_s:.0f} MB/s, discarded; {figures.cpu_s_per_gb:.2f} CPU s/GB",
-        f"ratio         {figures.get_over_blocking_tls:.2f}",
-        f"fetch         {figures.fetch_mb_s:.0f} MB/s, verified chunk by chunk and written to disk",
-        f"relay         {figures.relay_mb_s:.0f} MB/s, a GET through a relay in a third process",
-        f"ratio         {figures.relay_splice_over_blocking_tls:.2f}",
-    ]
-    _print_medians(figures, rounds, f"{size} MB between processes", lines, json_file)
-
-
-def _print_medians(figures: Struct, rounds: int, what: str, lines: list[str], json_file: str | None) -> None:
-    if json_file != "-":
-        say(f"{plural(rounds, 'round')} of {what}, medians:")
-    print_result(figures, "\n".join(lines), json_file, is_costly=True)
-
-
-@bench.command("ring", epilog="\b\nExample:\n  p2ptrain bench ring --size 1 --rounds 1")
-@click.option("--peers", type=click.IntRange(2, 16), default=4, show_default=True, help="Ring size.")
-@click.option("--size", type=click.IntRange(1, 4096), default=10, show_default=True, help="MB of weights.")
+@bench.command(epilog="\b\nExample:\n  p2ptrain bench train --task text")
 @click.option(
-    "--mbit",
-    type=click.FloatRange(0, 100_000),
-    default=50.0,
-    show_default=True,
-    help="Link speed in Mbit/s; 0: unlimited.",
+    "--task", type=click.Choice(["text"]), default="text", expose_value=False, help="What to train."
 )
-@click.option("--rounds", type=click.IntRange(1, 1000), default=3, show_default=True, help="Timed rounds.")
-@json_option
-def bench_ring(peers: int, size: int, mbit: float, rounds: int, json_file: str | None) -> None:
-    """Compare ring all-reduce with a parameter server, at a given link speed."""
-    from p2ptrain._bench.ring import measure
-
-    with waiting("measuring"):
-        figures = measure(peers, size * MB, mbit, rounds)
-    lines = [
-        f"ring      {figures.ring_s:.2f} s, {figures.bytes_over_least:.4f} times the minimum traffic",
-        f"server    {figures.server_s:.2f} s, {figures.ring_over_server:.2f} times as long",
-        f"streamed  {figures.streamed_s:.2f} s, {figures.ring_over_streamed:.2f} times as long",
-        f"bit-identical results: {'yes' if figures.identical else 'NO'}",
-    ]
-    _print_medians(figures, rounds, f"{size} MB among {peers} peers", lines, json_file)
-
-
-@bench.command(
-    epilog="\b\nExamples:\n  p2ptrain bench train --task text\n"
-    "  p2ptrain bench train --model cnn --seconds 10 --rounds 1"
-)
-@click.option("--task", type=click.Choice(["text"]), help="Train a language model instead of image models.")
 @click.option("--set", "settings", multiple=True, metavar="NAME=VALUE", help="Change a setting of `text`.")
 @click.option("--data", type=click.Path(exists=True, resolve_path=True), help="[default: random text]")
-@click.option("--strategy", help="For `text`.  [default: as the plan chooses]")
-@click.option("--no-compile", is_flag=True, default=None, help="For `text`: compile neither loop.")
-@click.option("--members", type=click.IntRange(1, 16), help="For `text`.  [default: 2; 1 on a GPU]")
-@click.option("--steps", type=click.IntRange(0), help="Of the daemons, for `text`; 0: none.  [default: 48]")
-@click.option(
-    "--model",
-    "models",
-    multiple=True,
-    type=click.Choice(MODELS),
-    help="Models to train.  [default: cnn and resnet20; resnet50 on a GPU]",
-)
+@click.option("--strategy", help="[default: as the plan chooses]")
+@click.option("--no-compile", is_flag=True, default=None, help="Compile neither loop.")
+@click.option("--members", type=click.IntRange(1, 16), help="[default: 2; 1 on a GPU]")
+@click.option("--steps", type=click.IntRange(0), help="Of the daemons; 0: none.  [default: 48]")
 @click.option(
     "--seconds", type=click.FloatRange(1, 3600), default=20.0, show_default=True, help="Turn length."
 )
 @click.option("--rounds", type=click.IntRange(1, 1000), default=3, show_default=True, help="Number of turns.")
 @click.option("--device", default="auto", show_default=True, help="Device to train on.")
-@click.option(
-    "--precision",
-    type=click.Choice(["f32", "bf16"]),
-    help="[default: for text the fastest; else bf16 on a GPU]",
-)
+@click.option("--precision", type=click.Choice(["f32", "bf16"]), help="[default: the fastest]")
 @json_option
-def train(json_file: str | None, task: str | None, models: tuple[str, ...], **options: Any) -> None:
-    """Compare training speed with plain PyTorch loops.
+def train(json_file: str | None, settings: tuple[str, ...], **options: Any) -> None:
+    """Compare a language model's training speed with a plain PyTorch loop's.
 
-    Two daemons that exchange weights take turns with two plain loops. The images are random, so only
-    throughput is measured.
-
-    With --task text it also prints peak memory, and checks the device's results against the CPU's. The
-    size is 125m on a GPU, and 5m on a CPU.
+    It also prints peak memory, and checks the device's results against the CPU's. The size is 125m on a
+    GPU, and 5m on a CPU.
     """
-    from p2ptrain._bench.training import TrainingBenchmark, measure, workloads
-
-    names = "settings", "data", "strategy", "members", "steps", "no_compile"
-    of_text = {name: options.pop(name) for name in names}
-    if task and not models:
-        return _train_text(json_file, **of_text, **options)
-    if task or any(value not in (None, ()) for value in of_text.values()):
-        raise click.UsageError("--model is for images; --set, --data and their like need --task text")
-    done = {}
-    for workload in workloads(models, **options):
-        say(f"{workload.name}: {workload.rounds} turns of {workload.seconds:.0f} s for daemons and for loops")
-        with waiting("measuring"), tempfile.TemporaryDirectory(prefix="p2ptrain-bench-") as folder:
-            done[workload.name] = measure(Path(folder), workload)
-    figures = TrainingBenchmark(min(speed.over_plain_loop for speed in done.values()), done)
-    print_result(figures, training_table(done), json_file, is_costly=True)
-    return None
-
-
-def _train_text(json_file: str | None, settings: tuple[str, ...], **options: Any) -> None:
     from p2ptrain._bench.text import format_result
 
     with waiting("measuring") as activity:
         figures = measure_text(settings, options, activity)
     print_result(figures, format_result(figures), json_file, is_costly=True)
-
-
-@bench.command("codecs", epilog="\b\nExample:\n  p2ptrain bench codecs --size 20 --rounds 1")
-@click.option("--size", type=click.IntRange(1, 65536), default=100, show_default=True, help="MB of weights.")
-@click.option("--rounds", type=click.IntRange(1, 1000), default=5, show_default=True, help="Timed rounds.")
-@click.option("--device", default="auto", show_default=True, help="Device that holds the weights.")
-@json_option
-def bench_codecs(size: int, rounds: int, device: str, json_file: str | None) -> None:
-    """Compare each codec's speed with plain memory copies."""
-    from p2ptrain._bench.codecs import measure
-    from p2ptrain.trainer.device import choose
-
-    with waiting("measuring"):
-        figures = measure(size * MB // 4, choose(device), rounds)
-    copy = f"copy    {figures.copy_gb_s:.2f} GB/s, {figures.new_copy_gb_s:.2f} GB/s into new memory"
-    lines = [codec_table(figures.codecs), copy]
-    _print_medians(figures, rounds, f"{size} MB of f32 on {figures.device}", lines, json_file)

@@ -1,4 +1,4 @@
-"""A well-written plain PyTorch loop: the baseline for `bench train`.
+"""A well-written plain PyTorch loop: the baseline for `training.py`.
 
 Run as a module, it reads a `Setup` and replies with a `LoopProfile`. It then trains for each duration in
 seconds that it reads, and replies with a `LoopTurn`.
@@ -14,18 +14,15 @@ from torch import Tensor, nn
 from torch.utils.flop_counter import FlopCounterMode
 
 from p2ptrain._bench.pipe import BaselinePipe
+from p2ptrain._bench.text_loops import matrix_peak
 from p2ptrain.daemon.processes import be_nice
 from p2ptrain.protocol.types import Seconds
-from p2ptrain.trainer.device import best_step_time, choose, synchronise
+from p2ptrain.trainer.device import choose, synchronise
 from p2ptrain.trainer.process.messages import Setup, take_pipes
 from p2ptrain.trainer.task import find
 
 LR, MOMENTUM = 0.01, 0.9
 TRIAL_STEPS = 3
-PEAK_SIZE = {"cpu": 1024, "cuda": 8192}
-"""Multiplying square matrices of this size reaches a device's peak speed (measured)."""
-
-PEAK_S: Seconds = 1.0
 
 
 class LoopProfile(Struct, frozen=True):
@@ -130,18 +127,6 @@ class PlainLoop:
     def peak(self) -> float:
         """Measure the device's peak operations per second."""
         return matrix_peak(self.device, self.dtype)
-
-
-def matrix_peak(device: torch.device, dtype: torch.dtype) -> float:
-    """Measure the operations per second of a large matrix product."""
-    size = PEAK_SIZE.get(device.type, PEAK_SIZE["cpu"])
-    matrix = torch.randn(size, size, device=device, dtype=dtype)
-
-    def multiply() -> None:
-        matrix @ matrix
-        synchronise(device)
-
-    return float(2 * size**3 / best_step_time(multiply, PEAK_S))
 
 
 def main() -> None:

@@ -12,7 +12,7 @@ from statistics import median
 import numpy as np
 from msgspec import Struct
 
-from p2ptrain._bench.transfer import HOST, LOOPBACK, IgnoreEvents
+from benchmarks.overheads.transfer import HOST, LOOPBACK, IgnoreEvents
 from p2ptrain.daemon.training.ring_allreduce import PIECE_VALUES, RingPosition, Values, average
 from p2ptrain.net.channel.traffic import Bandwidth
 from p2ptrain.net.streams import StreamWriter

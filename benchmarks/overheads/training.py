@@ -14,10 +14,10 @@ import psutil
 from msgspec import Struct
 from msgspec.structs import replace
 
+from benchmarks.overheads.plain_loop import LoopProfile, LoopTurn
 from p2ptrain import _machine
 from p2ptrain._bench.local_swarm import CONFIG, LocalDaemon, folder_of, sigterm_as_interrupt, start_swarm
 from p2ptrain._bench.pipe import BaselinePipe
-from p2ptrain._bench.plain_loop import LoopProfile, LoopTurn
 from p2ptrain._polling import poll
 from p2ptrain.daemon.storage.journal import events
 from p2ptrain.daemon.storage.swarms import Swarms
@@ -104,13 +104,6 @@ class TrainingSpeed(Struct, frozen=True, kw_only=True):
     plain_utilisation: float
 
 
-class TrainingBenchmark(Struct, frozen=True):
-    """The result for each model, and the worst `over_plain_loop` among them."""
-
-    over_plain_loop: float
-    models: dict[str, TrainingSpeed]
-
-
 class DaemonTurn(Struct):
     """What one member did between `resume` and the end of the following `pause`."""
 
@@ -122,11 +115,9 @@ class DaemonTurn(Struct):
     measuring: Seconds = 0.0
 
 
-def workloads(
-    names: tuple[str, ...], seconds: Seconds, rounds: int, device: str, precision: Precision | None
-) -> list[Workload]:
-    """Return the named workloads, or the device's defaults. Raise ConfigError if the device is missing."""
-    chosen = choose(device)
+def workloads(seconds: Seconds, rounds: int) -> list[Workload]:
+    """Return the workloads that suit this computer's device."""
+    chosen = choose("auto")
     on_gpu = chosen.type == "cuda"
     return [
         Workload(
@@ -134,11 +125,11 @@ def workloads(
             settings=(*MODELS[name], f"batch_size={BATCHES[on_gpu]}"),
             steps=STEPS,
             device=str(chosen),
-            precision=precision or ("bf16" if on_gpu else "f32"),
+            precision="bf16" if on_gpu else "f32",
             seconds=seconds,
             rounds=rounds,
         )
-        for name in names or DEFAULT_MODELS[on_gpu]
+        for name in DEFAULT_MODELS[on_gpu]
     ]
 
 
@@ -266,7 +257,7 @@ def _start_loop(
         slot=part,
         parts=MEMBERS,
     )
-    loop = BaselinePipe.start(stack, ("-m", "p2ptrain._bench.plain_loop"))
+    loop = BaselinePipe.start(stack, ("-m", "benchmarks.overheads.plain_loop"))
     loop.send(setup)
     return loop
 
