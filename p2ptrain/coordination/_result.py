@@ -1,12 +1,15 @@
 """The record of a run's result, which the node writes and every command reads."""
 
+import hashlib
+
 import msgspec
 from msgspec import Struct
 
 from p2ptrain.coordination._different_data.scores import Overall
 from p2ptrain.coordination._figures import Figure, Figures
 from p2ptrain.coordination._lessons import Unseen
-from p2ptrain.protocol.messages import Candidate, Offer
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.messages import TAG_BYTES, Candidate, Offer
 from p2ptrain.protocol.types import BlobId
 
 
@@ -55,6 +58,12 @@ class Last(Struct, frozen=True):
 
     step: int
     work: int
+
+
+def goal_digest(manifest: Manifest) -> bytes:
+    """Name what a run aims at. A result holds only for that."""
+    goal = manifest.steps, manifest.tokens, manifest.target_loss, manifest.ends_at
+    return hashlib.sha256(repr(goal).encode()).digest()[:TAG_BYTES]
 
 
 class Settled(Struct, frozen=True):

@@ -138,10 +138,11 @@ class Daemon:
     async def run_without_signals(self) -> None:
         """Run until stopped, within a command that handles Ctrl+C by itself."""
         asyncio.get_running_loop().set_exception_handler(log_loop_error)
+        self._folder.migrate(looks_again=True)
         damage = _damage.find(self._folder)  # before anything replaces those files
         _damage.discard_spoilt_weights(self._folder)
         _stages.enter(self._folder)
-        _consent.assume_if_older(self._folder)
+        _consent.assume_if_missing(self._folder)
         self._build()
         self._reporter.damage = damage
         has_started = False

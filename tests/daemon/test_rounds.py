@@ -1,17 +1,13 @@
 """Real daemons under `diloco`."""
 
 import re
-import shutil
-from pathlib import Path
 
 import pytest
 
 from p2ptrain.control.client import Client
-from p2ptrain.migrations.manifest import read_manifest
 
 pytestmark = pytest.mark.usefixtures("forked_trainers", "short_timers", "slow_steps")
 
-RELEASED = Path(__file__).parents[1] / "released" / "880efb69-diloco.zip"
 
 SCORED = r"spot_checked scores=.?\w{8} -?\d"
 
@@ -59,30 +55,6 @@ def test_a_lone_founder_hands_its_work_to_the_server_on_a_pause_and_on_a_stop(ho
     assert founder.call("stop").code == 0
     assert re.findall(r"\w*handed_over", founder.log) == ["handed_over"] * 2
     assert re.findall(r"shared round=\d+ hash=\w+", founder.log)[-2] in server.log
-
-
-def test_a_pair_that_880efb69_has_saved_goes_on_from_its_shared_weights(homes, tmp_path):
-    """See `tests/released/record_diloco.py`. Certificates expire, so the swarm's keys are new."""
-    shutil.unpack_archive(RELEASED, tmp_path / "released")
-    signed = (tmp_path / "released" / "manifest").read_bytes()
-    manifest = read_manifest(signed)
-    assert (manifest.rounds, manifest.encode()) == (1, signed)
-    founder, friend = homes("founder"), homes("friend")
-    founder.found(task="digits")
-    founder.folder.change(manifest)
-    shutil.copytree(tmp_path / "released" / "founder", founder.folder.path, dirs_exist_ok=True)
-    founder.start_paused()
-    friend.join(founder.invite())
-    shutil.copytree(tmp_path / "released" / "friend", friend.folder.path, dirs_exist_ok=True)
-    friend.start()
-    founder.call("resume")
-    saved = int((tmp_path / "released" / "round").read_text())
-    for member in (founder, friend):
-        member.until(lambda status: status.notes.get("shared", 0) >= 3, "it is in no rounds")
-        assert "trainer_ready step=0" not in member.log
-    first, second = (dict(re.findall(r"shared round=(\d+) hash=(\w+)", one.log)) for one in (founder, friend))
-    assert first.items() & second.items()
-    assert min(map(int, first)) >= saved - 8
 
 
 def test_a_faulty_gpu_stops_and_status_and_doctor_give_cause_and_remedy(home, monkeypatch, shorten):

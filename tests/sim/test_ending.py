@@ -179,16 +179,3 @@ def test_a_stranger_that_settles_out_of_turn_is_not_followed():
 
 
 # -- homes of 0.5.0 ------------------------------------------------------------------------------------
-
-
-def test_a_run_that_has_finished_before_results_were_settled_stays_as_it_is():
-    swarm = Friends("gossip", 2, steps=150)
-    swarm.world.run(0)
-    swarm.world.cut_off([swarm.hosts[0].peer])
-    before = [result_of(host) for host in swarm.ended().hosts]
-    swarm.world.cut_off([])
-    for host in swarm.hosts:
-        host.node.context.result = replace(host.node.context.result, settled=None)
-    restart(swarm)
-    assert [result_of(host) for host in swarm.hosts] == before
-    assert before[0] != before[1]

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
-from p2ptrain._compat.best_weights import record_from_checkpoint
 from p2ptrain._operations.frontend import waiting, warn
 from p2ptrain._operations.home import daemon_status
 from p2ptrain._operations.results import fetching, solving
@@ -23,6 +22,7 @@ from p2ptrain.coordination._result import Best, Result
 from p2ptrain.daemon.storage import _result
 from p2ptrain.daemon.storage._result import Fetched, Stored
 from p2ptrain.daemon.storage.home import Home
+from p2ptrain.migrations.best_weights import record_from_checkpoint
 from p2ptrain.protocol.errors import P2PTrainError, WeightsError
 from p2ptrain.protocol.limits import BLOB_HEADER_BYTES_MAX
 from p2ptrain.protocol.types import clean, hash_blob
@@ -82,13 +82,6 @@ def swarm_model(home: Home, folder: "SwarmFolder", device: str, *, fetches: bool
     if problem:
         warn(f"{problem}; these weights are {age}, and may be behind the swarm's")
     return Chosen(model, words)
-
-
-def choose_weights(result: "TrainedModel") -> str:
-    """Load the result into a model that has the last checkpoint, and say which weights those are."""
-    from p2ptrain.daemon.storage._stages import folder_of
-
-    return _load(result, folder_of(Path(result.setup.checkpoint_folder)), compares=True)
 
 
 # -- what this computer has ------------------------------------------------------------------------------
@@ -185,7 +178,7 @@ def _figure(score: "Score") -> Figure:
 
 
 def _step_of(folder: "SwarmFolder", best: Best, model: "TrainedModel") -> int | None:
-    """Return the step of the best weights. Earlier versions have left it only in the history."""
+    """Return the step of the best weights. If the record lacks it, the history tells."""
     from p2ptrain.daemon.storage.history import read
 
     if best.step is not None:

@@ -103,6 +103,7 @@ def setup_of(home: Home, folder: "SwarmFolder", device: str) -> Setup:
     from p2ptrain.daemon.training.trainer import trainer_setup
     from p2ptrain.trainer import swarm_files
 
+    folder.migrate()
     manifest = folder.manifest()
     recover_split(folder)
     swarm_files.use(folder.files)

@@ -5,7 +5,7 @@ The founder has the file once it has let others come. Invariants:
 
 - A member with its own files trains only while that number is the swarm's. Closing a swarm does not lower the
   number, since whoever has joined meanwhile stays.
-- A membership from before 0.5.0 has agreed to the audience that it knew of at its first start since.
+- A membership that never had the file has agreed to the audience that it knows of when it starts.
 - The founder decides the audience, and never pauses for it.
 """
 
@@ -16,7 +16,8 @@ from msgspec.structs import replace
 from p2ptrain import _files, _system
 from p2ptrain.daemon.storage import _damage
 from p2ptrain.daemon.storage.swarms import SwarmFolder
-from p2ptrain.migrations.manifest import read_manifest
+from p2ptrain.migrations.state import earlier_stages
+from p2ptrain.migrations.state import openings as openings
 from p2ptrain.net.members.swarm_state import SwarmState
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.manifest import Manifest
@@ -24,11 +25,6 @@ from p2ptrain.protocol.manifest import Manifest
 FILE = "consent"
 
 OBJECTION = "the swarm was made public: anyone may join, and get what the model learns from your files"
-
-
-def openings(state: SwarmState) -> int:
-    """Return how often a swarm has been opened to anyone. A founder before 0.5.0 does not count that."""
-    return max(state.openings, int(bool(state.profile and state.profile.invite)))
 
 
 def opened(state: SwarmState) -> SwarmState:
@@ -44,7 +40,7 @@ def give(folder: SwarmFolder, state: SwarmState) -> None:
     _files.write(folder.path / FILE, str(openings(state)).encode())
 
 
-def assume_if_older(folder: SwarmFolder) -> None:
+def assume_if_missing(folder: SwarmFolder) -> None:
     """Call this before a newer state can arrive."""
     if folder.root() is None and not is_given(folder):
         with suppress(OSError, P2PTrainError):  # a full disk; the next start tries again
@@ -69,12 +65,7 @@ def was_private(folder: SwarmFolder, state: SwarmState) -> bool:
     """Return whether an earlier stage has read private files. The model never forgets them."""
     if state.stage == 1 or state.was_private:
         return state.was_private
-    # A founder before 0.5.0 does not say so.
-    known = [folder.record().manifest]
-    for stage in range(2, state.stage):
-        with suppress(OSError):
-            known.append((folder.path / "stages" / str(stage) / "manifest").read_bytes())
-    return any(reads_private_files(read_manifest(one)) for one in known)
+    return any(map(reads_private_files, earlier_stages(folder.path, folder.record().manifest, state)))
 
 
 def is_private(folder: SwarmFolder) -> bool:

@@ -151,7 +151,7 @@ def _spoilt_weights(folder: SwarmFolder) -> Iterator[Path]:
 
 
 def has_gone(folder: SwarmFolder, name: str) -> bool:
-    """Return whether a file has been here and is missing, as opposed to a swarm from before that file."""
+    """Return whether a file has been here and is missing, as opposed to one that never was."""
     return name in (_inventory(folder) or []) and not (folder.path / name).exists()
 
 

@@ -4,8 +4,8 @@ The highest version wins everywhere, and a founder cannot know that its files we
 first *provisional*: its version is only one higher, and the file `state.base` holds the state before it.
 
 - Once the daemon has compared states with the swarm, it *settles* the decision, with a far higher version.
-- Until then, any state that was settled after the base beats it, also on members of earlier releases. When
-  such a state arrives, the provisional changes are applied to it and signed again.
+- Until then, any state that was settled after the base beats it. When such a state arrives, the
+  provisional changes are applied to it and signed again.
 """
 
 from collections.abc import Callable

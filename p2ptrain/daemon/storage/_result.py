@@ -97,7 +97,7 @@ def _read(file: Path, kind: type[T]) -> T | None:
 
 
 def read(folder: SwarmFolder) -> Stored | None:
-    """Return the record; None if it is damaged, or if only versions before 0.5.0 have trained here."""
+    """Return the record; None if it is damaged or missing."""
     return _read(_file(folder), Stored)
 
 

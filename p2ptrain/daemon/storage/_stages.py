@@ -54,7 +54,7 @@ class PastStage(SwarmFolder):
         return read_manifest((self._archive / "manifest").read_bytes())
 
     def own_data(self) -> OwnData:
-        """Return the files that the stage read. Up to 0.5.0, only its founder has noted them."""
+        """Return the files that the stage read. Its checkpoint's record names them, or else `earlier`."""
         now = super().own_data()
         noted = now.earlier[self._stage - 1 : self._stage]
         return replace(now, path=_data_record.read(self.checkpoint).path or next(iter(noted), now.path))

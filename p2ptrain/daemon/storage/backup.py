@@ -21,6 +21,7 @@ from p2ptrain.daemon.storage import settings
 from p2ptrain.daemon.storage.config import load_config
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms
+from p2ptrain.migrations.folder import refuse_later
 from p2ptrain.net.members.swarm_state import is_newer
 from p2ptrain.net.trust.certificates import decode_membership, wall_clock
 from p2ptrain.net.trust.identity import PRIVATE_BYTES_MAX, Identity, read_private
@@ -178,6 +179,8 @@ def restore(home: Home, file: Path) -> int:
             f"{home.path} is already in a swarm under another identity",
             "restore into another folder with --home, or leave those swarms first",
         )
+    for name in names:
+        refuse_later((home.path / name).parent)
     with zipfile.ZipFile(file) as archive:
         # A swarm's record comes last, because it makes the folder a swarm.
         for name in sorted(names, key=lambda one: one.endswith("swarm.msgpack")):
@@ -190,6 +193,8 @@ def restore(home: Home, file: Path) -> int:
     swarms = Swarms(home.swarms).all()
     for folder in swarms:
         folder.prepare()
+        with suppress(ConfigError):  # told when that swarm starts
+            folder.migrate(looks_again=True)
     Identity.load(home.identity)
     return len(swarms)
 

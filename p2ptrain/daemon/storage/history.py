@@ -115,7 +115,7 @@ class PresenceTracker:
 
 
 class StructTable(Generic[T]):
-    """Stores structs as rows, with a column per field. Older files may lack newer columns.
+    """Stores structs as rows, with a column per field. A missing column reads as its field's default.
 
     Methods raise sqlite3.Error if the table is damaged or has another schema.
     """
@@ -292,8 +292,8 @@ def _read(folder: Path, table: StructTable[T], *, or_empty: bool = False) -> lis
         with contextlib.closing(sqlite3.connect(path, timeout=BUSY_S)) as connection:
             return table.read(connection)
     except sqlite3.Error as error:
-        is_older = "no such table" in str(error) and table is not _POINTS  # an older daemon wrote it
-        if is_older or or_empty:
+        lacks_table = "no such table" in str(error) and table is not _POINTS
+        if lacks_table or or_empty:
             return []
         hint = "`p2ptrain start` sets it aside and starts a new one" if _is_corrupt(error) else "try again"
         raise ConfigError(f"{path} cannot be read: {error}", hint) from None

@@ -8,13 +8,14 @@ control.json      how to reach the daemon; exists only while it runs
 metrics/          target and token for Prometheus
 unpaired          the code and options of a server that waits for its founder
 daemon.lock       held by the running daemon
+migration.lock    held by a command while it migrates a swarm's folder
 daemon.log        the log, rotated to daemon.log.1 and so on
 swarms/<id>/      one folder per swarm, see `swarms.py`
 """
 
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from pathlib import Path
 
 import platformdirs
@@ -40,6 +41,7 @@ class Home:
         self.control = path / "control.json"
         self.manners = path / "manners.json"
         self.lock = path / "daemon.lock"
+        self.migration_lock = path / "migration.lock"
         self.unsaved = path / "unsaved"  # why the last checkpoint failed; empty if the disk is full
         self.unsent = path / "unsent"  # exists if the last stop could not hand its work over
         self.log = path / "daemon.log"
@@ -70,18 +72,43 @@ class AlreadyRunningError(ConfigError):
     """Another daemon is running in this home."""
 
 
+_locked: set[Path] = set()
+"""The homes that this process has locked."""
+
+
 @contextmanager
 def lock_home(home: Home) -> Iterator[None]:
-    """Lock the home against a second daemon, or raise AlreadyRunningError."""
-    from filelock import FileLock, Timeout  # it imports asyncio, which `status` does without
+    """Lock the home against a second daemon, or raise AlreadyRunningError. It waits for a migration."""
+    from filelock import FileLock  # it imports asyncio, which `status` does without
+
+    with ExitStack() as held:
+        try:
+            held.enter_context(_without_daemon(home))
+        except AlreadyRunningError:
+            with FileLock(home.migration_lock):
+                held.enter_context(_without_daemon(home))
+        _locked.add(home.path)
+        held.callback(_locked.discard, home.path)
+        yield
+
+
+@contextmanager
+def lock_for_migration(home: Home) -> Iterator[None]:
+    """Wait for any other migration. Raise AlreadyRunningError if another process has locked the home."""
+    from filelock import FileLock
+
+    with FileLock(home.migration_lock), nullcontext() if home.path in _locked else _without_daemon(home):
+        yield
+
+
+def _without_daemon(home: Home) -> AbstractContextManager[object]:
+    from filelock import FileLock, Timeout
 
     try:
-        lock = FileLock(home.lock).acquire(timeout=0)
+        return FileLock(home.lock).acquire(timeout=0)
     except Timeout:
         hint = "run `p2ptrain stop` first"
         raise AlreadyRunningError("p2ptrain is already running in this home", hint) from None
-    with lock:
-        yield
 
 
 def find_home(chosen: str | None) -> Home:

@@ -3,6 +3,7 @@
 Each swarm has a folder, swarms/<first 16 digits of its id>/:
 
 swarm.msgpack     the signed manifest, port and boot number
+version           the form of these files, see `migrations/folder.py`
 membership        this node's certificates
 contacts.msgpack  the other members' signed contacts
 root, issuer      keys, on the founder's computer
@@ -52,7 +53,8 @@ from msgspec import Struct
 
 from p2ptrain import _files
 from p2ptrain.daemon.storage._decisions import Decisions
-from p2ptrain.daemon.storage.home import Home
+from p2ptrain.daemon.storage.home import AlreadyRunningError, Home, lock_for_migration
+from p2ptrain.migrations import folder as migration
 from p2ptrain.migrations.manifest import of_stage, read_manifest
 from p2ptrain.net.members.admission import Admission, AdmissionBook, Welcome, decode_book
 from p2ptrain.net.members.invite import Invite, decode_invite
@@ -61,7 +63,14 @@ from p2ptrain.net.members.swarm_state import SwarmState, read_state
 from p2ptrain.net.trust.authority import Issuer, Root, decode_issuer, decode_root, decode_standby
 from p2ptrain.net.trust.certificates import Clock, Membership, Role, decode_membership, wall_clock
 from p2ptrain.net.trust.identity import Identity, read_private
-from p2ptrain.protocol.errors import ConfigError, InviteError, P2PTrainError, RemoteProtocolError, reading
+from p2ptrain.protocol.errors import (
+    ConfigError,
+    InviteError,
+    P2PTrainError,
+    RemoteProtocolError,
+    WeightsError,
+    reading,
+)
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.signed_envelope import sender_of
 from p2ptrain.protocol.types import BlobId, PeerId, Ref, SwarmId, clean, peer_from_text, peer_text, short
@@ -320,6 +329,26 @@ class SwarmFolder:
 
     # -- writing -------------------------------------------------------------------------------------
 
+    def migrate(self, *, looks_again: bool = False) -> None:
+        """Bring the files to today's form, or raise ConfigError.
+
+        `looks_again` doubts the folder's number, since older files may have been copied into it.
+        """
+        if migration.is_current(self.path) and not (looks_again and migration.has_older_files(self)):
+            return
+        try:
+            with lock_for_migration(Home(self.path.parents[1])):
+                migration.migrate(self)
+        except (AlreadyRunningError, OSError, WeightsError) as error:
+            if not migration.has_older_files(self):  # only the number is missing
+                return
+            problem = f"the files of `{self.title}` must be converted for this version"
+            if isinstance(error, AlreadyRunningError):
+                raise ConfigError(
+                    f"{problem}, but p2ptrain is running", "run `p2ptrain stop` first"
+                ) from None
+            raise ConfigError(f"{problem}, which has failed: {error}", "free some disk space") from None
+
     def prepare(self) -> None:
         for path in (self.path, self.blobs, self.checkpoint):
             _files.make_folder(path)
@@ -449,18 +478,28 @@ class Swarms:
         self._folder = folder
 
     def all(self) -> list[SwarmFolder]:
-        """Return all swarms, including damaged ones, sorted by id."""
+        """Return all swarms, including damaged ones, sorted by id. This migrates those that it can."""
         found = {
             one.parent for name in ("swarm.msgpack", INVENTORY) for one in self._folder.glob(f"*/{name}")
         }
-        return [SwarmFolder(path) for path in sorted(found)]
+        swarms = [SwarmFolder(path) for path in sorted(found)]
+        for swarm in swarms:
+            with contextlib.suppress(P2PTrainError, OSError):  # told to whoever trains or loads its weights
+                swarm.migrate()
+        return swarms
 
     def find(self, name: str | None) -> SwarmFolder:
         """Return the swarm with this name or id prefix, or by default the one joined last.
 
         Raises:
-            ConfigError: there is no unique match, or no name is given and a swarm is damaged.
+            ConfigError: there is no unique match, no name is given and a swarm is damaged, or the swarm's
+                folder is of a later version.
         """
+        found = self._match(name)
+        migration.refuse_later(found.path)
+        return found
+
+    def _match(self, name: str | None) -> SwarmFolder:
         swarms = self.all()
         if not swarms:
             raise ConfigError("this computer is not in a swarm", "run `p2ptrain start`, or join by invite")
@@ -522,7 +561,11 @@ class Swarms:
 
     def _make(self, swarm: SwarmId) -> SwarmFolder:
         folder = SwarmFolder(self._folder / swarm.hex()[:16])
+        is_new = not folder.path.exists()
+        migration.refuse_later(folder.path)
         folder.prepare()
+        if is_new:
+            migration.mark_current(folder.path)
         return folder
 
 

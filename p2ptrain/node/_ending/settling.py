@@ -4,14 +4,12 @@ It keeps no plan. After every reply, and twice a second, `go_on` looks for the n
 a pause, a lost message and a change of chooser need no rules of their own.
 """
 
-import hashlib
 from abc import abstractmethod
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from p2ptrain._compat.settled_results import settled_before
-from p2ptrain.coordination._result import Best, Last, Settled
+from p2ptrain.coordination._result import Best, Last, Settled, goal_digest
 from p2ptrain.node._ending.company import AGREEING_S, NOBODY, Company, name_of
 from p2ptrain.node._ending.contract import Parts
 from p2ptrain.node._ending.last import LastEnding, work_in
@@ -20,7 +18,7 @@ from p2ptrain.node._ending.scales import TAG, UNUSABLE, Scales
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Finish, Note, SendReport, SetTimer
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, TrainerReady
-from p2ptrain.protocol.messages import REASON_CHARS_MAX, TAG_BYTES, Candidate, End, Offer, Piece, Report
+from p2ptrain.protocol.messages import REASON_CHARS_MAX, Candidate, End, Offer, Piece, Report
 from p2ptrain.protocol.types import OWN, PeerId, Ref, Seconds, clean, short
 
 NEW_DATA_TAG = "node:new data"
@@ -86,10 +84,7 @@ class SettlingEnding(LastEnding):
 
     @property
     def _goal(self) -> bytes:
-        """Names what the run aims at. A result holds only for that."""
-        manifest = self._ctx.manifest
-        goal = manifest.steps, manifest.tokens, manifest.target_loss, manifest.ends_at
-        return hashlib.sha256(repr(goal).encode()).digest()[:TAG_BYTES]
+        return goal_digest(self._ctx.manifest)
 
     # -- a trainer starts ------------------------------------------------------------------------------
 
@@ -111,8 +106,6 @@ class SettlingEnding(LastEnding):
         """Finish again at once if the result still holds. A history must run, to serve those who come."""
         ctx = self._ctx
         self._began_at = ctx.now
-        if ctx.result.is_final and ctx.result.settled is None:
-            self._change(settled=settled_before(ctx, ready, self._goal, self._stopping.reason))
         settled = ctx.result.settled
         if settled is None or has_new_data(ctx, ready) or not self._holds(settled, ready):
             self.holds_strategy = self.is_idle = False

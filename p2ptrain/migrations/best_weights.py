@@ -1,4 +1,7 @@
-"""Finds the best weights that a version before 0.5.0 has left. It kept no record of the result."""
+"""Finds the best weights that a version before 0.5.0 has left. It kept no record of the result.
+
+This is no step of `folder.py`, because it also stands in for a record that is damaged.
+"""
 
 from pathlib import Path
 

@@ -1,0 +1,63 @@
+"""Brings a swarm's folder to today's form, by an ordered list of steps.
+
+The file `version` says that all steps up to a number are done. It is written last, and only saves the look:
+each step finds out from the files what it has to do, so any of them can be run again.
+
+To change a stored form, append a step and raise `VERSION`.
+"""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from p2ptrain import _files, _system
+from p2ptrain.migrations.step import Change, Folder, Step
+from p2ptrain.protocol.errors import ConfigError
+
+FILE = "version"
+VERSION = 1
+
+
+def _steps() -> tuple[Step, ...]:
+    """Import the steps only when they are needed, since every command opens a folder."""
+    from p2ptrain.migrations import first_rounds, first_server, settled_result
+
+    return (first_rounds.place_in_history, first_server.keep_as_history, settled_result.settle)
+
+
+def is_current(path: Path) -> bool:
+    """Return whether a folder has today's number. Raises ConfigError if it has a later one."""
+    refuse_later(path)
+    return _version(path) == VERSION
+
+
+def refuse_later(path: Path) -> None:
+    if _version(path) > VERSION:
+        raise ConfigError(f"a later version of p2ptrain has written {path}", "run `p2ptrain update`")
+
+
+def _version(path: Path) -> int:
+    try:
+        return int(_system.retry_while_locked((path / FILE).read_bytes))
+    except (OSError, ValueError):
+        return 0
+
+
+def mark_current(path: Path) -> None:
+    _files.write(path / FILE, str(VERSION).encode())
+
+
+def has_older_files(folder: Folder) -> bool:
+    """Return whether a step has anything to change. This writes nothing, so it needs no lock."""
+    return any(_changes(folder))
+
+
+def migrate(folder: Folder) -> None:
+    """Run all steps. The caller keeps daemons out of the folder. Raises OSError or P2PTrainError."""
+    for change in _changes(folder):
+        change()
+    mark_current(folder.path)
+
+
+def _changes(folder: Folder) -> Iterator[Change]:
+    for step in _steps():
+        yield from step(folder)

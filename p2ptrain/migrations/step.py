@@ -1,0 +1,24 @@
+"""What a step of `folder.py` gets, and what it returns."""
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Protocol
+
+from p2ptrain.protocol.manifest import Manifest
+
+
+class Folder(Protocol):
+    """A swarm's folder; see `daemon/storage/swarms.py`."""
+
+    path: Path
+    checkpoint: Path
+    kept: Path
+
+    def manifest(self) -> Manifest: ...
+
+
+Change = Callable[[], None]
+"""Takes effect with its last write."""
+
+Step = Callable[[Folder], Iterator[Change]]
+"""Only reads, and yields what is to be changed. It leaves a damaged file to that file's usual reader."""
