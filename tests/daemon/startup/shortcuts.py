@@ -8,8 +8,8 @@ import sys
 from importlib import import_module
 
 TIMERS = (
-    ("daemon.contacts", "SAVE_EVERY_S", 0.1),
-    ("daemon.history", "BATCH_S", 0.1),
+    ("daemon.peers.contacts", "SAVE_EVERY_S", 0.1),
+    ("daemon.storage.history", "BATCH_S", 0.1),
     ("daemon.resources.enforcer", "UNLOAD_AFTER_S", 1.0),
     ("daemon.training.shards", "HUB_RETRY_MAX_S", 5.0),
     ("node._checkpoints", "CHECKPOINT_MIN_S", 2.0),
