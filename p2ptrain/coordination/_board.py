@@ -129,7 +129,7 @@ class ModelCount(StepCount):
     def is_reached_by(self, peer: PeerId) -> bool:
         return 0 < self.goal <= self._board.heard.get(peer, 0)
 
-    def on_step(self, now: Seconds, step: int, samples: int = 0) -> list[Effect]:
+    def on_step(self, now: Seconds, step: int) -> list[Effect]:
         return []
 
     def on_steps(self, now: Seconds, sender: PeerId, message: Steps) -> list[Effect]:

@@ -120,7 +120,7 @@ class Context:
         self.reports = reports
         self.membership = membership
         self.pacing = Pacing(manifest)
-        self.count = StepCount(me, manifest.swarm_steps, reports, membership, manifest.strategy == "diloco")
+        self.count = StepCount(me, manifest.swarm_steps, reports, membership)
         self.board = Board()
         self.scores = Scores(me, reports, membership, is_text=manifest.task == "text")
         self.result = Result()

@@ -67,9 +67,7 @@ class StoppingState(Struct):
 
 def _is_on_its_way(ctx: Context) -> bool:
     """Return whether shared weights have yet to reach their tokens. One member cannot judge them."""
-    if not ctx.count.goal or ctx.manifest.strategy != "diloco":
-        return False
-    return ctx.manifest.has_history or ctx.count.claimed < ctx.count.goal
+    return bool(ctx.count.goal) and ctx.manifest.has_history
 
 
 def _has_just_stopped(ctx: Context, peer: PeerId) -> bool:

@@ -371,8 +371,7 @@ class Node(StrategyRunner):
             memory = context.scores.begin(memory, event.epoch_steps * event.batch, event.step)
             context.scores.refresh(context.now)
         memory = context.count.resume(memory)
-        context.count.batch = event.batch
-        counted = context.count.on_step(context.now, event.step, event.samples)
+        counted = context.count.on_step(context.now, event.step)
         event = self._stopping.resume(replace(event, memory=memory))
         self._stopping.reconsider(context, event.step)
         self._ending.begin(event)
@@ -397,7 +396,7 @@ class Node(StrategyRunner):
     def _on_trained(self, event: inputs.Trained | inputs.Staged) -> list[Effect]:
         self._run.step = event.step
         self._run.samples = event.samples
-        counted = self.context.count.on_step(self.context.now, event.step, event.samples)
+        counted = self.context.count.on_step(self.context.now, event.step)
         self.context.scores.on_step(self.context.now, event.step)
         if isinstance(event, inputs.Trained):
             self._awaits_steps = False

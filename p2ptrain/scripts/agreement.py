@@ -148,7 +148,7 @@ class Agreement:
     def _explain(self, partner: Partner) -> str:
         theirs = partner.statement
         if partner.is_mute:
-            return f"{partner.name} runs a task or an older p2ptrain, and cannot compare results"
+            return f"{partner.name} runs a task, and cannot compare results"
         if theirs.result in self._reasons:
             return f"{partner.name} {self._reasons[theirs.result]}"
         if self.own.result in theirs.refused:

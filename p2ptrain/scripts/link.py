@@ -105,7 +105,7 @@ class Link:
             logger.warning("%s", notice)
         tunes = self.loop.start == START_FOUNDER and self.loop.vector.is_mostly_frozen
         self.gain = LoopGain(loop.optimizer)
-        self.gain.power = 1.0 if tunes else RATE_POWER * self.info.is_current
+        self.gain.power = 1.0 if tunes else RATE_POWER
         self._serve(daemon)
 
     def _build(self, daemon: DaemonProcess) -> None:

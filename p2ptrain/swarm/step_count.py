@@ -49,16 +49,9 @@ class StepCount:
 
     total: the steps that count under the rule. They set the learning rate and end the run.
     claimed: the steps if every member is believed, up to the goal. They are only displayed.
-    by_examples: whether members' batches differ. A step is then the task's batch of examples, however many
-        steps of its own a member took for them.
-    batch: the task's batch, from the trainer; 0 if it has none, and None until that is known.
     """
 
-    def __init__(
-        self, me: PeerId, goal: int, reports: ReportStore, membership: Membership, by_examples: bool = False
-    ) -> None:
-        self._by_examples = by_examples
-        self.batch: int | None = None
+    def __init__(self, me: PeerId, goal: int, reports: ReportStore, membership: Membership) -> None:
         self.goal, self.total, self.claimed = goal, 0, 0
         self._me, self._reports, self._membership = me, reports, membership
         self._table: Table = {}
@@ -74,13 +67,13 @@ class StepCount:
         """Return whether a peer's own count has reached the goal."""
         return 0 < self.goal <= sum(self._heard.get(peer, {}).values())
 
-    def on_step(self, now: Seconds, step: int, samples: int = 0) -> list[Effect]:
+    def on_step(self, now: Seconds, step: int) -> list[Effect]:
         """Record the position of this member."""
         if not self.goal:
             return []
         if not self._table.get(self._me[:TAG_BYTES]):
             self._new_until = now + NEW_S
-        self._raise({self._me[:TAG_BYTES]: self._steps(step, samples)})
+        self._raise({self._me[:TAG_BYTES]: step})
         return self._update(now)
 
     def on_steps(self, now: Seconds, sender: PeerId, message: Steps) -> list[Effect]:
@@ -141,18 +134,9 @@ class StepCount:
     def _claims(self) -> Table:
         """Return what each member says of itself, in its report or its table."""
         reports = (entry.report for entry in self._reports.entries())
-        reported = {
-            one.sender[:TAG_BYTES]: min(self._steps(one.message.step, one.message.samples), self.goal)
-            for one in reports
-        }
+        reported = {one.sender[:TAG_BYTES]: min(one.message.step, self.goal) for one in reports}
         stated = {peer[:TAG_BYTES]: table.get(peer[:TAG_BYTES], 0) for peer, table in self._heard.items()}
         return _merged(_merged(reported, stated), self._table)
-
-    def _steps(self, step: int, samples: int) -> int:
-        """Return what a position counts. A server never learns the batch, so it goes by tables alone."""
-        if not self._by_examples or self.batch == 0:
-            return step
-        return samples // self.batch if self.batch else 0
 
     def _raise(self, steps: Mapping[bytes, int]) -> None:
         table = _merged(self._table, steps)

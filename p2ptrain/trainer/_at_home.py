@@ -30,7 +30,7 @@ PERSONAL_SHARE, PERSONAL_STEPS = 0.25, 100
 """It takes this share of a table's usual steps, or so many for other tasks."""
 
 ALONE_STEPS = 2000
-"""For a table's swarm from before there were usual steps."""
+"""For a table's swarm whose settings name no usual steps."""
 
 
 class Outcome(NamedTuple):

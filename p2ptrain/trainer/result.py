@@ -277,5 +277,5 @@ def _build_on(device: torch.device, task: Task, cfg: Any, setup: Setup) -> Train
         with doing("building the model"), room_for(device, replace(setup, precision="auto")):
             net = task.model(cfg).to(device)
     return TrainedModel(
-        task, cfg, setup, device, net, Vector(net, gradients=False, with_frozen=setup.format == 1)
+        task, cfg, setup, device, net, Vector(net, gradients=False, with_frozen=setup.holds_frozen)
     )

@@ -49,7 +49,7 @@ CHECK_HINT = "run `p2ptrain task check` to find the cause"
 
 
 def added_setting(default: T) -> T:
-    """Declare a config field that a released version lacks, without invalidating its checkpoints."""
+    """Declare a config field that is left out of checkpoints' fingerprints while it has its default."""
     return field(default=default, metadata={"added": True})
 
 

@@ -7,8 +7,9 @@ import pytest
 from msgspec.structs import replace
 
 from p2ptrain import _cache
-from p2ptrain._operations.privacy import disclosure
+from p2ptrain._operations.privacy import disclosure, replacing
 from p2ptrain.daemon.storage import _consent
+from p2ptrain.daemon.storage.home import Home
 from p2ptrain.planning._stage import read_anew
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.tasks._data.personal import rules
@@ -102,11 +103,11 @@ def test_a_member_adds_words_or_turns_replacing_off(homes, tmp_path):
     assert [200, f"write to {KIM.email}"] in home.call("privacy", "--json").json["repeated"]
 
 
-def test_an_existing_swarm_reads_its_files_as_before(writer):
+def test_a_membership_that_never_had_rules_gets_them(writer):
     writer.folder.drop_inventory()
     (writer.folder.files / rules.FILE).unlink()
-    assert [200, f"write to {KIM.email}"] in writer.call("privacy", "--json").json["repeated"]
-    assert not (writer.folder.files / rules.FILE).exists()
+    assert KIM.email not in str(writer.call("privacy", "--json").json["repeated"])
+    assert rules.read(writer.folder.files) == replacing.chosen(Home(writer.home))
 
 
 def test_shared_text_is_not_changed(homes, tmp_path):

@@ -126,7 +126,9 @@ def objection_to(host, loss=None):
     return HistoryVerdict(host.peer, False, 0, Objection(label.terms[-1].id, label.position.round, loss))
 
 
-def order(run, number, kept):
+def order(run, kept):
+    """Order a rollback as the founder does, with the time as its number."""
+    number = int(run.world.now + run.members[0].node.context.board.brief.clock_s)
     for host in run.world.hosts.values():
         host.settings[0] = replace(host.settings[0], restore=(number, kept.digest))
         host.feed(host.settings[0])

@@ -4,8 +4,6 @@ import pytest
 from msgspec.structs import replace
 
 from benchmarks.days.run import Run, Settings
-from p2ptrain.sim._history_checks import engine_of
-from p2ptrain.strategies.diloco._history import archiver
 from p2ptrain.strategies.diloco._state.catalogue import StoredCatalogue
 from tests.sim.days import catalogue, count, order, small_run, view
 from tests.sim.friends import OWN_FILES
@@ -70,14 +68,12 @@ def test_the_founder_retains_its_snapshots_when_a_server_comes():
     assert all(piece.blob in founder.learner.pieces for one in own for piece in one.offer.parts)
 
 
-@pytest.mark.parametrize(("is_dated", "away_hours", "rollbacks"), [(1, 0.05, 1), (1, 0.3, 0), (0, 0.3, 0)])
-def test_an_order_to_restore_lapses_while_the_server_is_away(is_dated, away_hours, rollbacks, monkeypatch):
-    monkeypatch.setattr(archiver, "DATED_FROM", 100)  # the simulation's clock starts at 0
+@pytest.mark.parametrize(("away_hours", "rollbacks"), [(0.05, 1), (0.3, 0)])
+def test_an_order_to_restore_lapses_while_the_server_is_away(away_hours, rollbacks):
     visits = [online(members(0, to=1), hours=(0, 1))]
     run = small_run(visits, mishaps=server_down(hours=(0.3, 0.3 + away_hours))).until(0.29)
     early = catalogue(run.server).kept[0]
-    now = int(engine_of(run.until(0.31).members[0]).member.unix_time)
-    order(run, now if is_dated else 1, early)
+    order(run.until(0.31), early)
     run.until(0.45 + away_hours)
     assert (count(run.server, "rolled_back"), count(run.server, "restore_lapsed")) == (
         rollbacks,

@@ -98,7 +98,7 @@ def test_only_the_founder_has_a_snapshot_restored_twice():
     run = late_run([online(FOUNDER, hours=(0, 0.05)), online(1, hours=(0.1, 1))]).until(0.2)
     assert rollbacks_after_objections(run, 1) == 1
     assert rollbacks_after_objections(run.until(0.35), 1) == 1
-    order(run, 1, catalogue(run.server).kept[0])
+    order(run, catalogue(run.server).kept[0])
     assert count(run.until(0.37).server, "rolled_back") == 2
 
 
@@ -193,14 +193,14 @@ def test_the_founder_restores_an_early_snapshot_and_can_undo_that(server):
     archiver = run.server or run.members[0]
     early = next(one for one in catalogue(archiver).kept if one.work > 100 * 32)
     before = engine_of(archiver).member.standing
-    order(run, 1, early)
+    order(run, early)
     run.until(1.55)
     assert len({engine_of(host).record.term for host in run.members}) == 1
     assert early.work < engine_of(archiver).member.standing < early.work + 0.35 * 3 * 2000 * 32
     assert [count(host, "found_spoilt") + count(host, "diverged") for host in run.members] == [0, 0, 0]
     given_up = max((one for one in catalogue(archiver).kept if one.is_abandoned), key=lambda one: one.work)
     assert given_up.work >= before
-    order(run, 2, given_up)
+    order(run, given_up)
     run.until(1.85)
     assert min(engine_of(host).member.standing for host in run.members) > before
     assert count(archiver, "rolled_back") == 2

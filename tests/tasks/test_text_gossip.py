@@ -126,7 +126,7 @@ def test_a_young_member_does_not_give_way_to_an_unrelated_text(train):
 def test_fragments_beat_whole_weights_on_a_slow_line(train, monkeypatch):
     slow = {"step_s": 0.1, "upload": 170_000, "like": 10**6}  # a transfer takes 60 steps
     loss, founder, *_ = train([FIRST, SECOND], 400, **slow)
-    monkeypatch.setattr(slow_line, "allows_fragments", lambda _: False)
+    monkeypatch.setattr(slow_line, "asks_fragment", lambda *_: False)
     whole_loss, whole, *_ = train([FIRST, SECOND], 400, **slow)
     assert founder.note_counts["averaged"] > whole.note_counts["averaged"]
     assert loss < whole_loss

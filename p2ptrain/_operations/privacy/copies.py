@@ -16,8 +16,8 @@ READ_ON_DEMAND = ("tables", "pictures")
 def delete() -> list[Path]:
     """Delete all copies, and return the folders that stay because they are in use.
 
-    A copy does not say which swarms read it, and earlier versions named it otherwise. So those of other
-    swarms go too, and are made again when they are needed.
+    A copy does not say which swarms read it. So those of other swarms go too, and are made again when they
+    are needed.
     """
     cache = _cache.folder() / "datasets"
     for name in READ_ON_DEMAND:

@@ -7,7 +7,6 @@ from pathlib import Path
 import msgspec
 
 from p2ptrain import _files
-from p2ptrain.daemon.storage import _damage
 from p2ptrain.daemon.storage.config import load_config
 from p2ptrain.daemon.storage.home import Home
 from p2ptrain.daemon.storage.swarms import SwarmFolder
@@ -30,24 +29,14 @@ def begin(home: Home, manifest: Manifest, files: Path) -> None:
 
 
 def refresh(home: Home, folder: SwarmFolder) -> None:
-    """Apply changed settings, unless the membership is from before there were rules."""
-    if not _has_rules(folder):
+    """Make a membership's rules follow the settings."""
+    if folder.manifest().task != "text":
         return
     wanted = chosen(home)
     with suppress(ConfigError):
         if rules.read(folder.files) == wanted:
             return
     _write(folder.files, wanted)
-
-
-def carry_over(home: Home, folder: SwarmFolder, files: Path) -> None:
-    """Put the rules among the files of a swarm's next stage."""
-    if _has_rules(folder):
-        _write(files, chosen(home))
-
-
-def _has_rules(folder: SwarmFolder) -> bool:
-    return (folder.files / rules.FILE).exists() or _damage.has_gone(folder, _damage.RULES)
 
 
 @contextmanager
@@ -62,7 +51,7 @@ def before_joining(home: Home, manifest: Manifest) -> Iterator[Path]:
 def on_trial(home: Home, folder: SwarmFolder) -> Iterator[Path]:
     """Yield a stand-in for a swarm's files, so that data which is only looked at stays out of its ledger."""
     with _files.staging(home.path, "joining-") as files:
-        carry_over(home, folder, files)
+        begin(home, folder.manifest(), files)
         yield files
 
 

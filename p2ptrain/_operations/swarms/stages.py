@@ -79,7 +79,7 @@ def advance(
         start, here = _take_over(home, folder, new)
         gc.collect()  # a model has cycles, and planning may load the base again
         folders.set_user_data(path)
-        replacing.carry_over(home, folder, new)
+        replacing.begin(home, folder.manifest(), new)
         manifest = _planned(home, folder, here, settings | {"start": start}, options, new)
         has_server = bool(ServerList(folder).all())
         lines = plan_text.founder_lines(
@@ -130,7 +130,7 @@ def enter(home: Home, folder: "SwarmFolder") -> None:
     from p2ptrain.daemon.storage import _stages
 
     stage = folder.stage()
-    folder.save_own_data(folder.own_data())  # earlier versions do not know `coming`
+    folder.save_own_data(folder.own_data())
     if folder.manifest().task == "text" and not _stages.has_entered(folder):
         data_stamp.save(folder)
     with suppress(AlreadyRunningError), lock_home(home):  # a daemon does this when it restarts

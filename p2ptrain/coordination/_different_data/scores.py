@@ -119,7 +119,7 @@ class Scores:
         self._step = step
         self._recorded = {}
         saved.table[self._me] = replace(self.own or Score(), examples=examples)
-        if saved.best is not None and not saved.best_figures:  # 0.4.0 has saved only their mean
+        if saved.best is not None and not saved.best_figures:  # the mean stands in for each
             saved.best_figures = dict.fromkeys(self._losses(), Figure(saved.best.loss, saved.best.accuracy))
         return rest
 

@@ -73,7 +73,6 @@ CHECKPOINT = "checkpoint/checkpoint.safetensors"
 _MOVED_CHECKPOINTS = "checkpoint.newer.*", "before-restart.*"
 """One that is being saved, and one that a script has put aside."""
 
-RULES = "files/replacing"
 CONSENT = "consent"
 
 LASTING = (
@@ -95,7 +94,7 @@ LASTING = (
     Lasting("data-stamp", "what your files were like", "changes to them so far go unmentioned", _stamp),
     Lasting(CONSENT, "what you have agreed to", "you will be asked again", _not_empty),
     Lasting("agreed", "the stage that you have agreed to", "you will be asked again", _not_empty),
-    Lasting(RULES, "what is replaced in your texts", "`p2ptrain start` writes it again", _json),
+    Lasting("files/replacing", "what is replaced in your texts", "`p2ptrain start` writes it again", _json),
     Lasting("head/entries", "the members' summaries", MEMBERS, _msgpack),
     Lasting("account.json", "the account of the run", MEMBERS, _json),
     Lasting("result", "which weights are the result", "`p2ptrain start` chooses anew", _msgpack),

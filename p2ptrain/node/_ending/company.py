@@ -124,7 +124,7 @@ class Company:
         return is_welcome and ctx.membership.reachable(peer, ctx.now)
 
     def _may_take_part(self, peer: PeerId) -> bool:
-        """Leave out those that are settled, paused, or have finished with an earlier version."""
+        """Leave out those that are settled, paused or finished."""
         ctx = self._ctx
         if peer in self.ended:
             return self.ended[peer].result is None

@@ -63,8 +63,7 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 class RingOutcome(IntEnum):
     """The outcome of a member's last ring."""
 
-    WELL = 0  # the released name
-    OK = WELL
+    OK = 0
     FAILED = 1
     REFUSED = 2
     """The ring completed, but its mean was worse than the member's weights."""
@@ -92,7 +91,7 @@ class Ready(Message, frozen=True):
     term: Natural
     number: Natural
     turn: Natural
-    outcome: RingOutcome = RingOutcome.WELL
+    outcome: RingOutcome = RingOutcome.OK
     silent: PeerName | None = None
     shown: ShownWeights | None = None
     avoids: Annotated[tuple[PeerName, ...], Meta(max_length=AVOIDS_MAX)] = ()

@@ -351,7 +351,7 @@ class Strategy:
         request = requested(ctx.now, sender, swap)
         if self._phase is Phase.DONE:
             return self._answer_when_done(sender, swap)
-        allows_fragments = self._timing is not None and slow_line.allows_fragments(ctx)
+        allows_fragments = self._timing is not None and ctx.manifest.pretrains_on_own_texts
         if not ctx.trusts(sender) or (swap.is_fragment and not allows_fragments):
             return [Send(sender, Busy(swap.number))]
         self._on_peer_turn(ctx, swap.turn)
@@ -456,7 +456,7 @@ class Strategy:
         step, examples = self._own.step, self._config.examples(ctx)
         is_first = not averaging.mixing.knows(peer_text(meeting.partner))
         is_young = self._is_paced and self._youth.lasts(ctx, step - self._own.discarded, meeting.age)
-        accepted = self._verdict.accepts(ctx, meeting, event, is_young=is_young, usual_s=exchange.usual_s)
+        accepted = self._verdict.accepts(ctx, meeting, event, is_young=is_young)
         # The final exchanges converge, so their effect says nothing, unless it keeps the models apart.
         if self._phase is Phase.RUN or (ctx.manifest.has_own_data and not accepted):
             ctx.pacing.outcomes.on_judged(meeting.partner, step, event.losses, is_used=accepted)

@@ -17,14 +17,6 @@ def is_late(ctx: Context, exchange_s: Seconds) -> bool:
     return ctx.manifest.pretrains_on_own_texts and exchange_s >= LATE_INTERVALS * shortest_s
 
 
-def allows_fragments(ctx: Context) -> bool:
-    """Return whether all members know fragments.
-
-    0.2.0 would take a fragment for whole weights, but it refuses a swarm that names a `reader`.
-    """
-    return ctx.manifest.pretrains_on_own_texts and "reader" in ctx.manifest.task_config
-
-
 def asks_fragment(ctx: Context, partner: PeerId, exchange_s: Seconds) -> bool:
     """A partner that has finished always sends its whole result."""
-    return allows_fragments(ctx) and is_late(ctx, exchange_s) and ctx.is_working(partner)
+    return is_late(ctx, exchange_s) and ctx.is_working(partner)

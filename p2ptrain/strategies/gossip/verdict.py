@@ -8,8 +8,6 @@ from p2ptrain.coordination.pair_exchange import Meeting
 from p2ptrain.coordination.robust_mixing import WORSE_MAX
 from p2ptrain.protocol.effects import Effect
 from p2ptrain.protocol.inputs import Evaluated
-from p2ptrain.protocol.types import Seconds
-from p2ptrain.strategies.gossip import slow_line
 from p2ptrain.strategies.gossip.averaging import Averaging
 from p2ptrain.strategies.gossip.config import Config
 
@@ -31,17 +29,14 @@ class Verdict:
         skips_own = quick and not ctx.pacing.outcomes.must_measure(step)
         return averaging.measure(tag, meeting, examples, config.quick_examples(ctx) if skips_own else 0)
 
-    def accepts(
-        self, ctx: Context, meeting: Meeting, event: Evaluated, *, is_young: bool, usual_s: Seconds = 0.0
-    ) -> bool:
-        """A young member on a slow uplink allows more harm. An exchange of whole weights takes `usual_s`.
+    def accepts(self, ctx: Context, meeting: Meeting, event: Evaluated, *, is_young: bool) -> bool:
+        """A young member on a slow uplink allows more harm.
 
         Similar texts cost up to 2.2 % for some 300 steps and help from then on, but members that refuse this
         drift apart for good (measured). A pair does better to refuse, since one adoption then unites it.
         """
         unlike, most = self._config.leeway(ctx)
-        lacks_fragments = slow_line.is_late(ctx, usual_s) and not slow_line.allows_fragments(ctx)
-        if is_young and (meeting.is_fragment or lacks_fragments) and len(ctx.partners()) > 1:
+        if is_young and meeting.is_fragment and len(ctx.partners()) > 1:
             most = max(most, WORSE_MAX)
         accepted = self._averaging.accepts(meeting, event, unlike, most)
         self._may_give_way = is_young and not accepted

@@ -113,8 +113,8 @@ def robust_mean(
     `may_disagree`.
 
     If most members have far fewer examples than `planned`, the medians are those of the few that have them.
-    Otherwise two laptops would cut a GPU's update down to their own size. Without `planned`, this is the
-    mean of the first protocol, which its members must be able to repeat.
+    Otherwise two laptops would cut a GPU's update down to their own size. Without `planned`, an update's
+    values count as independent of each other.
     """
     norms = [norm(update) for update in updates]
     voters = full_members(examples, planned)

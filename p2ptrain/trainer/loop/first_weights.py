@@ -56,9 +56,9 @@ def match_swarm(
         return _match_task(loop, setup)._replace(keeps_start=resumes)
     swarm, store = setup.task_config, SwarmFileStore(Path(setup.file_folder), ask)
     start = loop.start or attach.start_of(swarm)
-    if start == START_SEED or setup.format == 1:
+    if start == START_SEED or setup.holds_frozen:
         loop = _rebuild_vector(loop, with_frozen=True)
-    if start != attach.start_of(local) or setup.format == 1:
+    if start != attach.start_of(local) or setup.holds_frozen:
         local = description(loop.vector, start)
     attach.check_same(swarm, local | {"start": swarm.get("start")} if resumes else local)
     vector = loop.vector
@@ -88,10 +88,10 @@ def _match_task(loop: UserLoop, setup: Setup) -> UserLoop:
     swarm_files.use(setup.file_folder)
     task = find(setup.task, setup.format)
     cfg = task.configure(setup.task_config)
-    loop = _rebuild_vector(loop, with_frozen=setup.format == 1)
+    loop = _rebuild_vector(loop, with_frozen=setup.holds_frozen)
 
     def initialised() -> Vector:
-        return Vector(task.model(cfg), gradients=False, with_frozen=setup.format == 1)
+        return Vector(task.model(cfg), gradients=False, with_frozen=setup.holds_frozen)
 
     randomness = Randomness(loop.vector.flat.device)
     with randomness.borrowed():

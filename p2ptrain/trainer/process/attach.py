@@ -36,7 +36,7 @@ LAYOUT_CHARS_MAX = 8192
 START_SEED, START_FOUNDER, START_MINE = "seed", "founder", "mine"
 
 RULES = {"rules": 2}
-"""In a swarm's settings: a script at step 0 starts over, and every learning rate scales with the members."""
+"""In a swarm's settings: a script at step 0 starts over. Without it, the checkpoint's weights go on."""
 
 _incoming = msgspec.msgpack.Decoder(messages.Command | messages.Crashed)
 
@@ -67,7 +67,7 @@ class AttachReply(Struct, frozen=True, tag=True, kw_only=True):
     """This node is a member and its daemon is waiting for a trainer.
 
     swarm: its id in hex. control: the path of the daemon's control file.
-    is_current: the swarm has `RULES`. One without goes on as it began.
+    is_current: the swarm has `RULES`.
     """
 
     setup: messages.Setup

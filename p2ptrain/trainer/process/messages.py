@@ -150,6 +150,11 @@ class Setup(PartitionPlan, frozen=True, forbid_unknown_fields=True, kw_only=True
     is_watched: bool = False
     divides_data: bool = False
 
+    @property
+    def holds_frozen(self) -> bool:
+        """Whether checkpoints and exchanged weights include the frozen parameters."""
+        return self.format == 1
+
     @classmethod
     def of(cls, manifest: Manifest, **local: Any) -> "Setup":
         """Return a member's setup: the manifest's fields of the same name, and the `local` ones."""

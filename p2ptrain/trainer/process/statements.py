@@ -34,7 +34,7 @@ class Partner(Struct, frozen=True):
     """Another member that trains.
 
     received: the last local statement that it has confirmed.
-    is_mute: it runs a task or an older version, and makes no statements.
+    is_mute: it runs a task, and makes no statements.
     is_stalled: its statement has not changed for long.
     """
 

@@ -145,7 +145,7 @@ class Trainer:
     def _build(self, device: torch.device) -> tuple[nn.Module, Vector]:
         net = self._task.model(self._cfg).to(device)
         net.train()  # which may freeze parameters
-        return net, Vector(net, with_frozen=self._setup.format == 1)
+        return net, Vector(net, with_frozen=self._setup.holds_frozen)
 
     def _build_optimizer(self) -> torch.optim.Optimizer:
         is_fused = self._suits_lean and self.vector.flat.is_cuda
@@ -373,7 +373,7 @@ class Trainer:
         return self._drawn(seed).flat
 
     def _drawn(self, seed: int) -> Vector:
-        return Vector(self.new_model(seed), gradients=False, with_frozen=self._setup.format == 1)
+        return Vector(self.new_model(seed), gradients=False, with_frozen=self._setup.holds_frozen)
 
     def new_model(self, seed: int | None = None) -> nn.Module:
         """Build another model on the CPU, by default with the swarm's initial weights."""

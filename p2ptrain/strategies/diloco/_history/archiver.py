@@ -58,13 +58,7 @@ LATE_CYCLES = 2
 """Members that were in the rounds at a rollback lag behind by less than this."""
 
 ORDER_S: Seconds = 600.0
-"""An order to restore a snapshot holds this long."""
-
-DATED_FROM = 10**9
-"""An order's number is its Unix time. Founders before 0.5.0 count from 1."""
-
-STARTING_S: Seconds = 30.0
-"""An order without a date that an archiver finds this soon after its start was given while it was away."""
+"""An order to restore a snapshot holds this long. Its number is its Unix time."""
 
 
 class Archiver:
@@ -84,8 +78,6 @@ class Archiver:
         self._told: dict[PeerId, Seconds] = {}
         self._heard_at: Seconds = -math.inf
         self._retained = StoredCatalogue.decode(self._ctx.board.catalogue).retained
-        self._started_at = self._ctx.now
-        self._order: tuple[int, Seconds] = (0, 0.0)
 
     @property
     def is_archiver(self) -> bool:
@@ -285,21 +277,13 @@ class Archiver:
         catalogue = self._catalogue
         if number <= catalogue.order:
             return
-        if self._has_lapsed(number):
+        if self._member.unix_time - number > ORDER_S:
             self._out.add(Note("restore_lapsed"))
             self._store(replace(catalogue, order=number))
         elif self._following.state in (State.LEADING, State.FOLLOWING):
             self._store(replace(catalogue, order=number))
             if kept := catalogue.find(digest):
                 self.restore(kept, None)
-
-    def _has_lapsed(self, number: int) -> bool:
-        if number >= DATED_FROM:
-            return self._member.unix_time - number > ORDER_S
-        if self._order[0] != number:
-            self._order = number, self._ctx.now
-        seen_at = self._order[1]
-        return seen_at - self._started_at < STARTING_S or self._ctx.now - seen_at > ORDER_S
 
     def keep_abandoned(self) -> None:
         """Keep the shared weights, which are about to be replaced by a member's."""
