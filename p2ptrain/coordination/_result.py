@@ -12,6 +12,9 @@ from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import TAG_BYTES, Candidate, Offer
 from p2ptrain.protocol.types import BlobId
 
+OTHER_DATA = "other"
+"""As `Result.data`, this has the best weights measured again at the next start."""
+
 
 class Solution(Struct, frozen=True):
     """Says which summaries a head was solved from; see `protocol/_summaries.py`.

@@ -1,6 +1,7 @@
 """Turns what any release has stored into today's form. No other code knows an earlier release.
 
 manifest.py   a signed manifest, in memory
+state.py      a signed state, in memory
 folder.py     a swarm's folder, whenever it is opened
 data.py       what depends on the user's files, before they are first read
 

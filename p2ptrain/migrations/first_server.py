@@ -78,7 +78,8 @@ def _trained_values(copy: Path) -> "Values":
             data += tensors.read(name)
     if tag == "I8":
         scales = np.repeat(np.frombuffer(tensors.read(".scales"), "<f4"), INT8_BLOCK)
-        return np.frombuffer(data, np.int8) * scales[: len(data)]
+        values: Values = np.frombuffer(data, np.int8) * scales[: len(data)]
+        return values
     return from_bfloat16(np.frombuffer(data, "<u2")) if tag == "BF16" else np.frombuffer(data, "<f4")
 
 

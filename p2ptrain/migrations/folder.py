@@ -1,7 +1,7 @@
 """Brings a swarm's folder to today's form, by an ordered list of steps.
 
-The file `version` says that all steps up to a number are done. It is written last, and only saves the look:
-each step finds out from the files what it has to do, so any of them can be run again.
+The file `version` says that all steps up to a number are done, and is written last. Any step can be run
+again. Most find out from the files what they have to do, so they also mend files that were copied in later.
 
 To change a stored form, append a step and raise `VERSION`.
 """
@@ -17,11 +17,15 @@ FILE = "version"
 VERSION = 1
 
 
-def _steps() -> tuple[Step, ...]:
+def _steps(version: int) -> Iterator[Step]:
     """Import the steps only when they are needed, since every command opens a folder."""
-    from p2ptrain.migrations import first_rounds, first_server, settled_result
+    from p2ptrain.migrations import first_rounds, first_server, settled_result, text_scores
 
-    return (first_rounds.place_in_history, first_server.keep_as_history, settled_result.settle)
+    if version < 1:  # a loss does not show how it was measured
+        yield text_scores.score_again
+    yield first_rounds.place_in_history
+    yield first_server.keep_as_history
+    yield settled_result.settle
 
 
 def is_current(path: Path) -> bool:
@@ -59,5 +63,5 @@ def migrate(folder: Folder) -> None:
 
 
 def _changes(folder: Folder) -> Iterator[Change]:
-    for step in _steps():
+    for step in _steps(_version(folder.path)):
         yield from step(folder)

@@ -23,13 +23,13 @@ def settle(folder: Folder) -> Iterator[Change]:
         if "settled" in stored["result"] or not stored["result"]["is_final"]:
             return
         checkpoint = next(checkpoints.newest_first(folder.checkpoint), None)
-        stored["result"]["settled"] = checkpoint and _settled(checkpoint, folder.manifest())
+        stored["result"]["settled"] = checkpoint and settled_by(checkpoint, folder.manifest())
     except UNREADABLE:
         return
     yield partial(_files.write, file, msgspec.msgpack.encode(stored))
 
 
-def _settled(checkpoint: Checkpoint, manifest: Manifest) -> Settled | None:
+def settled_by(checkpoint: Checkpoint, manifest: Manifest) -> Settled | None:
     """Return None if the goal has changed since, so that there is more to train."""
     layers = checkpoints.unwrap(checkpoint.memory)[0]
     stopping = layers.get(checkpoints.STOPPING, {})

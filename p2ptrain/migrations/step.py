@@ -12,6 +12,7 @@ class Folder(Protocol):
 
     path: Path
     checkpoint: Path
+    blobs: Path
     kept: Path
 
     def manifest(self) -> Manifest: ...

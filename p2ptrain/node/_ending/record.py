@@ -8,7 +8,7 @@ import math
 from msgspec.structs import replace
 
 from p2ptrain.coordination._figures import Figure, has_declined
-from p2ptrain.coordination._result import Best
+from p2ptrain.coordination._result import OTHER_DATA, Best
 from p2ptrain.coordination.contract import Context
 from p2ptrain.node._ending.last import figure_of, work_in
 from p2ptrain.protocol.inputs import Evaluated, TrainerReady
@@ -21,7 +21,8 @@ MEASURED_MAX = 64
 
 def has_new_data(ctx: Context, ready: TrainerReady) -> bool:
     """Return whether the member's files have changed since the record's figures were measured."""
-    return bool(ready.own_data) and ctx.result.data not in ("", ready.own_data)
+    data = ctx.result.data
+    return data == OTHER_DATA or (bool(ready.own_data) and data not in ("", ready.own_data))
 
 
 class BestWeights:
