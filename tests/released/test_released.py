@@ -1,22 +1,17 @@
-"""What the releases stored still opens. See `record*.py`."""
+"""The releases' answers, backups and best weights, from archives that hold several plain swarms each."""
 
-import importlib.util
 import json
-import multiprocessing
-import runpy
 import shutil
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
 from p2ptrain.daemon.storage import _damage
 from p2ptrain.daemon.storage.journal import events
 from p2ptrain.daemon.storage.swarms import Swarms
-from tests.daemon.forked_attach import forked_attach  # noqa: F401
 from tests.daemon.helpers import p2ptrain
 from tests.helpers import RELEASED_STRATEGIES
-from tests.systems import only_linux_has
+from tests.released.archives import assert_within
 
 HERE = Path(__file__).parent
 
@@ -27,16 +22,6 @@ def released(tmp_path, request):
     for path in tmp_path.rglob("*"):
         path.chmod(0o700 if path.is_dir() else 0o600)
     return tmp_path
-
-
-def assert_within(old, new):
-    """Keys may be added; numbers may round otherwise on another processor."""
-    if isinstance(old, dict | list):
-        assert isinstance(old, dict) or len(old) == len(new)
-        for key in old if isinstance(old, dict) else range(len(old)):
-            assert_within(old[key], new[key])
-    else:
-        assert new == (pytest.approx(old, rel=1e-4) if isinstance(old, float) else old)
 
 
 @pytest.mark.parametrize("name", RELEASED_STRATEGIES)
@@ -87,31 +72,3 @@ def test_the_best_weights_of_every_release_are_exported(released, monkeypatch):
 def test_its_backup_is_restored(released):
     assert p2ptrain("--home", released / "new", "identity", "restore", released / "backup").code == 0
     assert len(p2ptrain("--home", released / "new", "swarm", "list", "--json", "-").json["swarms"]) == 8
-
-
-def test_its_task_trains_under_its_strategy(released, monkeypatch):
-    for name in ("task", "strategy"):  # today's examples have the same names
-        (released / "examples" / f"own_{name}.py").rename(released / f"released_{name}.py")
-    monkeypatch.syspath_prepend(released)
-    words = "released_task:task --strategy released_strategy:Strategy --peers 2 --steps 300 --seed 1"
-    summary = p2ptrain("simulate", *words.split(), "--no-alone", "--json", "-").json
-    assert summary["notes"]["averaged"] > 0
-    assert summary["notes"]["finished"] == 2
-
-
-@only_linux_has("a safe `fork`, by which these processes start")
-def test_its_loop_trains_with_a_partner(released, monkeypatch, capfd):
-    """The partner that the script starts is a fork, which saves importing torch and its compiler."""
-    for name in ("LAN", "MAP_PORT"):
-        monkeypatch.setenv(f"P2PTRAIN_NETWORK_{name}", "false")
-    main = runpy.run_path(str(released / "examples" / "own_loop.py"))["main"]
-    importlib.import_module("torch._dynamo")
-    context = multiprocessing.get_context("fork")
-    invites = context.SimpleQueue()
-    partner = context.Process(target=lambda: main(invites.get(), released / "partner"), daemon=True)
-    partner.start()
-    main.__globals__["subprocess"] = SimpleNamespace(
-        Popen=lambda words: invites.put(words[-1]) or SimpleNamespace(wait=partner.join)
-    )
-    main(home=released / "founder")
-    assert capfd.readouterr().out.count("agreed True") == 2
