@@ -11,7 +11,7 @@ import safetensors.torch
 import torch
 from PIL import Image
 
-from p2ptrain._operations.results.models import edition_of_pictures
+from p2ptrain.migrations.exports import edition_of_pictures
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.tasks import pictures
 from p2ptrain.tasks._pictures import classifier

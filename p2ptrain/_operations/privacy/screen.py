@@ -168,7 +168,7 @@ def _number_rows(found: Disclosure, shown: int, *, is_founder: bool, is_short: b
 
 
 def _text_rows(found: Disclosure, manifest: Manifest, *, is_short: bool) -> Rows:
-    why = "`privacy.replace` is off, or you joined before 0.5.0"
+    why = "`privacy.replace` is off"
     why = why if manifest.has_own_data else "all members have the same files"
     rows = [("replaced", found.replaced or f"nothing, as {why}")]
     for at, (count, line) in enumerate(found.repeated[: SHORT_LINES if is_short else None]):

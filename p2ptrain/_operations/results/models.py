@@ -1,7 +1,6 @@
 """Loads the model that a swarm has trained."""
 
 from collections.abc import Iterable
-from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -120,21 +119,3 @@ def setup_of(home: Home, folder: "SwarmFolder", device: str) -> Setup:
     allow_local_import(manifest.task)
     config = load_config(home.config)
     return replace(trainer_setup(manifest, config, folder), device=device)
-
-
-def is_of_first_edition(weights: Path) -> bool:
-    """Return whether a file has a table's network from before 0.5.0, which reads its numbers otherwise."""
-    load_torch()
-    from p2ptrain.trainer.weights import importing
-
-    return any(name.endswith("0.weight") for name in importing.read(weights, lambda _: None))
-
-
-def edition_of_pictures(weights: Path) -> int:
-    """Return the edition that a picture model's file names. Those from before 0.6.0 name none."""
-    load_torch()
-    from safetensors import SafetensorError, safe_open
-
-    with suppress(OSError, SafetensorError, ValueError), safe_open(weights, "pt") as file:
-        return int((file.metadata() or {}).get("edition", 1))
-    return 1

@@ -15,8 +15,6 @@ from p2ptrain._operations.results.choosing import local_model
 from p2ptrain._operations.results.models import (
     attached_result,
     build_model,
-    edition_of_pictures,
-    is_of_first_edition,
     setup_of,
     spare_device,
     trains_on_gpu,
@@ -41,6 +39,7 @@ from p2ptrain.control.formatting import lasting, number, percent
 from p2ptrain.control.progress import TEXT_TASKS
 from p2ptrain.daemon.storage import _result
 from p2ptrain.daemon.storage.home import Home
+from p2ptrain.migrations.exports import edition_of_pictures, is_of_first_edition
 from p2ptrain.protocol._scorecard import LEARNT, Scorecard
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import TURN, clean
@@ -387,6 +386,7 @@ def _load_model(
     else:
         allow_local_import(task)
         settings = parse_settings(task_set)
+        load_torch()
         if task == "table" and weights and is_of_first_edition(parse_path(weights)):
             settings.setdefault("edition", 1)
         if task == "pictures" and weights and settings.get("model"):  # the first edition crops otherwise
