@@ -11,7 +11,7 @@ from p2ptrain.net.members.succession import KeptCopy
 from p2ptrain.protocol.messages import Offer
 
 PAIR = Path(__file__).parents[1] / "released" / "880efb69-diloco.zip"
-"""See `tests/released/record_diloco.py`."""
+"""The checkpoints and blobs of a pair that 0.2.1 stopped in the middle of its rounds, without keys."""
 
 
 def unnumbered(folder):

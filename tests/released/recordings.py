@@ -18,6 +18,7 @@ GPT = f"--task=text --set size=140k --set optimizer=sgd --set lr=1e-7 {LONG}"
 
 TUNE = f"--task=text --set model=base --set context=32 {LONG}"
 ANSWER = f"--task=text --set model=base {LONG}"
+COMBINE = "--task=text --set model=base --set lora=2 --set combine=true --plan --yes"
 PREDICT = f"--task=table --set target=label --set width=8 {LONG}"
 SOLVE = "--task=pictures --set model=base --set freeze=true --set size=32"
 CLASSIFY = f"{SOLVE} {LONG}"
@@ -91,11 +92,13 @@ RECORDINGS = {
     "880efb69-table-cp1252": Recording(PREDICT, CP1252),
     "880efb69-diloco": Recording(f"{DIGITS} {DILOCO}", None, PAIR, has_shared),
     "880efb69-server": Recording(f"{DIGITS} {DILOCO}", None, (*PAIR, "server"), has_shared),
-    # 0.3.0 and 0.3.1 have reader 3.
+    # 0.3.0 has reader 3.
     "14b9c057-text": Recording(TUNE, NOTES),
+    "14b9c057-gpt": Recording(f"{GPT} --set reader=3 --set edition=2", STORY),
+    "14b9c057-diloco": Recording(f"{PREDICT} {DILOCO}", TABLE, PAIR, has_shared),
     "14b9c057-stage": Recording(TUNE, STORY, next_stage="--tokens 1B"),
+    # 0.3.1 and 0.4.0 have reader 4.
     "4b1214fa-chats": Recording(f"{ANSWER} --set lora=2", CHATS),
-    # 0.4.0 has reader 4.
     "d10b9c53-text": Recording(TUNE, NOTES),
     "d10b9c53-table-cp1251": Recording(PREDICT, CP1251),
     "d10b9c53-pictures": Recording(CLASSIFY, PICTURES),
@@ -106,6 +109,8 @@ RECORDINGS = {
     "e70bf9e1-140k": Recording(GPT, NOTES),
     "e70bf9e1-140k-same": Recording(f"{GPT} --set data=same", STORY),
     "e70bf9e1-stage": Recording(GPT, STORY, next_stage="--set lr=1e-7 --tokens 1B"),
+    "e70bf9e1-gpt": Recording(f"{GPT} --set reader=4 --set edition=3", STORY),
+    "e70bf9e1-adapters": Recording(COMBINE, CHATS, PAIR, has_finished),
     "e70bf9e1-chats": Recording(f"{ANSWER} --set lora=2", CHATS),
     "e70bf9e1-table-cp1251": Recording(PREDICT, CP1251, PAIR, has_averaged),
     "e70bf9e1-pictures": Recording(SOLVE, PICTURES, PAIR, has_finished),

@@ -18,7 +18,7 @@ from tests.released.archives import HERE, NAMES, assert_within, unpack
 pytestmark = pytest.mark.usefixtures("preloaded_trainers", "short_timers")
 
 SCRIPTS = [name for name in NAMES if name.endswith("-script")]
-FINISHED = ["d62ea2a2-pictures", "e70bf9e1-pictures", "e70bf9e1-digits"]
+FINISHED = ["d62ea2a2-pictures", "e70bf9e1-pictures", "e70bf9e1-digits", "e70bf9e1-adapters"]
 UNDER_WAY = [name for name in NAMES if name not in SCRIPTS + FINISHED]
 
 SPLITS = "train", "validation", "test"
