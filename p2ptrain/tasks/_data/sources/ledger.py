@@ -20,6 +20,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from p2ptrain import _files, _system
+from p2ptrain.coordination._result import OTHER_DATA
 from p2ptrain.tasks._data.sources.account import notify
 from p2ptrain.tasks._data.sources.splits import LEFT_OUT, TRAIN, Numbers, are_among
 from p2ptrain.trainer import _data_record, swarm_files
@@ -172,6 +173,14 @@ class Ledger:
         return self._has("checkpoint/checkpoint*", "stages", *_AFTER_A_READING)
 
     @property
+    def _was_read(self) -> bool:
+        """Whether a ledger has been kept here. A result that has yet to be measured does not show that."""
+        with suppress(OSError, ValueError, LookupError, TypeError):
+            if msgspec.msgpack.decode((self._run / "result").read_bytes())["result"]["data"] == OTHER_DATA:
+                return self._has(f"checkpoint/{_data_record.FILE}")
+        return self._has(*_AFTER_A_READING)
+
+    @property
     def _is_unused(self) -> bool:
         """Whether this is a swarm that has not trained here yet."""
         return self._copy.parent.is_dir() and not self._has_trained
@@ -190,7 +199,7 @@ class Ledger:
 
     def _first(self, *, is_damaged: bool) -> Entries:
         """Return the entries before a first reading."""
-        if self._has(*_AFTER_A_READING) or (is_damaged and not self._is_unused):
+        if self._was_read or (is_damaged and not self._is_unused):
             notify(f"{self.file} is {'damaged' if is_damaged else 'missing'}")
             return Entries(lost=DAMAGED, holds_groups=True)
         return Entries(
