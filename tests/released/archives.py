@@ -32,6 +32,11 @@ def _placed(value, folder):
     return str(folder / value) if isinstance(value, str) and value.startswith("./") else value
 
 
+def still_shown(swarm):
+    """Return a release's `swarm show` without the two fields that only served older members."""
+    return {key: one for key, one in swarm.items() if key not in ("rounds", "needs")}
+
+
 def assert_within(old, new):
     """Keys may be added; numbers may round otherwise on another processor."""
     if isinstance(old, dict | list):

@@ -13,7 +13,7 @@ from p2ptrain.daemon.storage import _damage
 from tests.daemon.forked_attach import forked_attach  # noqa: F401
 from tests.daemon.helpers import end_in_order, until
 from tests.released import facts, script
-from tests.released.archives import HERE, NAMES, assert_within, unpack
+from tests.released.archives import HERE, NAMES, assert_within, still_shown, unpack
 
 pytestmark = pytest.mark.usefixtures("preloaded_trainers", "short_timers")
 
@@ -22,9 +22,6 @@ FINISHED = ["d62ea2a2-pictures", "e70bf9e1-pictures", "e70bf9e1-digits", "e70bf9
 UNDER_WAY = [name for name in NAMES if name not in SCRIPTS + FINISHED]
 
 SPLITS = "train", "validation", "test"
-
-GONE = ("rounds", "needs")
-"""Fields of `swarm show` that served older members."""
 
 
 class Member:
@@ -49,8 +46,7 @@ class Member:
 
     def assert_is_member(self):
         assert facts.answer(self.home, "identity", "show")["id"] == self.told["identity"]
-        shown = {key: one for key, one in self.told["swarm"].items() if key not in GONE}
-        assert_within(shown, facts.answer(self.home, "swarm", "show"))
+        assert_within(still_shown(self.told["swarm"]), facts.answer(self.home, "swarm", "show"))
         assert self._signed() == self.signed
         left_out = [f"file {name}" for name in self.told.get("left_out", ())]
         assert [one for one in _damage.find(self.daemon.folder) if one.name not in left_out] == []

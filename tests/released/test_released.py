@@ -11,7 +11,7 @@ from p2ptrain.daemon.storage.journal import events
 from p2ptrain.daemon.storage.swarms import Swarms
 from tests.daemon.helpers import p2ptrain
 from tests.helpers import RELEASED_STRATEGIES
-from tests.released.archives import assert_within
+from tests.released.archives import assert_within, still_shown
 
 HERE = Path(__file__).parent
 
@@ -39,6 +39,7 @@ def test_its_swarms_give_the_same_answers(released, name):
 def test_the_homes_and_backups_of_later_releases_open(released):
     swarms = json.loads((released / "answers.json").read_text())
     for name, answers in swarms.items():
+        answers["swarm show"] = still_shown(answers["swarm show"])
         for command, answer in answers.items():
             assert_within(
                 answer, p2ptrain("--home", released / "home", *command.split(), name, "--json").json
