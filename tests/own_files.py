@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 import pytest
 from PIL import Image
+from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
@@ -23,6 +24,16 @@ def story(lines=600, seed=0):
     choose = Random(seed).choice
     who, does = ("the cat", "a café owner", "our dog", "the queen"), ("sees", "calls", "follows")
     return "\n".join(f"{choose(who)} {choose(does)} {choose(who)}." for _ in range(lines))
+
+
+def tokenizer_of_story(file, size):
+    """Return a byte-level tokeniser of exactly this size."""
+    tokenizer = Tokenizer(models.BPE())
+    tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
+    tokenizer.decoder = decoders.ByteLevel()
+    options = {"special_tokens": ["<|endoftext|>"], "initial_alphabet": pre_tokenizers.ByteLevel.alphabet()}
+    tokenizer.train([str(file)], trainers.BpeTrainer(vocab_size=size, show_progress=False, **options))
+    return tokenizer
 
 
 def write_story(file, **how):

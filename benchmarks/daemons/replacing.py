@@ -16,7 +16,7 @@ from p2ptrain._polling import poll
 from p2ptrain.tasks._data.personal.replacing import Replacer
 from p2ptrain.tasks._data.personal.rules import Rules
 
-MODEL = "--set=size=140k", "--set=reader=4", "--set=context=64", "--set=batch_size=16"
+MODEL = "--set=size=140k", "--set=context=64", "--set=batch_size=16"
 SEEDS = 1, 2
 
 UNSEEN_EVERY, BLOCK_CHARS = 20, 5000

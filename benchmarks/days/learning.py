@@ -34,7 +34,7 @@ from p2ptrain.trainer.task import find
 SHORTER = 14
 PARAMETERS = 350 * 10**6 // SHORTER
 
-TASK = {"data": "shared", "size": "140k", "batch_size": 4, "edition": EDITION, "reader": 4}
+TASK = {"data": "shared", "size": "140k", "batch_size": 4, "edition": EDITION}
 
 
 class Learner(TorchLearner):

@@ -52,7 +52,7 @@ def level(mean: Tensor, spec: VectorSpec) -> None:
 
 
 def trained_loss(run: Settings) -> float:
-    task = {"data": "shared", "reader": 4, "size": run.size, "edition": run.edition, "batch_size": run.batch}
+    task = {"data": "shared", "size": run.size, "edition": run.edition, "batch_size": run.batch}
     task = find("text").completed(task)
     manifest = Manifest(name="editions", task="text", task_config=task, steps=run.steps, seed=run.seed)
     learners = [TorchLearner(manifest, number) for number in range(run.members)]

@@ -34,7 +34,7 @@ ROUNDS = {"fragments": 1, "interval": 8, "scale_batch": False}
 
 def save_base(english: Path, folder: Path) -> None:
     use_data(str(english))
-    settings = text.task.completed({"size": "140k", "edition": 2, "reader": 4, "batch_size": 8})
+    settings = text.task.completed({"size": "140k", "edition": 2, "batch_size": 8})
     learner = TorchLearner(Manifest(name="base", task="text", task_config=settings, steps=BASE_STEPS), 0)
     learner.perform(Train(BASE_STEPS))
     text.export(learner._engine._trainer.net, text.task.configure(settings), "transformers", folder)

@@ -30,7 +30,7 @@ from p2ptrain.trainer.data.folders import set_user_data
 MEMBERS, STEPS, TEST_EXAMPLES = 4, 1000, 256
 PART_CHARS_MAX, PASSAGE_CHARS = 1_000_000, 10_000
 
-SETTINGS = {"size": "140k", "context": 64, "batch_size": 8, "edition": 2, "reader": 2}
+SETTINGS = {"size": "140k", "context": 64, "batch_size": 8, "edition": 2}
 
 INTERVAL_S = 2.0
 """The shortest that `gossip` allows with own files."""

@@ -48,6 +48,7 @@ from p2ptrain.daemon.training.roles import RoleManager
 from p2ptrain.daemon.training.shards import ShardService
 from p2ptrain.daemon.training.shared_files import SharedFileFetcher
 from p2ptrain.daemon.training.trainer import HANGS_S, NoTrainer, TrainerProcess, trainer_setup
+from p2ptrain.migrations.run import trainer_arguments
 from p2ptrain.net.blobs.chunks import clear_parts
 from p2ptrain.net.channel.traffic import TransferRates
 from p2ptrain.net.event_loop import Background, loop_time
@@ -281,6 +282,8 @@ class Daemon:
         options = trainer_setup(self._manifest, self._config, folder)
         options = replace(options, costs=weighs_layers(setup.settings))
         self._trainer = self._build_trainer(options)
+        if trains and (arguments := trainer_arguments(self._manifest, folder.files)):
+            self._trainer.arguments = arguments
         self._driver.trainer = self._trainer
         self._network.attach(self._driver)
         self._credit = CreditService(

@@ -8,14 +8,10 @@ from p2ptrain.protocol.manifest import Manifest, Plan, Settings
 from p2ptrain.tasks import text
 from p2ptrain.tasks._data import vocabulary
 
-SETTINGS = ("rehearse", "memorise", "combine")
-
 
 def applies(manifest: Manifest, cfg: text.Config) -> bool:
-    """A `reader` is named to admit older versions, which know none of this. A stage always has one."""
-    is_new = manifest.protocol > 1 or "reader" not in manifest.task_config
     is_plain = manifest.strategy in ("gossip", "diloco") and cfg.data == "own"
-    return is_new and is_plain and cfg.feature_set.reads_records and bool(text.survey(cfg).form)
+    return is_plain and bool(text.survey(cfg).form)
 
 
 def can_rehearse(cfg: text.Config) -> bool:
@@ -38,9 +34,3 @@ def completed(
     settings["memorise"] = cfg.memorise and is_used
     plan = replace(plan, steps=steps, examples=len(examples)) if is_used else plan
     return replace(manifest, task_config=settings), plan
-
-
-def for_older_versions(manifest: Manifest) -> Manifest:
-    """Leave out the settings that are off. With any that is on, older versions are asked to update."""
-    settings = {name: one for name, one in manifest.task_config.items() if one or name not in SETTINGS}
-    return replace(manifest, task_config=settings)

@@ -28,12 +28,12 @@ LAST_RATE = 0.02
 
 
 def applies(cfg: Config, *, has_group: bool) -> bool:
-    if not cfg.feature_set.reads_records or survey(cfg).form:
+    if survey(cfg).form:
         return False
     if cfg.recipe or cfg.start:  # a stage keeps the swarm's recipe
         return cfg.recipe == "continue"
     is_long = has_group or (not cfg.lora and survey(cfg).text_bytes >= TEXT_BYTES_MIN)
-    return is_long and cfg.feature_set.continues_bases and not pretrained.own_size(hub.config_folder(cfg))
+    return is_long and not pretrained.own_size(hub.config_folder(cfg))
 
 
 def settings(cfg: Config, member_tokens: float) -> Settings:

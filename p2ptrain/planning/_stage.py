@@ -4,7 +4,6 @@ import math
 
 from p2ptrain.coordination.budget import PER_DAY
 from p2ptrain.planning.costs import Costs
-from p2ptrain.protocol import _features
 from p2ptrain.protocol.manifest import Manifest, Settings
 
 MARGIN = 1.1
@@ -32,9 +31,7 @@ def read_anew(agreed: Manifest, new: Manifest) -> list[str]:
     names = [one for one in names if one not in READ_LESS or after.get(one) not in (None, READ_LESS[one])]
     if agreed.has_own_data and not new.has_own_data:  # details are replaced only in a member's own text
         names.append("data")
-    features = [_features.of_reader(one.get("reader")) for one in (before, after)]
-    opens_more = agreed.task == "text" and features[0].detects_formats < features[1].detects_formats
-    return names + ["reader"] * opens_more
+    return names
 
 
 def rising(agreed: Manifest, new: Manifest) -> list[str]:

@@ -381,7 +381,7 @@ def _pretrained(
     if tunes_chats or pinned.combine:
         is_named = (wishes.has_strategy and not cfg.start) or wishes.tokens or wishes.cycles
         manifest, plan = _chats.completed(manifest, pinned, plan, wishes.group, may_combine=not is_named)
-    return _chats.for_older_versions(manifest), plan, counted or text_bytes
+    return manifest, plan, counted or text_bytes
 
 
 def _step_s(manifest: Manifest, model: Footprint, hardware: Hardware) -> Seconds:
@@ -394,7 +394,7 @@ def _step_s(manifest: Manifest, model: Footprint, hardware: Hardware) -> Seconds
 
 def _pretrained_context(cfg: text.Config, hardware: Hardware, wishes: Wishes, *, continues: bool) -> int:
     """Return the context to plan a pretrained model with. 0 leaves it to the task."""
-    if cfg.context or not hardware.is_gpu or (cfg.feature_set.reads_records and text.survey(cfg).form):
+    if cfg.context or not hardware.is_gpu or text.survey(cfg).form:
         return cfg.context
     wanted = text_plan.GROUP_CONTEXT if wishes.group or continues else text_plan.tuning_context(cfg, hardware)
     folder = hub.config_folder(cfg)

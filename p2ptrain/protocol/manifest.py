@@ -5,7 +5,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta, Struct
 
-from p2ptrain.protocol import _features, limits
+from p2ptrain.protocol import limits
 from p2ptrain.protocol._schedule import Corners
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.messages import Natural, Number
@@ -182,8 +182,7 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     @property
     def divides_data(self) -> bool:
         """Whether members tell each other what they have read of the shared text, and jump over that."""
-        features = _features.of_reader(self.task_config.get("reader"))
-        return self.has_history and self.shares_data and features.divides_data
+        return self.has_history and self.shares_data and self.task == "text"
 
     @property
     def needs_files(self) -> bool:

@@ -48,7 +48,7 @@ def inspect(cfg: Config) -> Settings:
     counted = listed(f"{one} ({counts[one]})" for one in names)
     notify(f"{len(index):,} images in {len(names)} classes: {counted}")
     detail(f"for example, {index[0][0].relative_to(root)} is `{index[0][1]}`, cut to {size} by {size} pixels")
-    found |= cfg.pinned_reader | {
+    found |= {
         "schema": swarm_files.current().put_json(preprocessing),
         **class_settings(names, size),
         "size": size,

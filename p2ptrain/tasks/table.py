@@ -47,7 +47,6 @@ def inspect(cfg: Config) -> Settings:
     shared |= hub_files.settings_of(cfg.source) if cfg.source else {}
     settings = (
         shared
-        | cfg.pinned_reader
         | cfg.pinned_groups(are_held=division.groups is not None)
         | schema_settings(schema)
         | settings_for(cfg, schema, len(rows))

@@ -12,8 +12,6 @@ import torch
 from tokenizers import Tokenizer
 from torch import Tensor, nn
 
-from p2ptrain._compat.reader1 import reader as first_reader
-from p2ptrain._compat.reader1.corpus import train_tokenizer
 from p2ptrain.control.formatting import human_bytes
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import SHARED, Settings
@@ -64,20 +62,15 @@ _LATER_RATE = 0.5
 def tokenizer_for(cfg: Config, sample: Corpus, size: str) -> Tokenizer:
     if cfg.start:
         return read_tokenizer(swarm_files.current().path(_start.read(cfg.start).schema))
-    train = new_tokenizer.train if cfg.feature_set.keeps_marks_with_letters else train_tokenizer
-    return train(sample, size_named(size).vocabulary)
-
-
-def _reader(cfg: Config) -> Any:
-    return reader if cfg.feature_set.reads_records else first_reader
+    return new_tokenizer.train(sample, size_named(size).vocabulary)
 
 
 def inspect(cfg: Config) -> Settings:
     """Pin the model, or train a tokeniser; either way the tokeniser is the schema."""
-    found: dict[str, Any] = cfg.pinned_reader | {"batch_size": cfg.batch_size}
+    found: dict[str, Any] = {"batch_size": cfg.batch_size}
     context_max = reader.CONTEXT_MAX
     # A bad file is refused here, before any download.
-    if cfg.feature_set.reads_records and (form := survey(cfg).form):
+    if form := survey(cfg).form:
         found["form"] = form
     if cfg.model:
         _check_libraries(cfg)
@@ -101,10 +94,10 @@ def inspect(cfg: Config) -> Settings:
             found |= _checked(replace(cfg, **found), survey(cfg))
     else:
         found |= _from_scratch(cfg)
-    found |= _reader(cfg).found(replace(cfg, **found), context_max)
+    found |= reader.found(replace(cfg, **found), context_max)
     detail(f"{human_bytes(survey(cfg).text_bytes)} of text: {found['about']}")
     found |= hub_files.settings_of(cfg.source) if cfg.source else {}
-    return found | ({"digest": _reader(cfg).digest(cfg)} if cfg.data == "same" else {})
+    return found | ({"digest": reader.digest(cfg)} if cfg.data == "same" else {})
 
 
 def _checked(cfg: Config, surveyed: Survey) -> Settings:
@@ -129,12 +122,11 @@ def _from_scratch(cfg: Config) -> dict[str, Any]:
         "schema": swarm_files.current().put([tokenizer.to_str().encode()]),
         "about": f"a GPT of {size.parameters:,} parameters {origin}, with {size.vocabulary:,} tokens",
         "size": name,
+        "edition": cfg.gpt_edition.number,
         "context": cfg.context or size.context,
         "lr": cfg.lr or (rate if cfg.optimizer == "muon" else 0.0),
     }
-    if cfg.feature_set.edition > 1:  # members that have only the first do not know the setting
-        found["edition"] = cfg.feature_set.edition
-    if cfg.feature_set.has_group_schedule:
+    if cfg.gpt_edition.has_group_schedule:
         found["lr_final"] = _LAST_RATE
     return found
 
@@ -143,7 +135,7 @@ def compare(cfg: Config) -> None:
     if cfg.model:
         _check_libraries(cfg)
     if cfg.data != SHARED:
-        check_same(cfg, _reader(cfg).digest(cfg))
+        check_same(cfg, reader.digest(cfg))
 
 
 def _check_libraries(cfg: Config) -> None:
@@ -156,15 +148,14 @@ def _check_libraries(cfg: Config) -> None:
 
 def survey(cfg: Config) -> Survey:
     """Read the founder's text, or a sample of it from the hub. Raises ConfigError or ManifestError."""
-    surveyed: Survey = _reader(cfg).survey(cfg)
-    return surveyed
+    return reader.survey(cfg)
 
 
 def data(cfg: Config, split: str) -> Any:
     os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")  # the other cores are for training
     if cfg.data == "same":
         compare(cfg)
-    examples = _reader(cfg).data(cfg, split)
+    examples = reader.data(cfg, split)
     if (cfg.data, split) == ("own", "validation") and not (cfg.model or cfg.answer_tokens):
         _check_scripts(cfg, examples)
     return examples
@@ -189,7 +180,7 @@ def model(cfg: Config) -> nn.Module:
 def _gpt(cfg: Config) -> nn.Module:
     tokens = vocabulary.text_encoder(cfg).tokenizer.get_vocab_size()
     net = Llama(cfg.size_named(cfg.size)._replace(vocabulary=tokens, context=cfg.context), tied=cfg.tied)
-    if cfg.feature_set.alternates_signs and cfg.tied:
+    if cfg.gpt_edition.alternates_signs and cfg.tied:
         net.alternate_signs()
     return net
 

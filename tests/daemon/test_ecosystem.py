@@ -16,7 +16,6 @@ from PIL import Image
 from safetensors.torch import load_file
 
 from p2ptrain import attach
-from p2ptrain._compat.reader1.corpus import read_corpus, train_tokenizer
 from p2ptrain.daemon.storage.config import Config
 from p2ptrain.daemon.training.trainer import trainer_setup
 from p2ptrain.protocol import effects
@@ -30,7 +29,7 @@ from p2ptrain.trainer.weights.blobs import MemoryBlobs
 from p2ptrain.trainer.weights.checkpoint import FolderCheckpoints
 from tests.daemon.forked_attach import forked_attach  # noqa: F401
 from tests.daemon.helpers import MARK, until
-from tests.own_files import own_cache, write_pictures, write_resnet, write_story  # noqa: F401
+from tests.own_files import own_cache, tokenizer_of_story, write_pictures, write_resnet, write_story  # noqa: F401
 from tests.systems import only_linux_has
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # the libraries warn about each other
@@ -53,7 +52,7 @@ def gpt2(tmp_path, story):
         vocab_size=290, n_positions=32, n_embd=32, n_layer=1, n_head=2, bos_token_id=0, eos_token_id=0
     )
     transformers.GPT2LMHeadModel(config).save_pretrained(folder)
-    inner = train_tokenizer(read_corpus(story), 290)
+    inner = tokenizer_of_story(story, 290)
     transformers.PreTrainedTokenizerFast(tokenizer_object=inner, eos_token=END_TOKEN).save_pretrained(folder)
     (folder / "README.md").write_text("---\nlicense: mit\n---\n")
     return folder

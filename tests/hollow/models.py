@@ -6,7 +6,7 @@ from unittest import mock
 
 import torch
 
-from p2ptrain.protocol._features import FeatureSet
+from p2ptrain.protocol.editions import Edition
 from p2ptrain.protocol.effects import Train
 from p2ptrain.tasks import text
 from p2ptrain.tasks.models import _new_tokens, pretrained
@@ -29,7 +29,7 @@ class Config(Recipe):
     context: int = 1024
     lora: int = 0
     new_tokens: int = 0
-    feature_set = FeatureSet.of(edition=2)
+    gpt_edition = Edition(2)
     evaluated_at_once = 16
 
 

@@ -48,9 +48,7 @@ class ReadingRun(Run):
 
     def make_manifest(self):
         manifest = super().make_manifest()
-        return replace(
-            manifest, task_config=manifest.task_config | {"schema": "blob:", "data": "shared", "reader": 4}
-        )
+        return replace(manifest, task_config=manifest.task_config | {"schema": "blob:", "data": "shared"})
 
     def times_read(self, passes=1):
         assert self.world.run_until(lambda: len(self.read) >= passes * EXAMPLES, 4 * 3600)

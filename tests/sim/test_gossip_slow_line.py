@@ -20,8 +20,7 @@ from tests.helpers import peer
 
 PLAN = Plan(parameters=10**6, device="simulated", step_s=0.1, exchange_s=20.0, exchange_steps=16)
 SLOW = Faults(upload=400_000)
-RELEASED = {"schema": "blob:"}
-OWN = RELEASED | {"reader": 2}
+OWN = {"schema": "blob:"}
 
 
 class Swarm:
@@ -71,7 +70,7 @@ def test_other_swarms_send_whole_weights_at_the_usual_rate(other):
 
 
 def test_a_swarm_that_a_release_could_join_sends_whole_weights():
-    swarm = Swarm(plan=None, steps=1000, task=RELEASED).finish()
+    swarm = Swarm(plan=None, steps=1000, task=OWN).finish()
     assert swarm.was_late
     assert [set(one) for one in swarm.snapshots.values()] == [{False}] * 4
 
@@ -128,7 +127,7 @@ def test_only_a_young_members_fragments_may_cost_five_percent(is_young, is_fragm
 
 @pytest.mark.parametrize(("is_young", "usual_s"), list(product((False, True), (1, 20))))
 def test_late_whole_weights_may_too_if_the_swarm_has_no_fragments(is_young, usual_s):
-    assert accepted_rises(RELEASED, is_young, False, usual_s) == [True, is_young and usual_s == 20, False]
+    assert accepted_rises(OWN, is_young, False, usual_s) == [True, is_young and usual_s == 20, False]
 
 
 @pytest.mark.parametrize(("me", "turn"), list(product((1, 3), (4, 5, 6))))

@@ -145,7 +145,7 @@ class Text(Files):
     )
 
     def settings(self):
-        return {"size": "140k", "reader": 4}
+        return {"size": "140k"}
 
     def content(self, number):
         rng = Random(number)

@@ -95,7 +95,7 @@ def test_files_without_a_known_suffix_are_read_but_not_in_an_older_swarm(tmp_pat
     for name, content in {"b.txt": story(), "news.de": "Guten Tag", "get.py": "import os"}.items():
         written(folder / name, content.encode())
     assert documents(folder) == [*TEXTS, story(), "Guten Tag"]
-    assert documents(folder, by_content=False) == [story()]
+    assert documents(folder, suffixes=(".txt",)) == [story()]
 
 
 @pytest.mark.parametrize(

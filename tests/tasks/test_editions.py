@@ -31,10 +31,6 @@ def test_sixteen_members_get_their_editions_rates_decay_and_weights(tmp_path, ed
         assert hidden["lr"] == pytest.approx(rate * settings["lr"])
 
 
-def test_an_older_reader_gets_the_edition_that_older_members_know():
-    assert [text.Config(reader=one).chosen_edition for one in (0, 2, 3, 4)] == [3, 2, 2, 3]
-
-
 def test_one_computers_curve_gets_the_best_batch_and_schedule(tmp_path, monkeypatch):
     def train(_, steps, rate, batches, schedule):
         return abs(math.log2(batches / (steps / 375))) + abs(math.log2(rate / 0.016)) + (schedule != 2)

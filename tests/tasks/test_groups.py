@@ -149,7 +149,6 @@ def test_an_existing_swarm_keeps_its_splits_and_is_told(tmp_path):
 
 def test_members_with_the_same_table_agree_on_groups_through_the_manifest(tmp_path):
     assert table_of(tmp_path, "patient_id", visits(range(40)), data="same").groups == "auto"
-    assert not table_of(tmp_path / "old", "patient_id", visits(range(40)), data="same", reader=2).groups
     assert not table_of(tmp_path / "own", "patient_id", visits(range(40))).groups
 
 

@@ -2,7 +2,6 @@
 
 import gzip
 import json
-from collections import Counter
 from functools import partial
 from types import SimpleNamespace
 
@@ -11,9 +10,10 @@ import pyarrow
 import pytest
 from pyarrow import parquet
 
-from p2ptrain._compat.reader1.shards import HubText
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.tasks import pictures, table, text
+from p2ptrain.tasks._data.records.collection import Reader
+from p2ptrain.tasks._data.records.hub_text import HubRecords
 from p2ptrain.tasks._data.storage import supply
 from p2ptrain.tasks._data.storage.hub import address_of
 from p2ptrain.tasks._data.storage.index import Blob, load_index
@@ -38,7 +38,7 @@ def repository(tmp_path):
 
 def reader(cfg):
     source = load_index(cfg.shards).hub
-    return HubText(source, partial(supply.read, source=source), "", None)
+    return HubRecords(source, partial(supply.read, source=source), Reader())
 
 
 def documents(cfg):
@@ -91,22 +91,6 @@ def test_a_founder_reads_as_much_of_a_large_data_set_as_of_a_small_one(hub, repo
         assert len(load_index(cfg.shards).hub.files) == copies, "a page of the listing was missed"
     assert sent[1] < 1.2 * sent[0]
     assert any("cursor" in one for one in hub.requests)
-
-
-@pytest.mark.parametrize("has_own_split", [True, False])
-def test_reader_2_never_trains_on_its_held_out_shard(hub, repository, has_own_split):
-    texts = records(2400)
-    write_parquet(repository / "data" / "train-00000.parquet", texts[:2000], 100)
-    if has_own_split:
-        write_parquet(repository / "data" / "validation-00000.parquet", texts[2000:], 100)
-    index = load_index((cfg := found(hub.add("us/stories", repository), reader=2)).shards)
-    trained = b"".join(reader(cfg).text(shard) for shard, count in enumerate(index.counts()) if count)
-    held = [supply.unpack(supply.read(one.reference)).decode() for one in (index.validation, index.test)]
-    numbers = [Counter(word for word in one.split() if word.startswith("#")) for one in held]
-    assert all(numbers)
-    assert not numbers[0] & numbers[1]
-    assert not any(f"{word} ".encode() in trained for one in numbers for word in one)
-    assert bool(index.hub.withheld) != has_own_split
 
 
 @pytest.mark.filterwarnings("ignore")

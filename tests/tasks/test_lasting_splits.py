@@ -80,10 +80,9 @@ def splits_of_photos(member):
     return {file.read_bytes(): split for split in SPLITS for file in member.data(split)._files}
 
 
-@pytest.mark.parametrize("reader", [1, 2])
-def test_photos_stay(tmp_path, reader, remembers):
+def test_photos_stay(tmp_path, remembers):
     root = album(tmp_path / "photos", {"cats": 30, "dogs": 30})
-    member = Member(tmp_path, pictures, root, size=16, reader=reader)
+    member = Member(tmp_path, pictures, root, size=16)
 
     def rename():
         for file in list(root.glob("*/*")):
@@ -147,12 +146,11 @@ def examples_of(member):
     return {split: [repr(one) for one in zip(*member.data(split).tensors, strict=True)] for split in SPLITS}
 
 
-@pytest.mark.parametrize("reader", [1, 2])
-def test_rows_stay(tmp_path, reader, remembers):
+def test_rows_stay(tmp_path, remembers):
     def write(numbers):
         return write_table(tmp_path / "a.csv", [["x", "y", "kind"], *rows(numbers)])
 
-    member = Member(tmp_path, table, write(range(200)), target="kind", reader=reader)
+    member = Member(tmp_path, table, write(range(200)), target="kind")
     shuffled = Random(0).sample(range(-100, 200), 300)
     changes = [lambda one=one: write(one) for one in (range(-100, 200), shuffled, shuffled[50:], range(200))]
 
@@ -195,27 +193,25 @@ def splits_of_lines(member):
     return found
 
 
-def text_member(tmp_path, path, reader):
-    return Member(tmp_path, text, path, size="140k", reader=reader)
+def text_member(tmp_path, path):
+    return Member(tmp_path, text, path, size="140k")
 
 
-@pytest.mark.parametrize("reader", [1, 2, 4])
-def test_a_growing_text_stays(tmp_path, reader, remembers):
+def test_a_growing_text_stays(tmp_path, remembers):
     file = tmp_path / "a.txt"
     file.write_text(lines(range(3000)))
-    member = text_member(tmp_path, file, reader)
+    member = text_member(tmp_path, file)
     states = range(4000), range(-500, 4000), range(9000)
     changes = [lambda one=one: file.write_text(lines(one)) for one in states]
     last = stay_through(member, lambda: splits_of_lines(member), changes, remembers)
     assert sum(last.get(str(one)) == "train" for one in range(4000, 9000)) > 4400
 
 
-@pytest.mark.parametrize("reader", [1, 4])
-def test_a_text_that_is_cut_into_chapters_holds_out_nothing_that_was_trained_on(tmp_path, reader):
+def test_a_text_that_is_cut_into_chapters_holds_out_nothing_that_was_trained_on(tmp_path):
     root = tmp_path / "book"
     root.mkdir()
     (root / "all.txt").write_text(lines(range(3000)))
-    member = text_member(tmp_path, root, reader)
+    member = text_member(tmp_path, root)
     before = splits_of_lines(member)
     (root / "all.txt").unlink()
     for at in range(10):
@@ -225,14 +221,13 @@ def test_a_text_that_is_cut_into_chapters_holds_out_nothing_that_was_trained_on(
     assert set(after.values()) == set(SPLITS)
 
 
-@pytest.mark.parametrize("reader", [2, 4])
-def test_records_stay_and_new_ones_are_held_out_too(tmp_path, reader, remembers):
+def test_records_stay_and_new_ones_are_held_out_too(tmp_path, remembers):
     def write(numbers):
         records = (json.dumps({"text": lines([one])}) + "\n" for one in numbers)
         (tmp_path / "a.jsonl").write_text("".join(records))
         return tmp_path / "a.jsonl"
 
-    member = text_member(tmp_path, write(range(400)), reader)
+    member = text_member(tmp_path, write(range(400)))
     shuffled = Random(0).sample(range(-400, 400), 800)
     changes = [lambda one=one: write(one) for one in (range(-400, 400), shuffled[100:], shuffled)]
     last = stay_through(member, lambda: splits_of_lines(member), changes, remembers)
@@ -260,12 +255,10 @@ def test_conversations_stay(tmp_path, remembers):
 
 
 @pytest.mark.parametrize("every", [7, 10_000], ids=["many details", "one detail"])
-@pytest.mark.parametrize(("name", "reader"), [("a.txt", 1), ("a.txt", 4), ("a.jsonl", 4), ("chats.jsonl", 4)])
-def test_newer_finders_read_the_text_again_and_hold_out_nothing_trained(
-    tmp_path, monkeypatch, name, reader, every
-):
+@pytest.mark.parametrize("name", ["a.txt", "a.jsonl", "chats.jsonl"])
+def test_newer_finders_read_the_text_again_and_hold_out_nothing_trained(tmp_path, monkeypatch, name, every):
     texts = [lines([one]) + f"password: kT3x9Qw{one}\n" * (one % every == 0) for one in range(1500)]
-    settings = {"size": "140k", "reader": reader}
+    settings = {"size": "140k"}
     if name == "a.txt":
         (tmp_path / name).write_text("".join(texts))
     elif name == "a.jsonl":

@@ -71,7 +71,7 @@ def test_ollama_ends_the_answers_of_a_continued_base_and_shows_its_licence(ollam
 def test_ollama_reads_hindi_as_training_did_unless_the_export_names_a_newer_one(
     ollama, hindi, tmp_path, model
 ):
-    settings = {"edition": 1, "reader": 2} if model == "first edition" else {}
+    settings = {"edition": 1} if model == "first edition" else {}
     if model == "qwen3":
         settings = {"model": save_model(tmp_path / "m", "qwen", kind="qwen3", head_dim=64)}
     cfg, prompt = configured(hindi, **settings), " ".join(hindi.read_text("utf-8").split()[:8])
@@ -84,7 +84,7 @@ def test_ollama_reads_hindi_as_training_did_unless_the_export_names_a_newer_one(
 
 def test_the_export_names_the_version_that_its_words_need(tmp_path):
     story = write_story(tmp_path / "a.txt")
-    for name, settings in {"ours": {}, "first": {"edition": 1, "reader": 2}}.items():
+    for name, settings in {"ours": {}, "first": {"edition": 1}}.items():
         (out := tmp_path / name).mkdir()
         cfg = configured(story, **settings)
         said = text.export(text.model(cfg), cfg, "gguf", out), (out / "Modelfile").read_text("utf-8")

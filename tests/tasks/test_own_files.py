@@ -10,13 +10,14 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as some
 
-from p2ptrain._compat.reader1.corpus import TokenWindows, read_corpus, train_tokenizer
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.types import hash_blob
 from p2ptrain.tasks import pictures, table, text
+from p2ptrain.tasks._data.records.collection import Reader, collect
 from p2ptrain.tasks._data.records.plain import END_TOKEN
 from p2ptrain.tasks._data.sources import cells
-from p2ptrain.tasks._data.tokens.corpus import TokenCache
+from p2ptrain.tasks._data.tokens import documents, new_tokenizer
+from p2ptrain.tasks._data.tokens.encoder import TextEncoder
 from p2ptrain.tasks.models.gpt import SIZES, Llama
 from p2ptrain.tasks.own_files import hub
 from p2ptrain.tasks.text import config_of
@@ -39,6 +40,17 @@ def test_a_reference_is_the_id_of_the_joined_pieces():
 
 # -- text ------------------------------------------------------------------------------------------
 
+
+def read_corpus(path):
+    return collect(path, Reader())
+
+
+def tokens_of(texts, size):
+    tokenizer = new_tokenizer.train(texts[0], size)
+    encoder = TextEncoder(tokenizer, END_TOKEN)
+    return tokenizer, [documents.TextTokens(one, encoder, "t") for one in texts]
+
+
 SAVED = {
     "bom.txt": lambda words: words.encode("utf-8-sig"),
     "notepad.TXT": lambda words: (words + "\n").replace("\n", "\r\n").encode("utf-16"),
@@ -52,20 +64,22 @@ SAVED = {
 @pytest.mark.parametrize("name", SAVED)
 def test_a_text_is_the_same_however_it_was_saved(tmp_path, name):
     (tmp_path / name).write_bytes(SAVED[name](story()))
-    assert read_corpus(tmp_path / name).digest == read_corpus(write_story(tmp_path / "clean.txt")).digest
+    clean = read_corpus(write_story(tmp_path / "clean.txt"))
+    assert read_corpus(tmp_path / name).contents.digest == clean.contents.digest
 
 
-def test_a_folder_gives_its_texts_in_order_and_is_read_again_when_it_changes(tmp_path, capsys):
+def test_a_folder_gives_its_texts_in_order_and_is_read_again_when_it_changes(tmp_path):
     pyarrow, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
     notes = tmp_path / "notes"
     (notes / ".git").mkdir(parents=True)
-    for name in ("a.md", ".git/secret.txt", "scan.pdf"):
+    for name in ("a.md", ".git/secret.txt"):
         write_story(notes / name)
+    (notes / "scan.pdf").write_bytes(b"%PDF-1.7\n" + bytes(range(256)))
     assert read_corpus(notes).file.read_bytes().decode() == story() + "\0"
-    assert "scan.pdf" in capsys.readouterr().err
+    assert "scan.pdf" in "".join(read_corpus(notes).contents.account.lines())
     parquet.write_table(pyarrow.table({"text": ["one", None, "two"], "id": [1, 2, 3]}), notes / "b.parquet")
-    (notes / "c.jsonl").write_text('{"messages": [{"role": "user", "content": "hi"}]}')
-    assert read_corpus(notes).file.read_bytes().decode() == story() + "\0one\0two\0user: hi\0"
+    (notes / "c.jsonl").write_text('{"question": "hi", "answer": "ho"}')
+    assert read_corpus(notes).file.read_bytes().decode() == story() + "\0one\0two\0user: hi\nassistant: ho\0"
 
 
 @pytest.mark.parametrize(
@@ -73,7 +87,7 @@ def test_a_folder_gives_its_texts_in_order_and_is_read_again_when_it_changes(tmp
     [
         ("a.txt", b"too short", "needs at least"),
         ("a.docx", b"PK\3\4" * 999, "not plain text"),
-        ("a.txt", ("привет мир " * 500).encode("cp1251"), "encoding"),
+        ("a.txt", bytes(range(256)) * 20, "not plain text"),
         ("a.jsonl", b'{"text": "a"}\n{"text": ', "line 2 is not JSON"),
         ("a.jsonl", b'{"poem": "a", "year": 1}', r"poem, year\n.*field=NAME"),
         ("a.parquet", b"nonsense", "a.parquet cannot be read"),
@@ -87,10 +101,11 @@ def test_an_unusable_text_is_reported(tmp_path, name, content, message):
 
 
 def test_tokens_are_unchanged_by_caching_and_by_a_kill(tmp_path):
-    words = story() + "日本語の文章" * 200
+    words = story() * 40 + "日本語の文章" * 200
     (tmp_path / "a.txt").write_text(words, encoding="utf-8")
-    corpus = read_corpus(tmp_path / "a.txt")
-    tokens = TokenCache(corpus, tokenizer := train_tokenizer(corpus, 300), "t", END_TOKEN)
+    file = read_corpus(tmp_path / "a.txt").file
+    corpus = documents.Text(file, file.stat().st_size, "")
+    tokenizer, (tokens,) = tokens_of([corpus], 300)
 
     def read():
         return [one for at in range(len(corpus)) for one in tokens.block(at).tolist()]
@@ -98,7 +113,7 @@ def test_tokens_are_unchanged_by_caching_and_by_a_kill(tmp_path):
     before = read()
     assert tokenizer.decode(before) == words
     tokens.fill()
-    ends = corpus.file.with_name("t.ends")
+    ends = corpus.file.with_name("records-t.ends")
     ends.write_bytes(ends.read_bytes()[:83])
     assert (tokens.done, read()) == (10, before)
     tokens.fill()
@@ -107,10 +122,11 @@ def test_tokens_are_unchanged_by_caching_and_by_a_kill(tmp_path):
 
 def test_no_held_out_word_is_trained_on(tmp_path):
     (tmp_path / "a.txt").write_text(" ".join(map(str, range(10_000, 13_000))))
-    corpus, seen = read_corpus(tmp_path / "a.txt"), []
-    tokens = TokenCache(corpus, tokenizer := train_tokenizer(corpus, 257), "t", END_TOKEN)
-    for split in ("train", "validation", "test"):
-        words = " ".join(tokenizer.decode(one.tolist()) for one in TokenWindows(tokens, split, 32)).split()
+    texts, seen = documents.divide(read_corpus(tmp_path / "a.txt")).texts, []
+    tokenizer, tokenised = tokens_of(list(texts.values()), 257)
+    for split, tokens in zip(texts, tokenised, strict=True):
+        windows = documents.TextWindows(tokens, split, 32, 10_000)
+        words = " ".join(tokenizer.decode(one.tolist()) for one in windows).split()
         seen.append({word for word in words if len(word) == 5})
     assert min(map(len, seen)) > 20
     assert len(set.union(*seen)) == sum(map(len, seen))
@@ -122,7 +138,7 @@ def test_memory_does_not_grow_with_the_text(tmp_path):
     corpus = read_corpus(tmp_path / "a.txt")
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
-    assert peak < 12e6 < corpus.size / 3
+    assert peak < 12e6 < corpus.file.stat().st_size / 3
 
 
 @pytest.mark.parametrize("name", SIZES)

@@ -28,7 +28,6 @@ def test_marks_stay_with_their_letters_and_the_export_normalises(hindi, tmp_path
     assert tokenizer.encode(typed) == trained
     assert len(trained) < 1.1 * 3000
     assert len(tokenizer) % 64 == 0 < len(tokenizer) < 2048
-    assert len(vocabulary.text_encoder(configured(hindi, reader=2)).encode("", typed)) > 3 * 3000
 
 
 @pytest.mark.skipif(not shutil.which("llama-tokenize"), reason="llama.cpp is not installed")

@@ -89,7 +89,7 @@ def test_a_decoder_with_a_known_hole_gets_no_picture(monkeypatch, version, is_sa
         assert load_picture(HEIC, 64).size == (64, 96)
 
 
-@pytest.mark.parametrize(("settings", "read"), [({}, 3), ({"reader": 2}, 0), ({"schema": "of 0.5.0"}, 0)])
+@pytest.mark.parametrize(("settings", "read"), [({}, 3), ({"edition": 1}, 0), ({"schema": "of 0.5.0"}, 0)])
 def test_only_a_new_swarm_trains_on_the_photos_of_phones(photos, monkeypatch, capsys, settings, read):
     monkeypatch.setattr(images, "PIXELS_MAX", 4000)
     names = {write_photo(photos / "red" / f"phone{suffix}").name for suffix in (".jpg", ".heic", ".avif")}

@@ -6,7 +6,6 @@ import pytest
 import torch
 from torch.nn.functional import cross_entropy
 
-from p2ptrain._compat.reader1.corpus import read_corpus, train_tokenizer
 from p2ptrain.protocol.effects import Evaluate, Publish, Train
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.types import OWN
@@ -18,7 +17,7 @@ from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.libraries import require
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import settings_of
-from tests.own_files import own_cache, write_story  # noqa: F401
+from tests.own_files import own_cache, tokenizer_of_story, write_story  # noqa: F401
 from tests.trainer.helpers import InspectedEngine, weights
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # the libraries warn about each other
@@ -38,7 +37,7 @@ def base(tmp_path):
         torch.manual_seed(0)
         shape = getattr(transformers, f"{kind}Config")(**SHAPE, **HEADS, **dict(config))
         getattr(transformers, f"{kind}ForCausalLM")(shape).bfloat16().save_pretrained(folder)
-        inner = train_tokenizer(read_corpus(story), 290)
+        inner = tokenizer_of_story(story, 290)
         transformers.PreTrainedTokenizerFast(tokenizer_object=inner, eos_token=END_TOKEN).save_pretrained(
             folder
         )

@@ -24,7 +24,7 @@ from tests.stand_in_hub import running_hub  # noqa: F401
 from tests.tasks.hub_swarms import small_shards  # noqa: F401
 from tests.tasks.language_models import configured, talk, talks, write_records
 
-TINY = {"size": "140k", "reader": 4, "context": 32, "data": "shared"}
+TINY = {"size": "140k", "context": 32, "data": "shared"}
 
 
 def mix(*given):
@@ -116,13 +116,11 @@ def test_sources_that_cannot_be_mixed_are_refused(tmp_path):
         mix(both[0], both[0])
 
 
-def test_duplicates_are_dropped_and_counted_except_in_older_swarms(tmp_path, capsys):
+def test_duplicates_are_dropped_and_counted(tmp_path, capsys):
     clean = configured(write_documents(tmp_path / "a.jsonl", records(300)), **TINY)
     copies = write_documents(tmp_path / "b.jsonl", records(300) * 4)
     assert configured(copies, **TINY).shards == clean.shards
     assert "left out 900 documents (line 301, " in capsys.readouterr().err
-    older = configured(copies, **TINY | {"reader": 3})
-    assert len(text.data(older, "train")) > 3 * len(text.data(clean, "train"))
     configured(mix(tmp_path / "a.jsonl", write_documents(tmp_path / "c.jsonl", records(500))), **TINY)
     assert "left out 300 documents (line 1, " in capsys.readouterr().err
 
@@ -166,7 +164,6 @@ def test_a_later_stage_of_our_gpt_trains_on_the_answers(tmp_path):
             answer = vocabulary.text_encoder(cfg).tokenizer.decode(trained).strip()
             assert answer in [it["messages"][1]["content"] for it in talks(100)]
             assert trained[-1] == 0
-    assert not later_stage(tmp_path, chats, reader=3).answer_tokens
 
 
 def test_the_weights_of_conversations_and_documents_count_tokens(tmp_path):

@@ -110,7 +110,8 @@ def test_a_large_table_gets_waves_and_predict_py_agrees(tmp_path):
 
 def test_a_swarm_from_before_the_second_edition_keeps_its_network(tmp_path):
     folders.set_user_data(str(write(tmp_path, "site,x,y", lambda at, x: f"north,{x},{at % 2}")))
-    settings = table.task.completed({"target": "y", "reader": 2})
+    settings = table.task.completed({"target": "y", "edition": 1})
+    del settings["edition"]
     assert not {"edition", "usual_steps", "waves"} & settings.keys()
     cfg = table.task.configure(json.loads(json.dumps(settings)))
     assert [one.name for one in schema_of(cfg).inputs] == ["x"]

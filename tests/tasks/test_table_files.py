@@ -142,11 +142,11 @@ def test_a_doubt_names_the_setting_that_settles_it(tmp_path, header, row, asked,
     assert sum(counts(configured(tmp_path / "a.csv", **answer))) == 90 + ("header" in answer)
 
 
-def test_the_brand_total_is_data_except_in_a_released_swarm(tmp_path):
+def test_the_brand_total_is_data(tmp_path):
     file = write(
         tmp_path, "brand,x,remark,y", lambda at, x: f"{('Total', 'Star', 'Sun')[at % 3]},{x},,{at % 2}"
     )
-    assert [sum(counts(configured(file, reader=one))) for one in (1, 2)] == [60, 90]
+    assert sum(counts(configured(file))) == 90
 
 
 def test_duplicates_share_a_split_unless_they_are_chance(tmp_path):

@@ -20,7 +20,6 @@ from p2ptrain.tasks._data.sources.account import Account
 from p2ptrain.tasks._data.sources.encoding import open_text
 from p2ptrain.tasks._data.tokens import documents
 from p2ptrain.tasks._data.tokens.encoder import TextEncoder
-from p2ptrain.trainer.task import settings_of
 from tests.own_files import own_cache, records, story, write_story  # noqa: F401
 from tests.tasks.language_models import FAMILIES, configured, talk, talks, tokenizer, write_records
 
@@ -257,17 +256,9 @@ def test_the_users_splits_are_respected(tmp_path):
     assert len(divided(tmp_path / "set", splits=False)[0][2]) < 12
 
 
-@pytest.mark.parametrize("reader", [1, 2])
-def test_an_edit_leaves_a_running_trainer_its_text(tmp_path, reader):
-    cfg = configured(write_story(tmp_path / "a.txt"), reader=reader)
+def test_an_edit_leaves_a_running_trainer_its_text(tmp_path):
+    cfg = configured(write_story(tmp_path / "a.txt"))
     before = (running := text.data(cfg, "test"))[0]
     write_story(tmp_path / "a.txt", seed=1)
     assert not text.data(cfg, "test")[0].equal(before)
     assert running[0].equal(before)
-
-
-def test_a_released_swarm_keeps_its_reader_and_its_settings(tmp_path):
-    new = configured(write_records(tmp_path / "a.jsonl", talks()))
-    old = text.task.configure({"schema": new.schema, "size": "1m", "context": 16})
-    assert (new.form, text.survey(old).sample.file.read_bytes().count(b"\0")) == ("conversation", 40)
-    assert settings_of(old).keys().isdisjoint({"reader", "form", "splits", "header", "train_on"})

@@ -23,13 +23,13 @@ MANUAL = Path(__file__).parent / "python-manual" / "lines.txt.xz"
 
 LINES = lzma.decompress(MANUAL.read_bytes()).decode().split("\n")
 FIRST, SECOND = "\n".join(LINES[::2]), "\n".join(LINES[1::2])
-SETTINGS = {"size": SCALE, "edition": 2, "reader": 2, "context": 32, "batch_size": 8}
+SETTINGS = {"size": SCALE, "edition": 2, "context": 32, "batch_size": 8}
 
 
 @pytest.fixture
 def train(tmp_path, monkeypatch):
     """Return a function that gives the founder's loss and host, and its comparisons' examples and steps."""
-    monkeypatch.setattr(text, "SCALE_TEST_EXAMPLES", 128)
+    monkeypatch.setattr("p2ptrain.tasks._data.config.SCALE_TEST_EXAMPLES", 128)
 
     def use(texts, number):
         (file := tmp_path / f"{number}.txt").write_text(texts[number], encoding="utf-8")

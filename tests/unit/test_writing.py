@@ -15,7 +15,7 @@ SOURCE = Path(p2ptrain.__file__).parent
 
 OTHER_WAYS = {
     "the two ways themselves": "_files.py _cache.py",
-    "a seal follows": """_compat/reader1/changed_text.py _compat/reader1/corpus.py tasks/_table/cache.py
+    "a seal follows": """tasks/_table/cache.py
         tasks/_data/records/collection.py tasks/_data/tokens/documents.py tasks/_data/tokens/examples.py
         tasks/_data/tokens/remembering.py tasks/loaders/archives.py tasks/loaders/download.py""",
     "it grows, and its reader stops at damage": "daemon/storage/journal.py tasks/_data/tokens/corpus.py",
@@ -26,7 +26,8 @@ OTHER_WAYS = {
         _operations/swarms/stages.py tasks/_table/export.py tasks/gguf_export/__init__.py
         trainer/_older_readers.py trainer/export_files.py trainer/loop/result.py""",
     "it is of no use once the process has ended": """_bench/local_swarm.py _bench/text.py
-        _operations/data/earlier_files.py daemon/service.py net/trust/tls.py trainer/weights/store.py
+        migrations/earlier_files.py migrations/first_corpus.py migrations/text.py
+        daemon/service.py net/trust/tls.py trainer/weights/store.py
         tasks/_data/records/record_files.py tasks/gguf_export/_outlook.py""",
     "a log, or a note that the disk is full": """cli/_common/streams.py cli/_everyday/background.py
         cli/_everyday/pair_server.py daemon/daemon.py""",

@@ -8,6 +8,7 @@ from p2ptrain._operations.data import sample_text
 from p2ptrain._operations.frontend import confirm, warn
 from p2ptrain._operations.tasks.loading import load_torch
 from p2ptrain.daemon.storage.swarms import OwnData
+from p2ptrain.migrations.data import migrated_for_a_while
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import SHARED, Manifest
 from p2ptrain.tasks._data.storage import hub
@@ -77,7 +78,8 @@ def check_compatible(manifest: Manifest, path: str, *, yes: bool = False) -> Non
         from p2ptrain.tasks.own_files._additions import NewClassesError
 
         try:
-            differences = task.compare and task.compare(task.configure(manifest.task_config))
+            with migrated_for_a_while(manifest, path):
+                differences = task.compare and task.compare(task.configure(manifest.task_config))
         except NewClassesError as error:
             warn("\n".join(f"the model lacks {one}" for one in error.additions.lines()))
             warn("if all members may know your classes, have the founder run this, and then try again:")

@@ -76,10 +76,9 @@ def _add_columns(found: Disclosure, cfg: Any) -> None:
 
 
 def _add_text(found: Disclosure, cfg: Any) -> None:
-    from p2ptrain.tasks import text
+    from p2ptrain.tasks._data import reader
     from p2ptrain.tasks._data.personal.replacing import described
 
-    reader = text._reader(cfg)
     found.repeated = most_repeated(reader.own_texts(cfg))
     if cfg.data == "own" and (in_force := rules.in_force()):
         found.replaced = described(in_force, reader.replaced(cfg))

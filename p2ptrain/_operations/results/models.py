@@ -96,7 +96,7 @@ def save_now(home: Home, folder: "SwarmFolder") -> None:
 
 def setup_of(home: Home, folder: "SwarmFolder", device: str) -> Setup:
     """Return the same setup that the swarm's trainer gets."""
-    from p2ptrain._operations.data.earlier_files import recover_split
+    from p2ptrain._operations.data import migrating
     from p2ptrain.daemon.storage._stages import PastStage
     from p2ptrain.daemon.storage.config import load_config
     from p2ptrain.daemon.training.trainer import trainer_setup
@@ -104,7 +104,7 @@ def setup_of(home: Home, folder: "SwarmFolder", device: str) -> Setup:
 
     folder.migrate()
     manifest = folder.manifest()
-    recover_split(folder)
+    migrating.migrate(folder)
     swarm_files.use(folder.files)
     if manifest.reads_files:
         from p2ptrain.tasks._data.sources.ledger import only_consult

@@ -20,7 +20,6 @@ from p2ptrain.control.api import Status
 from p2ptrain.daemon.storage.home import AlreadyRunningError, Home, lock_home
 from p2ptrain.planning._stage import OF_THE_FILES
 from p2ptrain.planning.costs import UPLINK
-from p2ptrain.protocol import _features
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.protocol.manifest import SHARED, Manifest, Settings
 from p2ptrain.protocol.signed_envelope import STAGES_MAX
@@ -175,9 +174,7 @@ def next_settings(
         del settings["context"]  # conversations get what they need
     if shares or _mix.is_on_hub(path):
         settings["data"] = SHARED
-    reader = int(before.task_config.get("reader") or 0)
-    reader = _features.reader_for_stage(reader, mixes_sources=_mix.is_mix(path))
-    return settings | {"reader": reader} | typed
+    return settings | typed
 
 
 def catch_up(home: Home, folder: "SwarmFolder", yes: bool) -> None:

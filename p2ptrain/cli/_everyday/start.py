@@ -180,7 +180,7 @@ def _stop() -> None:
 
 
 def _mention_changes(home: Home, swarm: str | None, yes: bool) -> None:
-    from p2ptrain._operations.data import data_stamp, earlier_files, new_data, sample_text
+    from p2ptrain._operations.data import data_stamp, migrating, new_data, sample_text
     from p2ptrain._operations.privacy import replacing
     from p2ptrain.cli._everyday import consent
 
@@ -189,7 +189,7 @@ def _mention_changes(home: Home, swarm: str | None, yes: bool) -> None:
         if not daemon_status(home):
             replacing.refresh(home, folder)
         sample_text.repair(folder.own_data().path)
-        earlier_files.recover_split(folder)
+        migrating.migrate(folder)
         data_stamp.warn_if_changed(folder, lambda: new_data.train_on(home, folder))
         consent.ask_if_more_is_needed(home, swarm, yes)
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 import click
 from msgspec.structs import replace
 
+from p2ptrain._operations.data import migrating
 from p2ptrain._operations.home import find_swarm
 from p2ptrain._operations.swarms.additions import grant
 from p2ptrain._operations.tasks.loading import load_torch
@@ -56,6 +57,7 @@ def add(
     from p2ptrain.tasks.own_files._additions import Additions, read_request
 
     module = table if manifest.task == "table" else pictures
+    migrating.migrate(folder)
     swarm_files.use(folder.files)
     if kept and (module is not table or request or classes):
         raise click.UsageError("--keep is for a table's own request; leave out REQUEST and --class.")

@@ -7,7 +7,6 @@ description in each setting's `Meta`.
 import difflib
 import ipaddress
 import os
-from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import cache, reduce
@@ -303,12 +302,21 @@ def load_config(path: Path, environment: Mapping[str, str] = os.environ) -> Conf
 def read_file(path: Path) -> bytes:
     """Return the file as UTF-8 (empty if it is missing), or raise ConfigError."""
     with reading(path), suppress(FileNotFoundError):
-        data = _system.retry_while_locked(path.read_bytes).removeprefix(
-            BOM_UTF8
-        )  # PowerShell writes a BOM, or UTF-16
-        is_wide = data.startswith((BOM_UTF16_LE, BOM_UTF16_BE))
-        return data.decode("utf-16", "replace").encode() if is_wide else data
+        data = _system.retry_while_locked(path.read_bytes)
+        return data if data.isascii() else _as_utf8(data)
     return b""
+
+
+def _as_utf8(data: bytes) -> bytes:
+    """PowerShell writes a byte order mark, or UTF-16. What is not Unicode is left for the parser to name."""
+    import chardet
+
+    found = chardet.detect(
+        data, include_encodings=("utf-8", "utf-8-sig", "utf-16"), no_match_encoding="utf-8"
+    )
+    with suppress(UnicodeDecodeError):
+        return data.decode(found["encoding"] or "utf-8").encode()
+    return data
 
 
 def read_config(data: bytes, source: str) -> Config:

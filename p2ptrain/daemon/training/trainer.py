@@ -96,6 +96,7 @@ class TrainerProcess:
         self.writes_text = self.was_unloaded = False
         self._pid = self.memory_failures = 0
         self.watchdog = Watchdog()
+        self.arguments = _ARGUMENTS
         self._setup = setup
         self._feed = feed
         self._log = log
@@ -264,7 +265,7 @@ class TrainerProcess:
         self._stderr_tail.clear()
         self._crash = messages.Crashed("")
         self._is_ready, self._pid = False, 0
-        command = sys.executable, *_ARGUMENTS
+        command = sys.executable, *self.arguments
         environment = MALLOC_ENVIRONMENT | os.environ | {"PYTHONIOENCODING": "utf-8"}  # as the log is
         try:
             self._process = process = await start(*command, environment=environment)

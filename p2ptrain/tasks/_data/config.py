@@ -3,9 +3,10 @@
 import re
 from dataclasses import dataclass, replace
 
-from p2ptrain.protocol import _features
-from p2ptrain.protocol._features import FeatureSet
+from p2ptrain.protocol import editions
+from p2ptrain.protocol.editions import Edition
 from p2ptrain.protocol.errors import ManifestError
+from p2ptrain.tasks._data import kept
 from p2ptrain.tasks._data.personal import rules
 from p2ptrain.tasks._data.records.collection import Reader
 from p2ptrain.tasks._data.storage.hub import SHORT_NAMES
@@ -25,7 +26,7 @@ SCALE_TEST_EXAMPLES = 1024
 EVALUATED_MAX = 16
 """Examples that are evaluated at once."""
 
-EDITION = _features.NEWEST_EDITION
+EDITION = editions.NEWEST
 
 NEW_TOKENS_MAX = 65_536
 
@@ -133,20 +134,10 @@ class Config(PretrainedConfig, DialectConfig):
         return list(dict.fromkeys(map(int, self.marks.split())))
 
     @property
-    def feature_set(self) -> FeatureSet:
-        return FeatureSet.of(self._chosen_reader, self._chosen_edition)
-
-    @property
-    def _chosen_edition(self) -> int:
+    def gpt_edition(self) -> Edition:
         """The edition in force. An existing swarm that names none has the first, as the scale model does."""
-        if self.edition or self.schema or self.model or self.size == SCALE:
-            return self.edition or 1
-        return _features.default_edition(self._chosen_reader)
-
-    @property
-    def _chosen_reader(self) -> int:
-        """The reader in force. The scale model keeps the first, so that its figures stay comparable."""
-        return 1 if self.size == SCALE and not self.reader else super()._chosen_reader
+        is_first = self.schema or self.model or self.size == SCALE
+        return Edition(self.edition or (1 if is_first else EDITION))
 
     @property
     def replacing(self) -> rules.Rules:
@@ -155,13 +146,9 @@ class Config(PretrainedConfig, DialectConfig):
 
     @property
     def record_reader(self) -> Reader:
-        usual = str(self.field), self.fields, self.dialect, self.splits, self.knows_answers
-        return Reader(
-            *usual,
-            subset=str(self.subset),
-            by_content=self.feature_set.detects_formats,
-            drops_duplicates=self.feature_set.drops_duplicates,
-        )
+        way = kept.of_stage(self.start)
+        usual = str(self.field), self.fields, self.dialect, self.splits and way.has_splits, self.knows_answers
+        return Reader(*usual, str(self.subset), way.suffixes, way.has_records, drops_duplicates=True)
 
     def reader_in_mix(self, place: str) -> Reader:
         """Return the reader for one of several sources.
@@ -180,11 +167,7 @@ class Config(PretrainedConfig, DialectConfig):
     @property
     def knows_answers(self) -> bool:
         """Whether a conversation is an example with answers. A GPT from scratch must learn from all of it."""
-        return bool(self.model or (self.start and self.feature_set.stages_know_answers))
-
-    @property
-    def _newest_reader(self) -> int:
-        return _features.NEWEST_READER
+        return bool(self.model or self.start) and kept.of_stage(self.start).has_answers
 
     def held_examples(self, split: str) -> int:
         """Return how many examples of the validation or test data are evaluated at most."""
@@ -203,9 +186,9 @@ class Config(PretrainedConfig, DialectConfig):
 
     def size_named(self, name: str) -> LlamaSize:
         """Return a GPT's usual dimensions in this edition."""
-        return size_named(name)._replace(qk_norm=self.feature_set.normalises_queries)
+        return size_named(name)._replace(qk_norm=self.gpt_edition.normalises_queries)
 
     def _usual_batch(self) -> int:
-        size = SIZES.get(self.size) if self.feature_set.batch_follows_size else None
+        size = SIZES.get(self.size) if self.gpt_edition.batch_follows_size else None
         usual = 4 if self.model else 16
         return max(usual, size.step_tokens // (self.context or size.context)) if size else usual

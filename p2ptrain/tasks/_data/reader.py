@@ -10,7 +10,6 @@ from typing import Any
 import numpy as np
 import torch
 
-from p2ptrain._compat.reader1.shards import LastShardSampler
 from p2ptrain.control.formatting import human_bytes
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import SHARED
@@ -48,29 +47,26 @@ Source = Collection | Survey
 def _sources(cfg: Config) -> list[Source]:
     choices = folders.mixed_data()
     if not (choices and cfg.data == SHARED):
-        return [_on_hub(cfg, cfg.source, cfg.record_reader, 0) if cfg.source else _own(cfg)]
-    if not cfg.feature_set.mixes_sources:
-        raise ConfigError("several --data need the newest `reader`", "leave out that setting")
+        return [_on_hub(cfg.source, cfg.record_reader, 0) if cfg.source else _own(cfg)]
     sources: list[Source] = []
     for number, choice in enumerate(choices):
         earlier = tuple(one.folder for one in sources if isinstance(one, Collection))
         reader = replace(cfg.reader_in_mix(choice.place), earlier=earlier, keeps_records=cfg.knows_answers)
         if choice.is_on_hub:
-            sources.append(_on_hub(cfg, choice.place, reader, number))
+            sources.append(_on_hub(choice.place, reader, number))
         else:
             sources.append(_remembered(Path(choice.place), reader))
     return sources
 
 
-def _on_hub(cfg: Config, address: str, reader: Reader, number: int) -> Source:
-    sampler = hub_survey.Sampler if cfg.feature_set.holds_out_evenly else LastShardSampler
-    found = hub_survey.sample_or_download(address, reader, sampler, number)
+def _on_hub(address: str, reader: Reader, number: int) -> Source:
+    found = hub_survey.sample_or_download(address, reader, number)
     # Only the subset has been downloaded.
     return _collection(found, replace(reader, subset="")) if isinstance(found, Path) else found
 
 
 def _own(cfg: Config) -> Collection:
-    read = _collection if cfg.data == "same" else _remembered
+    read = _collection if cfg.data == "same" and not cfg.ledger("text") else _remembered
     return read(folders.user_data(), replace(cfg.record_reader, replacing=cfg.replacing))
 
 

@@ -36,14 +36,13 @@ def _source(cfg: Config, index: ShardIndex, split: str) -> Source:
         text = records.text(shard)
         for entry in (one for one in records.contents.account.entries.values() if one.is_left_out):
             notify(f"shard {shard}: {entry}")
-        return holding.without(text, withheld) if cfg.feature_set.holds_out_evenly else text
+        return holding.without(text, withheld)
 
     return Source(index, _decoder(cfg, index), read)
 
 
 def windows(cfg: Config) -> DocumentWindows:
-    encoder = vocabulary.text_encoder(cfg)
-    return DocumentWindows(encoder.tokenizer, "", cfg.context, encoder)
+    return DocumentWindows(vocabulary.text_encoder(cfg), cfg.context)
 
 
 def _decoder(cfg: Config, index: ShardIndex) -> Decode:

@@ -46,7 +46,7 @@ def _special_tokens(cfg: Config) -> dict[str, str]:
     if not cfg.model:
         return dict.fromkeys(("bos_token", "eos_token"), END_TOKEN)
     found = tokenizer_settings(folder := hub.folder_of(cfg))
-    if "chat_template" not in found and cfg.feature_set.reads_tokenizer_config:
+    if "chat_template" not in found:
         # It may have several, by name.
         named = hub.read_json(folder / "tokenizer_config.json").get("chat_template") or ()
         usual = (one for one in named if isinstance(one, dict) and one.get("name") == "default")
@@ -160,9 +160,7 @@ def pin_tokenizer(cfg: Config) -> str:
     """Return the reference of a model's tokeniser."""
     folder = hub.folder_of(cfg)
     stored = read_tokenizer(folder / "tokenizer.json")
-    has_class = cfg.feature_set.reads_tokenizer_config and "tokenizer_class" in hub.read_json(
-        folder / "tokenizer_config.json"
-    )
+    has_class = "tokenizer_class" in hub.read_json(folder / "tokenizer_config.json")
     if has_class and not file_is_right(stored, str(config_of(folder)["model_type"])):
         with suppress(ValueError, TypeError, KeyError, OSError, ImportError, AttributeError):
             load = require("transformers").AutoTokenizer.from_pretrained

@@ -68,9 +68,9 @@ class Config(HasGroups, PretrainedConfig):
     def has_second_edition(self) -> bool:
         """Whether it reads phones' photos, follows all of a model's config, and fits its percentages.
 
-        An existing swarm that names no edition has the first. A `reader` is named to admit older versions.
+        An existing swarm that names no edition has the first.
         """
-        return self.edition == EDITION or not (self.edition or self.schema or self.reader)
+        return self.edition == EDITION or not (self.edition or self.schema)
 
     @property
     def names(self) -> list[str]:

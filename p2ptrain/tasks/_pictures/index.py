@@ -3,6 +3,7 @@
 import hashlib
 import os
 from collections import Counter
+from collections.abc import Sequence
 from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
@@ -30,9 +31,6 @@ FIRST_EDITION = "this swarm reads no HEIC, AVIF or over 67 megapixels; convert t
 IMAGES_MIN = 8
 PROBE_BYTES = 16_384
 
-SPLITS = {"train": "train", **dict.fromkeys(("val", "valid", "validation"), "validation"), "test": "test"}
-"""The only names that the first reader knew."""
-
 ImageIndex = list[tuple[Path, str, str]]
 """The file, class and split of each image."""
 
@@ -51,7 +49,6 @@ class Rules(NamedTuple):
     """How a folder is divided; see the settings. With `is_whole`, all of it is about to be scored."""
 
     by_name: bool = True
-    is_first: bool = False
     ledger: Ledger | None = None
     groups: str = "auto"
     holds_groups: bool = True
@@ -59,13 +56,13 @@ class Rules(NamedTuple):
     reads_phones: bool = True
 
 
-def find(root: Path, *, by_name: bool = True, is_first: bool = False) -> ImageIndex:
+def find(root: Path, *, by_name: bool = True) -> ImageIndex:
     """List the images in class folders. With `by_name`, folders such as `train` and `test` are splits.
 
     Raises:
         ConfigError: there are too few images, or the layout is unclear.
     """
-    return _album(root, Rules(by_name, is_first)).pictures
+    return _album(root, Rules(by_name)).pictures
 
 
 def _album(root: Path, rules: Rules) -> Album:
@@ -74,35 +71,49 @@ def _album(root: Path, rules: Rules) -> Album:
     return _build_index(root, tuple(files.walk(root)), rules)
 
 
-@lru_cache(maxsize=2)
-def _build_index(root: Path, paths: tuple[Path, ...], rules: Rules) -> Album:
-    by_name, is_first = rules.by_name, rules.is_first
+class Listing(NamedTuple):
+    """The usable pictures: each one's class, the split that its folder names, its time, and its folders."""
+
+    names: dict[Path, str]
+    given: dict[Path, int]
+    times: dict[Path, float]
+    folders: Folders
+
+
+def list_pictures(root: Path, paths: Sequence[Path], rules: Rules, account: Account) -> Listing:
+    """Raises ConfigError if the layout is unclear."""
     times: dict[Path, float] = {}
-    account, names, spelt = Account(), dict[Path, str](), dict[str, str]()
-
-    def leave_out(file: Path, reason: str) -> None:
-        account.leave_out("file", reason, file.relative_to(root).as_posix())
-
+    names, spelt = dict[Path, str](), dict[str, str]()
     pictures = [one for one in paths if one.suffix.lower() in images.SUFFIXES]
     folders = {one: one.relative_to(root).parts[:-1] for one in pictures if one.parent != root}
     while len({at[0] for at in folders.values()}) == 1 and all(len(at) > 1 for at in folders.values()):
         folders = {one: at[1:] for one, at in folders.items()}  # strip a folder added by unpacking
-    given = _take_splits(folders, is_first) if by_name else {}
+    given = _take_splits(folders) if rules.by_name else {}
     with doing("checking the pictures", len(paths)) as activity:
         for activity.done, file in enumerate(paths):
             if reason := _unusable(file, folders, given, times, rules):
-                leave_out(file, reason)
+                account.leave_out("file", reason, file.relative_to(root).as_posix())
                 continue
             name = clean(files.portable_name(Path(folders[file][0])), 255).strip()
             names[file] = spelt.setdefault(name.casefold(), name)
             if len(folders[file]) > 1:
                 account.note("file", "in a subfolder, which is no class", file.relative_to(root).as_posix())
-    trained = {name for file, name in names.items() if is_first or given.get(file, TRAIN) == TRAIN}
+    return Listing(names, given, times, folders)
+
+
+@lru_cache(maxsize=2)
+def _build_index(root: Path, paths: tuple[Path, ...], rules: Rules) -> Album:
+    names, given, times, folders = list_pictures(root, paths, rules, account := Account())
+
+    def leave_out(file: Path, reason: str) -> None:
+        account.leave_out("file", reason, file.relative_to(root).as_posix())
+
+    trained = {name for file, name in names.items() if given.get(file, TRAIN) == TRAIN}
     for file in [file for file, name in names.items() if name not in trained]:
         leave_out(file, f"the training folder has no class `{names.pop(file)}`")
     used, index = list(names), ImageIndex()
-    lasting = _lasting_keys(used)
-    keys = np.arange(len(used)) if is_first else _keys(used, lasting)
+    lasting = lasting_keys(used)
+    keys = _keys(used, lasting)
     classes = np.unique(list(names.values()), return_inverse=True)[1]
     named = [given.get(one, TRAIN) for one in used]
     singly, repeated = splits.assign(keys, named, classes=classes)
@@ -140,7 +151,6 @@ def _divided(
     rules: Rules,
 ) -> Division:
     """Return the splits that count: by bursts, and as the ledger has them."""
-    keys = splits.numbered(lasting) if rules.is_first else lasting
     thumbnails = Thumbnails(root, [one.file for one in shots], lasting)
     of_class = {name: splits.key_of(os.fsencode(name.casefold())) for name in {one.name for one in shots}}
     classes = np.array([of_class[one.name] for one in shots])
@@ -154,9 +164,9 @@ def _divided(
         return grouped and grouped.joined_by(lasting)
 
     if rules.is_whole:
-        division = Division(found, groups(np.zeros_like(found)), trained_among(keys, rules.ledger))
+        division = Division(found, groups(np.zeros_like(found)), trained_among(lasting, rules.ledger))
     else:
-        reading = Reading(keys, found, given, thumbnails.likeness, classes, groups)
+        reading = Reading(lasting, found, given, thumbnails.likeness, classes, groups)
         division = divide(reading, rules.ledger, holds_groups=rules.holds_groups)
     thumbnails.save()
     tested = set(classes[division.splits == splits.TEST].tolist())
@@ -189,7 +199,7 @@ def _unusable(
 
 
 def _is_beyond_first_edition(file: Path) -> bool:
-    """Return whether a picture is readable only since 0.6.0. An older swarm's examples must not change."""
+    """Return whether a picture is new to the first edition, whose examples must not change."""
     try:
         images.size_of(file)
     except files.UnusableFileError:
@@ -198,22 +208,17 @@ def _is_beyond_first_edition(file: Path) -> bool:
         return _phones.is_container(stream.read(8))
 
 
-def _take_splits(folders: Folders, is_first: bool) -> dict[Path, int]:
+def _take_splits(folders: Folders) -> dict[Path, int]:
     """Remove the folders that name splits, and return each file's split. `train` may also be a vehicle."""
-    tops, layouts = {at[0].lower() for at in folders.values()}, set(folders.values())
-    if is_first:
-        level = 0 if "train" in tops and tops <= SPLITS.keys() else None
-    else:
-        level = next(
-            (at for at in range(max(map(len, layouts), default=0)) if _has_splits(layouts, at)), None
-        )
+    layouts = set(folders.values())
+    level = next((at for at in range(max(map(len, layouts), default=0)) if _has_splits(layouts, at)), None)
     if level is None:
         return {}
     given = {}
     for file, at in folders.items():
         if len(at) > level and (split := split_named(at[level])) is not None:
             inner = at[level + 1 :]
-            is_wrapped = len(inner) > 1 and inner[0] == at[level] and not is_first
+            is_wrapped = len(inner) > 1 and inner[0] == at[level]
             given[file], folders[file] = split, inner[is_wrapped:] or at[:level][-1:]
     return given
 
@@ -234,7 +239,7 @@ def _has_splits(layouts: set[tuple[str, ...]], level: int) -> bool:
     return False
 
 
-def _lasting_keys(pictures: list[Path]) -> splits.Numbers:
+def lasting_keys(pictures: list[Path]) -> splits.Numbers:
     """Return keys that depend on neither names nor other files. A large file is read in four places."""
     keys = np.empty(len(pictures), np.int64)
     with doing("recognising the pictures", len(pictures)) as activity:
@@ -264,14 +269,14 @@ def find_pictures(cfg: Config, root: Path | None = None) -> ImageIndex:
     return album_of(cfg, root).pictures
 
 
-def album_of(cfg: Config, root: Path | None = None, *, is_whole: bool = False) -> Album:
-    is_first = not cfg.feature_set.detects_dialects
+def rules_of(cfg: Config, *, is_whole: bool = False) -> Rules:
     groups = "none" if cfg.has_no_groups else str(cfg.groups or "auto")
     reads_phones = is_whole or cfg.has_second_edition
-    rules = Rules(
-        cfg.splits, is_first, cfg.ledger("pictures"), groups, cfg.holds_groups, is_whole, reads_phones
-    )
-    return _album(root or folders.user_data(), rules)
+    return Rules(cfg.splits, cfg.ledger("pictures"), groups, cfg.holds_groups, is_whole, reads_phones)
+
+
+def album_of(cfg: Config, root: Path | None = None, *, is_whole: bool = False) -> Album:
+    return _album(root or folders.user_data(), rules_of(cfg, is_whole=is_whole))
 
 
 def digest(index: ImageIndex) -> str:

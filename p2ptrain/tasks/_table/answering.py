@@ -46,7 +46,7 @@ def scores_for(net: nn.Module, cfg: Config, table: reading.RawTable) -> Tensor:
 
 def predict(net: nn.Module, cfg: Config, source: Path) -> Iterator[list[Any]]:
     """Yield a table with two more columns: the prediction and, for a class, its probability."""
-    schema, (file, *others) = schema_of(cfg), find(source, cfg.dialect, Account())
+    schema, (file, *others) = schema_of(cfg), find(source, Account())
     if others:
         raise ConfigError(f"{source} holds several tables", "choose one file")
     table = predictions.read_inputs(file, schema, cfg.dialect)

@@ -328,7 +328,7 @@ class ParsedColumn:
     def _marks(self) -> frozenset[str]:
         if self._spelling.missing is not None:
             return frozenset({""})
-        return MISSING if self._spelling.is_first else missing_marks(self._sample)
+        return missing_marks(self._sample)
 
     @cached_property
     def _distinct(self) -> Distinct:
@@ -356,7 +356,7 @@ class ParsedColumn:
         return "date" if counts[is_date].sum() >= TYPE_FRACTION_MIN * counts.sum() else "category"
 
     def _are_all(self, fits: list[bool]) -> bool:
-        has_many = sum(fits) > NUMBERED_CLASSES_MAX and not self._spelling.is_first
+        has_many = sum(fits) > NUMBERED_CLASSES_MAX
         return fits.count(False) <= WORDS_MAX * has_many
 
     def _is_identifier(self, numbers: Floats) -> bool:
@@ -417,8 +417,6 @@ class ParsedColumn:
 
     def _label(self, text: str) -> str:
         """Make one category of `1`, `1.0` and `1,00`, but not of the codes `3.1` and `3.10`."""
-        if self._spelling.is_first:
-            return self._as_number(text, self._point)
         is_plain = PLAIN[self._point or "."].fullmatch(text)
         return re.sub(r"\.0+$", "", text.replace(",", ".")) if is_plain else text
 

@@ -82,8 +82,8 @@ class Config(HasGroups, DialectConfig):
 
     @property
     def chosen_edition(self) -> int:
-        """The edition in force. A `reader` is named in order to admit older versions."""
-        return self.edition or (1 if self.schema or self.reader else EDITION)
+        """The edition in force. A stored swarm that names none has the first."""
+        return self.edition or (1 if self.schema else EDITION)
 
     @property
     def predicted(self) -> Predicted:
@@ -92,7 +92,7 @@ class Config(HasGroups, DialectConfig):
     @property
     def spelling(self) -> Spelling:
         marks = None if self.missing is None else frozenset(map(tidy, str(self.missing).lower().split(",")))
-        return Spelling(DECIMALS[self.decimal], self.day_first, marks, not self.feature_set.detects_dialects)
+        return Spelling(DECIMALS[self.decimal], self.day_first, marks)
 
 
 def predicted_with(schema: TableSchema) -> Predicted:

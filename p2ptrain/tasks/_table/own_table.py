@@ -17,7 +17,7 @@ from p2ptrain.tasks._data.sources.account import PLACES, Account, listed
 from p2ptrain.tasks._data.sources.cells import Spelling, column_key
 from p2ptrain.tasks._data.sources.encoding import suffix_of
 from p2ptrain.tasks._data.sources.groups import Groups
-from p2ptrain.tasks._data.sources.rows import CSV, Dialect
+from p2ptrain.tasks._data.sources.rows import Dialect
 from p2ptrain.tasks._table import grouping, reading
 from p2ptrain.tasks._table.columns import ParsedColumn, parse_columns
 from p2ptrain.tasks._table.config import Config, ignored_columns
@@ -34,9 +34,9 @@ CACHED_ROWS = 16_384
 """So many keys stay in the processor's cache from column to column."""
 
 
-def find(source: Path, how: Dialect, account: Account, *, by_name: bool = True) -> dict[Path, int]:
+def find(source: Path, account: Account, *, by_name: bool = True) -> dict[Path, int]:
     """Return the file itself, or a folder's tables, each with its split. Raises ConfigError."""
-    present, known = list(walk(source)), CSV if how.is_first else reading.SUFFIXES
+    present, known = list(walk(source)), reading.SUFFIXES
     found = [one for one in present if one == source or (suffix_of(one) in known and one.name[:2] != "~$")]
     named = dict(zip(found, splits.splits_of_files(source, found), strict=True))
     if splits.TRAIN in named.values():
@@ -55,6 +55,7 @@ class OwnTable:
     """The rows of all files, one after another. Raises ConfigError.
 
     grouping: the column that says which rows belong together, if `read_own_table` has found one.
+    given: the split of the file that each row is from.
     used: the numbers of the rows that `rows` last returned.
     """
 
@@ -64,7 +65,7 @@ class OwnTable:
     def __init__(
         self, files: dict[Path, int], target: str, how: Dialect, spelling: Spelling, account: Account
     ) -> None:
-        self.account, self._is_first = account, how.is_first
+        self.account = account
         tables: dict[Path, RawTable] = {}
         for file, split in files.items():
             try:
@@ -83,7 +84,7 @@ class OwnTable:
         if sum(counts) < ROWS_MIN:
             problem = f"{next(iter(files))} has {sum(counts)} rows, but training needs at least {ROWS_MIN}"
             raise ConfigError(problem, "; ".join(account.lines()) or "use a longer table")
-        self._ends, self._given = np.cumsum(counts), np.repeat([files[one] for one in tables], counts)
+        self._ends, self.given = np.cumsum(counts), np.repeat([files[one] for one in tables], counts)
         self._lines = np.concatenate([one.lines for one in tables.values()])
         self.columns = parse_columns(_joined(tables), spelling)
 
@@ -163,9 +164,9 @@ class OwnTable:
 
         Rows are duplicates if the model cannot tell them apart.
         """
-        by_place = self._is_first or repeat_by_chance(inputs)
-        found, repeated = splits.assign(kept if by_place else keys_of(inputs), self._given[kept])
-        if by_place and not self._is_first:
+        by_place = repeat_by_chance(inputs)
+        found, repeated = splits.assign(kept if by_place else keys_of(inputs), self.given[kept])
+        if by_place:
             what = "duplicates by chance, as the columns have few values; they are split like others"
             self.account.note("row", what, count=len(kept) - len(np.unique(keys_of(inputs))))
         leaked = kept[found == splits.LEFT_OUT]
@@ -229,7 +230,7 @@ def repeat_by_chance(inputs: Any) -> bool:
 def table_files(cfg: Config, account: Account) -> dict[Path, int]:
     """Return this member's files, each with its split. A table on the hub is downloaded."""
     source = hub_files.download_table(cfg.source, str(cfg.subset)) if cfg.source else folders.user_data()
-    return find(source, cfg.dialect, account, by_name=cfg.splits)
+    return find(source, account, by_name=cfg.splits)
 
 
 def read_own_table(cfg: Config) -> OwnTable:

@@ -27,7 +27,8 @@ from p2ptrain.protocol.limits import GIB, MIB
 from p2ptrain.tasks._data.sources import rows as row_readers
 from p2ptrain.tasks._data.sources.account import PLACES, Account, listed
 from p2ptrain.tasks._data.sources.cells import CHARS_MAX, column_key, tidy
-from p2ptrain.tasks._data.sources.encoding import open_text, suffix_of, unreadable
+from p2ptrain.tasks._data.sources.encoding import open_text, suffix_of
+from p2ptrain.tasks._data.sources.packed import unreadable
 from p2ptrain.tasks._data.sources.rows import CSV, HEADER_ROWS_MAX, WORKBOOKS, Dialect, Header, Row
 from p2ptrain.trainer.activity import doing
 
@@ -211,7 +212,7 @@ def as_text(cells: Any) -> Any:
 
 def _read_csv(table: "_Collector", *, is_regular: bool) -> None:
     file, how, account = table.file, table.how, table.account
-    with open_text(file, how.encoding, account) as stream, doing(f"reading {file.name}") as activity:
+    with open_text(file, how.encoding_of(file), account) as stream, doing(f"reading {file.name}") as activity:
         header, activity.total = (
             row_readers.csv_header(stream.read(MIB), table.wanted, how),
             file.stat().st_size,
@@ -323,7 +324,7 @@ class _Collector:
         self._header, self._separator = list(header.names), header.separator
         first = list(islice(rows, header.line + HEADER_ROWS_MAX))
         below = [one for one in first if one[0] > header.line]
-        is_guess = header.line and self.how.header is None and not self.how.is_first
+        is_guess = header.line and self.how.header is None
         if (
             is_guess
             and header.matches < 2
@@ -413,8 +414,6 @@ class _Collector:
 
     def _totals(self, columns: list[Any], lines: Lines, labels: Collection[str]) -> list[int]:
         """`Total` is also a brand. Real totals end the table, or all lack a cell that other rows have."""
-        if self.how.is_first:
-            return [line for line, row in self._sums.items() if "" in row and _label(row) in SUMS[:3]]
         sums = {line: row for line, row in self._sums.items() if _label(row) not in labels}
         if not sums:
             return []

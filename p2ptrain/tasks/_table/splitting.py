@@ -59,7 +59,7 @@ def lasting_keys(cfg: Config, schema: TableSchema, rows: Tensor, ledger: Ledger 
             splits.numbered(keys_of(np.concatenate([inputs, values[-2:-1]]))) if numbered else keys_of(inputs)
         )
 
-    by_place = cfg.dialect.is_first or repeat_by_chance(inputs)
+    by_place = repeat_by_chance(inputs)
     usual = keys(numbered=by_place)
     if ledger is None or not (entries := ledger.read()).table:
         return usual

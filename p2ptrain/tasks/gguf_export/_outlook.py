@@ -22,9 +22,7 @@ NO = "runs in transformers, but not in Ollama"
 def of(cfg: Config) -> str:
     """Convert a model's description as `export` would, and return one of the phrases above."""
     if not cfg.model:
-        return (
-            NEWER if cfg.feature_set.keeps_marks_with_letters or cfg.feature_set.normalises_queries else YES
-        )
+        return NEWER
     net = pretrained.skeleton(hub.folder_of(cfg))
     try:
         architecture = Architecture(net.config.to_dict())

@@ -4,7 +4,6 @@ import codecs
 import glob
 import gzip
 import hashlib
-import io
 import shutil
 import struct
 import unicodedata
@@ -13,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from importlib.resources.abc import Traversable
 from pathlib import Path
-from typing import IO, Any
+from typing import IO
 
 from p2ptrain import _cache
 from p2ptrain.protocol.errors import ConfigError
@@ -27,13 +26,10 @@ BYTES_MAX = GIB
 """The limit for a file in memory: six times the largest known one, CIFAR-100's training data."""
 
 BLOCK_BYTES = MIB
-SNIFF_BYTES = 1 << 16
-CP1252_FALLBACK = "p2ptrain-cp1252"
 
 GZIP = b"\x1f\x8b"
 REPLACE_HINT = "download or copy the file again"
 PERMISSION_HINT = "check its permissions"
-ENCODING_HINT = "save it as plain text or CSV, in UTF-8"
 TEXT_SUFFIXES = (".txt", ".data", ".test")
 
 IGNORED_NAMES = (
@@ -307,33 +303,6 @@ def _source(info: DatasetInfo) -> str:
     if info.terms:
         parts.append(f"under these terms: {info.terms}")
     return ", ".join(parts)
-
-
-def _as_windows(error: Any) -> tuple[str, int]:
-    return error.object[error.start : error.end].decode("cp1252", "replace"), error.end
-
-
-codecs.register_error(CP1252_FALLBACK, _as_windows)
-
-
-@contextmanager
-def open_text(file: Path) -> Iterator[IO[str]]:
-    """Open UTF-8, UTF-16 or Windows-1252 text, gzipped or not, with any line endings.
-
-    Raises:
-        ConfigError: the file is unreadable or not text, or the body of the `with` raises ValueError.
-    """
-    with reading(file), file.open("rb") as stored:
-        stream: Any = gzip.GzipFile(fileobj=stored) if stored.peek(2).startswith(GZIP) else stored
-        head = stream.read(SNIFF_BYTES)
-        stream.seek(0)
-        is_wide = head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-        if not is_wide and (head.count(0) > len(head) / 100 or head.startswith((b"%PDF-", b"PK\3\4"))):
-            raise UnusableFileError("it is not plain text", ENCODING_HINT)
-        if not is_wide and head.decode(errors="replace").count("\ufffd") > len(head) / 5:
-            raise UnusableFileError("its encoding is neither Unicode nor Western European", ENCODING_HINT)
-        with io.TextIOWrapper(stream, "utf-16" if is_wide else "utf-8-sig", CP1252_FALLBACK) as text:
-            yield text
 
 
 def walk(folder: Path) -> Iterator[Path]:

@@ -47,8 +47,7 @@ def checked(cfg: Config, survey: Survey) -> Settings:
             _check_tensors(cfg, report)
             _check_tokens(cfg, len(net.get_input_embeddings().weight), survey)
             found |= _pin_head(net)
-        if cfg.feature_set.reads_tokenizer_config:
-            found |= marks.pin(cfg, survey, net.get_output_embeddings().weight)
+        found |= marks.pin(cfg, survey, net.get_output_embeddings().weight)
         if not cfg.start:
             _check_outputs(net, replace(cfg, **found))
     return found

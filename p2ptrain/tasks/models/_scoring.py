@@ -145,7 +145,9 @@ def score(model: Model, source: Path, reader: Reader) -> Evaluation:
 
 
 def _whole(model: Model, source: Path, reader: Reader) -> Collection:
-    reader = replace(reader, is_verbatim=True, by_content=True, splits=False, fine_tunes=bool(model.chat))
+    reader = replace(
+        reader, is_verbatim=True, suffixes=(), has_records=True, splits=False, fine_tunes=bool(model.chat)
+    )
     return collect(source, reader)
 
 

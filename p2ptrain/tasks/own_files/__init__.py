@@ -3,21 +3,26 @@
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from p2ptrain.protocol._features import FeatureSet
+import msgspec
+
+from p2ptrain import _files
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.manifest import SHARED
 from p2ptrain.protocol.types import clean
 from p2ptrain.tasks._data.sources.account import listed as listed
 from p2ptrain.tasks._data.sources.account import notify as notify
-from p2ptrain.tasks._data.sources.encoding import MIXED
 from p2ptrain.tasks._data.sources.ledger import Ledger
 from p2ptrain.tasks._data.sources.rows import Dialect
+from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.recipe import Recipe
 from p2ptrain.trainer.task import added_setting
 
-READER = 2
-"""The newest reader of pictures and tables; see `protocol/_features.py`."""
+ENCODINGS_FILE = "encodings"
+"""The swarm's file with `Dialect.kept`."""
+
+SAME_PREFIX = "same-"
+"""Begins the name of a swarm's file that says which digest stands for the founder's; see `vouch_for`."""
 
 NAMES_BYTES_MAX = 24_000
 """The limit on all class or column names together, because they must fit in the manifest."""
@@ -34,7 +39,7 @@ class OwnFilesConfig(Recipe):
     source, shards, data_bytes, data_licence: the same for shared data.
     splits: whether files and folders called train, validation or test are those splits.
     subset: of a data set on the hub, as `NAME`; or as `NAME:SPLIT` or `:SPLIT`, with the split to train on.
-    reader: the version of the rules by which files are read.
+    reader: has no effect. The fingerprints of stored checkpoints include it.
     """
 
     data: str = "own"
@@ -54,29 +59,14 @@ class OwnFilesConfig(Recipe):
         check_choice("data", self.data, ("own", "same", SHARED))
         if self.source and self.data != SHARED:
             raise ManifestError("a data set on the hub is the same for all members", "leave out `data`")
-        check_range("reader", self.reader, 0, self._newest_reader)
-
-    @property
-    def feature_set(self) -> FeatureSet:
-        return FeatureSet.of(self._chosen_reader)
 
     def ledger(self, kind: str) -> Ledger | None:
-        """Return where this member's splits are remembered. Other data is the same for all, and fixed."""
-        return Ledger.of_swarm(kind) if self.data == "own" else None
+        """Return where this member's splits are remembered.
 
-    @property
-    def pinned_reader(self) -> dict[str, int]:
-        """The setting for a new swarm's manifest. Members that have only the first reader do not know it."""
-        return {} if self._chosen_reader == 1 else {"reader": self._chosen_reader}
-
-    @property
-    def _chosen_reader(self) -> int:
-        """The reader in force. An existing swarm that names none is older than the second."""
-        return self.reader or (1 if self.schema else self._newest_reader)
-
-    @property
-    def _newest_reader(self) -> int:
-        return READER
+        Other data is the same for all, and fixed. It has a ledger only if a migration has written one.
+        """
+        ledger = Ledger.of_swarm(kind)
+        return ledger if ledger and (self.data == "own" or ledger.file.exists()) else None
 
 
 class HasGroups:
@@ -85,7 +75,6 @@ class HasGroups:
     groups: str | int | bool
     data: str
     schema: str
-    reader: int
 
     @property
     def has_no_groups(self) -> bool:
@@ -94,10 +83,10 @@ class HasGroups:
     @property
     def holds_groups(self) -> bool:
         """Whether a first reading holds out whole groups. Members with the same files must agree on that."""
-        return self.data != "same" or bool(self.groups) or not (self.schema or self.reader)
+        return self.data != "same" or bool(self.groups) or not self.schema
 
     def pinned_groups(self, *, are_held: bool) -> dict[str, str]:
-        """Return the setting for a new swarm's manifest. Only few need it, and 0.5.0 does not know it."""
+        """Return the setting for a new swarm's manifest, if its members must agree on that."""
         return {"groups": "auto"} if are_held and self.data == "same" and not self.groups else {}
 
 
@@ -127,9 +116,11 @@ class DialectConfig(OwnFilesConfig):
 
     @property
     def dialect(self) -> Dialect:
-        is_first = not self.feature_set.detects_dialects
-        encoding = MIXED if is_first else self.encoding
-        return Dialect(encoding, self.header, self.quotes, str(self.sheet), is_first)
+        files = swarm_files.folder_in_use()
+        kept = {}
+        if files and (file := files / ENCODINGS_FILE).exists():
+            kept = msgspec.json.decode(file.read_bytes(), type=dict[str, str])
+        return Dialect(self.encoding, self.header, self.quotes, str(self.sheet), tuple(kept.items()))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -166,11 +157,19 @@ def check_range(name: str, value: float, low: float, high: float) -> None:
 
 def check_same(cfg: OwnFilesConfig, digest: str) -> None:
     """Raise ConfigError if the user's files must match the founder's but do not."""
-    if cfg.data == "same" and digest != cfg.digest:
+    files = swarm_files.folder_in_use()
+    is_vouched_for = files and (files / f"{SAME_PREFIX}{digest}").exists()
+    if cfg.data == "same" and digest != cfg.digest and not is_vouched_for:
         raise ConfigError(
             f"all members need the same data, but {folders.user_data()} differs from the founder's",
             "get the founder's files",
         )
+
+
+def vouch_for(digest: str) -> None:
+    """Let `check_same` accept a digest. The caller has checked the signed one by the rule that made it."""
+    if files := swarm_files.folder_in_use():
+        _files.mark(files / f"{SAME_PREFIX}{digest}")
 
 
 def joined(names: Iterable[str], what: str) -> str:

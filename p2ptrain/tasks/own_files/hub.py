@@ -24,10 +24,12 @@ from p2ptrain.trainer.data.folders import parse_path
 
 WEIGHTS = re.compile(r"model((\.safetensors)?-\d+-of-\d+)?\.safetensors")
 INDEX = "model.safetensors.index.json"
-OTHERS = ("config.json", INDEX, "tokenizer.json", "tokenizer_config.json", "chat_template.jinja")
 GENERATION = "generation_config.json"
-LATER = (GENERATION, "special_tokens_map.json", "chat_template.json")
-"""Released versions refuse a swarm that pins these."""
+CONFIG_FILES = (
+    *("config.json", INDEX, GENERATION),
+    *("tokenizer.json", "tokenizer_config.json", "special_tokens_map.json"),
+    *("chat_template.jinja", "chat_template.json"),
+)
 
 REPOSITORY = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?")
 CARD = "README.md"
@@ -47,17 +49,15 @@ def pin(
     store, local = swarm_files.current(), parse_path(cfg.model)
     repository = cfg.model.removeprefix("https://huggingface.co/").strip("/")
     is_local = local.is_dir()
-    others = (*OTHERS, *LATER * cfg.feature_set.reads_tokenizer_config)
     if check and not is_local:  # before gigabytes are downloaded
         check(read_json(_snapshot(repository, cfg.revision, ["config.json"]) / "config.json"))
-    has_terms = cfg.feature_set.pins_licence
-    wanted = [*others, CARD]
-    if has_terms:
-        wanted += _licence.PATTERNS
+    wanted = [*CONFIG_FILES, CARD, *_licence.PATTERNS]
     if with_weights:
         wanted += ["model.safetensors", "model*-*-of-*.safetensors"]
     folder = local if is_local else _snapshot(repository, cfg.revision, wanted)
-    names = sorted(one.name for one in folder.iterdir() if one.name in others or WEIGHTS.fullmatch(one.name))
+    names = sorted(
+        one.name for one in folder.iterdir() if one.name in CONFIG_FILES or WEIGHTS.fullmatch(one.name)
+    )
     if "config.json" not in names or ((with_weights or is_local) and not any(map(WEIGHTS.fullmatch, names))):
         raise ConfigError(
             f"the model {cfg.model} lacks config.json or model.safetensors",
@@ -66,10 +66,7 @@ def pin(
     if not with_weights:
         names = [name for name in names if name != INDEX and not WEIGHTS.fullmatch(name)]
     stated = _licence.stated_in(folder / CARD)
-    if has_terms:
-        names += [one.name for one in _licence.files_in(folder)]
-    else:
-        stated.pop("licence_link", None)
+    names += [one.name for one in _licence.files_in(folder)]
     index = {}
     for name in names:
         pieces = swarm_files.pieces_of(folder / name)
@@ -135,8 +132,7 @@ def folder_of(cfg: PretrainedConfig) -> Path:
     store = swarm_files.current()
     index = store.get_json(cfg.base, "the list of the model's files", dict[str, str])
     is_known = all(
-        name in (*OTHERS, *LATER) or WEIGHTS.fullmatch(name) or _licence.FILES.fullmatch(name)
-        for name in index
+        name in CONFIG_FILES or WEIGHTS.fullmatch(name) or _licence.FILES.fullmatch(name) for name in index
     )
     if not is_known or sum(swarm_files.parse(one)[1] for one in index.values()) != cfg.base_bytes:
         raise ManifestError("the model's files do not match the swarm's manifest")

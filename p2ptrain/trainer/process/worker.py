@@ -378,7 +378,7 @@ def _check_blob(blob: BlobId, check: Callable[[], None]) -> messages.TrainerRepl
     return messages.BlobAccepted(blob)
 
 
-def main() -> int:
+def main(before_reading: Callable[[messages.Setup], None] = lambda _: None) -> int:
     """Run a trainer for the daemon at the other end of stdin and stdout; return the exit code."""
     ignore_signals()
     interruption.listen()
@@ -395,6 +395,7 @@ def main() -> int:
         swarm_files.use(setup.file_folder)
         swarm_files.ask_daemon = send
         threading.Thread(target=_report_activity, args=(send, setup.is_watched), daemon=True).start()
+        before_reading(setup)
         worker = TrainerWorker(setup, reading, send)
         gc.freeze()
         gc.set_threshold(700)  # Python's default

@@ -10,7 +10,7 @@ from zlib import crc32
 import torch
 from torch import Tensor, nn, optim
 
-from p2ptrain.protocol import _features
+from p2ptrain.protocol import editions
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.trainer import recipe as recipes
 from p2ptrain.trainer.recipe import Recipe
@@ -99,9 +99,9 @@ def per_tensor(task: Task, cfg: Any, net: nn.Module) -> optim.Optimizer:
         task.optimizer(net, cfg) if task.optimizer is not None else _from_recipe(recipes.of(task, cfg), net)
     )
     if type(optimizer) is Muon:
-        features = _features.of_config(cfg)
-        optimizer.is_quick = features.has_quick_muon
-        if features.decays_hidden_weights and not cfg.weight_decay:
+        edition = editions.of_config(cfg)
+        optimizer.is_quick = edition.has_quick_muon
+        if edition.decays_hidden_weights and not cfg.weight_decay:
             for group in (one for one in optimizer.param_groups if one["orthogonal"]):
                 group["weight_decay"] = HIDDEN_DECAY
     return optimizer

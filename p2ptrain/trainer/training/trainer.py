@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from p2ptrain.coordination import averaging_rule
-from p2ptrain.protocol import _features
+from p2ptrain.protocol import editions
 from p2ptrain.protocol.effects import Train
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.inputs import Layer
@@ -324,7 +324,7 @@ class Trainer:
         discarded = self.request.discarded
         when = max(0, self.step - discarded), max(0, self._setup.steps - discarded), self.request.ahead
         members = self.request.members
-        if not _features.of_config(self._cfg).has_group_schedule:
+        if not editions.of_config(self._cfg).has_group_schedule:
             return learning_rate.schedule_factor(self._recipe, *when, members)
         return learning_rate.schedule_factor(self._recipe, *when) * learning_rate.group_factor(*when, members)
 

@@ -1,7 +1,7 @@
 """What a member replaces in its texts. Does not import torch.
 
 The rules lie among the swarm's files, where every process that reads the texts finds them. They are never
-sent to anybody. A membership from before 0.5.0 has none, and so its texts are read as they always were.
+sent to anybody.
 """
 
 from pathlib import Path

@@ -56,9 +56,10 @@ KINDS = {str: "document", Conversation: "conversation", Completion: "completion"
 class Reader:
     """How to read; see the task's settings. Unless it `fine_tunes`, every record becomes a document.
 
-    by_content: archives, cards and files of any name are read, as from reader 3 on.
+    suffixes: if there are any, no other files of a folder are read, nor its archives and cards.
+    has_records: whether a file may hold records. Otherwise each is one document.
     is_verbatim: the text is for a score, so it is not normalised and may be short.
-    drops_duplicates: a document is used only once, as from reader 4 on.
+    drops_duplicates: a document is used only once.
     earlier: the collections of the sources before this one, whose documents it does not repeat.
     keeps_records: documents also stay undivided, as they become examples if mixed with conversations.
     ledger: the name of the ledger by which the text is divided; empty for a first reading.
@@ -71,7 +72,8 @@ class Reader:
     splits: bool = True
     fine_tunes: bool = False
     subset: str = ""
-    by_content: bool = True
+    suffixes: tuple[str, ...] = ()
+    has_records: bool = True
     is_verbatim: bool = False
     drops_duplicates: bool = False
     earlier: tuple[Path, ...] = ()
@@ -167,7 +169,7 @@ class Collection:
 def collect(source: Path, reader: Reader) -> Collection:
     """Read a file or folder, unless the cache has it unchanged. Raises ConfigError."""
     present = list(walk(source))
-    known = present if reader.by_content else selection.known_files(source, present)
+    known = selection.with_suffixes(source, present, reader.suffixes) if reader.suffixes else present
     watched = [one for one in known if len(known) == 1 or suffix_of(one) not in selection.BESIDE_DATA]
     with cache_folder((str(source), reader, VERSION), watched) as folder:
         if (cached := _cache.unseal(folder / "contents")) and _has_text(folder, reader):
@@ -177,10 +179,10 @@ def collect(source: Path, reader: Reader) -> Collection:
             for file in sorted(set(present) - set(known)):
                 writer.account.leave_out("file", "not a known kind of text", file.name)
             with packed.with_archives_open(known) as files:
-                if reader.by_content:
-                    chosen = selection.select(source, files, reader.subset, writer.account)
-                else:
+                if reader.suffixes:
                     chosen = selection.by_name(source, files)
+                else:
+                    chosen = selection.select(source, files, reader.subset, writer.account)
                 contents = writer.add_files(source, chosen)
                 size = records.tell()
         if size < (1 if reader.is_verbatim else BYTES_MIN):
@@ -222,10 +224,10 @@ class _Writer:
                 name = file.name if file == source else file.relative_to(source).as_posix()
                 before = len(self.index)
                 split = self._split(given[file])
-                if record_files.holds_records(file):
+                if self._reader.has_records and record_files.holds_records(file):
                     self._add_records(file, "" if file == source else f"{name} ", split)
                     has_records |= len(self.index) > before
-                elif self._reader.by_content and record_files.holds_articles(file):
+                elif not self._reader.suffixes and record_files.holds_articles(file):
                     for place, text in record_files.articles(file, self._reader.dialect, self.account):
                         has_records |= self._add([self._stored(text)], str, f"{name} {place}", split)
                 elif ABOUT_DATA.fullmatch(file.name) and (has_records or splits.TRAIN in given.values()):
@@ -275,7 +277,7 @@ class _Writer:
         return map(self._reader._stored_text, self._replacer.replaced_pieces(self._pieces(file)))
 
     def _pieces(self, file: Path) -> Iterator[str]:
-        with open_text(file, self._reader.dialect.encoding, self.account) as stream:
+        with open_text(file, self._reader.dialect.encoding_of(file), self.account) as stream:
             blanks = ""  # trailing newlines depend on the editor, so drop them
             for piece in iter(partial(stream.read, MIB), ""):
                 piece = blanks + piece + stream.readline(KIB)

@@ -10,7 +10,8 @@ from p2ptrain.protocol.limits import MIB
 from p2ptrain.tasks._data.records.kinds import Found
 from p2ptrain.tasks._data.sources.account import Account
 from p2ptrain.tasks._data.sources.cells import column_key
-from p2ptrain.tasks._data.sources.encoding import open_text, unreadable
+from p2ptrain.tasks._data.sources.encoding import open_text
+from p2ptrain.tasks._data.sources.packed import unreadable
 from p2ptrain.tasks._data.sources.rows import Dialect
 from p2ptrain.tasks._data.sources.splits import WORDS
 from p2ptrain.tasks.loaders import files
@@ -23,7 +24,7 @@ MESSAGE_LIST = re.compile(r'\[\s*\{\s*"(role|from|content"\s*:\s*"(\\.|[^"\\])*+
 
 
 def read_json(file: Path, wanted: Collection[str], how: Dialect, account: Account) -> Iterator[Found]:
-    with open_text(file, how.encoding, account) as stream:
+    with open_text(file, how.encoding_of(file), account) as stream:
         for place, value in _JsonValues(file, stream):
             if isinstance(value, dict) and any(isinstance(one, list | dict) for one in value.values()):
                 yield from _unwrapped(place, value, wanted, account)

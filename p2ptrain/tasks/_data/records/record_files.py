@@ -20,7 +20,8 @@ from p2ptrain.tasks._data.records.kinds import Found
 from p2ptrain.tasks._data.sources import packed
 from p2ptrain.tasks._data.sources import rows as row_readers
 from p2ptrain.tasks._data.sources.account import Account
-from p2ptrain.tasks._data.sources.encoding import MIXED, open_text, suffix_of, unreadable
+from p2ptrain.tasks._data.sources.encoding import MIXED, open_text, suffix_of
+from p2ptrain.tasks._data.sources.packed import unreadable
 from p2ptrain.tasks._data.sources.rows import CSV, WORKBOOKS, Dialect, Header, Row
 from p2ptrain.tasks.loaders import files
 from p2ptrain.trainer.libraries import require
@@ -43,7 +44,7 @@ def _read_parquet(file: Path, wanted: Collection[str], how: Dialect, account: Ac
 
 
 def _read_csv(file: Path, wanted: Collection[str], how: Dialect, account: Account) -> Iterator[Found]:
-    with open_text(file, how.encoding, account) as stream:
+    with open_text(file, how.encoding_of(file), account) as stream:
         header = row_readers.csv_header(stream.read(MIB), wanted, how)
         stream.seek(0)
         rows = row_readers.csv_rows(file, stream, header, how, account)
@@ -110,7 +111,7 @@ def holds_articles(file: Path) -> bool:
 
 def articles(file: Path, how: Dialect, account: Account) -> Iterator[tuple[str, str]]:
     """Yield the place and the text of what stands between `<doc id="…">` and `</doc>`."""
-    with open_text(file, how.encoding, account) as stream:
+    with open_text(file, how.encoding_of(file), account) as stream:
         lines = enumerate(stream, 1)
         for is_tag, run in groupby(lines, lambda one: one[1].startswith((_ARTICLE, "</doc>"))):
             numbers, texts = zip(*run, strict=True)

@@ -24,10 +24,11 @@ Selection = dict[Path, int | None]
 """Each file, and its split if that is given."""
 
 
-def known_files(source: Path, present: list[Path]) -> list[Path]:
-    """Return the files that swarms with reader 2 have always read."""
+def with_suffixes(source: Path, present: list[Path], suffixes: tuple[str, ...]) -> list[Path]:
     return [
-        one for one in present if one == source or Path(one.name.lower().removesuffix(".gz")).suffix in KNOWN
+        one
+        for one in present
+        if one == source or Path(one.name.lower().removesuffix(".gz")).suffix in suffixes
     ]
 
 

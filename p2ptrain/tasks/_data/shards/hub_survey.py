@@ -1,7 +1,7 @@
 """What a founder reads of a text on the hub: a sample for the tokeniser, and the held-out data."""
 
 import hashlib
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import lru_cache, partial
 from math import ceil
 from pathlib import Path
@@ -38,44 +38,30 @@ _PLACES_BYTES = 400 * 10**6
 """Data sets are often sorted by source, so it reads in this many places, if that takes at most this much."""
 
 
-Division = tuple[tuple[bytes, ...], tuple[int, ...], list[bytes]]
-"""The validation and test text, the shards that nobody trains on, and what remains of the sample."""
-
-
-def sample_or_download(
-    address: str, reader: Reader, kind: type["Sampler"] | None = None, number: int = 0
-) -> Survey | Path:
+def sample_or_download(address: str, reader: Reader, number: int = 0) -> Survey | Path:
     """Sample a data set, or download one that is not read in parts. Raises ConfigError or ManifestError.
 
     For `number`, see `HubSet`.
     """
-    return _sample_or_download(address, reader, kind or Sampler, number, swarm_files.current().folder)  # type: ignore[arg-type]
+    return _sample_or_download(address, reader, number, swarm_files.current().folder)
 
 
 @lru_cache(maxsize=SOURCES_MAX)
-def _sample_or_download(
-    address: str, reader: Reader, kind: type["Sampler"], number: int, _store: Path
-) -> Survey | Path:
+def _sample_or_download(address: str, reader: Reader, number: int, _store: Path) -> Survey | Path:
     splits = hub_files.data_files(address, layout.TEXT_KINDS, reader.subset)
     if not reader.subset:
         hub_files.check_one_set(address, splits["train"])
     if not reader.splits:
         splits = {"train": [one for some in splits.values() for one in some], "validation": [], "test": []}
-    survey = sample_of(address, splits, partial(HubRecords, reader=reader), partial(kind, number=number))
-    return survey or hub_files.download_splits(address, splits)
+    return _sample(address, splits, reader, number) or hub_files.download_splits(address, splits)
 
 
-def sample_of(
-    address: str,
-    splits: dict[str, list[HubFile]],
-    open_set: Callable[..., HubRecords],
-    kind: Callable[..., "Sampler"],
-) -> Survey | None:
+def _sample(address: str, splits: dict[str, list[HubFile]], reader: Reader, number: int) -> Survey | None:
     chosen = [one for some in splits.values() for one in some]
     if not all(one.path.lower().endswith((*PARQUET, *LINES, *PLAIN)) for one in chosen):
         return None
     try:
-        return kind(address, splits, open_set).survey()
+        return _Sampler(address, splits, reader, number).survey()
     except ManifestError:
         is_too_large = sum(one.size_bytes for one in chosen) > hub_files.DOWNLOAD_BYTES_MAX
         if is_too_large or hub_files.suffix_of(chosen[0]) in PARQUET:
@@ -83,19 +69,13 @@ def sample_of(
         return None  # other files may be one JSON array, or in another encoding
 
 
-class Sampler:
+class _Sampler:
     """Reads the founder's sample from the hub, and notes the hash of every range."""
 
-    def __init__(
-        self,
-        address: str,
-        splits: dict[str, list[HubFile]],
-        open_set: Callable[..., HubRecords],
-        number: int = 0,
-    ) -> None:
+    def __init__(self, address: str, splits: dict[str, list[HubFile]], reader: Reader, number: int) -> None:
         self._listed = replace(hub_files.listing(address).hub, number=number)
         self._splits = splits
-        self._open_set = open_set
+        self._reader = reader
         self._pinned: dict[str, Blob] = {}
 
     def survey(self) -> Survey | None:
@@ -107,7 +87,7 @@ class Sampler:
             return None
         detail(f"reading a sample of {hub.repository} from Hugging Face")
         wanted = min(max(OPENING_MIN, round(OPENING_BYTES * count / stored_bytes)), count - 1)
-        opening = self._opening(hub, wanted)
+        opening = _spread(hub, wanted)
         sampled = self._text_of(hub, self._pinned)
         texts = list(map(sampled.text, opening))
         sizes = [one.size_bytes / one.shards for one in hub.files for _ in range(one.shards)]
@@ -118,19 +98,13 @@ class Sampler:
             contents.account.show()
         records = records * text_bytes // sum(map(len, texts))
         own = [self._cut(self._splits[name], {}) for name in ("validation", "test") if self._splits[name]]
-        held, withheld, texts = self._hold_out(hub, own, dict(zip(opening, texts, strict=True)), records)
+        held = self._draw_from(own) if own else holding.draw(texts)
+        drawn = {one for text in held for one in text.split(END)}
+        texts = [holding.without(text, drawn) for text in texts]
+        withheld = tuple(shard for shard, text in zip(opening, texts, strict=True) if not text)
         opening = tuple(one for one in opening if one not in withheld)
         hub = replace(hub, withheld=withheld, opening=opening, pinned=self._pinned)
         return Survey(as_corpus(texts), text_bytes, hub, held, contents.form, records)
-
-    def _opening(self, hub: HubSet, wanted: int) -> tuple[int, ...]:
-        return _spread(hub, wanted)
-
-    def _hold_out(self, hub: HubSet, own: list[HubSet], read: dict[int, bytes], records: int) -> Division:
-        held = self._draw_from(own) if own else holding.draw(list(read.values()))
-        drawn = {one for text in held for one in text.split(END)}
-        left = {shard: holding.without(text, drawn) for shard, text in read.items()}
-        return held, tuple(shard for shard in left if not left[shard]), list(left.values())
 
     def _draw_from(self, own: list[HubSet]) -> tuple[bytes, ...]:
         """Use the data set's own validation and test files, or one of the two for both."""
@@ -158,7 +132,7 @@ class Sampler:
                 supply.cache().add(reference, content)
             return content
 
-        return self._open_set(hub, read)
+        return HubRecords(hub, read, self._reader)
 
 
 def _spread(hub: HubSet, least: int) -> tuple[int, ...]:

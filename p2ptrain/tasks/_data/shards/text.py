@@ -1,13 +1,11 @@
 """Cuts a founder's corpus into shards, and opens shards of text as windows of tokens."""
 
-from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import BinaryIO, NamedTuple
 
 import torch
 from msgspec.structs import replace
-from tokenizers import Tokenizer
 from torch import Tensor
 
 from p2ptrain.protocol.errors import ManifestError
@@ -23,7 +21,7 @@ from p2ptrain.tasks.loaders.download import StderrProgress
 END = corpora.END.encode()
 
 HELD_BLOCKS = 64
-"""Validation and test data each come from this many places, but from no more than a twentieth of the text."""
+"""Validation and test data each come from this many places."""
 
 EXCERPT_BYTES = 640_000
 
@@ -45,15 +43,14 @@ GOLDEN = 0.6180339887498949
 
 
 @dataclass(frozen=True)
-class ShardWindows(ABC):
-    """Opens text as examples: int64 of shape (context + 1,). `end` is the token that ends a document.
+class DocumentWindows:
+    """Opens text as examples: int64 of shape (context + 1,). Each begins as the model's texts do.
 
     The examples start at evenly spaced bytes, which shift with each epoch. Each is tokenised when it is used,
     so opening a shard takes no time.
     """
 
-    tokenizer: Tokenizer
-    end: str
+    encoder: TextEncoder
     context: int
 
     def __call__(self, text: bytes, count: int) -> Rows:
@@ -65,24 +62,11 @@ class ShardWindows(ABC):
 
     def bytes_per_example(self, sample: Corpus) -> float:
         blocks = [sample.block(at) for at in range(0, len(sample), 1 + sample.size // MEASURED_BYTES)]
-        tokens = sum(len(self._tokens(block.encode())) for block in blocks)
+        tokens = sum(len(self.encoder.encode("", block)) for block in blocks)
         return self.context * sum(len(block.encode()) for block in blocks) / max(1, tokens)
 
-    @abstractmethod
     def _window(self, text: bytes, start: int, usual: int) -> Tensor:
         """Return the tokens from the word at `start` on. They usually take at most `usual` bytes."""
-
-    @abstractmethod
-    def _tokens(self, text: bytes) -> list[int]: ...
-
-
-@dataclass(frozen=True)
-class DocumentWindows(ShardWindows):
-    """Windows that begin with a whole token, and as the model's texts do."""
-
-    encoder: TextEncoder
-
-    def _window(self, text: bytes, start: int, usual: int) -> Tensor:
         start += TextEncoder.safe_cut(text[start : start + corpora.BOUNDARY_BYTES])
         tokens: list[int] = []
         for _ in range(400 + self.context):
@@ -106,9 +90,6 @@ class DocumentWindows(ShardWindows):
             start = stop
         raise ManifestError("the swarm's tokeniser cannot encode its text")
 
-    def _tokens(self, text: bytes) -> list[int]:
-        return self.encoder.encode("", text.decode(errors="ignore"))
-
 
 @dataclass(frozen=True)
 class Survey:
@@ -117,7 +98,7 @@ class Survey:
     sample: all the text, or some shards of a hub data set.
     text_bytes: the size of all the text; an estimate for a hub data set.
     hub: the data set, if members read it from the hub.
-    held_out: the validation and test text, if `sample` does not contain them.
+    held_out: the validation and test text of data that is shared.
     form, records: see `Contents.form`, and about how many records have that form.
     parts: the sources, if there are several.
     """
@@ -164,7 +145,7 @@ def hub_index(survey: Survey, examples: float, validation: Blob, test: Blob) -> 
     return ShardIndex(validation, test, hub=replace(survey.hub, files=tuple(counted)), mix=mix)
 
 
-def build_index(survey: Survey, windows: ShardWindows, held_examples: tuple[int, int]) -> ShardIndex:
+def build_index(survey: Survey, windows: DocumentWindows, held_examples: tuple[int, int]) -> ShardIndex:
     """Store the shards that members will fetch. `held_examples` limits the validation and test examples."""
     example_bytes = windows.bytes_per_example(survey.sample)
 
@@ -178,18 +159,13 @@ def build_index(survey: Survey, windows: ShardWindows, held_examples: tuple[int,
     corpus = survey.sample
     with corpus.file.open("rb") as stream, StderrProgress("cutting the text", corpus.size) as progress:
         run_bytes = round(RUN_EXAMPLES * example_bytes)
-        step = min(corpus.size // (2 * shard_count(corpus.size) if survey.held_out else 500), run_bytes)
+        step = min(corpus.size // (2 * shard_count(corpus.size)), run_bytes)
         blocks = Blocks(stream, corpus.size, max(BLOCK_BYTES_MIN, step))
-        held = [] if survey.held_out else blocks.spread(2 * min(HELD_BLOCKS, blocks.count // 20))
-        validation, test = map(
-            pack, survey.held_out or (blocks.join(held[::2]), blocks.join(held[1::2])), held_examples
-        )
+        validation, test = map(pack, survey.held_out, held_examples)
         count = shard_count(corpus.size)
         shards = list[Blob]()
-        withheld = set(held)
         for shard in range(count):
-            dealt = blocks.dealt(shard, count, run_bytes)
-            shards.append(pack(blocks.join(one for one in dealt if one not in withheld)))
+            shards.append(pack(blocks.join(blocks.dealt(shard, count, run_bytes))))
             if corpus.size > 50 * MIB:
                 progress.at(corpus.size * len(shards) // count)
     return ShardIndex(validation, test, tuple(shards))

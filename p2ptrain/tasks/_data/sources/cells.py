@@ -35,12 +35,11 @@ EPOCH = date(1970, 1, 1)
 
 
 class Spelling(NamedTuple):
-    """What the user said about their cells; see the task's settings. `is_first`: as for `Dialect`."""
+    """What the user said about their cells; see the task's settings."""
 
     decimal: str = ""
     day_first: bool | None = None
     missing: frozenset[str] | None = None
-    is_first: bool = False
 
 
 def tidy(text: str) -> str:

@@ -1,61 +1,56 @@
-"""Opens a text file in whatever encoding it has, and says so unless that is Unicode."""
+"""Opens a text file in the encoding that chardet finds, and says so unless that is Unicode."""
 
 import codecs
+import hashlib
 import io
+import os
 import re
-import unicodedata
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import IO, Any
+from unicodedata import category
 
 from p2ptrain.protocol.errors import reading
 from p2ptrain.protocol.limits import KIB, MIB
 from p2ptrain.tasks._data.sources.account import Account, listed
-from p2ptrain.tasks._data.sources.packed import open_bytes, unpacked_name
-from p2ptrain.tasks._data.sources.packed import unreadable as unreadable
+from p2ptrain.tasks._data.sources.packed import open_bytes, unpacked_name, unreadable
 
 MIXED = "utf-8 and cp1252"
-"""What comes of pasting one file into another. The first reader took every file for this."""
+"""What comes of pasting one file into another. It also reads either of the two."""
 
-MARKS = {
-    codecs.BOM_UTF32_LE: "utf-32",
-    codecs.BOM_UTF32_BE: "utf-32",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
-}
-CANDIDATES = (
-    *(f"cp{page}" for page in (*range(1250, 1259), 850, 866, 874, 932, 949)),
-    *("gb18030", "big5", "euc-jp", "koi8-r", "iso8859-2", "mac-roman"),
+ENCODINGS = (
+    *("ascii", "utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "utf-32-le", "utf-32-be"),
+    *(f"cp{page}" for page in (*range(1250, 1258), 866, 874, 932, 949)),
+    *("koi8-r", "koi8-u", "mac-cyrillic", "iso8859-5", "gb18030", "big5", "euc-jp"),
 )
-ALPHABETS = ("äöüßé", "àâçéèêëîïôùûœ", "áéíóúñü", "áàâãçéêíóôõú", "àèéìòù", "åæøäöé")
-SYMBOLS = "€£¥¢‘’“”„«»–—…•°§©®™±²³µ½¼¾×·¿¡ºª´\xa0"
-"""Text that keeps to one of these alphabets is Windows-1252. chardet misjudges a table with only `€`."""
+"""Those that people save files in. Rarer ones only draw wrong guesses."""
 
+LATIN = ("cp1250", "cp1252")
 EVIDENCE_MIN = 4
-"""Fewer distinct bytes beyond ASCII fit any encoding."""
+"""Fewer distinct bytes beyond ASCII fit any encoding, unless their words have Latin letters."""
 
 WORD = re.compile(rb"[@-\xff]+")
 SAMPLE_BYTES = 64 * KIB
+WORDS_MAX = 20_000
 HINT = "save it as UTF-8, or name its encoding as in `--set encoding=cp1251`"
 
-_SAVE = "save it as plain text or CSV, in UTF-8"
+_SAVE = "save it as plain text or CSV, in UTF-8; if it is an archive, unpack it first"
 _BINARY = "it is not plain text"
-_NOT_TEXT = {
-    rb"(?s:.){257}ustar[\0 ]": (f"{_BINARY}, but a tar archive", "unpack it first"),
-    rb"7z\xbc\xaf|Rar!\x1a|\x04\x22\x4d\x18": (
-        f"{_BINARY}, but compressed by 7z, rar or lz4",
-        "unpack it first",
-    ),
-    rb"version https://git-lfs": ("it is only a pointer of Git LFS", "run `git lfs pull`"),
-    rb"%PDF-|PK\x03\x04|\{\\rtf": (_BINARY, _SAVE),
+_ONLY_LOOKS_LIKE_TEXT = {
+    b"version https://git-lfs": ("it is only a pointer of Git LFS", "run `git lfs pull`"),
+    b"{\\rtf": (_BINARY, _SAVE),
 }
-"""How other files begin, what they are, and what to do."""
 
-_CONTROL = bytes(set(range(32)) - set(b"\t\n\v\f\r\x1a\x1b"))
-_CONTROL_SHARE = 0.01
-"""Text has hardly any of these bytes, and compressed data has a tenth."""
+_DOCUMENTS = ("application/pdf", "application/zip")
+"""They can begin like text. Other media types prove nothing: a table's `BMI` begins like a bitmap."""
+
+_USUAL = "\t\n\v\f\r\x1a\x1b"
+_STRANGE_SHARE = 0.01
+"""Text has hardly any characters that mean nothing. Numbers of 16 bits, such as token ids, have many."""
 
 
 def _as_western(error: Any) -> tuple[str, int]:
@@ -65,8 +60,23 @@ def _as_western(error: Any) -> tuple[str, int]:
 codecs.register_error(MIXED, _as_western)
 
 
+def detect(sample: bytes, encodings: Iterable[str] = ENCODINGS) -> tuple[str, str]:
+    """Return the encoding, which is empty unless this is text, and the media type."""
+    import chardet
+
+    found = chardet.detect(
+        sample, max_bytes=len(sample) or 1, prefer_superset=True, include_encodings=encodings
+    )
+    return codecs.lookup(found["encoding"]).name if found["encoding"] else "", found["mime_type"] or ""
+
+
 def suffix_of(file: Path) -> str:
     return Path(unpacked_name(file.name.lower())).suffix
+
+
+def name_key(file: Path) -> str:
+    """Stands for a file's name where that must not show, as in an export."""
+    return hashlib.sha256(os.fsencode(file.name)).hexdigest()[:16]
 
 
 @contextmanager
@@ -74,14 +84,14 @@ def open_text(file: Path, encoding: str, account: Account) -> Iterator[IO[str]]:
     """Open text, compressed or not, with any line endings. `encoding`, if given, is for all but Unicode.
 
     Raises:
-        ConfigError: the file is unreadable or not text, or its encoding is unclear.
+        ConfigError: the file is unreadable or not text, or its encoding does not fit.
     """
     try:
         with open_bytes(file) as stream:
-            found = _encoding_of(file, stream, encoding, account)
+            found = unicode_of(file, stream) or _older_encoding(file, stream, encoding, account)
             stream.seek(0)
-            errors = MIXED if MIXED in (found, encoding) else "strict"
-            with io.TextIOWrapper(stream, "utf-8-sig" if found == MIXED else found, errors) as text:
+            codec = ("utf-8-sig", MIXED) if found == MIXED else (found, "strict")
+            with io.TextIOWrapper(stream, *codec) as text:
                 yield text
     except UnicodeDecodeError as error:
         near = error.object[max(0, error.start - 30) : error.end]
@@ -93,51 +103,54 @@ def open_text(file: Path, encoding: str, account: Account) -> Iterator[IO[str]]:
 def why_not_text(file: Path) -> str:
     """Judge a file by its beginning; "" if it is text."""
     with reading(file), open_bytes(file) as stream:
-        return _refusal(stream.read(SAMPLE_BYTES))[0]
+        head = stream.read(SAMPLE_BYTES)
+        return _refusal(head, *detect(head))[0]
 
 
-def _refusal(head: bytes) -> tuple[str, str]:
-    for start, refusal in _NOT_TEXT.items():
-        if re.match(start, head):
+def _refusal(head: bytes, encoding: str, media_type: str) -> tuple[str, str]:
+    for start, refusal in _ONLY_LOOKS_LIKE_TEXT.items():
+        if head.startswith(start):
             return refusal
-    return (_BINARY, _SAVE) if _is_binary(head) and not _wide_encoding(head) else ("", "")
-
-
-def _is_binary(block: bytes) -> bool:
-    return len(block) - len(block.translate(None, _CONTROL)) > max(1, _CONTROL_SHARE * len(block))
-
-
-def _wide_encoding(head: bytes) -> str:
-    """Recognise UTF-16 and UTF-32. Numbers of 16 bits, such as token ids, have the same pattern of zeros."""
-    found = next((name for mark, name in MARKS.items() if head.startswith(mark)), "")
-    even = head[::2].count(0)
-    odd = head[1::2].count(0)
-    if not found and max(even, odd) > max(20 * min(even, odd), len(head) / 20):
-        found = "utf-16-le" if odd > even else "utf-16-be"
-    text = head.decode(found, "replace") if found else ""
-    strange = sum(unicodedata.category(one) in ("Cc", "Cn", "Co") for one in text if one not in "\t\n\r\f")
-    return found if strange <= max(1, _CONTROL_SHARE * len(text)) else ""
-
-
-def _encoding_of(file: Path, stream: IO[bytes], given: str, account: Account) -> str:
-    head = stream.read(SAMPLE_BYTES)
-    if any(refusal := _refusal(head)):
-        raise unreadable(file, *refusal)
-    if wide := _wide_encoding(head):
-        return wide
-    if given == MIXED or _is_utf8(stream):
-        return MIXED
-    if any(map(_is_binary, _blocks(stream))):
-        raise unreadable(file, f"{_BINARY} throughout", _SAVE)
-    sample = _foreign_words(stream)
-    found = given or _guess(sample)
-    if not found:
-        raise unreadable(file, f"it is not UTF-8, and {sample[:20]!r} fits many an encoding", HINT)
-    text = sample.decode("utf-8", MIXED) if found == MIXED else sample.decode(found, "replace")
-    words = listed(list(dict.fromkeys(text.split()))[:3])
-    account.note(
-        "file", f"read as {found}; if that is wrong, use `--set encoding=NAME`", f"{file.name}: {words}"
+    text = head.decode(encoding if _is_wide(encoding) else "ascii", "replace")
+    strange = sum(
+        count
+        for one, count in Counter(text).items()
+        if category(one) in ("Cc", "Cn", "Co") and one not in _USUAL
     )
+    if media_type not in _DOCUMENTS and strange <= max(1, _STRANGE_SHARE * len(text)):
+        return "", ""
+    is_named = not (encoding or media_type.endswith("octet-stream"))
+    return f"{_BINARY}, but {media_type}" if is_named else _BINARY, _SAVE
+
+
+def _is_wide(encoding: str) -> bool:
+    return encoding.startswith(("utf-16", "utf-32"))
+
+
+def unicode_of(file: Path, stream: IO[bytes]) -> str:
+    """Return the encoding of a file that is Unicode throughout. Raises ConfigError if it is not text."""
+    head = stream.read(SAMPLE_BYTES)
+    found, media_type = detect(head)
+    if any(refusal := _refusal(head, found, media_type)):
+        raise unreadable(file, *refusal)
+    if _is_wide(found):
+        return found
+    try:
+        all(codecs.iterdecode(_blocks(stream), "utf-8"))
+    except UnicodeDecodeError:
+        return ""
+    return MIXED
+
+
+def _older_encoding(file: Path, stream: IO[bytes], given: str, account: Account) -> str:
+    if given == MIXED:
+        return MIXED
+    if not (found := given or guess(foreign_words(stream))):
+        raise unreadable(file, "it is not UTF-8, and its encoding is unclear", HINT)
+    sample = b" ".join(dict.fromkeys(islice(foreign_words(stream), 100)))
+    text = sample.decode("utf-8", MIXED) if found == MIXED else sample.decode(found, "replace")
+    what = f"read as {found}; if that is wrong, use `--set encoding=NAME`"
+    account.note("file", what, f"{file.name}: {listed(text.split()[:3])}")
     return found
 
 
@@ -146,39 +159,22 @@ def _blocks(stream: IO[bytes]) -> Iterator[bytes]:
     return iter(partial(stream.read, MIB), b"")
 
 
-def _is_utf8(stream: IO[bytes]) -> bool:
-    try:
-        return all(codecs.iterdecode(_blocks(stream), "utf-8"))
-    except UnicodeDecodeError:
-        return False
-
-
-def _foreign_words(stream: IO[bytes]) -> bytes:
-    """Return the first words that are not ASCII. Numbers and time stamps would drown them."""
-    words = list[bytes]()
-    size = 0
+def foreign_words(stream: IO[bytes]) -> Iterator[bytes]:
+    """Yield the words that are not ASCII. In a table, numbers and time stamps would drown them."""
     for block in (one for one in _blocks(stream) if not one.isascii()):
-        for word in (one for one in WORD.findall(block) if not one.isascii()):
-            words.append(word)
-            if (size := size + len(word)) > SAMPLE_BYTES:
-                return b" ".join(words)
-    return b" ".join(words)
+        yield from (one for one in WORD.findall(block) if not one.isascii())
 
 
-def _guess(sample: bytes) -> str:
-    words = sample.split(b" ")
-    others = [one for one in words if "\ufffd" in one.decode(errors="replace")]
-    western = b" ".join(others).decode("cp1252", "replace")
-    letters = {one.lower() for one in western if not one.isascii() and one not in SYMBOLS}
-    is_western = any(letters <= set(one) for one in ALPHABETS) and not re.search(r"[À-ÿ]{4}", western)
-    is_western &= not letters or bool(re.search("[A-Za-z]", western))
-    if len(others) < len(words) and (is_western or len(others) < len(words) / 4):
+def guess(words: Iterable[bytes]) -> str:
+    """Return the encoding of a file that is not UTF-8 throughout, by its foreign words; "" if unclear."""
+    distinct = dict.fromkeys(islice(words, WORDS_MAX))
+    others = [one for one in distinct if "\ufffd" in one.decode(errors="replace")]
+    if len(others) <= len(distinct) / 4:
         return MIXED
-    if is_western:
-        return "cp1252"
-    if len({one for one in sample if one > 127}) < EVIDENCE_MIN:
-        return ""
-    import chardet
-
-    found = chardet.detect(sample, include_encodings=CANDIDATES)["encoding"]
-    return codecs.lookup(found).name if found else ""
+    sample = b" ".join(others)
+    is_scant = len({one for one in sample if one > 127}) < EVIDENCE_MIN
+    is_latin = is_scant and re.search(b"[A-Za-z]", sample)
+    found = detect(sample, LATIN if is_latin else ENCODINGS)[0]
+    if found == "cp1252":
+        return found if len(others) == len(distinct) else MIXED
+    return "" if is_scant and not is_latin else found

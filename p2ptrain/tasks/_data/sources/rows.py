@@ -14,7 +14,8 @@ from zipfile import BadZipFile, ZipFile, is_zipfile
 from p2ptrain.protocol.limits import GIB, MIB
 from p2ptrain.tasks._data.sources.account import Account
 from p2ptrain.tasks._data.sources.cells import column_key, normalise_cell, parse_date, parse_number
-from p2ptrain.tasks._data.sources.encoding import unreadable
+from p2ptrain.tasks._data.sources.encoding import name_key
+from p2ptrain.tasks._data.sources.packed import unreadable
 
 CSV = (".csv", ".tsv")
 WORKBOOKS = (".xlsx", ".xlsm", ".xls", ".ods")
@@ -28,13 +29,20 @@ Row = tuple[int, list[str]]
 
 
 class Dialect(NamedTuple):
-    """What the user said about their files; see `DialectConfig`. `is_first`: use the first reader."""
+    """What the user said about their files; see `DialectConfig`.
+
+    kept: the encodings that a migration has noted, by the files' `name_key`; "" is for any other file.
+    """
 
     encoding: str = ""
     header: int | None = None
     quotes: bool | None = None
     sheet: str = ""
-    is_first: bool = False
+    kept: tuple[tuple[str, str], ...] = ()
+
+    def encoding_of(self, file: Path) -> str:
+        kept = dict(self.kept)
+        return kept.get(name_key(file)) or kept.get("") or self.encoding
 
 
 class Header(NamedTuple):
@@ -79,7 +87,7 @@ def csv_rows(
             raise unreadable(file, f"the quote in line {line} encloses over 16 MB", QUOTES_HINT) from None
         if row is None:
             return
-        if (len(taken) > 1 or (row and row[-1].endswith("\n"))) and not how.is_first:
+        if len(taken) > 1 or (row and row[-1].endswith("\n")):
             fits = [one.count(separator) == len(header.names) - 1 for one in taken]
             is_closed = _is_closed(taken, separator)
             if not is_closed and (fits[0] or line < header.line):
@@ -136,7 +144,7 @@ def find_header(rows: Sequence[Row], wanted: Collection[str], how: Dialect) -> H
         places = {(at, key) for at, key in enumerate(keys) if key and key in wanted}
         rank = sum(map(bool, keys)) if places else sum(any(map(str.isalpha, one)) for one in keys)
         # A class may be called like its column. Its rows are no wider, unless the header has gaps.
-        is_value = places and places <= best_places and best.rank > 1 and not how.is_first
+        is_value = places and places <= best_places and best.rank > 1
         if is_value and (_extent(row) <= _extent(best.names) or any(map(_is_value, row))):
             continue
         if (len({key for _, key in places}), rank) > (best.matches, best.rank):

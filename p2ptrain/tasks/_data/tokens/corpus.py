@@ -8,7 +8,7 @@ sees the whole text, and does not depend on the thread's progress.
 import atexit
 import os
 import struct
-from abc import abstractmethod
+from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -104,13 +104,11 @@ def read_tokenizer(file: Path) -> Tokenizer:
     return tokenizer
 
 
-class TokenCache:
-    """A tokenised corpus. `name` identifies the tokeniser, and `end` is the end-of-document token."""
+class TokenCache(ABC):
+    """A tokenised corpus. `name` identifies the tokeniser."""
 
-    def __init__(self, corpus: Corpus, tokenizer: Tokenizer, name: str, end: str) -> None:
+    def __init__(self, corpus: Corpus, tokenizer: Tokenizer, name: str) -> None:
         self.corpus = corpus
-        self._tokenizer = tokenizer
-        self._end = end
         self._dtype = np.dtype("<u2" if tokenizer.get_vocab_size() <= 1 << 16 else "<u4")
         self._file = corpus.file.with_name(f"{name}.tokens")
         self._ends = self._file.with_suffix(".ends")  # the cumulative token count of each block, as int64
@@ -180,9 +178,9 @@ class TokenCache:
     def _before(self, number: int) -> int:
         return int(np.fromfile(self._ends, "<i8", 1, offset=8 * (number - 1))[0]) if number else 0
 
+    @abstractmethod
     def _encode(self, numbers: range) -> list[list[int]]:
-        texts = [self.corpus.block(number).replace(END, self._end) for number in numbers]
-        return [one.ids or [0] for one in self._tokenizer.encode_batch_fast(texts, add_special_tokens=False)]
+        """Return the tokens of some blocks, at least one for each."""
 
 
 def _read(file: Path, offset: int, count: int) -> bytes:

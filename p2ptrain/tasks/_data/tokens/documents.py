@@ -205,7 +205,7 @@ class TextTokens(TokenCache):
     """Its blocks together are the tokens of each document, as if that were tokenised at once."""
 
     def __init__(self, text: Text, encoder: TextEncoder, name: str) -> None:
-        super().__init__(text, encoder.tokenizer, f"{text.file.name}-{name}", "")
+        super().__init__(text, encoder.tokenizer, f"{text.file.name}-{name}")
         self._text = text
         self.encoder = encoder
 

@@ -19,7 +19,7 @@ WORD, WORDS = 8, 4
 """The search looks at every eighth byte, and compares a hash of the 32 bytes from there."""
 
 BYTES_MIN = WORD * (WORDS + 1)
-"""A shorter passage is not searched for, and becomes training text."""
+"""A shorter passage is only looked for at the ends of its document."""
 
 CHUNK_BYTES = 4 * MIB
 FILTER_BITS = 22

@@ -7,6 +7,7 @@ in a later stage, may be held out if its shingles show that it is no copy.
 
 import secrets
 from bisect import bisect
+from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
@@ -89,18 +90,41 @@ def _held_out_spans(collection: Collection, entries: Entries, known: Any) -> lis
     spans = held_out.find(collection.file, lost, lambda at: bool(may_hold[ends.searchsorted(at, "right")]))
     if not may_hold.any():
         return spans
-    for start, stop, split in held_out.find_edited(collection.file, entries.passages, entries.shingles, ends):
-        record = ends.searchsorted(start, "right")
-        first, last = int(ends[record - 1]) if record else 0, int(ends[record]) - len(END)
-        start, stop = (
-            first if start - first < EDGE_BYTES else start,
-            last if last - stop < EDGE_BYTES else stop,
-        )
-        at = bisect(spans, (start,))
-        overlaps = any(one.start < stop and start < one.stop for one in spans[max(0, at - 1) : at + 1])
-        if may_hold[record] and not overlaps:
-            spans.insert(at, held_out.Span(start, stop, split))
+    edited = held_out.find_edited(collection.file, entries.passages, entries.shingles, ends)
+    for span in (*_short_ends(collection, lost), *(_widened(one, ends) for one in edited)):
+        at = bisect(spans, (span.start,))
+        near = spans[max(0, at - 1) : at + 1]
+        overlaps = any(one.start < span.stop and span.start < one.stop for one in near)
+        if may_hold[ends.searchsorted(span.start, "right")] and not overlaps:
+            spans.insert(at, span)
     return spans
+
+
+def _bounds(ends: Any, record: int) -> tuple[int, int]:
+    return int(ends[record - 1]) if record else 0, int(ends[record]) - len(END)
+
+
+def _widened(span: held_out.Span, ends: Any) -> held_out.Span:
+    first, last = _bounds(ends, ends.searchsorted(span.start, "right"))
+    return held_out.Span(
+        first if span.start - first < EDGE_BYTES else span.start,
+        last if last - span.stop < EDGE_BYTES else span.stop,
+        span.split,
+    )
+
+
+def _short_ends(collection: Collection, passages: list[Passage]) -> Iterator[held_out.Span]:
+    """Find the passages that are too short for a search, where their document begins or ends with them."""
+    ends, keys, _ = collection.index().T
+    with collection.file.open("rb") as stream:
+        for passage in (one for one in passages if not one.is_whole and len(one.text) < held_out.BYTES_MIN):
+            for record in np.flatnonzero(keys == passage.record)[:1]:
+                first, last = _bounds(ends, record)
+                for start in (first, max(first, last - len(passage.text))):
+                    stream.seek(start)
+                    if stream.read(len(passage.text)) == passage.text:
+                        yield held_out.Span(start, start + len(passage.text), passage.split)
+                        break
 
 
 def _cut(collection: Collection, units: Any, starts: Any, stops: Any) -> tuple[Any, Any]:

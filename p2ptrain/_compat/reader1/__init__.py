@@ -1,1 +1,0 @@
-"""The first reader. A swarm keeps its reader, or its examples and held-out data would change."""
