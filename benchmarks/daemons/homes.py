@@ -113,31 +113,21 @@ class Sample(NamedTuple):
 
 @contextmanager
 def street(
-    routers: str, count: int, *, loss: float = 0.0, release: str = "", logs: Path | None = None
+    routers: str, count: int, *, loss: float = 0.0, logs: Path | None = None
 ) -> Iterator[tuple[Home, list[Home]]]:
-    """Yield a server and homes. The last has the `loss`, and every third runs the commit `release`."""
+    """Yield a server and homes. The last has the `loss`."""
     with laboratory() as (lab, folder):
-        released = _unpack(release, folder / "release") if release else ROOT
         server, homes = Home(lab, folder, "server", "open").set_up(ROOT), []
         for at in range(count):
             kind = ROUTERS[routers][at % len(ROUTERS[routers])]
             line = Line(150, loss) if loss and at == count - 1 else Line(TRIPS_MS[at % len(TRIPS_MS)])
             home = Home(lab, folder, f"home{at}", kind, line=line)
-            homes.append(home.set_up(released if at % 3 == 1 else ROOT))
+            homes.append(home.set_up(ROOT))
         try:
             yield server, homes
         finally:
             for one in (server, *homes) if logs else ():
                 subprocess.run(["cp", "-r", one.home, logs / one.name], check=False)
-
-
-def _unpack(commit: str, folder: Path) -> Path:
-    folder.mkdir()
-    archive = subprocess.run(
-        ["git", "-C", ROOT, "archive", commit, "p2ptrain"], capture_output=True, check=True
-    ).stdout
-    subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
-    return folder
 
 
 def each(homes: Iterable[Home], work: Callable[[Home], T]) -> list[T]:
@@ -183,13 +173,12 @@ def main() -> None:
 @click.option(
     "--loss", default=0.0, help="The last home is 150 ms away, and loses this share of its packets."
 )
-@click.option("--release", default="", help="Every third home runs this commit.")
 @click.option("--check", "only_checks", is_flag=True, help="Store no figures.")
 @logs_option
 def rounds(routers: str, count: int, round_s: float, length: int, leavers: int, **options: Any) -> None:
     """Measure whose updates reach the means, and which way the bytes go."""
     overlap = min(OVERLAP, max(2, options["fragments"] // 4), options["fragments"])
-    lines = {name: options[name] for name in ("loss", "release", "logs")}
+    lines = {name: options[name] for name in ("loss", "logs")}
     with street(routers, count, **lines) as (server, homes):
         each(homes, lambda one: one.run("config", "set", "limits.budget", "0"))  # the plan has no nights
         link = _found(server, homes[0], count, round_s, options["millions"], options["fragments"])

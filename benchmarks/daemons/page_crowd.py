@@ -132,7 +132,7 @@ async def measure(folder: SwarmFolder, port: int, visitors: int, process: psutil
     rush, delays = asyncio.create_task(asyncio.to_thread(asyncio.run, crowd(port, visitors, process))), []
     while not rush.done():
         began = time.monotonic()
-        await ask(member.transport, "GET", peer, "/v1/state", bytes_max=1 << 16)
+        await ask(member.transport, "GET", peer, "/state", bytes_max=1 << 16)
         delays.append(time.monotonic() - began)
         await asyncio.sleep(0.1)
     store(await rush | {"longest_wait_ms": 1000 * max(delays)})

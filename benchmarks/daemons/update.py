@@ -1,73 +1,101 @@
-"""A swarm of an earlier release is updated in mid-run, one computer at a time. Needs root on Linux.
+"""A server and four homes of a release are stopped halfway through a run, and updated. Needs root on Linux.
 
-python -m benchmarks.daemons.update --data my.txt --released OTHER_ENVIRONMENT/bin/python
+python -m benchmarks.daemons.update --data my.txt
+
+They begin by the README's three lines. One home updates later than the others.
 """
 
+import hashlib
 import json
+import re
 import sys
 from pathlib import Path
 
 import click
+from safetensors import safe_open
 
-from benchmarks.daemons.joining import User, found_in_public, laboratory
-from benchmarks.daemons.life import SETBACKS, Life, user_of
+from benchmarks.daemons.homes import Home, each
+from benchmarks.daemons.joining import found_in_public, laboratory
 from benchmarks.store import store
+from p2ptrain.control.api import Status
+from tests.released import source
 
-ROUNDS = 4
-
-
-def observe(life: Life, updated: str) -> dict[str, object]:
-    life.exchange(ROUNDS)
-    seen = [user.until(bool) for user in (life.server, life.founder, life.member)]
-    kinds = *SETBACKS, "diverged", "rolled_back", "left_history"
-    return {
-        "updated": updated,
-        "steps": seen[0].progress.steps,
-        "loss": round(life.until(life.founder, lambda it: it.node.loss).node.loss, 3),
-        "setbacks": sum(one.notes.get(kind, 0) for one in seen for kind in kinds),
-    }
+PATIENCE_S = 1500.0
+ROUTERS = {"ann": "port-preserving", "bob": "port-preserving", "cem": "symmetric", "dee": "port-preserving"}
 
 
-def snapshots(founder: User) -> list[str]:
-    founder.run("swarm", "snapshots", "--json", "snapshots.json")
-    return [one["id"] for one in json.loads((founder.folder / "snapshots.json").read_text())["snapshots"]]
+def require(holds: object, what: str) -> None:
+    if not holds:
+        raise click.ClickException(what)
 
 
-def update(user: User) -> None:
-    user.run("stop")
-    user.program = sys.executable, "-m", "p2ptrain"
-    user.run("bootstrap" if user.name == "server" else "start", "-d")
+def share_done(status: Status) -> float:
+    return status.progress.steps / status.progress.goal if status.progress else 0.0
+
+
+def stored_step(home: Home) -> int:
+    (file,) = home.home.glob("swarms/*/checkpoint/checkpoint.safetensors")
+    with safe_open(file, "np") as checkpoint:
+        return json.loads(checkpoint.metadata()["facts"])["step"]
+
+
+def update(home: Home) -> None:
+    home.environment["PYTHONPATH"] = str(source.ROOT)
+    if home.name == "server":
+        home.run("bootstrap", "-d")
+        return
+    step = stored_step(home)
+    home.run("start", "-d")
+    home.until(lambda it: it.notes.get("trainer_ready"))
+    began = re.findall(r"ready: .* step ([\d,]+)", home.run("logs", "-n", "200"))[-1]
+    require(int(began.replace(",", "")) == step > 0, f"{home.name} began at step {began}, not {step}")
+
+
+def exported_hash(home: Home) -> str:
+    home.run("export", "-o", "model")
+    return hashlib.sha256((home.folder / "model" / "model.safetensors").read_bytes()).hexdigest()[:16]
 
 
 @click.command(help=__doc__)
 @click.option("--data", type=click.Path(exists=True, path_type=Path, resolve_path=True), required=True)
-@click.option("--released", required=True, help="The Python of an environment with the earlier release.")
-@click.option("--order", default="bob,server,ann", help="Ann is the founder.")
-def main(data: Path, released: str, order: str) -> None:
-    words = ["--task=text", "--data", data, "--share-data", "--strategy=diloco", "--tokens=20M"]
+@click.option("--release", default="e70bf9e1")
+@click.option("--tokens", default="12M")
+def main(data: Path, release: str, tokens: str) -> None:
+    words = ["--task=text", "--data", data, "--share-data", "--people=4", "--set=size=140k"]
     with laboratory() as (lab, folder):
-        users = {name: user_of(lab, folder, name) for name in ("server", "ann", "bob")}
-        for user in users.values():
-            user.program = released, "-m", "p2ptrain"
-            user.run("config", "set", "training.compile", "false")  # it would take most of the time
-        life = Life(*users.values())
-        life.join(found_in_public(life.founder, life.server, *words, "--set=size=1m", "--set=context=64")[1])
-        stages = [observe(life, "nobody")]
-        has_snapshots = "snapshots" in life.founder.run("swarm", "--help")
-        if has_snapshots:
-            life.server.until(lambda it: it.notes.get("kept_snapshot"))
-        earlier = snapshots(life.founder) if has_snapshots else []
-        for name in order.split(","):
-            update(users[name])
-            stages.append(observe(life, name))
-        if not earlier:
-            life.server.until(lambda it: it.notes.get("kept_snapshot"))
-        kept = [one for one in snapshots(life.founder) if one in earlier]
-        if kept:
-            life.founder.run("swarm", "restore", kept[0], "--yes")
-            life.server.until(lambda it: it.notes.get("rolled_back"))
-            life.exchange(ROUNDS)
-    store({"stages": stages, "snapshots": len(earlier), "kept": len(kept), "restored": bool(kept)})
+        released = source.unpack(release, folder / "release")
+        server = Home(lab, folder, "server", "open").set_up(released)
+        homes = [Home(lab, folder, *one).set_up(released) for one in ROUTERS.items()]
+        for one in (server, *homes):
+            one.program = sys.executable, "-m", "p2ptrain"
+            one.run("config", "set", "name", one.name)
+        _, link = found_in_public(homes[0], server, *words, f"--tokens={tokens}")
+        each(homes[1:], lambda one: one.run("join", link, "-d", answers="y\n"))
+        each(homes, lambda one: one.until(lambda it: it.node.samples and share_done(it) >= 0.5, PATIENCE_S))
+        before = homes[0].status
+        each([*homes, server], lambda one: one.run("stop"))
+
+        *updated, late = homes
+        update(server)
+        late.run("start", "-d")
+        each(updated, update)
+        for one in (server, *updated):
+            one.until(lambda it: [other.name for other in it.other_versions] == [late.name])
+            require(f"{late.name} must update" in one.run("status"), f"{one.name} names nobody")
+        meanwhile = homes[0].until(lambda it: share_done(it) >= share_done(before) + 0.1, PATIENCE_S)
+        late.run("stop")
+        update(late)
+
+        ended = each(homes, lambda one: one.until(lambda it: it.node.state == "finished", PATIENCE_S))
+        require(not any(one.other_versions for one in ended), "a member is still named")
+        hashes = each(homes, exported_hash)
+        require(len(set(hashes)) == 1, f"they export different weights: {hashes}")
+    seen = {"stopped": before, "without_one": meanwhile, "ended": ended[0]}
+    stages = {
+        name: {"done": round(share_done(one), 2), "loss": round(one.node.loss, 3)}
+        for name, one in seen.items()
+    }
+    store({"release": release, "strategy": before.swarm.strategy, **stages, "hash": hashes[0]})
 
 
 if __name__ == "__main__":

@@ -199,7 +199,7 @@ class TransferMethods(Struct, frozen=True):
     async def get(self, transport: Transport) -> Seconds:
         """Request the blob and discard it."""
         started, left = time.perf_counter(), self.size_bytes
-        async with transport.get(self.source.peer, f"/v1/blob/{self.blob}") as reply:
+        async with transport.get(self.source.peer, f"/blob/{self.blob}") as reply:
             while piece := await reply.content.readany():
                 left -= len(piece)
         return _elapsed(started, left)

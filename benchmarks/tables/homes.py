@@ -7,7 +7,6 @@ from benchmarks.tables.rows import Rows, latest, table
 CASES = {
     "usual --rounds 12": "usual routers",
     "mixed --leavers 3 --rounds 40": "three leave",
-    "mixed --release d10b9c53 --rounds 8": "two versions",
     "symmetric --millions 22 --fragments 2": "all relayed",
     "mixed --homes 30 --rounds 6 --millions 1": "thirty homes",
     "usual --homes 4 --loss 0.01 --round-s 4.7 --rounds 48 --millions 47 --fragments 12": "a bad line",

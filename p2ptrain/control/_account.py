@@ -35,7 +35,7 @@ class Notice(NamedTuple):
 
 
 def work(status: Status, now: float) -> str:
-    """Say whether this member's work counts; empty for an older daemon or recording. `now` is Unix time."""
+    """Say whether this member's work counts; empty for a recording without an account. `now` is Unix time."""
     account = status.account
     if account is None:
         return ""

@@ -39,7 +39,7 @@ STATES = {
 
 
 def members(status: Status) -> tuple[Member, ...]:
-    """Return the roster, this member first; empty for an older daemon or recording."""
+    """Return the roster, this member first; empty for a recording without one."""
     return status.account.members if status.account else ()
 
 

@@ -189,6 +189,18 @@ class Contribution(Struct, frozen=True):
     percent: float
 
 
+class OtherVersion(Struct, frozen=True):
+    """A member that is refused, because its protocol has another number. The older side must update.
+
+    short: the first 8 characters of its id.
+    """
+
+    short: str
+    name: str
+    is_server: bool
+    is_newer: bool
+
+
 class Status(Struct, frozen=True):
     """The state of a running daemon. Times are UTC, ISO 8601. Bytes are counted from its start.
 
@@ -204,6 +216,7 @@ class Status(Struct, frozen=True):
     result: the model that `export` takes; null while that is simply the newest, or there is none.
     scorecard: of a table's or a picture's result on this member's test data, once the run has finished.
     caveats: why this member's scores may not be those on new data, in sentences.
+    other_versions: the members that cannot connect until they, or this computer, have updated.
     """
 
     schema: int
@@ -247,6 +260,7 @@ class Status(Struct, frozen=True):
     result: ResultView | None = None
     scorecard: Scorecard | None = None
     caveats: tuple[str, ...] = ()
+    other_versions: tuple[OtherVersion, ...] = ()
 
 
 class Done(Struct, frozen=True):

@@ -21,7 +21,7 @@ LOSS_MAX = 20.0
 
 
 def progress_of(status: Status) -> Progress:
-    """Return the progress, also of an older daemon or recording, which knows only its own steps."""
+    """Return the progress, also of a recording that knows only its own steps."""
     node = status.node
     return status.progress or Progress(
         steps=node.step,
@@ -90,7 +90,7 @@ def sentence(progress: Progress, now: float) -> str:
 
 
 def _basis(progress: Progress, now: datetime) -> str:
-    """Say what the end goes by, with a leading space; empty for an older daemon."""
+    """Say what the end goes by, with a leading space; empty if that is not stated."""
     hours = f"at the planned {progress.planned_hours:g} h a day"
     if progress.ends_in_hours is not None:
         return f" at this pace nonstop, or {end(progress.ends_in_hours, now)} {hours}"

@@ -46,9 +46,10 @@ from p2ptrain.protocol.errors import Offence, P2PTrainError, RemoteProtocolError
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.messages import Contact, Message
 from p2ptrain.protocol.rate_limit import Buckets
-from p2ptrain.protocol.signed_envelope import STAGES_MAX, VERSION, Opener, Sealer, version_of
+from p2ptrain.protocol.signed_envelope import Opener, Sealer
 from p2ptrain.protocol.spot_check import SpotCheck, Vouch
-from p2ptrain.protocol.types import BlobId, PeerId, Seconds, plural, short
+from p2ptrain.protocol.types import BlobId, PeerId, Seconds
+from p2ptrain.protocol.version import PROTOCOL
 
 SILENT_S: Seconds = 300.0
 """A trainer that is silent this long has hung, or is slower than the user expects (guess)."""
@@ -104,7 +105,6 @@ class Driver:
         self._liars = Liars()
         self._signature_budget = Buckets(limits.SIGNATURES_PER_S, limits.SIGNATURES_BURST, limits.PEERS_MAX)
         self._unwanted: set[BlobId] = set()
-        self._other_versions: dict[PeerId, int] = {}
         self._halts = 0
         self._error: Exception | None = None
         self.saving: asyncio.Future[bool] | None = None
@@ -183,22 +183,10 @@ class Driver:
                 self.feed(inputs.Received(peer, message))
             else:
                 self.feed(inputs.Offended(peer, Offence.FLOODING, "too many signatures"))
-        elif VERSION != (version := version_of(frame)) <= STAGES_MAX and peer not in self._other_versions:
-            self._other_versions[peer] = version
-            self._note(Note("other_version", {"peer": short(peer), "speaks": version, "here": VERSION}))
 
     def peer_up(self, peer: PeerId) -> None:
         self.feed(inputs.PeerUp(peer))
         self.on_connect(peer)
-
-    @property
-    def version_warning(self) -> str:
-        """A warning about connected peers with another protocol version, or an empty string."""
-        newer = sum(version > VERSION for version in self._other_versions.values())
-        if newer:
-            return f"{plural(newer, 'peer')} with a newer, incompatible p2ptrain: please update"
-        older = len(self._other_versions)
-        return f"{plural(older, 'peer')} with an older, incompatible p2ptrain" if older else ""
 
     @property
     def error_warning(self) -> str:
@@ -222,7 +210,6 @@ class Driver:
         )
 
     def peer_down(self, peer: PeerId, reason: str) -> None:
-        self._other_versions.pop(peer, None)
         self.feed(inputs.PeerDown(peer, reason))
         self.on_disconnect(peer, reason)
 
@@ -356,6 +343,8 @@ class Driver:
         contact = self._opener.open_statement(effect.raw).message
         if isinstance(contact, Contact):
             self.transport.learn(effect.peer, contact.addresses)
+            if contact.status is not None and contact.status.protocol == PROTOCOL:
+                self.transport.other_protocols.saw(effect.peer, PROTOCOL)  # it may never connect here
         self._remember(effect.peer, effect.raw)
 
     def _drop(self, effect: Drop) -> None:

@@ -1,8 +1,7 @@
 """Measures the bandwidth to a member with little traffic, within both users' bandwidth limits.
 
-GET /v1/speed/{bytes}     -> that many random bytes, at most `PIECE_BYTES_MAX`
-PUT /v1/speed             up to `PIECE_BYTES_MAX` bytes, which are discarded -> 204
-GET /v1/speed             -> 204 if a test may use several connections; 405 from earlier releases
+GET /speed/{bytes}     -> that many random bytes, at most `PIECE_BYTES_MAX`
+PUT /speed             up to `PIECE_BYTES_MAX` bytes, which are discarded -> 204
 """
 
 import asyncio
@@ -18,13 +17,14 @@ from msgspec import Struct
 from p2ptrain.net.channel.server import peer_of
 from p2ptrain.net.channel.traffic import Bandwidth, BandwidthCap, TrafficMeter
 from p2ptrain.net.event_loop import cancel_all, loop_time
+from p2ptrain.net.reach._keep_alive import ALIVE_PATH
 from p2ptrain.net.reach.client import REQUEST_S, Requester, ask
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import UnreachableError
 from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.types import PeerId, Seconds
 
-SPEED_PATH = "/v1/speed"
+SPEED_PATH = "/speed"
 
 PART = "part"
 """Query parameter of a request that carries a share of a piece."""
@@ -103,11 +103,7 @@ class SpeedTestServer:
         return [
             web.get(f"{SPEED_PATH}/{{bytes:[0-9]{{1,7}}}}", self._send, allow_head=False),
             web.put(SPEED_PATH, self._receive),
-            web.get(SPEED_PATH, self._offer_connections, allow_head=False),
         ]
-
-    async def _offer_connections(self, _: web.Request) -> web.StreamResponse:
-        return web.Response(status=204)
 
     async def _send(self, request: web.Request) -> web.StreamResponse:
         left = min(int(request.match_info["bytes"]), PIECE_BYTES_MAX)
@@ -181,16 +177,9 @@ async def measure(requester: Requester, peer: PeerId, bandwidth: Bandwidth) -> L
     return LinkSpeed(up, down, received + sent)
 
 
-async def connect(requester: Requester, peer: PeerId) -> int:
-    """Open the connections for an uplink test, and return how many it may use. Raises as `measure` does."""
-
-    async def is_offered() -> bool:
-        return (await ask(requester, "GET", peer, SPEED_PATH, bytes_max=REFUSAL_BYTES_MAX)).status == 204
-
-    if not await is_offered():
-        return 1
-    await _together([is_offered() for _ in range(CONNECTIONS)])
-    return CONNECTIONS
+async def connect(requester: Requester, peer: PeerId) -> None:
+    """Open the connections for an uplink test. Raises UnreachableError."""
+    await _together([ask(requester, "GET", peer, ALIVE_PATH, bytes_max=0) for _ in range(CONNECTIONS)])
 
 
 async def uplink(
@@ -199,12 +188,11 @@ async def uplink(
     cap: BandwidthCap,
     traffic: TrafficMeter,
     sent: Callable[[], int],
-    connections: int = 1,
 ) -> float:
     """Return the bytes a second that the uplink carries while a member receives. Raises as `measure` does.
 
     `sent` counts all that this node uploads, since that shares the uplink. `cap` delays and shortens the
-    test, but is not measured. `connections` is the result of `connect`.
+    test, but is not measured. Call `connect` first.
     """
     trip_s = await round_trip(requester, peer)
     pieces: list[_Piece] = []
@@ -218,7 +206,7 @@ async def uplink(
                 break
         await cap.pay(size)
         before = sent()
-        took_s = max(TICK_S, await _time_upload(requester, peer, size, connections))
+        took_s = max(TICK_S, await _time_upload(requester, peer, size))
         pieces.append(_Piece(size, took_s, sent() - before))
         traffic.add("blobs_up", peer, size)
     # If a queue lengthened the first round trips and has gone since, the line would look too fast.
@@ -227,12 +215,10 @@ async def uplink(
     return max(piece.rate(trip_s) for piece in pieces[SMALL_PIECES:] or pieces[-1:])
 
 
-async def _time_upload(requester: Requester, peer: PeerId, size: int, connections: int) -> Seconds:
-    if connections == 1:
-        return await _take_time(requester, "PUT", peer, size, BandwidthCap())
-    part, path, started = os.urandom(size // connections), f"{SPEED_PATH}?{PART}", loop_time()
+async def _time_upload(requester: Requester, peer: PeerId, size: int) -> Seconds:
+    part, path, started = os.urandom(size // CONNECTIONS), f"{SPEED_PATH}?{PART}", loop_time()
     asked = [
-        ask(requester, "PUT", peer, path, data=part, bytes_max=REFUSAL_BYTES_MAX) for _ in range(connections)
+        ask(requester, "PUT", peer, path, data=part, bytes_max=REFUSAL_BYTES_MAX) for _ in range(CONNECTIONS)
     ]
     if any(reply.status != 204 for reply in await _together(asked)):
         raise UnreachableError("it does not accept a speed test now")

@@ -6,7 +6,7 @@
     async with transport.streams.read(peer, name, silence_s) as reader:
         await reader.read_into(buffer); await reader.expect_end()
 
-A stream is a `GET /v1/flow/<name>` over mutual TLS. The reader sets the pace, and both users' bandwidth
+A stream is a `GET /flow/<name>` over mutual TLS. The reader sets the pace, and both users' bandwidth
 limits apply. A reader that arrives before the offer waits. Names need not be secret: to every peer but the
 intended reader, the stream appears not to exist.
 
@@ -41,7 +41,7 @@ from p2ptrain.protocol.errors import (
 from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.types import PeerId, Seconds, clean, short
 
-PATH = "/v1/flow"
+PATH = "/flow"
 
 PIECE_BYTES = 256 * limits.KIB
 """asyncio repeatedly copies the remainder of a larger write (measured)."""

@@ -1,16 +1,18 @@
 """The node's network endpoint: it listens, dials, and keeps one message connection per peer.
 
-GET  /v1/ws                   messages in both directions; `?instead` replaces a relayed connection
-GET  /v1/blob/{id}[/chunks]   weights and their chunk hashes, see `blobs`
-GET  /v1/flow/{name}          a byte stream, see `streams`
-POST /v1/join, /v1/knock      admission, the only routes open to non-members; see `members`
-POST /v1/admit, /v1/renew     forwarded join requests and renewals, see `members.join`
-GET, PUT /v1/state            the root's signed decisions, see `members.state_gossip`
-POST, PUT /v1/dial-back       reachability check, see `reach.dial_back`
-GET, PUT /v1/speed            see `speed_test`
-GET  /v1/where                the caller's observed address, see `reach._observed_address`
-GET  /v1/alive                keeps a connection open, see `reach._keep_alive`
-/v1/relay                     see `relay`
+Each path is sent behind the protocol's number; see `channel.versions`.
+
+GET  /ws                    messages in both directions; `?instead` replaces a relayed connection
+GET  /blob/{id}[/chunks]    weights and their chunk hashes, see `blobs`
+GET  /flow/{name}           a byte stream, see `streams`
+POST /join, /knock          admission, the only routes open to non-members; see `members`
+POST /admit, /renew         forwarded join requests and renewals, see `members.join`
+GET, PUT /state             the root's signed decisions, see `members.state_gossip`
+POST, PUT /dial-back        reachability check, see `reach.dial_back`
+GET, PUT /speed             see `speed_test`
+GET  /where                 the caller's observed address, see `reach._observed_address`
+GET  /alive                 keeps a connection open, see `reach._keep_alive`
+/relay                      see `relay`
 """
 
 import asyncio
@@ -38,7 +40,7 @@ from p2ptrain.net.channel.link import (
     TransportEvents,
     WebSocket,
 )
-from p2ptrain.net.channel.server import Listener, accept_websocket, make_runner, peer_of, throttle
+from p2ptrain.net.channel.server import Listener, accept_websocket, add_routes, make_runner, peer_of, throttle
 from p2ptrain.net.channel.sockets import Sockets
 from p2ptrain.net.channel.traffic import Bandwidth, TrafficMeter
 from p2ptrain.net.event_loop import Background, loop_time
@@ -62,11 +64,11 @@ from p2ptrain.protocol.errors import LocalProtocolError, UnreachableError
 from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.types import PeerId, Seconds
 
-WS_PATH = "/v1/ws"
+WS_PATH = "/ws"
 INSTEAD = "instead"
 """Query parameter of a peer that redials over a better route and continues its session."""
 
-PROTOCOL = "p2ptrain"
+SUBPROTOCOL = "p2ptrain"
 """WebSocket subprotocol. A peer first offers it with the tag of its swarm state appended."""
 
 HEARTBEAT_S: Seconds = 5.0
@@ -99,6 +101,7 @@ class Transport:
     Attributes:
         rendezvous: the daemon sets its `own` and `candidates`.
         throttle: keeps uploads of weights below the speed of the uplink.
+        other_protocols: the members that were refused for the number of their protocol.
         state_name: returns the tag of this node's swarm state.
     """
 
@@ -156,6 +159,8 @@ class Transport:
             open_port=self.observer.open_port,
         )
         self.client.fallbacks += self.rendezvous.fallbacks
+        self.other_protocols = self.client.other_protocols
+        self.other_protocols.updated = self._on_updated
         self._dials: dict[PeerId, asyncio.Task[bool]] = {}
         self._accept_rates = Buckets(ACCEPTS_PER_S, ACCEPTS_BURST, limits.PEERS_MAX)
         self._background = Background()
@@ -172,7 +177,7 @@ class Transport:
             routes += self.blobs.routes()
         if reception:
             routes += reception.routes()
-        self._runner = make_runner(routes, refused)
+        self._runner = make_runner(routes, refused, saw=self.other_protocols.saw)
 
     def _standard_routes(self) -> list[web.RouteDef]:
         return [
@@ -187,7 +192,7 @@ class Transport:
 
     def add_routes(self, routes: Iterable[web.RouteDef]) -> None:
         """Serve more routes to members. Call it before `start`."""
-        self._runner.app.add_routes(routes)
+        add_routes(self._runner.app, routes)
 
     @property
     def port(self) -> int:
@@ -286,7 +291,7 @@ class Transport:
     def agrees(self, peer: PeerId) -> bool:
         """Return whether a peer had the same swarm state when it connected."""
         link = self._pool.link(peer)
-        return link is not None and link.protocol == self._protocols()[0] != PROTOCOL
+        return link is not None and link.protocol == self._protocols()[0] != SUBPROTOCOL
 
     def rtt_s(self, peer: PeerId) -> Seconds | None:
         """Return the round-trip time to a peer, or None if it is not measured yet."""
@@ -425,6 +430,11 @@ class Transport:
         if path.is_relayed and not self._leaving:
             self._upgrades.try_soon(peer)
 
+    def _on_updated(self, peer: PeerId) -> None:
+        """Forget the failures that the peer's other protocol caused."""
+        self._pending.forgive(peer)
+        self.rendezvous.reservations.forgive(peer)
+
     async def _redial(self, peer: PeerId) -> None:
         """Try to replace a silent connection."""
         with suppress(*CONNECTION_ERRORS):
@@ -471,7 +481,7 @@ class Transport:
 
     def _protocols(self) -> tuple[str, ...]:
         name = self.state_name()
-        return (f"{PROTOCOL}.{name}", PROTOCOL) if name else (PROTOCOL,)
+        return (f"{SUBPROTOCOL}.{name}", SUBPROTOCOL) if name else (SUBPROTOCOL,)
 
     def _start_link(
         self, peer: PeerId, websocket: WebSocket, dialler: PeerId, *, instead: bool = False

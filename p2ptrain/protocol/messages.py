@@ -210,6 +210,16 @@ class News(Message, frozen=True):
     hops: Annotated[int, Meta(ge=0, le=16)] = 0
 
 
+REFUSED_MAX = 24
+
+
+class RefusedMember(Struct, frozen=True, array_like=True, gc=False):
+    """A member that the author has refused, and the number of that member's protocol."""
+
+    member: ShortName
+    protocol: Natural
+
+
 class MemberStatus(Struct, frozen=True, array_like=True, gc=False):
     """What a member says about itself, only for display. Fields may only be appended.
 
@@ -217,6 +227,8 @@ class MemberStatus(Struct, frozen=True, array_like=True, gc=False):
     device: the model of its GPU, or `CPU`.
     kept_percent, lost_to: how much of its recent work is in the model, if known; and if that is low, a code
         from `coordination/_delivery.py`.
+    protocol: the author's number. A saved contact may be from before an update.
+    refused: the members with another number, so that those who cannot reach them learn who must update.
     """
 
     state: Annotated[str, Meta(max_length=16)]
@@ -224,6 +236,8 @@ class MemberStatus(Struct, frozen=True, array_like=True, gc=False):
     examples_per_s: Annotated[float, Meta(ge=0, le=1e9)] = 0.0
     kept_percent: Annotated[int, Meta(ge=0, le=100)] | None = None
     lost_to: Annotated[str, Meta(max_length=16)] = ""
+    protocol: Natural = 0
+    refused: Annotated[tuple[RefusedMember, ...], Meta(max_length=REFUSED_MAX)] = ()
 
 
 class Contact(Message, frozen=True):

@@ -286,11 +286,6 @@ def remember(opened: StatementCache, verified: Verified[Message]) -> None:
         opened.popitem(last=False)
 
 
-def version_of(raw: bytes) -> int:
-    """Return an envelope's protocol version."""
-    return int(_HEAD.unpack_from(raw)[1])
-
-
 def sender_of(raw: bytes) -> PeerId:
     """Return an envelope's claimed sender, without verifying it."""
     return PeerId(_HEAD.unpack_from(raw)[3])

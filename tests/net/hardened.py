@@ -125,7 +125,7 @@ class Victim:
         said = []
         for work in (
             fetch(self.transport, source, BlobId(Ref("0" * 64)), 2**21, self.folder, FETCH_S),
-            client.ask(self.transport, "GET", source, "/v1/state", bytes_max=2**16),
+            client.ask(self.transport, "GET", source, "/state", bytes_max=2**16),
         ):
             try:
                 said.append(repr(await work))

@@ -6,7 +6,7 @@ import os
 import random
 import ssl
 from types import SimpleNamespace
-from unittest.mock import Mock, patch
+from unittest.mock import patch
 
 import aiohttp
 import pytest
@@ -122,11 +122,9 @@ async def test_a_blob_of_one_chunk_takes_one_request(store, size, requests):
     assert (store.fetched / blob).read_bytes() == data
 
 
-async def test_released_peers_still_get_the_chunk_list_of_a_small_blob(store):
+async def test_a_small_blob_has_a_chunk_list_too(store):
     blob, data = store.put(100)
-    reply = await ask(
-        store.reader.transport, "GET", store.source.peer, f"/v1/blob/{blob}/chunks", bytes_max=32
-    )
+    reply = await ask(store.reader.transport, "GET", store.source.peer, f"/blob/{blob}/chunks", bytes_max=32)
     assert reply == (200, chunk_digest(data))
 
 
@@ -140,11 +138,9 @@ async def test_a_wrong_size_for_a_small_blob_is_not_blamed_on_the_source(store, 
 async def test_a_request_for_a_missing_small_blob_is_reported(store):
     missed = []
     store.source.transport.blobs.missed = missed.append
-    get = store.reader.transport.get = Mock(wraps=store.reader.transport.get)
     with pytest.raises(RefusedError):
         await store.fetch(hash_blob(b"x"), 1)
     assert set(missed) == {hash_blob(b"x")}
-    assert get.call_args.args[1].endswith("/chunks"), "older peers report only this request"
 
 
 @pytest.fixture
@@ -272,7 +268,7 @@ async def test_concurrent_requests_hash_a_blob_once(store, hashed):
     readers = [store.reader, *[await store.swarm.node() for _ in range(3)]]
     for reader in readers:
         reader.transport.learn(store.source.peer, store.source.addresses)
-    path = f"/v1/blob/{blob}/chunks"
+    path = f"/blob/{blob}/chunks"
     answers = [ask(reader.transport, "GET", store.source.peer, path, bytes_max=64) for reader in readers]
     assert {answer.status for answer in await asyncio.gather(*answers)} == {200}
     assert sum(hashed) == 2 * CHUNK
@@ -295,7 +291,7 @@ async def test_the_next_source_resumes(store, tmp_path):
     (lying / blob).write_bytes(data)
     liar = await store.swarm.node(blobs=lying)
     store.reader.transport.learn(liar.peer, liar.addresses)
-    async with store.reader.transport.get(liar.peer, f"/v1/blob/{blob}/chunks") as answer:
+    async with store.reader.transport.get(liar.peer, f"/blob/{blob}/chunks") as answer:
         assert answer.status == 200
     (lying / blob).write_bytes(data[: 2 * CHUNK] + bytes(2 * CHUNK))
     dead, empty = await store.swarm.node(), await store.swarm.node(blobs=store.fetched)
@@ -348,7 +344,7 @@ async def test_a_slow_source_times_out(store, monkeypatch):
 async def test_a_stalled_reader_is_dropped(store, monkeypatch, until):
     monkeypatch.setattr(blob_server, "STALLED_S", 0.1)
     blob = store.put_large()
-    async with store.reader.transport.get(store.source.peer, f"/v1/blob/{blob}") as answer:
+    async with store.reader.transport.get(store.source.peer, f"/blob/{blob}") as answer:
         assert answer.status == 200
         await until(lambda: not store.source.transport.blobs._transfers)
         with pytest.raises(Exception, match=r"ayload|onnection"):
@@ -358,7 +354,7 @@ async def test_a_stalled_reader_is_dropped(store, monkeypatch, until):
 async def test_transfers_are_limited(store, monkeypatch):
     monkeypatch.setattr(blob_server, "TRANSFERS_PER_PEER_MAX", 1)
     blob = store.put_large()
-    async with store.reader.transport.get(store.source.peer, f"/v1/blob/{blob}") as answer:
+    async with store.reader.transport.get(store.source.peer, f"/blob/{blob}") as answer:
         assert answer.status == 200
         with pytest.raises(RefusedError, match="is busy"):
             await store.fetch(blob, LARGE)
@@ -369,9 +365,9 @@ async def test_total_transfers_are_limited(store, monkeypatch, until):
     monkeypatch.setattr(blob_server, "TRANSFERS_MAX", 1)
     blob, first = store.put_large(), await store.swarm.node()
     first.transport.learn(store.source.peer, store.source.addresses)
-    async with first.transport.get(store.source.peer, f"/v1/blob/{blob}") as answer:
+    async with first.transport.get(store.source.peer, f"/blob/{blob}") as answer:
         assert answer.status == 200
-        for path in (f"/v1/blob/{blob}", f"/v1/blob/{blob}/chunks"):
+        for path in (f"/blob/{blob}", f"/blob/{blob}/chunks"):
             async with store.reader.transport.get(store.source.peer, path) as refused:
                 assert refused.status == 503
         assert sum([len(piece) async for piece in answer.content.iter_any()]) == LARGE
@@ -387,7 +383,7 @@ async def test_under_a_low_limit_one_member_cannot_take_all_slots(store):
     other.transport.learn(store.source.peer, store.source.addresses)
     async with contextlib.AsyncExitStack() as readers:
         for node in [store.reader] * 8 + [other]:
-            get = node.transport.get(store.source.peer, f"/v1/blob/{blob}")
+            get = node.transport.get(store.source.peer, f"/blob/{blob}")
             status = (await readers.enter_async_context(get)).status
         assert status == 200
 
@@ -398,7 +394,7 @@ async def test_under_a_low_limit_no_reader_times_out(store, monkeypatch):
     cap.bytes_per_s = 32.0 * limits.KIB
     blob = store.put_large()
     async with contextlib.AsyncExitStack() as readers:
-        gets = [store.reader.transport.get(store.source.peer, f"/v1/blob/{blob}") for _ in range(8)]
+        gets = [store.reader.transport.get(store.source.peer, f"/blob/{blob}") for _ in range(8)]
         statuses = [(await readers.enter_async_context(get)).status for get in gets]
         turn_s = statuses.count(200) * cap.piece_bytes(blob_server.WRITE_BYTES) / cap.bytes_per_s
         assert 0 < turn_s < blob_chunks.SILENT_S
@@ -407,7 +403,7 @@ async def test_under_a_low_limit_no_reader_times_out(store, monkeypatch):
 @pytest.mark.attack
 async def test_a_peer_that_is_turned_away_gets_no_more(store):
     blob = store.put_large()
-    async with store.reader.transport.get(store.source.peer, f"/v1/blob/{blob}") as answer:
+    async with store.reader.transport.get(store.source.peer, f"/blob/{blob}") as answer:
         await answer.content.readexactly(1000)
         store.source.banned.add(store.reader.peer)
         with pytest.raises(aiohttp.ClientPayloadError):
@@ -427,7 +423,7 @@ async def test_ranges(store):
         ("lines=0-1", 416, None),
         ("bytes=0-" + "9" * 5000, 416, None),
     ):
-        get = store.reader.transport.get(store.source.peer, f"/v1/blob/{blob}", {"Range": asked})
+        get = store.reader.transport.get(store.source.peer, f"/blob/{blob}", {"Range": asked})
         async with get as answer:
             assert answer.status == status, asked
             if length:
@@ -438,7 +434,7 @@ async def test_ranges(store):
 
 async def test_non_members_get_nothing(store, other_swarm, attacks):
     blob, _ = store.put(1000)
-    request = f"GET /v1/blob/{blob} HTTP/1.1\r\nHost: x\r\n\r\n".encode()
+    request = f"GET /v2/blob/{blob} HTTP/1.1\r\nHost: x\r\n\r\n".encode()
     stranger = other_swarm.certify(store.reader.identity)
     for membership in (None, stranger):
         context = attacks.careless(ssl.PROTOCOL_TLS_CLIENT, store.reader.identity, membership)

@@ -75,7 +75,7 @@ class Dialler:
         """Request a missing page and return the connection's route. Raises aiohttp's errors."""
         self.book.learn(peer, self.addresses)
         before = len(self.opened)
-        async with self.session.get(f"https://{host_name(peer)}/v1/nothing") as answer:
+        async with self.session.get(f"https://{host_name(peer)}/nothing") as answer:
             assert answer.status == 404
         route = next(path.route for one, path in reversed(self.opened) if one.fileno() != -1)
         return route if len(self.opened) > before else f"again {route}"

@@ -82,10 +82,7 @@ def slow_connections(monkeypatch, small_chunks):
     monkeypatch.setattr(fetching, "SLOW_LEFT_S", 0.1)
 
 
-@pytest.mark.parametrize("source", ["current", "released"])
-async def test_rounds_longer_than_the_idle_timeout_dial_once(pair, short_idle, monkeypatch, source):
-    if source == "released":
-        monkeypatch.setattr(_keep_alive.KeepAlive, "routes", lambda _: [])
+async def test_rounds_longer_than_the_idle_timeout_dial_once(pair, short_idle):
     await pair.start()
     await asyncio.gather(pair.pull(), pair.pull())
     await asyncio.sleep(1.5 * IDLE_S)

@@ -184,7 +184,7 @@ class Pair:
             fallbacks=routes,
             opened=lambda _, path: paths.append(str(path)),
         )
-        url = f"https://{host_name(peer)}/v1/where"
+        url = f"https://{host_name(peer)}/where"
         async with open_session(dialler) as session, session.get(url) as answer:
             assert answer.status == 200
         return paths[0]

@@ -76,7 +76,7 @@ async def test_sources_that_lack_a_piece_lie_or_stall_are_passed_over(swarm, mem
 
     monkeypatch.setattr(pull, "SILENT_S", 0.1)
     over = asyncio.Event()
-    liar, silent = [await swarm.node(routes=[web.get("/v1/blob/{id}", one)]) for one in (lie, stall)]
+    liar, silent = [await swarm.node(routes=[web.get("/blob/{id}", one)]) for one in (lie, stall)]
     damaged, honest, reader = await member(), await member(), await member()
     damaged.put(DATA[::-1], hash_blob(DATA))
     with pytest.raises(P2PTrainError, match=r"no longer has|wrong bytes"):

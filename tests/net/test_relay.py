@@ -184,7 +184,7 @@ async def test_a_changed_bit_ends_the_connection(three, tmp_path, monkeypatch, a
         monkeypatch.setattr("p2ptrain.net.channel.server.HANDSHAKE_S", 2.0)
     blob = blob_of(tmp_path, 600_000)
     with pytest.raises((aiohttp.ClientError, OSError)):
-        async with caller.transport.get(called.peer, f"/v1/blob/{blob}") as answer:
+        async with caller.transport.get(called.peer, f"/blob/{blob}") as answer:
             await answer.read()
 
 
@@ -247,7 +247,7 @@ async def test_a_relay_keeps_to_its_limits(swarm, until, tmp_path):
     caller.transport.learn(called.peer, via(middle))
     blob = blob_of(tmp_path, 600_000)
     with pytest.raises((aiohttp.ClientError, OSError)):
-        async with caller.transport.get(called.peer, f"/v1/blob/{blob}") as answer:
+        async with caller.transport.get(called.peer, f"/blob/{blob}") as answer:
             await answer.read()
     assert not await caller.transport.dial(called.peer)
     assert re.search("used up its traffic", caller.events.downs[-1][1])

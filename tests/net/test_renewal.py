@@ -246,6 +246,6 @@ async def test_a_stranger_gets_no_certificate_here(reception):
     book.learn(node.peer, node.addresses)
     async with (
         open_session(PeerConnector(book, tls.joining_context())) as session,
-        session.post(f"https://{host_name(node.peer)}/v1/renew") as answer,
+        session.post(f"https://{host_name(node.peer)}/renew") as answer,
     ):
         assert answer.status == 401

@@ -116,19 +116,11 @@ async def test_a_truncated_piece_fails_the_measurement(swarm, monkeypatch):
 async def test_an_uplink_test_uses_several_connections_if_the_other_end_offers_them(swarm, monkeypatch):
     one, other = await pair(swarm)
     transport = one.transport
-    connections = await module.connect(transport, other.peer)
-    assert connections == len(transport.client.idle_since(other.peer)) == module.CONNECTIONS
-    rate = await module.uplink(
-        transport, other.peer, transport.bandwidth.up, transport.traffic, int, connections
-    )
+    await module.connect(transport, other.peer)
+    assert len(transport.client.idle_since(other.peer)) == module.CONNECTIONS
+    rate = await module.uplink(transport, other.peer, transport.bandwidth.up, transport.traffic, int)
     assert rate > 0
     assert other.transport.moved[1] == transport.moved[0]
-
-    routes = module.SpeedTestServer.routes
-    monkeypatch.setattr(module.SpeedTestServer, "routes", lambda self: routes(self)[:2])
-    released = await swarm.node()
-    transport.learn(released.peer, released.addresses)
-    assert await module.connect(transport, released.peer) == 1
 
 
 @pytest.mark.attack

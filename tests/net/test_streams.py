@@ -319,7 +319,7 @@ async def test_a_stream_is_read_once(pair):
 @pytest.mark.attack
 @pytest.mark.parametrize("name", ["../../blob", "a" * 15, "A" * 32, "a" * 81, "%2e%2e%2f" + "a" * 20])
 async def test_invalid_names_are_not_found(pair, name):
-    async with pair.here.transport.get(pair.there.peer, f"/v1/flow/{name}") as answer:
+    async with pair.here.transport.get(pair.there.peer, f"/flow/{name}") as answer:
         assert answer.status == 404
 
 
@@ -332,7 +332,7 @@ async def test_guessing_names_takes_few_slots(pair, monkeypatch, until):
     asked = []
 
     async def guess(number):
-        async with guesser.transport.get(pair.there.peer, f"/v1/flow/{number:032x}") as answer:
+        async with guesser.transport.get(pair.there.peer, f"/flow/{number:032x}") as answer:
             asked.append(answer.status)
 
     guessing = [asyncio.create_task(guess(number)) for number in range(8)]
@@ -348,7 +348,7 @@ async def test_guessing_names_takes_few_slots(pair, monkeypatch, until):
 
 async def test_a_request_for_an_unknown_name_is_not_held_for_ever(pair, monkeypatch):
     monkeypatch.setattr(streams, "ABSENT_S", 0.1)
-    async with pair.here.transport.get(pair.there.peer, f"/v1/flow/{NAME}") as answer:
+    async with pair.here.transport.get(pair.there.peer, f"/flow/{NAME}") as answer:
         assert answer.status == 404
 
 
@@ -365,7 +365,7 @@ def hostile(*said, beat_s=0.05, forever=b""):
             await asyncio.sleep(beat_s)
         return response
 
-    return [web.get("/v1/flow/{name}", serve)]
+    return [web.get("/flow/{name}", serve)]
 
 
 async def liar(swarm, monkeypatch, *said, **options):

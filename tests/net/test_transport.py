@@ -263,10 +263,10 @@ async def test_a_refused_peer_is_cut_off_from_blobs_too(swarm, tmp_path, until):
     one = await swarm.node(blobs=tmp_path, refused=banned.__contains__)
     two = await swarm.node()
     two.transport.learn(one.peer, one.addresses)
-    async with two.transport.get(one.peer, "/v1/blob/" + "0" * 64) as answer:
+    async with two.transport.get(one.peer, "/blob/" + "0" * 64) as answer:
         assert answer.status == 404
     banned.add(two.peer)
-    async with two.transport.get(one.peer, "/v1/blob/" + "0" * 64) as answer:
+    async with two.transport.get(one.peer, "/blob/" + "0" * 64) as answer:
         assert answer.status == 403
 
 
@@ -394,7 +394,7 @@ async def test_a_dial_reuses_no_idle_connection(swarm, until):
     """After an address change they are dead, which would go unnoticed for a whole dial."""
     one, two = await swarm.pair()
     one.transport.learn(two.peer, two.addresses)
-    async with one.transport.get(two.peer, "/v1/where") as answer:
+    async with one.transport.get(two.peer, "/where") as answer:
         unused = msgspec.msgpack.decode(await answer.read())[0]
     assert await one.dial(two)
     await until(lambda: two.events.ups)

@@ -96,7 +96,7 @@ async def test_relayed_weights_are_named_and_upgraded_beside_a_direct_link(swarm
     await until(lambda: two.transport.rendezvous.reservations.relays)
     assert one.transport.relayed_peers() == two.transport.relayed_peers() == []
 
-    async with one.transport.download(two.peer, "/v1/alive"):  # it knows only the way through the relay
+    async with one.transport.download(two.peer, "/alive"):  # it knows only the way through the relay
         pass
     assert direct(one, two)
     assert one.transport.weight_paths()[two.peer].relay == relay.peer

@@ -170,7 +170,6 @@ class Top(App[None]):
     def _mark_seen(self, time: float) -> None:
         if self._node is not None and time - self._seen_at >= SEEN_EVERY_S:
             self._seen_at = time
-            # Older daemons have no summary, and refuse.
             self.post_message(DaemonCall(lambda node: node.client.seen(), lambda _: None, lambda *_: None))
 
     def show(self) -> None:

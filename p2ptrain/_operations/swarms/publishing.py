@@ -1,6 +1,5 @@
 """Makes the profile and the invite of a public swarm."""
 
-import re
 from typing import Any
 
 import msgspec
@@ -77,13 +76,10 @@ def members_who_pause(folder: SwarmFolder) -> list[str]:
         return []
     trainers = [one for one in saved_contacts(folder).values() if one.trains]
     named = f": {_names(trainers)}" if trainers else ""
-    lines = [
+    return [
         f"members with their own files have not agreed to that, and pause until they do{named}",
         "what the model has learnt from their files so far cannot be kept from newcomers, so ask them first",
     ]
-    if older := [one for one in trainers if re.match(r"0\.[0-4]\.", one.version)]:
-        lines.append(f"these run an earlier version, which neither asks them nor pauses: {_names(older)}")
-    return lines
 
 
 def _names(contacts: list[Contact]) -> str:

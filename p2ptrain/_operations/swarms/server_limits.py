@@ -22,7 +22,7 @@ def set_limits(home: Home, folder: SwarmFolder) -> None:
 def report(folder: SwarmFolder, capacity: Capacity | None) -> None:
     """Say which limits the server got, and what does not fit.
 
-    `capacity` is None for a server of an earlier version, which sets nothing.
+    `capacity` is None if none was stored when the server was paired.
     """
     if capacity is None:
         return

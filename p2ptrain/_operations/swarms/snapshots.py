@@ -62,7 +62,7 @@ def catalogue_of(folder: "SwarmFolder") -> "Catalogue":
 
     if not folder.manifest().has_history:
         raise ConfigError(
-            f"`{folder.title}` keeps no snapshots, since they need the strategy `diloco` of 0.3.0 or later",
+            f"`{folder.title}` keeps no snapshots, since they need the strategy `diloco`",
             "`p2ptrain export` takes this computer's best weights",
         )
     return _snapshots.read(folder)

@@ -86,7 +86,7 @@ def status(home: Home, watch: bool, json_file: str | None) -> None:
     else:
         click.echo(describe(current))
         if sys.stdout.isatty() and not _brief.is_on():  # the summary of an absence has been seen
-            with contextlib.suppress(ControlError):  # older daemons have none
+            with contextlib.suppress(ControlError):  # it may just have stopped
                 client.seen()
     if current.node.state == "recovering" or current.manners.reason in UNHEALTHY_REASONS:
         raise click.exceptions.Exit(Exit.UNHEALTHY)
@@ -237,10 +237,7 @@ def _network(status: Status) -> str:
 def _contribution(status: Status) -> str:
     """Describe this node's samples and their share of the total that members report."""
     node = status.node
-    part = status.contribution
-    if part is None:  # an older daemon
-        total = node.samples + sum(peer.samples or 0 for peer in node.peers)
-        part = Contribution(node.samples, total, 100 * node.samples / (total or 1))
+    part = status.contribution or Contribution(node.samples, node.samples, 100.0)
     is_unreported = node.samples and not part.samples  # restarted, and not evaluated yet
     share = (
         f", {part.percent:.1f} % of the total at the last reports"

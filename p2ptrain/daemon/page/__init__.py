@@ -3,7 +3,7 @@
 A few members sign a `summary` of the training. This module spreads the summaries between neighbours, turns
 their consensus into the page's `content` and runs the `server`.
 
-POST /v1/summaries    a `SummaryExchange` -> another, with what the sender lacks; 404 if there is no page
+POST /summaries    a `SummaryExchange` -> another, with what the sender lacks; 404 if there is no page
 """
 
 import asyncio
@@ -57,7 +57,7 @@ from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.types import PeerId, Seconds, short
 from p2ptrain.trainer import _data_record
 
-SUMMARIES_PATH = "/v1/summaries"
+SUMMARIES_PATH = "/summaries"
 EXCHANGE_BYTES_MAX = WITNESSES_MAX * SUMMARY_BYTES_MAX + limits.KIB
 
 REQUESTS_PER_S, REQUESTS_BURST = 0.5, 8
@@ -308,12 +308,12 @@ class SwarmPage:
         if self._writer.latest and not self._gossip.has_exchanged:  # this node trains alone
             summaries = [self._writer.latest]
         progress = agree(summaries, wall_clock().timestamp())
-        # Witnesses of older versions claim a speedup whatever the data, and summaries outlive their authors.
+        # A witness may claim any speedup, and summaries outlive their authors.
         if self._manifest.has_own_data or (training < 2 and not progress.is_finished):
             progress = replace(progress, speedup=None)
         elif progress.speedup and not progress.is_finished:
             progress = replace(progress, speedup=min(progress.speedup, training))
-        # Members of earlier versions send samples of a model that was private in an earlier stage.
+        # Whatever a witness sends, no sample is shown of a model that was private in an earlier stage.
         is_shown = profile.samples and not self._writer.was_private
         return progress if is_shown else replace(progress, sample=None)
 

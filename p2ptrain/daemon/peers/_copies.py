@@ -102,7 +102,7 @@ class CopyGuard:
         if has_stood_back or self._count(FIGHT_S) >= REPLACED_OFTEN:
             self._stand_back(now)
         elif self._count(MEMORY_S) >= SUSPECT:
-            self._outbid(self._boot)  # a peer of an earlier release would not tell
+            self._outbid(self._boot)  # the peer's notice may have been lost
 
     def _count(self, within_s: Seconds) -> int:
         """Return how often any one peer has lately replaced this node's connection."""

@@ -90,6 +90,9 @@ class ServerSearch:
         place, since = self._lost
         if loop_time() - since < WARN_AFTER_S:
             return None
+        refused = self._transport.other_protocols.current()
+        if place not in self._failures and self._answered.get(place) in refused:
+            return None  # another warning says who must update
         cause = self._failures.get(place, REFUSES)
         seen = f"the server {clean(place.host)} cannot be reached, so it gets no work from here: {cause}"
         if cause == REFUSES or blames_a_date(cause):
@@ -122,7 +125,7 @@ class ServerSearch:
         state = self._manager.state
         places = {Place(one.host, one.port): PeerId(one.peer) for one in state.servers}
         signed = set(places.values())
-        # A founder on an earlier release signs a server's name only as that of its page.
+        # Until the founder has signed its servers, their names are known only from their pages.
         pages = valid_pages(state.profile.pages if state.profile and not signed else ())
         names = [url.hostname for url in map(urlsplit, pages) if url.hostname and url.port]
         for peer, contact in self._contacts.some(lambda one: not one.trains, UNSIGNED_MAX):

@@ -87,13 +87,17 @@ class ContactBook:
         """Return the slot in a peer's certificate, which decides its examples."""
         return read_chain(contact.certificate).slot if (contact := self.of(peer)) else None
 
-    def name(self, prefix: str) -> str:
-        """Return the name of the peer with this id prefix, or an empty string."""
+    def find(self, prefix: str) -> PeerId | None:
+        """Return the peer with this id prefix, if its contact is here."""
         try:
             start = base64.b32decode(prefix.upper())
         except ValueError:
-            return ""  # a strategy's note may hold something other than an id
-        peer = next((one for one in self._raw if one.startswith(start)), None)
+            return None  # a strategy's note may hold something other than an id
+        return next((one for one in self._raw if one.startswith(start)), None)
+
+    def name(self, prefix: str) -> str:
+        """Return the name of the peer with this id prefix, or an empty string."""
+        peer = self.find(prefix)
         contact = self.of(peer) if peer is not None else None
         return clean(contact.name) if contact else ""
 

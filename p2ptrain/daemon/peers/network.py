@@ -21,6 +21,7 @@ from p2ptrain.daemon.peers.lan import JoinApproval, LanService
 from p2ptrain.daemon.peers.membership import MembershipManager
 from p2ptrain.daemon.peers.peer_book import PeerBook
 from p2ptrain.daemon.peers.reachability import NatTraversal, is_only_here, own_addresses
+from p2ptrain.daemon.peers.versions import VersionWatch
 from p2ptrain.daemon.public.servers import ServerConnector
 from p2ptrain.daemon.public.weight_keeper import WeightKeeper
 from p2ptrain.daemon.reporting.logs import logger
@@ -146,6 +147,9 @@ class SwarmNetwork:
         )
         self._search = ServerSearch(
             self.manager, self.contacts, self.transport, self._identity.peer, lambda: len(driver.node.members)
+        )
+        self.versions = VersionWatch(
+            driver.node, self.transport, self.contacts, self.is_refused, self.name_of
         )
         self.manager.attach(self.transport, self._join_server, is_bootstrap=not self._contact.trains)
         self.transport.blobs.kept = self._folder.kept

@@ -115,7 +115,7 @@ class UplinkMeter:
     async def _test(self, peer: PeerId) -> float:
         transport = self._transport
         # Dialling can take longer than transfers may wait.
-        connections = await speed_test.connect(transport, peer)
+        await speed_test.connect(transport, peer)
         with transport.blobs.holding(HOLD_S):
             return await speed_test.uplink(
                 transport,
@@ -123,7 +123,6 @@ class UplinkMeter:
                 transport.bandwidth.up,
                 transport.traffic,
                 lambda: transport.moved[0],
-                connections,
             )
 
 

@@ -1,9 +1,9 @@
 """Saves credit and carries it between members. A member that replies with 404 is not a witness.
 
-POST /v1/credit/notice     whether the receiver's work was taken in -> nil
-POST /v1/credit/receipt    the sender's record -> `ReceiptReply`
-POST /v1/credit/changes    the last `StoreChanges`, without versions -> the next
-POST /v1/credit/records    authors -> their records
+POST /credit/notice     whether the receiver's work was taken in -> nil
+POST /credit/receipt    the sender's record -> `ReceiptReply`
+POST /credit/changes    the last `StoreChanges`, without versions -> the next
+POST /credit/records    authors -> their records
 """
 
 import asyncio
@@ -49,7 +49,7 @@ from p2ptrain.swarm.credit.records import (
     StoredRecord,
 )
 
-PATH = "/v1/credit/"
+PATH = "/credit/"
 TICK_S: Seconds = 1.0
 CLOSE_S: Seconds = 2.0
 

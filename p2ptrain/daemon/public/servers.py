@@ -147,7 +147,7 @@ class ServerConnector:
     async def _step(self) -> Seconds | None:
         """Contact each server that needs it, and return the delay until the next step."""
         servers = self._list.all()
-        if not self._manager.state.servers:  # they were paired by an earlier release
+        if not self._manager.state.servers:  # a stored state may lack them
             self._sign([one for one in servers if one.code is None and one.peer in self._delegates])
         waiting = [one for one in servers if one.code is not None]
         paired = [] if self._transport.connected else [one for one in servers if one.code is None]

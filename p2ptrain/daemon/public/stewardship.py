@@ -1,7 +1,7 @@
 """Runs succession: spreads the founder's heartbeat and the owners' votes, and hands on the standby key.
 
-POST /v1/votes    the sender's votes, or only their tag in `If-None-Match` -> the merged votes; 304 if equal
-PUT /v1/standby   the standby issuer with its key -> 204, or 409 if the swarm's rules do not name it
+POST /votes    the sender's votes, or only their tag in `If-None-Match` -> the merged votes; 304 if equal
+PUT /standby   the standby issuer with its key -> 204, or 409 if the swarm's rules do not name it
 """
 
 import asyncio
@@ -49,7 +49,7 @@ from p2ptrain.protocol.errors import ConfigError, P2PTrainError, RemoteProtocolE
 from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.types import PeerId, Seconds
 
-VOTES_PATH, STANDBY_PATH = "/v1/votes", "/v1/standby"
+VOTES_PATH, STANDBY_PATH = "/votes", "/standby"
 STANDBY_BYTES_MAX = 4096
 
 TICK_S: Seconds = 10.0

@@ -1,6 +1,6 @@
 """Keeps the swarm's best weights when their author leaves, and lets a trainer start from them.
 
-GET /v1/kept    -> the offers that this member keeps; their bytes are served like any blob
+GET /kept    -> the offers that this member keeps; their bytes are served like any blob
 
 A trainer keeps one copy, which only weights that it has itself evaluated as better can replace. A server
 cannot evaluate, so it keeps the copies of several trainers; see `with_copy`.
@@ -51,7 +51,7 @@ from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ref, Seconds, remember
 from p2ptrain.swarm.blob_index import SIZE_RATIO_MAX
 from p2ptrain.trainer import swarm_files
 
-KEPT_PATH = "/v1/kept"
+KEPT_PATH = "/kept"
 TAG = "kept:"
 OFFERS_BYTES_MAX = 4096
 
@@ -234,12 +234,10 @@ class WeightKeeper:
         return min(due)[1] if due else None
 
     async def _offers_of(self, peer: PeerId) -> list[Offer]:
-        reported = self._reported(peer)
-        remember(self._asked, peer, (loop_time(), reported), REMEMBERED_MAX)
+        remember(self._asked, peer, (loop_time(), self._reported(peer)), REMEMBERED_MAX)
         try:
             reply = await ask(self.driver.transport, "GET", peer, self._path, bytes_max=OFFERS_BYTES_MAX)
-            # Older versions keep nothing, but serve what they report.
-            offers = [reported] if reply.status == 404 and reported else _OFFERS.decode(reply.body)
+            offers = _OFFERS.decode(reply.body)
         except (P2PTrainError, msgspec.DecodeError, UnicodeDecodeError):
             return []
         return sorted((one for one in offers if one.size_bytes <= self._bytes_max), key=lambda one: one.loss)

@@ -191,7 +191,6 @@ SENTENCES: Mapping[str, tuple[str, ...]] = {
     "banned": ("{peer} is banned",),
     "pardoned": ("{peer} is no longer banned",),
     "members_expired": ("forgot {count} members after a long absence",),
-    "other_version": ("{peer} uses protocol version {speaks}; this computer uses {here}",),
     "identity_used_elsewhere": ("another computer is using this node's identity",),
     "trainer_ready": ("the trainer is ready: {parameters} parameters, step {step}",),
     "trainer_stopped": ("{reason}",),

@@ -16,11 +16,12 @@ from p2ptrain.control import _roster
 from p2ptrain.control._build import build
 from p2ptrain.control._names import with_names
 from p2ptrain.control._run import Member
-from p2ptrain.control.api import SCHEMA, Account, Finding, PeerTraffic, Point, Status, SwarmView
+from p2ptrain.control.api import SCHEMA, Account, Finding, OtherVersion, PeerTraffic, Point, Status, SwarmView
 from p2ptrain.coordination.pacing import TogetherView
 from p2ptrain.daemon.driver import Driver
 from p2ptrain.daemon.peers.network import SwarmNetwork
 from p2ptrain.daemon.peers.peer_book import PeerBook
+from p2ptrain.daemon.peers.versions import version_troubles
 from p2ptrain.daemon.public.credit import CreditService
 from p2ptrain.daemon.reporting.highlights import Highlights
 from p2ptrain.daemon.reporting.progress import ProgressTracker
@@ -145,7 +146,12 @@ class StatusReporter:
             result=self.result_file.view(parts.driver.node.work) if self.result_file else None,
             scorecard=card,
             caveats=_data_record.caveats(parts.folder.checkpoint, card),
+            other_versions=self._other_versions(),
         )
+
+    def _other_versions(self) -> tuple[OtherVersion, ...]:
+        account = self._parts.progress.account
+        return self._parts.network.versions.members(account.members if account else ())
 
     def _account(self) -> Account | None:
         """Return the account with the user's aliases, which stay on this computer."""
@@ -159,7 +165,8 @@ class StatusReporter:
     def troubles(self) -> list[Finding]:
         """Return what is wrong with this computer or its connections, for `status` and `doctor` alike."""
         parts = self._parts
-        found = [*parts.network.troubles(), parts.trainer.watchdog.trouble, *self.damage]
+        versions = version_troubles(self._other_versions())
+        found = [*versions, *parts.network.troubles(), parts.trainer.watchdog.trouble, *self.damage]
         rule = parts.enforcer.manners
         if rule.reason == "disk_full" and parts.driver.node.state == State.SERVING:  # a server does not pause
             seen = "this server cannot store the swarm's work"
@@ -211,12 +218,7 @@ class StatusReporter:
         """Return the node's view, with the daemon's problems and the user's aliases filled in."""
         driver = self._parts.driver
         node = self._with_role(driver.node.view(loop_time(), with_peers=with_peers))
-        problem = (
-            driver.error_warning
-            or driver.hang_warning
-            or self._parts.network.refusal_warning
-            or driver.version_warning
-        )
+        problem = driver.error_warning or driver.hang_warning or self._parts.network.refusal_warning
         problem = problem or self._parts.shared_files.waiting
         if self._last_point is not None and not node.step:
             node = _with_saved_progress(node, self._last_point)

@@ -1,6 +1,6 @@
 """Tells members which model this one holds, and fetches the model of one that is ahead.
 
-GET /v1/result    -> a `Held` as msgpack; its parts are served like any blob
+GET /result    -> a `Held` as msgpack; its parts are served like any blob
 
 It needs no trainer, so it also works during a pause. The command that asked for the weights evaluates them.
 """
@@ -31,7 +31,7 @@ from p2ptrain.protocol.messages import Offer, Piece, Report, decode
 from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.types import PeerId, Seconds, short
 
-PATH = "/v1/result"
+PATH = "/result"
 BYTES_MAX = 32 * limits.KIB
 REQUESTS_PER_S, REQUESTS_AT_ONCE = 2.0, 8
 
@@ -167,8 +167,6 @@ class ResultExchange:
             reply = await ask(self._transport, "GET", peer, PATH, bytes_max=BYTES_MAX)
             if reply.status == 200 and (held := decode(reply.body, Held)).stage == self._stage:
                 return held
-            if reply.status == 404 and (entry := self._node.reports.of(peer)):  # it may be an older version
-                return self._reported(entry.report.message)
         return None
 
     def _reported(self, report: Report) -> Held | None:

@@ -1,6 +1,6 @@
 """Passes the members' summaries on, and tells the node of them. It needs no trainer, so a server runs it too.
 
-POST /v1/head    a `Holding` -> a `Reply`, both as msgpack; the summaries are served like any blob
+POST /head    a `Holding` -> a `Reply`, both as msgpack; the summaries are served like any blob
 
 A member asks each peer when they connect, and whenever its own holding has changed. A peer that sees newer
 entries in a question asks back. An entry is stored after its summaries, so whoever has it can serve them.
@@ -38,7 +38,7 @@ from p2ptrain.protocol.messages import PeerName, Piece, decode
 from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds, plural
 
-PATH = "/v1/head"
+PATH = "/head"
 ENTRIES_MAX = AUTHORS_MAX + 1
 HOLDING_BYTES_MAX = 64 * ENTRIES_MAX
 REPLY_BYTES_MAX = HOLDING_BYTES_MAX + (_entries.BYTES_MAX + 8) * ENTRIES_MAX

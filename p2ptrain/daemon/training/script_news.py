@@ -1,6 +1,6 @@
 """Passes statements between attached scripts, and tells the local one what is wrong.
 
-POST /v1/script    the sender's `Statement` -> the receiver's
+POST /script    the sender's `Statement` -> the receiver's
 """
 
 import asyncio
@@ -25,7 +25,7 @@ from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.types import PeerId, Seconds, clean, remember
 from p2ptrain.trainer.process.statements import Partner, Statement, SwarmNews
 
-PATH, BYTES_MAX, PARTNERS_MAX = "/v1/script", 4096, 64
+PATH, BYTES_MAX, PARTNERS_MAX = "/script", 4096, 64
 
 TICK_S, WARNINGS_S, RETRY_S = 0.25, 2.0, 1.0
 CONNECT_S: Seconds = 20.0
@@ -125,7 +125,6 @@ class ScriptNews:
         found = [
             *status.warnings,
             driver.error_warning,
-            driver.version_warning,
             self._network.refusal_warning,
         ]
         if is_lonely and any(one.trains for one in node.peers):

@@ -1,6 +1,6 @@
 """Fetches the swarm's data for the trainer, and keeps it for other members. See `tasks/_data/storage/`.
 
-GET /v1/shard/{reference}  -> 200 and the blob that holds this range of a hub file, 202 while it is being
+GET /shard/{reference}  -> 200 and the blob that holds this range of a hub file, 202 while it is being
                               fetched from the hub, or 404 if it cannot be
 
 Blobs are checked against their hash as they arrive. The founder signed the hashes of the shards that it cut
@@ -40,7 +40,7 @@ from p2ptrain.tasks._data.storage.index import Blob, HubSet, ShardIndex, load_in
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.process.messages import ShardReply
 
-PATH = "/v1/shard/"
+PATH = "/shard/"
 
 REQUESTS_PER_S, REQUESTS_BURST = 4.0, 40
 """For each member. A fast GPU needs a range every few seconds."""

@@ -238,11 +238,11 @@ class _BlobDownload:
         wanted = f"{span.start}-{span.stop - 1}"
         headers = {"Range": f"bytes={wanted}"} | (EXTRA if is_extra else {})
         async with AsyncExitStack() as on_error:
-            request = self._transport.download(source, f"/v1/blob/{self._blob}", headers)
+            request = self._transport.download(source, f"/blob/{self._blob}", headers)
             response = await on_error.enter_async_context(request)
             same_size = response.headers.get("Content-Range") == f"bytes {wanted}/{self._size_bytes}"
             if self._single_chunk and response.status in (206, 404) and not same_size:
-                # The chunk list proves whose size is wrong, and prompts older peers to write frozen weights.
+                # The chunk list proves whose size is wrong.
                 await self._request_chunk_list(source)
             _check_response(response, 206, len(span), source)
             if EXTRA_HEADER in response.headers:
@@ -251,7 +251,7 @@ class _BlobDownload:
 
     async def _request_chunk_list(self, source: PeerId, headers: dict[str, str] | None = None) -> list[bytes]:
         """Return the chunk hashes, verified against the id. Reads no more than the size allows."""
-        async with self._transport.download(source, f"/v1/blob/{self._blob}/chunks", headers) as response:
+        async with self._transport.download(source, f"/blob/{self._blob}/chunks", headers) as response:
             size_bytes = _claimed_size(response, self._size_bytes)
             expected = chunk_count(size_bytes) * DIGEST_BYTES
             _check_response(response, 200, expected, source)

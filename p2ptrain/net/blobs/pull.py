@@ -186,7 +186,7 @@ class Puller:
         transport, is_whole = self._transport, len(span) == size_bytes
         wanted = f"{span.start}-{span.stop - 1}"
         headers = None if is_whole else {"Range": f"bytes={wanted}"}
-        async with transport.download(source, f"/v1/blob/{blob}", headers) as response:
+        async with transport.download(source, f"/blob/{blob}", headers) as response:
             if response.status != (200 if is_whole else 206):
                 refusal = REFUSALS.get(response.status, "does not serve this piece")
                 raise RefusedError(f"{short(source)} {refusal}")

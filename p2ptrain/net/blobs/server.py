@@ -1,4 +1,4 @@
-"""Serves blobs: `GET /v1/blob/{id}` with Range, and `/chunks` for the hashes behind the id.
+"""Serves blobs: `GET /blob/{id}` with Range, and `/chunks` for the hashes behind the id.
 
 A blob is a file named after its id. It is sent in writes of 256 KiB because, over TLS, both `FileResponse`
 and one large body cost many times more CPU. The pieces of rounds are blobs in a subfolder.
@@ -125,8 +125,8 @@ class BlobServer:
 
     def routes(self) -> list[web.RouteDef]:
         return [
-            web.get(f"/v1/blob/{{id:{_ID}}}", self._serve_bytes, allow_head=False),
-            web.get(f"/v1/blob/{{id:{_ID}}}/chunks", self._serve_chunk_list, allow_head=False),
+            web.get(f"/blob/{{id:{_ID}}}", self._serve_bytes, allow_head=False),
+            web.get(f"/blob/{{id:{_ID}}}/chunks", self._serve_chunk_list, allow_head=False),
         ]
 
     @contextmanager

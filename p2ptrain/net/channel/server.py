@@ -16,6 +16,7 @@ from aiohttp.http import HttpProcessingError
 from aiohttp.typedefs import Handler, Middleware
 
 from p2ptrain.net.addresses import WEB_PORTS, family_of, plain_host
+from p2ptrain.net.channel import versions
 from p2ptrain.net.channel.link import CLOSE_S
 from p2ptrain.net.channel.preamble import Arrivals, read_preamble
 from p2ptrain.net.channel.sockets import close_on_error, cut, extra
@@ -25,6 +26,7 @@ from p2ptrain.net.trust.tls import PeerContext, PeerObject
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.types import PeerId, Seconds
+from p2ptrain.protocol.version import PROTOCOL
 
 HANDSHAKES_MAX = 32
 """Concurrent TLS handshakes. Each takes 0.3 MB (measured), ten times as much as the bare connection."""
@@ -62,8 +64,8 @@ EXHAUSTED_S: Seconds = 0.1
 SHUTDOWN_S: Seconds = 1.0
 """Timeout for ending TLS gracefully, and for running requests when this node stops."""
 
-JOIN_PATH = "/v1/join"
-JOIN_REQUEST_PATH = "/v1/knock"
+JOIN_PATH = "/join"
+JOIN_REQUEST_PATH = "/knock"
 PUBLIC_PATHS = (JOIN_PATH, JOIN_REQUEST_PATH)
 """The only paths open to non-members."""
 
@@ -292,11 +294,18 @@ def _quota_key(host: str) -> str:
 
 
 def make_runner(
-    routes: Iterable[web.RouteDef], refused: Callable[[PeerId], bool], public: Collection[str] = PUBLIC_PATHS
+    routes: Iterable[web.RouteDef],
+    refused: Callable[[PeerId], bool],
+    public: Collection[str] = PUBLIC_PATHS,
+    saw: Callable[[PeerId, int], None] = lambda *_: None,
 ) -> web.AppRunner:
-    """Create a server for members, and for others at the `public` paths. Each request checks `refused`."""
-    application = web.Application(middlewares=[_resume_reading, _deliver, _authentication(refused, public)])
-    application.add_routes(routes)
+    """Create a server for members, and for others at the `public` paths.
+
+    Each request checks `refused`, and tells `saw` the number of a member's protocol.
+    """
+    middlewares = [_resume_reading, _deliver, _authentication(refused, public), _same_protocol(saw)]
+    application = web.Application(middlewares=middlewares)
+    add_routes(application, routes)
     return web.AppRunner(
         application,
         access_log=None,
@@ -305,6 +314,12 @@ def make_runner(
         lingering_time=0.0,
         auto_decompress=False,
         shutdown_timeout=SHUTDOWN_S,
+    )
+
+
+def add_routes(application: web.Application, routes: Iterable[web.RouteDef]) -> None:
+    application.add_routes(
+        web.RouteDef(one.method, versions.numbered(one.path), one.handler, one.kwargs) for one in routes
     )
 
 
@@ -372,7 +387,7 @@ def _authentication(refused: Callable[[PeerId], bool], public: Collection[str]) 
         connection = extra(request, "ssl_object")
         peer = connection.peer if isinstance(connection, PeerObject) else None
         if peer is None:
-            if request.path not in public:
+            if versions.split(request.path)[1] not in public:
                 raise web.HTTPUnauthorized
         elif refused(peer):
             raise web.HTTPForbidden
@@ -381,6 +396,23 @@ def _authentication(refused: Callable[[PeerId], bool], public: Collection[str]) 
         return await handler(request)
 
     return authenticate
+
+
+def _same_protocol(saw: Callable[[PeerId, int], None]) -> Middleware:
+    @web.middleware
+    async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
+        protocol = versions.split(request.path)[0]
+        if protocol is None:
+            raise web.HTTPNotFound
+        if is_member(request):
+            saw(peer_of(request), protocol)
+        if protocol != PROTOCOL:
+            # Every `join` takes a 403 whose reason it does not know as a call to update. A member would
+            # take it to mean that it was revoked.
+            raise web.HTTPUpgradeRequired if is_member(request) else web.HTTPForbidden
+        return await handler(request)
+
+    return check
 
 
 @web.middleware
@@ -403,6 +435,8 @@ async def _deliver(request: web.Request, handler: Handler) -> web.StreamResponse
         response = await handler(request)
     except web.HTTPException as refusal:
         response = refusal
+    if response.status >= 400:
+        response.headers[versions.HEADER] = str(PROTOCOL)
     try:
         async with asyncio.timeout(None if response.prepared else RESPONSE_S):
             await response.prepare(request)

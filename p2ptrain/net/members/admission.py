@@ -13,6 +13,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
+from p2ptrain.net.channel.versions import OtherProtocolError
 from p2ptrain.net.members.invite import (
     INVITE_DOMAIN,
     JOIN_DOMAIN,
@@ -61,7 +62,7 @@ RETRY_MAX_S: Seconds = 3600.0
 
 
 class Refusal(StrEnum):
-    """Why a peer was not admitted. The values are part of the wire format: append only."""
+    """Why a peer was not admitted. The values are part of the wire format."""
 
     MALFORMED = "malformed"
     FORGED = "forged"
@@ -72,6 +73,8 @@ class Refusal(StrEnum):
     BUSY = "busy"
     CLOSED = "closed"
     DISK_FULL = "disk-full"
+    OLDER = "older"
+    NEWER = "newer"
 
 
 _NEW_INVITE = "ask for a new invite"
@@ -89,6 +92,14 @@ _MESSAGES = {
         f"{_ADMITTER} cannot save: its disk is full",
         "ask the swarm's founder to free some space there, then try again",
     ),
+    Refusal.OLDER: (
+        f"{_ADMITTER} must update: it runs an older p2ptrain",
+        "ask the swarm's founder to run `p2ptrain update` there and restart it, then try again",
+    ),
+    Refusal.NEWER: (
+        f"this computer must update: {_ADMITTER} runs a newer p2ptrain",
+        "run `p2ptrain update`, then try again",
+    ),
 }
 
 
@@ -98,6 +109,10 @@ class JoinRefusedError(RefusedError):
     def __init__(self, refusal: Refusal) -> None:
         super().__init__(*_MESSAGES[refusal])
         self.refusal = refusal
+
+
+def refusal_for(error: OtherProtocolError) -> JoinRefusedError:
+    return JoinRefusedError(Refusal.NEWER if error.is_newer else Refusal.OLDER)
 
 
 class Welcome(Struct, frozen=True):

@@ -1,8 +1,8 @@
 """Obtaining a certificate from an issuer.
 
-POST /v1/join     a 232-byte request -> an encoded `Welcome`, or 403 and a `Refusal`
-POST /v1/admit    a request that a member forwards -> an encoded `Membership`, or 403 and a `Refusal`
-POST /v1/renew    no body -> likewise
+POST /join     a 232-byte request -> an encoded `Welcome`, or 403 and a `Refusal`
+POST /admit    a request that a member forwards -> an encoded `Membership`, or 403 and a `Refusal`
+POST /renew    no body -> likewise
 
 A member that cannot admit forwards requests, because it can reach issuers behind NAT. If none replies, the
 joiner gets 503.
@@ -24,6 +24,7 @@ from p2ptrain import _full_disk
 from p2ptrain.net.address_book import AddressBook
 from p2ptrain.net.addresses import Address, AddressFilter, parse_address, plain_host
 from p2ptrain.net.channel.server import JOIN_PATH, is_member, leaf_of, peer_of
+from p2ptrain.net.channel.versions import OtherProtocolError
 from p2ptrain.net.event_loop import loop_time
 from p2ptrain.net.members.admission import (
     JOIN_REQUEST_BYTES,
@@ -32,6 +33,7 @@ from p2ptrain.net.members.admission import (
     Refusal,
     Welcome,
     is_public_request,
+    refusal_for,
 )
 from p2ptrain.net.members.invite import EntryPoint, Invite
 from p2ptrain.net.members.swarm_state import read_state
@@ -68,7 +70,7 @@ from p2ptrain.protocol.messages import decode
 from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.types import PeerId, Seconds, SwarmId
 
-FORWARD_PATH, RENEW_PATH = "/v1/admit", "/v1/renew"
+FORWARD_PATH, RENEW_PATH = "/admit", "/renew"
 
 REQUEST_S: Seconds = 15.0
 """A request of 232 bytes takes one packet."""
@@ -233,7 +235,14 @@ async def ask_issuer(requester: Requester, issuer: PeerId, request: bytes | None
         RemoteProtocolError: its reply is malformed.
     """
     path = FORWARD_PATH if request else RENEW_PATH
-    status, body = await ask(requester, "POST", issuer, path, data=request, bytes_max=MEMBERSHIP_BYTES_MAX)
+    try:
+        status, body = await ask(
+            requester, "POST", issuer, path, data=request, bytes_max=MEMBERSHIP_BYTES_MAX
+        )
+    except UnreachableError as error:
+        if isinstance(error.__cause__, OtherProtocolError):
+            raise refusal_for(error.__cause__) from None
+        raise
     if status != 200:
         raise _refusal(body) if status == 403 else RefusedError("it does not renew or issue certificates")
     return decode(body, Membership)
@@ -381,7 +390,10 @@ async def _ask(issuer: PeerId, entry_points: list[EntryPoint], request: bytes, a
     if not book.learn(issuer, itertools.chain(*found)):
         raise UnreachableError("no address that can be dialled")
     connector = PeerConnector(book, tls.joining_context())
-    status, body = await ask_once(connector, issuer, JOIN_PATH, WELCOME_BYTES_MAX, request)
+    try:
+        status, body = await ask_once(connector, issuer, JOIN_PATH, WELCOME_BYTES_MAX, request)
+    except OtherProtocolError as error:
+        raise refusal_for(error) from None
     if status == 403:
         raise _refusal(body)
     if status == 503:

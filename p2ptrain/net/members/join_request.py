@@ -1,6 +1,6 @@
 """Joining without an invite: the issuer's user approves a request after comparing a code on both screens.
 
-POST /v1/knock    `JoinHello` -> `JoinChallenge`; then repeatedly `JoinPoll` -> 202, or an encoded `Welcome`
+POST /knock    `JoinHello` -> `JoinChallenge`; then repeatedly `JoinPoll` -> 202, or an encoded `Welcome`
 
 The code has only six digits, so attempts are limited. The applicant commits to its nonce before it sees the
 issuer's, and the issuer chooses before it sees the applicant's. A man in the middle therefore has a chance of
@@ -24,8 +24,9 @@ from p2ptrain import _full_disk
 from p2ptrain.net.address_book import AddressBook
 from p2ptrain.net.addresses import Address, AddressFilter, plain_host
 from p2ptrain.net.channel.server import JOIN_REQUEST_PATH
+from p2ptrain.net.channel.versions import OtherProtocolError
 from p2ptrain.net.event_loop import loop_time
-from p2ptrain.net.members.admission import JoinRefusedError, Refusal, Welcome
+from p2ptrain.net.members.admission import JoinRefusedError, Refusal, Welcome, refusal_for
 from p2ptrain.net.members.join import WELCOME_BYTES_MAX, check_welcome
 from p2ptrain.net.reach.client import (
     HttpReply,
@@ -157,6 +158,8 @@ async def _post(book: AddressBook, context: tls.PeerContext, here: PeerId, messa
     try:
         async with asyncio.timeout(REQUEST_S):
             reply = await ask_once(connector, here, JOIN_REQUEST_PATH, WELCOME_BYTES_MAX, data)
+    except OtherProtocolError as error:
+        raise refusal_for(error) from None
     except (OSError, aiohttp.ClientError) as error:
         raise UnreachableError(f"that computer does not answer: {explain(error)}", "try again") from None
     if reply.status == 429:

@@ -1,6 +1,6 @@
 """Pairing: a founder that nobody can dial hands a membership to a server that is not in the swarm yet.
 
-POST /v1/pair    a 32-byte token, then a `PairingRequest` -> `ServerDetails`; 403, or 409 and a reason
+POST /pair    a 32-byte token, then a `PairingRequest` -> `ServerDetails`; 403, or 409 and a reason
 
 The user carries a secret code from one computer to the other. Two things derive from it: the key that the
 server presents in TLS, which the founder pins, and the token that the founder then sends.
@@ -42,7 +42,7 @@ from p2ptrain.protocol.errors import ConfigError, P2PTrainError, RefusedError, U
 from p2ptrain.protocol.messages import Key, Natural, decode
 from p2ptrain.protocol.types import clean
 
-PAIR_PATH = "/v1/pair"
+PAIR_PATH = "/pair"
 DEFAULT_PORT = 7070
 
 SECRET_BYTES, CHECKSUM_BYTES, TOKEN_BYTES = 16, 4, 32

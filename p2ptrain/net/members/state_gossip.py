@@ -1,7 +1,7 @@
 """Spreads the swarm state: peers compare it when they connect and push a newer one to their neighbours.
 
-GET /v1/state     -> the signed state, empty if there is none; 304 if `If-None-Match` matches
-PUT /v1/state     the signed state -> 204, or 400 if the root did not sign it
+GET /state     -> the signed state, empty if there is none; 304 if `If-None-Match` matches
+PUT /state     the signed state -> 204, or 400 if the root did not sign it
 """
 
 import asyncio
@@ -22,7 +22,7 @@ from p2ptrain.protocol.errors import Offence, RemoteProtocolError, UnreachableEr
 from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.types import PeerId, Seconds
 
-STATE_PATH = "/v1/state"
+STATE_PATH = "/state"
 
 COMPARE_EVERY_S: Seconds = 60.0
 """Lets undiallable members catch up (guess). "Unchanged" takes 100 bytes, and possibly a handshake."""

@@ -1,10 +1,9 @@
 """Keeps the connections that carry weights open from one round to the next.
 
-GET /v1/alive -> 204
+GET /alive -> 204
 
 Behind routers, a new connection costs a call through a relay and five round trips. An idle one would be
-closed by either end, by a relay or by a router, so it gets a small request every few seconds. Members of
-earlier releases reply with 404, which serves as well.
+closed by either end, by a relay or by a router, so it gets a small request every few seconds.
 """
 
 import asyncio
@@ -18,7 +17,7 @@ from p2ptrain.net.event_loop import Background, loop_time
 from p2ptrain.net.reach.client import CONNECTION_ERRORS, PeerClient, ask
 from p2ptrain.protocol.types import PeerId, Seconds
 
-ALIVE_PATH = "/v1/alive"
+ALIVE_PATH = "/alive"
 
 REPLY_BYTES_MAX = 1024
 """Room for the body of an aiohttp error response."""

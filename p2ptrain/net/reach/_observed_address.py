@@ -1,6 +1,6 @@
 """Finds out from which external address a port will punch.
 
-GET /v1/where -> [address, second port]
+GET /where -> [address, second port]
 
 A node learns its external address by sending this request. Most routers keep the port, so one reply holds
 for all ports. If the port changes, the node asks at two addresses to detect a symmetric NAT, which uses
@@ -33,7 +33,7 @@ from p2ptrain.protocol.messages import decode
 from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.types import PeerId, Seconds
 
-WHERE_PATH = "/v1/where"
+WHERE_PATH = "/where"
 WHERE_BYTES_MAX = 128
 
 OBSERVERS_MAX = 3

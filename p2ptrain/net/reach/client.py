@@ -8,6 +8,7 @@ import socket
 import sys
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
+from functools import partial
 from typing import NamedTuple, Protocol, TypeVar
 
 import aiohttp
@@ -16,14 +17,17 @@ from aiohttp import web
 
 from p2ptrain.net.address_book import AddressBook
 from p2ptrain.net.addresses import Address
+from p2ptrain.net.channel import versions
 from p2ptrain.net.channel.link import CLOSE_S
+from p2ptrain.net.channel.versions import OtherProtocolError, OtherProtocols
 from p2ptrain.net.reach.connector import LastPaths, PeerConnector
 from p2ptrain.net.routes import ConnectionPath, PeerRoute, RouteError
 from p2ptrain.net.trust.certificates import HOST_SUFFIX, host_name
 from p2ptrain.net.trust.tls import PeerContext
 from p2ptrain.protocol.errors import Offence, P2PTrainError, RemoteProtocolError, UnreachableError
 from p2ptrain.protocol.messages import decode
-from p2ptrain.protocol.types import PeerId, Seconds
+from p2ptrain.protocol.types import PeerId, Seconds, peer_from_text
+from p2ptrain.protocol.version import PROTOCOL
 
 TURNED_AWAY = "refused this computer"
 """Part of every reason `explain` gives for a rejected certificate. The daemon looks for it."""
@@ -51,14 +55,19 @@ Headers = Mapping[str, str] | None
 PendingResponse = AbstractAsyncContextManager[aiohttp.ClientResponse]
 
 
-def open_session(connector: PeerConnector) -> aiohttp.ClientSession:
-    """Create a session that reaches only peers, without cookies or decompression."""
+def open_session(
+    connector: PeerConnector, saw: Callable[[PeerId, int], None] = lambda *_: None
+) -> aiohttp.ClientSession:
+    """Create a session that reaches only peers, without cookies or decompression.
+
+    It tells `saw` the number of each peer's protocol, and raises OtherProtocolError if that differs.
+    """
     return aiohttp.ClientSession(
         connector=connector,
         cookie_jar=aiohttp.DummyCookieJar(),
         auto_decompress=False,
         skip_auto_headers=("User-Agent", "Accept-Encoding"),
-        middlewares=(_peers_only,),
+        middlewares=(_peers_only, partial(_same_protocol, saw)),
     )
 
 
@@ -69,6 +78,8 @@ def explain(error: BaseException) -> str:
             return error.detail
         case P2PTrainError():
             return error.message
+        case OtherProtocolError():
+            return str(error)
         case aiohttp.ClientConnectorError(os_error=RouteError() as cause):
             return str(cause)
         case aiohttp.ClientConnectorCertificateError(certificate_error=cause):
@@ -116,6 +127,20 @@ async def _peers_only(
     return await handler(request)
 
 
+async def _same_protocol(
+    saw: Callable[[PeerId, int], None], request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType
+) -> aiohttp.ClientResponse:
+    url = request.url
+    request.url = url.with_path(versions.numbered(url.raw_path), encoded=True, keep_query=True)
+    response = await handler(request)
+    protocol = versions.of_reply(response)
+    saw(peer_from_text((url.host or "").removesuffix(HOST_SUFFIX)), protocol)
+    if protocol != PROTOCOL:
+        response.close()
+        raise OtherProtocolError(protocol)
+    return response
+
+
 def _verify_message(cause: Exception) -> str:
     """Return OpenSSL's reason, or that of the pin."""
     return str(getattr(cause, "verify_message", "") or cause.args[-1])
@@ -158,7 +183,7 @@ async def ask(
         ):
             return HttpReply(response.status, await read_limited(response.content, bytes_max))
     except (OSError, aiohttp.ClientError) as error:
-        raise UnreachableError(explain(error)) from None
+        raise UnreachableError(explain(error)) from error
 
 
 async def ask_once(
@@ -212,6 +237,7 @@ class PeerClient:
     Attributes:
         fallbacks: the routes to try after direct dialling, in order.
         connected: called with the peer and the path of every new connection.
+        other_protocols: learns from every reply.
     """
 
     def __init__(
@@ -223,6 +249,7 @@ class PeerClient:
     ) -> None:
         self.fallbacks: list[PeerRoute] = []
         self.connected: Callable[[PeerId, ConnectionPath], None] = lambda *_: None
+        self.other_protocols = OtherProtocols()
         self._book = book
         self._context = context
         self._refused = refused
@@ -244,7 +271,7 @@ class PeerClient:
                 connected=lambda peer, path: self.connected(peer, path),
             )
             self._connectors.append(connector)
-            self._sessions[relayed] = open_session(connector)
+            self._sessions[relayed] = open_session(connector, self.other_protocols.saw)
 
     async def close(self) -> None:
         sessions = list(self._sessions.values())

@@ -1,7 +1,7 @@
 """Checks whether this node is reachable by asking members to dial it.
 
-POST /v1/dial-back     [port, token] -> [outcome, address, clock]
-PUT  /v1/dial-back     the token, over the new connection -> 204
+POST /dial-back     [port, token] -> [outcome, address, clock]
+PUT  /dial-back     the token, over the new connection -> 204
 
 A member dials only the address the request came from, so it cannot be aimed at a third party. Success counts
 only if the token arrives over the new connection. A liar can therefore only hide a success, which is why two
@@ -23,6 +23,7 @@ from msgspec import Meta, Struct
 from p2ptrain.net.addresses import Address, AddressFilter, address_or_none, family_of, is_peer_port
 from p2ptrain.net.channel.server import peer_of
 from p2ptrain.net.channel.sockets import cut
+from p2ptrain.net.channel.versions import numbered
 from p2ptrain.net.event_loop import loop_time
 from p2ptrain.net.reach.client import Requester, ask, read_body, read_message, reply_with
 from p2ptrain.net.routes import ConnectionPath
@@ -34,7 +35,7 @@ from p2ptrain.protocol.messages import decode
 from p2ptrain.protocol.rate_limit import Buckets, TokenBucket
 from p2ptrain.protocol.types import PeerId, Seconds
 
-DIAL_BACK_PATH = "/v1/dial-back"
+DIAL_BACK_PATH = "/dial-back"
 
 TRY_S: Seconds = 3.0
 """For dial, handshake and token together. A round trip around the world takes 0.3 s (guess)."""
@@ -280,7 +281,7 @@ async def reach(
 
 
 def _request(peer: PeerId, token: bytes) -> bytes:
-    head = f"PUT {DIAL_BACK_PATH} HTTP/1.1\r\nHost: {host_name(peer)}\r\nConnection: close\r\n"
+    head = f"PUT {numbered(DIAL_BACK_PATH)} HTTP/1.1\r\nHost: {host_name(peer)}\r\nConnection: close\r\n"
     return f"{head}Content-Length: {len(token)}\r\n\r\n".encode() + token
 
 

@@ -20,7 +20,7 @@ from p2ptrain.net.address_book import AddressBook
 from p2ptrain.net.channel.preamble import Arrivals
 from p2ptrain.net.event_loop import Background, loop_time, wait_for_event
 from p2ptrain.net.reach.client import CONNECTION_ERRORS, PeerClient
-from p2ptrain.net.relay.client import CallContext, Callee, Caller, Observed, OpenPort, Punch
+from p2ptrain.net.relay.client import CallContext, Callee, Caller, OpenPort
 from p2ptrain.net.relay.protocol import (
     CALL_BYTES_MAX,
     HEARTBEAT_S,
@@ -99,6 +99,11 @@ class Reservations:
     def check_now(self) -> None:
         """Check the candidates now."""
         self._awake.set()
+
+    def forgive(self, relay: PeerId) -> None:
+        """Try a relay again now, however often it has failed."""
+        self._retries.pop(relay, None)
+        self.check_now()
 
     def renew(self) -> None:
         """Replace all reservations, which do not survive a change of network or a sleep."""
@@ -190,7 +195,7 @@ class Rendezvous:
         opened: called with every socket.
         adopt: serves the peer at the other end of a socket.
         bounds: limits on relaying for other peers; None disables relaying.
-        punch, observed, open_port: see `CallContext`.
+        open_port: see `CallContext`.
 
     Attributes:
         arrivals: receives the listener's connections that start with a preamble.
@@ -209,9 +214,7 @@ class Rendezvous:
         adopt: Callable[[socket.socket, ConnectionPath], None],
         bounds: RelayLimits | None,
         rng: Random,
-        punch: Punch | None = None,
-        observed: Observed | None = None,
-        open_port: OpenPort | None = None,
+        open_port: OpenPort,
     ) -> None:
         self._me = me
         self.own: Callable[[], Sequence[str]] = tuple
@@ -220,7 +223,7 @@ class Rendezvous:
         self.arrivals = Arrivals()
         self.relay = None if bounds is None else Relay(self.arrivals, refused, bounds, opened)
         self._tunnels = Tunnels(client, opened)
-        context = CallContext(self.arrivals, self._tunnels, book.allow, punch, observed, opened, open_port)
+        context = CallContext(self.arrivals, self._tunnels, book.allow, opened, open_port)
         self._callee = Callee(context, adopt, refused)
         self.reservations = Reservations(
             client, self._callee.answer, lambda: self.candidates(), lambda relays: self.changed(relays), rng

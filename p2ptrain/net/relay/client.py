@@ -56,7 +56,7 @@ MEET_S: Seconds = 3.0
 Punch = Callable[[Sequence[Address]], Awaitable[OpenSocket]]
 """Repeatedly dials addresses from one port; raises OSError when it gives up."""
 
-Observed = Callable[[], Awaitable[Sequence[Address]]]
+
 """Returns that port's external addresses, or none if they are unknown or unstable."""
 
 OpenPort = Callable[[], AbstractAsyncContextManager[PunchPort]]
@@ -104,17 +104,14 @@ _REFUSALS = {
 class CallContext(NamedTuple):
     """What both sides of a call need to connect.
 
-    `opened` is called with every socket. Without `open_port`, all punches use the one port of `punch`
-    and `observed`.
+    `opened` is called with every socket. `open_port` gives a port for one punch.
     """
 
     arrivals: Arrivals
     tunnels: Tunnels
     allow: AddressFilter
-    punch: Punch | None
-    observed: Observed | None
     opened: Callable[[socket.socket], None]
-    open_port: OpenPort | None = None
+    open_port: OpenPort
 
 
 class _Port(NamedTuple):
@@ -126,13 +123,8 @@ class _Port(NamedTuple):
 @asynccontextmanager
 async def _port_of(context: CallContext) -> AsyncIterator[_Port]:
     """Hold a port to punch from. Raises OSError if its external address is unknown."""
-    if context.open_port is not None:
-        async with context.open_port() as port:
-            yield _Port((str(port.outer),), port.punch, port.is_symmetric)
-    elif context.punch and context.observed and (observed := await context.observed()):
-        yield _Port(tuple(map(str, observed))[: limits.ADDRESSES_MAX], context.punch)
-    else:
-        raise NoRouteError("this computer's public address is unknown or unstable")
+    async with context.open_port() as port:
+        yield _Port((str(port.outer),), port.punch, port.is_symmetric)
 
 
 async def meet(arrival: Arrival, punch: Punch, targets: Sequence[Address]) -> socket.socket:

@@ -1,8 +1,8 @@
 """The relay protocol: the messages of a call, and the data path of a session.
 
-GET  /v1/relay                  a reservation: a WebSocket that receives `IncomingCall` and sends `CallReply`
-POST /v1/relay/{peer}           `CallRequest` -> `CallAccepted`; 403 declined, 404 unknown, 503 full, 504 late
-GET  /v1/relay/session/{token}  one end of a session as a WebSocket
+GET  /relay                  a reservation: a WebSocket that receives `IncomingCall` and sends `CallReply`
+POST /relay/{peer}           `CallRequest` -> `CallAccepted`; 403 declined, 404 unknown, 503 full, 504 late
+GET  /relay/session/{token}  one end of a session as a WebSocket
 
 Messages are msgpack arrays whose fields may only be appended.
 
@@ -41,7 +41,7 @@ from p2ptrain.protocol.messages import Address as AddressText
 from p2ptrain.protocol.messages import Key, Natural
 from p2ptrain.protocol.types import PeerId, Seconds
 
-RELAY_PATH = "/v1/relay"
+RELAY_PATH = "/relay"
 
 REVERSE: Final = "reverse"
 PUNCH: Final = "punch"
@@ -67,7 +67,7 @@ Addresses = Annotated[tuple[AddressText, ...], Meta(max_length=limits.ADDRESSES_
 SPENT = b"spent"
 """The body of a 503 from a relay that has used up its traffic."""
 
-SESSION_PATH = "/v1/relay/session/"
+SESSION_PATH = "/relay/session/"
 
 WEBSOCKET_PIECE_BYTES = 64 * limits.KIB
 """One WebSocket message: larger ones gain nothing (measured)."""

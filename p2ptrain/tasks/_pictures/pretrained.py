@@ -13,7 +13,7 @@ from p2ptrain.tasks.own_files import hub
 from p2ptrain.trainer.libraries import require
 from p2ptrain.trainer.task import first_line
 
-SECOND_EDITION = "create the swarm without `reader` and `edition`"
+SECOND_EDITION = "create the swarm without `edition`"
 
 
 def format_of(cfg: Config) -> tuple[Preprocessing, int]:
@@ -22,7 +22,7 @@ def format_of(cfg: Config) -> tuple[Preprocessing, int]:
     stated = {name: one for name, one in config["pretrained_cfg"].items() if one is not None}
     if not cfg.has_second_edition:
         if config.get("model_args"):
-            raise ConfigError("older versions would ignore this model's `model_args`", SECOND_EDITION)
+            raise ConfigError("the first edition ignores this model's `model_args`", SECOND_EDITION)
         stated |= {"crop_mode": "center", "interpolation": "bicubic"}
     try:
         return msgspec.convert(stated, Preprocessing), cfg.size or stated["input_size"][-1]

@@ -28,7 +28,7 @@ def digest(schema: TableSchema) -> str:
 
 
 def in_digest(cfg: Config) -> list[ColumnSpec]:
-    """Return the columns of numbers that `digest` has described. A swarm of 0.5.0 has none."""
+    """Return the columns of numbers that `digest` has described. It may describe none."""
     found = []
     for name, scale in zip([str(cfg.target), *cfg.columns.split("\n")], cfg.digest.split(","), strict=False):
         with suppress(ValueError):

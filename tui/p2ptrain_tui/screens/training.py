@@ -129,7 +129,7 @@ class OverviewScreen(BaseScreen):
             self.query_one("#swarm").display = self.query_one("#body").size.height >= _BODY_ROWS_MIN
 
     def _charted(self, model: ViewModel) -> Account | None:
-        """Return None for a chart of this computer's steps: beside a solo run, or of an older daemon."""
+        """Return None for a chart of this computer's steps: beside a solo run, or without an account."""
         return None if self._alone else model.status.account
 
     def _curve(self, model: ViewModel, width: int, height: int) -> Text:

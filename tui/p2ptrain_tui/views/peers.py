@@ -304,7 +304,7 @@ COLUMNS = (
 
 
 def useful_columns(model: ViewModel) -> tuple[PeerColumn, ...]:
-    """Leave out a language model's accuracy, and what an older daemon does not know."""
+    """Leave out a language model's accuracy, and what a recording without a roster lacks."""
     unused = ["accuracy"] if progress_of(model.status).is_text else []
     unused += ["↑ /s", "↓ /s", "heard", "path"] if model.members else ["device", "speed", "version", "note"]
     return tuple(column for column in COLUMNS if column.name not in unused)

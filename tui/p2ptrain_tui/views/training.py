@@ -254,7 +254,7 @@ def series(points: list[Point], metric: ChartMetric) -> list[tuple[float, float]
 
 
 def _step(point: Point, metric: ChartMetric) -> int:
-    """Return the step at which the value was evaluated. Older daemons do not report it."""
+    """Return the step at which the value was evaluated. A recording may lack it."""
     return point.step if metric is TRAINING or point.measured_step is None else point.measured_step
 
 

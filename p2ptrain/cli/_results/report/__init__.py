@@ -96,7 +96,7 @@ def report(
     name, peer = (status.name, status.peer) if status else node_identity(home)
     sightings = [item for item in history if item.time >= after]
     data = with_totals(build_report_data(points, sightings, name, peer), history, status)
-    if folder.manifest().has_own_data:  # older versions recorded a speedup whatever the data
+    if folder.manifest().has_own_data:  # a stored history may have a speedup whatever the data
         data = msgspec.structs.replace(data, speed=None)
     metadata = collect_metadata(folder, status, data.peers[0])
     if json_file is not None:

@@ -1,6 +1,6 @@
 """Asks a neighbour what happened while this computer was away, and answers others.
 
-GET /v1/account    -> a `Past` as msgpack
+GET /account    -> a `Past` as msgpack
 """
 
 import math
@@ -24,7 +24,7 @@ from p2ptrain.protocol.messages import decode
 from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.types import PeerId, Seconds
 
-PATH = "/v1/account"
+PATH = "/account"
 BYTES_MAX = 512 * limits.KIB
 POINTS_MAX = 2048
 
@@ -65,8 +65,7 @@ class Exchange:
         with suppress(UnreachableError, RemoteProtocolError):
             reply = await ask(self._transport, "GET", peer, PATH, bytes_max=BYTES_MAX)
             past = decode(reply.body, Past) if reply.status == 200 else None
-            has_begun = past is not None and any(one.stage == stage for one in past.curve)
-            if has_begun or reply.status == 404:  # an older version has no account
+            if past is not None and any(one.stage == stage for one in past.curve):
                 self._due[peer] = loop_time() + AGAIN_S
             if past is not None and past.stage == stage:
                 return peer, past

@@ -69,7 +69,7 @@ def _online(node: Node, now: Seconds) -> list[PeerId]:
 
 
 def _updated(row: Member, contact: Contact, report: Report | None) -> Member:
-    status = contact.status or MemberStatus(_older_state(contact, report))
+    status = contact.status or MemberStatus(_guessed_state(contact, report))
     return replace(
         _with_kept(row, status),
         name=clean(contact.name),
@@ -85,8 +85,8 @@ def _with_kept(row: Member, status: MemberStatus | None) -> Member:
     return replace(row, kept_percent=status.kept_percent, lost_to=clean(status.lost_to)) if status else row
 
 
-def _older_state(contact: Contact, report: Report | None) -> str:
-    """Return the state of a member whose version does not tell it."""
+def _guessed_state(contact: Contact, report: Report | None) -> str:
+    """Return the state of a member whose contact does not tell it yet."""
     if not contact.trains:
         return "serving"
     if report is None:

@@ -16,6 +16,7 @@ from p2ptrain.net.event_loop import loop_time
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.node.lifecycle import NodeView, State
 from p2ptrain.protocol.types import PeerId, Seconds
+from p2ptrain.protocol.version import PROTOCOL
 
 EVERY_S: Seconds = 3.0
 SAVE_EVERY_S: Seconds = 600.0
@@ -99,7 +100,9 @@ class AccountService:
         view = self._node.view(now, with_peers=False)
         if view.state == State.LEFT:
             return
-        parts.network.announce(status=self._status.observe(view, now))
+        refused = parts.network.versions.to_announce()
+        status = replace(self._status.observe(view, now), protocol=PROTOCOL, refused=refused)
+        parts.network.announce(status=status)
         self._roster.observe(self._node, now, unix_time)
         self._roster.thin(parts.network.manager.revokes)
         for peer in self._slots.keys() - self._roster.rows.keys() - {parts.here}:

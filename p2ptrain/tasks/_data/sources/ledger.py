@@ -65,7 +65,7 @@ class Entries(Struct):
     origin, latest: identify the first and the last reading of a text.
     name: tells this ledger from others, in the names of cached files.
     is_used: a trainer has read it, or may have. Until then, every reading is the first.
-    serial, checksum: the number of times that it was written, and of all else. Both are 0 up to 0.5.0.
+    serial, checksum: the number of times that it was written, and of all else. Both 0 means unchecked.
     is_stale: it may lack examples that were trained on, as in a backup. That ends with the next reading.
     """
 
@@ -234,8 +234,8 @@ def _decode(file: Path) -> Entries | None:
         entries = msgspec.msgpack.decode(_system.retry_while_locked(file.read_bytes), type=Entries)
     except (OSError, msgspec.DecodeError, UnicodeDecodeError):
         return None
-    is_of_release = not (entries.serial or entries.checksum)
-    is_whole = is_of_release or entries.checksum == entries.summed()
+    is_unchecked = not (entries.serial or entries.checksum)
+    is_whole = is_unchecked or entries.checksum == entries.summed()
     return entries if is_whole and not len(entries.table) % ENTRY.itemsize else None
 
 
