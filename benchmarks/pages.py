@@ -10,8 +10,8 @@ from pathlib import Path
 from benchmarks.methods import experiments
 from benchmarks.tables import TABLES
 from benchmarks.tables.learning import speedups
-from p2ptrain.cli._common.plots import draw_scaling
-from p2ptrain.cli._computer.bench import SPEEDUP_AXIS
+from p2ptrain.cli.commands.bench.command import SPEEDUP_AXIS
+from p2ptrain.cli.common.plots import draw_scaling
 
 DOCS = Path(__file__).parents[1] / "docs"
 PAGES = (

@@ -4,8 +4,8 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from p2ptrain.scripts.attached import Attached
-    from p2ptrain.scripts.attaching import attach
+    from p2ptrain.attached.attaching import attach
+    from p2ptrain.attached.member import Attached
     from p2ptrain.trainer.task import Task
 
 __version__ = "0.7.0"
@@ -13,8 +13,8 @@ __all__ = ["Attached", "Task", "__version__", "attach"]
 
 _LAZY = {
     "Task": "p2ptrain.trainer.task",
-    "Attached": "p2ptrain.scripts.attached",
-    "attach": "p2ptrain.scripts.attaching",
+    "Attached": "p2ptrain.attached.member",
+    "attach": "p2ptrain.attached.attaching",
 }
 
 

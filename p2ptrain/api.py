@@ -3,6 +3,8 @@
 `p2ptrain.hf.Swarm` and `p2ptrain.lightning.Swarm` belong here too, but need their libraries.
 """
 
+from p2ptrain.attached.attaching import attach
+from p2ptrain.attached.member import Attached
 from p2ptrain.control.api import Status
 from p2ptrain.control.client import Client
 from p2ptrain.coordination.contract import Context, Learned, PeerMessage
@@ -11,8 +13,6 @@ from p2ptrain.protocol import effects, inputs
 from p2ptrain.protocol.errors import ConfigError, ControlError, ManifestError, P2PTrainError
 from p2ptrain.protocol.messages import Message
 from p2ptrain.protocol.types import OWN, Slot
-from p2ptrain.scripts.attached import Attached
-from p2ptrain.scripts.attaching import attach
 from p2ptrain.trainer.recipe import Recipe
 from p2ptrain.trainer.task import Task
 

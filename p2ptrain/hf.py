@@ -5,8 +5,8 @@ import inspect
 from functools import partial
 from typing import Any
 
+from p2ptrain.attached.callbacks import SwarmCallback
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.scripts.callbacks import SwarmCallback
 from p2ptrain.trainer.libraries import require
 from p2ptrain.trainer.seeds import derive_seed
 
@@ -18,7 +18,7 @@ RUNNING_METRICS = ("_metrics", "_stored_metrics", "_total_train_tokens")
 
 
 class Swarm(SwarmCallback, TrainerCallback):  # type: ignore[misc]  # the library is optional
-    """Validates on the trainer's evaluation set, logs `swarm/…` and saves the result in `output_dir`.
+    """Validates on the trainer's evaluation set, logs `membership/…` and saves the result in `output_dir`.
 
     See `SwarmCallback` for the arguments.
     """

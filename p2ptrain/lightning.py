@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from p2ptrain.scripts._lightning_validation import Validation
-from p2ptrain.scripts.callbacks import SwarmCallback
+from p2ptrain.attached.callbacks import SwarmCallback
+from p2ptrain.attached.lightning_validation import Validation
 from p2ptrain.trainer.libraries import require
 from p2ptrain.trainer.weights import packing
 
@@ -16,7 +16,7 @@ Callback: Any = require("pytorch_lightning" if _uses_old_name else "lightning.py
 
 
 class Swarm(SwarmCallback, Callback):  # type: ignore[misc]  # the library is optional
-    """Validates with `validation_step`, logs `swarm/…` and saves `swarm.ckpt` with the checkpoints.
+    """Validates with `validation_step`, logs `membership/…` and saves `swarm.ckpt` with the checkpoints.
 
     See `SwarmCallback` for the arguments.
     """

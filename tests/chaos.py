@@ -28,7 +28,7 @@ from p2ptrain.protocol.messages import Contact, Contacts, Leave, Message, News, 
 from p2ptrain.protocol.shared_effects import OpenShared
 from p2ptrain.protocol.types import BlobId
 from p2ptrain.strategies.allreduce.protocol import RingMember, RingOutcome, ShownWeights
-from p2ptrain.strategies.gossip._race.team import Entry
+from p2ptrain.strategies.gossip.race.team import Entry
 from p2ptrain.strategies.parameter_server.protocol import SHARDS_MAX, ShardBlob
 from p2ptrain.strategies.pipeline.stage_assignment import Pipeline, PipelineMember
 from p2ptrain.strategies.polytope import Met

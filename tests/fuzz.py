@@ -14,7 +14,7 @@ from random import Random
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
-from p2ptrain.net.members.invite import (
+from p2ptrain.net.admission.invite import (
     PREFIX,
     EntryPoint,
     Invite,

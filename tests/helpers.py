@@ -10,8 +10,12 @@ import pytest
 from msgspec import Struct
 
 from p2ptrain.coordination.contract import Context, Event, Rules, Strategy
-from p2ptrain.node._ending.scales import TAG as END_TAG
+from p2ptrain.membership.membership import Members
+from p2ptrain.membership.report_gossip import ReportGossipConfig
+from p2ptrain.membership.report_store import SignedReport
+from p2ptrain.node.ending.weight_evaluator import TAG as END_TAG
 from p2ptrain.node.node import Node, NodeSetup
+from p2ptrain.node.strategies import load, settings
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Effect
 from p2ptrain.protocol.inputs import Input
@@ -20,10 +24,6 @@ from p2ptrain.protocol.messages import Contact, Message, News, Offer, Report
 from p2ptrain.protocol.signed_envelope import MessageCodec, Opener, Sealer, Verified
 from p2ptrain.protocol.types import BlobId, PeerId, Ref
 from p2ptrain.sim.host import SWARM, SimSigner, SimVerifier
-from p2ptrain.strategies import load, settings
-from p2ptrain.swarm.membership import Members
-from p2ptrain.swarm.report_gossip import ReportGossipConfig
-from p2ptrain.swarm.report_store import SignedReport
 
 RELEASED_STRATEGIES = (
     "allreduce", "federated", "gossip", "layerwise", "parameter_server", "pipeline", "polytope", "restart",

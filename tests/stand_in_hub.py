@@ -193,7 +193,7 @@ def running_hub(monkeypatch):
     """A running hub that this process and its children use. A test that never reaches it fails."""
     from huggingface_hub import constants
 
-    from p2ptrain.tasks._data.sources import hub_files
+    from p2ptrain.data.sources import hub_files
 
     with Hub() as server:
         Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()

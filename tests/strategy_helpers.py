@@ -5,6 +5,10 @@ from random import Random
 from typing import Any, NamedTuple
 
 from p2ptrain.coordination.contract import Context
+from p2ptrain.membership.blob_index import BlobIndex
+from p2ptrain.membership.membership import Members, Membership
+from p2ptrain.membership.report_store import ReportStore
+from p2ptrain.membership.reputation import Reputation
 from p2ptrain.protocol.effects import Send
 from p2ptrain.protocol.inputs import Evaluated
 from p2ptrain.protocol.manifest import Manifest
@@ -12,10 +16,6 @@ from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ref, Seconds
 from p2ptrain.sim.conformance import SimSwarm, ended
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import Scenario
-from p2ptrain.swarm.blob_index import BlobIndex
-from p2ptrain.swarm.membership import Members, Membership
-from p2ptrain.swarm.report_store import ReportStore
-from p2ptrain.swarm.reputation import Reputation
 from tests.helpers import peer
 
 

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 
 from benchmarks.chats.files import GENERAL, Friend
-from p2ptrain._polling import poll
+from p2ptrain.system.polling import poll
 from p2ptrain.trainer.libraries import require
 from tests.tasks.language_models import talk
 

@@ -6,9 +6,9 @@ from typing import NamedTuple
 
 import msgspec
 
-from p2ptrain.daemon.storage import journal
+from p2ptrain.home import journal
 from p2ptrain.protocol.types import PeerId
-from p2ptrain.strategies.diloco._messages import Record, held_share
+from p2ptrain.strategies.diloco.messages import Record, held_share
 
 
 class Round(NamedTuple):

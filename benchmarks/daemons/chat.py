@@ -15,7 +15,7 @@ from benchmarks.daemons.continuing import EXISTING, PATIENCE_S, pair, train
 from benchmarks.daemons.joining import laboratory
 from benchmarks.daemons.long_run import has_finished
 from benchmarks.store import store
-from p2ptrain.planning._bases import BASES
+from p2ptrain.planning.bases import BASES
 from tests.tasks.language_models import talk, write_records
 from tests.tasks.ollama import serving
 

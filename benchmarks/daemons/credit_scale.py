@@ -12,12 +12,8 @@ import psutil
 from benchmarks.simulated.credit import codec_of
 from benchmarks.store import store
 from p2ptrain.daemon.public.credit import CreditFiles
-from p2ptrain.daemon.storage.swarms import Swarms
-from p2ptrain.net.trust.certificates import wall_clock
-from p2ptrain.net.trust.identity import Identity
-from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.sim.host import peer_number
-from p2ptrain.swarm.credit.records import (
+from p2ptrain.home.swarms import Swarms
+from p2ptrain.membership.credit.records import (
     BOOTSTRAP_BYTES_MAX,
     TOTAL,
     WEEKS_MAX,
@@ -27,6 +23,10 @@ from p2ptrain.swarm.credit.records import (
     Tally,
     week_of,
 )
+from p2ptrain.net.trust.certificates import wall_clock
+from p2ptrain.net.trust.identity import Identity
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.sim.host import peer_number
 
 
 @contextmanager

@@ -4,7 +4,7 @@ python -m benchmarks.daemons.disk --data my.txt --members 2 --minutes 10
 
 Real daemons train `125m` with tiny batches. That changes no file's size, but it does change the pace, so what
 rounds write is scaled to the plan for an RTX 3060. Checkpoints and best weights come less often than such a
-run lasts. So each is weighed once, and counted as often as `coordination/_wear.py` allows, which
+run lasts. So each is weighed once, and counted as often as `coordination/wear.py` allows, which
 `tests/sim/test_wear.py` checks.
 """
 
@@ -18,7 +18,7 @@ import psutil
 from benchmarks.daemons.joining import laboratory
 from benchmarks.daemons.rounds import Member, wait
 from benchmarks.store import store
-from p2ptrain.coordination import _wear
+from p2ptrain.coordination import wear
 from p2ptrain.coordination.budget import DAY_S
 from tests.net.namespaces import inside
 
@@ -68,7 +68,7 @@ def main(data: Path, count: int, minutes: float) -> None:
         planned_s = STEP_S * (after.node.step - before.node.step)
     else:
         planned_s = (after.bytes_sent - before.bytes_sent) / PAIR_SENT_PER_S
-    saves = DAY_S / _wear.apart_s(parameters, is_shared=count > 1)
+    saves = DAY_S / wear.apart_s(parameters, is_shared=count > 1)
     a_day = {
         "steady": steady * DAY_S / planned_s,
         "data": STEP_BYTES * DAY_S / STEP_S,

@@ -32,13 +32,13 @@ from benchmarks.daemons.joining import User, laboratory, link_in
 from benchmarks.daemons.long_run import _tensors_hash, has_finished
 from benchmarks.store import store
 from p2ptrain.control.api import Status
-from p2ptrain.daemon.storage.swarms import Swarms
-from p2ptrain.planning._group import GroupCosts
+from p2ptrain.home.swarms import Swarms
 from p2ptrain.planning.costs import UPLINK
+from p2ptrain.planning.group import GroupCosts
 from p2ptrain.planning.rounds import sending_s
 from p2ptrain.protocol.manifest import Manifest, Plan
 from p2ptrain.protocol.types import peer_from_text
-from p2ptrain.strategies.diloco._state.member import OVERLAP
+from p2ptrain.strategies.diloco.state.member import OVERLAP
 from tests.net.lines import Line
 
 T = TypeVar("T")

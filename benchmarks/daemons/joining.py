@@ -28,7 +28,7 @@ from pyarrow import parquet
 from benchmarks.store import store
 from p2ptrain.control.api import Status
 from p2ptrain.control.client import Client
-from p2ptrain.daemon.storage.swarms import Swarms
+from p2ptrain.home.swarms import Swarms
 from p2ptrain.planning.costs import Costs
 from p2ptrain.protocol.errors import ControlError
 from p2ptrain.protocol.manifest import Manifest

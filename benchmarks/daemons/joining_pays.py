@@ -12,11 +12,11 @@ from pathlib import Path
 import click
 
 from benchmarks.store import store
-from p2ptrain._bench.local_swarm import CONFIG, LocalDaemon
-from p2ptrain.control import formatting
-from p2ptrain.daemon.storage.journal import events
+from p2ptrain.bench.local_swarm import CONFIG, LocalDaemon
+from p2ptrain.display import formatting
+from p2ptrain.home.journal import events
+from p2ptrain.node.strategies import names
 from p2ptrain.protocol.inputs import Trained, TrainerReady
-from p2ptrain.strategies import names
 
 LOOSE = {"ignore_unknown_options": True}
 

@@ -12,9 +12,9 @@ import psutil
 
 from benchmarks.daemons.joining_pays import LOOSE, wait
 from benchmarks.store import store
-from p2ptrain._bench.local_swarm import CONFIG, LocalDaemon
-from p2ptrain.daemon.storage.home import Home
-from p2ptrain.daemon.storage.swarms import Swarms
+from p2ptrain.bench.local_swarm import CONFIG, LocalDaemon
+from p2ptrain.home.home import Home
+from p2ptrain.home.swarms import Swarms
 
 HOUSE = CONFIG.replace("[limits]", 'map_port = false\n[limits]\nupload = "20Mbit"')
 PIECE = 10_000

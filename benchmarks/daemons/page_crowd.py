@@ -30,13 +30,8 @@ from p2ptrain.daemon.page.summary import (
     sign_summary,
 )
 from p2ptrain.daemon.public.credit import CreditFiles
-from p2ptrain.daemon.storage.swarms import SwarmFolder, free_port
-from p2ptrain.net.reach.client import ask
-from p2ptrain.net.trust.certificates import Role, wall_clock
-from p2ptrain.net.trust.identity import Identity
-from p2ptrain.protocol.messages import Contact
-from p2ptrain.protocol.signed_envelope import MessageCodec, Sealer
-from p2ptrain.swarm.credit.records import (
+from p2ptrain.home.swarms import SwarmFolder, free_port
+from p2ptrain.membership.credit.records import (
     BOOTSTRAP_BYTES_MAX,
     TOTAL,
     CreditRecord,
@@ -44,6 +39,11 @@ from p2ptrain.swarm.credit.records import (
     ProvenRecord,
     Tally,
 )
+from p2ptrain.net.reach.client import ask
+from p2ptrain.net.trust.certificates import Role, wall_clock
+from p2ptrain.net.trust.identity import Identity
+from p2ptrain.protocol.messages import Contact
+from p2ptrain.protocol.signed_envelope import MessageCodec, Sealer
 from p2ptrain.trainer.process.messages import LabelledImage
 from tests.daemon.helpers import Home, until
 from tests.net.conftest import Node

@@ -12,8 +12,8 @@ import click
 from benchmarks.daemons.joining import laboratory, size_of
 from benchmarks.daemons.rounds import SETTINGS, Member, logs_option, swarm, wait
 from benchmarks.store import store
-from p2ptrain._bench.text import resident_peak
-from p2ptrain.daemon.storage.home import Home
+from p2ptrain.bench.text import resident_peak
+from p2ptrain.home.home import Home
 
 
 @click.command()

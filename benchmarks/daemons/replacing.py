@@ -11,10 +11,10 @@ from tempfile import TemporaryDirectory
 import click
 
 from benchmarks.store import store
-from p2ptrain._bench.local_swarm import CONFIG, LocalDaemon
-from p2ptrain._polling import poll
-from p2ptrain.tasks._data.personal.replacing import Replacer
-from p2ptrain.tasks._data.personal.rules import Rules
+from p2ptrain.bench.local_swarm import CONFIG, LocalDaemon
+from p2ptrain.data.personal.replacing import Replacer
+from p2ptrain.data.personal.rules import Rules
+from p2ptrain.system.polling import poll
 
 MODEL = "--set=size=140k", "--set=context=64", "--set=batch_size=16"
 SEEDS = 1, 2

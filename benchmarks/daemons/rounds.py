@@ -24,11 +24,11 @@ import psutil
 
 from benchmarks.daemons.joining import laboratory, size_of
 from benchmarks.store import store
-from p2ptrain._bench.local_swarm import CONFIG, LocalDaemon
+from p2ptrain.bench.local_swarm import CONFIG, LocalDaemon
 from p2ptrain.control.api import Status
-from p2ptrain.daemon.storage.home import Home
-from p2ptrain.daemon.storage.journal import events
-from p2ptrain.daemon.storage.swarms import Swarms
+from p2ptrain.home.home import Home
+from p2ptrain.home.journal import events
+from p2ptrain.home.swarms import Swarms
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.inputs import Trained
 from p2ptrain.protocol.validation import Count

@@ -11,7 +11,7 @@ import psutil
 
 from benchmarks.store import store
 from p2ptrain.control.client import Client
-from p2ptrain.daemon.storage.swarms import SwarmFolder
+from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.net.trust.certificates import Role
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.messages import Contact

@@ -12,7 +12,7 @@ import torch
 
 from benchmarks.days.learning import TASK
 from benchmarks.store import store
-from p2ptrain.cli._common.context import use_data
+from p2ptrain.cli.common.context import use_data
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.solo_curve import SoloCurve
 from p2ptrain.trainer.task import find

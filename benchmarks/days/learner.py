@@ -13,7 +13,7 @@ from p2ptrain.protocol import effects, inputs, shared_effects
 from p2ptrain.protocol.shared_effects import WHOLE
 from p2ptrain.protocol.types import OWN, hash_blob
 from p2ptrain.sim.liars import SimSharedWeights
-from p2ptrain.trainer._diloco import rule
+from p2ptrain.trainer.diloco import rule
 
 BATCH, CONTEXT = 32, 1024
 STEP_TOKENS = BATCH * CONTEXT

@@ -19,16 +19,16 @@ from benchmarks.days import schedules
 from benchmarks.days.computers import Internet
 from benchmarks.days.run import Run, Settings, world_of
 from benchmarks.store import store
-from p2ptrain.cli._common.context import use_data
-from p2ptrain.cli._common.options import parse_settings
-from p2ptrain.planning._group import CYCLES, with_cycles
+from p2ptrain.cli.common.context import use_data
+from p2ptrain.cli.common.options import parse_settings
+from p2ptrain.data.config import EDITION
 from p2ptrain.planning.costs import TOGETHER_OVERHEAD, UPLINK
+from p2ptrain.planning.group import CYCLES, with_cycles
 from p2ptrain.planning.rounds import sending_s
 from p2ptrain.protocol.effects import Effect, Evaluate
 from p2ptrain.protocol.inputs import Input, TrainerReady
 from p2ptrain.protocol.manifest import Manifest, Plan
 from p2ptrain.sim.torch_learner import SCORE, TorchLearner
-from p2ptrain.tasks._data.config import EDITION
 from p2ptrain.trainer.task import find
 
 SHORTER = 14

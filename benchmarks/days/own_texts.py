@@ -28,7 +28,7 @@ from benchmarks.days.learning import PARAMETERS, SHORTER, TASK, Learner, Learnin
 from benchmarks.days.run import world_of
 from benchmarks.simulated.own_texts import scenario_of, together
 from benchmarks.store import store
-from p2ptrain.planning._group import with_cycles
+from p2ptrain.planning.group import with_cycles
 from p2ptrain.protocol.effects import Evaluate, Publish, Split, Train
 from p2ptrain.protocol.manifest import AUTO, Manifest
 from p2ptrain.protocol.types import OWN

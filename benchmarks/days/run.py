@@ -14,8 +14,9 @@ from benchmarks.days.computers import Computer, Internet
 from benchmarks.days.learner import BATCH, CONTEXT, STEP_TOKENS, Learner, Model
 from benchmarks.days.mishaps import SERVER, Mishap
 from benchmarks.days.schedules import ENDINGS, HOUR
-from p2ptrain.planning._group import Group, GroupCosts, with_cycles
+from p2ptrain.node.strategies import node_setup
 from p2ptrain.planning.costs import Costs
+from p2ptrain.planning.group import Group, GroupCosts, with_cycles
 from p2ptrain.planning.rounds import sending_s
 from p2ptrain.protocol import effects, inputs
 from p2ptrain.protocol.manifest import Manifest, Plan
@@ -23,7 +24,6 @@ from p2ptrain.protocol.messages import Contact
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import CERTIFICATE, peer_number
 from p2ptrain.sim.invariants import InvariantChecker
-from p2ptrain.strategies import node_setup
 
 MBIT = 125_000
 USUAL_MBIT = 20

@@ -30,12 +30,12 @@ from benchmarks.days.own_texts import Friend
 from benchmarks.days.run import Run, Settings, world_of
 from benchmarks.days.schedules import HOUR
 from benchmarks.store import store
-from p2ptrain.cli._common.context import use_data
-from p2ptrain.planning._group import with_cycles
+from p2ptrain.cli.common.context import use_data
+from p2ptrain.models import start
+from p2ptrain.planning.group import with_cycles
 from p2ptrain.protocol.effects import Effect, Evaluate, Train
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.tasks.models import _start
 from p2ptrain.trainer.task import find
 
 ALARMS = "diverged", "gpu_stopped", "trial_failed", "found_spoilt", "rolled_back"
@@ -128,7 +128,7 @@ def first_stage(text: Path, size: str, steps: int = 2000) -> str:
     task = task_for(text, size=size)
     learner = Friend(Manifest(name="first", task="text", task_config=task, steps=steps), 0, text)
     learner.perform(Train(steps))
-    return _start.save(learner._engine._trainer.net, task["schema"])
+    return start.save(learner._engine._trainer.net, task["schema"])
 
 
 def stage(texts: list[Path], size: str, folder: Path) -> Story:

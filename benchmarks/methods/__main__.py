@@ -18,9 +18,9 @@ from benchmarks.methods.common import Form, Row, Run
 from benchmarks.methods.experiments import EXPERIMENTS, draw
 from benchmarks.methods.unfinished import Unfinished
 from benchmarks.store import store
-from p2ptrain.cli._common import plots
-from p2ptrain.cli._common.context import use_data
-from p2ptrain.cli._common.options import data_option
+from p2ptrain.cli.common import plots
+from p2ptrain.cli.common.context import use_data
+from p2ptrain.cli.common.options import data_option
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.trainer.device import keep_freed_memory
 

@@ -19,11 +19,11 @@ from benchmarks.methods.plots import mean_curve
 from benchmarks.methods.rounds import Rounds
 from benchmarks.methods.swarms import LAN, TASKS, Client, federation, finish, result
 from benchmarks.methods.unfinished import Unfinished
-from p2ptrain.cli._common.plots import COLOURS, DASHES
+from p2ptrain.cli.common.plots import COLOURS, DASHES
 from p2ptrain.protocol.manifest import AUTO, Manifest, Settings
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host
-from p2ptrain.trainer._image_recipe import FEDERATED, WEIGHT_DECAY, for_swarm
+from p2ptrain.trainer.image_recipe import FEDERATED, WEIGHT_DECAY, for_swarm
 
 POOL = 500
 """The validation examples, which are the same for all members."""

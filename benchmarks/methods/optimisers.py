@@ -15,8 +15,8 @@ from benchmarks.methods.common import Form, Row, Run, seeds_of, select, values_o
 from benchmarks.methods.plots import mean_curve
 from benchmarks.overheads import ring
 from benchmarks.store import stored
-from p2ptrain._bench.throughput import SYNTHETIC, images_per_s
-from p2ptrain.cli._common.plots import COLOURS
+from p2ptrain.bench.throughput import SYNTHETIC, images_per_s
+from p2ptrain.cli.common.plots import COLOURS
 from p2ptrain.protocol.manifest import Settings
 from p2ptrain.sim.faults import Faults
 from p2ptrain.trainer import solo

@@ -4,7 +4,7 @@ from matplotlib.axes import Axes
 
 from benchmarks.methods import one_computer
 from benchmarks.methods.common import Row, mean_of, select, values_of
-from p2ptrain.cli._common.plots import COLOURS
+from p2ptrain.cli.common.plots import COLOURS
 
 
 def accuracy_by_time(axes: Axes, rows: list[Row], title: str) -> None:

@@ -14,7 +14,7 @@ from matplotlib.figure import Figure
 
 from benchmarks.methods.common import Form, Row, Run, seeds_of, select, values_of
 from benchmarks.methods.swarms import INTERNET, LONGEST_S, STEP_S, finished, swarm
-from p2ptrain.cli._common.plots import COLOURS
+from p2ptrain.cli.common.plots import COLOURS
 from p2ptrain.protocol.manifest import Settings
 
 PEERS = (1, 4, 16)

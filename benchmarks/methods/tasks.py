@@ -8,8 +8,8 @@ from typing import Any
 
 from torch import Tensor, channels_last, nn
 
+from p2ptrain.models.classification import PhotoConfig
 from p2ptrain.tasks import cifar10, fashion, mnist, tiny_imagenet
-from p2ptrain.tasks.classification import PhotoConfig
 from p2ptrain.trainer.task import Task
 
 

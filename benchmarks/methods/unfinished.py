@@ -9,7 +9,7 @@ import safetensors.torch
 from torch import Tensor
 
 from benchmarks.store import RESULTS
-from p2ptrain import _files
+from p2ptrain.system import durable
 
 FOLDER = RESULTS / "unfinished"
 
@@ -31,8 +31,8 @@ class Unfinished:
     def save(self, values: dict[str, Any]) -> None:
         tensors = {name: value for name, value in values.items() if isinstance(value, Tensor)}
         plain = {name: value for name, value in values.items() if name not in tensors}
-        _files.make_folder(FOLDER)
-        _files.write(self._path, safetensors.torch.save(tensors, {"plain": json.dumps(plain)}))
+        durable.make_folder(FOLDER)
+        durable.write(self._path, safetensors.torch.save(tensors, {"plain": json.dumps(plain)}))
 
     def remove(self) -> None:
         self._path.unlink(missing_ok=True)

@@ -13,8 +13,8 @@ from msgspec import Struct
 from torch import Tensor, nn
 from torch.utils.flop_counter import FlopCounterMode
 
-from p2ptrain._bench.pipe import BaselinePipe
-from p2ptrain._bench.text_loops import matrix_peak
+from p2ptrain.bench.pipe import BaselinePipe
+from p2ptrain.bench.text_loops import matrix_peak
 from p2ptrain.daemon.processes import be_nice
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.trainer.device import choose, synchronise

@@ -15,16 +15,16 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from benchmarks.overheads.plain_loop import LoopProfile, LoopTurn
-from p2ptrain import _machine
-from p2ptrain._bench.local_swarm import CONFIG, LocalDaemon, folder_of, sigterm_as_interrupt, start_swarm
-from p2ptrain._bench.pipe import BaselinePipe
-from p2ptrain._polling import poll
-from p2ptrain.daemon.storage.journal import events
-from p2ptrain.daemon.storage.swarms import Swarms
+from p2ptrain.bench.local_swarm import CONFIG, LocalDaemon, folder_of, sigterm_as_interrupt, start_swarm
+from p2ptrain.bench.pipe import BaselinePipe
+from p2ptrain.home.journal import events
+from p2ptrain.home.swarms import Swarms
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.manifest import Settings
 from p2ptrain.protocol.types import Seconds
+from p2ptrain.system import machine
+from p2ptrain.system.polling import poll
 from p2ptrain.trainer.device import choose
 from p2ptrain.trainer.process.messages import Setup
 
@@ -135,7 +135,7 @@ def workloads(seconds: Seconds, rounds: int) -> list[Workload]:
 
 def measure(folder: Path, workload: Workload) -> TrainingSpeed:
     """Train the daemons and the loops in turns. Raise P2PTrainError if either fails."""
-    threads = max(1, _machine.cores() // MEMBERS)
+    threads = max(1, machine.cores() // MEMBERS)
     with sigterm_as_interrupt(), contextlib.ExitStack() as stack:
         members = [LocalDaemon(folder / f"peer{slot}", _config(workload, threads)) for slot in range(MEMBERS)]
         _start_swarm(stack, members, workload)

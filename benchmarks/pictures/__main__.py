@@ -14,7 +14,7 @@ import click
 
 from benchmarks.pictures import daemons, folders
 from benchmarks.store import store
-from p2ptrain.cli._common.options import option_group
+from p2ptrain.cli.common.options import option_group
 
 RESNET = "timm/resnet18.a1_in1k"
 

@@ -6,15 +6,15 @@ import torch
 from torch import Tensor
 
 from benchmarks.pictures.folders import CLASSES, FRIENDS, percent_right
-from p2ptrain._operations.home import find_swarm
-from p2ptrain._operations.results.choosing import local_model
-from p2ptrain.daemon.storage.home import Home
-from p2ptrain.protocol._summaries import CLASS_MIN
-from p2ptrain.tasks import pictures
-from p2ptrain.tasks._pictures import solving, summary
-from p2ptrain.tasks._pictures.config import side_of
-from p2ptrain.tasks._pictures.index import find
-from p2ptrain.tasks._pictures.reading import ImageFolder
+from p2ptrain.home.home import Home
+from p2ptrain.operations.home import find_swarm
+from p2ptrain.operations.results.choosing import local_model
+from p2ptrain.protocol.summaries import CLASS_MIN
+from p2ptrain.tasks.pictures import solving, summary
+from p2ptrain.tasks.pictures import task as pictures_task
+from p2ptrain.tasks.pictures.config import side_of
+from p2ptrain.tasks.pictures.index import find
+from p2ptrain.tasks.pictures.reading import ImageFolder
 
 
 @torch.no_grad()
@@ -27,7 +27,7 @@ def solved_afterwards(folder: Path) -> dict[str, float]:
         found = [(file, CLASSES.index(kind)) for file, kind, split in find(folder / name) if split in splits]
         images = ImageFolder(found, side_of(model.cfg))
         batches = (
-            pictures.prepare(model.cfg, one, False)[0] for one in torch.utils.data.DataLoader(images, 64)
+            pictures_task.prepare(model.cfg, one, False)[0] for one in torch.utils.data.DataLoader(images, 64)
         )
         return torch.cat([*map(body, batches)]).double(), images.labels
 

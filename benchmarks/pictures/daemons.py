@@ -15,8 +15,8 @@ from typing import Any
 import psutil
 
 from benchmarks.pictures.folders import CLASSES, FRIENDS, percent_right
-from p2ptrain._bench.local_swarm import CONFIG, LocalDaemon, folder_of
-from p2ptrain._polling import poll
+from p2ptrain.bench.local_swarm import CONFIG, LocalDaemon, folder_of
+from p2ptrain.system.polling import poll
 
 PATIENCE_S = 3600.0
 SETTINGS = CONFIG.replace("lan = false", "lan = false\nmap_port = false") + "compile = false\n"

@@ -5,8 +5,8 @@ from pathlib import Path
 import numpy as np
 from PIL import Image
 
+from p2ptrain.data.loaders import cifar, files
 from p2ptrain.tasks import fashion
-from p2ptrain.tasks.loaders import cifar, files
 
 CLASSES = [f"kind{number}" for number in range(10)]
 RARE = CLASSES[-1]

@@ -18,11 +18,11 @@ from torch import Tensor
 from torch.nn.functional import cross_entropy
 
 from benchmarks.pictures.folders import CLASSES, FRIENDS, percent_right
-from p2ptrain.tasks import pictures
-from p2ptrain.tasks._pictures import classifier
-from p2ptrain.tasks._pictures.config import side_of
-from p2ptrain.tasks._pictures.index import find
-from p2ptrain.tasks._pictures.reading import ImageFolder
+from p2ptrain.tasks.pictures import classifier
+from p2ptrain.tasks.pictures import task as pictures_task
+from p2ptrain.tasks.pictures.config import side_of
+from p2ptrain.tasks.pictures.index import find
+from p2ptrain.tasks.pictures.reading import ImageFolder
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
 
@@ -43,8 +43,8 @@ class Features:
     def __init__(self, folder: Path, model: str, size: int) -> None:
         folders.set_user_data(str(folder / "ann"))
         swarm_files.use(folder / "files")
-        self._cfg = pictures.task.configure({"model": model, "size": size, "classes": ",".join(CLASSES)})
-        self._net = pictures.model(self._cfg)
+        self._cfg = pictures_task.task.configure({"model": model, "size": size, "classes": ",".join(CLASSES)})
+        self._net = pictures_task.model(self._cfg)
         began = time.process_time()
         self.training = [self._of(folder / name, "train") for name in FRIENDS]
         self.seconds = time.process_time() - began
@@ -55,7 +55,7 @@ class Features:
         found = [(file, CLASSES.index(name)) for file, name, split in find(folder) if split in splits]
         images = ImageFolder(found, side_of(self._cfg))
         batches = torch.utils.data.DataLoader(images, 32)
-        prepared = (pictures.prepare(self._cfg, one, False)[0] for one in batches)
+        prepared = (pictures_task.prepare(self._cfg, one, False)[0] for one in batches)
         return torch.cat([classifier.features(self._net, one) for one in prepared]).float(), images.labels
 
     def merit(self, scores: Tensor) -> float:

@@ -23,13 +23,13 @@ from benchmarks.pictures import daemons
 from benchmarks.pictures.folders import FRIENDS
 from benchmarks.store import store
 from benchmarks.training.new_groups import begin, summary_of, visits
-from p2ptrain._operations.results.sorting import SURE
+from p2ptrain.operations.results.sorting import SURE
 from p2ptrain.protocol.types import hash_blob
-from p2ptrain.tasks import pictures
-from p2ptrain.tasks._pictures import answering, classifier
-from p2ptrain.tasks._pictures.config import side_of
-from p2ptrain.tasks._pictures.cutting import cut_of
-from p2ptrain.tasks._pictures.reading import load_square
+from p2ptrain.tasks.pictures import answering, classifier
+from p2ptrain.tasks.pictures import task as pictures_task
+from p2ptrain.tasks.pictures.config import side_of
+from p2ptrain.tasks.pictures.cutting import cut_of
+from p2ptrain.tasks.pictures.reading import load_square
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.result import build
 
@@ -99,13 +99,13 @@ class InProcess:
         summaries = {}
         for owner in FRIENDS:
             begin(folder / f"home-{owner}", folder / owner)
-            completed = pictures.task.completed(settings | {"freeze": True, "head": "solved"})
+            completed = pictures_task.task.completed(settings | {"freeze": True, "head": "solved"})
             completed["classes"] = settings["classes"].replace(",", "\n")
             model = build(Setup(task="pictures", task_config=completed, device="cpu"))
             model.net.forward_features = partial(self._remembered, model.net.eval().forward_features)
             summary = summary_of(model)
             summaries[hash_blob(summary)] = summary
-        head = pictures.task.head(model.cfg)
+        head = pictures_task.task.head(model.cfg)
         head.solve(model.net, summaries, summaries.get)
         known = head.solution(model.net, summaries, summaries.get).known
         self._model = model
@@ -126,7 +126,7 @@ class InProcess:
         cfg, net = self._model.cfg, self._model.net
         squares = (load_square(file, side_of(cfg), cut_of(cfg))[None] for _, file in some)
         return torch.cat(
-            [classifier.features(net, pictures.task.head(cfg).prepare(one)) for one in squares]
+            [classifier.features(net, pictures_task.task.head(cfg).prepare(one)) for one in squares]
         ).numpy()
 
 

@@ -14,13 +14,13 @@ import torch
 from torch import Tensor
 
 from benchmarks.store import store
-from p2ptrain.cli._common.context import use_data
+from p2ptrain.cli.common.context import use_data
+from p2ptrain.data.config import EDITION
 from p2ptrain.protocol.effects import Train
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.torch_learner import TorchLearner
 from p2ptrain.strategies.diloco import Config
-from p2ptrain.tasks._data.config import EDITION
-from p2ptrain.trainer._diloco import rule
+from p2ptrain.trainer.diloco import rule
 from p2ptrain.trainer.task import find
 from p2ptrain.trainer.training.muon import orthogonalised
 from p2ptrain.trainer.weights.vector import VectorSpec

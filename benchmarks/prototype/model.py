@@ -9,7 +9,7 @@ from tokenizers import ByteLevelBPETokenizer
 from torch import Tensor
 from torch.nn import functional
 
-from p2ptrain.tasks.loaders import files
+from p2ptrain.data.loaders import files
 
 VOCABULARY = 512
 WIDTH = 64

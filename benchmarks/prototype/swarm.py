@@ -8,7 +8,7 @@ from torch import Tensor
 
 from benchmarks.prototype import model
 from p2ptrain.strategies.diloco import Config
-from p2ptrain.trainer._diloco.rule import BLOCK, LARGE
+from p2ptrain.trainer.diloco.rule import BLOCK, LARGE
 
 FRAGMENTS = 8
 TEST_EXAMPLES = 2048

@@ -16,8 +16,8 @@ from msgspec.structs import replace
 
 from benchmarks.simulated.credit import TICK_S, Replay, Training
 from benchmarks.store import store
-from p2ptrain.cli._computer import bench
-from p2ptrain.cli._tasks import simulated
+from p2ptrain.cli.commands.bench import command as bench
+from p2ptrain.cli.common import simulated
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol.effects import Note
 from p2ptrain.protocol.inputs import Checked
@@ -28,7 +28,7 @@ from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import Scenario, build, time_limit
 from p2ptrain.sim.torch_learner import TorchLearner
 from p2ptrain.sim.world import World
-from p2ptrain.trainer._diloco import rule
+from p2ptrain.trainer.diloco import rule
 
 
 def poison(kind: Poison, host: Host, _: World) -> None:

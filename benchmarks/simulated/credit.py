@@ -19,18 +19,8 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from benchmarks.store import store
-from p2ptrain.protocol import inputs
-from p2ptrain.protocol.effects import Effect, Fetch, Publish, Send, Sign, Train
-from p2ptrain.protocol.errors import RemoteProtocolError
-from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.protocol.types import PeerId, peer_text
-from p2ptrain.sim.faults import Faults
-from p2ptrain.sim.host import CERTIFICATE, SWARM, Host, SimSigner, SimVerifier, peer_number
-from p2ptrain.sim.scenario import Scenario, build, gc_disabled
-from p2ptrain.sim.world import World
-from p2ptrain.swarm.credit import CreditRow, Figures
-from p2ptrain.swarm.credit.collector import CreditCollector, ReceiptBook, SavedCredit
-from p2ptrain.swarm.credit.records import (
+from p2ptrain.membership.credit.collector import CreditCollector, ReceiptBook, SavedCredit
+from p2ptrain.membership.credit.records import (
     BOOTSTRAP_BYTES_MAX,
     FIRST_MONDAY_S,
     NOTHING,
@@ -44,6 +34,16 @@ from p2ptrain.swarm.credit.records import (
     Tally,
     week_of,
 )
+from p2ptrain.membership.credit.table import CreditRow, Figures
+from p2ptrain.protocol import inputs
+from p2ptrain.protocol.effects import Effect, Fetch, Publish, Send, Sign, Train
+from p2ptrain.protocol.errors import RemoteProtocolError
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.types import PeerId, peer_text
+from p2ptrain.sim.faults import Faults
+from p2ptrain.sim.host import CERTIFICATE, SWARM, Host, SimSigner, SimVerifier, peer_number
+from p2ptrain.sim.scenario import Scenario, build, gc_disabled
+from p2ptrain.sim.world import World
 
 STRATEGIES = (
     "gossip",

@@ -29,8 +29,8 @@ from benchmarks.store import store
 from p2ptrain.daemon.peers import reachability
 from p2ptrain.daemon.public.credit import CreditService
 from p2ptrain.daemon.reporting.recorder import ProgressRecorder
-from p2ptrain.net.members.invite import Invite
-from p2ptrain.net.members.join import NoIssuerError
+from p2ptrain.net.admission.invite import Invite
+from p2ptrain.net.admission.join import NoIssuerError
 from p2ptrain.protocol.errors import P2PTrainError
 from tests.whole.__main__ import say
 from tests.whole.computers import Computer

@@ -17,10 +17,10 @@ from random import Random
 from benchmarks.simulated import generations as cases
 from benchmarks.store import store
 from p2ptrain.daemon.peers.invites import choose_entry_points
-from p2ptrain.net.members.admission import Admission, AdmissionBook, JoinRefusedError
-from p2ptrain.net.members.invite import NO_COUNT, create_invite
-from p2ptrain.net.members.join import ISSUERS_MAX
-from p2ptrain.net.members.succession import (
+from p2ptrain.net.admission.admitting import Admission, AdmissionBook, JoinRefusedError
+from p2ptrain.net.admission.invite import NO_COUNT, create_invite
+from p2ptrain.net.admission.join import ISSUERS_MAX
+from p2ptrain.net.admission.succession import (
     KeptCopy,
     OnlineMember,
     Seniority,
@@ -28,7 +28,7 @@ from p2ptrain.net.members.succession import (
     choose_stewards,
     with_copy,
 )
-from p2ptrain.net.members.swarm_state import SuccessionRules, SwarmState
+from p2ptrain.net.admission.swarm_state import SuccessionRules, SwarmState
 from p2ptrain.net.trust.authority import Issuer, Root, renewal_due
 from p2ptrain.net.trust.certificates import Membership, check_member, public_key_of
 from p2ptrain.net.trust.identity import Identity

@@ -13,9 +13,9 @@ import click
 import torch
 
 from benchmarks.store import store
-from p2ptrain.cli._common.context import use_data
-from p2ptrain.cli._tasks.simulated import swarm_of
-from p2ptrain.planning import _momentum
+from p2ptrain.cli.common.context import use_data
+from p2ptrain.cli.common.simulated import swarm_of
+from p2ptrain.planning import momentum
 from p2ptrain.planning.costs import UPLINK
 from p2ptrain.protocol.effects import Train
 from p2ptrain.protocol.manifest import Manifest
@@ -76,7 +76,7 @@ def main(english: Path, other: Path, seed: int) -> None:
 
     alone = {rate: loss_of(at(rate), 1) for rate in (task["lr"], 0.005, 0.01, 0.02, 0.04)}
     best = min(alone, key=alone.get)
-    group = {"ours": at(task["lr"]), "unguarded": at(best), "guarded": _momentum.limited(at(best))}
+    group = {"ours": at(task["lr"]), "unguarded": at(best), "guarded": momentum.limited(at(best))}
     losses = {name: loss_of(one, MEMBERS) for name, one in group.items()}
     store({"text": other.name, "our_rate": task["lr"], "best_rate": best, "alone": alone, **losses})
 

@@ -25,9 +25,9 @@ from torch import Tensor
 
 from benchmarks.pictures.folders import CLASSES, write
 from benchmarks.store import store
-from p2ptrain._operations.swarms.manifests import with_steps
-from p2ptrain.cli._common.context import use_data
-from p2ptrain.cli._common.options import parse_settings
+from p2ptrain.cli.common.context import use_data
+from p2ptrain.cli.common.options import parse_settings
+from p2ptrain.operations.swarms.manifests import with_steps
 from p2ptrain.protocol.effects import Effect, Evaluate, Split, Train
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.manifest import AUTO, Manifest
@@ -35,9 +35,9 @@ from p2ptrain.protocol.types import OWN
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import Scenario, build, run_to_end
 from p2ptrain.sim.torch_learner import TorchLearner
-from p2ptrain.tasks._pictures.config import side_of
-from p2ptrain.tasks._pictures.reading import ImageFolder
-from p2ptrain.trainer import _image_recipe, recipe
+from p2ptrain.tasks.pictures.config import side_of
+from p2ptrain.tasks.pictures.reading import ImageFolder
+from p2ptrain.trainer import image_recipe, recipe
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.task import find
 from p2ptrain.trainer.training.precision import cpu_has_bf16
@@ -173,7 +173,7 @@ def main(task: str, recipes: tuple[str, ...], source: str, **options: Any) -> No
     for seed in map(int, options["seeds"].split(",")):
         for name in recipes:
             settings = parse_settings(options["changes"])
-            settings = _image_recipe.for_run(task, settings) if name == "new" else settings
+            settings = image_recipe.for_run(task, settings) if name == "new" else settings
             manifest = Manifest(name=task, task=task, task_config=settings, seed=seed, codec=AUTO)
             found = (
                 pictures(manifest, **run, data=source) if task == "pictures" else built_in(manifest, **run)

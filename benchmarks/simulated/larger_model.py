@@ -15,8 +15,8 @@ import click
 from msgspec.structs import replace
 
 from benchmarks.store import commit, store
-from p2ptrain.cli._common.context import use_data
-from p2ptrain.cli._tasks.simulated import swarm_of
+from p2ptrain.cli.common.context import use_data
+from p2ptrain.cli.common.simulated import swarm_of
 from p2ptrain.planning.costs import UPLINK
 from p2ptrain.protocol.effects import Train
 from p2ptrain.protocol.manifest import Manifest
@@ -24,7 +24,7 @@ from p2ptrain.sim import scale_speedup
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.scenario import Scenario
 from p2ptrain.sim.torch_learner import TorchLearner
-from p2ptrain.trainer._diloco import means, rule
+from p2ptrain.trainer.diloco import means, rule
 from p2ptrain.trainer.task import find
 
 MEMBERS = 4

@@ -12,6 +12,11 @@ from statistics import fmean, pstdev
 
 from benchmarks.store import store
 from p2ptrain.coordination.contract import Context, Event, Rules
+from p2ptrain.membership import membership
+from p2ptrain.membership.directory import Directory
+from p2ptrain.membership.membership import Members
+from p2ptrain.membership.neighbours import DIALLED, NeighbourSelection
+from p2ptrain.membership.report_gossip import ReportGossipConfig
 from p2ptrain.node.node import NodeSetup
 from p2ptrain.protocol.effects import Effect
 from p2ptrain.protocol.inputs import Input, TimerFired, TrainerReady
@@ -23,11 +28,6 @@ from p2ptrain.sim.faults import Faults, Poison
 from p2ptrain.sim.host import CERTIFICATE, SWARM, Host, SimSigner, peer_number
 from p2ptrain.sim.scenario import gc_disabled
 from p2ptrain.sim.trainer import Learner
-from p2ptrain.swarm import membership
-from p2ptrain.swarm.directory import Directory
-from p2ptrain.swarm.membership import Members
-from p2ptrain.swarm.neighbours import DIALLED, NeighbourSelection
-from p2ptrain.swarm.report_gossip import ReportGossipConfig
 from tests.helpers import NoConfig
 from tests.sim.connections import ConnectedWorld
 

@@ -14,9 +14,9 @@ import click
 from msgspec.structs import replace
 
 from benchmarks.store import store
-from p2ptrain.cli._common.context import use_data
-from p2ptrain.cli._common.options import parse_settings
-from p2ptrain.cli._tasks.simulate import TASK_STEP_S
+from p2ptrain.cli.commands.simulate import TASK_STEP_S
+from p2ptrain.cli.common.context import use_data
+from p2ptrain.cli.common.options import parse_settings
 from p2ptrain.protocol.manifest import AUTO, Manifest
 from p2ptrain.protocol.types import short
 from p2ptrain.sim.faults import Faults

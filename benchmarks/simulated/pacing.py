@@ -13,7 +13,7 @@ import click
 from msgspec.structs import replace
 
 from benchmarks.store import store
-from p2ptrain.cli._computer import bench
+from p2ptrain.cli.commands.bench import command as bench
 from p2ptrain.coordination import averaging_rule
 from p2ptrain.sim.solo_curve import SoloCurve
 from p2ptrain.sim.speedup import run

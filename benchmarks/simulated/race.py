@@ -13,8 +13,8 @@ import click
 import torch
 
 from benchmarks.store import store
-from p2ptrain.cli._common.context import use_data
-from p2ptrain.cli._common.options import parse_settings
+from p2ptrain.cli.common.context import use_data
+from p2ptrain.cli.common.options import parse_settings
 from p2ptrain.planning.costs import UPLINK
 from p2ptrain.protocol.effects import Note
 from p2ptrain.protocol.manifest import Manifest

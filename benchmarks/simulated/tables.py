@@ -16,15 +16,15 @@ import pandas as pd
 import torch
 
 from benchmarks.store import store
-from p2ptrain.cli._common.options import parse_settings
+from p2ptrain.cli.common.options import parse_settings
 from p2ptrain.protocol.manifest import AUTO, Manifest
 from p2ptrain.protocol.types import OWN
 from p2ptrain.sim.scenario import Scenario, build, run_to_end
 from p2ptrain.sim.torch_learner import TorchLearner
-from p2ptrain.tasks import table
-from p2ptrain.tasks._table import predictions
-from p2ptrain.tasks._table.answering import scores_for
-from p2ptrain.tasks._table.config import schema_of
+from p2ptrain.tasks.table import predictions
+from p2ptrain.tasks.table import task as table_task
+from p2ptrain.tasks.table.answering import scores_for
+from p2ptrain.tasks.table.config import schema_of
 from p2ptrain.trainer.data import folders
 
 OWNERS = "abcd"
@@ -67,7 +67,7 @@ def together(rows: pd.DataFrame, settings: dict[str, Any], steps: int, seed: int
             return TorchLearner(manifest, number)
 
         folders.set_user_data(str(files["a"]))
-        settings = table.task.completed({"target": rows.columns[-1]} | settings)
+        settings = table_task.task.completed({"target": rows.columns[-1]} | settings)
         steps = steps or settings["usual_steps"]
         manifest = Manifest(
             name="owners", task="table", task_config=settings, steps=steps, seed=seed, codec=AUTO
@@ -80,10 +80,10 @@ def together(rows: pd.DataFrame, settings: dict[str, Any], steps: int, seed: int
 
 def answers_of(host: Any, settings: dict[str, Any], file: Path) -> Any:
     """Return a number for each row, or the probabilities of the classes in their sorted order."""
-    cfg = table.task.configure(settings)
+    cfg = table_task.task.configure(settings)
     schema = schema_of(cfg)
     kept = host.node.context.result.kept
-    net = table.model(cfg).eval()
+    net = table_task.model(cfg).eval()
     torch.nn.utils.vector_to_parameters(
         host.learner.contribution(kept.offer.blob if kept else OWN, ()), net.parameters()
     )

@@ -8,9 +8,9 @@ import numpy as np
 
 from benchmarks.store import stored
 from benchmarks.tables.rows import Rows, latest, mean_and_span, table
-from p2ptrain.coordination import _gain
-from p2ptrain.planning._group import CYCLES
-from p2ptrain.tasks.models.gpt import SIZES
+from p2ptrain.coordination import gain
+from p2ptrain.models.gpt import SIZES
+from p2ptrain.planning.group import CYCLES
 
 STEP_TOKENS = 256
 STEPS = {2: 2000, 4: 2000, 12: 1500}
@@ -43,11 +43,11 @@ def speedups() -> dict[int, float]:
 @table
 def fortnight() -> Rows:
     yield "members", "steps of each", "test loss", "speedup", "by the plan's formula", "runs"
-    signal = _gain.signal_share(STEP_TOKENS, _gain.SCALE_CRITICAL_TOKENS)
+    signal = gain.signal_share(STEP_TOKENS, gain.SCALE_CRITICAL_TOKENS)
     for members, steps in STEPS.items():
         runs = fortnights(members, steps)
         loss = fmean(one["loss"] for one in runs)
-        planned = _gain.speedup(members, signal, CYCLES)
+        planned = gain.speedup(members, signal, CYCLES)
         yield (
             members,
             f"{steps:,}",

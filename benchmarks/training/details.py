@@ -17,8 +17,8 @@ import phonenumbers
 from phonenumbers import PhoneNumberFormat, PhoneNumberType
 
 from benchmarks.store import store
-from p2ptrain.tasks._data.personal.replacing import Replacer
-from p2ptrain.tasks._data.personal.rules import Rules
+from p2ptrain.data.personal.replacing import Replacer
+from p2ptrain.data.personal.rules import Rules
 
 PASSWORD_FORMS = (
     "password: {}",

@@ -18,9 +18,9 @@ import torch
 
 from benchmarks.store import store
 from benchmarks.training import llama_cpp
+from p2ptrain.data import vocabulary
+from p2ptrain.models import packing
 from p2ptrain.tasks import text
-from p2ptrain.tasks._data import vocabulary
-from p2ptrain.tasks.models import _packing
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.libraries import require
 from p2ptrain.trainer.process.messages import Setup
@@ -42,7 +42,7 @@ def conversations(play: str, steps: int) -> dict[str, list[Any]]:
 @torch.no_grad()
 def held_out_loss(net: Any, cfg: text.Config) -> float:
     """Return transformers' own loss per answer token."""
-    batches = [_packing.collate([one]) for one in text.data(cfg, "test")]
+    batches = [packing.collate([one]) for one in text.data(cfg, "test")]
     total = sum(net.eval()(one["input_ids"], labels=one["labels"]).loss * one["weight"] for one in batches)
     return round(float(total / sum(one["weight"] for one in batches)), 4)
 

@@ -14,8 +14,8 @@ import torch
 from torch.nn.functional import cross_entropy
 
 from benchmarks.store import store
+from p2ptrain.models.gpt import SIZES
 from p2ptrain.planning.hardware import named_card
-from p2ptrain.tasks.models.gpt import SIZES
 from p2ptrain.trainer.device import release_gpu_memory
 from p2ptrain.trainer.training.muon import Muon, muon_groups
 from tests.hollow import card, models

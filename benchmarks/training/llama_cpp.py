@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch.nn.functional import cross_entropy
 
-from p2ptrain.tasks._data.tokens.encoder import TextEncoder
+from p2ptrain.data.tokens.encoder import TextEncoder
 
 
 def _run(program: str, folder: Path, file: Path, *options: object) -> tuple[str, str]:

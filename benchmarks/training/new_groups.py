@@ -22,11 +22,12 @@ import torch
 from PIL import Image
 
 from benchmarks.store import store
-from p2ptrain._operations.results import whole_file
+from p2ptrain.operations.results import whole_file
 from p2ptrain.protocol.types import hash_blob
-from p2ptrain.tasks import pictures, table
-from p2ptrain.tasks._pictures import index
-from p2ptrain.trainer import _at_home, swarm_files
+from p2ptrain.tasks.pictures import index
+from p2ptrain.tasks.pictures import task as pictures_task
+from p2ptrain.tasks.table import task as table_task
+from p2ptrain.trainer import at_home, swarm_files
 from p2ptrain.trainer.data import folders, loader
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.result import Evaluation, TrainedModel, build
@@ -139,12 +140,12 @@ def begin(place: Path, data: Path) -> None:
 
 
 def trained(name: str, settings: dict[str, Any], seed: int) -> TrainedModel:
-    task = (table if name == "table" else pictures).task
+    task = (table_task if name == "table" else pictures_task).task
     setup = Setup(task=name, task_config=task.completed(settings), device="cpu", seed=seed)
     model = build(setup)
     if name == "table":
         splits = loader.split(task, model.cfg, model.device, setup)
-        model.vector.load(_at_home.alone(task, model.cfg, setup, splits, model.device).trainer.vector.flat)
+        model.vector.load(at_home.alone(task, model.cfg, setup, splits, model.device).trainer.vector.flat)
         return model
     summary = summary_of(model)
     task.head(model.cfg).solve(model.net, [hash_blob(summary)], lambda _: summary)
@@ -178,7 +179,7 @@ def cost(kind: str, count: int, repeats: int) -> None:
         data = (
             made_up_table(Path(place), count) if kind == "rows" else made_up_photos(Path(place), count, kind)
         )
-        task, settings = (table.task, {"target": "y"}) if kind == "rows" else (pictures.task, {})
+        task, settings = (table_task.task, {"target": "y"}) if kind == "rows" else (pictures_task.task, {})
         for repeat in range(repeats):
             for groups, found in seconds.items():
                 begin(Path(place, f"{groups}{repeat}"), data)

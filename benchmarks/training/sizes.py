@@ -10,7 +10,7 @@ import torch
 from torch.nn.functional import cross_entropy
 
 from benchmarks.store import store
-from p2ptrain.tasks import models
+from p2ptrain.models import images as models
 from p2ptrain.trainer.weights import packing
 from p2ptrain.trainer.weights.vector import Vector
 

@@ -16,52 +16,56 @@ import click
 from click.shell_completion import CompletionItem
 
 from p2ptrain import __version__
-from p2ptrain.cli._common import _subject, streams
-from p2ptrain.cli._common.options import HOME_HELP
-from p2ptrain.cli._common.output import QUIET, Exit, paint, report_error, say
-from p2ptrain.cli._common.progress import status_line
+from p2ptrain.cli.common import streams, subject
+from p2ptrain.cli.common.options import HOME_HELP
+from p2ptrain.cli.common.output import QUIET, Exit, paint, report_error, say
+from p2ptrain.cli.common.progress import status_line
+from p2ptrain.cli.common.terminal import Terminal
+from p2ptrain.operations import frontend
 from p2ptrain.protocol.errors import ConfigError, ControlError, NotRunningError
 
+frontend.install(Terminal())
+
 COMMANDS = {
-    "start": ("_everyday.start", "Train in a swarm, or alone until others join."),
-    "bootstrap": ("_everyday.bootstrap", "Admit, introduce and relay for a swarm, without training."),
-    "stop": ("_everyday.start", "Save a checkpoint and stop the daemon."),
-    "pause": ("_everyday.start", "Pause training; the daemon keeps running."),
-    "resume": ("_everyday.start", "Resume training."),
-    "status": ("_everyday.status", "Show what the daemon is doing, and why."),
-    "top": ("_everyday.status", "Open the dashboard: curves, peers, network and settings."),
-    "logs": ("_everyday.logs", "Show the daemon's log."),
-    "join": ("_swarms.join", "Join a swarm by link, by invite or on the local network."),
-    "swarms": ("_swarms.swarms", "Find public swarms."),
-    "invite": ("_swarms.invite", "Invite others to your swarm."),
-    "publish": ("_swarms.publish", "Describe your swarm in public, and let anyone join."),
-    "unpublish": ("_swarms.publish", "Make your swarm private again."),
-    "privacy": ("_swarms.privacy", "Show what leaves this computer of your files."),
-    "peers": ("_swarms.peers", "List, ban or rename peers."),
-    "swarm": ("_swarms.swarm", "Manage swarms and their members."),
-    "export": ("_results.export", "Export the trained weights with a model card."),
-    "collect": ("_results.collect", "Fetch the final model of a swarm of scripts."),
-    "evaluate": ("_results.evaluate", "Evaluate weights on a task's data."),
-    "try": ("_results.evaluate", "Try the model on a prompt, an image, a table or a folder."),
-    "report": ("_results.report", "Write an HTML report on a swarm."),
-    "page": ("_results.page", "Open the swarm's web page in your browser."),
-    "history": ("_results.history", "Show the training history."),
-    "credit": ("_results.credit", "Show what members have contributed."),
-    "task": ("_tasks.task", "List, create, check and run tasks."),
-    "strategy": ("_tasks.strategy", "Inspect a strategy, or check your own."),
-    "advise": ("_tasks.advise", "Recommend a strategy for your task and network."),
-    "demo": ("_tasks.demo", "Watch several daemons train one model on this computer."),
-    "simulate": ("_tasks.simulate", "Simulate a swarm in virtual time, with faults."),
-    "service": ("_computer.service", "Start p2ptrain automatically with this computer."),
-    "doctor": ("_computer.doctor", "Diagnose problems and suggest fixes."),
-    "bench": ("_computer.bench", "Run benchmarks."),
-    "config": ("_computer.config", "Show and change settings."),
-    "replay": ("_computer.replay", "Replay a run's journal and report any differences."),
-    "identity": ("_computer.identity", "Show, back up or restore this computer's identity."),
-    "help": ("_about.about", "Show help for a command, or list the exit codes."),
-    "version": ("_about.about", "Show the versions of p2ptrain and its dependencies."),
-    "update": ("_about.update", "Update p2ptrain."),
-    "completion": ("_about.about", "Set up tab completion for your shell."),
+    "start": ("start", "Train in a swarm, or alone until others join."),
+    "bootstrap": ("bootstrap", "Admit, introduce and relay for a swarm, without training."),
+    "stop": ("stop", "Save a checkpoint and stop the daemon."),
+    "pause": ("pause", "Pause training; the daemon keeps running."),
+    "resume": ("resume", "Resume training."),
+    "status": ("status", "Show what the daemon is doing, and why."),
+    "top": ("top", "Open the dashboard: curves, peers, network and settings."),
+    "logs": ("logs", "Show the daemon's log."),
+    "join": ("join", "Join a swarm by link, by invite or on the local network."),
+    "swarms": ("swarms", "Find public swarms."),
+    "invite": ("invite", "Invite others to your swarm."),
+    "publish": ("publish", "Describe your swarm in public, and let anyone join."),
+    "unpublish": ("unpublish", "Make your swarm private again."),
+    "privacy": ("privacy", "Show what leaves this computer of your files."),
+    "peers": ("peers", "List, ban or rename peers."),
+    "swarm": ("swarm.command", "Manage swarms and their members."),
+    "export": ("export", "Export the trained weights with a model card."),
+    "collect": ("collect", "Fetch the final model of a swarm of scripts."),
+    "evaluate": ("evaluate", "Evaluate weights on a task's data."),
+    "try": ("try_model", "Try the model on a prompt, an image, a table or a folder."),
+    "report": ("report.command", "Write an HTML report on a swarm."),
+    "page": ("page", "Open the swarm's web page in your browser."),
+    "history": ("history", "Show the training history."),
+    "credit": ("credit", "Show what members have contributed."),
+    "task": ("task.command", "List, create, check and run tasks."),
+    "strategy": ("strategy", "Inspect a strategy, or check your own."),
+    "advise": ("advise", "Recommend a strategy for your task and network."),
+    "demo": ("demo", "Watch several daemons train one model on this computer."),
+    "simulate": ("simulate", "Simulate a swarm in virtual time, with faults."),
+    "service": ("service", "Start p2ptrain automatically with this computer."),
+    "doctor": ("doctor", "Diagnose problems and suggest fixes."),
+    "bench": ("bench.command", "Run benchmarks."),
+    "config": ("config", "Show and change settings."),
+    "replay": ("replay", "Replay a run's journal and report any differences."),
+    "identity": ("identity", "Show, back up or restore this computer's identity."),
+    "help": ("help", "Show help for a command, or list the exit codes."),
+    "version": ("version", "Show the versions of p2ptrain and its dependencies."),
+    "update": ("update", "Update p2ptrain."),
+    "completion": ("completion", "Set up tab completion for your shell."),
 }
 """The module and summary of each command, in the order of `help --all`."""
 
@@ -173,7 +177,7 @@ class RootGroup(click.Group):
         if name not in COMMANDS:
             return None
         function = f"{name}_" if keyword.iskeyword(name) or hasattr(builtins, name) else name
-        module = importlib.import_module(f"p2ptrain.cli.{COMMANDS[name][0]}")
+        module = importlib.import_module(f"p2ptrain.cli.commands.{COMMANDS[name][0]}")
         command: click.Command = getattr(module, function)
         for leaf in _leaves(command):
             if not any(option.name == "quiet" for option in leaf.params):
@@ -241,9 +245,9 @@ def cli(ctx: click.Context, home: str | None) -> None:
 
 
 def _daemon_state(home: str | None) -> str:
-    from p2ptrain.cli._everyday.status import headline
+    from p2ptrain.cli.commands.status import headline
     from p2ptrain.control.client import Client
-    from p2ptrain.daemon.storage.home import find_home
+    from p2ptrain.home.home import find_home
 
     try:
         return headline(Client(find_home(home).control).status())
@@ -276,7 +280,7 @@ def enable_escape_codes() -> None:
 def main() -> None:
     """Run a command, turning any error into a message and an exit code."""
     streams.supply_missing()
-    _subject.begin_command()
+    subject.begin_command()
     use_utf8()
     enable_escape_codes()
     try:

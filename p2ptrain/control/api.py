@@ -4,15 +4,15 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
-from p2ptrain.control._result import FetchCommand as FetchCommand
-from p2ptrain.control._result import FetchState as FetchState
-from p2ptrain.control._result import ResultView as ResultView
-from p2ptrain.control._run import Account as Account
-from p2ptrain.control._run import Progress as Progress
-from p2ptrain.control._run import RecentSample as RecentSample
+from p2ptrain.control.result import FetchCommand as FetchCommand
+from p2ptrain.control.result import FetchState as FetchState
+from p2ptrain.control.result import ResultView as ResultView
+from p2ptrain.control.run import Account as Account
+from p2ptrain.control.run import Progress as Progress
+from p2ptrain.control.run import RecentSample as RecentSample
+from p2ptrain.membership.credit.table import OwnCredit
 from p2ptrain.node.lifecycle import NodeView
-from p2ptrain.protocol._scorecard import Scorecard
-from p2ptrain.swarm.credit import OwnCredit
+from p2ptrain.protocol.scorecard import Scorecard
 
 SCHEMA = 1
 TOKEN_BYTES = 32

@@ -9,11 +9,11 @@ from typing import TypeVar
 import msgspec
 from msgspec import Struct
 
-from p2ptrain import _system
 from p2ptrain.control import api, routes
 from p2ptrain.control.recording import frames_of
 from p2ptrain.control.routes import Route
 from p2ptrain.protocol.errors import ControlError, NoAnswerError, NotRunningError
+from p2ptrain.system import portable
 
 TIMEOUT_S = 5.0
 CHECKUP_S = 20.0
@@ -40,7 +40,7 @@ class Client:
     def __init__(self, control: Path) -> None:
         try:
             self.endpoint = msgspec.json.decode(
-                _system.retry_while_locked(control.read_bytes), type=api.Endpoint
+                portable.retry_while_locked(control.read_bytes), type=api.Endpoint
             )
         except FileNotFoundError:
             raise NotRunningError(NOT_RUNNING, START_HINT) from None

@@ -12,11 +12,16 @@ from typing import Any, Protocol
 
 from msgspec import Struct
 
-from p2ptrain.coordination._board import Board, ModelCount
-from p2ptrain.coordination._different_data.scores import Scores
-from p2ptrain.coordination._result import Result
+from p2ptrain.coordination.board import Board, ModelCount
 from p2ptrain.coordination.bookkeeping import describe_claim
+from p2ptrain.coordination.different_data.scores import Scores
 from p2ptrain.coordination.pacing import Pacing
+from p2ptrain.coordination.result import Result
+from p2ptrain.membership.blob_index import BlobIndex
+from p2ptrain.membership.membership import Membership
+from p2ptrain.membership.report_store import ReportStore, SignedReport
+from p2ptrain.membership.reputation import Reputation
+from p2ptrain.membership.step_count import StepCount
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.effects import Accuse, Effect, Fetch, Split
 from p2ptrain.protocol.errors import Offence
@@ -47,11 +52,6 @@ from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import Message, Offer
 from p2ptrain.protocol.signed_envelope import Verified
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds
-from p2ptrain.swarm.blob_index import BlobIndex
-from p2ptrain.swarm.membership import Membership
-from p2ptrain.swarm.report_store import ReportStore, SignedReport
-from p2ptrain.swarm.reputation import Reputation
-from p2ptrain.swarm.step_count import StepCount
 
 
 class PeerMessage(Struct, frozen=True, gc=False):

@@ -15,11 +15,11 @@ from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.coordination.offer_check import OfferCheck
 from p2ptrain.coordination.progress import Progress
 from p2ptrain.coordination.stragglers import awaits_stragglers
+from p2ptrain.membership.report_store import SignedReport
 from p2ptrain.protocol.effects import Adopt, Combine, Effect, Evaluate, Finish, Note, Publish, SetTimer
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published, TimerFired
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, BlobId, Ref, Seconds, Slot, short
-from p2ptrain.swarm.report_store import SignedReport
 
 SOUP_SLOTS = (Slot(Ref("soup-a")), Slot(Ref("soup-b")))
 """The next mixture is written to the slot that does not hold the current one."""

@@ -3,9 +3,9 @@
 from collections import deque
 from statistics import median
 
+from p2ptrain.membership.report_store import StoredReport
 from p2ptrain.protocol.inputs import Fetched, FetchFailed, Reduced, ReduceFailed, Trained, TrainerReady
 from p2ptrain.protocol.types import PeerId, Seconds
-from p2ptrain.swarm.report_store import StoredReport
 
 SIGNAL_STEPS = 100
 """The signal is averaged over this many steps, or over a tenth of the run if that is more (guess)."""

@@ -11,11 +11,11 @@ from p2ptrain.coordination.budget import Budget
 from p2ptrain.coordination.gauges import Gauges
 from p2ptrain.coordination.outcomes import Outcomes
 from p2ptrain.coordination.speedup import Speedup
+from p2ptrain.membership.report_store import ReportStore, StoredReport
+from p2ptrain.membership.step_count import StepCount
 from p2ptrain.protocol.inputs import Trained, TrainerReady
 from p2ptrain.protocol.manifest import AUTO, Manifest
 from p2ptrain.protocol.types import PeerId, Seconds
-from p2ptrain.swarm.report_store import ReportStore, StoredReport
-from p2ptrain.swarm.step_count import StepCount
 
 AGE_SLACK = 1.5
 """Ages are claims. They advance the schedule to at most this multiple of the median member's steps."""

@@ -9,8 +9,8 @@ from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from random import Random
 
+from p2ptrain.membership import report_gossip
 from p2ptrain.protocol.types import PeerId
-from p2ptrain.swarm import report_gossip
 
 AHEAD_MAX = 64
 """Exchanges with faster peers are remembered this many turns ahead."""

@@ -5,11 +5,10 @@ import math
 import msgspec
 from msgspec import Struct
 
-from p2ptrain.coordination._decline import is_ruined
-from p2ptrain.coordination._different_data.steps import freezes_statistics, steps_in_proportion
 from p2ptrain.coordination.bookkeeping import copy_to
 from p2ptrain.coordination.contract import Context
-from p2ptrain.protocol._schedule import decay
+from p2ptrain.coordination.decline import is_ruined
+from p2ptrain.coordination.different_data.steps import freezes_statistics, steps_in_proportion
 from p2ptrain.protocol.effects import (
     Adopt,
     Effect,
@@ -23,6 +22,7 @@ from p2ptrain.protocol.effects import (
 )
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published, Staged, Trained, TrainerReady
 from p2ptrain.protocol.messages import Offer, Report
+from p2ptrain.protocol.schedule import decay
 from p2ptrain.protocol.types import OWN, Ref, Seconds
 from p2ptrain.protocol.types import SNAPSHOT as SNAPSHOT
 

@@ -19,8 +19,10 @@ import msgspec
 
 from p2ptrain.daemon.daemon import Daemon, StartMode
 from p2ptrain.daemon.reporting.logs import logging_to
-from p2ptrain.daemon.storage.config import Config, load_config, without_training_rules
-from p2ptrain.daemon.storage.home import (
+from p2ptrain.daemon.training.script_news import ScriptNews
+from p2ptrain.daemon.training.trainer import QUIT_S, TrainerProcess
+from p2ptrain.home.config import Config, load_config, without_training_rules
+from p2ptrain.home.home import (
     AlreadyRunningError,
     Home,
     find_home,
@@ -28,23 +30,21 @@ from p2ptrain.daemon.storage.home import (
     modules_of,
     untrusted_module_error,
 )
-from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms, new_seed, own_identity
-from p2ptrain.daemon.training.script_news import ScriptNews
-from p2ptrain.daemon.training.trainer import QUIT_S, TrainerProcess
+from p2ptrain.home.swarms import SwarmFolder, Swarms, new_seed, own_identity
 from p2ptrain.migrations.manifest import read_manifest
 from p2ptrain.net.addresses import is_dialable
+from p2ptrain.net.admission.invite_link import read_invitation
+from p2ptrain.net.admission.join import join
+from p2ptrain.net.admission.web import resolve
 from p2ptrain.net.event_loop import wait_for_event
-from p2ptrain.net.members.invite_link import read_invitation
-from p2ptrain.net.members.join import join
-from p2ptrain.net.members.web import resolve
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity
+from p2ptrain.node.strategies import node_setup
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import clean
 from p2ptrain.protocol.validation import explain
-from p2ptrain.strategies import node_setup
 from p2ptrain.trainer.process import messages
 from p2ptrain.trainer.process.attach import (
     RULES,

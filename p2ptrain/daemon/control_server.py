@@ -19,30 +19,31 @@ import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
-from p2ptrain import __version__, _files, _system
+from p2ptrain import __version__
 from p2ptrain.control import api
-from p2ptrain.control.formatting import clock
 from p2ptrain.control.routes import METRICS, ROUTES, WATCH, Route
-from p2ptrain.daemon.page import SwarmPage
-from p2ptrain.daemon.peers._public_invite import invite_to_pass_on
+from p2ptrain.daemon.page.swarm_page import SwarmPage
 from p2ptrain.daemon.peers.invites import Invites, entry_points
 from p2ptrain.daemon.peers.peer_book import apply_peer_command
+from p2ptrain.daemon.peers.public_invite import invite_to_pass_on
 from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.daemon.reporting.recorder import WatchFeed
 from p2ptrain.daemon.reporting.status import METRICS_TYPE, Components, StatusReporter, format_metrics
-from p2ptrain.daemon.storage.settings import LiveSettings
-from p2ptrain.daemon.training._result_exchange import ResultExchange
-from p2ptrain.daemon.training._snapshot_download import SnapshotDownloads
+from p2ptrain.daemon.training.result_exchange import ResultExchange
+from p2ptrain.daemon.training.snapshot_download import SnapshotDownloads
 from p2ptrain.daemon.training.trainer import HANGS_S
+from p2ptrain.display.formatting import clock
+from p2ptrain.home.settings import LiveSettings
+from p2ptrain.net.admission.invite import Invite
+from p2ptrain.net.admission.invite_link import link_of
 from p2ptrain.net.event_loop import loop_time
-from p2ptrain.net.members.invite import Invite
-from p2ptrain.net.members.invite_link import link_of
 from p2ptrain.net.trust.certificates import wall_clock
-from p2ptrain.node._checkpoints import SAVE_NOW
+from p2ptrain.node.checkpoints import SAVE_NOW
 from p2ptrain.node.lifecycle import State, Trigger, next_state
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.protocol.types import PeerId, Seconds, clean, peer_from_text, short
+from p2ptrain.system import durable, portable
 from p2ptrain.trainer.process.messages import SampleRequest
 
 BODY_BYTES_MAX = 64 * 1024
@@ -230,12 +231,12 @@ class ControlServer:
         self._server = await asyncio.get_running_loop().create_server(self._accept, "127.0.0.1", 0)
         self._port = self._server.sockets[0].getsockname()[1]
         endpoint = api.Endpoint(os.getpid(), self._port, self._token, __version__, *self._started)
-        _files.write(self._path, msgspec.json.encode(endpoint))
+        durable.write(self._path, msgspec.json.encode(endpoint))
         self._write_metrics_files()
 
     async def close(self) -> None:
         if self._owns_file:
-            _system.discard(self._path)
+            portable.discard(self._path)
         if self._server is not None:
             self._server.close()
         await self._runner.cleanup()
@@ -269,8 +270,10 @@ class ControlServer:
         """Write the files with which Prometheus finds the daemon after each start (CONTROL.md)."""
         folder = self._path.with_name("metrics")
         folder.mkdir(mode=0o700, exist_ok=True)
-        _files.write(folder / "token", self._metrics_token.encode())
-        _files.write(folder / "targets.json", msgspec.json.encode([{"targets": [f"127.0.0.1:{self._port}"]}]))
+        durable.write(folder / "token", self._metrics_token.encode())
+        durable.write(
+            folder / "targets.json", msgspec.json.encode([{"targets": [f"127.0.0.1:{self._port}"]}])
+        )
 
     @web.middleware
     async def _guard(

@@ -11,52 +11,54 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from p2ptrain import __version__, _files
+from p2ptrain import __version__
 from p2ptrain.control.api import PauseCommand
 from p2ptrain.coordination.contract import weighs_layers
-from p2ptrain.daemon import _signals
+from p2ptrain.daemon import signals
 from p2ptrain.daemon.control_server import ControlServer, DaemonCommands
 from p2ptrain.daemon.driver import Driver
-from p2ptrain.daemon.page import SwarmPage
-from p2ptrain.daemon.peers._briefing import Briefing
+from p2ptrain.daemon.page.swarm_page import SwarmPage
+from p2ptrain.daemon.peers.briefing import Briefing
 from p2ptrain.daemon.peers.network import SwarmNetwork
 from p2ptrain.daemon.peers.peer_book import PeerBook
 from p2ptrain.daemon.peers.reachability import given_addresses
 from p2ptrain.daemon.peers.uplink import UplinkMeter, spare_the_line
 from p2ptrain.daemon.public.credit import CreditService
-from p2ptrain.daemon.reporting._account.service import AccountService
 from p2ptrain.daemon.reporting.highlights import Highlights
 from p2ptrain.daemon.reporting.logs import log_loop_error, logger
 from p2ptrain.daemon.reporting.progress import ProgressTracker
 from p2ptrain.daemon.reporting.recorder import NoteLog, ProgressRecorder, TrainingMeter, WatchFeed
+from p2ptrain.daemon.reporting.run_summary.service import AccountService
 from p2ptrain.daemon.reporting.status import Components, StatusReporter
 from p2ptrain.daemon.resources.enforcer import ResourceEnforcer, Sensors
-from p2ptrain.daemon.resources.sensors import SystemSensors
-from p2ptrain.daemon.storage import _consent, _damage, _snapshots, _stages
-from p2ptrain.daemon.storage._result import ResultFile
-from p2ptrain.daemon.storage.config import Config, stays_awake, without_training_rules
-from p2ptrain.daemon.storage.history import History
-from p2ptrain.daemon.storage.home import Home
-from p2ptrain.daemon.storage.journal import Header, Journal
-from p2ptrain.daemon.storage.settings import LiveSettings
-from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms
-from p2ptrain.daemon.training import _late_meeting
-from p2ptrain.daemon.training._result_exchange import ResultExchange
-from p2ptrain.daemon.training._snapshot_download import SnapshotDownloads
-from p2ptrain.daemon.training._summaries import SummaryExchange
+from p2ptrain.daemon.resources.sensors.reader import SystemSensors
+from p2ptrain.daemon.training import late_meeting
+from p2ptrain.daemon.training.result_exchange import ResultExchange
 from p2ptrain.daemon.training.roles import RoleManager
 from p2ptrain.daemon.training.shards import ShardService
 from p2ptrain.daemon.training.shared_files import SharedFileFetcher
+from p2ptrain.daemon.training.snapshot_download import SnapshotDownloads
+from p2ptrain.daemon.training.summaries import SummaryExchange
 from p2ptrain.daemon.training.trainer import HANGS_S, NoTrainer, TrainerProcess, trainer_setup
+from p2ptrain.home import consent, snapshots, stages
+from p2ptrain.home import damage as home_damage
+from p2ptrain.home.config import Config, stays_awake, without_training_rules
+from p2ptrain.home.history import History
+from p2ptrain.home.home import Home
+from p2ptrain.home.journal import Header, Journal
+from p2ptrain.home.result import ResultFile
+from p2ptrain.home.settings import LiveSettings
+from p2ptrain.home.swarms import SwarmFolder, Swarms
 from p2ptrain.migrations.run import trainer_arguments
 from p2ptrain.net.blobs.chunks import clear_parts
 from p2ptrain.net.channel.traffic import TransferRates
 from p2ptrain.net.event_loop import Background, loop_time
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity, nickname
-from p2ptrain.node._ending.contract import REOPENED
+from p2ptrain.node.ending.contract import REOPENED
 from p2ptrain.node.lifecycle import State
 from p2ptrain.node.node import Node
+from p2ptrain.node.strategies import node_setup
 from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.effects import Effect
 from p2ptrain.protocol.errors import P2PTrainError
@@ -64,7 +66,7 @@ from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.messages import Contact
 from p2ptrain.protocol.signed_envelope import MessageCodec, Sealer
 from p2ptrain.protocol.types import PeerId, Seconds
-from p2ptrain.strategies import node_setup
+from p2ptrain.system import durable
 from p2ptrain.trainer.process.messages import Setup
 
 ANNOUNCE_S: Seconds = 1.0
@@ -133,29 +135,29 @@ class Daemon:
 
     async def run(self) -> None:
         """Run until stopped."""
-        with _signals.listening(self._on_signal, self._leave):
+        with signals.listening(self._on_signal, self._leave):
             await self.run_without_signals()
 
     async def run_without_signals(self) -> None:
         """Run until stopped, within a command that handles Ctrl+C by itself."""
         asyncio.get_running_loop().set_exception_handler(log_loop_error)
         self._folder.migrate(looks_again=True)
-        damage = _damage.find(self._folder)  # before anything replaces those files
-        _damage.discard_spoilt_weights(self._folder)
-        _stages.enter(self._folder)
-        _consent.assume_if_missing(self._folder)
+        damage = home_damage.find(self._folder)  # before anything replaces those files
+        home_damage.discard_spoilt_weights(self._folder)
+        stages.enter(self._folder)
+        consent.assume_if_missing(self._folder)
         self._build()
         self._reporter.damage = damage
         has_started = False
         try:
-            catalogue = _snapshots.stored(self._folder) if self._manifest.has_history else b""
+            catalogue = snapshots.stored(self._folder) if self._manifest.has_history else b""
             self._driver.feed(inputs.Recalled(catalogue, self._result.stored.result.encode()))
             for peer in self._book.banned:  # before the first connection can arrive
                 self._driver.feed(inputs.Banned(peer))
             await self._listen()
             self._page.listen(self._config)
             await self._control.start()
-            _damage.take_inventory(self._folder)
+            home_damage.take_inventory(self._folder)
             logger.info("started as %s in the swarm %s", self.name, self._manifest.name)
             self._driver.feed(inputs.Started(self._network.known(), self._folder.held_blobs()))
             self._briefing.update()
@@ -227,8 +229,8 @@ class Daemon:
         while not node.is_needed_again:  # the node has no events to wait for
             scores, peers = node.context.scores, node.ended_apart
             examples = {peer: scores.saved.table[peer].examples for peer in scores.others}
-            is_longer = _late_meeting.fit_to_largest(self._folder, self._manifest, examples)
-            if is_longer or (peers and _late_meeting.lengthen(self._folder, peers)):
+            is_longer = late_meeting.fit_to_largest(self._folder, self._manifest, examples)
+            if is_longer or (peers and late_meeting.lengthen(self._folder, peers)):
                 self._network.manager.reload()
             await asyncio.sleep(ANNOUNCE_S)
         logger.info("a member has come whose files the result lacks: training goes on")
@@ -271,7 +273,7 @@ class Daemon:
             self._network.contacts.remember,
             self._notes.add,
         )
-        self._driver.store_catalogue = partial(_snapshots.store, folder)
+        self._driver.store_catalogue = partial(snapshots.store, folder)
         self._result = ResultFile(folder)
         context = self._driver.node.context
         self._driver.observers += (
@@ -318,7 +320,7 @@ class Daemon:
             return self._make_trainer(options, feed, logger.info)
         if not self._manifest.has_history:
             return NoTrainer(options, feed, logger.info)
-        from p2ptrain.daemon.training._server import ServerTrainer  # numpy would slow every daemon's start
+        from p2ptrain.daemon.training.server import ServerTrainer  # numpy would slow every daemon's start
 
         return ServerTrainer(self._folder.kept, options, feed, logger.info)
 
@@ -370,8 +372,8 @@ class Daemon:
             return objection
         self._objection = str
         state = self._network.manager.state
-        if _consent.has_audience_grown(self._folder, self._manifest, state):
-            return _consent.OBJECTION
+        if consent.has_audience_grown(self._folder, self._manifest, state):
+            return consent.OBJECTION
         return ""
 
     def _build_roles(self) -> None:
@@ -472,9 +474,9 @@ class Daemon:
         self._journal.close()
         self._watch_feed.close()
         with contextlib.suppress(OSError):  # the next start tries again
-            _stages.enter(self._folder)
+            stages.enter(self._folder)
         if has_started:
-            _damage.take_inventory(self._folder)
+            home_damage.take_inventory(self._folder)
         await self._control.close()
         logger.info("stopped")
 
@@ -487,7 +489,7 @@ class Daemon:
             await asyncio.sleep(0.1)
         if self._driver.node.context.board.is_stranded:
             with contextlib.suppress(OSError):
-                _files.mark(self._home.unsent)
+                durable.mark(self._home.unsent)
 
     async def _wait_until_saved(self) -> None:
         """Wait for the final checkpoint. If there is none, leave the cause for `p2ptrain stop`."""

@@ -8,11 +8,10 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
-from p2ptrain import _system
-from p2ptrain.control.formatting import human_seconds
 from p2ptrain.daemon.training.blinder import Blinder
 from p2ptrain.daemon.training.pipeline_stage import stage
 from p2ptrain.daemon.training.trainer import TrainerProcess
+from p2ptrain.display.formatting import human_seconds
 from p2ptrain.net.blobs.fetch import Liars, fetch_from_any
 from p2ptrain.net.blobs.pull import Puller
 from p2ptrain.net.blobs.server import PIECES
@@ -20,7 +19,6 @@ from p2ptrain.net.event_loop import Background, loop_time
 from p2ptrain.net.transport import Transport
 from p2ptrain.node.node import Node
 from p2ptrain.protocol import inputs, limits
-from p2ptrain.protocol._summaries import Entry
 from p2ptrain.protocol.effects import (
     Blind,
     Checkpoint,
@@ -48,8 +46,10 @@ from p2ptrain.protocol.messages import Contact, Message
 from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.signed_envelope import Opener, Sealer
 from p2ptrain.protocol.spot_check import SpotCheck, Vouch
+from p2ptrain.protocol.summaries import Entry
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds
 from p2ptrain.protocol.version import PROTOCOL
+from p2ptrain.system import portable
 
 SILENT_S: Seconds = 300.0
 """A trainer that is silent this long has hung, or is slower than the user expects (guess)."""
@@ -93,7 +93,7 @@ class Driver:
         self._opener = opener
         self._blobs = blobs
         for leftover in (*blobs.glob("*.names"), *blobs.glob("*.ring")):  # of `Blind` and `Reduce`
-            _system.discard(leftover)
+            portable.discard(leftover)
         self._blinder = Blinder(blobs)
         self._remember = remember
         self._note = note

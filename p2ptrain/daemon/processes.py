@@ -10,9 +10,9 @@ from pathlib import Path
 
 import psutil
 
-from p2ptrain import _system
 from p2ptrain.protocol.limits import KIB
 from p2ptrain.protocol.types import Seconds
+from p2ptrain.system import portable
 
 DRAIN_S: Seconds = 1.0
 """How long a process's pipes are still read after it exits."""
@@ -34,7 +34,7 @@ async def start(*command: str, environment: Mapping[str, str]) -> asyncio.subpro
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
         env=environment,
-        creationflags=_system.NO_WINDOW,  # it must outlive a closed terminal, to save
+        creationflags=portable.NO_WINDOW,  # it must outlive a closed terminal, to save
     )
     process = asyncio.subprocess.Process(*pair, loop)
     be_nice(process.pid)

@@ -16,11 +16,11 @@ from xml.sax.saxutils import escape
 
 from msgspec import Struct
 
-from p2ptrain import _files, _system
 from p2ptrain.control.client import Client
-from p2ptrain.daemon.storage.home import VARIABLE, Home, usual_home
+from p2ptrain.home.home import VARIABLE, Home, usual_home
 from p2ptrain.net.reach.client import LOCAL_NETWORK_HINT
 from p2ptrain.protocol.errors import NotRunningError, P2PTrainError
+from p2ptrain.system import durable, portable
 from p2ptrain.trainer.data import folders
 
 COMMAND_S = 200.0
@@ -112,7 +112,7 @@ def command(*args: str) -> str:
             encoding="oem" if sys.platform == "win32" else None,  # what a new console's programs write
             errors="replace",
             timeout=COMMAND_S,
-            creationflags=_system.NO_WINDOW,
+            creationflags=portable.NO_WINDOW,
             check=False,
         )
     except FileNotFoundError:
@@ -173,7 +173,7 @@ class Launchd:
     def install(self, *, linger: bool, start: bool) -> str:
         """Write the property list, which launchd loads at login or when started."""
         self._file.parent.mkdir(parents=True, exist_ok=True)
-        _files.write(self._file, self.text().encode(), _files.USUAL)
+        durable.write(self._file, self.text().encode(), durable.USUAL)
         if start:
             self.stop()  # an older definition may be loaded
             self.start()
@@ -271,7 +271,7 @@ class Systemd:
         """Write the unit. Without lingering, it stops when the user logs out."""
         self._require_systemd()
         self._folder.mkdir(parents=True, exist_ok=True)
-        _files.write(self._file, self.text().encode(), _files.USUAL)
+        durable.write(self._file, self.text().encode(), durable.USUAL)
         command("systemctl", "--user", "daemon-reload")
         command("systemctl", "--user", "enable", *(["--now"] if start else []), self._unit)
         if self._lingers():
@@ -282,7 +282,7 @@ class Systemd:
             command("loginctl", "--no-ask-password", "enable-linger")
         except P2PTrainError:
             return "it runs while you are logged in; to keep it running: `sudo loginctl enable-linger $USER`"
-        _files.mark(self._folder / LINGER_MARKER)
+        durable.mark(self._folder / LINGER_MARKER)
         return "it starts at boot and keeps running while you are logged out (lingering is on)"
 
     def uninstall(self) -> str:

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import msgspec
 
-from p2ptrain.coordination._different_data.scores import split_memory
-from p2ptrain.coordination._result import Best, Result
+from p2ptrain.coordination.different_data.scores import split_memory
+from p2ptrain.coordination.result import Best, Result
 from p2ptrain.protocol.messages import Offer
 
 _OFFER_START = b"\x94\xd9\x40"

@@ -13,8 +13,8 @@ from typing import Any
 
 import msgspec
 
-from p2ptrain import _files
 from p2ptrain.protocol.limits import MIB
+from p2ptrain.system import durable
 
 UNREADABLE = (ValueError, LookupError, TypeError, AttributeError, FileNotFoundError)
 """What reading a damaged file raises, or one that a daemon has just moved."""
@@ -93,7 +93,7 @@ class Checkpoint(Tensors):
         metadata = {"facts": facts, "sha256": _digest(facts, entries, chunks)}
         header = json.dumps({"__metadata__": metadata} | entries).encode()
         header += b" " * (-len(header) % 8)
-        with _files.new_version(self.path) as new, new.open("wb") as file:
+        with durable.new_version(self.path) as new, new.open("wb") as file:
             file.write(len(header).to_bytes(8, "little") + header)
             for one in entries:
                 file.writelines(chunks(one))

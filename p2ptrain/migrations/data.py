@@ -9,12 +9,12 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from p2ptrain import _files
 from p2ptrain.migrations import earlier_files
 from p2ptrain.migrations.earlier_files import Stamp
 from p2ptrain.migrations.run import DONE, Run, may_need_migration
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.system import durable
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
 
@@ -26,7 +26,7 @@ def migrate(run: Run, changed: Stamp | None = None) -> bool:
         run: one that `is_due`.
         changed: the files' stamp, if they differ from it and the run `lacks_ledger`.
     """
-    _files.make_folder(run.files)
+    durable.make_folder(run.files)
     if not (run.files / DONE).exists():
         from p2ptrain.migrations import encodings
 
@@ -39,9 +39,9 @@ def migrate(run: Run, changed: Stamp | None = None) -> bool:
                 _keep_splits(run._replace(source=source), reads=True)
         else:
             if not is_known:
-                _files.mark(run.files / swarm_files.UNKNOWN_LEDGER)
+                durable.mark(run.files / swarm_files.UNKNOWN_LEDGER)
             _keep_splits(run, reads=False)
-    _files.mark(run.files / DONE)
+    durable.mark(run.files / DONE)
     return is_known
 
 

@@ -11,14 +11,14 @@ from pathlib import Path
 import chardet
 import msgspec
 
-from p2ptrain import _files
+from p2ptrain.data.loaders.files import walk
+from p2ptrain.data.own_files import ENCODINGS_FILE
+from p2ptrain.data.sources import encoding
+from p2ptrain.data.sources.encoding import EVIDENCE_MIN, MIXED, SAMPLE_BYTES
+from p2ptrain.data.sources.packed import open_bytes
 from p2ptrain.migrations.run import Run
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.tasks._data.sources import encoding
-from p2ptrain.tasks._data.sources.encoding import EVIDENCE_MIN, MIXED, SAMPLE_BYTES
-from p2ptrain.tasks._data.sources.packed import open_bytes
-from p2ptrain.tasks.loaders.files import walk
-from p2ptrain.tasks.own_files import ENCODINGS_FILE
+from p2ptrain.system import durable
 
 CANDIDATES = (
     *(f"cp{page}" for page in (*range(1250, 1259), 850, 866, 874, 932, 949)),
@@ -42,7 +42,7 @@ def keep(run: Run) -> None:
     if kept and run.task == "table":  # a table to predict must have the same names of columns
         kept[""] = next(iter(kept.values()))
     if kept:
-        _files.write(run.files / ENCODINGS_FILE, msgspec.json.encode(kept))
+        durable.write(run.files / ENCODINGS_FILE, msgspec.json.encode(kept))
 
 
 def _guessed_before(file: Path, run: Run) -> str:

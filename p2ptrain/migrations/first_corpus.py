@@ -14,13 +14,13 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Any
 
+from p2ptrain.data.loaders import files
+from p2ptrain.data.records.cache import LINES, PLAIN, RECORD_CHARS_MAX, encoded
+from p2ptrain.data.sources.encoding import MIXED
+from p2ptrain.data.sources.ledger import Passage
+from p2ptrain.data.sources.splits import TEST, VALIDATION
+from p2ptrain.data.tokens.corpus import END, Corpus
 from p2ptrain.protocol.limits import KIB, MIB
-from p2ptrain.tasks._data.records.cache import LINES, PLAIN, RECORD_CHARS_MAX, encoded
-from p2ptrain.tasks._data.sources.encoding import MIXED
-from p2ptrain.tasks._data.sources.ledger import Passage
-from p2ptrain.tasks._data.sources.splits import TEST, VALIDATION
-from p2ptrain.tasks._data.tokens.corpus import END, Corpus
-from p2ptrain.tasks.loaders import files
 from p2ptrain.trainer.libraries import require
 
 SUFFIXES = (*PLAIN, *LINES, ".parquet")

@@ -17,10 +17,10 @@ from p2ptrain.migrations import checkpoints
 from p2ptrain.migrations.checkpoints import UNREADABLE, Checkpoint
 from p2ptrain.migrations.step import Change, Folder
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.strategies.diloco._history.engine import Best, HistoryMemory
-from p2ptrain.strategies.diloco._memory import Memory
-from p2ptrain.strategies.diloco._messages import Position
-from p2ptrain.strategies.diloco._state.ancestry import Label
+from p2ptrain.strategies.diloco.history.engine import Best, HistoryMemory
+from p2ptrain.strategies.diloco.memory import Memory
+from p2ptrain.strategies.diloco.messages import Position
+from p2ptrain.strategies.diloco.state.ancestry import Label
 
 LABEL = "shared/label"
 """This tensor has a zero, and then the label."""

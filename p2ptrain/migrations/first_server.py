@@ -13,22 +13,22 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from p2ptrain import _files
 from p2ptrain.migrations.checkpoints import UNREADABLE, Tensors
 from p2ptrain.migrations.step import Change, Folder
-from p2ptrain.net.members.succession import KeptCopy
+from p2ptrain.net.admission.succession import KeptCopy
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import hash_blob
 from p2ptrain.strategies.diloco import Config
-from p2ptrain.strategies.diloco._messages import Position, Term
-from p2ptrain.strategies.diloco._state.ancestry import Label
-from p2ptrain.strategies.diloco._state.member import FRAGMENT_VALUES_MIN
+from p2ptrain.strategies.diloco.messages import Position, Term
+from p2ptrain.strategies.diloco.state.ancestry import Label
+from p2ptrain.strategies.diloco.state.member import FRAGMENT_VALUES_MIN
+from p2ptrain.system import durable
 
 if TYPE_CHECKING:
-    from p2ptrain.trainer._diloco.rule import Values
+    from p2ptrain.trainer.diloco.rule import Values
 
 HISTORY = "history"
-"""The index of `daemon/training/_kept_weights.py`."""
+"""The index of `daemon/training/kept_weights.py`."""
 
 BUFFERS = ("running_mean", "running_var")
 """A copy does not say which tensors are trained. If a model has other buffers, members refuse the snapshot
@@ -68,7 +68,7 @@ def _trained_values(copy: Path) -> "Values":
     """Decode a file of `trainer/weights/packing.py` without torch."""
     import numpy as np
 
-    from p2ptrain.trainer._diloco.rule import from_bfloat16
+    from p2ptrain.trainer.diloco.rule import from_bfloat16
 
     tensors = Tensors(copy)
     tag = {"f32": "F32", "bf16": "BF16", "int8": "I8"}[tensors.metadata["codec"]]
@@ -86,9 +86,9 @@ def _trained_values(copy: Path) -> "Values":
 def _write_history(copy: Path, manifest: Manifest) -> None:
     import numpy as np
 
-    from p2ptrain.trainer._diloco import _snapshot
-    from p2ptrain.trainer._diloco.fragments import Fragments
-    from p2ptrain.trainer._diloco.pieces import FOLDER, FolderPieces
+    from p2ptrain.trainer.diloco import snapshot
+    from p2ptrain.trainer.diloco.fragments import Fragments
+    from p2ptrain.trainer.diloco.pieces import FOLDER, FolderPieces
 
     values = _trained_values(copy)
     wanted = msgspec.convert(manifest.strategy_config, Config).fragments
@@ -96,11 +96,11 @@ def _write_history(copy: Path, manifest: Manifest) -> None:
     stored = []
     for at in range(fragments.count):
         weights = np.concatenate([view.reshape(-1) for view in fragments.views(values, at)])
-        part = _snapshot.write(_snapshot.Fragment(weights, np.zeros(len(weights), "<u2")))
+        part = snapshot.write(snapshot.Fragment(weights, np.zeros(len(weights), "<u2")))
         piece = FolderPieces(copy.parent).put(part)
         stored.append((len(weights), piece, (), hashlib.sha256(weights.data).digest()))
-    _files.sync(copy.parent / FOLDER)
+    durable.sync(copy.parent / FOLDER)
     digest = bytes.fromhex(copy.name)
     label = Label(Position(0, digest, work=1), (Term(digest[:8], 0, 0),), len(values))
     index = {"label": label.encode(), "fragments": stored, "undo": []}
-    _files.write(copy.parent / HISTORY, msgspec.msgpack.encode(index))
+    durable.write(copy.parent / HISTORY, msgspec.msgpack.encode(index))

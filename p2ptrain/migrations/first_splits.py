@@ -10,20 +10,20 @@ import msgspec
 import numpy as np
 import torch
 
-from p2ptrain import _files
+from p2ptrain.data import own_files
+from p2ptrain.data.loaders.files import walk
+from p2ptrain.data.sources import splits
+from p2ptrain.data.sources.cells import MISSING, column_key
+from p2ptrain.data.sources.ledger import NEW, Entries, Ledger
+from p2ptrain.data.sources.reading_report import ReadingReport
 from p2ptrain.migrations.run import Run
-from p2ptrain.tasks import own_files
-from p2ptrain.tasks._data.sources import splits
-from p2ptrain.tasks._data.sources.account import Account
-from p2ptrain.tasks._data.sources.cells import MISSING, column_key
-from p2ptrain.tasks._data.sources.ledger import NEW, Entries, Ledger
-from p2ptrain.tasks._pictures import config as pictures
-from p2ptrain.tasks._pictures import index
-from p2ptrain.tasks._table import config as table
-from p2ptrain.tasks._table import fit, splitting
-from p2ptrain.tasks._table.columns import ParsedColumn
-from p2ptrain.tasks._table.own_table import OwnTable, read_own_table
-from p2ptrain.tasks.loaders.files import walk
+from p2ptrain.system import durable
+from p2ptrain.tasks.pictures import config as pictures
+from p2ptrain.tasks.pictures import index
+from p2ptrain.tasks.table import config as table
+from p2ptrain.tasks.table import fit, splitting
+from p2ptrain.tasks.table.columns import ParsedColumn
+from p2ptrain.tasks.table.own_table import OwnTable, read_own_table
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
 
@@ -78,7 +78,7 @@ def _may_have_moved(own: OwnTable) -> bool:
 def enter_pictures(cfg: pictures.Config, ledger: Ledger) -> None:
     """The ledgers of later releases tell copies apart by their order, and are converted."""
     root = folders.user_data()
-    names, given, *_ = index.list_pictures(root, tuple(walk(root)), index.rules_of(cfg), Account())
+    names, given, *_ = index.list_pictures(root, tuple(walk(root)), index.rules_of(cfg), ReadingReport())
     classes = np.unique(list(names.values()), return_inverse=True)[1]
     named = [given.get(file, splits.TRAIN) for file in names]
     found = splits.assign(np.arange(len(names)), named, classes=classes)[0]
@@ -108,7 +108,7 @@ def begin(ledger: Ledger) -> None:
     if not ledger.file.exists():
         entries = Entries(serial=1)
         entries.checksum = entries.summed()
-        _files.write(ledger.file, msgspec.msgpack.encode(entries))
+        durable.write(ledger.file, msgspec.msgpack.encode(entries))
 
 
 def _enter(entries: Entries, keys: splits.Numbers, found: splits.Numbers) -> None:

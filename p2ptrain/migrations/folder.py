@@ -9,9 +9,9 @@ To change a stored form, append a step and raise `VERSION`.
 from collections.abc import Iterator
 from pathlib import Path
 
-from p2ptrain import _files, _system
 from p2ptrain.migrations.step import Change, Folder, Step
 from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.system import durable, portable
 
 FILE = "version"
 VERSION = 1
@@ -41,13 +41,13 @@ def refuse_later(path: Path) -> None:
 
 def _version(path: Path) -> int:
     try:
-        return int(_system.retry_while_locked((path / FILE).read_bytes))
+        return int(portable.retry_while_locked((path / FILE).read_bytes))
     except (OSError, ValueError):
         return 0
 
 
 def mark_current(path: Path) -> None:
-    _files.write(path / FILE, str(VERSION).encode())
+    durable.write(path / FILE, str(VERSION).encode())
 
 
 def has_older_files(folder: Folder) -> bool:

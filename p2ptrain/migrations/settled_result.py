@@ -8,12 +8,12 @@ from functools import partial
 
 import msgspec
 
-from p2ptrain import _files
-from p2ptrain.coordination._result import Settled, goal_digest
+from p2ptrain.coordination.result import Settled, goal_digest
 from p2ptrain.migrations import checkpoints
 from p2ptrain.migrations.checkpoints import UNREADABLE, Checkpoint
 from p2ptrain.migrations.step import Change, Folder
 from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.system import durable
 
 
 def settle(folder: Folder) -> Iterator[Change]:
@@ -26,7 +26,7 @@ def settle(folder: Folder) -> Iterator[Change]:
         stored["result"]["settled"] = checkpoint and settled_by(checkpoint, folder.manifest())
     except UNREADABLE:
         return
-    yield partial(_files.write, file, msgspec.msgpack.encode(stored))
+    yield partial(durable.write, file, msgspec.msgpack.encode(stored))
 
 
 def settled_by(checkpoint: Checkpoint, manifest: Manifest) -> Settled | None:

@@ -4,7 +4,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2ptrain.migrations.manifest import read_manifest
-from p2ptrain.net.members.swarm_state import SwarmState
+from p2ptrain.net.admission.swarm_state import SwarmState
 from p2ptrain.protocol.manifest import Manifest
 
 

@@ -8,7 +8,7 @@ from p2ptrain.protocol.manifest import Manifest
 
 
 class Folder(Protocol):
-    """A swarm's folder; see `daemon/storage/swarms.py`."""
+    """A swarm's folder; see `home/swarms.py`."""
 
     path: Path
     checkpoint: Path

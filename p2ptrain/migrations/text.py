@@ -14,25 +14,24 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from p2ptrain import _files
+from p2ptrain.data import base_model, kept, own_files, reader
+from p2ptrain.data.base_config import tokenizer_settings
+from p2ptrain.data.config import Config
+from p2ptrain.data.personal.replacing import Replacer
+from p2ptrain.data.personal.rules import Rules
+from p2ptrain.data.records import selection
+from p2ptrain.data.records.collection import Reader, collect
+from p2ptrain.data.records.kinds import END
+from p2ptrain.data.sources import splits
+from p2ptrain.data.sources.ledger import CHANGED, Entries, Ledger, Passage
+from p2ptrain.data.tokens import held_out, shingles
+from p2ptrain.data.tokens.corpus import Corpus
 from p2ptrain.migrations import first_corpus
 from p2ptrain.migrations.first_splits import begin, ledger_of
 from p2ptrain.migrations.run import Run
+from p2ptrain.models.pretrained import tokenizer_of
 from p2ptrain.protocol.limits import MIB
-from p2ptrain.tasks import own_files
-from p2ptrain.tasks._data import kept, reader
-from p2ptrain.tasks._data.config import Config
-from p2ptrain.tasks._data.personal.replacing import Replacer
-from p2ptrain.tasks._data.personal.rules import Rules
-from p2ptrain.tasks._data.records import selection
-from p2ptrain.tasks._data.records.collection import Reader, collect
-from p2ptrain.tasks._data.records.kinds import END
-from p2ptrain.tasks._data.sources import splits
-from p2ptrain.tasks._data.sources.ledger import CHANGED, Entries, Ledger, Passage
-from p2ptrain.tasks._data.tokens import held_out, shingles
-from p2ptrain.tasks._data.tokens.corpus import Corpus
-from p2ptrain.tasks.models.pretrained import tokenizer_of, tokenizer_settings
-from p2ptrain.tasks.own_files import hub
+from p2ptrain.system import durable
 from p2ptrain.trainer import swarm_files
 
 MATCHED_BYTES_MAX = 1000
@@ -58,7 +57,7 @@ class _AsBefore(Config):
 def enter(run: Run, cfg: Config) -> None:
     """Call this with the run's files and data in use. Raises OSError or P2PTrainError."""
     if (way := _way_of(run)) != kept.Kept(cfg.start):
-        _files.write(run.files / kept.FILE, msgspec.json.encode(way))
+        durable.write(run.files / kept.FILE, msgspec.json.encode(way))
     ledger = ledger_of(run, "text")
     if run.reader == 1:
         _enter_blocks(run, cfg, ledger)
@@ -134,7 +133,7 @@ def _enter_blocks(run: Run, cfg: Config, ledger: Ledger) -> None:
 
 
 def _templated(cfg: Config, turns: list[dict[str, str]]) -> str | None:
-    if not cfg.base or "chat_template" not in tokenizer_settings(folder := hub.folder_of(cfg)):
+    if not cfg.base or "chat_template" not in tokenizer_settings(folder := base_model.folder_of(cfg)):
         return None
     return str(tokenizer_of(folder).apply_chat_template(turns, tokenize=False))
 

@@ -8,14 +8,14 @@ from functools import partial
 
 import msgspec
 
-from p2ptrain import _files
-from p2ptrain.coordination._result import OTHER_DATA
+from p2ptrain.coordination.result import OTHER_DATA
 from p2ptrain.migrations import checkpoints
 from p2ptrain.migrations.best_weights import record_from_checkpoint
 from p2ptrain.migrations.checkpoints import UNREADABLE
 from p2ptrain.migrations.manifest import FIRST_PROTOCOL
 from p2ptrain.migrations.settled_result import settled_by
 from p2ptrain.migrations.step import Change, Folder
+from p2ptrain.system import durable
 
 
 def score_again(folder: Folder) -> Iterator[Change]:
@@ -42,4 +42,4 @@ def score_again(folder: Folder) -> Iterator[Change]:
     except UNREADABLE:
         return
     result["data"] = OTHER_DATA
-    yield partial(_files.write, file, msgspec.msgpack.encode(stored))
+    yield partial(durable.write, file, msgspec.msgpack.encode(stored))

@@ -17,8 +17,8 @@ from msgspec import Struct
 from p2ptrain.net.channel.server import peer_of
 from p2ptrain.net.channel.traffic import Bandwidth, BandwidthCap, TrafficMeter
 from p2ptrain.net.event_loop import cancel_all, loop_time
-from p2ptrain.net.reach._keep_alive import ALIVE_PATH
 from p2ptrain.net.reach.client import REQUEST_S, Requester, ask
+from p2ptrain.net.reach.keep_alive import ALIVE_PATH
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import UnreachableError
 from p2ptrain.protocol.rate_limit import Buckets

@@ -25,8 +25,8 @@ from typing import Protocol
 import aiohttp
 from aiohttp import web
 
-from p2ptrain.net.channel._throttle import Throttle
 from p2ptrain.net.channel.server import peer_of, request_slot, write_within
+from p2ptrain.net.channel.throttle import Throttle
 from p2ptrain.net.channel.traffic import Bandwidth, TrafficMeter
 from p2ptrain.net.event_loop import loop_time, wait_for_event
 from p2ptrain.net.reach.client import CONNECTION_ERRORS, Headers, PendingResponse, explain

@@ -28,8 +28,8 @@ from aiohttp import web
 
 from p2ptrain.net.address_book import AddressBook
 from p2ptrain.net.addresses import Address, AddressFilter, is_dialable
+from p2ptrain.net.admission.join import JoinServer
 from p2ptrain.net.blobs.server import BlobServer, ChunkLists
-from p2ptrain.net.channel._throttle import Throttle
 from p2ptrain.net.channel.link import (
     CLOSE_S,
     CloseCode,
@@ -42,16 +42,16 @@ from p2ptrain.net.channel.link import (
 )
 from p2ptrain.net.channel.server import Listener, accept_websocket, add_routes, make_runner, peer_of, throttle
 from p2ptrain.net.channel.sockets import Sockets
+from p2ptrain.net.channel.throttle import Throttle
 from p2ptrain.net.channel.traffic import Bandwidth, TrafficMeter
 from p2ptrain.net.event_loop import Background, loop_time
-from p2ptrain.net.members.join import JoinServer
-from p2ptrain.net.reach._identify import identify, stalls
-from p2ptrain.net.reach._keep_alive import ALIVE_PATH, KeepAlive
-from p2ptrain.net.reach._observed_address import AddressObserver, AddressReflector
-from p2ptrain.net.reach._upgrades import RelayUpgrader
 from p2ptrain.net.reach.client import CONNECTION_ERRORS, DIAL_S, Headers, PeerClient, PendingResponse, explain
 from p2ptrain.net.reach.dial_back import DialBack
-from p2ptrain.net.relay import Rendezvous
+from p2ptrain.net.reach.identify import identify, stalls
+from p2ptrain.net.reach.keep_alive import ALIVE_PATH, KeepAlive
+from p2ptrain.net.reach.observed_address import AddressObserver, AddressReflector
+from p2ptrain.net.reach.upgrades import RelayUpgrader
+from p2ptrain.net.relay.rendezvous import Rendezvous
 from p2ptrain.net.relay.server import RelayLimits
 from p2ptrain.net.routes import ConnectionPath
 from p2ptrain.net.speed_test import SpeedTestServer

@@ -3,7 +3,7 @@
 Only local evaluations count. If a peer claims the target, its weights are fetched and evaluated first.
 
 Where members learn from each other's data, the overall score decides instead. Which weights all members then
-end with is left to `_ending/`.
+end with is left to `ending/`.
 """
 
 import math
@@ -14,9 +14,9 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from p2ptrain.coordination._different_data.meeting import RETURN_S
 from p2ptrain.coordination.claims import claim_limit
 from p2ptrain.coordination.contract import Context, Event, Learned, tested_on
+from p2ptrain.coordination.different_data.meeting import RETURN_S
 from p2ptrain.coordination.download_queue import OfferBackoff
 from p2ptrain.coordination.offer_check import OfferCheck
 from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Finish, Halt, Note, SendReport, SetTimer, Split

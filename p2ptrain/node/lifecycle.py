@@ -7,9 +7,9 @@ from enum import StrEnum
 
 from msgspec import Struct
 
-from p2ptrain.coordination._board import Transfer
-from p2ptrain.coordination._different_data.scores import Overall
-from p2ptrain.coordination._lessons import Unseen
+from p2ptrain.coordination.board import Transfer
+from p2ptrain.coordination.chat_steps import Unseen
+from p2ptrain.coordination.different_data.scores import Overall
 from p2ptrain.coordination.pacing import TogetherView
 from p2ptrain.protocol.types import Seconds, plural
 

@@ -6,18 +6,23 @@ from typing import Any, cast
 
 from msgspec.structs import replace
 
-from p2ptrain.coordination._board import PAUSE_MAX_S, STOP_MAX_S
-from p2ptrain.coordination._result import Result
+from p2ptrain.coordination.board import PAUSE_MAX_S, STOP_MAX_S
 from p2ptrain.coordination.contract import Learned, PeerMessage
-from p2ptrain.node._checkpoints import (
+from p2ptrain.coordination.result import Result
+from p2ptrain.membership import membership, report_gossip, step_count
+from p2ptrain.membership.directory import SignedContact
+from p2ptrain.membership.membership import Members
+from p2ptrain.membership.report_gossip import ReportGossip
+from p2ptrain.membership.report_store import WORST, ReportStore, SignedReport
+from p2ptrain.node.checkpoints import (
     CHECKPOINT_MAX_S,
     CHECKPOINT_TIMER,
     SAVE_NOW,
     CheckpointSchedule,
     schedule_checkpoint,
 )
-from p2ptrain.node._requests import TRAIN_TAG, Then
 from p2ptrain.node.lifecycle import NodeView, PeerView, State, Trigger, default_reason
+from p2ptrain.node.requests import TRAIN_TAG, Then
 from p2ptrain.node.runner import STRATEGY_TIMER, NodeSetup, StrategyRunner
 from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.effects import Effect, Halt, Note, Send, SetTimer, Sign, Split
@@ -25,11 +30,6 @@ from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.messages import MOVES, Contact, Leave, Move, News, Report, Steps
 from p2ptrain.protocol.signed_envelope import Verified
 from p2ptrain.protocol.types import PeerId, Seconds, clean, peer_text, short
-from p2ptrain.swarm import membership, report_gossip, step_count
-from p2ptrain.swarm.directory import SignedContact
-from p2ptrain.swarm.membership import Members
-from p2ptrain.swarm.report_gossip import ReportGossip
-from p2ptrain.swarm.report_store import WORST, ReportStore, SignedReport
 
 __all__ = ["Node", "NodeSetup"]
 

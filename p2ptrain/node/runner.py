@@ -9,13 +9,18 @@ from msgspec.structs import replace
 
 from p2ptrain.coordination.contract import Context, Event, Rules, Strategy, tested_on
 from p2ptrain.coordination.gauges import Transferred
-from p2ptrain.node._ending.choice import ending_for
-from p2ptrain.node._ending.contract import REOPENED, Parts
-from p2ptrain.node._requests import Requests
-from p2ptrain.node._run import Run
+from p2ptrain.membership.blob_index import TOO_LARGE, BlobIndex
+from p2ptrain.membership.membership import Members, Membership
+from p2ptrain.membership.report_gossip import ReportGossipConfig
+from p2ptrain.membership.report_store import ReportStore
+from p2ptrain.membership.reputation import DISTRUSTS, Reputation
 from p2ptrain.node.early_stopping import EarlyStopping
+from p2ptrain.node.ending.choice import ending_for
+from p2ptrain.node.ending.contract import REOPENED, Parts
 from p2ptrain.node.lifecycle import TRAINER_STOPPED, State, Trigger, next_state
+from p2ptrain.node.requests import Requests
 from p2ptrain.node.roles import OfferEvaluator, RoleChooser
+from p2ptrain.node.run import Run
 from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.effects import (
     Accuse,
@@ -42,11 +47,6 @@ from p2ptrain.protocol.messages import MOVES, Contact, Move, Report
 from p2ptrain.protocol.shared_effects import SharedRequest
 from p2ptrain.protocol.spot_check import SpotCheck
 from p2ptrain.protocol.types import PeerId
-from p2ptrain.swarm.blob_index import TOO_LARGE, BlobIndex
-from p2ptrain.swarm.membership import Members, Membership
-from p2ptrain.swarm.report_gossip import ReportGossipConfig
-from p2ptrain.swarm.report_store import ReportStore
-from p2ptrain.swarm.reputation import DISTRUSTS, Reputation
 
 STRATEGY_TIMER = "strategy:"
 

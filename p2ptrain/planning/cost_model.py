@@ -12,11 +12,11 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from p2ptrain.control.formatting import human_bytes, lasting, percent
 from p2ptrain.coordination.layer_blocks import balanced
+from p2ptrain.display.formatting import human_bytes, lasting, percent
+from p2ptrain.membership.report_gossip import turns
 from p2ptrain.planning import rounds
 from p2ptrain.protocol.types import Seconds
-from p2ptrain.swarm.report_gossip import turns
 
 BUSY_ENOUGH = 0.8
 """The share of time spent computing above which waiting hardly matters (guess)."""

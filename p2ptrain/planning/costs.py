@@ -2,14 +2,14 @@
 
 from math import ceil, inf, log2
 
-from p2ptrain.coordination import _gain, _wear
+from p2ptrain.coordination import gain, wear
 from p2ptrain.coordination.budget import BURST, DAY_S
 from p2ptrain.coordination.exchange_timer import EARLY
 from p2ptrain.coordination.progress import EARLY_SHARE, MEASURING_SHARE, QUICK_S
 from p2ptrain.coordination.speedup import MUON_DRIFT_STEPS
 from p2ptrain.planning import rounds
-from p2ptrain.protocol._summaries import ADAPTER_DIRECTIONS
 from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.summaries import ADAPTER_DIRECTIONS
 from p2ptrain.protocol.types import Seconds
 
 UPLINK = 20e6 / 8
@@ -124,12 +124,12 @@ class Costs:
     def speedup(self, computers: int) -> float:
         plan, signal = self._plan, _USUAL_SIGNAL
         if plan.critical_tokens:
-            signal = _gain.signal_share(self._manifest.step_tokens, plan.critical_tokens)
+            signal = gain.signal_share(self._manifest.step_tokens, plan.critical_tokens)
         apart = self.interval_s(computers) / plan.step_s
         if self._has_rounds:
-            return _gain.speedup(computers, signal, (self.steps(computers) or inf) / apart)
+            return gain.speedup(computers, signal, (self.steps(computers) or inf) / apart)
         drift = apart / (apart + MUON_DRIFT_STEPS)  # as in `status`
-        return _gain.synchronous(computers, signal + drift * (1 - signal))
+        return gain.synchronous(computers, signal + drift * (1 - signal))
 
     def _pauses_s(self, computers: int, training_s: Seconds) -> Seconds:
         """The work of a text's run that does not grow with the batch: exchanges and the first evaluations."""
@@ -250,13 +250,13 @@ class Costs:
         plan = self._plan
         day_s = min(3600 * plan.hours or DAY_S, self.seconds(computers) or inf)
         parameters = max(1, plan.parameters)
-        rate = _wear.bytes_per_s(parameters, is_shared=self._manifest.has_history and computers > 1)
+        rate = wear.bytes_per_s(parameters, is_shared=self._manifest.has_history and computers > 1)
         rate += plan.step_bytes / plan.step_s
         if self._manifest.has_history:  # members take turns at measuring a snapshot
-            rate += _wear.SNAPSHOT_BYTES * parameters / _wear.snapshots_apart_s(parameters) / computers
+            rate += wear.SNAPSHOT_BYTES * parameters / wear.snapshots_apart_s(parameters) / computers
         if computers > 1 and (interval_s := self.interval_s(computers)):
             rate += _STORED_PER_SENT * self.exchanged(computers) / interval_s
-        starting_and_stopping = 2 * (_wear.CHECKPOINT_BYTES + _wear.BEST_BYTES) * parameters
+        starting_and_stopping = 2 * (wear.CHECKPOINT_BYTES + wear.BEST_BYTES) * parameters
         return rate * day_s + starting_and_stopping
 
     def disk(self, data_cap_bytes: int) -> float:

@@ -6,15 +6,15 @@ import torch
 from msgspec import Struct
 from msgspec.structs import replace
 
-from p2ptrain import _machine
-from p2ptrain.planning import _timing
-from p2ptrain.planning._footprint import SMALLEST, Footprint, Layout, of_gpt
+from p2ptrain.models.gpt import SIZES, Llama, LlamaSize
+from p2ptrain.planning import timing
+from p2ptrain.planning.footprint import SMALLEST, Footprint, Layout, of_gpt
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import GIB
 from p2ptrain.protocol.types import Seconds, clean
-from p2ptrain.tasks.models.gpt import SIZES, Llama, LlamaSize
+from p2ptrain.system import machine
 from p2ptrain.trainer import device
-from p2ptrain.trainer._gpu_room import usable_bytes
+from p2ptrain.trainer.gpu_room import usable_bytes
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.room import Room
 from p2ptrain.trainer.training.precision import compute_mode
@@ -168,7 +168,7 @@ def this_computer(setup: Setup) -> Hardware:
 def untimed(target: torch.device, setup: Setup) -> Hardware:
     """Describe a device without its speed, which takes none of its memory."""
     room = Room.of(target, setup)
-    memory = setup.memory or _machine.memory().total // 2
+    memory = setup.memory or machine.memory().total // 2
     if target.type == "cuda":
         memory = setup.gpu_memory or torch.cuda.get_device_properties(target).total_memory
     return Hardware(
@@ -191,6 +191,6 @@ def _timed(target: torch.device, setup: Setup) -> Hardware:
         device.synchronise(target)
 
     step()  # the first is slow
-    step_s = _timing.when_idle(_timing.measure(step, device.TRIAL_S), step, target)
+    step_s = timing.when_idle(timing.measure(step, device.TRIAL_S), step, target)
     flops = tokens.numel() * flops_per_token(size) / step_s
     return replace(untimed(target, setup), flops=flops, muon_flops=flops, is_here=True)

@@ -7,15 +7,21 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
-from p2ptrain.control.formatting import human_bytes
-from p2ptrain.coordination import _gain
+from p2ptrain.coordination import gain
 from p2ptrain.coordination.averaging_rule import COST_SHARE, TEXT_APART
 from p2ptrain.coordination.exchange_timer import usual_steps
-from p2ptrain.planning import _bases, _chats, _continuing, _footprint, _timing, rounds
+from p2ptrain.data import base_config, base_model, vocabulary
+from p2ptrain.data.shards import mixture
+from p2ptrain.data.shards.text import Survey
+from p2ptrain.display.formatting import human_bytes
+from p2ptrain.models import pretrained
+from p2ptrain.models.gguf import outlook
+from p2ptrain.planning import bases, chats, continuing, footprint, rounds
 from p2ptrain.planning import text as text_plan
-from p2ptrain.planning._footprint import SMALLEST, Footprint
-from p2ptrain.planning._group import Group, with_cycles
+from p2ptrain.planning import timing as planning_timing
 from p2ptrain.planning.costs import EXCHANGE_TOKENS, UPLINK, bytes_per_value
+from p2ptrain.planning.footprint import SMALLEST, Footprint
+from p2ptrain.planning.group import Group, with_cycles
 from p2ptrain.planning.hardware import Hardware
 from p2ptrain.planning.text import Amount
 from p2ptrain.protocol.errors import ConfigError
@@ -23,12 +29,6 @@ from p2ptrain.protocol.manifest import SHARED, Manifest, Plan, Settings, read_se
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.strategies import diloco
 from p2ptrain.tasks import text
-from p2ptrain.tasks._data import vocabulary
-from p2ptrain.tasks._data.shards import mixture
-from p2ptrain.tasks._data.shards.text import Survey
-from p2ptrain.tasks.gguf_export import _outlook
-from p2ptrain.tasks.models import pretrained
-from p2ptrain.tasks.own_files import hub
 from p2ptrain.trainer import device
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.learner import parts_of_task
@@ -91,7 +91,7 @@ class Wishes(Struct, frozen=True, kw_only=True):
     has_strategy: bool = True
     group: Group | None = None
     cycles: int = 0
-    on_base: Callable[[_bases.Recommendation], None] | None = None
+    on_base: Callable[[bases.Recommendation], None] | None = None
 
 
 def with_plan(manifest: Manifest, hardware: Hardware, local: Setup, wishes: Wishes) -> Manifest:
@@ -160,7 +160,7 @@ def _with_length(
 
 def _recommended(
     manifest: Manifest, scratch: Manifest, survey: Survey, amount: Amount, hardware: Hardware, wishes: Wishes
-) -> _bases.Recommendation | None:
+) -> bases.Recommendation | None:
     """Plan for an open model, if the text is too short to fill the hours with the run `scratch`."""
     assert scratch.plan is not None
     texts = _texts(read_settings(text.Config, manifest.task_config, "the task text"), wishes)
@@ -169,31 +169,31 @@ def _recommended(
     if text_plan.EPOCHS_MAX * pass_s >= FILLED_SHARE * available_s:
         return None
 
-    def read(base: _bases.Base) -> _bases.Text:
+    def read(base: bases.Base) -> bases.Text:
         is_first_try = wishes.is_final and wishes.group is None  # that should not wait for the hub
-        found = (None if is_first_try else _bases.counted(base, survey)) or _bases.Text(amount)
+        found = (None if is_first_try else bases.counted(base, survey)) or bases.Text(amount)
         return found._replace(amount=found.amount._replace(text_bytes=texts * found.amount.text_bytes))
 
-    choice = _bases.choose(hardware, read, available_s)
+    choice = bases.choose(hardware, read, available_s)
     if choice is None:
         return None
-    settings = _bases.settings_of(choice, scratch.task_config)
+    settings = bases.settings_of(choice, scratch.task_config)
     text_bytes, token_bytes = choice.text.amount
-    if _bases.mixes_in_general_text(settings):
-        text_bytes /= 1 - _bases.GENERAL_SHARE
+    if bases.mixes_in_general_text(settings):
+        text_bytes /= 1 - bases.GENERAL_SHARE
     member_tokens = _member_tokens(text_bytes / token_bytes, choice.model, hardware, wishes)
-    settings |= _continuing.settings(read_settings(text.Config, settings, "the task text"), member_tokens)
+    settings |= continuing.settings(read_settings(text.Config, settings, "the task text"), member_tokens)
     manifest = replace(manifest, task_config=settings)
     plan = Plan(
         parameters=choice.model.trained,
         device=hardware.name,
         step_s=_step_s(manifest, choice.model, hardware),
         token_bytes=token_bytes,
-        result=_outlook.YES,
+        result=outlook.YES,
     )
     plan = _with_memory(plan, choice.model, hardware, manifest.step_tokens // manifest.example_tokens)
     manifest = _with_length(manifest, plan, text_bytes / texts, hardware, wishes)
-    return _bases.Recommendation(
+    return bases.Recommendation(
         model=choice.base.name,
         licence=choice.base.licence,
         parameters=choice.model.parameters,
@@ -262,7 +262,7 @@ def _from_scratch(
             settings["batch_size"] = max(1, size.step_tokens // size.context)
     cfg = read_settings(text.Config, settings, "the task text")  # the usual batch follows from those
     manifest = replace(manifest, task_config=settings | {"batch_size": cfg.batch_size})
-    model = _footprint.of_gpt(size, cfg.optimizer, is_tied=cfg.tied)
+    model = footprint.of_gpt(size, cfg.optimizer, is_tied=cfg.tied)
     if manifest.strategy != "pipeline":
         _check_fit(model, hardware, "choose a smaller `--set size=` or `--set context=`")
     parameters = model.parameters
@@ -279,8 +279,8 @@ def _from_scratch(
         plan = replace(plan, step_s=hardware.step_s(usual_size, cfg.batch_size, cfg.optimizer))
     if is_timed:
         plan = _trial(manifest, hardware, local)
-    plan = replace(plan, token_bytes=token_bytes, critical_tokens=_gain.critical_tokens(plan.parameters))
-    plan = replace(plan, result=_outlook.of(cfg))
+    plan = replace(plan, token_bytes=token_bytes, critical_tokens=gain.critical_tokens(plan.parameters))
+    plan = replace(plan, result=outlook.of(cfg))
     return manifest, _with_memory(plan, model, hardware, cfg.batch_size), text_bytes
 
 
@@ -333,35 +333,37 @@ def _pretrained(
     manifest: Manifest, cfg: text.Config, hardware: Hardware, local: Setup, wishes: Wishes
 ) -> tuple[Manifest, Plan, float]:
     typed = manifest.task_config
-    continues = _continuing.applies(cfg, has_group=wishes.group is not None)
+    continues = continuing.applies(cfg, has_group=wishes.group is not None)
     settings = typed | {"context": _pretrained_context(cfg, hardware, wishes, continues=continues)}
     if continues and not cfg.start:
-        settings = {"recipe": "continue", "new_tokens": _continuing.NEW_TOKENS, **settings}
-    if tunes_chats := _chats.applies(manifest, cfg):
+        settings = {"recipe": "continue", "new_tokens": continuing.NEW_TOKENS, **settings}
+    if tunes_chats := chats.applies(manifest, cfg):
         settings = {"memorise": True, **settings}
     if hardware.is_gpu:  # before gigabytes are downloaded
         _counted(
-            hub.config_folder(cfg), replace_settings(cfg, context=int(settings["context"] or 0)), hardware
+            base_model.config_folder(cfg),
+            replace_settings(cfg, context=int(settings["context"] or 0)),
+            hardware,
         )
     if not wishes.is_final:
         text.survey(cfg)  # a bad file is refused before any download
-        settings |= hub.pin(cfg, pretrained.check_supported, with_weights=False)
+        settings |= base_model.pin(cfg, base_config.check_supported, with_weights=False)
     manifest = _completed(replace(manifest, task_config=settings))
     pinned = read_settings(text.Config, manifest.task_config, "the task text")
     if tunes_chats:
         manifest = replace(
-            manifest, task_config={"rehearse": _chats.can_rehearse(pinned), **manifest.task_config}
+            manifest, task_config={"rehearse": chats.can_rehearse(pinned), **manifest.task_config}
         )
     survey = text.survey(replace_settings(pinned, source=cfg.source))
     text_bytes, token_bytes = text_plan.amount(survey, vocabulary.text_encoder(pinned).tokenizer)
     counted = survey.records * pinned.example_tokens * token_bytes  # with the template
-    trained, values = _footprint.values_of(hub.folder_of(pinned), pinned)
+    trained, values = footprint.values_of(base_model.folder_of(pinned), pinned)
     base_bytes = pinned.base_bytes
     if not wishes.is_final:
-        base_bytes += hub.weights_bytes(cfg) or values * pretrained.stored_dtype(pinned).itemsize
-    model = _counted(hub.folder_of(pinned), replace_settings(pinned, base_bytes=base_bytes), hardware)
+        base_bytes += base_model.weights_bytes(cfg) or values * pretrained.stored_dtype(pinned).itemsize
+    model = _counted(base_model.folder_of(pinned), replace_settings(pinned, base_bytes=base_bytes), hardware)
     if continues:
-        recipe = _continuing.settings(
+        recipe = continuing.settings(
             pinned, _member_tokens(_texts(cfg, wishes) * text_bytes / token_bytes, model, hardware, wishes)
         )
         chosen = {name: one for name, one in recipe.items() if name not in typed}
@@ -374,13 +376,13 @@ def _pretrained(
         plan = _trial(manifest, hardware, local)
     elif wishes.is_final:
         text.data(pinned, "validation")  # refuses a text that is too short, as the trial does
-    plan = replace(plan, token_bytes=token_bytes, result=_outlook.of(pinned))
+    plan = replace(plan, token_bytes=token_bytes, result=outlook.of(pinned))
     if model is not None:
         plan = _with_memory(plan, model, hardware, pinned.batch_size)
     manifest = replace(manifest, task_config=manifest.task_config | {"base_bytes": base_bytes})
     if tunes_chats or pinned.combine:
         is_named = (wishes.has_strategy and not cfg.start) or wishes.tokens or wishes.cycles
-        manifest, plan = _chats.completed(manifest, pinned, plan, wishes.group, may_combine=not is_named)
+        manifest, plan = chats.completed(manifest, pinned, plan, wishes.group, may_combine=not is_named)
     return manifest, plan, counted or text_bytes
 
 
@@ -389,7 +391,7 @@ def _step_s(manifest: Manifest, model: Footprint, hardware: Hardware) -> Seconds
     usual = replace(model, context=manifest.example_tokens)
     if hardware.is_gpu:
         return hardware.gradient_s(usual, manifest.step_tokens // manifest.example_tokens)
-    return manifest.step_tokens * _bases.token_s(usual, hardware)
+    return manifest.step_tokens * bases.token_s(usual, hardware)
 
 
 def _pretrained_context(cfg: text.Config, hardware: Hardware, wishes: Wishes, *, continues: bool) -> int:
@@ -397,7 +399,7 @@ def _pretrained_context(cfg: text.Config, hardware: Hardware, wishes: Wishes, *,
     if cfg.context or not hardware.is_gpu or text.survey(cfg).form:
         return cfg.context
     wanted = text_plan.GROUP_CONTEXT if wishes.group or continues else text_plan.tuning_context(cfg, hardware)
-    folder = hub.config_folder(cfg)
+    folder = base_model.config_folder(cfg)
     limit = pretrained.context_max(folder) or wanted
     return limit if pretrained.own_size(folder) else min(wanted, limit)
 
@@ -406,13 +408,13 @@ def _member_tokens(text_tokens: float, model: Footprint | None, hardware: Hardwa
     """Estimate what each member trains, before the step is known."""
     tokens = text_plan.TUNING_EPOCHS * text_tokens
     if model is not None and not hardware.given_step_s:
-        tokens = min(tokens, text_plan.available_s(hardware, wishes.group) / _bases.token_s(model, hardware))
+        tokens = min(tokens, text_plan.available_s(hardware, wishes.group) / bases.token_s(model, hardware))
     return (wishes.tokens or tokens) / (wishes.group.people if wishes.group else 1)
 
 
 def _counted(folder: Path, cfg: text.Config, hardware: Hardware) -> Footprint | None:
     """Count a pretrained model from its config. Raises ConfigError if it does not fit the GPU."""
-    model = _footprint.of_pretrained(folder, cfg)
+    model = footprint.of_pretrained(folder, cfg)
     if model is None:
         return None
     remedy = "choose a smaller model or `--set context=`"
@@ -457,14 +459,14 @@ def _time_steps(trainer: Trainer, setup: Setup) -> Seconds:
         trainer.compute_mode.bf16 |= (
             setup.precision == "auto" and fastest_precision(trainer.compute_mode.device) == "bf16"
         )
-    target, first = trainer.compute_mode.device, _timing.measure(step)
+    target, first = trainer.compute_mode.device, planning_timing.measure(step)
     if first.wall_s > TRIAL_S:  # tuning would take a minute
-        timing = first if first.wall_s > 3 * TRIAL_STEP_MAX_S else _timing.measure(step)
-        return _timing.when_idle(timing, step, target)
+        timing = first if first.wall_s > 3 * TRIAL_STEP_MAX_S else planning_timing.measure(step)
+        return planning_timing.when_idle(timing, step, target)
     if trainer.decoder.layers:
         tuner = Tuner(trainer, replace(setup, compile=False))
         while not tuner.is_settled:
             tuner.take_step()
     else:
         tune(trainer, replace(setup, compile=False))
-    return _timing.when_idle(_timing.measure(step, TRIAL_S, steps=2), step, target)
+    return planning_timing.when_idle(planning_timing.measure(step, TRIAL_S, steps=2), step, target)

@@ -1,7 +1,7 @@
 """When a plan prefers `diloco` to `gossip`, and what its cycles cost. Does not import torch."""
 
 from p2ptrain.protocol.types import Seconds
-from p2ptrain.strategies.diloco._rounds.schedule import CYCLE_S_PER_MEMBER
+from p2ptrain.strategies.diloco.rounds.schedule import CYCLE_S_PER_MEMBER
 
 DILOCO_BELOW_BITS = 2.0
 """With fewer bits of uplink per parameter and step, `gossip` exchanges too rarely to do as well."""
@@ -55,7 +55,7 @@ def is_large(parameters: float, step_s: Seconds, uplink: float, *, is_pretrained
 
 def cycle_bytes(parameters: float, computers: int | None = None) -> float:
     """Return what a member sends in a cycle: its update and means, less its own slice. None gives a bound."""
-    from p2ptrain.trainer._diloco import rule  # numpy would slow down every command's start
+    from p2ptrain.trainer.diloco import rule  # numpy would slow down every command's start
 
     return 2 * rule.BITS / 8 * OVERHEAD * parameters * (1 - 1 / computers if computers else 1)
 

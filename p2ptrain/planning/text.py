@@ -5,15 +5,15 @@ from typing import NamedTuple
 
 from tokenizers import Tokenizer
 
-from p2ptrain.coordination import _gain
-from p2ptrain.planning._footprint import Layout, of_gpt
-from p2ptrain.planning._group import AT_ONCE_MAX, CYCLES, Group
+from p2ptrain.coordination import gain
+from p2ptrain.data.shards.text import Survey
+from p2ptrain.data.tokens.corpus import END, Corpus
+from p2ptrain.models.gpt import SIZES, LlamaSize
+from p2ptrain.planning.footprint import Layout, of_gpt
+from p2ptrain.planning.group import AT_ONCE_MAX, CYCLES, Group
 from p2ptrain.planning.hardware import Hardware
 from p2ptrain.protocol.limits import MIB
 from p2ptrain.protocol.types import Seconds
-from p2ptrain.tasks._data.shards.text import Survey
-from p2ptrain.tasks._data.tokens.corpus import END, Corpus
-from p2ptrain.tasks.models.gpt import SIZES, LlamaSize
 from p2ptrain.tasks.text import Config
 
 TOKENS_PER_PARAMETER = 20
@@ -81,10 +81,10 @@ def size_for_group(
         size = shape_for_group(name, cfg, hardware, sample)
         batch = max(1, size.step_tokens // size.context)
         step_tokens = batch * size.context
-        signal = _gain.signal_share(step_tokens, _gain.critical_tokens(size.parameters))
+        signal = gain.signal_share(step_tokens, gain.critical_tokens(size.parameters))
         together = min(group.people, AT_ONCE_MAX)
         steps = group.steps(hardware.step_s(size, batch, cfg.optimizer)) / together
-        worth = steps * step_tokens * _gain.speedup(together, signal, CYCLES)
+        worth = steps * step_tokens * gain.speedup(together, signal, CYCLES)
         return fits(size, hardware) and _TOKENS_PER_PARAMETER_MIN * size.parameters <= min(worth, available)
 
     return cfg.size or next((name for name in reversed(SIZES) if suits(name)), next(iter(SIZES)))

@@ -10,9 +10,9 @@ from typing import Any
 import msgspec
 from msgspec import Struct, field
 
-from p2ptrain.protocol._summaries import Entry
 from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.messages import Message, Report, Signable
+from p2ptrain.protocol.summaries import Entry
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ranges, Ref, Seconds, Slot
 
 

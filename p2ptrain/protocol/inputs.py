@@ -6,10 +6,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from p2ptrain.protocol import limits
-from p2ptrain.protocol._summaries import Entry
 from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.messages import Message, Piece
 from p2ptrain.protocol.signed_envelope import Verified
+from p2ptrain.protocol.summaries import Entry
 from p2ptrain.protocol.types import BlobId, PeerId, Ranges, Seconds
 
 

@@ -6,9 +6,9 @@ import msgspec
 from msgspec import Meta, Struct
 
 from p2ptrain.protocol import limits
-from p2ptrain.protocol._schedule import Corners
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.messages import Natural, Number
+from p2ptrain.protocol.schedule import Corners
 from p2ptrain.protocol.validation import explain
 from p2ptrain.protocol.version import PROTOCOL
 
@@ -206,7 +206,7 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
     @property
     def solves_head(self) -> bool:
-        """Whether the head is solved from summaries of the members' pictures; see `node/_ending/solved`."""
+        """Whether the head is solved from summaries of the members' pictures; see `node/ending/solved`."""
         return self.task == "pictures" and self.has_own_data and self.task_config.get("head") == "solved"
 
     @property

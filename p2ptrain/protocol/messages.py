@@ -223,10 +223,10 @@ class RefusedMember(Struct, frozen=True, array_like=True, gc=False):
 class MemberStatus(Struct, frozen=True, array_like=True, gc=False):
     """What a member says about itself, only for display. Fields may only be appended.
 
-    state: a code from the fixed list in `control/_roster.py`, so that no path or program's name can leak.
+    state: a code from the fixed list in `display/roster.py`, so that no path or program's name can leak.
     device: the model of its GPU, or `CPU`.
     kept_percent, lost_to: how much of its recent work is in the model, if known; and if that is low, a code
-        from `coordination/_delivery.py`.
+        from `coordination/delivery.py`.
     protocol: the author's number. A saved contact may be from before an update.
     refused: the members with another number, so that those who cannot reach them learn who must update.
     """

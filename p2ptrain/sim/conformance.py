@@ -15,7 +15,9 @@ import msgspec
 from msgspec.structs import replace
 
 from p2ptrain.coordination.contract import Rules
+from p2ptrain.membership.report_gossip import ReportGossipConfig
 from p2ptrain.node.lifecycle import State
+from p2ptrain.node.strategies import load
 from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.effects import Checkpoint, Fetch, Send, Train
 from p2ptrain.protocol.errors import Offence, P2PTrainError
@@ -30,8 +32,6 @@ from p2ptrain.sim.invariants import BrokenInvariantError, InvariantChecker
 from p2ptrain.sim.scenario import Scenario, alone_score, build, run, time_limit
 from p2ptrain.sim.toy import ToyBlobs, ToyLearner
 from p2ptrain.sim.world import World
-from p2ptrain.strategies import load
-from p2ptrain.swarm.report_gossip import ReportGossipConfig
 
 STEPS = 300
 

@@ -7,7 +7,8 @@ from typing import Any, Protocol
 
 from msgspec.structs import replace
 
-from p2ptrain.coordination._result import Result
+from p2ptrain.coordination.result import Result
+from p2ptrain.membership.membership import Members
 from p2ptrain.node.node import Node, NodeSetup
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Drop, Effect, Fetch, Note, Remember, SetTimer, Sign, StoreCatalogue
@@ -25,11 +26,10 @@ from p2ptrain.protocol.signed_envelope import (
 )
 from p2ptrain.protocol.spot_check import Vouch
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds, SwarmId
-from p2ptrain.sim._standstill import Standstill
 from p2ptrain.sim.faults import Faults, claim
 from p2ptrain.sim.likeness import enlarged
+from p2ptrain.sim.standstill import Standstill
 from p2ptrain.sim.trainer import Learner, SimTrainer
-from p2ptrain.swarm.membership import Members
 
 SWARM = SwarmId(bytes(32))
 CERTIFICATE = b"member"

@@ -23,7 +23,7 @@ from p2ptrain.protocol.effects import (
 )
 from p2ptrain.protocol.messages import Report
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ref, Seconds, is_blob, short
-from p2ptrain.sim._history_checks import HistoryChecks, was_ordered_back
+from p2ptrain.sim.history_checks import HistoryChecks, was_ordered_back
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.world import World
 

@@ -11,11 +11,11 @@ from p2ptrain.protocol.inputs import Checked
 from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.types import BlobId
 from p2ptrain.sim.faults import CHANGES, Poison
-from p2ptrain.trainer._diloco import rule
-from p2ptrain.trainer._diloco.fragments import LocalWeights
-from p2ptrain.trainer._diloco.pieces import MemoryPieces
-from p2ptrain.trainer._diloco.rule import Values
-from p2ptrain.trainer._diloco.weights import Reply, SharedWeights
+from p2ptrain.trainer.diloco import rule
+from p2ptrain.trainer.diloco.fragments import LocalWeights
+from p2ptrain.trainer.diloco.pieces import MemoryPieces
+from p2ptrain.trainer.diloco.rule import Values
+from p2ptrain.trainer.diloco.weights import Reply, SharedWeights
 
 
 class Owner(Protocol):

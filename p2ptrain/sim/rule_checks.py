@@ -11,8 +11,8 @@ import numpy as np
 
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.strategies.diloco import Config
-from p2ptrain.trainer._diloco import rule
-from p2ptrain.trainer._diloco.rule import Values
+from p2ptrain.trainer.diloco import rule
+from p2ptrain.trainer.diloco.rule import Values
 
 COUNTS = (0, 1, 7, 5003)
 """Slices can have any length. The last spans blocks and ends inside a byte."""

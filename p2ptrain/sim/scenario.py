@@ -14,8 +14,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from p2ptrain.coordination.contract import Rules, tested_on
+from p2ptrain.membership.report_store import ReportStore, SignedReport, rank
 from p2ptrain.node.lifecycle import State
 from p2ptrain.node.node import NodeSetup
+from p2ptrain.node.strategies import node_setup
 from p2ptrain.protocol.effects import Note, Split
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import Contact
@@ -26,8 +28,6 @@ from p2ptrain.sim.invariants import InvariantChecker
 from p2ptrain.sim.toy import ToyBlobs, ToyLearner
 from p2ptrain.sim.trainer import Learner
 from p2ptrain.sim.world import MakeLearner, World
-from p2ptrain.strategies import node_setup
-from p2ptrain.swarm.report_store import ReportStore, SignedReport, rank
 
 NEWS_AGE_S = 15.0
 """`informed_share` counts the peers that know the best report from this long ago."""

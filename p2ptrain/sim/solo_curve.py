@@ -19,14 +19,14 @@ import msgspec
 from filelock import FileLock
 from msgspec import Struct
 
-from p2ptrain import _cache
+from p2ptrain.data.loaders import files
 from p2ptrain.protocol.effects import Train
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim import speedup
 from p2ptrain.sim.scenario import OnProgress, silent
 from p2ptrain.sim.speedup import best_rate
 from p2ptrain.sim.torch_learner import TorchLearner
-from p2ptrain.tasks.loaders import files
+from p2ptrain.system import caches
 from p2ptrain.trainer import recipe
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.data.loader import load, summary
@@ -169,11 +169,11 @@ class SoloCurve:
             with suppress(OSError):  # without a cache, the next benchmark only takes longer
                 self.folder.mkdir(parents=True, exist_ok=True)
                 locked.enter_context(FileLock(f"{file}.lock"))
-            if known := _cache.load(file):
+            if known := caches.load(file):
                 return float(known)
             loss = self._train(steps, rate, *rest)
             with suppress(OSError):
-                _cache.store(file, repr(loss).encode())
+                caches.store(file, repr(loss).encode())
         return loss
 
     def _train(self, steps: int, rate: float, batches: int = 1, schedule: int = 0) -> float:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from torch import Tensor
 
 from p2ptrain.coordination.contract import weighs_layers
+from p2ptrain.node.strategies import load, settings
 from p2ptrain.protocol.effects import Blind, Checkpoint, Drop, Effect, Evaluate, Halt, Publish, Split, Stage
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.inputs import Evaluated, Input, Layer, Published, Trained, TrainerReady
@@ -20,7 +21,6 @@ from p2ptrain.protocol.types import OWN, BlobId, Ranges, Ref, Slot
 from p2ptrain.sim.faults import ALIE_DEVIATIONS, CHANGES, SEEN_MAX, Poison
 from p2ptrain.sim.liars import SimSharedWeights
 from p2ptrain.sim.trainer import Learner
-from p2ptrain.strategies import load, settings
 from p2ptrain.trainer.data.row_names import are_names, pack, unpack
 from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.learner import LearnerParts, parts_of_task

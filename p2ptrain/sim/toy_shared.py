@@ -5,8 +5,8 @@ from typing import Protocol
 import numpy as np
 
 from p2ptrain.protocol.types import Ref
-from p2ptrain.trainer._diloco.fragments import Fragments
-from p2ptrain.trainer._diloco.rule import Values
+from p2ptrain.trainer.diloco.fragments import Fragments
+from p2ptrain.trainer.diloco.rule import Values
 
 
 class Toy(Protocol):

@@ -15,6 +15,7 @@ from random import Random
 from typing import Any
 
 from p2ptrain.coordination.budget import PER_DAY
+from p2ptrain.membership.membership import Members
 from p2ptrain.node.lifecycle import State
 from p2ptrain.node.node import NodeSetup
 from p2ptrain.protocol.effects import Dial, Fetch, Halt, Hangup, Pull, Reduce, Send, Stage, Throttle
@@ -23,14 +24,13 @@ from p2ptrain.protocol.messages import Message
 from p2ptrain.protocol.signed_envelope import ENVELOPE_BYTES, MessageCodec, StatementCache, Verified
 from p2ptrain.protocol.spot_check import SpotCheck
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds
-from p2ptrain.sim._meters import Meters
-from p2ptrain.sim._standstill import Standstill
 from p2ptrain.sim.collectives import SimPipelines, SimRings
 from p2ptrain.sim.faults import RUBBISH_SHARE, Faults, poison_of
 from p2ptrain.sim.host import LOCAL_HANDLERS, Handlers, Host, Observer
+from p2ptrain.sim.meters import Meters
+from p2ptrain.sim.standstill import Standstill
 from p2ptrain.sim.trainer import Learner
 from p2ptrain.sim.transfers import HEARTBEAT_S, SimTransfers
-from p2ptrain.swarm.membership import Members
 
 NO_ANSWER_S = 1.0
 """The dial timeout."""

@@ -29,6 +29,7 @@ from p2ptrain.coordination.contract import Context, Event, PeerMessage
 from p2ptrain.coordination.deadlines import FailureDetector
 from p2ptrain.coordination.offer_check import OfferCheck
 from p2ptrain.coordination.setting_types import NonNegative, Positive, PositiveInt, Share
+from p2ptrain.membership import report_gossip
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import (
     Adopt,
@@ -43,7 +44,6 @@ from p2ptrain.protocol.effects import (
 )
 from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Number, Offer, PeerName
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ref, Seconds, Slot, peer_text, short
-from p2ptrain.swarm import report_gossip
 
 STANDARD_ERRORS = 0.5
 """A point must be better by this many standard errors of the difference (guess)."""

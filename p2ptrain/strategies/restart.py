@@ -2,9 +2,9 @@
 
 The six steps of the distributed restart method:
   1 each peer searches from its own point                            -> `start`
-  2 it periodically sends its id and loss to another peer            -> swarm/report_gossip.py
-  3 a peer that knows a better result replies and spreads it evenly  -> swarm/report_gossip.py
-  4 a peer that hears nothing for a while sends more often           -> swarm/report_gossip.py
+  2 it periodically sends its id and loss to another peer            -> membership/report_gossip.py
+  3 a peer that knows a better result replies and spreads it evenly  -> membership/report_gossip.py
+  4 a peer that hears nothing for a while sends more often           -> membership/report_gossip.py
   5 after a set time it compares its result with the best            -> `_compare`, `_start_again`
   6 a peer at the target loss stops; the others fetch its weights    -> node/early_stopping.py
 
@@ -30,11 +30,11 @@ from p2ptrain.coordination.contract import Context, Event, Learned
 from p2ptrain.coordination.download_queue import OfferBackoff
 from p2ptrain.coordination.offer_check import OfferCheck
 from p2ptrain.coordination.setting_types import NonNegative, Positive, PositiveInt, Share
+from p2ptrain.membership.report_store import SignedReport
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Adopt, Combine, Effect, Evaluate, Fresh, Note, OptimizerState, SetTimer
 from p2ptrain.protocol.messages import Message, Offer
 from p2ptrain.protocol.types import OWN, Ref, Slot, peer_text, short
-from p2ptrain.swarm.report_store import SignedReport
 
 MESSAGES: tuple[type[Message], ...] = ()
 """Reports carry everything that this strategy needs."""

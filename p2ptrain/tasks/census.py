@@ -9,9 +9,9 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
+from p2ptrain.data.loaders import files
+from p2ptrain.models.images import perceptron
 from p2ptrain.protocol.limits import MIB
-from p2ptrain.tasks.loaders import files
-from p2ptrain.tasks.models import perceptron
 from p2ptrain.trainer.losses import classification, smoothed
 from p2ptrain.trainer.recipe import Recipe
 from p2ptrain.trainer.task import Task

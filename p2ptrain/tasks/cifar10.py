@@ -2,8 +2,8 @@
 
 from torch.utils.data import TensorDataset
 
-from p2ptrain.tasks.classification import ImageSpec, PhotoConfig, first_examples, image_task
-from p2ptrain.tasks.loaders import cifar, files
+from p2ptrain.data.loaders import cifar, files
+from p2ptrain.models.classification import ImageSpec, PhotoConfig, first_examples, image_task
 
 NAMES = ("airplane", "automobile", "bird", "cat", "deer", "dog", "frog", "horse", "ship", "truck")
 

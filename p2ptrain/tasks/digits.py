@@ -5,8 +5,8 @@ from importlib.resources import files
 
 from torch.utils.data import TensorDataset
 
-from p2ptrain.tasks.classification import ImageConfig, ImageSpec, image_task
-from p2ptrain.tasks.loaders.images import read_images
+from p2ptrain.data.loaders.images import read_images
+from p2ptrain.models.classification import ImageConfig, ImageSpec, image_task
 
 SPEC = ImageSpec(8, 10, lambda: "0123456789", mean=(0.0,), deviation=(1.0,), flips=False, white=16)
 
@@ -20,7 +20,7 @@ class Config(ImageConfig):
 
 
 def data(cfg: Config, split: str) -> TensorDataset:
-    images, labels = read_images(files("p2ptrain.tasks") / "data" / "digits-8x8", split)
+    images, labels = read_images(files("p2ptrain.data") / "bundled" / "digits-8x8", split)
     return TensorDataset(images.unsqueeze(1), labels)
 
 

@@ -5,9 +5,9 @@ from importlib.resources import files
 
 from torch.utils.data import TensorDataset
 
-from p2ptrain.tasks.classification import ImageConfig, ImageSpec, image_task
-from p2ptrain.tasks.loaders.files import find
-from p2ptrain.tasks.loaders.images import read_images
+from p2ptrain.data.loaders.files import find
+from p2ptrain.data.loaders.images import read_images
+from p2ptrain.models.classification import ImageConfig, ImageSpec, image_task
 
 NAMES = (
     "T-shirt",
@@ -37,7 +37,7 @@ class Config(ImageConfig):
 
 
 def data(cfg: Config, split: str) -> TensorDataset:
-    mini = files("p2ptrain.tasks") / "data" / "fashion-mnist-mini"
+    mini = files("p2ptrain.data") / "bundled" / "fashion-mnist-mini"
     folder, name = (find("fashion_mnist"), "fashion_mnist") if cfg.full else (mini, "")
     images, labels = read_images(folder, split, name)
     return TensorDataset(images.unsqueeze(1), labels)

@@ -7,8 +7,8 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset, TensorDataset
 
+from p2ptrain.models.classification import ImageConfig, ImageSpec, image_task
 from p2ptrain.protocol.limits import MIB
-from p2ptrain.tasks.classification import ImageConfig, ImageSpec, image_task
 
 IMAGENET = {"train": 1_281_167, "test": 50_000}
 """The number of images in the 2012 ImageNet challenge."""

@@ -11,10 +11,10 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import TensorDataset
 
+from p2ptrain.data.loaders import files
+from p2ptrain.models.gpt import Gpt, generate
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import MIB
-from p2ptrain.tasks.loaders import files
-from p2ptrain.tasks.models.gpt import Gpt, generate
 from p2ptrain.trainer.losses import smoothed
 from p2ptrain.trainer.recipe import Recipe
 from p2ptrain.trainer.task import Task

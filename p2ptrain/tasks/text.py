@@ -12,36 +12,28 @@ import torch
 from tokenizers import Tokenizer
 from torch import Tensor, nn
 
-from p2ptrain.control.formatting import human_bytes
+from p2ptrain.data import base_config, base_model, marks, reader, vocabulary
+from p2ptrain.data.base_config import config_of as config_of
+from p2ptrain.data.config import EDITION as EDITION
+from p2ptrain.data.config import Config as Config
+from p2ptrain.data.own_files import check_range, check_same, notify
+from p2ptrain.data.records.kinds import Conversation
+from p2ptrain.data.records.plain import as_document
+from p2ptrain.data.shards.text import Survey
+from p2ptrain.data.sources import hub_files
+from p2ptrain.data.sources.reading_report import detail
+from p2ptrain.data.tokens import new_tokenizer, scripts
+from p2ptrain.data.tokens.corpus import BYTES_PER_TOKEN, Corpus, read_tokenizer
+from p2ptrain.data.tokens.examples import Example
+from p2ptrain.display.formatting import human_bytes
+from p2ptrain.models import base_check, packing, pretrained, rates, scoring, start, token_rows
+from p2ptrain.models import loss as models_loss
+from p2ptrain.models.chats import rehearsal
+from p2ptrain.models.chats.adapters import Adapters
+from p2ptrain.models.gpt import KvCache, Llama, size_named
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import SHARED, Settings
 from p2ptrain.protocol.types import TURN
-from p2ptrain.tasks._chats import rehearsal
-from p2ptrain.tasks._chats.adapters import Adapters
-from p2ptrain.tasks._data import marks, reader, vocabulary
-from p2ptrain.tasks._data.config import EDITION as EDITION
-from p2ptrain.tasks._data.config import Config as Config
-from p2ptrain.tasks._data.records.kinds import Conversation
-from p2ptrain.tasks._data.records.plain import as_document
-from p2ptrain.tasks._data.shards.text import Survey
-from p2ptrain.tasks._data.sources import hub_files
-from p2ptrain.tasks._data.sources.account import detail
-from p2ptrain.tasks._data.tokens import new_tokenizer, scripts
-from p2ptrain.tasks._data.tokens.corpus import BYTES_PER_TOKEN, Corpus, read_tokenizer
-from p2ptrain.tasks._data.tokens.examples import Example
-from p2ptrain.tasks.models import (
-    _base_check,
-    _loss,
-    _packing,
-    _rates,
-    _scoring,
-    _start,
-    _token_rows,
-    pretrained,
-)
-from p2ptrain.tasks.models.gpt import KvCache, Llama, size_named
-from p2ptrain.tasks.models.pretrained import config_of as config_of
-from p2ptrain.tasks.own_files import check_range, check_same, hub, notify
 from p2ptrain.trainer import activity, export_files, sampling, sentences, swarm_files
 from p2ptrain.trainer.libraries import check_installed
 from p2ptrain.trainer.task import Task
@@ -61,7 +53,7 @@ _LATER_RATE = 0.5
 
 def tokenizer_for(cfg: Config, sample: Corpus, size: str) -> Tokenizer:
     if cfg.start:
-        return read_tokenizer(swarm_files.current().path(_start.read(cfg.start).schema))
+        return read_tokenizer(swarm_files.current().path(start.read(cfg.start).schema))
     return new_tokenizer.train(sample, size_named(size).vocabulary)
 
 
@@ -74,23 +66,23 @@ def inspect(cfg: Config) -> Settings:
         found["form"] = form
     if cfg.model:
         _check_libraries(cfg)
-        found |= {} if cfg.base else hub.pin(cfg, pretrained.check_supported)
+        found |= {} if cfg.base else base_model.pin(cfg, base_config.check_supported)
         cfg = replace(cfg, **found)
-        own = pretrained.own_size(hub.folder_of(cfg))
+        own = pretrained.own_size(base_model.folder_of(cfg))
         if own is None:  # ours has rotary positions, which training extends
-            context_max = min(pretrained.context_max(hub.folder_of(cfg)) or context_max, context_max)
+            context_max = min(pretrained.context_max(base_model.folder_of(cfg)) or context_max, context_max)
         usual_context = own.context if own else min(TUNING_CONTEXT, context_max)
         check_range("context", cfg.context, 0, context_max)
         found |= {
-            "schema": _start.read(cfg.start).schema if cfg.start else vocabulary.pin_tokenizer(cfg),
+            "schema": start.read(cfg.start).schema if cfg.start else vocabulary.pin_tokenizer(cfg),
             "about": f"LoRA of rank {cfg.lora}" if cfg.lora else "all weights of a pretrained language model",
             "context": cfg.context or (0 if cfg.form else usual_context),
-            "lr": cfg.lr or (_LATER_RATE * own.lr if own and not cfg.lora else _rates.for_tuning(cfg)),
+            "lr": cfg.lr or (_LATER_RATE * own.lr if own and not cfg.lora else rates.for_tuning(cfg)),
         }
         if cfg.new_tokens and not cfg.start:
             found |= vocabulary.pin_extended(replace(cfg, **found), survey(cfg))
         found |= marks.pin_format(replace(cfg, **found))
-        if hub.has_weights(cfg):
+        if base_model.has_weights(cfg):
             found |= _checked(replace(cfg, **found), survey(cfg))
     else:
         found |= _from_scratch(cfg)
@@ -101,12 +93,12 @@ def inspect(cfg: Config) -> Settings:
 
 
 def _checked(cfg: Config, surveyed: Survey) -> Settings:
-    from p2ptrain.tasks.gguf_export import _outlook
+    from p2ptrain.models.gguf import outlook as gguf_outlook
 
-    found = _base_check.checked(cfg, surveyed)
+    found = base_check.checked(cfg, surveyed)
     if cfg.base_bytes > _FREED_BYTES:
         gc.collect()
-    if (outlook := _outlook.of(cfg)).startswith(_outlook.NO):
+    if (outlook := gguf_outlook.of(cfg)).startswith(gguf_outlook.NO):
         notify(f"the result {outlook}")
     return found
 
@@ -173,7 +165,7 @@ def _check_scripts(cfg: Config, windows: Any) -> None:
 def model(cfg: Config) -> nn.Module:
     net = _pretrained(cfg) if cfg.model else _gpt(cfg)
     if cfg.start:
-        _start.load_into(net, cfg.start)
+        start.load_into(net, cfg.start)
     return net
 
 
@@ -191,8 +183,8 @@ def _pretrained(cfg: Config) -> nn.Module:
     if net.new_tokens and not cfg.start:
         unknown.append(net.new_tokens.ids)
     if unknown:
-        _token_rows.quicken(net, unknown, cfg.rate)
-    if pretrained.own_size(hub.folder_of(cfg)):
+        token_rows.quicken(net, unknown, cfg.rate)
+    if pretrained.own_size(base_model.folder_of(cfg)):
         net.config.max_position_embeddings = max(net.config.max_position_embeddings, cfg.context)
     if (end := vocabulary.end_of_turn(cfg)) is not None:  # a base model knows only the end of a text
         net.generation_config.eos_token_id = sampling.stop_tokens(net, end)
@@ -202,10 +194,10 @@ def _pretrained(cfg: Config) -> nn.Module:
 def loss(net: nn.Module, batch: Tensor | Example) -> tuple[Tensor, dict[str, Tensor]]:
     """Return each example's cross-entropy in nats per token. Windows are int64 (examples, context + 1)."""
     if not isinstance(batch, Tensor):
-        return _packing.loss(net, batch)
+        return packing.loss(net, batch)
     inputs = batch[:, :-1]
     targets = batch[:, 1:]
-    nats, likeliest = _loss.next_token(net, inputs, targets.flatten())
+    nats, likeliest = models_loss.next_token(net, inputs, targets.flatten())
     if torch.is_grad_enabled():
         return nats.view(inputs.shape).mean(1), {}
     return nats.view(inputs.shape).mean(1), {
@@ -268,7 +260,7 @@ def export(net: nn.Module, cfg: Config, form: str, folder: Path) -> str:
         generation.eos_token_id = sampling.stop_tokens(net, vocabulary.text_encoder(cfg).end)
         pretrained.export(net, cfg, form, folder)
         generation.save_pretrained(folder)
-        for file in hub.licence_files(cfg):
+        for file in base_model.licence_files(cfg):
             shutil.copyfile(file, folder / file.name)
     shutil.copyfile(vocabulary.tokenizer_file(cfg), folder / "tokenizer.json")
     usual = {
@@ -281,13 +273,13 @@ def export(net: nn.Module, cfg: Config, form: str, folder: Path) -> str:
 
 
 def _export_gguf(net: Any, cfg: Config, folder: Path, *, keeps_adapters: bool) -> str:
-    from p2ptrain.tasks import gguf_export
+    from p2ptrain.models.gguf import conversion as gguf_export
 
     with TemporaryDirectory(dir=folder, ignore_cleanup_errors=True) as staging:
         export(net, cfg, "peft" if keeps_adapters else "transformers", Path(staging))
         if cfg.model:
             net.config.to_json_file(Path(staging, "config.json"), use_diff=False)
-        base = hub.folder_of(cfg) if keeps_adapters else None
+        base = base_model.folder_of(cfg) if keeps_adapters else None
         return gguf_export.convert(Path(staging), folder, base, cfg if cfg.model else None)
 
 
@@ -297,7 +289,7 @@ task = Task(
     model=model,
     data=data,
     loss=loss,
-    collate=_packing.collate,
+    collate=packing.collate,
     config=Config,
     sample=sample,
     text=text,
@@ -305,7 +297,7 @@ task = Task(
     inspect=inspect,
     compare=compare,
     export=export,
-    token_bytes=_scoring.token_bytes,
+    token_bytes=scoring.token_bytes,
     head=lambda cfg: Adapters(cfg, lambda: data(cfg, "train")) if cfg.combine else None,
     supply=rehearsal.supply,
 )

@@ -16,9 +16,9 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 
-from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.protocol.limits import MIB
-from p2ptrain.tasks.classification import (
+from p2ptrain.data.loaders import files, images
+from p2ptrain.data.loaders.images import decode, size_of
+from p2ptrain.models.classification import (
     IMAGENET_MEAN,
     IMAGENET_STD,
     ImageConfig,
@@ -27,8 +27,8 @@ from p2ptrain.tasks.classification import (
     format_predictions,
     image_task,
 )
-from p2ptrain.tasks.loaders import files, images
-from p2ptrain.tasks.loaders.images import decode, size_of
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.limits import MIB
 from p2ptrain.trainer.data.folders import parse_path
 
 FILE_BYTES_MAX = 128 * MIB

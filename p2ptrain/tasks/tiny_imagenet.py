@@ -13,12 +13,12 @@ import numpy as np
 import torch
 from torch.utils.data import TensorDataset
 
+from p2ptrain.data.loaders import archives, download, files, images
+from p2ptrain.data.loaders.download import StderrProgress
+from p2ptrain.data.loaders.images import LabelledImages, decode
+from p2ptrain.models.classification import ImageConfig, ImageSpec, image_task
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import MIB
-from p2ptrain.tasks.classification import ImageConfig, ImageSpec, image_task
-from p2ptrain.tasks.loaders import archives, download, files, images
-from p2ptrain.tasks.loaders.download import StderrProgress
-from p2ptrain.tasks.loaders.images import LabelledImages, decode
 
 SIDE = 64
 CLASSES_MAX = 1000

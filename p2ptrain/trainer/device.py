@@ -12,9 +12,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from p2ptrain import _machine
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import GIB, MIB
+from p2ptrain.system import machine
 from p2ptrain.trainer.process.hardware import CHOICES, torch_names
 from p2ptrain.trainer.process.messages import DeviceInfo
 from p2ptrain.trainer.task import first_line
@@ -143,8 +143,8 @@ def describe(device: torch.device) -> str:
 
 def fit_threads(wanted: int = 0) -> None:
     """Use `wanted` threads, or else no more than a container's quota. torch counts the host's cores."""
-    if wanted or _machine.cores() < torch.get_num_threads():
-        torch.set_num_threads(wanted or _machine.cores())
+    if wanted or machine.cores() < torch.get_num_threads():
+        torch.set_num_threads(wanted or machine.cores())
 
 
 def keep_freed_memory() -> None:

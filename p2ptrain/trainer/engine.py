@@ -21,22 +21,22 @@ from p2ptrain.protocol.errors import P2PTrainError, WeightsError
 from p2ptrain.protocol.manifest import AUTO
 from p2ptrain.protocol.spot_check import SpotCheck
 from p2ptrain.protocol.types import ANCHOR, MIXED, OWN, SNAPSHOT, SOLVED, BlobId, Ref, Seconds, Slot
-from p2ptrain.trainer._diloco.fragments import LocalWeights
-from p2ptrain.trainer._diloco.pieces import MemoryPieces
-from p2ptrain.trainer._diloco.weights import PREFIX as SHARED
-from p2ptrain.trainer._diloco.weights import SharedWeights
-from p2ptrain.trainer._head_solver import AdapterSolver, HeadSolver
 from p2ptrain.trainer.activity import doing
 from p2ptrain.trainer.data.loader import Selection
 from p2ptrain.trainer.data.row_names import are_names, unpack
 from p2ptrain.trainer.device import SideStream, set_fastest_threads
+from p2ptrain.trainer.diloco.fragments import LocalWeights
+from p2ptrain.trainer.diloco.pieces import MemoryPieces
+from p2ptrain.trainer.diloco.weights import PREFIX as SHARED
+from p2ptrain.trainer.diloco.weights import SharedWeights
+from p2ptrain.trainer.head_solver import AdapterSolver, HeadSolver
 from p2ptrain.trainer.interruption import Interrupted
 from p2ptrain.trainer.learner import LearnerParts, parts_of_task
 from p2ptrain.trainer.process.messages import Outcome, Setup, TrainerEffect
 from p2ptrain.trainer.seeds import derive_seed
-from p2ptrain.trainer.training._self_test import prove
 from p2ptrain.trainer.training.autotune import tune
 from p2ptrain.trainer.training.pipeline_stage import PipelineStage, start_stage
+from p2ptrain.trainer.training.self_test import prove
 from p2ptrain.trainer.training.spot_check import begin_spot_check
 from p2ptrain.trainer.training.step_rules import resolve_guide
 from p2ptrain.trainer.training.trainer import StepAbandonedError, Trainer

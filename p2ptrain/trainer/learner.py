@@ -10,17 +10,17 @@ import torch
 from torch import Tensor
 
 from p2ptrain.protocol.inputs import Layer
-from p2ptrain.trainer import _data_record, _token_bytes, device
-from p2ptrain.trainer._data_record import DataRecord
-from p2ptrain.trainer._head import Head
-from p2ptrain.trainer._result_scorer import ResultScorer
-from p2ptrain.trainer._scoring import predicted_by
+from p2ptrain.trainer import data_record, device, token_bytes
 from p2ptrain.trainer.activity import doing
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.data.loader import Selection, Splits, load, split, summary
+from p2ptrain.trainer.data_record import DataRecord
+from p2ptrain.trainer.head import Head
 from p2ptrain.trainer.interruption import interruptible
 from p2ptrain.trainer.process.messages import SampleReply, Setup
+from p2ptrain.trainer.result_scorer import ResultScorer
 from p2ptrain.trainer.sampling import gallery_reply, sample
+from p2ptrain.trainer.scoring import predicted_by
 from p2ptrain.trainer.seeds import Randomness
 from p2ptrain.trainer.sentences import whole_sentence
 from p2ptrain.trainer.task import find, user_code
@@ -123,7 +123,7 @@ class _TextEvaluator:
     def score(self, examples: Selection) -> Score:
         for name, whole in list(self._unmeasured.items()):
             if examples.source is whole.source:
-                _token_bytes.write(self._folder, name, self._inner.token_bytes(whole))
+                token_bytes.write(self._folder, name, self._inner.token_bytes(whole))
                 del self._unmeasured[name]
         return self._inner.score(examples)
 
@@ -159,7 +159,7 @@ def parts_of_task(setup: Setup, kind: type[Trainer] = Trainer) -> LearnerParts:
         own_data = _identify(splits) if has_own_files else ""
         if setup.checkpoint_folder and task.inspect is not None:
             path = str(folders.user_data()) if has_own_files else ""
-            _data_record.write(Path(setup.checkpoint_folder), DataRecord(path, splits.test.source.caveats))
+            data_record.write(Path(setup.checkpoint_folder), DataRecord(path, splits.test.source.caveats))
         if head := task.head(cfg) if task.head else None:  # members see this one, so it has a private seed
             own_data = hashlib.sha256(f"{setup.peer_seed} {own_data} {head.stamp()}".encode()).hexdigest()[
                 :16

@@ -6,8 +6,8 @@ import sys
 from functools import cache
 from typing import Any
 
-from p2ptrain.installation import extra_hint
 from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.system.installation import extra_hint
 
 EXTRAS = {"lightning": "lightning"}
 """The extra that installs a library, if it is not `models`."""

@@ -7,7 +7,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, one_hot
 
-from p2ptrain.trainer.training._lean import add_product, lean_form
+from p2ptrain.trainer.training.lean import add_product, lean_form
 
 LOGITS_AT_ONCE = 1 << 25
 CPU_LOGITS_AT_ONCE = 1 << 22

@@ -15,20 +15,20 @@ from msgspec.structs import replace
 from safetensors.torch import save_file
 from torch import nn
 
-from p2ptrain import _files
-from p2ptrain.protocol._scorecard import Scorecard
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError, WeightsError
 from p2ptrain.protocol.manifest import Settings
+from p2ptrain.protocol.scorecard import Scorecard
 from p2ptrain.protocol.types import Seconds
-from p2ptrain.trainer import _scoring
-from p2ptrain.trainer._diloco.fragments import Fragments
-from p2ptrain.trainer._diloco.rule import Values
-from p2ptrain.trainer._head import StoredSummaries
+from p2ptrain.system import durable
+from p2ptrain.trainer import scoring
 from p2ptrain.trainer.activity import doing
 from p2ptrain.trainer.data import loader
 from p2ptrain.trainer.data.loader import BatchLoader, Selection
 from p2ptrain.trainer.device import choose_all, release_gpu_memory
+from p2ptrain.trainer.diloco.fragments import Fragments
+from p2ptrain.trainer.diloco.rule import Values
 from p2ptrain.trainer.export_files import check_form, metadata_of, storable, write_json, write_weights
+from p2ptrain.trainer.head import StoredSummaries
 from p2ptrain.trainer.process.hardware import torch_names
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.room import room_for
@@ -159,13 +159,13 @@ class TrainedModel:
         With `is_brief`, a large language model on the CPU gets only the first examples.
         """
         measured = self.score(split, is_brief=is_brief)[1]
-        predicted = _scoring.predicted_by(self.cfg)
+        predicted = scoring.predicted_by(self.cfg)
         if predicted is None or self.setup.columns or not math.isfinite(measured.loss):
             return measured
         if is_brief and not predicted.inputs:  # pictures would be read twice
             return measured
         with Randomness(self.device).borrowed(), user_code("evaluation fails"):
-            card = _scoring.scored(self.net, self.task, self.cfg, self._examples(split), measured.loss)[0]
+            card = scoring.scored(self.net, self.task, self.cfg, self._examples(split), measured.loss)[0]
         return replace(measured, scorecard=card, caveats=measured.caveats + card.caveats)
 
     def _brief_count(self) -> int:
@@ -227,8 +227,8 @@ class TrainedModel:
         tensors = storable(self.net.state_dict())
         facts = metadata_of(self.cfg.edition if self.setup.task == "pictures" and self.task.head else 0)
         try:
-            _files.make_folder(path.parent, _files.USUAL_FOLDER)
-            with _files.new_version(path, _files.USUAL) as new:
+            durable.make_folder(path.parent, durable.USUAL_FOLDER)
+            with durable.new_version(path, durable.USUAL) as new:
                 save_file(tensors, new, facts | {"task": self.task.name, "version": self.task.version})
                 with new.open("rb") as file:
                     digest = hashlib.file_digest(file, "sha256").hexdigest()
@@ -240,7 +240,7 @@ class TrainedModel:
 def write_card(card: ModelCard, path: Path) -> None:
     """Write a model card as JSON. Raises ConfigError on failure."""
     try:
-        with _files.new_version(path, _files.USUAL) as new:
+        with durable.new_version(path, durable.USUAL) as new:
             write_json(card, new)
     except OSError as error:
         raise ConfigError(

@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 import torch
 
-from p2ptrain import _machine
-from p2ptrain.trainer._gpu_room import has_windows_driver, usable_bytes
+from p2ptrain.system import machine
+from p2ptrain.trainer.gpu_room import has_windows_driver, usable_bytes
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.training.precision import fastest_precision
 
@@ -32,7 +32,7 @@ class Room(NamedTuple):
         elif device.type == "mps":
             total, limit = torch.mps.recommended_max_memory(), setup.gpu_memory
         else:
-            total, limit = _machine.memory().total, setup.memory
+            total, limit = machine.memory().total, setup.memory
         return cls(device, DTYPES.get(precision, torch.float32), min(total, limit or total))
 
 

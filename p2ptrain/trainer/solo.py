@@ -13,13 +13,13 @@ import torch
 from msgspec import Struct
 from msgspec.structs import replace
 
-from p2ptrain import _machine
 from p2ptrain.protocol.effects import Evaluate, Split, Train
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.inputs import Evaluated, Trained
 from p2ptrain.protocol.manifest import Settings
 from p2ptrain.protocol.types import OWN, Seconds
-from p2ptrain.trainer import _image_recipe, result
+from p2ptrain.system import machine
+from p2ptrain.trainer import image_recipe, result
 from p2ptrain.trainer import recipe as recipes
 from p2ptrain.trainer.data.loader import load_cached, split
 from p2ptrain.trainer.device import describe, keep_freed_memory
@@ -72,7 +72,7 @@ class SoloProgress(Struct, frozen=True):
 
 def _with_recipe(setup: Setup) -> Setup:
     """A run on one computer is always new, so it trains as a new swarm would."""
-    return replace(setup, task_config=_image_recipe.for_run(setup.task, setup.task_config))
+    return replace(setup, task_config=image_recipe.for_run(setup.task, setup.task_config))
 
 
 class SoloRun:
@@ -184,7 +184,7 @@ def measure(setup: Setup, seconds: Seconds) -> TaskCost:
     batch_size = last.samples // last.step
     widest = max((math.prod(shape[1:]) for shape in chain.shapes[:-1]), default=0)
     memory = COPIES * F32_BYTES * spec.count + sum(one.nbytes for one in parts.trainer.vector.frozen.values())
-    available = free_bytes(parts.device) if parts.device.type == "cuda" else _machine.memory().total
+    available = free_bytes(parts.device) if parts.device.type == "cuda" else machine.memory().total
     return TaskCost(
         device=run.device,
         step_s=step_s,
@@ -240,7 +240,7 @@ class StudyResult(Struct, frozen=True, kw_only=True):
 def check(task: str, settings: Settings) -> float | None:
     """Return the learning rate, or None if the task sets it. Raises ManifestError for bad settings."""
     found = find(task)
-    recipe = recipes.of(found, found.configure(_image_recipe.for_run(task, settings)))
+    recipe = recipes.of(found, found.configure(image_recipe.for_run(task, settings)))
     return recipe.rate if found.optimizer is None else None
 
 

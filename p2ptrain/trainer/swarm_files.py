@@ -17,10 +17,10 @@ from typing import TypeVar
 
 import msgspec
 
-from p2ptrain import _cache, _files, _system
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.types import BlobId, Ref, blob_id, chunk_digest
+from p2ptrain.system import caches, durable, portable
 from p2ptrain.trainer import activity, interruption
 from p2ptrain.trainer.process import messages
 
@@ -79,7 +79,7 @@ def pieces_of(file: Path) -> Iterator[bytes]:
 
 def link(source: Path, target: Path) -> None:
     """Hard-link an immutable file, or copy it if links are unsupported."""
-    _files.make_folder(target.parent)
+    durable.make_folder(target.parent)
     try:
         os.link(source.resolve(), target)
     except FileExistsError:
@@ -87,11 +87,11 @@ def link(source: Path, target: Path) -> None:
     except OSError:
         new = target.with_name(f"{target.name}.{os.getpid()}.new")
         try:
-            _files.sync(shutil.copyfile(source, new))
-            _system.move_blob(new, target)
+            durable.sync(shutil.copyfile(source, new))
+            portable.move_blob(new, target)
         finally:
-            _system.discard(new)
-    _files.sync_names(target.parent)
+            portable.discard(new)
+    durable.sync_names(target.parent)
 
 
 @dataclass(frozen=True)
@@ -114,23 +114,23 @@ class SwarmFileStore:
                 return True
         except FileNotFoundError:
             return False
-        _system.discard(path)
+        portable.discard(path)
         return False
 
     def put(self, pieces: Pieces) -> str:
         """Write a file and return its reference."""
-        _files.make_folder(self.folder)
+        durable.make_folder(self.folder)
         new = self.folder / f"{os.getpid()}-{threading.get_ident()}.new"
         try:
             with new.open("wb") as stream:
                 stream.writelines(pieces)
             reference = reference_of(pieces_of(new))
             if not self.has(reference):
-                _files.sync(new)
-                _system.move_blob(new, self.path(reference))
-                _files.sync_names(self.folder)
+                durable.sync(new)
+                portable.move_blob(new, self.path(reference))
+                durable.sync_names(self.folder)
         finally:
-            _system.discard(new)
+            portable.discard(new)
         return reference
 
     def put_json(self, value: object) -> str:
@@ -182,7 +182,7 @@ def has_ledger(files: Path) -> bool:
 
 def current() -> SwarmFileStore:
     """Return the store of this process's swarm, or one in the cache if there is no swarm."""
-    return SwarmFileStore(folder_in_use() or _cache.folder() / "files", ask_daemon)
+    return SwarmFileStore(folder_in_use() or caches.folder() / "files", ask_daemon)
 
 
 def use(folder: str | Path) -> None:

@@ -24,14 +24,14 @@ from p2ptrain.protocol.errors import ManifestError, P2PTrainError
 from p2ptrain.protocol.manifest import ATTACHED, SHARED, Settings, read_settings
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
-from p2ptrain.trainer.data._mix import Choice
+from p2ptrain.trainer.data.mix import Choice
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
     from torch.optim import Optimizer
     from torch.utils.data import Dataset
 
-    from p2ptrain.trainer._head import Head
+    from p2ptrain.trainer.head import Head
     from p2ptrain.trainer.process.messages import LabelledImage
 
     Loss = Tensor | tuple[Tensor, dict[str, Tensor]]
@@ -220,6 +220,8 @@ def find(reference: str, manifest_format: int = 2) -> Task:
             found = pkgutil.resolve_name(reference)
         elif _is_built_in(reference):
             module = importlib.import_module(f"p2ptrain.tasks.{reference}")
+            if hasattr(module, "__path__"):
+                module = importlib.import_module(f"{module.__name__}.task")
             found = getattr(module, f"task_of_format_{manifest_format}", module.task)
         else:
             found = _installed()[reference].load()
@@ -245,7 +247,7 @@ def refuse_attached(reference: str) -> None:
 @cache
 def _built_in() -> list[str]:
     package = importlib.import_module("p2ptrain.tasks")
-    return [module.name for module in pkgutil.iter_modules(package.__path__) if not module.ispkg]
+    return [module.name for module in pkgutil.iter_modules(package.__path__)]
 
 
 def _is_built_in(reference: str) -> bool:

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.cli._everyday import choosing
+from p2ptrain.cli.common.starting import choosing
 from p2ptrain.daemon.public.servers import ServerList
-from p2ptrain.daemon.storage import _consent, _damage, _stages
-from p2ptrain.daemon.storage.swarms import Swarms
-from p2ptrain.tasks._data.personal import rules
+from p2ptrain.data.personal import rules
+from p2ptrain.home import consent, damage, stages
+from p2ptrain.home.swarms import Swarms
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.task import find
@@ -35,7 +35,7 @@ def some(items, extent, count):
 @pytest.fixture
 def pc(homes, tmp_path, monkeypatch):
     """A home in `disk`, with the cache beside it. The user's own files lie elsewhere."""
-    from p2ptrain.tasks._data.tokens.corpus import TokenCache
+    from p2ptrain.data.tokens.corpus import TokenCache
 
     monkeypatch.setattr(TokenCache, "fill_in_background", TokenCache.fill)  # or it writes after its command
     (tmp_path / "disk").mkdir()
@@ -111,17 +111,17 @@ def state_of(home):
                     plan=None,
                     task_config=manifest.task_config | {"start": "start" in manifest.task_config},
                 ),
-                "stage": (folder.stage(), _stages.has_entered(folder)),
+                "stage": (folder.stage(), stages.has_entered(folder)),
                 "past": sorted(
                     one.relative_to(folder.path)
                     for one in folder.path.glob("stages/*/checkpoint/checkpoint.safetensors")
                 ),
                 "data": (own.path, own.typed, own.earlier),
                 "rules": rules.read(folder.files),
-                "consent": _consent.is_given(folder),
+                "consent": consent.is_given(folder),
                 "public": profile and (bool(profile.invite), profile.pages),
                 "servers": [one.host for one in ServerList(folder).all()],
-                "damage": _damage.find(folder),
+                "damage": damage.find(folder),
                 "examples": folder.root() and examples(folder),  # a member has no tokeniser yet
             }
         )

@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from p2ptrain.planning._group import with_cycles
+from p2ptrain.planning.group import with_cycles
 from p2ptrain.protocol.manifest import Manifest, Plan
 
 LARGE = Manifest(

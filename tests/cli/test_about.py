@@ -11,11 +11,11 @@ from types import SimpleNamespace
 import click
 import pytest
 
-from p2ptrain._operations import updating
-from p2ptrain.cli._about import update
-from p2ptrain.cli._common.output import EXIT_CODES, INTERNAL_ERROR, Exit, report_error
+from p2ptrain.cli.commands import update
+from p2ptrain.cli.common.output import EXIT_CODES, INTERNAL_ERROR, Exit, report_error
 from p2ptrain.cli.main import COMMANDS, FIRST_COMMANDS
 from p2ptrain.daemon.processes import command_line
+from p2ptrain.operations import updating
 from p2ptrain.protocol.errors import NoAnswerError, NotRunningError, P2PTrainError, UnreachableError
 from tests.daemon.helpers import Home, p2ptrain
 from tests.systems import IS_WINDOWS
@@ -137,7 +137,7 @@ def test_logs_are_followed_across_a_rotation(home: Home, monkeypatch: pytest.Mon
             raise KeyboardInterrupt
         changes.pop(0)()
 
-    monkeypatch.setattr("p2ptrain.cli._everyday.logs.time", SimpleNamespace(sleep=sleep))
+    monkeypatch.setattr("p2ptrain.cli.commands.logs.time", SimpleNamespace(sleep=sleep))
     assert home.call("logs", "-f").out == "the old file\nthe new one\n"
 
 

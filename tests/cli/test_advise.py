@@ -5,9 +5,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from p2ptrain.node.strategies import load, settings
 from p2ptrain.planning.cost_model import BUSY_ENOUGH, STEPS_MAX, Advice, AdviceInputs, Fit, SwarmSpec, advise
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.strategies import load, settings
 from tests.daemon.helpers import p2ptrain
 from tests.helpers import RELEASED_STRATEGIES
 
@@ -37,7 +37,7 @@ def test_json_includes_the_measurements() -> None:
 
 
 def test_the_step_time_is_measured_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("p2ptrain.cli._tasks.advise.MEASURE_S", 0.2)
+    monkeypatch.setattr("p2ptrain.cli.commands.advise.MEASURE_S", 0.2)
     outcome = p2ptrain("advise", "digits", "--json")
     assert 0 < outcome.json["measured"]["step_s"] < 0.2
     assert "training digits here" in outcome.err

@@ -4,9 +4,9 @@ import weakref
 
 import pytest
 
-from p2ptrain.planning import _bases
+from p2ptrain.models import pretrained
+from p2ptrain.planning import bases
 from p2ptrain.strategies.diloco import Config
-from p2ptrain.tasks.models import pretrained
 from tests.cli.short_runs import finishes
 from tests.own_files import own_cache, records, write_parquet, write_story  # noqa: F401
 from tests.stand_in_hub import running_hub  # noqa: F401
@@ -34,7 +34,7 @@ def test_a_text_that_cannot_fill_the_hours_gets_a_base_with_its_licence(home, tm
 
 @pytest.mark.usefixtures("forked_trainers")
 def test_the_recommended_command_trains_and_each_source_gets_a_score(home, tmp_path, hub, monkeypatch):
-    monkeypatch.setattr(_bases, "BASES", [_bases.BASES[0]._replace(name=save_model(tmp_path / "base"))])
+    monkeypatch.setattr(bases, "BASES", [bases.BASES[0]._replace(name=save_model(tmp_path / "base"))])
     write_parquet(tmp_path / "web" / "sample" / "100BT" / "0.parquet", records(2000), 20)
     hub.add("HuggingFaceFW/fineweb-edu", tmp_path / "web")
     (file := tmp_path / "our text.txt").write_text(georgian(), "utf-8")
@@ -56,7 +56,7 @@ def test_the_recommended_command_trains_and_each_source_gets_a_score(home, tmp_p
 
 def test_advice_counts_with_the_tokeniser_of_the_base_and_loads_no_weights(home, tmp_path, monkeypatch):
     base = save_base(tmp_path / "base")
-    monkeypatch.setattr(_bases, "BASES", [_bases.BASES[-1]._replace(name=base)])
+    monkeypatch.setattr(bases, "BASES", [bases.BASES[-1]._replace(name=base)])
     file = write_georgian(tmp_path / "a.txt")
     file.write_text(file.read_text("utf-8").replace("1987", "किताब"), "utf-8")  # only the base splits this
     words = "text", "--data", file, "--people=2"

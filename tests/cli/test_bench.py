@@ -8,10 +8,10 @@ import torch
 from benchmarks.overheads import transfer
 from benchmarks.overheads.plain_loop import LoopProfile, LoopTurn, PlainLoop
 from benchmarks.overheads.training import MODELS, TASK, DaemonTurn, Workload, read_turns, summarise
-from p2ptrain._bench.local_swarm import LocalDaemon
-from p2ptrain.cli._common.options import parse_settings
-from p2ptrain.daemon.storage.journal import Header, Journal, events
-from p2ptrain.daemon.storage.swarms import Swarms
+from p2ptrain.bench.local_swarm import LocalDaemon
+from p2ptrain.cli.common.options import parse_settings
+from p2ptrain.home.journal import Header, Journal, events
+from p2ptrain.home.swarms import Swarms
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.messages import Contact

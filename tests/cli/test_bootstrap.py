@@ -7,8 +7,8 @@ import psutil
 import pytest
 
 from p2ptrain.daemon.peers.invites import entry_points
-from p2ptrain.daemon.storage.swarms import SwarmFolder, free_port
-from p2ptrain.net.members.invite import EntryPoint, decode_invite
+from p2ptrain.home.swarms import SwarmFolder, free_port
+from p2ptrain.net.admission.invite import EntryPoint, decode_invite
 from p2ptrain.net.trust.certificates import Role, wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.messages import Contact

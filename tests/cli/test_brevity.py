@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2ptrain import _brief
+from p2ptrain.display import brevity
 from tests.cli.computers import TEXT, succeeds, write_letters
 from tests.daemon.helpers import MARK
 from tests.systems import only_linux_has
@@ -95,7 +95,7 @@ def test_the_questions_of_the_founder_and_a_friend(pc, homes, typed, tmp_path):
 def test_wrapping_keeps_every_word_and_every_command(parts, label):
     command = "`p2ptrain config set when.keep_awake false`"
     line = f"{label}{' '.join(parts)} {command} then: p2ptrain start --data {'x' * 70} -d"
-    rows = _brief.wrapped(line, WIDTH).split("\n")
+    rows = brevity.wrapped(line, WIDTH).split("\n")
     assert " ".join(rows).split() == line.split()
     assert any(command in row for row in rows)
     assert re.search(r"p2ptrain start --data x+ -d$", rows[-1])

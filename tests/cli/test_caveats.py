@@ -7,7 +7,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from p2ptrain.protocol._scorecard import TOO_GOOD
+from p2ptrain.protocol.scorecard import TOO_GOOD
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import loader
 from tests.cli.friends import said

@@ -5,11 +5,11 @@ import re
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.coordination import _lessons
-from p2ptrain.daemon.training import _late_meeting
-from p2ptrain.planning import _server, plan
-from p2ptrain.planning._group import GroupCosts
-from p2ptrain.tasks._data.tokens import examples
+from p2ptrain.coordination import chat_steps
+from p2ptrain.daemon.training import late_meeting
+from p2ptrain.data.tokens import examples
+from p2ptrain.planning import plan, server
+from p2ptrain.planning.group import GroupCosts
 from tests.cli.friends import said, solved_from
 from tests.own_files import own_cache, write_story
 from tests.tasks.language_models import CHATML, SPECIAL, facts, save_model, talks, write_records
@@ -67,7 +67,7 @@ def test_a_large_file_takes_turns_only_if_an_evening_is_too_short(
     home, tuning, monkeypatch, passes, strategy
 ):
     monkeypatch.setattr(examples, "SMALL_ANSWER_TOKENS", 10)
-    monkeypatch.setattr(_lessons, "PASSES", passes)
+    monkeypatch.setattr(chat_steps, "PASSES", passes)
     create(home, *tuning, "--set=lora=8", "--people=2")
     manifest = home.folder.manifest()
     assert (manifest.strategy, manifest.combines_adapters) == (strategy, strategy == "gossip")
@@ -79,10 +79,10 @@ def test_a_friends_larger_file_lengthens_the_run_once(home, tuning, tmp_path, mo
     create(home, *tuning, "--set=lora=8")
     folder = home.folder
     first = folder.manifest()
-    assert not _late_meeting.fit_to_largest(folder, first, {b"b" * 32: 180})
-    assert _late_meeting.fit_to_largest(folder, first, {b"b" * 32: 180, b"c" * 32: 2000})
+    assert not late_meeting.fit_to_largest(folder, first, {b"b" * 32: 180})
+    assert late_meeting.fit_to_largest(folder, first, {b"b" * 32: 180, b"c" * 32: 2000})
     assert folder.manifest().steps == 1500
-    assert not _late_meeting.fit_to_largest(folder, first, {b"c" * 32: 4000})
+    assert not late_meeting.fit_to_largest(folder, first, {b"c" * 32: 4000})
 
 
 def test_the_plan_counts_a_base_that_the_server_must_keep(home, tuning):
@@ -91,7 +91,7 @@ def test_the_plan_counts_a_base_that_the_server_must_keep(home, tuning):
     on_hub = replace(local, task_config=local.task_config | {"revision": "0" * 40})
     weights = 0.8 * local.task_config["base_bytes"]
     assert GroupCosts(local).server_received > GroupCosts(on_hub).server_received + weights
-    assert _server.disk_bytes(local) > _server.disk_bytes(on_hub) + weights
+    assert server.disk_bytes(local) > server.disk_bytes(on_hub) + weights
 
 
 @pytest.mark.usefixtures("forked_trainers")

@@ -4,8 +4,8 @@ import re
 
 import pytest
 
-from p2ptrain.daemon.storage import _consent, _damage
-from p2ptrain.tasks._data.personal import rules
+from p2ptrain.data.personal import rules
+from p2ptrain.home import consent, damage
 from p2ptrain.trainer.data import loader
 from tests.cli.computers import (
     EXTENTS,
@@ -71,7 +71,7 @@ def what_the_user_has(home):
         loss = status.node.test_loss and round(status.node.test_loss, 5)
         has["run"] = status.node.step, loss, status.caveats
         succeeds(home, "stop")
-        has["files"] = examples(home.folder), rules.read(home.folder.files), _consent.is_given(home.folder)
+        has["files"] = examples(home.folder), rules.read(home.folder.files), consent.is_given(home.folder)
     except Exception as error:  # noqa: BLE001 - whatever it is, it must name the file
         said += str(error)
     finally:
@@ -124,7 +124,7 @@ def test_deleted_rules_come_back_and_status_names_a_damaged_file(pc, tmp_path):
     assert "result is damaged" in str(pc.now().warnings)
     pc.until(lambda status: status.node.test_loss is not None, "it does not end")
     succeeds(pc, "stop")
-    assert _damage.find(pc.folder) == []
+    assert damage.find(pc.folder) == []
 
 
 def test_a_run_whose_best_weights_were_cut_says_so_and_ends_again(pc, tmp_path):
@@ -133,4 +133,4 @@ def test_a_run_whose_best_weights_were_cut_says_so_and_ends_again(pc, tmp_path):
     for file in pc.folder.blobs.glob("?" * 64):
         file.write_bytes(file.read_bytes()[:100])
     assert "the weights of the result" in str(trains_to_the_end(pc).warnings)
-    assert _damage.find(pc.folder) == []
+    assert damage.find(pc.folder) == []

@@ -14,8 +14,8 @@ from xml.etree import ElementTree
 import msgspec
 import pytest
 
-from p2ptrain._bench.pipe import BaselinePipe
-from p2ptrain.cli._tasks.demo import DemoPeer, DemoResult, format_result
+from p2ptrain.bench.pipe import BaselinePipe
+from p2ptrain.cli.commands.demo import DemoPeer, DemoResult, format_result
 from p2ptrain.protocol.errors import P2PTrainError
 from tests.daemon.forked_attach import LAUNCHER
 from tests.daemon.helpers import MARK, PACED, PATIENCE_S, end_all, processes, until
@@ -135,7 +135,7 @@ def test_a_killed_peer_returns_and_all_are_compared_with_training_alone(
 
 def test_a_baseline_may_print_and_its_exit_is_reported() -> None:
     program = (
-        "from p2ptrain.cli._tasks.demo import BaselinePipe, take_pipes; pipe = BaselinePipe(*take_pipes()); "
+        "from p2ptrain.cli.commands.demo import BaselinePipe, take_pipes; pipe = BaselinePipe(*take_pipes()); "
         "print('a task that prints', flush=True); pipe.send(2 * pipe.receive(int))"
     )
     with ExitStack() as stack:

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from p2ptrain.daemon.storage.swarms import Swarms
+from p2ptrain.home.swarms import Swarms
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.manifest import Manifest
 from tests.daemon.helpers import Home, Outcome, p2ptrain

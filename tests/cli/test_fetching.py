@@ -5,8 +5,8 @@ import json
 import pytest
 from safetensors.torch import load_file
 
-from p2ptrain.daemon.storage import _result
-from p2ptrain.daemon.training import _result_exchange
+from p2ptrain.daemon.training import result_exchange
+from p2ptrain.home import result
 
 pytestmark = pytest.mark.usefixtures("forked_trainers", "short_timers", "slow_steps")
 
@@ -42,7 +42,7 @@ def left_behind(homes, *settings, server=None):
 
 
 def fetched(home):
-    return _result.accepted(home.folder, _result.read(home.folder).result, 0)
+    return result.accepted(home.folder, result.read(home.folder).result, 0)
 
 
 def test_a_stopped_founder_exports_the_best_weights_of_a_member_that_has_ended(homes, tmp_path, monkeypatch):
@@ -50,17 +50,17 @@ def test_a_stopped_founder_exports_the_best_weights_of_a_member_that_has_ended(h
     own = exported(founder, tmp_path / "own.safetensors", "--last")[0]
     assert member.call("resume").code == 0
     member.until(lambda _: member.finished, "it does not finish")
-    theirs = _result.read(member.folder).result.settled_offer
+    theirs = result.read(member.folder).result.settled_offer
 
     with monkeypatch.context() as patch:
-        patch.setattr(_result_exchange, "ANSWER_S", 0.0)
-        patch.setattr(_result_exchange.ResultExchange, "_ask", _no_answer)
+        patch.setattr(result_exchange, "ANSWER_S", 0.0)
+        patch.setattr(result_exchange.ResultExchange, "_ask", _no_answer)
         weights, _, said = exported(founder, tmp_path / "old.safetensors")
     assert are_equal(weights, own)
     assert "no other member has answered; these weights are from 20" in said
 
     with monkeypatch.context() as patch:
-        patch.setattr("p2ptrain._operations.results.choosing._load_fetched", _load_nonsense)
+        patch.setattr("p2ptrain.operations.results.choosing._load_fetched", _load_nonsense)
         weights, _, said = exported(founder, tmp_path / "refused.safetensors")
     assert are_equal(weights, own)
     assert "the newer weights of" in said

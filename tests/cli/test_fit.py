@@ -7,13 +7,13 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain._operations.plans import fit
-from p2ptrain.daemon.storage.config import Config, LimitSettings
-from p2ptrain.planning._footprint import of_gpt
-from p2ptrain.planning._needs import Needs, needs_of
+from p2ptrain.home.config import Config, LimitSettings
+from p2ptrain.models.gpt import SIZES
+from p2ptrain.operations.plans import fit
+from p2ptrain.planning.footprint import of_gpt
 from p2ptrain.planning.hardware import named_card
+from p2ptrain.planning.needs import Needs, needs_of
 from p2ptrain.protocol.limits import GIB, MIB
-from p2ptrain.tasks.models.gpt import SIZES
 from tests.cli.plans import DOZEN
 from tests.hollow.shapes import config_json
 from tests.own_files import own_cache, write_story  # noqa: F401

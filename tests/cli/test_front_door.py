@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from p2ptrain.daemon.storage.swarms import Swarms
+from p2ptrain.home.swarms import Swarms
 from tests.daemon.helpers import MARK
 from tests.daemon.lan import hosts, needs_root  # noqa: F401
 from tests.terminal import Terminal

@@ -7,10 +7,10 @@ import sys
 
 import pytest
 
-from p2ptrain._operations.plans import idle_gpu
 from p2ptrain.daemon.doctor import gpu
-from p2ptrain.installation import Environment
+from p2ptrain.operations.plans import idle_gpu
 from p2ptrain.planning import plan
+from p2ptrain.system.installation import Environment
 from tests.own_files import own_cache, write_story  # noqa: F401
 
 BANNER = "NVIDIA-SMI 580.65  Driver Version: 580.65  CUDA Version: 13.0"

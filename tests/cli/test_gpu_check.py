@@ -8,9 +8,9 @@ import torch
 from msgspec.structs import replace
 
 from p2ptrain import __version__
-from p2ptrain._bench import text
-from p2ptrain._bench.expected import expected_of
-from p2ptrain.cli._computer.bench import gpu_report
+from p2ptrain.bench import text
+from p2ptrain.bench.expected import expected_of
+from p2ptrain.cli.commands.bench import gpu_report
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.manifest import Manifest, Plan
 from p2ptrain.trainer.process.messages import Setup

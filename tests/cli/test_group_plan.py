@@ -10,26 +10,27 @@ import pytest
 
 from benchmarks import scale
 from benchmarks.tables import learning
-from p2ptrain._operations.plans import plan_text as shown
-from p2ptrain._operations.swarms import server_limits
-from p2ptrain._operations.swarms.finishing import steps_within
-from p2ptrain.cli._everyday import choosing
-from p2ptrain.cli._everyday._preparing import _is_new_goal
-from p2ptrain.cli._swarms import finish
+from p2ptrain.cli.commands.swarm import finish
+from p2ptrain.cli.common.starting import choosing
+from p2ptrain.cli.common.starting.preparing import _is_new_goal
 from p2ptrain.control.api import Progress
-from p2ptrain.daemon.reporting import _daily_pace
-from p2ptrain.daemon.storage.config import Config, LimitSettings, load_config
-from p2ptrain.daemon.storage.home import Home
-from p2ptrain.net.members.server_pairing import Capacity
+from p2ptrain.daemon.reporting import daily_pace
+from p2ptrain.data import vocabulary
+from p2ptrain.home.config import Config, LimitSettings, load_config
+from p2ptrain.home.home import Home
+from p2ptrain.net.admission.server_pairing import Capacity
 from p2ptrain.net.speed_test import PIECES_BYTES
-from p2ptrain.planning import _server, rounds
+from p2ptrain.operations.plans import plan_text as shown
+from p2ptrain.operations.swarms import server_limits
+from p2ptrain.operations.swarms.finishing import steps_within
+from p2ptrain.planning import rounds
+from p2ptrain.planning import server as planning_server
 from p2ptrain.planning import text as text_plan
-from p2ptrain.planning._group import GroupCosts
 from p2ptrain.planning.costs import START_S
+from p2ptrain.planning.group import GroupCosts
 from p2ptrain.planning.hardware import named_card
-from p2ptrain.protocol._schedule import decay, redirected
+from p2ptrain.protocol.schedule import decay, redirected
 from p2ptrain.tasks import text
-from p2ptrain.tasks._data import vocabulary
 from p2ptrain.trainer import swarm_files
 from tests.cli.plans import DOZEN, LARGE
 from tests.own_files import own_cache, write_story  # noqa: F401
@@ -161,7 +162,7 @@ def test_whoever_joins_is_told_how_far_its_limits_go(limit, size):
 
 
 def test_a_servers_limits_carry_the_plan_within_its_allowance():
-    fit, group = _server.fit(DOZEN, Capacity(1000 * GB, 500 * GB, {})), GroupCosts(DOZEN)
+    fit, group = planning_server.fit(DOZEN, Capacity(1000 * GB, 500 * GB, {})), GroupCosts(DOZEN)
     quota = fit.limits["limits.relay_per_day"]
     assert not fit.problems
     assert 14 * quota > group.relayed
@@ -182,7 +183,7 @@ def test_a_servers_limits_carry_the_plan_within_its_allowance():
     ],
 )
 def test_what_does_not_fit_a_server_is_named(capacity, remedy):
-    fit = _server.fit(DOZEN, capacity)
+    fit = planning_server.fit(DOZEN, capacity)
     assert remedy in fit.problems[0]
     assert all(fit.limits.values()), "0 would lift a limit"
     assert not fit.limits.keys() & capacity.chosen
@@ -255,21 +256,19 @@ def test_the_end_follows_the_plan_on_the_first_day_and_then_the_days_before():
     marks, steps, found = [], 0, []
     for now in (day * DAY + 60 * minute for day in range(10) for minute in range(240)):
         steps += 60
-        marks = _daily_pace.marked(marks, now, steps)
-        found.append(
-            _daily_pace.measured_per_day(marks, now, steps) or _daily_pace.planned_per_day(DOZEN.plan)
-        )
+        marks = daily_pace.marked(marks, now, steps)
+        found.append(daily_pace.measured_per_day(marks, now, steps) or daily_pace.planned_per_day(DOZEN.plan))
     assert set(found[:240]) == {12 * 4 * 3600}
     assert found[240:] == pytest.approx([4 * 3600] * 9 * 240, rel=0.15)
-    assert _daily_pace.end(0, 8 * 3600, 8 * 3600, daily=4 * 3600) == (2 * DAY, "days", None)
-    assert _daily_pace.end(0, 600, 600, daily=4 * 3600) == (600, "pace", None)
+    assert daily_pace.end(0, 8 * 3600, 8 * 3600, daily=4 * 3600) == (2 * DAY, "days", None)
+    assert daily_pace.end(0, 600, 600, daily=4 * 3600) == (600, "pace", None)
 
 
 def test_the_plans_speed_gives_the_end_only_until_one_is_measured():
     left = 48 * 3600
-    assert _daily_pace.end(0, left, None, plan=DOZEN.plan) == (DAY, "plan", None)
-    assert _daily_pace.end(0, left, 2 * DAY, plan=DOZEN.plan) == (2 * DAY, "pace", 12 * DAY)
-    assert _daily_pace.end(0, left, None, last_per_s=1.0, plan=DOZEN.plan) == (12 * DAY, "hours", None)
+    assert daily_pace.end(0, left, None, plan=DOZEN.plan) == (DAY, "plan", None)
+    assert daily_pace.end(0, left, 2 * DAY, plan=DOZEN.plan) == (2 * DAY, "pace", 12 * DAY)
+    assert daily_pace.end(0, left, None, last_per_s=1.0, plan=DOZEN.plan) == (12 * DAY, "hours", None)
 
 
 @pytest.mark.parametrize(("words", "steps"), [((), 50_000), (("--by", "1h"), 43_240)])
@@ -280,7 +279,7 @@ def test_finish_cools_from_where_the_run_is_and_the_daily_start_does_not_undo_it
     home.folder.change(DOZEN)
     status = SimpleNamespace(progress=Progress(steps=40_000, steps_per_s=1.0))
     for module in ("finishing", "goal"):
-        monkeypatch.setattr(f"p2ptrain._operations.swarms.{module}.daemon_status", lambda *_: status)
+        monkeypatch.setattr(f"p2ptrain.operations.swarms.{module}.daemon_status", lambda *_: status)
     assert "swarm set tokens=36B" in home.call("swarm", "finish", "--yes", *words).err
     manifest, done = home.folder.manifest(), 40_000 * DOZEN.step_tokens
     assert (manifest.swarm_steps, bool(manifest.ends_at)) == (steps, bool(words))

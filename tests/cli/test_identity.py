@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from p2ptrain.daemon.peers.peer_book import PeerBook
-from p2ptrain.daemon.storage.backup import SWARM_FILES
+from p2ptrain.operations.backup import SWARM_FILES
 from p2ptrain.protocol.types import peer_text
 from tests.daemon.conftest import MakeHome
 from tests.daemon.helpers import Home, p2ptrain

@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2ptrain.cli._common.context import simulation_manifest
+from p2ptrain.cli.common.context import simulation_manifest
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.tasks import cifar10
 from p2ptrain.trainer import solo

@@ -8,8 +8,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from p2ptrain._bench import local_swarm
-from p2ptrain._bench.pipe import BaselinePipe
+from p2ptrain.bench import local_swarm
+from p2ptrain.bench.pipe import BaselinePipe
 
 SLEEP = ["-c", "import time; time.sleep(600)"]
 

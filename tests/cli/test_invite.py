@@ -6,8 +6,8 @@ import pytest
 import segno
 
 from p2ptrain.control.api import InviteCommand
-from p2ptrain.control.invites import BLACK_ON_WHITE, BORDER, PLAIN, draw_qr, width
-from p2ptrain.net.members.invite import decode_invite
+from p2ptrain.display.invites import BLACK_ON_WHITE, BORDER, PLAIN, draw_qr, width
+from p2ptrain.net.admission.invite import decode_invite
 from tests.daemon.conftest import MakeHome
 from tests.daemon.helpers import Home
 

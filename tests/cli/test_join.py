@@ -12,14 +12,14 @@ import pytest
 from click.testing import CliRunner
 
 from benchmarks.daemons.first_contribution import measure
-from p2ptrain import strategies
-from p2ptrain.cli._swarms.joining import confirm_membership, prompt_for_invite, save_membership
-from p2ptrain.daemon.storage.home import find_home
-from p2ptrain.daemon.storage.swarms import Swarms
-from p2ptrain.net.members.admission import Welcome
-from p2ptrain.net.members.invite import EntryPoint, create_invite, decode_invite
-from p2ptrain.net.members.invite_link import encode_entry_points, make_link, page_url
+from p2ptrain.cli.common.joining import confirm_membership, prompt_for_invite, save_membership
+from p2ptrain.home.home import find_home
+from p2ptrain.home.swarms import Swarms
+from p2ptrain.net.admission.admitting import Welcome
+from p2ptrain.net.admission.invite import EntryPoint, create_invite, decode_invite
+from p2ptrain.net.admission.invite_link import encode_entry_points, make_link, page_url
 from p2ptrain.net.trust.identity import Identity
+from p2ptrain.node import strategies
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import peer_from_text
 from tests.daemon.conftest import MakeHome, homes_in
@@ -239,7 +239,7 @@ def test_a_missing_strategy_is_reported(issuer: Home, guest: Home, monkeypatch: 
 def started(monkeypatch: pytest.MonkeyPatch) -> list[list[str]]:
     """The commands that would run in the background. `first_contribution.py` runs a real one."""
     commands: list[list[str]] = []
-    monkeypatch.setattr("p2ptrain.cli._everyday.start.start_detached", lambda _, args: commands.append(args))
+    monkeypatch.setattr("p2ptrain.cli.commands.start.start_detached", lambda _, args: commands.append(args))
     return commands
 
 

@@ -7,10 +7,10 @@ from pydoc_data.topics import topics
 import numpy as np
 import pytest
 
-from p2ptrain.cli._tasks import simulate
+from p2ptrain.cli.commands import simulate
+from p2ptrain.models.gpt import SCALE, SCALE_SIZE, SIZES
 from p2ptrain.tasks import text
-from p2ptrain.tasks.models.gpt import SCALE, SCALE_SIZE, SIZES
-from p2ptrain.trainer._diloco import rule
+from p2ptrain.trainer.diloco import rule
 from tests.daemon.helpers import p2ptrain
 from tests.own_files import own_cache
 
@@ -22,7 +22,7 @@ QUICKLY = ("--native", "--no-alone", "--no-checks", "--json", "-")
 
 @pytest.fixture
 def book(tmp_path, monkeypatch):
-    monkeypatch.setattr("p2ptrain.tasks._data.config.SCALE_TEST_EXAMPLES", 8)
+    monkeypatch.setattr("p2ptrain.data.config.SCALE_TEST_EXAMPLES", 8)
     monkeypatch.setattr(text, "VALIDATION_BATCHES", 1)
     words = random.Random(0).choices(["the", "cat", "sat", "on", "a", "mat", "and", "slept"], k=5000)
     (tmp_path / "book.txt").write_text(" ".join(words))
@@ -111,7 +111,7 @@ def test_impossible_options_are_refused(words, complaint):
 def test_joining_pays_for_a_language_model(book, monkeypatch):
     """Small batches and short cycles let a run of seconds stand for a long one."""
     book.write_text("".join(topics.values()), encoding="utf-8")
-    monkeypatch.setattr("p2ptrain.tasks._data.config.SCALE_TEST_EXAMPLES", 64)
+    monkeypatch.setattr("p2ptrain.data.config.SCALE_TEST_EXAMPLES", 64)
 
     def run(peers, steps):
         words = f"--like 125M --upload 20Mbit --peers {peers} --steps {steps} --seed 1 --set batch_size=1"

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from p2ptrain.control.api import InviteCommand
-from p2ptrain.net.members.swarm_state import SwarmState
+from p2ptrain.net.admission.swarm_state import SwarmState
 from p2ptrain.protocol.errors import ControlError
 from tests.daemon.helpers import until
 

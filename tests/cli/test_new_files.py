@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from p2ptrain.tasks import table
+from p2ptrain.tasks.table import task as table_task
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
 from tests.own_files import own_cache, write_table  # noqa: F401
@@ -16,8 +16,8 @@ pytestmark = pytest.mark.usefixtures("forked_trainers")
 def splits(home, file):
     swarm_files.use(home.folder.files)
     folders.set_user_data(str(file))
-    cfg = table.task.configure(home.folder.manifest().task_config)
-    return {split: rows_of(table.data(cfg, split).tensors) for split in ("train", "validation", "test")}
+    cfg = table_task.task.configure(home.folder.manifest().task_config)
+    return {split: rows_of(table_task.data(cfg, split).tensors) for split in ("train", "validation", "test")}
 
 
 def ledgers(home):

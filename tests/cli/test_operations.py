@@ -1,14 +1,14 @@
 """Operations work without a command line, and speak only through their front end."""
 
 import pytest
-from p2ptrain_tui.connection import Node
 
-from p2ptrain._operations import frontend
-from p2ptrain._operations.data.files import confirm_sharing
-from p2ptrain.daemon.storage import _snapshots
+from p2ptrain.home import snapshots
+from p2ptrain.operations import frontend
+from p2ptrain.operations.data.files import confirm_sharing
 from p2ptrain.protocol.errors import ConfigError, ControlError
-from p2ptrain.strategies.diloco._messages import Position, SnapshotOffer
-from p2ptrain.strategies.diloco._state.catalogue import Catalogue, KeptSnapshot
+from p2ptrain.strategies.diloco.messages import Position, SnapshotOffer
+from p2ptrain.strategies.diloco.state.catalogue import Catalogue, KeptSnapshot
+from p2ptrain.tui.connection import Node
 
 
 class Agreeing(frontend.Frontend):
@@ -46,7 +46,7 @@ def node_of(home):
 def test_top_lists_the_snapshots_that_the_command_does(home):
     assert home.call("swarm", "create", "--task", "digits", "--strategy", "diloco").code == 0
     offer = SnapshotOffer(Position(9, bytes(range(32)), work=640), (), 1, (), ())
-    _snapshots.store(home.folder, Catalogue(kept=(KeptSnapshot(offer, 1.8e9),)).encode())
+    snapshots.store(home.folder, Catalogue(kept=(KeptSnapshot(offer, 1.8e9),)).encode())
     (shown,) = node_of(home).snapshots(home.folder.swarm.hex())
     (listed,) = home.call("swarm", "snapshots", "--json").json["snapshots"]
     assert (shown.id, shown.examples) == (listed["id"], 640)

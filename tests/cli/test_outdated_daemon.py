@@ -4,12 +4,12 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
-from p2ptrain_tui.connection import Node, ViewModel, live
-from p2ptrain_tui.views.computer import greeting
 
-from p2ptrain.control import _build
-from p2ptrain.daemon import doctor
-from p2ptrain.daemon.storage.home import Home as HomeFolder
+from p2ptrain.control import build
+from p2ptrain.daemon.doctor import diagnosis as doctor
+from p2ptrain.home.home import Home as HomeFolder
+from p2ptrain.tui.connection import Node, ViewModel, live
+from p2ptrain.tui.views.computer import greeting
 from tests.daemon.helpers import Home
 
 
@@ -18,9 +18,9 @@ async def test_all_three_name_the_cause_and_the_remedy(home: Home, monkeypatch: 
     home.start("bootstrap")
     assert "another version" not in home.call("status").out
     released = replace(home.now(), version="0.2.0", build="")
-    assert "0.2.0" in _build.with_warning(released).warnings[0]
+    assert "0.2.0" in build.with_warning(released).warnings[0]
 
-    monkeypatch.setattr(_build, "build", lambda: "after the update")
+    monkeypatch.setattr(build, "build", lambda: "after the update")
     frames = live(Node(home.home, home.control))
     in_top = greeting(ViewModel(await anext(frames)), 60, 6).plain
     await frames.aclose()
@@ -37,7 +37,7 @@ def test_two_commits_of_one_version_differ_and_two_installations_do_not(
         (tmp_path / name / "daemon" / "__pycache__").mkdir(parents=True)
         (tmp_path / name / "daemon" / "__pycache__" / f"{name}.pyc").touch()
         (tmp_path / name / "daemon" / "daemon.py").write_text(source)
-        monkeypatch.setattr(_build, "PACKAGE", tmp_path / name)
-        return _build.build.__wrapped__()
+        monkeypatch.setattr(build, "PACKAGE", tmp_path / name)
+        return build.build.__wrapped__()
 
     assert build_of("first", "old") == build_of("second", "old") != build_of("third", "newer")

@@ -4,7 +4,7 @@ import json
 import socket
 from urllib.parse import urlsplit
 
-from p2ptrain.daemon.storage.swarms import free_port
+from p2ptrain.home.swarms import free_port
 from tests.daemon.helpers import Home
 from tests.page.helpers import fetch
 

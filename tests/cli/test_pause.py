@@ -6,8 +6,8 @@ from datetime import datetime
 import click
 import pytest
 
-from p2ptrain.cli._everyday import start
-from p2ptrain.cli._everyday.start import parse_pause
+from p2ptrain.cli.commands import start
+from p2ptrain.cli.commands.pause import parse_pause
 from p2ptrain.protocol.validation import Duration
 from tests.daemon.helpers import Home
 from tests.systems import windows_lacks

@@ -8,13 +8,14 @@ import pytest
 from msgspec.structs import replace
 
 from benchmarks.tables.rows import latest
-from p2ptrain._operations.plans import plan_text as shown
-from p2ptrain._operations.swarms import goal as changing_goal
 from p2ptrain.coordination.budget import Budget
 from p2ptrain.coordination.pacing import Pacing
-from p2ptrain.daemon.storage.config import Config, load_config
-from p2ptrain.daemon.storage.home import Home
 from p2ptrain.daemon.training.trainer import trainer_setup
+from p2ptrain.home.config import Config, load_config
+from p2ptrain.home.home import Home
+from p2ptrain.models.gpt import SIZES, Llama
+from p2ptrain.operations.plans import plan_text as shown
+from p2ptrain.operations.swarms import goal as changing_goal
 from p2ptrain.planning import hardware, plan, rounds
 from p2ptrain.planning import text as text_plan
 from p2ptrain.planning.costs import START_S, TUNING_EXAMPLES, VALIDATION_EXAMPLES, Costs
@@ -23,9 +24,8 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.inputs import Trained
 from p2ptrain.protocol.validation import Count
 from p2ptrain.strategies import diloco
-from p2ptrain.strategies.diloco._rounds import schedule
+from p2ptrain.strategies.diloco.rounds import schedule
 from p2ptrain.tasks import text
-from p2ptrain.tasks.models.gpt import SIZES, Llama
 from tests.cli.plans import LARGE
 from tests.own_files import own_cache, write_story  # noqa: F401
 from tests.systems import shell_words

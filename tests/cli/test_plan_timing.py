@@ -5,7 +5,7 @@ import time
 import pytest
 import torch
 
-from p2ptrain.planning import _timing
+from p2ptrain.planning import timing
 from tests.own_files import own_cache, write_story  # noqa: F401
 
 WORK_S = 0.07  # several of the ticks of 16 ms in which Windows counts CPU time
@@ -33,22 +33,22 @@ def threads(request):
 
 
 def test_other_programs_do_not_lengthen_a_step_on_the_cpu(threads):
-    step_s = _timing.when_idle(_timing.measure(crowded_step), crowded_step, CPU)
+    step_s = timing.when_idle(timing.measure(crowded_step), crowded_step, CPU)
     assert WORK_S / 2 < step_s < 5 * WORK_S
     assert torch.get_num_threads() == threads
 
 
 def test_a_cpu_that_waits_for_its_gpu_is_not_crowded():
-    assert _timing.when_idle(_timing.measure(crowded_step), crowded_step, torch.device("cuda")) >= 20 * WORK_S
+    assert timing.when_idle(timing.measure(crowded_step), crowded_step, torch.device("cuda")) >= 20 * WORK_S
 
 
 @pytest.mark.usefixtures("threads")
 def test_an_undisturbed_step_is_taken_as_it_was():
-    assert _timing.when_idle(_timing.Timing(wall_s=3.0, cpu_s=6.0, share=0.99), pytest.fail, CPU) == 3.0
+    assert timing.when_idle(timing.Timing(wall_s=3.0, cpu_s=6.0, share=0.99), pytest.fail, CPU) == 3.0
 
 
 def test_a_plan_counts_no_time_in_which_its_step_had_no_core(home, monkeypatch):
-    monkeypatch.setattr(_timing, "measure", lambda *_, **__: _timing.Timing(40.0, 0.1, share=0.01))
+    monkeypatch.setattr(timing, "measure", lambda *_, **__: timing.Timing(40.0, 0.1, share=0.01))
     plan = home.call("advise", "text", "--data", write_story(home.home.parent / "story.txt"), "--json").json[
         "plan"
     ]

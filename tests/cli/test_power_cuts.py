@@ -4,7 +4,7 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from p2ptrain.cli._everyday import start
+from p2ptrain.cli.commands import start
 from tests.cli.computers import (
     EXTENTS,
     SEED,

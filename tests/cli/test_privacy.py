@@ -6,13 +6,13 @@ import sys
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain import _cache
-from p2ptrain._operations.privacy import disclosure, replacing
-from p2ptrain.daemon.storage import _consent
-from p2ptrain.daemon.storage.home import Home
-from p2ptrain.planning._stage import read_anew
+from p2ptrain.data.personal import rules
+from p2ptrain.home import consent
+from p2ptrain.home.home import Home
+from p2ptrain.operations.privacy import disclosure, replacing
+from p2ptrain.planning.stage import read_anew
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.tasks._data.personal import rules
+from p2ptrain.system import caches
 from tests.cli.short_runs import TINY, finishes
 from tests.daemon.helpers import until
 from tests.own_files import orders, own_cache, people, records, write_table
@@ -125,7 +125,7 @@ def test_a_backup_has_the_rules_and_the_consent(writer, homes, tmp_path):
     assert restored.call("identity", "restore", tmp_path / "backup.zip").code == 0
     assert rules.read(restored.folder.files) == rules.Rules(True, ("Mill Road",))
     assert "Mill Road" in restored.call("config", "get", "privacy.words").out, "or `start` would drop it"
-    assert _consent.is_given(restored.folder)
+    assert consent.is_given(restored.folder)
 
 
 def test_frequent_lines_are_found_in_bounded_memory(monkeypatch):
@@ -145,7 +145,7 @@ def test_a_friend_pauses_each_time_that_the_swarm_is_opened(shop, homes, tmp_pat
     shop.start_paused()
     assert friend.call("join", shop.invite(), *joining, stdin="n\n").code != 0
     assert SCREEN in friend.call("join", shop.invite(), *joining, stdin="y\n").err
-    (friend.folder.path / _consent.FILE).unlink()  # as if it had joined before 0.5.0
+    (friend.folder.path / consent.FILE).unlink()  # as if it had joined before 0.5.0
     friend.trains()
     until(shop.folder.contacts, "the founder does not know the friend")
     assert shop.call("publish", "--invite-only", "--yes").code == 0
@@ -228,7 +228,7 @@ def test_a_stage_that_reads_another_field_waits_and_the_model_stays_private(home
 
 def test_leaving_deletes_the_copies_and_says_who_keeps_the_model(writer, homes, tmp_path):
     def copies():
-        files = filter(lambda one: one.is_file(), (*_cache.path().rglob("*"), *friend.home.rglob("*")))
+        files = filter(lambda one: one.is_file(), (*caches.path().rglob("*"), *friend.home.rglob("*")))
         return [one for one in files if SIGNATURE.encode() in one.read_bytes()]
 
     friend = homes("friend")
@@ -242,6 +242,6 @@ def test_leaving_deletes_the_copies_and_says_who_keeps_the_model(writer, homes, 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="a profile's folders are closed already")
 def test_the_cache_of_an_earlier_version_is_closed_to_other_accounts():
-    _cache.path().mkdir(parents=True)
-    _cache.path().chmod(0o755)
-    assert stat.S_IMODE(_cache.folder().stat().st_mode) == 0o700
+    caches.path().mkdir(parents=True)
+    caches.path().chmod(0o755)
+    assert stat.S_IMODE(caches.folder().stat().st_mode) == 0o700

@@ -9,7 +9,7 @@ from io import StringIO
 import msgspec
 import pytest
 
-from p2ptrain.cli._common.progress import ERASE, StatusLine
+from p2ptrain.cli.common.progress import ERASE, StatusLine
 from p2ptrain.control.api import Endpoint
 from tests.daemon.helpers import Home
 

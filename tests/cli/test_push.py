@@ -4,11 +4,11 @@ import pytest
 import yaml
 
 from p2ptrain.daemon.public.profile import set_profile
-from p2ptrain.daemon.storage.config import Config
-from p2ptrain.daemon.storage.home import Home
-from p2ptrain.daemon.storage.swarms import Swarms
 from p2ptrain.daemon.training.trainer import trainer_setup
-from p2ptrain.net.members.swarm_state import Profile
+from p2ptrain.home.config import Config
+from p2ptrain.home.home import Home
+from p2ptrain.home.swarms import Swarms
+from p2ptrain.net.admission.swarm_state import Profile
 from p2ptrain.protocol.effects import Checkpoint
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.weights.checkpoint import FolderCheckpoints

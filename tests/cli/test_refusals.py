@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2ptrain.daemon.storage.swarms import Swarms
+from p2ptrain.home.swarms import Swarms
 from tests.cli.computers import TEXT, succeeds, trains_to_the_end, write_letters
 from tests.own_files import write_table
 from tests.power_cuts import tree_of

@@ -7,13 +7,13 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from p2ptrain._bench.local_swarm import AccuracyPoint
-from p2ptrain._operations.results.report_data import ReportData, TimeSpent, build_report_data, with_totals
-from p2ptrain.cli._results.report import ReportMetadata, links, render
-from p2ptrain.cli._results.report.charts import ReportLink, shares
-from p2ptrain.cli._tasks.demo import DemoPeer, DemoResult, comparison_chart, mean_curve
+from p2ptrain.bench.local_swarm import AccuracyPoint
+from p2ptrain.cli.commands.demo import DemoPeer, DemoResult, comparison_chart, mean_curve
+from p2ptrain.cli.commands.report.charts import ReportLink, shares
+from p2ptrain.cli.commands.report.command import ReportMetadata, links, render
 from p2ptrain.control.api import PeerTraffic, Point, Sighting
-from p2ptrain.daemon.storage.history import History
+from p2ptrain.home.history import History
+from p2ptrain.operations.results.report_data import ReportData, TimeSpent, build_report_data, with_totals
 from tests.daemon.helpers import Home
 
 EVIL = (

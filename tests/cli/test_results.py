@@ -9,10 +9,10 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from p2ptrain.daemon.storage.home import find_home
-from p2ptrain.daemon.storage.swarms import Swarms, own_identity
+from p2ptrain.home.home import find_home
+from p2ptrain.home.swarms import Swarms, own_identity
+from p2ptrain.node.strategies import is_personal
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.strategies import is_personal
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.result import build
 from p2ptrain.trainer.task import find

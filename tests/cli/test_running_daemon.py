@@ -11,7 +11,7 @@ import psutil
 import pytest
 
 from p2ptrain.control.api import PeerTraffic, Status, SwarmView
-from p2ptrain.daemon.storage.swarms import Swarms
+from p2ptrain.home.swarms import Swarms
 from p2ptrain.node.lifecycle import NodeView
 from tests.daemon.conftest import homes_in
 from tests.daemon.helpers import Home

@@ -8,13 +8,13 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.cli._swarms import publish as publishing
+from p2ptrain.cli.commands import publish as publishing
 from p2ptrain.daemon.public.servers import CODE_LIFE, ServerList
 from p2ptrain.daemon.public.unpaired import unpaired_options
-from p2ptrain.daemon.storage.home import Home as HomeFolder
-from p2ptrain.daemon.storage.swarms import Swarms, own_identity
-from p2ptrain.net.members.invite import EntryPoint, decode_invite
-from p2ptrain.net.members.server_pairing import PairingCode
+from p2ptrain.home.home import Home as HomeFolder
+from p2ptrain.home.swarms import Swarms, own_identity
+from p2ptrain.net.admission.invite import EntryPoint, decode_invite
+from p2ptrain.net.admission.server_pairing import PairingCode
 from p2ptrain.protocol.manifest import Manifest
 from tests.daemon.conftest import MakeHome
 from tests.daemon.helpers import PACED, Home, until
@@ -71,7 +71,7 @@ def test_both_sides_may_restart_before_and_after_they_pair(
     server.wait_with(*words, "--page-port", str(server.page_port))
     by_hand = server._process
     systemd = Mock(install=lambda **_: server.wait_with("start", "--started-by", "systemd"))
-    monkeypatch.setattr("p2ptrain.cli._computer.service.service_of", lambda _: systemd)
+    monkeypatch.setattr("p2ptrain.cli.commands.service.service_of", lambda _: systemd)
     installed = server.call("service", "install")
     assert (installed.code, "waiting for the founder" in installed.err, by_hand.wait(60)) == (0, True, 0)
     founder.start_paused()
@@ -98,7 +98,7 @@ def test_a_wrong_code_and_an_untrusted_module_are_explained_and_put_right(
         return ServerList(home.folder).all()[0].problem
 
     monkeypatch.setattr(publishing, "PAIRING_S", 0.0)
-    monkeypatch.setattr("p2ptrain.cli._everyday.pair_server.FOUNDER_S", 0.0)
+    monkeypatch.setattr("p2ptrain.cli.common.starting.pair_server.FOUNDER_S", 0.0)
     home.found()
     home.start_paused()
     server.wait_with("bootstrap", "--pair", *server.ports)

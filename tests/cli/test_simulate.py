@@ -6,7 +6,7 @@ import click
 import msgspec
 import pytest
 
-from p2ptrain.cli._common.options import split_settings, with_steps
+from p2ptrain.cli.common.options import split_settings, with_steps
 from p2ptrain.node.node import NodeSetup
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim import scenario

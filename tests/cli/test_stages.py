@@ -10,14 +10,14 @@ import torch
 from msgspec.structs import replace
 from safetensors.torch import load_file
 
-from p2ptrain._operations.data import data_stamp
+from p2ptrain.data.sources.packed import _zstd
 from p2ptrain.migrations.manifest import of_stage
-from p2ptrain.planning._stage import rising
+from p2ptrain.operations.data import data_stamp
+from p2ptrain.planning.stage import rising
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.messages import Leave, News
 from p2ptrain.protocol.signed_envelope import MessageCodec, Opener, Sealer
 from p2ptrain.sim.host import SWARM, SimSigner, SimVerifier
-from p2ptrain.tasks._data.sources.packed import _zstd
 from tests.cli.plans import DOZEN
 from tests.cli.short_runs import TINY, finishes
 from tests.daemon.helpers import until

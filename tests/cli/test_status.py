@@ -6,11 +6,11 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.cli._everyday import status as command
-from p2ptrain.cli._everyday.status import format_status
+from p2ptrain.cli.commands import status as command
+from p2ptrain.cli.commands.status import format_status
 from p2ptrain.control.api import Manners, Progress, RoleView, Status
-from p2ptrain.control.formatting import human_bytes, human_seconds, lasting
-from p2ptrain.coordination._board import Transfer
+from p2ptrain.coordination.board import Transfer
+from p2ptrain.display.formatting import human_bytes, human_seconds, lasting
 from tests.tui.made import FakeNode, frames
 
 

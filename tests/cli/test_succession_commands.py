@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.net.members.succession import Motion, VoteAction, sign_vote
+from p2ptrain.net.admission.succession import Motion, VoteAction, sign_vote
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.types import peer_text
 from tests.daemon.helpers import Home

@@ -10,8 +10,8 @@ import msgspec
 import pytest
 
 from p2ptrain.control.api import Status
-from p2ptrain.daemon.storage import journal
-from p2ptrain.daemon.storage.journal import Header, Journal
+from p2ptrain.home import journal
+from p2ptrain.home.journal import Header, Journal
 from p2ptrain.protocol import inputs, limits
 from tests.daemon.conftest import MakeHome, homes_in
 from tests.daemon.helpers import Home, end_in_order, p2ptrain, until

@@ -8,18 +8,25 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.cli._swarms.invite import invite_message
-from p2ptrain.control.invites import SYSTEMS, install_command
-from p2ptrain.installation import source_url
-from p2ptrain.net.members import swarm_list
-from p2ptrain.net.members.invite import decode_invite
-from p2ptrain.net.members.invite_link import read_invitation
-from p2ptrain.net.members.swarm_list import ListEntry, own_list, read_list, sighting, sign_listing, write_list
+from p2ptrain.cli.commands.invite import invite_message
+from p2ptrain.display.invites import SYSTEMS, install_command
+from p2ptrain.net.admission import swarm_list
+from p2ptrain.net.admission.invite import decode_invite
+from p2ptrain.net.admission.invite_link import read_invitation
+from p2ptrain.net.admission.swarm_list import (
+    ListEntry,
+    own_list,
+    read_list,
+    sighting,
+    sign_listing,
+    write_list,
+)
 from p2ptrain.net.trust.authority import Root
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.system.installation import source_url
 from tests.daemon.conftest import MakeHome
 from tests.daemon.helpers import Home
 from tests.net.web_site import WebSite
@@ -96,7 +103,7 @@ def test_scripts_get_the_word_and_people_a_message_that_follows_the_readme(found
     ],
 )
 def test_the_message_says_what_a_stranger_needs(home, monkeypatch, settings, present, absent) -> None:
-    monkeypatch.setattr("p2ptrain.cli._swarms.invite.source_url", str)
+    monkeypatch.setattr("p2ptrain.cli.commands.invite.source_url", str)
     home.found()
     invite, folder = decode_invite(home.invite()), home.folder
     manifest = Manifest(name="x", task="text", task_config={"schema": "blob:0", **settings})
@@ -172,7 +179,7 @@ def test_a_listing_outlives_its_founder_while_members_see_the_swarm(
 ) -> None:
     file = tmp_path / "list"
     file.write_bytes(served(founder))
-    monkeypatch.setattr("p2ptrain.cli._swarms.swarms.wall_clock", lambda: wall_clock() + timedelta(1000))
+    monkeypatch.setattr("p2ptrain.cli.commands.swarms.wall_clock", lambda: wall_clock() + timedelta(1000))
     assert (abouts(home, "--from", file), abouts(home, "--all")) == ([], ["first"])
     file.write_bytes(served(founder, days=999))
     assert abouts(home) == ["first"]

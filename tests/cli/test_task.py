@@ -10,8 +10,8 @@ import msgspec
 import pytest
 from safetensors.torch import load_file
 
-from p2ptrain._operations.tasks.loading import short_name, warn_if_missing
-from p2ptrain.cli._tasks.task import package_names
+from p2ptrain.cli.commands.task.command import package_names
+from p2ptrain.operations.tasks.loading import short_name, warn_if_missing
 from p2ptrain.trainer import task as tasks
 from tests.cli.loaded_modules import loaded
 from tests.daemon.helpers import Home, p2ptrain
@@ -229,7 +229,7 @@ def test_divergence_is_reported() -> None:
 
 def test_ctrl_c_ends_a_run_with_the_result_so_far(monkeypatch: pytest.MonkeyPatch) -> None:
     # The first message comes once the command handles Ctrl+C itself.
-    monkeypatch.setattr("p2ptrain.cli._tasks.task_train.say", lambda _: signal.raise_signal(signal.SIGINT))
+    monkeypatch.setattr("p2ptrain.cli.commands.task.run.say", lambda _: signal.raise_signal(signal.SIGINT))
     outcome = p2ptrain("task", "run", "digits", "--for", "1h", "--json", "--device", "cpu")
     assert outcome.code == 0
     assert outcome.json["interrupted"]

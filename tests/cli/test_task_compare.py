@@ -11,9 +11,9 @@ import pytest
 from matplotlib.colors import to_rgb
 from matplotlib.image import imread
 
-from p2ptrain._operations.tasks.comparing import TaskVariant
-from p2ptrain.cli._common.plots import COLOURS
-from p2ptrain.cli._tasks.task_compare import VARIANTS_MAX, combine
+from p2ptrain.cli.commands.task.compare import VARIANTS_MAX, combine
+from p2ptrain.cli.common.plots import COLOURS
+from p2ptrain.operations.tasks.comparing import TaskVariant
 from p2ptrain.trainer import solo
 from p2ptrain.trainer.process.messages import Setup
 from tests.daemon.helpers import Outcome, p2ptrain

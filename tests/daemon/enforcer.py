@@ -7,8 +7,8 @@ from pathlib import Path
 
 from p2ptrain.daemon.resources.enforcer import ResourceEnforcer
 from p2ptrain.daemon.resources.readings import GpuReading, Readings
-from p2ptrain.daemon.resources.sensors import SensorQuery
-from p2ptrain.daemon.storage.config import read_config
+from p2ptrain.daemon.resources.sensors.reader import SensorQuery
+from p2ptrain.home.config import read_config
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.trainer.process import messages

@@ -23,12 +23,12 @@ import msgspec
 import psutil
 from filelock import FileLock
 
-from p2ptrain._bench.local_swarm import CONFIG, LocalDaemon
-from p2ptrain.cli._common.output import INTERNAL_ERROR
+from p2ptrain.bench.local_swarm import CONFIG, LocalDaemon
+from p2ptrain.cli.common.output import INTERNAL_ERROR
 from p2ptrain.cli.main import main
 from p2ptrain.control.api import Status
 from p2ptrain.control.client import Client
-from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms
+from p2ptrain.home.swarms import SwarmFolder, Swarms
 from p2ptrain.protocol.errors import ControlError, P2PTrainError
 from tests.net.namespaces import inside
 
@@ -48,7 +48,7 @@ POLL_FIRST_S, POLL_MAX_S = 0.02, 0.2
 MARK = "P2PTRAIN_TEST_HOME"
 """An environment variable that marks every process a test starts, and their children."""
 
-DAEMON_MODULES = "p2ptrain.cli.main", "p2ptrain.cli._everyday.start", "p2ptrain.cli._everyday.foreground"
+DAEMON_MODULES = "p2ptrain.cli.main", "p2ptrain.cli.commands.start", "p2ptrain.cli.common.starting.foreground"
 TRAINER_MODULE = "p2ptrain.trainer.engine"
 
 ROOT = Path(__file__).parents[2]

@@ -5,9 +5,9 @@ import sys
 
 import pytest
 
-from p2ptrain.cli._everyday.pair_server import is_waiting
-from p2ptrain.daemon.storage.home import Home as HomeFolder
-from p2ptrain.daemon.storage.swarms import free_port
+from p2ptrain.cli.common.starting.pair_server import is_waiting
+from p2ptrain.home.home import Home as HomeFolder
+from p2ptrain.home.swarms import free_port
 from tests.daemon.helpers import Home, fork, until
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from p2ptrain.daemon.peers.contacts import SAVE_EVERY_S, ContactBook
 from p2ptrain.daemon.peers.network import connect_when_clock_is_set
-from p2ptrain.daemon.storage.swarms import SwarmFolder
+from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.signed_envelope import MessageCodec, Opener
 from p2ptrain.sim.host import SWARM, SimVerifier

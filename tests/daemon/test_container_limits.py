@@ -8,12 +8,12 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from p2ptrain import _machine
-from p2ptrain._operations.plans import fit
 from p2ptrain.daemon.doctor import computer
-from p2ptrain.daemon.resources.sensors import cpu
-from p2ptrain.daemon.storage.config import Config
-from p2ptrain.planning._needs import Needs
+from p2ptrain.daemon.resources.sensors.reader import cpu
+from p2ptrain.home.config import Config
+from p2ptrain.operations.plans import fit
+from p2ptrain.planning.needs import Needs
+from p2ptrain.system import machine
 
 GB = 10**9
 Enter = Callable[[str, dict[str, object]], None]
@@ -25,8 +25,8 @@ def enter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Enter:
     monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(total=256 * GB, available=200 * GB))
     monkeypatch.setattr(os, "cpu_count", lambda: 64)
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(48), raising=False)
-    monkeypatch.setattr(_machine, "GROUPS", tmp_path)
-    monkeypatch.setattr(_machine, "OWN_GROUPS", tmp_path / "own")
+    monkeypatch.setattr(machine, "GROUPS", tmp_path)
+    monkeypatch.setattr(machine, "OWN_GROUPS", tmp_path / "own")
     for name in [one for one in os.environ if one.startswith("SLURM_")]:
         monkeypatch.delenv(name)
 
@@ -77,21 +77,21 @@ LAYOUTS = {
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_a_groups_limits_replace_the_hosts(enter: Enter, layout: str) -> None:
     enter(*LAYOUTS[layout])
-    assert (_machine.memory(), _machine.cores()) == ((6 * GB, 4 * GB, True), 3)
+    assert (machine.memory(), machine.cores()) == ((6 * GB, 4 * GB, True), 3)
     assert "4.0 GB of 6.0 GB" in computer.memory().seen
     assert (cpu().memory_used, cpu().memory_total) == (2 * GB, 6 * GB)
 
 
 def test_a_group_without_limits_leaves_the_hosts(enter: Enter) -> None:
-    assert _machine.memory() == (256 * GB, 200 * GB, False)  # as on Windows
+    assert machine.memory() == (256 * GB, 200 * GB, False)  # as on Windows
     unlimited = {"memory/memory.limit_in_bytes": 2**63 - 4096, "cpu/cpu.cfs_quota_us": -1}
     enter("4:memory:/\n3:cpu:/\nnonsense", unlimited | {"cpu/cpu.cfs_period_us": 100000})
-    assert (_machine.memory(), _machine.cores()) == ((256 * GB, 200 * GB, False), 48)
+    assert (machine.memory(), machine.cores()) == ((256 * GB, 200 * GB, False), 48)
 
 
 def test_half_a_core_is_one_thread(enter: Enter) -> None:
     enter("0::/", {"cpu.max": "50000 100000"})
-    assert _machine.cores() == 1
+    assert machine.cores() == 1
 
 
 @pytest.mark.usefixtures("enter")
@@ -101,8 +101,8 @@ def test_a_slurm_job_without_groups_keeps_to_its_request(
 ) -> None:
     monkeypatch.setenv(*memory)
     monkeypatch.setenv("SLURM_CPUS_ON_NODE", "4")
-    assert (_machine.memory().total, _machine.cores()) == (8 << 30, 4)
-    assert _machine.memory().available < 8 << 30
+    assert (machine.memory().total, machine.cores()) == (8 << 30, 4)
+    assert machine.memory().available < 8 << 30
 
 
 def test_joining_compares_a_models_needs_with_the_containers_limit(enter: Enter) -> None:

@@ -21,7 +21,7 @@ from p2ptrain.control.client import Client
 from p2ptrain.control.routes import ROUTES, WATCH, Route
 from p2ptrain.daemon import control_server
 from p2ptrain.daemon.control_server import BODY_BYTES_MAX, UNAUTHENTICATED_MAX, ControlServer, DaemonCommands
-from p2ptrain.daemon.storage.home import Home
+from p2ptrain.home.home import Home
 from p2ptrain.protocol.errors import ControlError
 from tests.systems import IS_WINDOWS, windows_lacks, wine_lacks
 

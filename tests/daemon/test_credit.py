@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from p2ptrain.control.api import DeviceView
 from p2ptrain.daemon.daemon import Daemon, StartMode
 from p2ptrain.daemon.public.credit import card_class
-from p2ptrain.daemon.storage.config import Config, load_config
-from p2ptrain.daemon.storage.home import Home
+from p2ptrain.home.config import Config, load_config
+from p2ptrain.home.home import Home
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import peer_text
 from tests.daemon.helpers import Outcome, p2ptrain

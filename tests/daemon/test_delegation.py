@@ -4,9 +4,9 @@ from datetime import timedelta
 
 import pytest
 
-from p2ptrain.daemon.storage.swarms import SwarmFolder
-from p2ptrain.net.members.invite import decode_invite
-from p2ptrain.net.members.swarm_state import read_state
+from p2ptrain.home.swarms import SwarmFolder
+from p2ptrain.net.admission.invite import decode_invite
+from p2ptrain.net.admission.swarm_state import read_state
 from p2ptrain.net.trust.certificates import Role, read_chain, wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.types import peer_text

@@ -17,17 +17,18 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.cli._computer.doctor import GLYPHS, format_finding, summary
+from p2ptrain.cli.commands.doctor import GLYPHS, format_finding, summary
 from p2ptrain.control.api import Endpoint, Finding
-from p2ptrain.daemon import doctor
-from p2ptrain.daemon.doctor import computer, network, redact
+from p2ptrain.daemon.doctor import computer, network
+from p2ptrain.daemon.doctor import diagnosis as doctor
 from p2ptrain.daemon.doctor import gpu as graphics
+from p2ptrain.daemon.doctor.diagnosis import redact
 from p2ptrain.daemon.doctor.gpu import GraphicsCards, TorchProbe
 from p2ptrain.daemon.public.owners import set_rules
-from p2ptrain.daemon.storage.config import NetworkSettings
-from p2ptrain.daemon.storage.swarms import SwarmFolder, free_port
+from p2ptrain.home.config import NetworkSettings
+from p2ptrain.home.swarms import SwarmFolder, free_port
+from p2ptrain.net.admission.succession import Motion, VoteAction, sign_vote
 from p2ptrain.net.interfaces import Interface
-from p2ptrain.net.members.succession import Motion, VoteAction, sign_vote
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.limits import GIB, MIB

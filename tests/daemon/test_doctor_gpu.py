@@ -10,8 +10,8 @@ import pytest
 from p2ptrain.control.api import Finding
 from p2ptrain.daemon.doctor import gpu as graphics
 from p2ptrain.daemon.doctor.gpu import GraphicsCards
-from p2ptrain.installation import Environment
 from p2ptrain.protocol.limits import GIB
+from p2ptrain.system.installation import Environment
 from p2ptrain.trainer.process.hardware import GpuInfo, ProbeResult
 from tests.daemon.findings import CUDA, WITHOUT, assert_problem
 from tests.systems import windows_lacks

@@ -12,15 +12,15 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from p2ptrain._bench.local_swarm import CONFIG
+from p2ptrain.bench.local_swarm import CONFIG
 from p2ptrain.control.api import Finding
 from p2ptrain.control.client import Client
 from p2ptrain.daemon.doctor import network, reachability
 from p2ptrain.daemon.doctor.findings import skipped
 from p2ptrain.daemon.doctor.network import CheckupContext, examine
 from p2ptrain.daemon.doctor.reachability import REPLACED_OFTEN, CloneEvidence, classify, subnet_test
-from p2ptrain.daemon.storage.config import NetworkSettings
-from p2ptrain.daemon.storage.swarms import free_port
+from p2ptrain.home.config import NetworkSettings
+from p2ptrain.home.swarms import free_port
 from p2ptrain.net.addresses import Address
 from p2ptrain.net.reach.dial_back import DialBack, DialBackOutcome, DialBackResult
 from p2ptrain.net.router.portmap import DOUBLE_NAT_HINT, PortState

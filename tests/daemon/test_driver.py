@@ -9,6 +9,7 @@ import pytest
 
 from p2ptrain.daemon import driver as drivers
 from p2ptrain.daemon.driver import Driver
+from p2ptrain.membership.reputation import REFUSE_S
 from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.effects import Checkpoint, Drop, Effect, Fetch, Hangup, Note, SetTimer, Sign
 from p2ptrain.protocol.errors import (
@@ -23,7 +24,6 @@ from p2ptrain.protocol.messages import News
 from p2ptrain.protocol.signed_envelope import VERSION, MessageCodec, Opener
 from p2ptrain.protocol.types import BlobId, PeerId, Ref
 from p2ptrain.sim.host import SWARM, SimVerifier
-from p2ptrain.swarm.reputation import REFUSE_S
 from tests.helpers import Author, Table
 
 SOURCE, LIAR = PeerId(bytes(32)), PeerId(b"x" * 32)

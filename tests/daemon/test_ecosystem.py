@@ -16,14 +16,15 @@ from PIL import Image
 from safetensors.torch import load_file
 
 from p2ptrain import attach
-from p2ptrain.daemon.storage.config import Config
 from p2ptrain.daemon.training.trainer import trainer_setup
+from p2ptrain.data.records.plain import END_TOKEN
+from p2ptrain.home.config import Config
+from p2ptrain.models.gpt import SIZES
 from p2ptrain.protocol import effects
-from p2ptrain.tasks._data.records.plain import END_TOKEN
-from p2ptrain.tasks.models.gpt import SIZES
-from p2ptrain.trainer import loop, swarm_files
+from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.libraries import require
+from p2ptrain.trainer.loop import user_loop as loop
 from p2ptrain.trainer.result import build
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
 from p2ptrain.trainer.weights.checkpoint import FolderCheckpoints

@@ -6,8 +6,8 @@ import psutil
 import pytest
 
 from p2ptrain.control.client import Client
-from p2ptrain.daemon.training._watchdog import TICK_S, Watchdog
-from p2ptrain.trainer.process._duty import WorkClock
+from p2ptrain.daemon.training.watchdog import TICK_S, Watchdog
+from p2ptrain.trainer.process.duty import WorkClock
 from p2ptrain.trainer.process.messages import TrainerActivity
 from tests.daemon.helpers import Home
 from tests.systems import only_linux_has

@@ -11,11 +11,11 @@ from msgspec.structs import replace
 from p2ptrain.coordination.pacing import TogetherView
 from p2ptrain.daemon.reporting import highlights
 from p2ptrain.daemon.reporting.highlights import FILE, Highlights, show_notification
+from p2ptrain.membership.credit.table import OwnCredit
+from p2ptrain.membership.report_store import ReportStore
 from p2ptrain.node.lifecycle import NodeView
 from p2ptrain.protocol.inputs import Assigned
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.swarm.credit import OwnCredit
-from p2ptrain.swarm.report_store import ReportStore
 from p2ptrain.trainer.process.messages import SampleReply
 from p2ptrain.trainer.sentences import whole_sentence
 from tests.systems import windows_lacks

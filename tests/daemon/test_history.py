@@ -9,19 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from p2ptrain.cli._results.history import format_history, format_lineage
+from p2ptrain.cli.commands.history import format_history, format_lineage
 from p2ptrain.control.api import Point, Sighting, Turn
 from p2ptrain.daemon.reporting.recorder import TrainingMeter
-from p2ptrain.daemon.storage import history
-from p2ptrain.daemon.storage.history import (
-    DAMAGED,
-    FILE,
-    History,
-    HistoryEntry,
-    read,
-    read_sightings,
-    read_turns,
-)
+from p2ptrain.home import history
+from p2ptrain.home.history import DAMAGED, FILE, History, HistoryEntry, read, read_sightings, read_turns
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Adopt, Combine, Effect, Evaluate, Fetch, Note, Publish, Train
 from p2ptrain.protocol.errors import ConfigError
@@ -153,10 +145,10 @@ def test_there_is_no_history_before_the_first_start(tmp_path: Path) -> None:
 KILLED = """
 import sys, itertools
 from pathlib import Path
-import p2ptrain.daemon.storage.history
-p2ptrain.daemon.storage.history.BATCH_S = 0.001
+import p2ptrain.home.history
+p2ptrain.home.history.BATCH_S = 0.001
 from p2ptrain.control.api import Point
-from p2ptrain.daemon.storage.history import History
+from p2ptrain.home.history import History
 history = History(Path(sys.argv[1]), print)
 for step in itertools.count():
     history.add(Point(time=float(step), boot=1, state="training", step=step, samples=0))

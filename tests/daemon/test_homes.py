@@ -9,8 +9,8 @@ import msgspec
 import pytest
 
 from p2ptrain.control.api import Status
-from p2ptrain.daemon.storage.swarms import Swarms
-from p2ptrain.net.members.invite import Invite, decode_invite
+from p2ptrain.home.swarms import Swarms
+from p2ptrain.net.admission.invite import Invite, decode_invite
 from tests.daemon.homes import Daemon
 from tests.net.nat_lab import Lab, needs_lab
 

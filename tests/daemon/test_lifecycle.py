@@ -11,13 +11,13 @@ from pathlib import Path
 
 import pytest
 
-from p2ptrain.cli._everyday import background
+from p2ptrain.cli.common.starting import background
 from p2ptrain.daemon.daemon import Daemon, StartMode
-from p2ptrain.daemon.storage import history
-from p2ptrain.daemon.storage.config import load_config
-from p2ptrain.daemon.storage.home import Home as HomeFolder
-from p2ptrain.daemon.storage.home import lock_home
-from p2ptrain.daemon.storage.swarms import free_port
+from p2ptrain.home import history
+from p2ptrain.home.config import load_config
+from p2ptrain.home.home import Home as HomeFolder
+from p2ptrain.home.home import lock_home
+from p2ptrain.home.swarms import free_port
 from p2ptrain.protocol.types import PeerId
 from p2ptrain.trainer.weights import checkpoint
 from tests.daemon.helpers import PATIENCE_S, Home, until

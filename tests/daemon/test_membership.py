@@ -9,8 +9,8 @@ import pytest
 
 from p2ptrain.daemon.peers.membership import REMEMBERED_MAX, REVOKED, IssuerRole, Rejections
 from p2ptrain.daemon.public.stewardship import Stewardship
-from p2ptrain.daemon.storage.swarms import Swarms
-from p2ptrain.net.members.swarm_state import SwarmState
+from p2ptrain.home.swarms import Swarms
+from p2ptrain.net.admission.swarm_state import SwarmState
 from p2ptrain.net.reach.client import explain
 from p2ptrain.net.trust.authority import Issuer
 from p2ptrain.net.trust.certificates import Role, check_member, wall_clock

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from p2ptrain.daemon.peers.reachability import RELAY_CANDIDATES_MAX, NatTraversal
-from p2ptrain.daemon.storage.config import NetworkSettings
+from p2ptrain.home.config import NetworkSettings
 from p2ptrain.net.addresses import Address
 from p2ptrain.net.reach.dial_back import DialBackOutcome, DialBackResult
 from p2ptrain.net.trust.identity import Identity

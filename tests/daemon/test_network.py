@@ -8,8 +8,8 @@ import pytest
 
 from p2ptrain.daemon.peers.network import SwarmNetwork
 from p2ptrain.daemon.peers.peer_book import PeerBook
-from p2ptrain.daemon.storage.config import LimitSettings, NetworkSettings
-from p2ptrain.daemon.storage.swarms import Swarms
+from p2ptrain.home.config import LimitSettings, NetworkSettings
+from p2ptrain.home.swarms import Swarms
 from p2ptrain.net.addresses import Address
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.manifest import Manifest

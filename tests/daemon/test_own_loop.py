@@ -19,9 +19,9 @@ from torch.utils.data import DataLoader
 
 import p2ptrain
 from p2ptrain import Attached
+from p2ptrain.attached import link, member
 from p2ptrain.control.client import Client
 from p2ptrain.protocol.errors import ConfigError, ManifestError, P2PTrainError
-from p2ptrain.scripts import attached, link
 from p2ptrain.tasks import digits
 from p2ptrain.trainer.process.attach import AttachRequest, DaemonProcess
 from tests.daemon.forked_attach import forked_attach, usual_start  # noqa: F401
@@ -86,7 +86,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """A folder of homes. Leftover processes are stopped afterwards."""
     monkeypatch.setenv(MARK, str(tmp_path))
     monkeypatch.setattr(link, "RETRY_FIRST_S", 0.1)
-    monkeypatch.setattr(attached, "POLL_INTERVAL_S", 0.03)
+    monkeypatch.setattr(member, "POLL_INTERVAL_S", 0.03)
     torch.set_num_threads(1)
     torch.manual_seed(0)
     for name in ("a", "b", "c"):

@@ -14,14 +14,15 @@ import pytest
 from p2ptrain.cli.main import enable_escape_codes
 from p2ptrain.daemon import service as launchd
 from p2ptrain.daemon.doctor.gpu import GraphicsCards, reinstall
-from p2ptrain.daemon.resources import sensors as battery
-from p2ptrain.daemon.resources.sensors import SensorQuery, SystemSensors, idle_time
+from p2ptrain.daemon.resources.sensors import idle_time
+from p2ptrain.daemon.resources.sensors import reader as battery
 from p2ptrain.daemon.resources.sensors.idle_time import X11
 from p2ptrain.daemon.resources.sensors.nvidia import Nvidia
+from p2ptrain.daemon.resources.sensors.reader import SensorQuery, SystemSensors
 from p2ptrain.daemon.service import service_of
-from p2ptrain.daemon.storage.home import Home
-from p2ptrain.installation import Environment
+from p2ptrain.home.home import Home
 from p2ptrain.protocol.errors import P2PTrainError
+from p2ptrain.system.installation import Environment
 from tests.daemon.fake_nvml import CARD, PROGRAMS, Driver
 
 

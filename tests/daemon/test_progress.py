@@ -11,19 +11,19 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.cli._everyday.status import format_status
-from p2ptrain.control._run import Account, Member
+from p2ptrain.cli.commands.status import format_status
 from p2ptrain.control.api import Progress, RecentSample, Status
 from p2ptrain.control.client import Client
+from p2ptrain.control.run import Account, Member
 from p2ptrain.daemon.daemon import StartMode
 from p2ptrain.daemon.page import summary
 from p2ptrain.daemon.reporting.progress import FILE, SAMPLING_SHARE, Pace, ProgressTracker
-from p2ptrain.daemon.storage.config import PageSettings
+from p2ptrain.home.config import PageSettings
+from p2ptrain.membership.report_store import ReportStore
 from p2ptrain.net.trust import certificates
 from p2ptrain.node.lifecycle import NodeView, State
 from p2ptrain.protocol.inputs import Assigned
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.swarm.report_store import ReportStore
 from p2ptrain.trainer.process.messages import SampleReply
 from tests.cli.plans import DOZEN
 from tests.daemon.helpers import p2ptrain

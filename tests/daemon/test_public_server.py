@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from p2ptrain.control.api import Status
-from p2ptrain.daemon.storage.swarms import Swarms
+from p2ptrain.home.swarms import Swarms
 from tests.daemon.homes import Daemon
 from tests.net.nat_lab import Home, Lab, needs_lab
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from p2ptrain.control.api import PauseCommand
 from p2ptrain.daemon.resources import enforcer as module
 from p2ptrain.daemon.resources.readings import CpuReading, GpuReading, Readings
-from p2ptrain.daemon.storage.config import read_config
+from p2ptrain.home.config import read_config
 from p2ptrain.protocol import inputs
 from p2ptrain.trainer.process import messages
 from tests.daemon.enforcer import CARD, FREE, GB, GPU, Build, Harness
@@ -331,7 +331,7 @@ def test_over_the_disk_limit_it_deletes_files_before_pausing(harness: Build) -> 
 
 def test_unchanged_state_is_not_written_again(harness: Build, monkeypatch: pytest.MonkeyPatch) -> None:
     node, written = harness(), list[object]()
-    monkeypatch.setattr("p2ptrain._files.write", lambda _, kept: written.append(kept))
+    monkeypatch.setattr("p2ptrain.system.durable.write", lambda _, kept: written.append(kept))
 
     async def scenario() -> None:
         node.enforcer.start()

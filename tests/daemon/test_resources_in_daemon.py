@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from p2ptrain._bench.local_swarm import CONFIG
-from p2ptrain.daemon.storage.history import read
+from p2ptrain.bench.local_swarm import CONFIG
+from p2ptrain.home.history import read
 from tests.daemon.helpers import Home
 from tests.systems import only_linux_has
 

@@ -3,7 +3,7 @@
 import pytest
 
 from p2ptrain.daemon.peers.membership import REVOKED
-from p2ptrain.net.members.swarm_state import SwarmState, read_state
+from p2ptrain.net.admission.swarm_state import SwarmState, read_state
 from p2ptrain.protocol.types import peer_from_text, peer_text
 from tests.daemon.conftest import MakeHome
 from tests.daemon.helpers import Home, until

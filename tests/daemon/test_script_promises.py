@@ -14,10 +14,10 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from p2ptrain import attach
-from p2ptrain.daemon.storage.swarms import free_port
+from p2ptrain.attached import batches
+from p2ptrain.attached.link import Link
+from p2ptrain.home.swarms import free_port
 from p2ptrain.protocol.inputs import TrainerReady
-from p2ptrain.scripts import batches
-from p2ptrain.scripts.link import Link
 from p2ptrain.trainer.libraries import require
 from tests.daemon.forked_attach import forked_attach  # noqa: F401
 from tests.daemon.helpers import MARK, until

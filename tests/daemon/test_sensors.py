@@ -20,13 +20,13 @@ import psutil
 import pytest
 
 from p2ptrain.daemon.doctor import computer
-from p2ptrain.daemon.resources import sensors
-from p2ptrain.daemon.resources.sensors import SensorQuery, SystemSensors
+from p2ptrain.daemon.resources.sensors import reader as sensors
 from p2ptrain.daemon.resources.sensors import systems as module
 from p2ptrain.daemon.resources.sensors.idle_time import X11, Wayland
 from p2ptrain.daemon.resources.sensors.nvidia import Nvidia
+from p2ptrain.daemon.resources.sensors.reader import SensorQuery, SystemSensors
 from p2ptrain.daemon.resources.sensors.systems import Linux, MacOS, SleepInhibitor, Windows, run, this_system
-from p2ptrain.daemon.storage.config import Conditions
+from p2ptrain.home.config import Conditions
 from p2ptrain.net.event_loop import in_daemon_thread
 from tests.daemon.fake_nvml import CARD, PROGRAMS, Driver
 from tests.systems import only_linux_has, windows_lacks

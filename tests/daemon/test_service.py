@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from p2ptrain.cli._common.output import is_live, say
+from p2ptrain.cli.common.output import is_live, say
 from p2ptrain.daemon import service as systemd
 from p2ptrain.daemon.service import program_of, service_of, settings_of_environment
-from p2ptrain.daemon.storage.home import Home
+from p2ptrain.home.home import Home
 from tests.daemon.helpers import p2ptrain
 from tests.systems import only_linux_has, windows_lacks
 

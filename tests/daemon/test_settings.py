@@ -6,9 +6,9 @@ import pytest
 
 from p2ptrain.control.api import SetCommand, Setting
 from p2ptrain.control.client import Client
-from p2ptrain.control.formatting import setting_value
-from p2ptrain.daemon.storage.config import Config, get, load_config, parse, put, settings, variable
-from p2ptrain.daemon.storage.settings import LiveSettings, in_toml, show, write
+from p2ptrain.display.formatting import setting_value
+from p2ptrain.home.config import Config, get, load_config, parse, put, settings, variable
+from p2ptrain.home.settings import LiveSettings, in_toml, show, write
 from p2ptrain.protocol.errors import ConfigError, ControlError
 from tests.daemon.helpers import Home
 from tests.systems import wine_lacks

@@ -4,12 +4,12 @@ import socket
 
 import pytest
 
-from p2ptrain.net.members.invite import decode_invite
+from p2ptrain.data.shards import dealing as shared_data
+from p2ptrain.data.shards import hub_survey
+from p2ptrain.data.storage.cache import ShardCache
+from p2ptrain.data.storage.index import load_index
+from p2ptrain.net.admission.invite import decode_invite
 from p2ptrain.planning import plan
-from p2ptrain.tasks._data import shards as shared_data
-from p2ptrain.tasks._data.shards import hub_survey
-from p2ptrain.tasks._data.storage.cache import ShardCache
-from p2ptrain.tasks._data.storage.index import load_index
 from tests.daemon.helpers import until
 from tests.own_files import customers, own_cache, records, write_parquet, write_table  # noqa: F401
 from tests.stand_in_hub import running_hub  # noqa: F401

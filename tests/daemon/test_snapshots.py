@@ -5,8 +5,8 @@ import json
 import pytest
 from safetensors.torch import load_file
 
-from p2ptrain.daemon.storage import _snapshots
-from p2ptrain.daemon.storage.swarms import free_port
+from p2ptrain.home import snapshots
+from p2ptrain.home.swarms import free_port
 from tests.daemon.helpers import until
 from tests.page.helpers import fetch
 
@@ -47,7 +47,7 @@ def test_the_founder_exports_and_restores_a_snapshot_of_the_server(homes, tmp_pa
     server.join(founder.invite("--role", "issuer"))
     server.start("bootstrap", "--page", "--page-port", str(port))
     # Until the server has taken over, the founder restores snapshots of its own.
-    until(lambda: _snapshots.read(founder.folder).archiver == server.folder.identity().peer, "it keeps none")
+    until(lambda: snapshots.read(founder.folder).archiver == server.folder.identity().peer, "it keeps none")
     first, *_, last = until_kept(founder, 2)
     assert first["examples"] < last["examples"]
 

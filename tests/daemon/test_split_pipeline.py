@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2ptrain.daemon.storage.journal import events
+from p2ptrain.home.journal import events
 from p2ptrain.protocol.inputs import Staged
 
 pytestmark = pytest.mark.usefixtures("forked_trainers", "short_timers")

@@ -9,7 +9,7 @@ import pytest
 from p2ptrain.daemon.peers.uplink import UplinkMeter, spare_the_line
 from p2ptrain.net import speed_test
 from p2ptrain.net.addresses import Address
-from p2ptrain.net.channel._throttle import Throttle
+from p2ptrain.net.channel.throttle import Throttle
 from p2ptrain.net.channel.traffic import Bandwidth, TrafficMeter
 from p2ptrain.net.event_loop import loop_time
 from p2ptrain.protocol.errors import UnreachableError

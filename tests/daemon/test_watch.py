@@ -21,7 +21,7 @@ from p2ptrain.daemon.control_server import ControlServer
 from p2ptrain.daemon.reporting import recorder
 from p2ptrain.daemon.reporting.logs import events, logger, logging_to
 from p2ptrain.daemon.reporting.recorder import WatchFeed
-from p2ptrain.daemon.storage.history import History
+from p2ptrain.home.history import History
 from p2ptrain.protocol.errors import ConfigError, ControlError
 from tests.daemon.helpers import Home
 from tests.tui.made import frames

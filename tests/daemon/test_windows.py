@@ -13,8 +13,8 @@ import pytest
 from p2ptrain.daemon import service
 from p2ptrain.daemon.doctor.findings import open_firewall
 from p2ptrain.daemon.resources.sensors.systems import this_system
-from p2ptrain.daemon.storage.home import Home
-from p2ptrain.daemon.storage.swarms import free_port
+from p2ptrain.home.home import Home
+from p2ptrain.home.swarms import free_port
 from p2ptrain.net.reach.client import explain
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.trainer.weights.checkpoint import newest_first
@@ -30,7 +30,7 @@ WM_QUERYENDSESSION, WM_ENDSESSION = 0x11, 0x16
 
 STARTS_THREE_PROGRAMS = """
 import subprocess, sys
-from p2ptrain.trainer._job_object import ending_children_at_exit
+from p2ptrain.trainer.job_object import ending_children_at_exit
 
 def start():
     command = [sys.executable, "-S", "-c", "import time; time.sleep(600)"]

@@ -5,6 +5,7 @@
 
 from pathlib import Path
 
+from p2ptrain.node.strategies import load
 from p2ptrain.protocol.messages import (
     Candidate,
     Compare,
@@ -34,15 +35,14 @@ from p2ptrain.protocol.messages import (
 from p2ptrain.protocol.signed_envelope import MessageCodec, Sealer
 from p2ptrain.protocol.types import BlobId, PeerId, Ref
 from p2ptrain.sim.host import SWARM, SimSigner
-from p2ptrain.strategies import load
 from p2ptrain.strategies.allreduce import protocol as words
-from p2ptrain.strategies.diloco import _messages as rounds
-from p2ptrain.strategies.diloco._history.reading import DataRead
-from p2ptrain.strategies.diloco._state import catalogue
+from p2ptrain.strategies.diloco import messages as rounds
+from p2ptrain.strategies.diloco.history.reading import DataRead
+from p2ptrain.strategies.diloco.state import catalogue
 from p2ptrain.strategies.federated.protocol import Columns, Forwarding, Known, Task, Update
-from p2ptrain.strategies.gossip import Answer, Busy, Give, Receipt, Swap, Took
-from p2ptrain.strategies.gossip._race.team import Entry as RaceEntry
-from p2ptrain.strategies.gossip._race.team import Standing
+from p2ptrain.strategies.gossip.race.team import Entry as RaceEntry
+from p2ptrain.strategies.gossip.race.team import Standing
+from p2ptrain.strategies.gossip.strategy import Answer, Busy, Give, Receipt, Swap, Took
 from p2ptrain.strategies.layerwise.protocol import Assign, Here, Lead, Result
 from p2ptrain.strategies.parameter_server.protocol import Grad, Params, Servers, ShardBlob, Silent
 from p2ptrain.strategies.pipeline.protocol import Elsewhere, Ready, Round

@@ -6,11 +6,12 @@ from unittest import mock
 
 import torch
 
+from p2ptrain.models import new_tokens as models_new_tokens
+from p2ptrain.models import pretrained
+from p2ptrain.models.gpt import SIZES, Llama
 from p2ptrain.protocol.editions import Edition
 from p2ptrain.protocol.effects import Train
 from p2ptrain.tasks import text
-from p2ptrain.tasks.models import _new_tokens, pretrained
-from p2ptrain.tasks.models.gpt import SIZES, Llama
 from p2ptrain.trainer import room
 from p2ptrain.trainer.libraries import require
 from p2ptrain.trainer.process.messages import Setup
@@ -40,7 +41,7 @@ def model(cfg):
         else:
             transformers = require("transformers")
             config = transformers.AutoConfig.for_model(**config_json(cfg.shape))
-            new = _new_tokens.NewTokens(config.vocab_size, [[0]] * cfg.new_tokens)
+            new = models_new_tokens.NewTokens(config.vocab_size, [[0]] * cfg.new_tokens)
             config.vocab_size += cfg.new_tokens
             net = transformers.AutoModelForCausalLM.from_config(config)
             net.has_plain_head = True

@@ -5,13 +5,14 @@ import json
 import pytest
 import torch
 
-from p2ptrain.planning import _bases, _continuing, _footprint
+from p2ptrain.models.gpt import SIZES
+from p2ptrain.planning import bases, continuing
+from p2ptrain.planning import footprint as planning_footprint
 from p2ptrain.planning.hardware import named_card
 from p2ptrain.protocol import effects, inputs
 from p2ptrain.protocol.effects import OptimizerState
 from p2ptrain.protocol.types import OWN
 from p2ptrain.tasks import text
-from p2ptrain.tasks.models.gpt import SIZES
 from p2ptrain.trainer.device import release_gpu_memory
 from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints
 from p2ptrain.trainer.weights.evaluate import evaluating
@@ -26,11 +27,11 @@ thorough = pytest.mark.thorough
 
 def footprint(shape, lora, folder, new_tokens=0):
     if shape in SIZES:
-        return _footprint.of_gpt(SIZES[shape]._replace(context=1024, qk_norm=True))
+        return planning_footprint.of_gpt(SIZES[shape]._replace(context=1024, qk_norm=True))
     (folder / "config.json").write_text(json.dumps(config_json(shape)))
     (folder / "tokenizer.json").touch()
     cfg = text.Config(model=str(folder), context=1024, lora=lora, optimizer="adamw", new_tokens=new_tokens)
-    return _footprint.of_pretrained(folder, cfg)
+    return planning_footprint.of_pretrained(folder, cfg)
 
 
 @pytest.mark.parametrize(
@@ -42,12 +43,12 @@ def footprint(shape, lora, folder, new_tokens=0):
         pytest.param("SmolLM2-135M", 0, marks=thorough),
         pytest.param("Qwen3-0.6B", 16, marks=thorough),
         pytest.param("SmolLM2-1.7B", 16, marks=thorough),
-        pytest.param("Qwen3-1.7B", _bases.RANK, marks=thorough),
+        pytest.param("Qwen3-1.7B", bases.RANK, marks=thorough),
     ],
 )
 def test_the_plans_memory_is_the_allocators_peak(shape, lora, tmp_path):
     gpu = named_card("RTX 4060")
-    new_tokens = _continuing.NEW_TOKENS if lora == _bases.RANK else 0  # as the plan recommends it
+    new_tokens = continuing.NEW_TOKENS if lora == bases.RANK else 0  # as the plan recommends it
     model = gpu.holding(footprint(shape, lora, tmp_path, new_tokens))
     layout = gpu.layout(model, EXAMPLES)
     engine = models.settled(models.engine(shape, lora=lora, new_tokens=new_tokens, batch_size=EXAMPLES))

@@ -7,9 +7,9 @@ from functools import partial
 
 import pytest
 
+from p2ptrain.models.gpt import SIZES
 from p2ptrain.planning.hardware import named_card
 from p2ptrain.protocol.limits import MIB
-from p2ptrain.tasks.models.gpt import SIZES
 from p2ptrain.trainer import activity
 from tests.hollow import card, models
 

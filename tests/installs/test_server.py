@@ -8,7 +8,7 @@ import urllib.request
 
 import pytest
 
-from p2ptrain.cli._common.output import INTERNAL_ERROR
+from p2ptrain.cli.common.output import INTERNAL_ERROR
 from tests.cli.readme import real_run
 from tests.daemon.helpers import MARK, ROOT
 from tests.daemon.server import Server

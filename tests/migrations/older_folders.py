@@ -7,7 +7,7 @@ import msgspec
 from msgspec.structs import replace
 
 from p2ptrain.migrations import folder as migration
-from p2ptrain.net.members.succession import KeptCopy
+from p2ptrain.net.admission.succession import KeptCopy
 from p2ptrain.protocol.messages import Offer
 
 PAIR = Path(__file__).parents[1] / "released" / "880efb69-diloco.zip"

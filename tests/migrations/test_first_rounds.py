@@ -9,15 +9,15 @@ import torch
 from msgspec.structs import replace
 from torch import nn
 
-from p2ptrain.daemon.training._kept_weights import KeptWeights
+from p2ptrain.daemon.training.kept_weights import KeptWeights
 from p2ptrain.migrations import checkpoints, first_rounds
 from p2ptrain.migrations import folder as migration
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import hash_blob
-from p2ptrain.strategies.diloco._memory import Memory
-from p2ptrain.strategies.diloco._messages import Position
-from p2ptrain.strategies.diloco._state.ancestry import Label
-from p2ptrain.trainer._diloco.fragments import Fragments
+from p2ptrain.strategies.diloco.memory import Memory
+from p2ptrain.strategies.diloco.messages import Position
+from p2ptrain.strategies.diloco.state.ancestry import Label
+from p2ptrain.trainer.diloco.fragments import Fragments
 from p2ptrain.trainer.weights import packing
 from p2ptrain.trainer.weights.checkpoint import LATEST, peek
 from p2ptrain.trainer.weights.tensor_file import TensorFile

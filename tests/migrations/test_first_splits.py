@@ -7,14 +7,15 @@ from random import Random
 import numpy as np
 import pytest
 
+from p2ptrain.data.sources import splits
+from p2ptrain.data.sources.encoding import MIXED
 from p2ptrain.migrations import data
 from p2ptrain.migrations.run import Run
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.tasks import pictures, table
-from p2ptrain.tasks._data.sources import splits
-from p2ptrain.tasks._data.sources.encoding import MIXED
-from p2ptrain.tasks._pictures import index
-from p2ptrain.tasks._table.examples import own_rows
+from p2ptrain.tasks.pictures import index
+from p2ptrain.tasks.pictures import task as pictures
+from p2ptrain.tasks.table import task as table
+from p2ptrain.tasks.table.examples import own_rows
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
 from tests.own_files import own_cache, write_pictures, write_table  # noqa: F401

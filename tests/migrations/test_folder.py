@@ -11,13 +11,13 @@ import msgspec
 import pytest
 from filelock import FileLock
 
-from p2ptrain import _system
-from p2ptrain.coordination._result import Result, goal_digest
-from p2ptrain.daemon.storage import _result
-from p2ptrain.daemon.storage.home import Home, lock_for_migration, lock_home
-from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms
+from p2ptrain.coordination.result import Result, goal_digest
+from p2ptrain.home import result
+from p2ptrain.home.home import Home, lock_for_migration, lock_home
+from p2ptrain.home.swarms import SwarmFolder, Swarms
 from p2ptrain.migrations import folder as migration
 from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.system import portable
 from tests.migrations.older_folders import contents, first_pair, first_server, unnumbered
 
 RELEASED = Path(__file__).parents[1] / "released"
@@ -44,7 +44,7 @@ def test_a_command_migrates_a_folder_without_torch_and_the_next_loads_no_step(ho
         code = f"""
 import json, sys
 from pathlib import Path
-from p2ptrain.daemon.storage.swarms import Swarms
+from p2ptrain.home.swarms import Swarms
 Swarms(Path({str(older.path.parent)!r})).find(None)
 print(json.dumps([name in sys.modules for name in ("p2ptrain.migrations.first_rounds", "torch", "numpy")]))
 """
@@ -110,7 +110,7 @@ def test_a_daemon_that_starts_during_a_migration_waits_for_it(home, older):
     code = f"""
 from pathlib import Path
 import filelock
-from p2ptrain.daemon.storage.home import Home, lock_home
+from p2ptrain.home.home import Home, lock_home
 acquire = filelock.FileLock.acquire
 def announced(lock, *given, **named):
     print(Path(lock.lock_file).name, flush=True)
@@ -132,16 +132,16 @@ def finished(tmp_path):
     for path in (tmp_path / "d62ea2a2").rglob("*"):
         path.chmod(0o700 if path.is_dir() else 0o600)
     found = [SwarmFolder(one.parent) for one in sorted(tmp_path.glob("d62ea2a2/home/swarms/*/result"))]
-    return [one for one in found if _result.read(one).result.is_final]
+    return [one for one in found if result.read(one).result.is_final]
 
 
 def test_a_finished_run_is_settled_for_its_goal_and_keeps_its_result(tmp_path):
     folders = finished(tmp_path)
     assert folders
     for folder in folders:
-        before = _result.read(folder)
+        before = result.read(folder)
         folder.migrate()
-        after = _result.read(folder)
+        after = result.read(folder)
         assert after.result.settled.goal == goal_digest(folder.manifest())
         assert msgspec.structs.replace(after.result, settled=None) == before.result != Result()
 
@@ -150,7 +150,7 @@ def test_a_run_that_was_lengthened_is_not_settled(tmp_path):
     folder = finished(tmp_path)[0]
     folder.decide(lambda state: msgspec.structs.replace(state, aim=(10**6, None)))
     folder.migrate()
-    assert _result.read(folder).result.settled is None
+    assert result.read(folder).result.settled is None
     assert not migration.has_older_files(folder)
 
 
@@ -179,9 +179,9 @@ def test_a_migration_that_is_killed_at_any_write_ends_the_same(kind, home, tmp_p
             return moved
 
         with monkeypatch.context() as patch:
-            patch.setattr(_system, "move", dying(_system.move))
-            patch.setattr(_system, "move_blob", dying(_system.move_blob))
-            patch.setattr(_system, "discard", lambda _: None)  # a killed process cleans nothing up
+            patch.setattr(portable, "move", dying(portable.move))
+            patch.setattr(portable, "move_blob", dying(portable.move_blob))
+            patch.setattr(portable, "discard", lambda _: None)  # a killed process cleans nothing up
             try:
                 folder.migrate()
                 break
@@ -197,7 +197,7 @@ def test_a_full_disk_is_named_and_loses_nothing(older, monkeypatch):
         raise OSError(28, "No space left on device")
 
     before = contents(older)
-    monkeypatch.setattr(_system, "move", full)
+    monkeypatch.setattr(portable, "move", full)
     with pytest.raises(ConfigError, match="No space left"):
         older.migrate()
     assert contents(older) == before

@@ -6,12 +6,12 @@ from random import Random
 
 import pytest
 
+from p2ptrain.data import reader
+from p2ptrain.data.personal import rules
+from p2ptrain.data.sources.splits import SPLITS
 from p2ptrain.migrations import data, first_corpus, text
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks import text as task
-from p2ptrain.tasks._data import reader
-from p2ptrain.tasks._data.personal import rules
-from p2ptrain.tasks._data.sources.splits import SPLITS
 from tests.migrations.test_first_splits import older_run
 from tests.own_files import own_cache, story, write_story  # noqa: F401
 from tests.power_cuts import Disk, restore

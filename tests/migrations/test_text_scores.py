@@ -4,8 +4,8 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.coordination._result import OTHER_DATA
-from p2ptrain.daemon.storage import _result
+from p2ptrain.coordination.result import OTHER_DATA
+from p2ptrain.home import result as _result
 from tests.migrations.older_folders import first_pair
 from tests.sim.diloco_swarms import Swarm
 

@@ -17,9 +17,9 @@ from typing import Any
 import pytest
 
 from p2ptrain.net.addresses import is_dialable
-from p2ptrain.net.members import join
-from p2ptrain.net.members.admission import Admission, AdmissionBook
-from p2ptrain.net.members.invite import EntryPoint, Invite, create_invite
+from p2ptrain.net.admission import join
+from p2ptrain.net.admission.admitting import Admission, AdmissionBook
+from p2ptrain.net.admission.invite import EntryPoint, Invite, create_invite
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust import tls
 from p2ptrain.net.trust.authority import Root

@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2ptrain.net.members.admission import Admission, AdmissionBook, JoinRefusedError, Refusal
+from p2ptrain.net.admission.admitting import Admission, AdmissionBook, JoinRefusedError, Refusal
 from p2ptrain.net.trust.authority import Root
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity

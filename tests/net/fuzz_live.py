@@ -15,9 +15,9 @@ from random import Random
 from typing import Any
 
 from p2ptrain.net.addresses import is_dialable
+from p2ptrain.net.admission.state_gossip import StateGossip
+from p2ptrain.net.admission.swarm_state import SwarmStateStore
 from p2ptrain.net.blobs.fetch import fetch
-from p2ptrain.net.members.state_gossip import StateGossip
-from p2ptrain.net.members.swarm_state import SwarmStateStore
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.authority import Root
 from p2ptrain.net.trust.certificates import Role, host_name, wall_clock

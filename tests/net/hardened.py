@@ -16,14 +16,14 @@ from pathlib import Path
 import psutil
 
 from p2ptrain.net.addresses import is_dialable
+from p2ptrain.net.admission import join
+from p2ptrain.net.admission.admitting import Admission, AdmissionBook
+from p2ptrain.net.admission.join import JoinServer
+from p2ptrain.net.admission.state_gossip import StateGossip
+from p2ptrain.net.admission.swarm_state import SwarmStateStore
 from p2ptrain.net.blobs import server as blob_server
 from p2ptrain.net.blobs.fetch import fetch
 from p2ptrain.net.channel import link, server
-from p2ptrain.net.members import join
-from p2ptrain.net.members.admission import Admission, AdmissionBook
-from p2ptrain.net.members.join import JoinServer
-from p2ptrain.net.members.state_gossip import StateGossip
-from p2ptrain.net.members.swarm_state import SwarmStateStore
 from p2ptrain.net.reach import client
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.authority import decode_issuer

@@ -4,8 +4,8 @@ from datetime import timedelta
 
 import pytest
 
-from p2ptrain.net.members.admission import Admission, AdmissionBook, JoinRefusedError, Refusal, decode_book
-from p2ptrain.net.members.invite import create_invite
+from p2ptrain.net.admission.admitting import Admission, AdmissionBook, JoinRefusedError, Refusal, decode_book
+from p2ptrain.net.admission.invite import create_invite
 from p2ptrain.net.trust.authority import Root
 from p2ptrain.net.trust.certificates import Role, check_member
 from p2ptrain.net.trust.identity import Identity

@@ -12,8 +12,8 @@ import pytest
 from p2ptrain.net.addresses import Address, is_dialable, parse_address
 from p2ptrain.net.channel.preamble import EXPECTED_MAX, TLS_HANDSHAKE, Preamble, PreambleKind, make_token
 from p2ptrain.net.reach import hole_punching
-from p2ptrain.net.reach._observed_address import ObservedAddress
 from p2ptrain.net.reach.client import ask
+from p2ptrain.net.reach.observed_address import ObservedAddress
 from p2ptrain.net.relay import client as relay_client
 from p2ptrain.net.relay import protocol
 from p2ptrain.net.relay import server as relay

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from p2ptrain.net.members.join import check_welcome
+from p2ptrain.net.admission.join import check_welcome
 from p2ptrain.net.trust import authority, certificates
 from p2ptrain.net.trust.authority import Issuer, Root, decode_issuer, decode_root
 from p2ptrain.net.trust.certificates import (

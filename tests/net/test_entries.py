@@ -5,16 +5,16 @@ from random import Random
 
 import pytest
 
-from p2ptrain.daemon.storage import _summaries
-from p2ptrain.daemon.storage._summaries import SummaryStore
-from p2ptrain.daemon.storage.swarms import Swarms
-from p2ptrain.net.members import _entries
+from p2ptrain.home import summaries
+from p2ptrain.home.summaries import SummaryStore
+from p2ptrain.home.swarms import Swarms
+from p2ptrain.net.admission import entries as admission_entries
 from p2ptrain.net.trust import certificates
 from p2ptrain.net.trust.certificates import Role
 from p2ptrain.net.trust.identity import Identity
-from p2ptrain.protocol._summaries import Entry
 from p2ptrain.protocol.errors import RemoteProtocolError
 from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.summaries import Entry
 
 
 class Swarm:
@@ -41,7 +41,7 @@ def swarm(tmp_path):
 
 
 def signed(member, number=1, **fields):
-    return _entries.sign(*member, Entry(member[0].peer, **fields), number)
+    return admission_entries.sign(*member, Entry(member[0].peer, **fields), number)
 
 
 def test_an_entry_outlasts_its_certificate(swarm):
@@ -50,7 +50,7 @@ def test_an_entry_outlasts_its_certificate(swarm):
     with pytest.raises(RemoteProtocolError):
         certificates.check_member(swarm.own.root, member[1].chain, later)
     assert certificates.check_former_member(swarm.own.root, member[1].chain).peer == member[0].peer
-    assert _entries.read(swarm.own, signed(member, examples=7).raw).entry.examples == 7
+    assert admission_entries.read(swarm.own, signed(member, examples=7).raw).entry.examples == 7
 
 
 def test_only_a_member_can_sign_and_only_for_itself(swarm, tmp_path):
@@ -59,15 +59,15 @@ def test_only_a_member_can_sign_and_only_for_itself(swarm, tmp_path):
     stranger = signed(Swarm(tmp_path / "theirs").member()).raw
     for bad in (b"", raw[:-1], raw.replace(b"abcdef", b"abcdeg"), raw + bytes(10_000), stranger):
         with pytest.raises(RemoteProtocolError):
-            _entries.read(swarm.own, bad)
+            admission_entries.read(swarm.own, bad)
     for identity, membership in (bob, (bob[0], ann[1])):
         with pytest.raises(RemoteProtocolError):
-            _entries.sign(identity, membership, Entry(ann[0].peer), 1)
+            admission_entries.sign(identity, membership, Entry(ann[0].peer), 1)
 
 
 @pytest.mark.parametrize("seed", range(4))
 def test_any_order_leaves_the_latest_entries_of_the_first_members(swarm, monkeypatch, seed):
-    monkeypatch.setattr(_summaries, "AUTHORS_MAX", 3)
+    monkeypatch.setattr(summaries, "AUTHORS_MAX", 3)
     members = [swarm.member() for _ in range(5)]
     entries = [signed(one, number, examples=size) for one in members for number in (1, 2) for size in (1, 2)]
     latest = {one.entry.author: one for one in sorted(entries[:12], key=lambda one: one.version)}

@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from p2ptrain.net.members.invite import (
+from p2ptrain.net.admission.invite import (
     PREFIX,
     EntryPoint,
     Invite,

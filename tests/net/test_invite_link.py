@@ -9,9 +9,9 @@ from urllib.parse import quote
 
 import pytest
 
-from p2ptrain.net.members import web
-from p2ptrain.net.members.invite import EntryPoint, create_invite
-from p2ptrain.net.members.invite_link import (
+from p2ptrain.net.admission import web
+from p2ptrain.net.admission.invite import EntryPoint, create_invite
+from p2ptrain.net.admission.invite_link import (
     ENTRY_POINTS_MAX,
     check_base,
     encode_entry_points,

@@ -10,11 +10,11 @@ import msgspec
 import pytest
 from aiohttp import web
 
+from p2ptrain.net.admission import join as joining
+from p2ptrain.net.admission.admitting import AdmissionBook, JoinRefusedError, Refusal, Welcome
+from p2ptrain.net.admission.invite import EntryPoint, Invite
+from p2ptrain.net.admission.join import join
 from p2ptrain.net.channel import server as listener
-from p2ptrain.net.members import join as joining
-from p2ptrain.net.members.admission import AdmissionBook, JoinRefusedError, Refusal, Welcome
-from p2ptrain.net.members.invite import EntryPoint, Invite
-from p2ptrain.net.members.join import join
 from p2ptrain.net.trust.authority import Root
 from p2ptrain.net.trust.certificates import check_member, wall_clock
 from p2ptrain.net.trust.identity import Identity

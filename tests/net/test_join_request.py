@@ -8,12 +8,9 @@ import pytest
 
 from p2ptrain.net.address_book import AddressBook
 from p2ptrain.net.addresses import Address
-from p2ptrain.net.channel.server import JOIN_REQUEST_PATH
-from p2ptrain.net.interfaces import Interface
-from p2ptrain.net.lan import OpenSwarm, SwarmListing, search
-from p2ptrain.net.members import join, join_request
-from p2ptrain.net.members.admission import JoinRefusedError, Refusal, Welcome
-from p2ptrain.net.members.join_request import (
+from p2ptrain.net.admission import join, join_request
+from p2ptrain.net.admission.admitting import JoinRefusedError, Refusal, Welcome
+from p2ptrain.net.admission.join_request import (
     HELLOS_BURST,
     JoinChallenge,
     JoinHello,
@@ -24,6 +21,9 @@ from p2ptrain.net.members.join_request import (
     request_to_join,
     statement,
 )
+from p2ptrain.net.channel.server import JOIN_REQUEST_PATH
+from p2ptrain.net.interfaces import Interface
+from p2ptrain.net.lan import OpenSwarm, SwarmListing, search
 from p2ptrain.net.reach.client import open_session
 from p2ptrain.net.reach.connector import PeerConnector
 from p2ptrain.net.trust import tls

@@ -12,7 +12,7 @@ from p2ptrain.net.blobs.pull import Puller
 from p2ptrain.net.blobs.server import PIECES, BlobServer
 from p2ptrain.net.channel import server
 from p2ptrain.net.channel.traffic import Bandwidth
-from p2ptrain.net.reach import _keep_alive, connector
+from p2ptrain.net.reach import connector, keep_alive
 from p2ptrain.protocol.types import hash_blob
 from tests.net.conftest import CHUNK
 
@@ -64,8 +64,8 @@ def pair(swarm, tmp_path):
 def short_idle(monkeypatch):
     monkeypatch.setattr(connector, "UNUSED_S", IDLE_S)
     monkeypatch.setattr(server, "IDLE_S", IDLE_S)
-    monkeypatch.setattr(_keep_alive, "PING_AFTER_S", IDLE_S / 20)
-    monkeypatch.setattr(_keep_alive, "CHECK_EVERY_S", IDLE_S / 20)
+    monkeypatch.setattr(keep_alive, "PING_AFTER_S", IDLE_S / 20)
+    monkeypatch.setattr(keep_alive, "CHECK_EVERY_S", IDLE_S / 20)
 
 
 @pytest.fixture
@@ -98,7 +98,7 @@ async def test_nothing_is_kept_for_ever(pair, short_idle, monkeypatch, until, en
     if end == "the peer hangs up":
         pair.source.transport.hangup(pair.reader.peer, "not needed")
     elif end == "no more weights":
-        monkeypatch.setattr(_keep_alive, "KEEP_S", 0.0)
+        monkeypatch.setattr(keep_alive, "KEEP_S", 0.0)
     else:
         pair.reader.transport.bound(0, 0, is_blocked=True)
     await until(lambda: not pair.reader.transport._keep_alive._partners)

@@ -2,18 +2,18 @@
 
 import pytest
 
-from p2ptrain.daemon.peers._relaying import MEMORY_SHARE, SESSION_BYTES
-from p2ptrain.net import relay as reservations
+from p2ptrain.daemon.peers.relaying import MEMORY_SHARE, SESSION_BYTES
+from p2ptrain.membership.neighbours import SPARE_MAX
+from p2ptrain.net.admission import admitting, join
 from p2ptrain.net.blobs import pull
 from p2ptrain.net.blobs import server as blobs
 from p2ptrain.net.channel import link, preamble
 from p2ptrain.net.channel import server as listener
-from p2ptrain.net.members import admission, join
-from p2ptrain.net.reach import _observed_address, connector, dial_back
+from p2ptrain.net.reach import connector, dial_back, observed_address
 from p2ptrain.net.relay import client, server
-from p2ptrain.planning._group import AT_ONCE_MAX
-from p2ptrain.strategies.diloco._history.engine import CONNECTIONS
-from p2ptrain.swarm.neighbours import SPARE_MAX
+from p2ptrain.net.relay import rendezvous as reservations
+from p2ptrain.planning.group import AT_ONCE_MAX
+from p2ptrain.strategies.diloco.history.engine import CONNECTIONS
 
 SERVER_MEMORY = 2 * 10**9
 """What the README asks for."""
@@ -38,11 +38,11 @@ def test_the_limits_fit_a_round(members):
         (members * client.PLACED_AT_ONCE * 2, preamble.EXPECTED_MAX),
         (members * (2 + client.PLACED_AT_ONCE + pulls), listener.CONNECTIONS_MAX),
         (partners * (1 + pulls), connector.CONNECTIONS_MAX),
-        (partners * per_pair, _observed_address.REQUESTS_BURST),
+        (partners * per_pair, observed_address.REQUESTS_BURST),
         (members * pulls * pull.SPLIT_INTO, blobs.PULLS_MAX),
         (members, link.PENDING_DIALS_MAX),
         (members, SPARE_MAX + CONNECTIONS),
         (members, dial_back.TRIES_ALL_BURST),
-        (members, min(join.JOINS_BURST, join.PUBLIC_JOINS_BURST, admission.PUBLIC_BURST)),
+        (members, min(join.JOINS_BURST, join.PUBLIC_JOINS_BURST, admitting.PUBLIC_BURST)),
     ]
     assert [(at, needed, limit) for at, (needed, limit) in enumerate(needs) if needed > limit] == []

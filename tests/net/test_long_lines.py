@@ -7,12 +7,12 @@ import socket
 import pytest
 
 from p2ptrain.net.addresses import Address, is_dialable
+from p2ptrain.net.admission import join
+from p2ptrain.net.admission.invite import EntryPoint
 from p2ptrain.net.blobs.pull import Puller
 from p2ptrain.net.blobs.server import PIECES
 from p2ptrain.net.channel import sockets
-from p2ptrain.net.members import join
-from p2ptrain.net.members.invite import EntryPoint
-from p2ptrain.net.reach import _identify, connector
+from p2ptrain.net.reach import connector, identify
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import UnreachableError
 from p2ptrain.protocol.types import hash_blob, peer_text
@@ -118,7 +118,7 @@ async def test_every_connection_between_distant_members_is_punched(
 async def test_a_path_that_drops_large_packets_is_named(reception, monkeypatch, largest):
     is_broken = largest < 1500
     monkeypatch.setattr(connector, "HANDSHAKE_S", 1.0 if is_broken else 25.0)
-    monkeypatch.setattr(_identify, "STALL_S", 1.5 if is_broken else 25.0)
+    monkeypatch.setattr(identify, "STALL_S", 1.5 if is_broken else 25.0)
     membership = reception.swarm.certify(reception.identity)
     over = asyncio.Event()
     server = Node(reception.identity, membership)

@@ -5,9 +5,9 @@ from datetime import UTC, datetime
 import pytest
 
 from p2ptrain.net.addresses import Address, is_dialable
-from p2ptrain.net.members import web
-from p2ptrain.net.members.invite import EntryPoint, create_invite
-from p2ptrain.net.members.invite_link import Invitation
+from p2ptrain.net.admission import web
+from p2ptrain.net.admission.invite import EntryPoint, create_invite
+from p2ptrain.net.admission.invite_link import Invitation
 from p2ptrain.net.trust.authority import Root
 from p2ptrain.protocol.errors import UnreachableError
 from tests.helpers import peer

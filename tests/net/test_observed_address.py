@@ -7,10 +7,10 @@ import pytest
 from aiohttp import web
 
 from p2ptrain.net.addresses import Address
-from p2ptrain.net.reach import _observed_address
-from p2ptrain.net.reach._observed_address import WHERE_PATH, ObservedAddress, WhereReply
+from p2ptrain.net.reach import observed_address
 from p2ptrain.net.reach.client import ask
 from p2ptrain.net.reach.hole_punching import bound
+from p2ptrain.net.reach.observed_address import WHERE_PATH, ObservedAddress, WhereReply
 from p2ptrain.protocol.errors import UnreachableError
 from p2ptrain.protocol.messages import decode
 from p2ptrain.protocol.types import peer_text
@@ -31,7 +31,7 @@ def symmetric(monkeypatch) -> None:
     def elsewhere(here: Address, there: Address) -> socket.socket:
         return bound(Address(here.host, 0), there)
 
-    monkeypatch.setattr(_observed_address, "bound", elsewhere)
+    monkeypatch.setattr(observed_address, "bound", elsewhere)
 
 
 def renumbering(monkeypatch) -> dict[int, int]:
@@ -43,7 +43,7 @@ def renumbering(monkeypatch) -> dict[int, int]:
         outer[here.port] = made.getsockname()[1]
         return made
 
-    monkeypatch.setattr(_observed_address, "bound", mapped)
+    monkeypatch.setattr(observed_address, "bound", mapped)
     return outer
 
 
@@ -131,14 +131,14 @@ async def test_malformed_replies_are_ignored(swarm, monkeypatch, answer):
     async def say(*_: object) -> web.Response:
         return web.Response(body=answer)
 
-    monkeypatch.setattr(_observed_address.AddressReflector, "_serve", say)
+    monkeypatch.setattr(observed_address.AddressReflector, "_serve", say)
     _, seen = await seen_by(swarm, await swarm.node())
     assert seen == ObservedAddress(None, None)
 
 
 async def test_requests_are_rate_limited(swarm, monkeypatch):
-    monkeypatch.setattr(_observed_address, "REQUESTS_BURST", 2)
-    monkeypatch.setattr(_observed_address, "REQUESTS_PER_S", 0.001)
+    monkeypatch.setattr(observed_address, "REQUESTS_BURST", 2)
+    monkeypatch.setattr(observed_address, "REQUESTS_PER_S", 0.001)
     one, two = await swarm.pair()
     one.transport.learn(two.peer, two.addresses)
     statuses = [

@@ -4,8 +4,8 @@ from datetime import UTC, datetime
 
 from msgspec.structs import replace
 
-from p2ptrain.net.members._rebase import rebase
-from p2ptrain.net.members.swarm_state import Profile, SuccessionRules, SwarmState
+from p2ptrain.net.admission.rebase import rebase
+from p2ptrain.net.admission.swarm_state import Profile, SuccessionRules, SwarmState
 from p2ptrain.net.trust.authority import Root
 from tests.helpers import peer
 

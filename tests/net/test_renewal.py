@@ -8,7 +8,7 @@ import pytest
 
 from p2ptrain.net.address_book import AddressBook
 from p2ptrain.net.addresses import is_dialable
-from p2ptrain.net.members.admission import (
+from p2ptrain.net.admission.admitting import (
     RENEWAL_CHECK_S,
     RETRY_FIRST_S,
     RETRY_MAX_S,
@@ -18,7 +18,7 @@ from p2ptrain.net.members.admission import (
     Refusal,
     Renewer,
 )
-from p2ptrain.net.members.join import JoinServer, ask_issuer
+from p2ptrain.net.admission.join import JoinServer, ask_issuer
 from p2ptrain.net.reach.client import open_session
 from p2ptrain.net.reach.connector import PeerConnector
 from p2ptrain.net.trust import tls

@@ -12,7 +12,6 @@ import msgspec
 import pytest
 
 from p2ptrain.net import transport
-from p2ptrain.net.relay import CALLS_BURST, RETRY_MAX_S, Reservations
 from p2ptrain.net.relay import server as relay
 from p2ptrain.net.relay.protocol import (
     CALL_BYTES_MAX,
@@ -22,6 +21,7 @@ from p2ptrain.net.relay.protocol import (
     CallRequest,
     IncomingCall,
 )
+from p2ptrain.net.relay.rendezvous import CALLS_BURST, RETRY_MAX_S, Reservations
 from p2ptrain.net.relay.server import REPLIES_BURST
 from p2ptrain.protocol.errors import UnreachableError
 from p2ptrain.protocol.types import PeerId

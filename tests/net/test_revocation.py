@@ -7,9 +7,9 @@ from random import Random
 import msgspec
 import pytest
 
-from p2ptrain.net.members import swarm_state as module
-from p2ptrain.net.members.state_gossip import EXCHANGES_BURST, STATE_PATH, StateGossip, tag_of
-from p2ptrain.net.members.swarm_state import (
+from p2ptrain.net.admission import swarm_state as module
+from p2ptrain.net.admission.state_gossip import EXCHANGES_BURST, STATE_PATH, StateGossip, tag_of
+from p2ptrain.net.admission.swarm_state import (
     DELEGATES_MAX,
     REVOKED_INVITES_MAX,
     REVOKED_PEERS_MAX,
@@ -332,7 +332,7 @@ async def test_a_stalled_connection_is_no_offence(parties, attacks, monkeypatch)
 @pytest.fixture
 def no_refill(monkeypatch):
     """A busy computer must not earn more requests while it uses up a burst."""
-    monkeypatch.setattr("p2ptrain.net.members.state_gossip.EXCHANGES_PER_S", 0.001)
+    monkeypatch.setattr("p2ptrain.net.admission.state_gossip.EXCHANGES_PER_S", 0.001)
 
 
 async def test_floods_and_oversized_states_are_refused(no_refill, parties):

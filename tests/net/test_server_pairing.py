@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from p2ptrain.net.address_book import AddressBook
-from p2ptrain.net.members.server_pairing import (
+from p2ptrain.net.admission.server_pairing import (
     PAIR_PATH,
     REASON_CHARS_MAX,
     REQUEST_BYTES_MAX,

@@ -5,8 +5,8 @@ import contextlib
 from collections.abc import AsyncIterator
 from typing import Any
 
-from p2ptrain.net.members.state_gossip import COMPARE_EVERY_S, StateGossip
-from p2ptrain.net.members.swarm_state import SwarmStateStore
+from p2ptrain.net.admission.state_gossip import COMPARE_EVERY_S, StateGossip
+from p2ptrain.net.admission.swarm_state import SwarmStateStore
 from p2ptrain.protocol.errors import UnreachableError
 from p2ptrain.protocol.types import PeerId
 from tests.net.virtual import run

@@ -6,10 +6,10 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.net.members import admission, succession
-from p2ptrain.net.members.admission import Refusal, decode_book
-from p2ptrain.net.members.invite import NO_COUNT, OWNERS_VERSION, create_invite, invite_digest
-from p2ptrain.net.members.succession import (
+from p2ptrain.net.admission import admitting, succession
+from p2ptrain.net.admission.admitting import Refusal, decode_book
+from p2ptrain.net.admission.invite import NO_COUNT, OWNERS_VERSION, create_invite, invite_digest
+from p2ptrain.net.admission.succession import (
     COPIES_MAX,
     KeptCopy,
     Motion,
@@ -20,8 +20,8 @@ from p2ptrain.net.members.succession import (
     sign_vote,
     with_copy,
 )
-from p2ptrain.net.members.succession import VoteAction as Do
-from p2ptrain.net.members.swarm_state import Profile, SuccessionRules, SwarmState, sign_state
+from p2ptrain.net.admission.succession import VoteAction as Do
+from p2ptrain.net.admission.swarm_state import Profile, SuccessionRules, SwarmState, sign_state
 from p2ptrain.net.trust.authority import Root, decode_standby
 from p2ptrain.net.trust.certificates import Role
 from p2ptrain.net.trust.identity import Identity
@@ -115,9 +115,9 @@ def test_any_number_of_liars_in_two_networks_leave_the_newest_honest_copy(count)
 
 
 def test_a_public_invite_is_limited_by_rate_and_fills_neither_book_nor_slots(monkeypatch):
-    monkeypatch.setattr(admission, "PUBLIC_ENTRIES_MAX", 8)
+    monkeypatch.setattr(admitting, "PUBLIC_ENTRIES_MAX", 8)
     issuer, public = FakeIssuer(), create_invite(ROOT, bytes(16), LATER, NO_COUNT, public=True)
-    slots = [issuer.admit(public, Identity.create()).member.slot for _ in range(admission.PUBLIC_BURST)]
+    slots = [issuer.admit(public, Identity.create()).member.slot for _ in range(admitting.PUBLIC_BURST)]
     issuer.refuse(Refusal.BUSY, public)
     book = decode_book(issuer.saved[-1].encode())
     assert (len(book.members), max(slots), book.uses(public.key)) == (8, 8, len(slots))

@@ -8,8 +8,8 @@ import pytest
 
 from p2ptrain.net.channel import link
 from p2ptrain.net.channel.link import PENDING_DIALS_MAX, PENDING_FRAMES_MAX, REDIAL_AFTER_S, PendingFrames
-from p2ptrain.net.reach import _upgrades
-from p2ptrain.net.reach._upgrades import JITTER, UPGRADE_EVERY_S, RelayUpgrader
+from p2ptrain.net.reach import upgrades as reach_upgrades
+from p2ptrain.net.reach.upgrades import JITTER, UPGRADE_EVERY_S, RelayUpgrader
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.types import PeerId, peer_text
 from tests.net.virtual import run
@@ -87,7 +87,7 @@ async def test_a_relayed_connection_stays_where_there_is_nothing_better(swarm, u
 
 
 async def test_relayed_weights_are_named_and_upgraded_beside_a_direct_link(swarm, until, monkeypatch):
-    monkeypatch.setattr(_upgrades, "FIRST_UPGRADE_S", 600.0)
+    monkeypatch.setattr(reach_upgrades, "FIRST_UPGRADE_S", 600.0)
     one, two, relay = await relayed(swarm, until)
     monkeypatch.setattr(link, "RETIRED_RELAY_S", 0.1)
     two.transport.learn(one.peer, one.addresses)
@@ -157,7 +157,7 @@ def test_a_change_during_an_upgrade_triggers_another():
 
 
 def test_not_all_are_tried_at_once(monkeypatch):
-    monkeypatch.setattr(_upgrades, "UPGRADES_AT_ONCE", 2)
+    monkeypatch.setattr(reach_upgrades, "UPGRADES_AT_ONCE", 2)
     now, most = 0, 0
 
     async def attempt(_: PeerId) -> None:

@@ -2,8 +2,8 @@
 
 import pytest
 
+from p2ptrain.net.admission.admitting import JoinRefusedError
 from p2ptrain.net.channel import server
-from p2ptrain.net.members.admission import JoinRefusedError
 from p2ptrain.net.reach.client import ask
 from p2ptrain.protocol.errors import UnreachableError
 from p2ptrain.protocol.version import PROTOCOL

@@ -13,12 +13,12 @@ from typing import Any
 
 from PIL import Image
 
-from p2ptrain.daemon.page import NOT_FOUND
 from p2ptrain.daemon.page.content import PageFacts, render, security_headers
 from p2ptrain.daemon.page.server import PageServer, WebSite
 from p2ptrain.daemon.page.summary import AgreedProgress, CurvePoint, PublicSample
-from p2ptrain.daemon.storage.swarms import free_port
-from p2ptrain.swarm.credit import CreditRow, CreditTable
+from p2ptrain.daemon.page.swarm_page import NOT_FOUND
+from p2ptrain.home.swarms import free_port
+from p2ptrain.membership.credit.table import CreditRow, CreditTable
 from p2ptrain.trainer.process.messages import LabelledImage
 from tests.daemon.helpers import until
 

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from p2ptrain.daemon.page import server
 from p2ptrain.daemon.page.content import invite_mark
-from p2ptrain.net.members.invite import create_invite
+from p2ptrain.net.admission.invite import create_invite
 from p2ptrain.net.trust.authority import Root
 from p2ptrain.net.trust.certificates import wall_clock
 from tests.daemon.helpers import until

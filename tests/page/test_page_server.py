@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from p2ptrain.daemon.page import server
 from p2ptrain.daemon.page.content import PageFacts, render
 from p2ptrain.daemon.page.summary import AgreedProgress, CurvePoint
-from p2ptrain.swarm.credit import CreditRow, Figures
+from p2ptrain.membership.credit.table import CreditRow, Figures
 from tests.page.helpers import HOSTILE, facts_with, fetch, jpeg, serving
 
 PLAIN = facts_with("plain")

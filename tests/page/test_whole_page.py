@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from p2ptrain.daemon.page import summary
-from p2ptrain.daemon.storage.config import PageSettings
+from p2ptrain.home.config import PageSettings
 from p2ptrain.protocol.manifest import Manifest
 from tests.whole import computers, seal
 from tests.whole.computers import Computer, World, simulated

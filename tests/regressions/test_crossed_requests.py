@@ -4,7 +4,7 @@ import pytest
 
 from p2ptrain.protocol.effects import Send
 from p2ptrain.protocol.inputs import Evaluated, Published, Trained
-from p2ptrain.strategies.gossip import MESSAGES, Answer, Swap
+from p2ptrain.strategies.gossip.strategy import MESSAGES, Answer, Swap
 from tests.helpers import READY, Author, Table, blob, only
 
 ANNA = 2

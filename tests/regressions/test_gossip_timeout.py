@@ -3,7 +3,7 @@
 from p2ptrain.coordination.pair_exchange import TIMEOUT_FACTOR
 from p2ptrain.protocol.effects import Combine, Effect, Fetch, Send, SetTimer
 from p2ptrain.protocol.inputs import Evaluated, Fetched, Published, TimerFired, Trained
-from p2ptrain.strategies.gossip import MESSAGES, Answer, Config, Swap
+from p2ptrain.strategies.gossip.strategy import MESSAGES, Answer, Config, Swap
 from tests.helpers import READY, Author, Table, blob, notes, only, peer
 
 ANNA = 2

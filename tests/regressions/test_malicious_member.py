@@ -18,8 +18,8 @@ from p2ptrain.protocol.inputs import (
 from p2ptrain.protocol.messages import Contact, Contacts, Message, News, Offer, Report
 from p2ptrain.protocol.signed_envelope import Opener
 from p2ptrain.sim.host import SWARM, SimVerifier
-from p2ptrain.strategies.allreduce import MESSAGES
 from p2ptrain.strategies.allreduce.protocol import Call, Ready, Ring, RingMember, ShownWeights
+from p2ptrain.strategies.allreduce.strategy import MESSAGES
 from tests.helpers import READY, Author, Table, blob, codec, notes, offer, only, peer
 from tests.strategy_helpers import measured
 

@@ -1,9 +1,9 @@
 """A steady stream of new reports must not keep older ones from spreading."""
 
+from p2ptrain.membership import report_gossip
 from p2ptrain.protocol.effects import Effect, Send
 from p2ptrain.protocol.inputs import TimerFired
 from p2ptrain.protocol.messages import News
-from p2ptrain.swarm import report_gossip
 from tests.helpers import Author, Table, only
 
 CARA = 16

@@ -6,7 +6,7 @@ from benchmarks.days.books import count
 from benchmarks.days.learner import STEP_TOKENS
 from p2ptrain.protocol.effects import Evaluate
 from p2ptrain.sim.conformance import SimSwarm, ended, scenario, solo_loss
-from p2ptrain.trainer._diloco.weights import SharedWeights
+from p2ptrain.trainer.diloco.weights import SharedWeights
 from tests.sim.days import days, view
 from tests.sim.timetable import FOUNDER, members, online
 

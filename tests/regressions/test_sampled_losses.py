@@ -3,11 +3,11 @@
 import pytest
 from msgspec.structs import replace
 
+from p2ptrain.node.strategies import names
 from p2ptrain.protocol.inputs import Evaluated
 from p2ptrain.sim.conformance import SimSwarm, accused, ended, scenario
 from p2ptrain.sim.scenario import own_seed
 from p2ptrain.sim.toy import ToyLearner
-from p2ptrain.strategies import names
 
 
 class EasySample(ToyLearner):

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from safetensors import safe_open
 
-from p2ptrain.daemon.storage import _damage
+from p2ptrain.home import damage
 from tests.daemon.forked_attach import forked_attach  # noqa: F401
 from tests.daemon.helpers import end_in_order, until
 from tests.released import facts, script
@@ -49,7 +49,7 @@ class Member:
         assert_within(still_shown(self.told["swarm"]), facts.answer(self.home, "swarm", "show"))
         assert self._signed() == self.signed
         left_out = [f"file {name}" for name in self.told.get("left_out", ())]
-        assert [one for one in _damage.find(self.daemon.folder) if one.name not in left_out] == []
+        assert [one for one in damage.find(self.daemon.folder) if one.name not in left_out] == []
 
     def credit(self):
         """Return each member's credit as the release showed it, and as it is shown now."""

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from p2ptrain.daemon.storage import _damage
-from p2ptrain.daemon.storage.journal import events
-from p2ptrain.daemon.storage.swarms import Swarms
+from p2ptrain.home import damage
+from p2ptrain.home.journal import events
+from p2ptrain.home.swarms import Swarms
 from tests.daemon.helpers import p2ptrain
 from tests.helpers import RELEASED_STRATEGIES
 from tests.released.archives import assert_within, still_shown
@@ -44,7 +44,7 @@ def test_the_homes_and_backups_of_later_releases_open(released):
             assert_within(
                 answer, p2ptrain("--home", released / "home", *command.split(), name, "--json").json
             )
-    assert [found for one in Swarms(released / "home" / "swarms").all() for found in _damage.find(one)] == []
+    assert [found for one in Swarms(released / "home" / "swarms").all() for found in damage.find(one)] == []
     assert p2ptrain("--home", released / "new", "identity", "restore", released / "backup").code == 0
     assert len(Swarms(released / "new" / "swarms").all()) == len(swarms)
 

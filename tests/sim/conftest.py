@@ -2,7 +2,7 @@ from functools import lru_cache
 
 import pytest
 
-from p2ptrain.trainer._diloco import rule
+from p2ptrain.trainer.diloco import rule
 
 
 @pytest.fixture(autouse=True)

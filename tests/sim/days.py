@@ -9,8 +9,8 @@ from benchmarks.days import books
 from benchmarks.days.learner import RUINED_AT
 from benchmarks.days.run import Run, Settings
 from p2ptrain.protocol import effects
-from p2ptrain.sim._history_checks import engine_of
-from p2ptrain.strategies.diloco._messages import HistoryVerdict, Objection
+from p2ptrain.sim.history_checks import engine_of
+from p2ptrain.strategies.diloco.messages import HistoryVerdict, Objection
 from tests.sim.timetable import FOUNDER, computes_nan
 
 SETBACKS = "diverged", "found_spoilt", "rolled_back", "overruled", "gpu_stopped", "left_history"

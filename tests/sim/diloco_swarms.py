@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from p2ptrain.protocol import effects
 from p2ptrain.sim.conformance import SimSwarm, StrategyVariant, ended, scenario
 from p2ptrain.sim.faults import Faults
-from p2ptrain.strategies.diloco._messages import Record
+from p2ptrain.strategies.diloco.messages import Record
 from tests.sim.wide import WideLearner
 
 LIKE, LINE, FRAGMENTS = 125_000_000, 2.5e6, 4

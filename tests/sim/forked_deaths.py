@@ -10,7 +10,7 @@ import sys
 from functools import cache
 
 from p2ptrain.sim import conformance
-from p2ptrain.trainer._diloco import rule
+from p2ptrain.trainer.diloco import rule
 
 one_by_one = conformance._losses_after_deaths
 

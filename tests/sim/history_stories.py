@@ -14,8 +14,8 @@ from benchmarks.days.run import Run, Settings, world_of
 from benchmarks.days.schedules import HOUR
 from p2ptrain.protocol import effects, inputs
 from p2ptrain.protocol.types import OWN
-from p2ptrain.sim._history_checks import engine_of
-from p2ptrain.strategies.diloco._history.offers import UNDO_MAX
+from p2ptrain.sim.history_checks import engine_of
+from p2ptrain.strategies.diloco.history.offers import UNDO_MAX
 from tests.sim.days import count, view
 from tests.sim.timetable import online
 

@@ -10,11 +10,11 @@ from msgspec import Struct
 
 from p2ptrain.coordination.contract import Context, Event, PeerMessage
 from p2ptrain.coordination.progress import Progress
+from p2ptrain.membership import report_gossip
 from p2ptrain.protocol.effects import Combine, Effect, Evaluate, Finish, Fresh, Publish, Send
 from p2ptrain.protocol.inputs import Evaluated, Fetched, Published, Trained, TrainerReady
 from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Offer
 from p2ptrain.protocol.types import OWN, BlobId, PeerId
-from p2ptrain.swarm import report_gossip
 
 
 class Start(StrEnum):

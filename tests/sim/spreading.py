@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 
 from p2ptrain.coordination.contract import Context, Event, Rules
+from p2ptrain.membership.report_gossip import ReportGossipConfig
 from p2ptrain.node.node import NodeSetup
 from p2ptrain.protocol.effects import Effect, SendReport
 from p2ptrain.protocol.inputs import TrainerReady
@@ -18,7 +19,6 @@ from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host, peer_number
 from p2ptrain.sim.toy import ToyBlobs, ToyLearner
 from p2ptrain.sim.world import World
-from p2ptrain.swarm.report_gossip import ReportGossipConfig
 from tests.helpers import NoConfig
 
 

@@ -24,16 +24,16 @@ from msgspec.structs import replace
 from safetensors.torch import load_file
 from torch.nn.functional import cross_entropy
 
-from p2ptrain.daemon.storage._result import ResultFile
-from p2ptrain.daemon.storage.home import Home
-from p2ptrain.daemon.storage.swarms import OwnData, Swarms, own_identity
+from p2ptrain.home.home import Home
+from p2ptrain.home.result import ResultFile
+from p2ptrain.home.swarms import OwnData, Swarms, own_identity
 from p2ptrain.protocol.inputs import Banned, Briefed, Leaving, Started
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.conformance import SimSwarm
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.scenario import Scenario
 from p2ptrain.sim.torch_learner import TorchLearner
-from p2ptrain.tasks import table
+from p2ptrain.tasks.table import task as table_task
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders, loader
 from p2ptrain.trainer.weights.blobs import FolderBlobs
@@ -86,12 +86,12 @@ class Friend(TorchLearner):
     def __init__(self, manifest, number, place):
         self.home = Home(place / f"home-{number}")
         self.file = place / f"{number}.csv"
-        with patch("p2ptrain.daemon.storage.swarms.free_port", int):  # a simulation may open no socket
+        with patch("p2ptrain.home.swarms.free_port", int):  # a simulation may open no socket
             self.folder = Swarms(self.home.swarms).create(manifest, own_identity(self.home), number)
         self.folder.save_own_data(OwnData(str(self.file)))
         for file in (place / "files").glob("?" * 64):
             swarm_files.link(file, self.folder.files / file.name)
-        self.cfg = table.task.configure(manifest.task_config)
+        self.cfg = table_task.task.configure(manifest.task_config)
         self.record = ResultFile(self.folder)
         self.trained = set()
         self.validations = []
@@ -117,7 +117,9 @@ class Friend(TorchLearner):
         folders.set_user_data(str(self.file))
         swarm_files.use(self.folder.files)
         loader.load_cached.cache_clear()
-        self.data = {split: table.data(self.cfg, split).tensors for split in ("train", "validation", "test")}
+        self.data = {
+            split: table_task.data(self.cfg, split).tensors for split in ("train", "validation", "test")
+        }
         self.trained |= rows_of(self.data["train"])
         self.validations.append(self.data["validation"])
         return super()._build()
@@ -128,7 +130,7 @@ class Friend(TorchLearner):
         loader.load_cached.cache_clear()
         done = p2ptrain("--home", self.home.path, "export", "-o", out, *flags)
         assert done.code == 0, done.err
-        net = table.model(self.cfg).eval()
+        net = table_task.model(self.cfg).eval()
         net.load_state_dict(load_file(out))
         return net
 
@@ -165,7 +167,7 @@ class Story(SimSwarm):
         manifest = Manifest(
             name="story",
             task="table",
-            task_config=table.task.completed(settings),
+            task_config=table_task.task.completed(settings),
             strategy=strategy,
             strategy_config={"fragments": given.fragments} if strategy == "diloco" else {},
             steps=given.steps,

@@ -1,5 +1,6 @@
 """Simulated runs that stop at a target loss."""
 
+from p2ptrain.membership.report_gossip import ReportGossipConfig
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import Seconds
@@ -7,7 +8,6 @@ from p2ptrain.sim.conformance import SimSwarm
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import Scenario
-from p2ptrain.swarm.report_gossip import ReportGossipConfig
 
 TARGET = 0.45
 """About ten seconds of search away."""

@@ -15,8 +15,8 @@ from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import Scenario
 from p2ptrain.sim.toy import Vector
-from p2ptrain.strategies.allreduce import MEAN, SILENCE_MIN_S, Config, Phase
 from p2ptrain.strategies.allreduce.protocol import USUAL_STEPS, Ready, Ring
+from p2ptrain.strategies.allreduce.strategy import MEAN, SILENCE_MIN_S, Config, Phase
 from tests.strategy_helpers import Observed, activity, vector
 
 ROUNDS = -(-STEPS // USUAL_STEPS)

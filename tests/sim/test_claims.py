@@ -5,7 +5,7 @@ import math
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.control import claims
+from p2ptrain.display import claims
 from p2ptrain.protocol.effects import Evaluate, Fetch, Split, Train
 from p2ptrain.protocol.inputs import FetchFailed, PeerUp, Trained
 from p2ptrain.sim.conformance import SimSwarm, StrategyVariant, scenario

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 from p2ptrain.coordination.error_feedback import ErrorFeedback
+from p2ptrain.node.strategies import load, names
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.messages import Message
 from p2ptrain.protocol.signed_envelope import Verified
@@ -23,8 +24,7 @@ from p2ptrain.sim.conformance import (
     survives_deaths,
 )
 from p2ptrain.sim.scenario import alone_score
-from p2ptrain.strategies import load, names
-from p2ptrain.trainer._diloco import means, rule
+from p2ptrain.trainer.diloco import means, rule
 from tests.anything import edge_message
 from tests.helpers import first_of
 from tests.sim import forked_deaths

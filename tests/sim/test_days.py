@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from benchmarks.days import books, schedules
 from benchmarks.days.learner import STEP_TOKENS
 from p2ptrain.protocol import effects, inputs
-from p2ptrain.sim._history_checks import engine_of
-from p2ptrain.strategies.diloco._history import status
+from p2ptrain.sim.history_checks import engine_of
+from p2ptrain.strategies.diloco.history import status
 from tests.helpers import first_of
 from tests.sim.days import days, leader, requests, view
 from tests.sim.timetable import FOUNDER, members, online

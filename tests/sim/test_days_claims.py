@@ -7,12 +7,12 @@ from benchmarks.days import books
 from p2ptrain.protocol import effects, inputs
 from p2ptrain.protocol.shared_effects import WHOLE, Discard, Screen
 from p2ptrain.protocol.types import short
-from p2ptrain.sim._history_checks import engine_of
 from p2ptrain.sim.faults import Poison
+from p2ptrain.sim.history_checks import engine_of
 from p2ptrain.sim.invariants import BrokenInvariantError
-from p2ptrain.strategies.diloco._history import limits
-from p2ptrain.strategies.diloco._messages import Candidacy, Position, Record, WorkClaim
-from p2ptrain.strategies.diloco._state.ancestry import Label
+from p2ptrain.strategies.diloco.history import limits
+from p2ptrain.strategies.diloco.messages import Candidacy, Position, Record, WorkClaim
+from p2ptrain.strategies.diloco.state.ancestry import Label
 from tests.sim.days import alter, claim, days, leader, make_liar, overlooks_faults, view
 from tests.sim.timetable import FOUNDER, members, online
 

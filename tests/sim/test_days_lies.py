@@ -6,11 +6,11 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.sim._history_checks import engine_of
-from p2ptrain.strategies.diloco import _messages as messages
-from p2ptrain.strategies.diloco._history import limits
-from p2ptrain.strategies.diloco._history.reading import DataRead
-from p2ptrain.strategies.diloco._state.catalogue import Mark, Rollback
+from p2ptrain.sim.history_checks import engine_of
+from p2ptrain.strategies.diloco import messages
+from p2ptrain.strategies.diloco.history import limits
+from p2ptrain.strategies.diloco.history.reading import DataRead
+from p2ptrain.strategies.diloco.state.catalogue import Mark, Rollback
 from tests.helpers import first_of
 from tests.sim.days import catalogue, count, make_liar, objection_to, send, small_run, standing
 from tests.sim.timetable import FOUNDER, members, online

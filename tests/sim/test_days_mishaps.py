@@ -8,10 +8,10 @@ from msgspec.structs import replace
 from benchmarks.days import books, mishaps, schedules, troubled
 from benchmarks.days.mishaps import Mishap
 from p2ptrain.protocol import effects
-from p2ptrain.sim._history_checks import engine_of
+from p2ptrain.sim.history_checks import engine_of
 from p2ptrain.sim.invariants import BrokenInvariantError
-from p2ptrain.strategies.diloco._state.health import Health
-from p2ptrain.strategies.diloco._state.rises import BEARABLE
+from p2ptrain.strategies.diloco.state.health import Health
+from p2ptrain.strategies.diloco.state.rises import BEARABLE
 from tests.helpers import first_of
 from tests.sim.days import (
     NEVER,

@@ -8,13 +8,13 @@ from msgspec.structs import replace
 from benchmarks.days.learner import BATCH, STEP_TOKENS
 from benchmarks.days.schedules import HOUR
 from benchmarks.tables import learning
-from p2ptrain.coordination._gain import critical_tokens
-from p2ptrain.planning._group import GroupCosts
+from p2ptrain.coordination.gain import critical_tokens
+from p2ptrain.models.gpt import SCALE_SIZE
+from p2ptrain.planning.group import GroupCosts
 from p2ptrain.protocol import effects
-from p2ptrain.protocol._schedule import redirected
-from p2ptrain.strategies.diloco._history import status
-from p2ptrain.strategies.diloco._messages import Record
-from p2ptrain.tasks.models.gpt import SCALE_SIZE
+from p2ptrain.protocol.schedule import redirected
+from p2ptrain.strategies.diloco.history import status
+from p2ptrain.strategies.diloco.messages import Record
 from tests.sim.days import days, requests, view
 from tests.sim.timetable import FOUNDER, members, online
 

@@ -8,11 +8,11 @@ from msgspec.structs import replace
 
 from benchmarks.days.learner import BATCH, STEP_TOKENS, Learner
 from benchmarks.days.run import Run, Settings
+from p2ptrain.data.batches.order import ShardOrder
 from p2ptrain.protocol.effects import Train
-from p2ptrain.sim._history_checks import engine_of
-from p2ptrain.strategies.diloco._history.reading import DataRead, next_stretch
-from p2ptrain.strategies.diloco._rounds import ranges
-from p2ptrain.tasks._data.batches.order import ShardOrder
+from p2ptrain.sim.history_checks import engine_of
+from p2ptrain.strategies.diloco.history.reading import DataRead, next_stretch
+from p2ptrain.strategies.diloco.rounds import ranges
 from p2ptrain.trainer.seeds import start_of
 from tests.sim.days import catalogue, standing
 from tests.sim.days import order as order_restore
@@ -84,7 +84,7 @@ def test_a_claim_to_have_read_far_more_than_the_work_is_ignored():
 
 
 def test_members_still_learn_what_the_others_have_read_after_a_restore(monkeypatch):
-    monkeypatch.setattr("p2ptrain.strategies.diloco._history.reading.UNSENT_STEPS", 100)  # for so short a run
+    monkeypatch.setattr("p2ptrain.strategies.diloco.history.reading.UNSENT_STEPS", 100)  # for so short a run
     visits = [online(FOUNDER, hours=(0, 1)), online(1, hours=(0.05, 1))]
     run = ReadingRun(visits, passes=4, step_s=(0.5,)).until(0.4)
     order_restore(run, 1, catalogue(run.server).kept[0])

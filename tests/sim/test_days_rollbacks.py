@@ -4,9 +4,9 @@ import pytest
 from msgspec.structs import replace
 
 from p2ptrain.protocol import inputs
-from p2ptrain.sim._history_checks import engine_of
-from p2ptrain.strategies.diloco._messages import LossReport
-from p2ptrain.strategies.diloco._state.catalogue import Catalogue
+from p2ptrain.sim.history_checks import engine_of
+from p2ptrain.strategies.diloco.messages import LossReport
+from p2ptrain.strategies.diloco.state.catalogue import Catalogue
 from tests.helpers import first_of
 from tests.sim.days import (
     catalogue,

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from p2ptrain.node.strategies import names
 from p2ptrain.sim.conformance import scenario
 from p2ptrain.sim.faults import draw
 from p2ptrain.sim.scenario import run
-from p2ptrain.strategies import names
 
 REPOSITORY = Path(__file__).parents[2]
 
@@ -19,7 +19,7 @@ every_strategy = pytest.mark.parametrize("strategy", names())
 IN_ANOTHER_PROCESS = """
 from p2ptrain.sim.faults import draw
 from p2ptrain.sim.scenario import run
-from p2ptrain.strategies import names
+from p2ptrain.node.strategies import names
 from p2ptrain.sim.conformance import scenario
 print(*[run(scenario(name, peers=5, steps=100, seed=5, faults=draw(5))).trace_digest for name in names()])
 """

@@ -4,15 +4,15 @@ from itertools import pairwise
 
 import pytest
 
-from p2ptrain.coordination._different_data import anchor, clipping
-from p2ptrain.coordination._different_data.meeting import RETURN_S
+from p2ptrain.coordination.different_data import anchor, clipping
+from p2ptrain.coordination.different_data.meeting import RETURN_S
 from p2ptrain.protocol.manifest import Plan
 from p2ptrain.protocol.types import short
 from p2ptrain.sim.conformance import FAULT_PROFILES
 from p2ptrain.sim.faults import Faults, Poison
 from p2ptrain.sim.toy import BATCH
-from p2ptrain.strategies.diloco import _turns
-from p2ptrain.strategies.gossip import _different_data
+from p2ptrain.strategies.diloco import turns
+from p2ptrain.strategies.gossip import different_data
 from tests.sim.friends import OWN_FILES, Friends, lowest_loss
 from tests.strategy_helpers import activity, event_count, events
 
@@ -163,7 +163,7 @@ def test_a_run_of_seconds_is_scored_often_since_a_friend_may_leave(monkeypatch):
         return max(later - earlier for earlier, later in pairwise([*scored.values(), 600]))
 
     assert most_steps_between_scores() <= 90
-    monkeypatch.setattr(_different_data, "SCORES_MIN", 1)
+    monkeypatch.setattr(different_data, "SCORES_MIN", 1)
     assert most_steps_between_scores() > 90
 
 
@@ -294,7 +294,7 @@ def test_two_of_three_leave_the_run_for_the_third():
     swarm = group().without(2)
     swarm.world.run(600)
     assert [host.learner.step for host in swarm.hosts[:2]] == [100, 100]
-    assert activity(swarm.hosts[0]) == _turns.WAITING
+    assert activity(swarm.hosts[0]) == turns.WAITING
     assert not swarm.hosts[0].node.warnings()
     swarm.hosts[2].start()
     swarm.ended()
@@ -305,7 +305,7 @@ def test_two_of_three_leave_the_run_for_the_third():
 
 
 def test_a_run_ends_even_if_a_member_never_comes(monkeypatch):
-    monkeypatch.setattr(_turns, "NEXT_DAY_S", 60.0)
+    monkeypatch.setattr(turns, "NEXT_DAY_S", 60.0)
     swarm = group().without(2).ended()
     assert swarm.shares() == pytest.approx([0.5, 0.5, 0], abs=0.15)
     assert len(events(swarm, "finished")) == 2

@@ -13,20 +13,20 @@ from statistics import fmean
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.coordination import _wear
+from p2ptrain.coordination import wear
 from p2ptrain.protocol import effects, inputs, shared_effects
 from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.shared_effects import WHOLE
 from p2ptrain.protocol.types import short
-from p2ptrain.sim._history_checks import engine_of
 from p2ptrain.sim.conformance import ended
 from p2ptrain.sim.faults import Poison
+from p2ptrain.sim.history_checks import engine_of
 from p2ptrain.strategies.diloco import Config
-from p2ptrain.strategies.diloco._history.ending import Ending
-from p2ptrain.strategies.diloco._history.following import Following
-from p2ptrain.strategies.diloco._history.states import State
-from p2ptrain.strategies.diloco._state import member
-from p2ptrain.trainer._diloco.weights import SharedWeights
+from p2ptrain.strategies.diloco.history.ending import Ending
+from p2ptrain.strategies.diloco.history.following import Following
+from p2ptrain.strategies.diloco.history.states import State
+from p2ptrain.strategies.diloco.state import member
+from p2ptrain.trainer.diloco.weights import SharedWeights
 from tests.anything import edge_message
 from tests.helpers import first_of
 from tests.sim.diloco_swarms import FRAGMENTS, LIKE, LINE, Swarm, notes, with_liars
@@ -147,7 +147,7 @@ def test_status_shows_the_interval_and_the_hash():
 
 @pytest.mark.parametrize("who", ["leader", "aggregator"])
 def test_a_lost_member_costs_at_most_its_open_rounds_and_replays_when_it_returns(who, monkeypatch):
-    monkeypatch.setattr(_wear, "APART_MAX_S", 0.0)  # with an old checkpoint, it takes a snapshot instead
+    monkeypatch.setattr(wear, "APART_MAX_S", 0.0)  # with an old checkpoint, it takes a snapshot instead
     them = Swarm(4, 350).until(181)
     lost = them.leader if who == "leader" else them.followers[0]
     lost.crash()
@@ -444,7 +444,7 @@ def test_records_that_a_restart_undoes_leave_the_local_weights_alone():
 
 
 def test_status_names_the_step_of_the_last_evaluation_and_not_of_the_last_report(monkeypatch):
-    monkeypatch.setattr("p2ptrain.strategies.diloco._evaluation.REPORT_S", 1000.0)
+    monkeypatch.setattr("p2ptrain.strategies.diloco.evaluation.REPORT_S", 1000.0)
     node = Swarm(2).until(100).hosts[0].node
     assert node.view(100).measured_step <= 2 < 60 < node.reports.of(node.setup.me).report.message.step
 

@@ -4,10 +4,10 @@ import pytest
 from msgspec.structs import replace
 
 from p2ptrain.node.lifecycle import State
+from p2ptrain.node.strategies import names
 from p2ptrain.protocol.types import short
 from p2ptrain.sim.conformance import SimSwarm, scenario
 from p2ptrain.sim.faults import Faults
-from p2ptrain.strategies import names
 
 every_strategy = pytest.mark.parametrize("strategy", names())
 

@@ -3,13 +3,13 @@
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.node._ending import common
+from p2ptrain.node.ending import common
 from p2ptrain.node.lifecycle import State
+from p2ptrain.node.strategies import names
 from p2ptrain.protocol.inputs import Briefed, Paused, Resumed, Started
 from p2ptrain.protocol.types import OWN
 from p2ptrain.sim.conformance import FAULT_PROFILES, SimSwarm, scenario
 from p2ptrain.sim.faults import Faults, Poison
-from p2ptrain.strategies import names
 from tests.sim.friends import Friends, lowest_loss
 
 

@@ -6,12 +6,12 @@ import pytest
 from msgspec.structs import replace
 
 from p2ptrain.node.lifecycle import State
+from p2ptrain.node.strategies import names
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.conformance import SimSwarm
 from p2ptrain.sim.faults import Faults, draw
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import Scenario, run
-from p2ptrain.strategies import names
 from tests.helpers import first_of
 
 SEEDS = 200

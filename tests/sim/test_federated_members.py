@@ -20,9 +20,9 @@ from p2ptrain.protocol.types import OWN, is_blob, short
 from p2ptrain.sim.conformance import SimSwarm
 from p2ptrain.sim.faults import Faults, Poison, draw
 from p2ptrain.sim.host import Host
-from p2ptrain.strategies.federated import Config
 from p2ptrain.strategies.federated.coordinator import FederatedCoordinator
 from p2ptrain.strategies.federated.protocol import Known, Task, Update
+from p2ptrain.strategies.federated.strategy import Config
 from tests.helpers import blob, offer, only, peer
 from tests.sim.federated import STEP_S, STEPS, Heard, bystander, holder, holder_of, rounds, swarm, weights
 from tests.strategy_helpers import FakeContext, event_count, measured, partition

@@ -9,7 +9,7 @@ from p2ptrain.protocol.effects import Adopt, Fetch
 from p2ptrain.protocol.types import short
 from p2ptrain.sim.conformance import REQUIREMENTS, StrategyVariant, accused
 from p2ptrain.sim.faults import Faults, Poison
-from p2ptrain.strategies.federated import _forwarding, _sizing
+from p2ptrain.strategies.federated import forwarding, sizing
 from p2ptrain.strategies.federated.participants import GRACE_S
 from p2ptrain.strategies.federated.protocol import FOLLOWERS_MAX, USUAL_STEPS, Forwarding, Task
 from tests.helpers import peer
@@ -21,22 +21,22 @@ MANY = 17
 
 @given(st.integers(1, 5000), st.integers(1, 10**7))
 def test_more_nodes_get_shorter_rounds_and_a_longer_step(nodes, steps):
-    assert 2 <= _sizing.round_steps(nodes + 1, steps) <= _sizing.round_steps(nodes, steps) <= USUAL_STEPS
-    assert 0 <= _sizing.momentum(nodes) <= _sizing.momentum(nodes + 1) < 0.85
-    assert 1 <= _sizing.rate_factor(nodes) <= _sizing.rate_factor(nodes + 1) < 3
+    assert 2 <= sizing.round_steps(nodes + 1, steps) <= sizing.round_steps(nodes, steps) <= USUAL_STEPS
+    assert 0 <= sizing.momentum(nodes) <= sizing.momentum(nodes + 1) < 0.85
+    assert 1 <= sizing.rate_factor(nodes) <= sizing.rate_factor(nodes + 1) < 3
 
 
 @pytest.mark.parametrize("clients", [9, 10, 15, 16, 49, 63, limits.PEERS_MAX - 1, limits.PEERS_MAX])
 def test_every_client_is_in_one_group_that_fits_a_task(clients):
     peers = [number.to_bytes(32) for number in range(clients)]
-    groups = _forwarding.Groups(peers, 1, 2)
+    groups = forwarding.Groups(peers, 1, 2)
     assert sorted([*groups.followers, *groups.forwarders]) == peers
     assert max(map(len, groups.followers.values())) <= FOLLOWERS_MAX
-    assert groups.followers.keys() != _forwarding.Groups(peers, 1, 3).followers.keys()
+    assert groups.followers.keys() != forwarding.Groups(peers, 1, 3).followers.keys()
 
 
 def test_few_clients_need_no_forwarder():
-    assert not _forwarding.Groups([peer(number) for number in range(_forwarding.DIRECT_MAX)]).forwarders
+    assert not forwarding.Groups([peer(number) for number in range(forwarding.DIRECT_MAX)]).forwarders
 
 
 @pytest.mark.parametrize(
@@ -70,7 +70,7 @@ def test_forwarders_spare_the_coordinator_and_all_end_alike(monkeypatch):
         return sources.count(holder(them).peer) / len(rounds(them))
 
     assert copies_per_round() < 6
-    monkeypatch.setattr(_forwarding, "DIRECT_MAX", MANY)
+    monkeypatch.setattr(forwarding, "DIRECT_MAX", MANY)
     assert copies_per_round() > 15
 
 
@@ -79,7 +79,7 @@ def test_no_follower_misses_a_round_for_its_forwarder(fault, monkeypatch):
     them = swarm(MANY, steps=40, edition=2)
     coordinator, transfer = holder_of(them).peer, them.world.transfer
     if fault == "is silent":
-        monkeypatch.setattr(_forwarding, "announce", lambda *_: [])
+        monkeypatch.setattr(forwarding, "announce", lambda *_: [])
     else:
 
         def from_the_coordinator_only(reader, blob, size_bytes, sources):

@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch import nn
 
-from p2ptrain import strategies
+from p2ptrain.node import strategies
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.scenario import Scenario, build, run_to_end
 from p2ptrain.tasks import digits

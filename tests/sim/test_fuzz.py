@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2ptrain.strategies import names
+from p2ptrain.node.strategies import names
 from tests.helpers import first_of
 from tests.sim.watched import Watched
 

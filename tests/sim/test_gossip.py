@@ -14,7 +14,7 @@ from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import Scenario
 from p2ptrain.sim.toy import Vector
-from p2ptrain.strategies.gossip import Phase
+from p2ptrain.strategies.gossip.strategy import Phase
 from tests.strategy_helpers import event_count, vector
 
 

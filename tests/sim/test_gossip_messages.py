@@ -9,8 +9,8 @@ from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol.effects import Adopt, Combine, Effect, Evaluate, Fetch, Publish, Send
 from p2ptrain.protocol.inputs import Evaluated, Fetched, PeerDown, Published, TimerFired, Trained
 from p2ptrain.protocol.types import OWN
-from p2ptrain.strategies.gossip import MESSAGES, Answer, Busy, Give, Swap, Took
 from p2ptrain.strategies.gossip.push_sum import RESULT_NUMBERS
+from p2ptrain.strategies.gossip.strategy import MESSAGES, Answer, Busy, Give, Swap, Took
 from tests.helpers import READY, Author, Table, blob, offer, only, peer
 
 ANNA, BERT = 2, 3

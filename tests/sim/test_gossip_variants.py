@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from p2ptrain.coordination.pair_exchange import Swap
 from p2ptrain.coordination.robust_mixing import RobustMixing
 from p2ptrain.node.lifecycle import State
+from p2ptrain.node.strategies import load, settings
 from p2ptrain.protocol.effects import Send, Train
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.inputs import Input, TrainerReady
@@ -21,8 +22,7 @@ from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import Scenario, alone_score, toy_learner
 from p2ptrain.sim.toy import SIZE
-from p2ptrain.strategies import load, settings
-from p2ptrain.strategies.gossip import Memory, Strategy
+from p2ptrain.strategies.gossip.strategy import Memory, Strategy
 from tests.helpers import first_of
 from tests.sim.watched import Watched
 from tests.strategy_helpers import vector

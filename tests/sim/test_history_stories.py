@@ -3,12 +3,12 @@
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.coordination._delivery import ADVICE, Cause
+from p2ptrain.coordination.delivery import ADVICE, Cause
 from p2ptrain.protocol.types import short
-from p2ptrain.sim._history_checks import engine_of
-from p2ptrain.strategies.diloco import _recovery
-from p2ptrain.strategies.diloco._history.election import AWAIT_FOUNDER_S, Election
-from p2ptrain.strategies.diloco._history.following import Following
+from p2ptrain.sim.history_checks import engine_of
+from p2ptrain.strategies.diloco import recovery
+from p2ptrain.strategies.diloco.history.election import AWAIT_FOUNDER_S, Election
+from p2ptrain.strategies.diloco.history.following import Following
 from tests.helpers import first_of
 from tests.sim.days import claim, count, small_run, standing, view
 from tests.sim.history_stories import HistoryStory, tell
@@ -109,7 +109,7 @@ def test_one_stranger_cannot_call_a_group_back_to_less_work():
 @pytest.mark.parametrize("allows_noise", [True, False])
 def test_the_noise_of_local_weights_is_no_reason_for_a_probation(allows_noise, monkeypatch):
     if not allows_noise:
-        monkeypatch.setattr(_recovery, "LOCAL_NOISE", 0.0)
+        monkeypatch.setattr(recovery, "LOCAL_NOISE", 0.0)
     story = HistoryStory(1, [400, 400])
     for host in story.members[1:]:
         host.learner.noise = 0.035

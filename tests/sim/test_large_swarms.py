@@ -4,10 +4,10 @@ from collections.abc import Iterator
 
 import pytest
 
+from p2ptrain.membership.report_gossip import ReportGossipConfig
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.scenario import gc_disabled
 from p2ptrain.sim.world import World
-from p2ptrain.swarm.report_gossip import ReportGossipConfig
 from tests.helpers import first_of
 from tests.sim.spreading import Knowledge, swarm
 

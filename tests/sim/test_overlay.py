@@ -14,14 +14,14 @@ from benchmarks.simulated.overlay import (
     links_of,
     random_sd,
 )
+from p2ptrain.membership import neighbours
+from p2ptrain.membership.directory import SignedContact
+from p2ptrain.membership.neighbours import DIALLED, IDLE_S, LINKS_MAX, NeighbourSelection
 from p2ptrain.protocol.effects import Effect, Send
 from p2ptrain.protocol.messages import Link
 from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import gc_disabled
-from p2ptrain.swarm import neighbours
-from p2ptrain.swarm.directory import SignedContact
-from p2ptrain.swarm.neighbours import DIALLED, IDLE_S, LINKS_MAX, NeighbourSelection
 from tests.helpers import first_of
 
 

@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
-from p2ptrain import strategies
+from p2ptrain.node import strategies
+from p2ptrain.node.strategies import check_known, load
 from p2ptrain.protocol.effects import Adopt, Combine, Effect, Fetch, Note, Send, Train
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.inputs import Combined
 from p2ptrain.protocol.messages import Leave
 from p2ptrain.sim.conformance import REQUIREMENTS, FailureReporter, NotMetError, SimSwarm, examine, scenario
-from p2ptrain.strategies import check_known, load
 from tests.daemon.helpers import p2ptrain
 
 EXAMPLES = Path(__file__).parents[2] / "examples"

@@ -5,8 +5,8 @@ from itertools import pairwise
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.control import formatting
 from p2ptrain.coordination.pair_exchange import Swap
+from p2ptrain.display import formatting
 from p2ptrain.protocol.effects import Combine, Publish, Send, Train
 from p2ptrain.protocol.inputs import Budgeted
 from p2ptrain.protocol.manifest import Manifest

@@ -25,9 +25,9 @@ from p2ptrain.sim.conformance import (
 from p2ptrain.sim.faults import Faults, Poison
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.toy import Vector
-from p2ptrain.strategies.parameter_server import Phase
 from p2ptrain.strategies.parameter_server.protocol import Grad
 from p2ptrain.strategies.parameter_server.server import staleness_rate
+from p2ptrain.strategies.parameter_server.strategy import Phase
 from tests.helpers import first_of
 from tests.strategy_helpers import Observed, activity, deaths, event_count, events, vector
 

@@ -15,9 +15,9 @@ from p2ptrain.sim.conformance import SimSwarm
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.scenario import Scenario
 from p2ptrain.sim.toy import ToyLearner
-from p2ptrain.strategies.gossip._race import rule
-from p2ptrain.strategies.gossip._race.hint import DEAD_STEPS, HINT
-from p2ptrain.strategies.gossip._race.team import Standing
+from p2ptrain.strategies.gossip.race import rule
+from p2ptrain.strategies.gossip.race.hint import DEAD_STEPS, HINT
+from p2ptrain.strategies.gossip.race.team import Standing
 
 ONE_LINE = 15 + 30 + 60
 """The steps of one candidate in each heat."""

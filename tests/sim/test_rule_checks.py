@@ -9,7 +9,7 @@ from p2ptrain.planning import rounds
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.sim.conformance import examine
 from p2ptrain.sim.rule_checks import RULE_CHECKS
-from p2ptrain.trainer._diloco import rule
+from p2ptrain.trainer.diloco import rule
 
 decode = rule.decode
 

@@ -4,7 +4,7 @@ import pytest
 
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol.inputs import Metered
-from p2ptrain.sim._standstill import EVENTS_MAX, StandstillError
+from p2ptrain.sim.standstill import EVENTS_MAX, StandstillError
 from p2ptrain.sim.world import Timeline
 from tests.sim.days import days
 from tests.sim.timetable import FOUNDER, online

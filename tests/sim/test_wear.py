@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2ptrain.node._checkpoints import SAVE_NOW
+from p2ptrain.node.checkpoints import SAVE_NOW
 from p2ptrain.protocol import effects
 from tests.sim.days import days, requests
 from tests.sim.timetable import FOUNDER, online

@@ -5,8 +5,10 @@ import math
 from msgspec.structs import replace
 
 from p2ptrain.coordination.contract import Rules, Strategy
+from p2ptrain.membership.membership import Members
 from p2ptrain.node.lifecycle import State
 from p2ptrain.node.node import Node, NodeSetup
+from p2ptrain.node.strategies import load, settings
 from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.effects import (
     Adopt,
@@ -26,8 +28,6 @@ from p2ptrain.protocol.effects import (
 from p2ptrain.protocol.inputs import Input, Published, Trained, TrainerLost, TrainerReady
 from p2ptrain.protocol.manifest import Manifest, Settings
 from p2ptrain.protocol.types import OWN, is_blob
-from p2ptrain.strategies import load, settings
-from p2ptrain.swarm.membership import Members
 from tests.chaos import ME, Chaos
 from tests.helpers import codec, peer
 

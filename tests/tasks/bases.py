@@ -15,9 +15,9 @@ import safetensors.torch
 import torch
 from tokenizers import Regex, Tokenizer, decoders, models, normalizers, pre_tokenizers, trainers
 
-from p2ptrain._operations.swarms.stages import OF_THE_MODEL
+from p2ptrain.models import start
+from p2ptrain.operations.swarms.stages import OF_THE_MODEL
 from p2ptrain.protocol.effects import Train
-from p2ptrain.tasks.models import _start
 from p2ptrain.trainer.libraries import require
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import settings_of
@@ -142,7 +142,7 @@ def trained(cfg, steps):
 
 def next_stage(cfg, net, data, **settings):
     kept = {name: one for name, one in settings_of(cfg).items() if name in (*OF_THE_MODEL, "recipe")}
-    return configured(data, **kept, **settings, start=_start.save(net, cfg.schema))
+    return configured(data, **kept, **settings, start=start.save(net, cfg.schema))
 
 
 def chat_model(folder, family, lora=64):

@@ -14,9 +14,11 @@ import torch
 from PIL import Image, ImageEnhance, ImageOps
 from PIL.PngImagePlugin import PngInfo
 
-from p2ptrain.tasks import pictures, table, text
-from p2ptrain.tasks._data import vocabulary
-from p2ptrain.tasks._table.config import schema_of
+from p2ptrain.data import vocabulary
+from p2ptrain.tasks import text
+from p2ptrain.tasks.pictures import task as pictures_task
+from p2ptrain.tasks.table import task as table_task
+from p2ptrain.tasks.table.config import schema_of
 from tests.tasks.language_models import CHATML, save_model, talk
 
 LABELS = "red", "green", "blue", "grey"
@@ -72,7 +74,7 @@ class Files:
 
 
 class Table(Files):
-    module, NAME, COUNT, COLUMNS = table, "a.csv", 200, 12
+    module, NAME, COUNT, COLUMNS = table_task, "a.csv", 200, 12
     EDITS = (
         lambda row: [row[0] + 0.01, *row[1:]],
         lambda row: [round(one, 2) for one in row],
@@ -107,7 +109,7 @@ def scene(seed, side=24):
 
 
 class Pictures(Files):
-    module, NAME, COUNT = pictures, "photos", 80
+    module, NAME, COUNT = pictures_task, "photos", 80
     EDITS = (
         lambda one: one.resize((one.width + 8,) * 2),
         lambda one: ImageEnhance.Brightness(one).enhance(0.9),

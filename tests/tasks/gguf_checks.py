@@ -5,8 +5,8 @@ import shutil
 import pytest
 
 from benchmarks.training import llama_cpp
+from p2ptrain.data import vocabulary
 from p2ptrain.tasks import text
-from p2ptrain.tasks._data import vocabulary
 from tests.own_files import story
 from tests.tasks.language_models import configured, disturbed
 

@@ -2,9 +2,9 @@
 
 import pytest
 
+from p2ptrain.data.records import hub_text
+from p2ptrain.data.shards import hub_survey
 from p2ptrain.tasks import text
-from p2ptrain.tasks._data.records import hub_text
-from p2ptrain.tasks._data.shards import hub_survey
 from p2ptrain.trainer.data import folders
 
 

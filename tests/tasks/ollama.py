@@ -6,7 +6,7 @@ import subprocess
 from contextlib import contextmanager
 from urllib.request import ProxyHandler, build_opener
 
-from p2ptrain.daemon.storage.swarms import free_port
+from p2ptrain.home.swarms import free_port
 from tests.daemon.helpers import until
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2ptrain.tasks._data import shards as shared_data
+from p2ptrain.data.shards import dealing as shared_data
 from p2ptrain.trainer.data import folders
 
 

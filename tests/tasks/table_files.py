@@ -6,22 +6,22 @@ from random import Random
 
 import torch
 
-from p2ptrain.tasks import table
-from p2ptrain.tasks._table import predictions
-from p2ptrain.tasks._table.config import schema_of
-from p2ptrain.tasks._table.examples import own_rows
-from p2ptrain.tasks._table.inputs import encode_rows
+from p2ptrain.tasks.table import predictions
+from p2ptrain.tasks.table import task as table_task
+from p2ptrain.tasks.table.config import schema_of
+from p2ptrain.tasks.table.examples import own_rows
+from p2ptrain.tasks.table.inputs import encode_rows
 from p2ptrain.trainer.data import folders
 
 
 def configured(path, **given):
     """Also check that training, `try` and `predict.py` agree on every row."""
     folders.set_user_data(str(path))
-    cfg = table.task.configure({"target": "y"} | given)
+    cfg = table_task.task.configure({"target": "y"} | given)
     if path.is_file():
         torch.manual_seed(0)
         net, schema, rows = (
-            table.model(cfg).eval().requires_grad_(False),
+            table_task.model(cfg).eval().requires_grad_(False),
             schema_of(cfg),
             own_rows(cfg),
         )
@@ -29,8 +29,8 @@ def configured(path, **given):
         if cfg.waves:
             net[0].wave_weight.normal_()
         net[-1].bias -= net(inputs).mean(0)  # or one class would always win
-        table.export(net, cfg, "state_dict", path.parent)
-        header, *tried = table.predict(net, cfg, path)
+        table_task.export(net, cfg, "state_dict", path.parent)
+        header, *tried = table_task.predict(net, cfg, path)
         exported = runpy.run_path(str(path.parent / "predict.py"))["predict"](path)
         sys.path.pop(0)
         assert exported == [row[header.index(f"predicted {schema.target.name}")] for row in tried]

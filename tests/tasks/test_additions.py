@@ -8,13 +8,15 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from p2ptrain.data.additions import PREFIX, Additions, NewClassesError, carry_over, read_request
+from p2ptrain.data.table_schema import ColumnSpec
 from p2ptrain.protocol.effects import Train
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.torch_learner import TorchLearner
-from p2ptrain.tasks import pictures, table, text
-from p2ptrain.tasks._table.schema import ColumnSpec
-from p2ptrain.tasks.own_files._additions import PREFIX, Additions, NewClassesError, carry_over, read_request
+from p2ptrain.tasks import text
+from p2ptrain.tasks.pictures import task as pictures_task
+from p2ptrain.tasks.table import task as table_task
 from p2ptrain.trainer import activity
 from p2ptrain.trainer.data import folders
 from tests.own_files import customers, other_customers, own_cache, story, write_pictures, write_table
@@ -31,7 +33,7 @@ def use(monkeypatch):
 @pytest.fixture
 def founded(tmp_path, use):
     use(write_table(tmp_path / "founder.csv"))
-    return table.task.completed({"target": "churned"})
+    return table_task.task.completed({"target": "churned"})
 
 
 def warning():
@@ -40,7 +42,7 @@ def warning():
 
 def test_a_request_names_what_is_new_but_nothing_rare(tmp_path, use, founded):
     use(write_table(tmp_path / "friend.csv", other_customers(label="Paused")))
-    found = table.additions(table.task.configure(founded))
+    found = table_task.additions(table_task.task.configure(founded))
     assert found.classes == ("Paused",)
     assert found.categories == {"Plan": ("Gold",)}
     assert [one.name for one in found.columns] == ["calls"]
@@ -51,7 +53,7 @@ def test_a_member_is_told_what_the_model_does_not_see(tmp_path, use, founded):
     use(write_table(tmp_path / "friend.csv", other_customers()))
     for _start in range(2):
         activity.warnings.clear()
-        table.data(table.task.configure(founded), "train")
+        table_task.data(table_task.task.configure(founded), "train")
         assert "the categories Gold" in warning()
         assert "the column `calls`" in warning()
 
@@ -59,41 +61,41 @@ def test_a_member_is_told_what_the_model_does_not_see(tmp_path, use, founded):
 def test_another_unit_is_noticed_and_a_like_table_is_not(tmp_path, use, founded):
     head, *rows = customers(300)
     use(write_table(tmp_path / "alike.csv", [head, *rows]))
-    table.data(table.task.configure(founded), "train")
+    table_task.data(table_task.task.configure(founded), "train")
     assert not warning()
     use(
         write_table(
             tmp_path / "cents.csv", [head, *([cell.replace(".", "") for cell in row] for row in rows)]
         )
     )
-    table.data(table.task.configure(founded), "train")
+    table_task.data(table_task.task.configure(founded), "train")
     assert "`fee` is about 200,000" in warning()
 
 
 def test_the_wider_model_scores_the_founders_rows_as_before(tmp_path, use, founded):
-    before = table.task.configure(founded)
-    old = table.model(before).eval()
-    expected = old(table.data(before, "test").tensors[0])
+    before = table_task.task.configure(founded)
+    old = table_task.model(before).eval()
+    expected = old(table_task.data(before, "test").tensors[0])
     use(write_table(tmp_path / "friend.csv", other_customers(label="Paused")))
-    after = table.task.configure(founded | table.widened(before, table.additions(before)))
-    assert not table.additions(after)
-    assert 2 in table.data(after, "train").tensors[1]
+    after = table_task.task.configure(founded | table_task.widened(before, table_task.additions(before)))
+    assert not table_task.additions(after)
+    assert 2 in table_task.data(after, "train").tensors[1]
 
-    new = table.model(after).eval()
-    carry_over(old, new, table.features(before), table.features(after))
+    new = table_task.model(after).eval()
+    carry_over(old, new, table_task.features(before), table_task.features(after))
     use(tmp_path / "founder.csv")  # which lacks the new column
-    torch.testing.assert_close(new(table.data(after, "test").tensors[0])[:, :2], expected)
+    torch.testing.assert_close(new(table_task.data(after, "test").tensors[0])[:, :2], expected)
     with torch.no_grad():
-        assert len(list(table.predict(new, after, tmp_path / "founder.csv"))) == len(customers())
+        assert len(list(table_task.predict(new, after, tmp_path / "founder.csv"))) == len(customers())
 
 
 def test_a_founder_can_name_classes_in_advance(tmp_path, use):
     use(write_pictures(tmp_path / "founder", ["red"]))
-    cfg = pictures.task.configure(pictures.task.completed({"classes": "Red, green,blue"}))
+    cfg = pictures_task.task.configure(pictures_task.task.completed({"classes": "Red, green,blue"}))
     assert cfg.names == ["red", "green", "blue"]
     use(write_pictures(tmp_path / "friend", ["blue", "yellow"]))
     with pytest.raises(NewClassesError) as refusal:
-        pictures.compare(cfg)
+        pictures_task.compare(cfg)
     assert read_request(refusal.value.command).classes == ("yellow",)
 
 
@@ -143,7 +145,7 @@ def test_a_script_that_the_tokeniser_lacks_is_named(tmp_path, use, founder_knows
 
 def test_frozen_statistics_stay_while_the_weights_learn(tmp_path, use):
     use(write_pictures(tmp_path / "photos"))
-    settings = pictures.task.completed({"size": 16})
+    settings = pictures_task.task.completed({"size": 16})
     learner = TorchLearner(Manifest(name="photos", task="pictures", task_config=settings), 0)
     trained = learner.ready().parameters
 

@@ -10,14 +10,13 @@ import gguf
 import pytest
 import torch
 
-from p2ptrain.planning import _footprint
+from p2ptrain.data import base_model, licence, marks, vocabulary
+from p2ptrain.data.tokens import extension
+from p2ptrain.models import base_check, pretrained, scoring
+from p2ptrain.models.gguf import outlook
+from p2ptrain.planning import footprint
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks import text
-from p2ptrain.tasks._data import marks, vocabulary
-from p2ptrain.tasks._data.tokens import extension
-from p2ptrain.tasks.gguf_export import _outlook
-from p2ptrain.tasks.models import _base_check, _scoring, pretrained
-from p2ptrain.tasks.own_files import _licence, hub
 from p2ptrain.trainer import room, sampling
 from p2ptrain.trainer.libraries import require
 from tests.own_files import own_cache, story, write_story  # noqa: F401
@@ -177,7 +176,7 @@ def test_an_output_layer_that_is_only_called_tied_is_kept(tmp_path, new_tokens):
 
 
 def test_a_preparation_that_changes_the_outputs_is_refused(tmp_path, monkeypatch):
-    monkeypatch.setattr(_base_check, "_pin_head", lambda _: {})
+    monkeypatch.setattr(base_check, "_pin_head", lambda _: {})
     base = save_base(tmp_path / "m", change=with_own_head)
     with pytest.raises(ConfigError, match="gives other outputs"):
         configured(write_georgian(tmp_path / "a.txt"), model=base, lora=2, new_tokens=100)
@@ -201,19 +200,19 @@ def test_a_preparation_that_changes_the_tokens_is_refused(tmp_path, monkeypatch)
 def test_the_words_are_split_as_the_file_says_and_not_as_the_class_does(tmp_path):
     base = save_base(tmp_path / "m", "smollm2")
     cfg = configured(write_georgian(tmp_path / "a.txt"), model=base, new_tokens=100)
-    scored = _scoring.load(base, 0, torch.device("cpu")).encoder
+    scored = scoring.load(base, 0, torch.device("cpu")).encoder
     for encoder in (vocabulary.text_encoder(cfg), scored):
         assert encoder.tokenizer.encode("a  1987").tokens == ["a", "ĠĠ", *"1987"]
 
 
 @pytest.mark.parametrize(
     ("shape", "phrase"),
-    [({}, _outlook.YES), ({"kind": "olmo"}, "`olmo`"), ({"hidden_act": "relu"}, "`relu`")],
+    [({}, outlook.YES), ({"kind": "olmo"}, "`olmo`"), ({"hidden_act": "relu"}, "`relu`")],
 )
 def test_the_founder_is_told_whether_ollama_will_run_it(tmp_path, capsys, shape, phrase):
     cfg = configured(write_story(tmp_path / "a.txt"), model=save_model(tmp_path / "m", **shape))
-    assert phrase in _outlook.of(cfg)
-    assert (_outlook.NO in capsys.readouterr().err) == bool(shape)
+    assert phrase in outlook.of(cfg)
+    assert (outlook.NO in capsys.readouterr().err) == bool(shape)
 
 
 @pytest.mark.parametrize("lora", [0, 3])
@@ -224,7 +223,7 @@ def test_values_are_counted_without_weights(tmp_path, lora, change):
         configured(write_georgian(tmp_path / "a.txt"), model=base, lora=lora, new_tokens=100), marks="7"
     )
     trained = sum(one.numel() for one in text.model(cfg).parameters() if one.requires_grad)
-    assert _footprint.values_of(hub.folder_of(cfg), cfg)[0] == trained
+    assert footprint.values_of(base_model.folder_of(cfg), cfg)[0] == trained
 
 
 def test_a_cpu_gets_the_gradient_of_float32_from_a_base_in_16_bits(tmp_path, monkeypatch):
@@ -262,7 +261,7 @@ def test_a_cpu_gets_the_gradient_of_float32_from_a_base_in_16_bits(tmp_path, mon
 )
 def test_the_licence_is_read_from_the_card(tmp_path, card, expected):
     (tmp_path / "README.md").write_bytes(card.encode())
-    assert list(_licence.stated_in(tmp_path / "README.md").values()) == expected
+    assert list(licence.stated_in(tmp_path / "README.md").values()) == expected
 
 
 def test_positions_are_also_described_as_transformers_4_reads_them(tmp_path):

@@ -6,11 +6,11 @@ import pytest
 import torch
 from torch.nn.functional import cross_entropy
 
+from p2ptrain.models.gpt import Gpt
 from p2ptrain.protocol.effects import Evaluate, Split, Train
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import OWN
 from p2ptrain.tasks import census, imagenet_synthetic, shakespeare, textures
-from p2ptrain.tasks.models.gpt import Gpt
 from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import find

@@ -2,8 +2,8 @@
 
 import pytest
 
-from p2ptrain.tasks._data.records.kinds import BadRecordError, Conversation
-from p2ptrain.tasks._data.tokens.template import render
+from p2ptrain.data.records.kinds import BadRecordError, Conversation
+from p2ptrain.data.tokens.template import render
 
 TALK = Conversation([{"role": "user", "content": "Hello"}])
 

@@ -7,14 +7,14 @@ import pytest
 import safetensors.torch
 import torch
 
-from p2ptrain.protocol._scorecard import LEARNT
-from p2ptrain.protocol._summaries import adapter_bytes_max
+from p2ptrain.data.tokens import examples
+from p2ptrain.models import packing
+from p2ptrain.models.chats import adapters, comparing, rehearsal
 from p2ptrain.protocol.effects import Evaluate, Solve, Split, Summarise, Train
+from p2ptrain.protocol.scorecard import LEARNT
+from p2ptrain.protocol.summaries import adapter_bytes_max
 from p2ptrain.protocol.types import OWN, SOLVED
 from p2ptrain.tasks import text
-from p2ptrain.tasks._chats import adapters, comparing, rehearsal
-from p2ptrain.tasks._data.tokens import examples
-from p2ptrain.tasks.models import _packing
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders, loader
 from p2ptrain.trainer.engine import Engine
@@ -107,7 +107,7 @@ def test_the_users_own_test_file_stays_held_out(tmp_path):
 def test_an_answer_is_right_only_if_all_its_tokens_are():
     is_trained = torch.tensor([[0, 1, 1, 0, 1, 1], [1, 1, 1, 1, 1, 1], [0, 0, 0, 0, 0, 1]]).bool()
     is_wrong = torch.tensor([[0, 1, 1, 0, 0, 0], [0, 0, 0, 0, 0, 1], [0, 0, 0, 0, 0, 0]]).bool()
-    assert _packing.whole_answers(is_trained, is_wrong).tolist() == [0.5, 0, 1]
+    assert packing.whole_answers(is_trained, is_wrong).tolist() == [0.5, 0, 1]
 
 
 @pytest.mark.parametrize("name", ["llama3", "qwen3", "gemma2", "gpt2"])
@@ -115,7 +115,7 @@ def test_a_shared_start_is_computed_once_with_the_same_loss_and_gradient(tmp_pat
     system = {"role": "system", "content": "You are a helpful friend of the cat and of the dog. " * 2}
     cfg = tuning(tmp_path, [{"messages": [system, *one["messages"]]} for one in talks()], MODELS[name])
     net, data = disturbed(cfg).eval(), text.data(cfg, "train")
-    batch = _packing.collate([data[at] for at in range(4)])
+    batch = packing.collate([data[at] for at in range(4)])
     lengths = []
     net.get_input_embeddings().register_forward_hook(lambda _, given, __: lengths.append(given[0].numel()))
 
@@ -138,7 +138,7 @@ def test_the_bases_chats_change_the_gradient_however_a_batch_is_split_and_not_th
     assert 0 < sum(len(one) > 3 for one in drawn) < 8
 
     def measured(*parts):
-        loss = sum(text.loss(net, _packing.collate(one))[0].mean() for one in parts) / len(parts)
+        loss = sum(text.loss(net, packing.collate(one))[0].mean() for one in parts) / len(parts)
         trained = [one for one in net.parameters() if one.requires_grad]
         return loss, torch.cat([one.flatten() for one in torch.autograd.grad(loss, trained)])
 
@@ -152,7 +152,7 @@ def test_the_bases_chats_are_its_likeliest_replies_and_a_damaged_cache_is_writte
     cfg = tuning(tmp_path, talks(), rehearse=True)
     net, data = text.model(cfg).eval(), text.data(cfg, "train")
     rehearsal.supply(net, cfg, data)
-    batch = _packing.collate([examples.example_of(torch.tensor(one).numpy(), 1) for one in data.rehearsed])
+    batch = packing.collate([examples.example_of(torch.tensor(one).numpy(), 1) for one in data.rehearsed])
     with torch.no_grad():
         assert text.loss(net, batch)[1][ANSWERS].mean() > 0.95
     (file,) = (tmp_path / "cache").rglob("rehearsal/*")

@@ -9,12 +9,13 @@ from PIL import Image
 from torch import nn
 from torch.nn.functional import cross_entropy, pad
 
+from p2ptrain.models import classification as pictures
+from p2ptrain.models import images as models
+from p2ptrain.models.classification import ImageConfig, ImageSpec, load_image
 from p2ptrain.protocol.effects import Evaluate, Split, Train
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.types import OWN
-from p2ptrain.tasks import cifar10, cifar100, digits, fashion, models
-from p2ptrain.tasks import classification as pictures
-from p2ptrain.tasks.classification import ImageConfig, ImageSpec, load_image
+from p2ptrain.tasks import cifar10, cifar100, digits, fashion
 from p2ptrain.trainer.data.loader import load
 from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.losses import classification, smoothed

@@ -5,7 +5,10 @@ import torch
 from tokenizers import Tokenizer
 from torch.nn.functional import cross_entropy
 
-from p2ptrain.planning import _bases, _continuing, _footprint
+from p2ptrain.data import vocabulary
+from p2ptrain.data.tokens import extension
+from p2ptrain.models import start
+from p2ptrain.planning import bases, continuing, footprint
 from p2ptrain.planning.hardware import named_card
 from p2ptrain.planning.text import Amount
 from p2ptrain.protocol.effects import Train
@@ -13,9 +16,6 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.torch_learner import TorchLearner
 from p2ptrain.tasks import text
-from p2ptrain.tasks._data import vocabulary
-from p2ptrain.tasks._data.tokens import extension
-from p2ptrain.tasks.models import _start
 from p2ptrain.trainer.libraries import require
 from p2ptrain.trainer.task import settings_of
 from tests.own_files import own_cache, story, write_story  # noqa: F401
@@ -95,7 +95,7 @@ def test_new_rows_learn_at_their_own_rate_and_reach_the_next_stage(tmp_path, lor
     assert moved[-cfg.new_tokens :].median() == pytest.approx(0.025 * 0.02, rel=0.2)
 
     kept = {name: getattr(cfg, name) for name in ("model", "base", "base_bytes", "lora", "new_tokens")}
-    later = configured(write_story(tmp_path / "b.txt"), **kept, start=_start.save(net, cfg.schema))
+    later = configured(write_story(tmp_path / "b.txt"), **kept, start=start.save(net, cfg.schema))
     assert later.schema == cfg.schema
     torch.testing.assert_close(text.model(later).get_input_embeddings()(tokens), after, atol=1e-4, rtol=0)
 
@@ -108,7 +108,7 @@ def test_llama_cpp_finds_the_new_tokens(tmp_path, family, lora):
 
 def test_a_longer_run_gets_larger_steps_and_more_warm_up(tmp_path):
     cfg = extended(tmp_path)
-    short, long = (_continuing.settings(cfg, tokens) for tokens in (2**16, 2**26))
+    short, long = (continuing.settings(cfg, tokens) for tokens in (2**16, 2**26))
     assert (16 * short["batch_size"], 16 * long["batch_size"]) == (256, 8192)
     assert (short["warmup"], long["warmup"]) == (13, 200)
 
@@ -126,14 +126,14 @@ def test_a_longer_run_gets_larger_steps_and_more_warm_up(tmp_path):
     ],
 )
 def test_the_base_is_the_largest_that_fits_the_gpu_and_the_hours(card, tokens, expected):
-    choice = _bases.choose(named_card(card), lambda _: _bases.Text(Amount(4 * tokens, 4)), FORTNIGHT_S)
+    choice = bases.choose(named_card(card), lambda _: bases.Text(Amount(4 * tokens, 4)), FORTNIGHT_S)
     assert (choice and (choice.base.name, choice.lora)) == expected
 
 
 def test_a_base_is_counted_as_its_config_would_be(tmp_path):
     save_model(tmp_path, kind="qwen3", tie_word_embeddings=True)
-    cfg = text.Config(model="m", lora=4, context=64, new_tokens=_continuing.NEW_TOKENS)
-    counted = _footprint.of_pretrained(tmp_path, cfg)
-    listed = _bases.Base("m", 2, 64, 64, 64, 32, 352, True).footprint(4, 64)
+    cfg = text.Config(model="m", lora=4, context=64, new_tokens=continuing.NEW_TOKENS)
+    counted = footprint.of_pretrained(tmp_path, cfg)
+    listed = bases.Base("m", 2, 64, 64, 64, 32, 352, True).footprint(4, 64)
     assert (listed.adapters, listed.kept) == (counted.adapters, counted.kept)
     assert listed.parameters == pytest.approx(counted.parameters, rel=0.001)

@@ -9,13 +9,13 @@ import huggingface_hub
 import pytest
 import torch
 
+from p2ptrain.data import vocabulary
+from p2ptrain.data.sources.splits import SPLITS
+from p2ptrain.models import packing
 from p2ptrain.protocol.effects import Train
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.tasks import text
-from p2ptrain.tasks._data import vocabulary
-from p2ptrain.tasks._data.sources.splits import SPLITS
-from p2ptrain.tasks.models import _packing
 from p2ptrain.trainer import result, sampling
 from p2ptrain.trainer.libraries import require
 from p2ptrain.trainer.process.messages import Setup
@@ -168,10 +168,10 @@ def test_the_account_names_each_record_that_is_changed_or_left_out(tmp_path, cap
 
 @pytest.mark.parametrize(("config", "is_packed"), [({}, True), (GEMMA3, True), (QWEN35, False)])
 def test_a_packed_batch_has_the_loss_and_gradient_of_transformers(tmp_path, monkeypatch, config, is_packed):
-    monkeypatch.setattr(_packing, "ROW_TOKENS", 100)
+    monkeypatch.setattr(packing, "ROW_TOKENS", 100)
     model = save_model(tmp_path / "m", template=CHATML, **config)
     cfg = configured(write_records(tmp_path / "a.jsonl", talks()), model=model, lora=2)
-    net, batch = text.model(cfg), _packing.collate(examples(cfg)[:5])
+    net, batch = text.model(cfg), packing.collate(examples(cfg)[:5])
     ours, theirs = (
         text.loss(net, batch)[0].mean(),
         net(input_ids=batch["input_ids"], labels=batch["labels"]).loss,
@@ -191,7 +191,7 @@ def test_shared_conversations_are_the_founders_examples_and_are_learnt(tmp_path)
         4 * mean, rel=0.05
     )
     setup = Setup(task="text", task_config=settings_of(shared))
-    untrained, batch = result.build(setup), _packing.collate(list(text.data(own, "test")))
+    untrained, batch = result.build(setup), packing.collate(list(text.data(own, "test")))
     before = untrained.net(batch["input_ids"], labels=batch["labels"]).loss.item()
     assert untrained.measure().loss == pytest.approx(before, rel=1e-5)
     (engine := InspectedEngine(setup)).perform(Train(20))

@@ -15,12 +15,12 @@ from random import Random
 import pytest
 import yaml
 
+from p2ptrain.data import reader
+from p2ptrain.data.records.collection import Reader, collect
+from p2ptrain.data.sources import hub_files, layout, packed
+from p2ptrain.data.storage.index import load_index
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.tasks import text
-from p2ptrain.tasks._data import reader
-from p2ptrain.tasks._data.records.collection import Reader, collect
-from p2ptrain.tasks._data.sources import hub_files, layout, packed
-from p2ptrain.tasks._data.storage.index import load_index
 from p2ptrain.trainer.libraries import require
 from tests.own_files import own_cache, records, story, write_parquet  # noqa: F401
 from tests.stand_in_hub import running_hub  # noqa: F401
@@ -184,8 +184,8 @@ def test_an_unclear_choice_is_left_to_the_user(tmp_path, names, subsets, answer,
 
 @pytest.mark.parametrize("suffix", ["jsonl", "txt"])
 def test_held_out_text_comes_from_all_sources_and_is_never_trained_on(hub, tmp_path, monkeypatch, suffix):
-    monkeypatch.setattr("p2ptrain.tasks._data.shards.hub_survey.HUB_SHARD_BYTES", 30_000)
-    monkeypatch.setattr("p2ptrain.tasks._data.shards.hub_survey.OPENING_BYTES", 10**6)
+    monkeypatch.setattr("p2ptrain.data.shards.hub_survey.HUB_SHARD_BYTES", 30_000)
+    monkeypatch.setattr("p2ptrain.data.shards.hub_survey.OPENING_BYTES", 10**6)
     sources = {name: [f"{name}{at} {story(1, at)}" for at in range(5000)] for name in "WXYZ"}
     for name, some in sources.items():
         written(

@@ -5,9 +5,9 @@ from msgspec.structs import replace
 
 from benchmarks.days import schedules
 from benchmarks.days.learning import TASK, LearningRun
+from p2ptrain.data.batches.selection import StreamSelection
 from p2ptrain.protocol.effects import Train
 from p2ptrain.tasks import text
-from p2ptrain.tasks._data.batches.selection import StreamSelection
 from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.weights.blobs import MemoryBlobs

@@ -9,11 +9,11 @@ import numpy as np
 import pytest
 from PIL import Image, ImageOps
 
+from p2ptrain.data.loaders import files, images
+from p2ptrain.data.loaders.catalogue import SETS, DatasetInfo
+from p2ptrain.models.classification import load_image
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks import textures
-from p2ptrain.tasks.classification import load_image
-from p2ptrain.tasks.loaders import files, images
-from p2ptrain.tasks.loaders.catalogue import SETS, DatasetInfo
 from p2ptrain.trainer.data.loader import summary
 
 LEVELS = np.arange(240, dtype=np.uint8).reshape(12, 20)

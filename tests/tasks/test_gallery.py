@@ -8,8 +8,8 @@ import pytest
 import torch
 from PIL import Image
 
+from p2ptrain.models.classification import random_gallery
 from p2ptrain.tasks import digits
-from p2ptrain.tasks.classification import random_gallery
 from p2ptrain.trainer.process.messages import HEAD_BYTES, LabelledImage, decode_reply, frame
 from p2ptrain.trainer.sampling import gallery_reply
 

@@ -7,13 +7,14 @@ import pytest
 import torch
 from PIL import Image
 
-from p2ptrain.protocol._scorecard import TOO_GOOD
+from p2ptrain.data.sources.ledger import Ledger
+from p2ptrain.data.sources.splits import SPLITS
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.tasks import pictures, table
-from p2ptrain.tasks._data.sources.ledger import Ledger
-from p2ptrain.tasks._data.sources.splits import SPLITS
-from p2ptrain.tasks._pictures import bursts, index
-from p2ptrain.tasks._table.config import schema_of
+from p2ptrain.protocol.scorecard import TOO_GOOD
+from p2ptrain.tasks.pictures import bursts, index
+from p2ptrain.tasks.pictures import task as pictures_task
+from p2ptrain.tasks.table import task as table_task
+from p2ptrain.tasks.table.config import schema_of
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.weights.evaluate import mean_and_error
@@ -42,12 +43,12 @@ def visits(patients, spelt=str, each=6):
 def table_of(tmp_path, heading, rows, **settings):
     tmp_path.mkdir(exist_ok=True)
     file = write_table(tmp_path / "a.csv", [[*heading.split(","), "pulse", "score"], *rows])
-    return found(tmp_path, table, file, target="score", **settings)
+    return found(tmp_path, table_task, file, target="score", **settings)
 
 
 def patients_in(cfg):
     target = schema_of(cfg).target
-    scores = (table.data(cfg, split).tensors[1] * target.std + target.mean for split in SPLITS)
+    scores = (table_task.data(cfg, split).tensors[1] * target.std + target.mean for split in SPLITS)
     return [set(one.round().long().tolist()) for one in scores]
 
 
@@ -75,7 +76,7 @@ def test_the_rows_of_one_identifier_share_a_split(tmp_path, capsys, heading, spe
     assert f"{count} values of `{heading}`" in capsys.readouterr().err
     assert are_apart(patients_in(cfg))
     assert cfg.columns == "pulse"
-    assert not table.additions(cfg)
+    assert not table_task.additions(cfg)
 
 
 @pytest.mark.parametrize(
@@ -93,7 +94,7 @@ def test_the_rows_of_one_identifier_share_a_split(tmp_path, capsys, heading, spe
 def test_kinds_and_amounts_are_no_groups(tmp_path, capsys, heading, spelt, count):
     cfg = table_of(tmp_path, heading, visits(range(count), spelt, each=12))
     assert "values of" not in capsys.readouterr().err
-    assert not table.data(cfg, "test").caveats
+    assert not table_task.data(cfg, "test").caveats
 
 
 def test_an_identifier_under_any_heading_is_known_by_what_it_fixes(tmp_path):
@@ -115,14 +116,14 @@ def test_the_user_names_the_groups_or_switches_them_off(tmp_path):
     assert are_apart(patients_in(table_of(tmp_path, "shop", visits(range(4), each=9), groups="Shop")))
     cfg = table_of(tmp_path / "off", "patient_id", visits(range(40)), groups="none")
     assert not are_apart(patients_in(cfg))
-    assert not table.data(cfg, "test").caveats
+    assert not table_task.data(cfg, "test").caveats
     with pytest.raises(ConfigError, match="no column ward"):
         table_of(tmp_path / "typo", "shop", visits(range(9)), groups="ward")
 
 
 @pytest.mark.parametrize(("count", "said"), [(3, "3 are too few"), (30, "is rough"), (200, "")])
 def test_few_groups_get_a_caveat(tmp_path, count, said):
-    caveats = table.data(table_of(tmp_path, "machine_id", visits(range(count), each=9)), "test").caveats
+    caveats = table_task.data(table_of(tmp_path, "machine_id", visits(range(count), each=9)), "test").caveats
     assert [said in one for one in caveats] == [True] * bool(said)
 
 
@@ -142,7 +143,7 @@ def test_an_existing_swarm_keeps_its_splits_and_is_told(tmp_path):
     singly = patients_in(table_of(tmp_path / "singly", "patient_id", visits(range(40)), groups="none"))
     swarm_files.use(tmp_path / "files")
     assert patients_in(cfg) == singly
-    (caveat,) = table.data(cfg, "test").caveats
+    (caveat,) = table_task.data(cfg, "test").caveats
     assert caveat.startswith(TOO_GOOD)
     assert "`patient_id`" in caveat
 
@@ -156,7 +157,7 @@ def test_the_users_own_test_file_stays_and_is_judged(tmp_path):
     (tmp_path / "rows").mkdir()
     for name, rows in (("train", visits(range(40))[::2]), ("test", visits(range(40))[1::2])):
         write_table(tmp_path / "rows" / f"{name}.csv", [["patient_id", "pulse", "score"], *rows])
-    tested = table.data(found(tmp_path, table, tmp_path / "rows", target="score"), "test")
+    tested = table_task.data(found(tmp_path, table_task, tmp_path / "rows", target="score"), "test")
     assert len(tested) == 120
     assert "that you gave" in tested.caveats[0]
 
@@ -165,7 +166,7 @@ def test_the_users_own_test_file_stays_and_is_judged(tmp_path):
 def test_a_table_in_the_order_of_time_gets_a_caveat(tmp_path, is_ordered):
     rows = visits(range(60), lambda one: f"{datetime(2025, 1, 1) + timedelta(one):%Y-%m-%d}", each=2)
     rows = rows if is_ordered else Random(0).sample(rows, len(rows))
-    caveats = table.data(table_of(tmp_path, "sold", rows), "test").caveats
+    caveats = table_task.data(table_of(tmp_path, "sold", rows), "test").caveats
     assert ["later rows" in one and "`sold`" in one for one in caveats] == [True] * is_ordered
 
 
@@ -198,7 +199,7 @@ def album(root, name, *, shots=4, count=40, seconds=None, are_alike=True):
 
 
 def bursts_in(cfg, of_files):
-    return [{of_files[one] for one in pictures.data(cfg, split)._files} for split in SPLITS]
+    return [{of_files[one] for one in pictures_task.data(cfg, split)._files} for split in SPLITS]
 
 
 def in_order(burst, shot):
@@ -221,10 +222,10 @@ def at_random(burst, shot):
 )
 def test_the_shots_of_a_burst_share_a_split(tmp_path, capsys, how):
     of_files = album(tmp_path / "photos", **how)
-    cfg = found(tmp_path, pictures, tmp_path / "photos", size=16)
+    cfg = found(tmp_path, pictures_task, tmp_path / "photos", size=16)
     assert "bursts, each" in capsys.readouterr().err
     assert are_apart(bursts_in(cfg, of_files))
-    assert not any(TOO_GOOD in one for one in pictures.data(cfg, "test").caveats)
+    assert not any(TOO_GOOD in one for one in pictures_task.data(cfg, "test").caveats)
 
 
 @pytest.mark.parametrize(
@@ -234,7 +235,7 @@ def test_the_shots_of_a_burst_share_a_split(tmp_path, capsys, how):
 )
 def test_photos_without_bursts_have_no_groups(tmp_path, seconds):
     album(tmp_path / "photos", in_order, seconds=seconds, are_alike=False)
-    tested = pictures.data(found(tmp_path, pictures, tmp_path / "photos", size=16), "test")
+    tested = pictures_task.data(found(tmp_path, pictures_task, tmp_path / "photos", size=16), "test")
     assert (tested.groups, tested.caveats) == (None, ())
 
 
@@ -242,18 +243,20 @@ def test_a_large_folder_is_cut_between_bursts_and_stays_so_when_it_grows(tmp_pat
     monkeypatch.setattr(bursts, "STRETCHES_MAX", 20)
     monkeypatch.setattr(bursts, "STRETCHES_MIN", 10)
     of_files = album(tmp_path / "photos", in_order, count=80)
-    cfg = found(tmp_path, pictures, tmp_path / "photos", size=16)
+    cfg = found(tmp_path, pictures_task, tmp_path / "photos", size=16)
     assert len(set(index.album_of(cfg).groups.values())) < 50
     before = bursts_in(cfg, of_files)
     after = bursts_in(cfg, album(tmp_path / "photos", in_order, count=120))
     assert are_apart(after)
     assert all(one <= other for one, other in zip(before, after, strict=True))
-    assert not any(TOO_GOOD in one for one in pictures.data(cfg, "test").caveats)
+    assert not any(TOO_GOOD in one for one in pictures_task.data(cfg, "test").caveats)
 
 
 def test_subfolders_can_be_the_groups_and_bursts_can_be_ignored(tmp_path):
     of_files = album(tmp_path / "photos", "{}/{}".format, are_alike=False, count=12)
-    assert are_apart(bursts_in(found(tmp_path, pictures, tmp_path / "photos", groups="folders"), of_files))
+    assert are_apart(
+        bursts_in(found(tmp_path, pictures_task, tmp_path / "photos", groups="folders"), of_files)
+    )
     of_files = album(tmp_path / "shots", in_order)
-    cfg = found(tmp_path / "off", pictures, tmp_path / "shots", groups=False)
+    cfg = found(tmp_path / "off", pictures_task, tmp_path / "shots", groups=False)
     assert not are_apart(bursts_in(cfg, of_files))

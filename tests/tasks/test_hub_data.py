@@ -10,15 +10,17 @@ import pyarrow
 import pytest
 from pyarrow import parquet
 
+from p2ptrain.data.base_model import _snapshot, explain
+from p2ptrain.data.records.collection import Reader
+from p2ptrain.data.records.hub_text import HubRecords
+from p2ptrain.data.storage import supply
+from p2ptrain.data.storage.hub import address_of
+from p2ptrain.data.storage.index import Blob, load_index
+from p2ptrain.data.tokens.corpus import END
 from p2ptrain.protocol.errors import ConfigError, ManifestError
-from p2ptrain.tasks import pictures, table, text
-from p2ptrain.tasks._data.records.collection import Reader
-from p2ptrain.tasks._data.records.hub_text import HubRecords
-from p2ptrain.tasks._data.storage import supply
-from p2ptrain.tasks._data.storage.hub import address_of
-from p2ptrain.tasks._data.storage.index import Blob, load_index
-from p2ptrain.tasks._data.tokens.corpus import END
-from p2ptrain.tasks.own_files.hub import _snapshot, explain
+from p2ptrain.tasks import text
+from p2ptrain.tasks.pictures import task as pictures_task
+from p2ptrain.tasks.table import task as table_task
 from p2ptrain.trainer import swarm_files
 from tests.own_files import own_cache, records, write_parquet, write_pictures, write_table  # noqa: F401
 from tests.stand_in_hub import etag, running_hub  # noqa: F401
@@ -141,7 +143,7 @@ def test_a_download_that_differs_from_its_hash_is_refused(hub, repository):
     write_table(file := repository / "customers.csv")
     address = hub.add("us/customers", repository, stale_etags={file.name: "a" * 40})
     with pytest.raises(ConfigError, match="has changed on the hub"):
-        found(address, table, target="churned")
+        found(address, table_task, target="churned")
 
 
 SMALL = {
@@ -166,9 +168,11 @@ def test_a_data_set_that_cannot_be_read_in_parts_is_cut_by_the_founder(hub, repo
 def test_tables_and_pictures_come_from_the_hub_too(hub, tmp_path):
     (tmp_path / "table").mkdir()
     write_table(tmp_path / "table" / "train.csv")
-    cfg = found(hub.add("us/table", tmp_path / "table"), table, target="churned")
-    assert sum(len(table.data(cfg, split)) for split in ("train", "validation", "test")) == 200
-    cfg = found(hub.add("us/pictures", write_pictures(tmp_path / "pictures", count=5)), pictures, size=16)
+    cfg = found(hub.add("us/table", tmp_path / "table"), table_task, target="churned")
+    assert sum(len(table_task.data(cfg, split)) for split in ("train", "validation", "test")) == 200
+    cfg = found(
+        hub.add("us/pictures", write_pictures(tmp_path / "pictures", count=5)), pictures_task, size=16
+    )
     assert (cfg.names, cfg.data_licence) == (["blue", "red"], "mit")
 
 

@@ -8,15 +8,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from p2ptrain.data import own_files
+from p2ptrain.data.sources.cells import normalise_cell, parse_number
+from p2ptrain.data.sources.rows import Dialect
+from p2ptrain.data.table_schema import ColumnSpec
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.tasks import own_files
-from p2ptrain.tasks._data.sources.cells import normalise_cell, parse_number
-from p2ptrain.tasks._data.sources.rows import Dialect
-from p2ptrain.tasks._table import reading
-from p2ptrain.tasks._table.columns import ParsedColumn
-from p2ptrain.tasks._table.reading import RawColumn
-from p2ptrain.tasks._table.schema import ColumnSpec
-from p2ptrain.tasks.table import task
+from p2ptrain.tasks.table import reading
+from p2ptrain.tasks.table.columns import ParsedColumn
+from p2ptrain.tasks.table.reading import RawColumn
+from p2ptrain.tasks.table.task import task
 from p2ptrain.trainer.data import folders
 from tests.own_files import own_cache  # noqa: F401
 

@@ -8,10 +8,12 @@ import pytest
 import torch
 from PIL import Image
 
-from p2ptrain.tasks import pictures, table, text
-from p2ptrain.tasks._data import vocabulary
-from p2ptrain.tasks._data.personal import replacing, rules
-from p2ptrain.tasks._data.sources.splits import SPLITS
+from p2ptrain.data import vocabulary
+from p2ptrain.data.personal import replacing, rules
+from p2ptrain.data.sources.splits import SPLITS
+from p2ptrain.tasks import text
+from p2ptrain.tasks.pictures import task as pictures_task
+from p2ptrain.tasks.table import task as table_task
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
 from tests.own_files import own_cache, write_table  # noqa: F401
@@ -82,7 +84,7 @@ def splits_of_photos(member):
 
 def test_photos_stay(tmp_path, remembers):
     root = album(tmp_path / "photos", {"cats": 30, "dogs": 30})
-    member = Member(tmp_path, pictures, root, size=16)
+    member = Member(tmp_path, pictures_task, root, size=16)
 
     def rename():
         for file in list(root.glob("*/*")):
@@ -99,7 +101,7 @@ def test_photos_stay(tmp_path, remembers):
 
 def test_a_class_that_grows_from_one_photo_gets_held_out_ones(tmp_path):
     root = album(tmp_path / "photos", {"cats": 12, "owls": 1})
-    member = Member(tmp_path, pictures, root, size=16)
+    member = Member(tmp_path, pictures_task, root, size=16)
     first = (root / "owls" / "IMG_000.png").read_bytes()
     for name in ("A", "B"):  # by position, the first would be trained on and the old one tested
         photo(root / "owls" / f"{name}.png", name)
@@ -108,7 +110,7 @@ def test_a_class_that_grows_from_one_photo_gets_held_out_ones(tmp_path):
 
 
 def test_a_member_that_deletes_all_test_photos_is_told(tmp_path, capsys):
-    member = Member(tmp_path, pictures, album(tmp_path / "photos", {"cats": 12, "dogs": 12}), size=16)
+    member = Member(tmp_path, pictures_task, album(tmp_path / "photos", {"cats": 12, "dogs": 12}), size=16)
     for file in member.data("test")._files:
         file.unlink()
     assert len(member.data("test"))
@@ -118,7 +120,7 @@ def test_a_member_that_deletes_all_test_photos_is_told(tmp_path, capsys):
 def test_a_folder_called_test_overrules_the_ledger(tmp_path):
     root = tmp_path / "photos"
     album(root / "train", {"cats": 12, "dogs": 12})
-    member = Member(tmp_path, pictures, root, size=16)
+    member = Member(tmp_path, pictures_task, root, size=16)
     validation = member.data("validation")._files
     photo(root / "test" / "cats" / "new.png", "new")
     assert member.data("test")._files == [root / "test" / "cats" / "new.png"]
@@ -127,7 +129,7 @@ def test_a_folder_called_test_overrules_the_ledger(tmp_path):
 
 def test_a_damaged_ledger_is_named(tmp_path, capsys):
     root = album(tmp_path / "photos", {"cats": 12, "dogs": 12})
-    member = Member(tmp_path, pictures, root, size=16)
+    member = Member(tmp_path, pictures_task, root, size=16)
     (ledger,) = member.files.glob(f"{swarm_files.LEDGER_PREFIX}*")
     ledger.write_bytes(ledger.read_bytes()[:40])
     photo(root / "cats" / "new.png", "new")
@@ -150,7 +152,7 @@ def test_rows_stay(tmp_path, remembers):
     def write(numbers):
         return write_table(tmp_path / "a.csv", [["x", "y", "kind"], *rows(numbers)])
 
-    member = Member(tmp_path, table, write(range(200)), target="kind")
+    member = Member(tmp_path, table_task, write(range(200)), target="kind")
     shuffled = Random(0).sample(range(-100, 200), 300)
     changes = [lambda one=one: write(one) for one in (range(-100, 200), shuffled, shuffled[50:], range(200))]
 
@@ -164,7 +166,7 @@ def test_a_table_of_few_kinds_of_rows_keeps_its_test_when_it_is_sorted(tmp_path)
     draw = Random(0).choice
     body = [[draw("mf"), draw("xyz"), draw("ab")] for _ in range(300)]
     file = write_table(tmp_path / "a.csv", [["sex", "port", "kind"], *body])
-    member = Member(tmp_path, table, file, target="kind")
+    member = Member(tmp_path, table_task, file, target="kind")
     before = sorted(examples_of(member)["test"])
     write_table(file, [["sex", "port", "kind"], *sorted(body)])
     assert sorted(examples_of(member)["test"]) == before

@@ -4,8 +4,8 @@ import msgspec
 import numpy as np
 import pytest
 
-from p2ptrain.tasks._data.sources.ledger import ENTRY, NEW, Ledger
-from p2ptrain.tasks._data.sources.splits import TEST, TRAIN
+from p2ptrain.data.sources.ledger import ENTRY, NEW, Ledger
+from p2ptrain.data.sources.splits import TEST, TRAIN
 
 KEYS = np.array([1, 2, 3])
 

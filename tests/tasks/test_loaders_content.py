@@ -12,11 +12,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from PIL import Image
 
+from p2ptrain.data.loaders import download, files
+from p2ptrain.data.loaders import images as decoded
+from p2ptrain.data.loaders.images import decode
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks import census, imagenet_synthetic, shakespeare, textures, tiny_imagenet
-from p2ptrain.tasks.loaders import download, files
-from p2ptrain.tasks.loaders import images as decoded
-from p2ptrain.tasks.loaders.images import decode
 from p2ptrain.tasks.textures import Patches, PatchGrid, Photograph
 from tests.tasks import small
 

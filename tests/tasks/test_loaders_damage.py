@@ -11,11 +11,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from p2ptrain.data.loaders import cifar, files
+from p2ptrain.data.loaders import images as idx
+from p2ptrain.data.loaders.images import decode
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks import census, shakespeare, textures, tiny_imagenet
-from p2ptrain.tasks.loaders import cifar, files
-from p2ptrain.tasks.loaders import images as idx
-from p2ptrain.tasks.loaders.images import decode
 from tests.tasks import small
 
 PIXELS = bytes(range(256)) * 24

@@ -18,10 +18,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from p2ptrain.data.loaders import download, files
+from p2ptrain.data.loaders.catalogue import SETS, DatasetInfo, Download
+from p2ptrain.data.loaders.download import StderrProgress
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.tasks.loaders import download, files
-from p2ptrain.tasks.loaders.catalogue import SETS, DatasetInfo, Download
-from p2ptrain.tasks.loaders.download import StderrProgress
 
 CONTENT = bytes(range(256)) * 4096
 

@@ -13,9 +13,9 @@ from unittest.mock import Mock
 
 import pytest
 
+from p2ptrain.data.loaders import archives, files
+from p2ptrain.data.loaders.catalogue import IDX, SETS, DatasetInfo, Download
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.tasks.loaders import archives, files
-from p2ptrain.tasks.loaders.catalogue import IDX, SETS, DatasetInfo, Download
 from tests.tasks import small
 
 
@@ -191,7 +191,7 @@ def test_an_odd_path_is_refused_or_stays_inside(tmp_path, name):
 def test_leftovers_of_a_killed_unpack_are_removed(tmp_path):
     archive = zipped(tmp_path, {"a/b": b"1", "c": b"2"})
     code = (
-        "import os, sys; from pathlib import Path; from p2ptrain.tasks.loaders.archives import unpack;"
+        "import os, sys; from pathlib import Path; from p2ptrain.data.loaders.archives import unpack;"
         "os.replace = lambda *_: os.kill(os.getpid(), 9); unpack(Path(sys.argv[1]), Path(sys.argv[2]))"
     )
     subprocess.run([sys.executable, "-c", code, tmp_path / "set", archive], check=False)

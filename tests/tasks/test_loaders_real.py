@@ -9,10 +9,10 @@ from itertools import islice
 import pytest
 import torch
 
+from p2ptrain.data.loaders import cifar, files
+from p2ptrain.data.loaders import images as idx
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks import census, shakespeare, textures, tiny_imagenet
-from p2ptrain.tasks.loaders import cifar, files
-from p2ptrain.tasks.loaders import images as idx
 from tests.tasks.conftest import FASHION
 
 MNIST = {

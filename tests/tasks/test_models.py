@@ -7,10 +7,10 @@ import torch
 from torch.nn.functional import cross_entropy
 
 from benchmarks.training.sizes import CIFAR, imagenet, step
+from p2ptrain.models import images as models
+from p2ptrain.models.gpt import Gpt, generate
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.limits import BLOB_BYTES_MAX
-from p2ptrain.tasks import models
-from p2ptrain.tasks.models.gpt import Gpt, generate
 from p2ptrain.trainer.weights.packing import blob_bytes, header
 from p2ptrain.trainer.weights.vector import Vector
 from tests.helpers import first_of

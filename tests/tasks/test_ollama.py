@@ -6,9 +6,9 @@ import shutil
 import pytest
 import torch
 
+from p2ptrain.data import vocabulary
 from p2ptrain.protocol.effects import Train
 from p2ptrain.tasks import text
-from p2ptrain.tasks._data import vocabulary
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.process.messages import Setup
 from tests.own_files import own_cache, write_story  # noqa: F401

@@ -10,16 +10,18 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as some
 
+from p2ptrain.data import base_model
+from p2ptrain.data.records.collection import Reader, collect
+from p2ptrain.data.records.plain import END_TOKEN
+from p2ptrain.data.sources import cells
+from p2ptrain.data.tokens import documents, new_tokenizer
+from p2ptrain.data.tokens.encoder import TextEncoder
+from p2ptrain.models.gpt import SIZES, Llama
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.types import hash_blob
-from p2ptrain.tasks import pictures, table, text
-from p2ptrain.tasks._data.records.collection import Reader, collect
-from p2ptrain.tasks._data.records.plain import END_TOKEN
-from p2ptrain.tasks._data.sources import cells
-from p2ptrain.tasks._data.tokens import documents, new_tokenizer
-from p2ptrain.tasks._data.tokens.encoder import TextEncoder
-from p2ptrain.tasks.models.gpt import SIZES, Llama
-from p2ptrain.tasks.own_files import hub
+from p2ptrain.tasks import text
+from p2ptrain.tasks.pictures import task as pictures_task
+from p2ptrain.tasks.table import task as table_task
 from p2ptrain.tasks.text import config_of
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
@@ -158,18 +160,20 @@ def test_advise_reports_the_gpu_memory_needed():
 
 def test_an_unavailable_model_is_reported_with_a_hint(tmp_path):
     with pytest.raises(ConfigError, match=r"cannot be fetched.*\n.*config.json.*model=FOLDER"):
-        hub.pin(text.Config(model="nobody/nothing"))
+        base_model.pin(text.Config(model="nobody/nothing"))
     for name in ("config.json", "pytorch_model.bin"):
         (tmp_path / name).write_text("{}")
     with pytest.raises(ConfigError, match="only safetensors"):
-        hub.pin(text.Config(model=str(tmp_path)))
+        base_model.pin(text.Config(model=str(tmp_path)))
 
 
 def test_a_manifest_cannot_load_code_or_other_files(tmp_path):
     store = swarm_files.current()
     for name, size in (("../config.json", 2), ("modeling.py", 2), ("config.json", 1)):
         with pytest.raises(ManifestError, match="do not match"):
-            hub.folder_of(text.Config(base=store.put_json({name: store.put([b"{}"])}), base_bytes=size))
+            base_model.folder_of(
+                text.Config(base=store.put_json({name: store.put([b"{}"])}), base_bytes=size)
+            )
     asks = {"auto_map": {}, "_attn_implementation_internal": "a/b", "inner": {"attn_implementation": "a/b"}}
     (tmp_path / "config.json").write_text(json.dumps({"model_type": "gpt2", **asks}))
     (tmp_path / "tokenizer.json").touch()
@@ -197,20 +201,20 @@ def test_images_are_learnt_and_classified(tmp_path):
 
 
 def test_a_member_is_told_which_classes_differ(tmp_path, capsys):
-    cfg = configured(pictures, write_pictures(tmp_path / "a"))
+    cfg = configured(pictures_task, write_pictures(tmp_path / "a"))
     folders.set_user_data(str(write_pictures(tmp_path / "b", ("Red", "green"))))
     with pytest.raises(ConfigError, match="only here: green; only in the swarm: blue"):
-        pictures.compare(cfg)
+        pictures_task.compare(cfg)
     folders.set_user_data(str(write_pictures(tmp_path / "c", ("RED",))))
-    assert set(pictures.data(cfg, "train").labels.tolist()) == {1}
+    assert set(pictures_task.data(cfg, "train").labels.tolist()) == {1}
     assert "no images of blue" in capsys.readouterr().err
 
 
 def test_split_folders_are_not_classes(tmp_path):
     write_pictures(tmp_path / "set" / "unpacked" / "train")
     write_pictures(tmp_path / "set" / "unpacked" / "test", count=5)
-    cfg = configured(pictures, tmp_path / "set")
-    assert (cfg.names, len(pictures.data(cfg, "test"))) == (["blue", "red"], 10)
+    cfg = configured(pictures_task, tmp_path / "set")
+    assert (cfg.names, len(pictures_task.data(cfg, "test"))) == (["blue", "red"], 10)
 
 
 # -- tables ----------------------------------------------------------------------------------------
@@ -221,11 +225,11 @@ def test_split_folders_are_not_classes(tmp_path):
     [(german, ";", "cp1252"), (american, ",", "utf-8-sig"), (list, "\t", "utf-16")],
 )
 def test_a_table_is_the_same_however_it_was_saved(tmp_path, capsys, change, separator, encoding):
-    cfg = configured(table, write_table(tmp_path / "a.csv"), target="Churned", data="same")
-    message, clean = " ".join(capsys.readouterr().err.split()), table.data(cfg, "train").tensors
+    cfg = configured(table_task, write_table(tmp_path / "a.csv"), target="Churned", data="same")
+    message, clean = " ".join(capsys.readouterr().err.split()), table_task.data(cfg, "train").tensors
     assert "numbers: fee dates: since categories: Plan left out: customer id (an identifier)" in message
     folders.set_user_data(str(write_table(tmp_path / "b.csv", change(customers()), separator, encoding)))
-    assert all(map(torch.equal, table.data(cfg, "train").tensors, clean))
+    assert all(map(torch.equal, table_task.data(cfg, "train").tensors, clean))
 
 
 @pytest.mark.parametrize(
@@ -242,7 +246,7 @@ def test_an_ambiguous_table_is_reported(tmp_path, column, cell, message):
     for at, row in enumerate(rows[1:]):
         row[column] = cell.format(1 + at % 9)
     with pytest.raises(ConfigError, match=message):
-        configured(table, write_table(tmp_path / "a.csv", rows, ";"), target="churned")
+        configured(table_task, write_table(tmp_path / "a.csv", rows, ";"), target="churned")
 
 
 def test_a_number_is_predicted_and_a_wrong_target_lists_the_columns(tmp_path):
@@ -267,7 +271,7 @@ def test_cells_parse_to_a_number_or_nan(cents, noise):
 
 
 def test_a_table_smooths_labels_in_training_only(tmp_path):
-    cfg = configured(table, write_table(tmp_path / "a.csv"), target="churned", label_smoothing=0.2)
-    batch = table.data(cfg, "train").tensors
-    assert sorted(table.task.prepared(cfg, batch, True)[1][0].tolist()) == pytest.approx([0.1, 0.9])
-    assert torch.equal(table.task.prepared(cfg, batch, False)[1], batch[1])
+    cfg = configured(table_task, write_table(tmp_path / "a.csv"), target="churned", label_smoothing=0.2)
+    batch = table_task.data(cfg, "train").tensors
+    assert sorted(table_task.task.prepared(cfg, batch, True)[1][0].tolist()) == pytest.approx([0.1, 0.9])
+    assert torch.equal(table_task.task.prepared(cfg, batch, False)[1], batch[1])

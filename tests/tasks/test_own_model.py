@@ -9,9 +9,10 @@ import pytest
 import torch
 
 from benchmarks.training import llama_cpp
+from p2ptrain.data import vocabulary
+from p2ptrain.models import scoring
+from p2ptrain.models import start as models_start
 from p2ptrain.tasks import text
-from p2ptrain.tasks._data import vocabulary
-from p2ptrain.tasks.models import _scoring, _start
 from p2ptrain.trainer.libraries import require
 from tests.daemon.helpers import p2ptrain
 from tests.own_files import own_cache, records, story, write_story, write_table  # noqa: F401
@@ -41,7 +42,7 @@ def test_llama_cpp_gives_the_same_tokens_in_every_script(hindi, tmp_path):
 
 
 def test_every_token_is_scored_once_with_the_context_that_the_harness_gives(tmp_path, monkeypatch):
-    monkeypatch.setattr(_scoring, "PIECE_BYTES", 150)
+    monkeypatch.setattr(scoring, "PIECE_BYTES", 150)
     cfg = configured(write_story(tmp_path / "a.txt"), context=16)
     net, texts, nats = disturbed(cfg), [*records(5), story(40), "cafe\u0301"], 0.0
     for one in texts:
@@ -52,7 +53,7 @@ def test_every_token_is_scored_once_with_the_context_that_the_harness_gives(tmp_
             nats += torch.nn.functional.cross_entropy(logits, tokens[start:stop], reduction="sum").item()
     bits = pytest.approx(nats / math.log(2) / len("".join(texts).encode()), rel=1e-4)
     file = write_records(tmp_path / "b.jsonl", [{"text": one} for one in texts])
-    assert _scoring.score(_scoring.of_task(net, cfg), file, cfg.record_reader).bits_per_byte == bits
+    assert scoring.score(scoring.of_task(net, cfg), file, cfg.record_reader).bits_per_byte == bits
     words = "evaluate", "--model", exported(cfg, tmp_path / "out", net=net), "--data", file
     assert p2ptrain(*words, "--json").json["bits_per_byte"] == bits
     assert "at most 16 tokens" in p2ptrain(*words, "--context=17").err
@@ -63,7 +64,7 @@ def test_a_token_has_the_bytes_of_its_text(tmp_path, family):
     cfg = configured(write_story(tmp_path / "a.txt"), model=save_model(tmp_path / "m", family))
     content = story() + " 日本語" * 99
     tokens = vocabulary.text_encoder(cfg).encode("", content + "\0")
-    mean = _scoring.token_bytes(cfg, [torch.tensor([[0, *tokens]])])
+    mean = scoring.token_bytes(cfg, [torch.tensor([[0, *tokens]])])
     assert mean * len(tokens) == pytest.approx(len(content.encode()), abs=1.01)
 
 
@@ -91,12 +92,14 @@ def test_a_base_model_that_is_tuned_on_chats_stops_at_the_end_of_its_turn(tmp_pa
     generation = json.loads((exported(cfg, tmp_path / "out") / "generation_config.json").read_text())
     assert vocabulary.text_encoder(cfg).tokenizer.token_to_id("<s>") in generation["eos_token_id"]
     assert 'stop "<s>"' in (exported(cfg, tmp_path / "gguf", "gguf") / "Modelfile").read_text()
-    assert _scoring.score(_scoring.of_task(text.model(cfg), cfg), file, cfg.record_reader).examples == 40
+    assert scoring.score(scoring.of_task(text.model(cfg), cfg), file, cfg.record_reader).examples == 40
 
 
 def test_a_stage_begins_with_the_weights_and_the_tokeniser_before(hindi, tmp_path):
     first = configured(hindi, context=16)
     net, tokens = disturbed(first), torch.arange(16)[None]
-    later = configured(write_story(tmp_path / "b.txt"), start=_start.save(net, first.schema), context=32)
+    later = configured(
+        write_story(tmp_path / "b.txt"), start=models_start.save(net, first.schema), context=32
+    )
     assert later.schema == first.schema
     torch.testing.assert_close(text.model(later)(tokens), net(tokens), atol=0.02, rtol=0)

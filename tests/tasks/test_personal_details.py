@@ -11,11 +11,11 @@ from pydoc_data.topics import topics
 import pytest
 
 from benchmarks.training import details as benchmark
-from p2ptrain.tasks import table
-from p2ptrain.tasks._data.personal.columns import identifies
-from p2ptrain.tasks._data.personal.replacing import REACH_CHARS, Replacer
-from p2ptrain.tasks._data.personal.rules import Rules
-from p2ptrain.tasks._data.records.kinds import Completion, Conversation, with_texts
+from p2ptrain.data.personal.columns import identifies
+from p2ptrain.data.personal.replacing import REACH_CHARS, Replacer
+from p2ptrain.data.personal.rules import Rules
+from p2ptrain.data.records.kinds import Completion, Conversation, with_texts
+from p2ptrain.tasks.table import task as table_task
 from p2ptrain.trainer.data import folders
 from tests.daemon.helpers import ROOT
 from tests.own_files import orders, own_cache, people, write_table  # noqa: F401
@@ -344,7 +344,7 @@ def test_a_column_is_known_by_its_heading_or_its_cells(heading, cells, held):
 
 def inspected(file, **settings):
     folders.set_user_data(str(file))
-    return table.task.configure(settings)
+    return table_task.task.configure(settings)
 
 
 def test_identifiers_stay_out_unless_their_owner_names_them(tmp_path, capsys):
@@ -359,8 +359,8 @@ def test_a_request_has_no_identifiers_unless_this_member_names_them(tmp_path):
     cfg = inspected(write_table(tmp_path / "ours.csv", ours), target="late", keep="customer")
     theirs = people(20, seed=1)
     folders.set_user_data(str(write_table(tmp_path / "theirs.csv", orders(theirs))))
-    assert not table.additions(cfg)
-    offered = table.additions(cfg, ["customer", "email"])
+    assert not table_task.additions(cfg)
+    offered = table_task.additions(cfg, ["customer", "email"])
     assert [one.name for one in offered.columns] == ["email"]
     assert all(one.name in " ".join(" ".join(offered.lines()).split()) for one in theirs)
 

@@ -11,16 +11,16 @@ import safetensors.torch
 import torch
 from PIL import Image
 
+from p2ptrain.data.loaders import images, phones
 from p2ptrain.migrations.exports import edition_of_pictures
 from p2ptrain.protocol.errors import ConfigError, ManifestError
-from p2ptrain.tasks import pictures
-from p2ptrain.tasks._pictures import classifier
-from p2ptrain.tasks._pictures.classes import near_name
-from p2ptrain.tasks._pictures.config import Preprocessing
-from p2ptrain.tasks._pictures.cutting import Cut
-from p2ptrain.tasks._pictures.index import find_pictures
-from p2ptrain.tasks._pictures.reading import load_picture
-from p2ptrain.tasks.loaders import _phones, images
+from p2ptrain.tasks.pictures import classifier
+from p2ptrain.tasks.pictures import task as pictures_task
+from p2ptrain.tasks.pictures.classes import near_name
+from p2ptrain.tasks.pictures.config import Preprocessing
+from p2ptrain.tasks.pictures.cutting import Cut
+from p2ptrain.tasks.pictures.index import find_pictures
+from p2ptrain.tasks.pictures.reading import load_picture
 from p2ptrain.trainer import export_files, swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.libraries import require
@@ -84,7 +84,7 @@ def test_a_photo_that_is_cut_short_is_named(tmp_path, suffix):
 @pytest.mark.parametrize(("version", "is_safe"), [("1.23.3", False), ("1.9.9", False), ("1.23.10", True)])
 def test_a_decoder_with_a_known_hole_gets_no_picture(monkeypatch, version, is_safe):
     monkeypatch.setattr("pillow_heif.libheif_version", lambda: version)
-    monkeypatch.setattr(_phones, "_has_heif", _phones._has_heif.__wrapped__)
+    monkeypatch.setattr(phones, "_has_heif", phones._has_heif.__wrapped__)
     with nullcontext() if is_safe else pytest.raises(ConfigError, match="unsafe"):
         assert load_picture(HEIC, 64).size == (64, 96)
 
@@ -93,7 +93,7 @@ def test_a_decoder_with_a_known_hole_gets_no_picture(monkeypatch, version, is_sa
 def test_only_a_new_swarm_trains_on_the_photos_of_phones(photos, monkeypatch, capsys, settings, read):
     monkeypatch.setattr(images, "PIXELS_MAX", 4000)
     names = {write_photo(photos / "red" / f"phone{suffix}").name for suffix in (".jpg", ".heic", ".avif")}
-    assert sum(file.name in names for file, *_ in find_pictures(pictures.Config(**settings))) == read
+    assert sum(file.name in names for file, *_ in find_pictures(pictures_task.Config(**settings))) == read
     assert ("left out 3 files" in capsys.readouterr().err) == (not read)
 
 
@@ -135,7 +135,7 @@ def loaded_by_timm(folder, **options):
 
 
 def model_of(**settings):
-    completed = pictures.task.completed({"size": 48, "freeze": True, "head": "auto"} | settings)
+    completed = pictures_task.task.completed({"size": 48, "freeze": True, "head": "auto"} | settings)
     return build(Setup(task="pictures", task_config=completed, device="cpu"))
 
 

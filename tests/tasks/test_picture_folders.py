@@ -7,9 +7,9 @@ import pytest
 from PIL import Image
 
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.tasks._pictures import reading
-from p2ptrain.tasks._pictures.index import find
-from p2ptrain.tasks._pictures.reading import ImageFolder
+from p2ptrain.tasks.pictures import reading
+from p2ptrain.tasks.pictures.index import find
+from p2ptrain.tasks.pictures.reading import ImageFolder
 from p2ptrain.trainer import activity
 from tests.daemon.helpers import p2ptrain
 from tests.own_files import own_cache  # noqa: F401

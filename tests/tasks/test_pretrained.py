@@ -6,12 +6,12 @@ import pytest
 import torch
 from torch.nn.functional import cross_entropy
 
+from p2ptrain.data.records.plain import END_TOKEN
+from p2ptrain.models import pretrained
 from p2ptrain.protocol.effects import Evaluate, Publish, Train
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.types import OWN
 from p2ptrain.tasks import text
-from p2ptrain.tasks._data.records.plain import END_TOKEN
-from p2ptrain.tasks.models import pretrained
 from p2ptrain.trainer import room
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.libraries import require

@@ -10,17 +10,19 @@ from hypothesis import given
 from hypothesis import strategies as some
 from PIL import Image
 
+from p2ptrain.data.batches.order import ShardOrder
+from p2ptrain.data.batches.stream import AHEAD, ShardStream
+from p2ptrain.data.shards import dealing as shared_data
+from p2ptrain.data.storage import supply
+from p2ptrain.data.storage.cache import KEPT_MIN, ShardCache
+from p2ptrain.data.storage.index import load_index
+from p2ptrain.data.tokens.corpus import END, read_tokenizer
 from p2ptrain.protocol.effects import Checkpoint, Evaluate, Split, Train
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.types import OWN
-from p2ptrain.tasks import pictures, table, text
-from p2ptrain.tasks._data import shards as shared_data
-from p2ptrain.tasks._data.batches.order import ShardOrder
-from p2ptrain.tasks._data.batches.stream import AHEAD, ShardStream
-from p2ptrain.tasks._data.storage import supply
-from p2ptrain.tasks._data.storage.cache import KEPT_MIN, ShardCache
-from p2ptrain.tasks._data.storage.index import load_index
-from p2ptrain.tasks._data.tokens.corpus import END, read_tokenizer
+from p2ptrain.tasks import text
+from p2ptrain.tasks.pictures import task as pictures_task
+from p2ptrain.tasks.table import task as table_task
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.engine import Engine
@@ -202,11 +204,11 @@ def test_a_shard_cannot_unpack_to_more_than_the_limit(monkeypatch):
 def test_a_shared_table_holds_the_same_examples_and_no_unused_column(tmp_path):
     rows = [[*row, "name" if at == 0 else f"Secret Person {at}"] for at, row in enumerate(customers())]
     file = write_table(tmp_path / "a.csv", rows)
-    shared = table.task.configure(share(table, file, target="churned"))
+    shared = table_task.task.configure(share(table_task, file, target="churned"))
     folders.set_user_data(str(file))
-    own = table.task.configure({"target": "churned"})
+    own = table_task.task.configure({"target": "churned"})
     for split in ("train", "validation", "test"):
-        sent, kept = ([(x.tolist(), int(y)) for x, y in table.data(cfg, split)] for cfg in (shared, own))
+        sent, kept = ([(x.tolist(), int(y)) for x, y in table_task.data(cfg, split)] for cfg in (shared, own))
         assert sorted(sent) == sorted(kept)
     assert len(load_index(shared.shards).shards) > 1
     assert "Secret" not in str(contents(load_index(shared.shards).shards))
@@ -216,8 +218,8 @@ def test_shared_pictures_keep_their_classes_and_lose_their_names_and_metadata(tm
     folder, exif = write_pictures(tmp_path / "photos"), Image.Exif()
     exif[0x010E] = "taken at home"
     Image.new("RGB", (400, 300), "red").save(folder / "red" / "my holiday.jpg", exif=exif)
-    cfg = pictures.task.configure(share(pictures, folder, size=16))
-    examples = [one for split in ("train", "validation", "test") for one in pictures.data(cfg, split)]
+    cfg = pictures_task.task.configure(share(pictures_task, folder, size=16))
+    examples = [one for split in ("train", "validation", "test") for one in pictures_task.data(cfg, split)]
     assert len(examples) == 25
     for pixels, label in examples:
         assert pixels.shape == (3, 18, 18)

@@ -7,12 +7,12 @@ import safetensors.torch
 import torch
 
 from p2ptrain.protocol import effects, inputs
-from p2ptrain.protocol._summaries import summary_bytes_max
 from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.summaries import summary_bytes_max
 from p2ptrain.protocol.types import SOLVED, hash_blob
-from p2ptrain.tasks import pictures
-from p2ptrain.tasks._pictures import classifier, solving, summary
-from p2ptrain.tasks._pictures.index import find_pictures
+from p2ptrain.tasks.pictures import classifier, solving, summary
+from p2ptrain.tasks.pictures import task as pictures_task
+from p2ptrain.tasks.pictures.index import find_pictures
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.engine import Engine
@@ -171,7 +171,7 @@ def settings(tmp_path):
 
 def engine_of(settings):
     summaries = MemoryBlobs()
-    setup = Setup(task="pictures", task_config=pictures.task.completed(settings), device="cpu")
+    setup = Setup(task="pictures", task_config=pictures_task.task.completed(settings), device="cpu")
     return Engine(setup, MemoryBlobs(), summaries=lambda: summaries), summaries
 
 
@@ -187,7 +187,7 @@ def test_a_class_of_two_pictures_leaves_no_trace_in_the_summary_and_its_owner_is
     without = summarised(*engine_of(settings))
     assert "leaves out" not in capsys.readouterr().err
     write_pictures(tmp_path / "photos", ["green"], count=4)
-    completed = pictures.task.completed({**settings, "classes": "blue\nred\ngreen"})
+    completed = pictures_task.task.completed({**settings, "classes": "blue\nred\ngreen"})
     with_it = safetensors.torch.load(summarised(*engine_of(completed)))
     assert "leaves out green" in capsys.readouterr().err
     assert all(
@@ -227,7 +227,7 @@ def test_fine_tuning_begins_with_the_solved_head_and_leaves_it_alone(settings):
 def test_the_stamp_changes_with_any_training_picture(settings, tmp_path):
     before = engine_of(settings)[0].ready().own_data
     assert engine_of(settings)[0].ready().own_data == before
-    file = next(one for one, _, split in find_pictures(pictures.Config()) if split == "train")
+    file = next(one for one, _, split in find_pictures(pictures_task.Config()) if split == "train")
     file.write_bytes(file.read_bytes() + b"\0")
     assert engine_of(settings)[0].ready().own_data != before
 
@@ -242,7 +242,7 @@ def test_only_a_model_that_ends_in_one_linear_layer_is_solved(name, is_solvable)
 
 
 def test_a_founder_with_too_few_pictures_gets_a_trained_head_unless_it_insists(settings):
-    assert pictures.task.completed(settings)["head"] == "solved"
-    assert pictures.task.completed(settings | {"class_min": 100})["head"] == "trained"
+    assert pictures_task.task.completed(settings)["head"] == "solved"
+    assert pictures_task.task.completed(settings | {"class_min": 100})["head"] == "trained"
     with pytest.raises(ConfigError, match="no class has 100"):
-        pictures.task.completed(settings | {"class_min": 100, "head": "solved"})
+        pictures_task.task.completed(settings | {"class_min": 100, "head": "solved"})

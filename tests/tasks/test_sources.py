@@ -7,18 +7,18 @@ import pytest
 import torch
 from torch.nn.functional import cross_entropy
 
-from p2ptrain._operations.data.files import resolve_data_path
-from p2ptrain.cli._common.data_flags import mixed
+from p2ptrain.cli.common.data_flags import mixed
+from p2ptrain.data import vocabulary
+from p2ptrain.data.batches.mixture import MixedOrder
+from p2ptrain.data.batches.order import ShardOrder
+from p2ptrain.data.batches.stream import ShardStream
+from p2ptrain.data.sources import splits
+from p2ptrain.data.storage.index import load_index
+from p2ptrain.models import start as models_start
+from p2ptrain.operations.data.files import resolve_data_path
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.tasks import text
-from p2ptrain.tasks._data import vocabulary
-from p2ptrain.tasks._data.batches.mixture import MixedOrder
-from p2ptrain.tasks._data.batches.order import ShardOrder
-from p2ptrain.tasks._data.batches.stream import ShardStream
-from p2ptrain.tasks._data.sources import splits
-from p2ptrain.tasks._data.storage.index import load_index
-from p2ptrain.tasks.models import _start
-from p2ptrain.trainer.data import _mix
+from p2ptrain.trainer.data import mix as data_mix
 from tests.own_files import own_cache, records, story, write_parquet, write_story  # noqa: F401
 from tests.stand_in_hub import running_hub  # noqa: F401
 from tests.tasks.hub_swarms import small_shards  # noqa: F401
@@ -65,7 +65,7 @@ def test_weights_as_people_type_them(tmp_path, first, second, expected):
         with pytest.raises(ConfigError, match=expected):
             mix(*given)
     else:
-        choices = _mix.choices(mix(*given))
+        choices = data_mix.choices(mix(*given))
         assert [one.share for one in choices] == expected
         assert mix(*choices) == mix(*given)
 
@@ -145,7 +145,7 @@ def test_keys_that_are_sorted_in_groups_give_the_same_duplicates(monkeypatch):
 
 def later_stage(tmp_path, data, **settings):
     first = configured(write_story(tmp_path / "first.txt"), **TINY)
-    start = _start.save(text.model(first), first.schema)
+    start = models_start.save(text.model(first), first.schema)
     return configured(data, **TINY | {"context": 128} | settings, start=start)
 
 

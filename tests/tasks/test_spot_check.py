@@ -7,17 +7,17 @@ import pytest
 import torch
 from msgspec.structs import replace
 
+from p2ptrain.data.batches.datasets import ShardedData
+from p2ptrain.data.storage import supply
 from p2ptrain.protocol.effects import Train
 from p2ptrain.protocol.inputs import LearnFailed
 from p2ptrain.protocol.shared_effects import WHOLE, Encode, OpenShared
 from p2ptrain.protocol.spot_check import Claim, SpotCheck
 from p2ptrain.tasks import text
-from p2ptrain.tasks._data.batches.datasets import ShardedData
-from p2ptrain.tasks._data.storage import supply
-from p2ptrain.trainer._diloco.pieces import MemoryPieces
-from p2ptrain.trainer._diloco.weights import SharedWeights
 from p2ptrain.trainer.data.assigned import Wanted
-from p2ptrain.trainer.process import _shard_link
+from p2ptrain.trainer.diloco.pieces import MemoryPieces
+from p2ptrain.trainer.diloco.weights import SharedWeights
+from p2ptrain.trainer.process import shard_link
 from p2ptrain.trainer.process.messages import Setup
 from tests.own_files import own_cache  # noqa: F401
 from tests.tasks.sharing import (
@@ -108,7 +108,7 @@ def test_a_download_blocks_nothing_and_a_missing_shard_gives_no_score(words, mon
         raise supply.UnavailableError("nobody has it")
 
     judge.perform(Train(1))
-    monkeypatch.setattr(_shard_link, "daemon", object())
+    monkeypatch.setattr(shard_link, "daemon", object())
     monkeypatch.setattr(ShardedData, "open", unavailable)
     assert judge.perform(effect).is_waiting
     ended.set()

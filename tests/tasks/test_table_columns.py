@@ -8,12 +8,12 @@ import numpy as np
 import pytest
 import torch
 
-from p2ptrain.tasks import table
-from p2ptrain.tasks._data.sources.cells import parse_hour
-from p2ptrain.tasks._table import scaling
-from p2ptrain.tasks._table.config import schema_of
-from p2ptrain.tasks._table.examples import own_rows
-from p2ptrain.tasks._table.inputs import encode_rows
+from p2ptrain.data.sources.cells import parse_hour
+from p2ptrain.tasks.table import scaling
+from p2ptrain.tasks.table import task as table_task
+from p2ptrain.tasks.table.config import schema_of
+from p2ptrain.tasks.table.examples import own_rows
+from p2ptrain.tasks.table.inputs import encode_rows
 from p2ptrain.trainer.data import folders
 from tests.own_files import own_cache  # noqa: F401
 from tests.tasks.table_files import configured, write
@@ -85,7 +85,7 @@ def test_a_column_that_is_constant_for_the_founder_tells_friends_apart(tmp_path,
     ]
     assert len({tuple(one[0].tolist()) for one in (own, *others)}) == 3
     # Until somebody has trained on such a value, it changes nothing.
-    net = table.model(cfg).eval()
+    net = table_task.model(cfg).eval()
     torch.testing.assert_close(net(others[0]), net(own))
 
 
@@ -110,9 +110,9 @@ def test_a_large_table_gets_waves_and_predict_py_agrees(tmp_path):
 
 def test_a_swarm_from_before_the_second_edition_keeps_its_network(tmp_path):
     folders.set_user_data(str(write(tmp_path, "site,x,y", lambda at, x: f"north,{x},{at % 2}")))
-    settings = table.task.completed({"target": "y", "edition": 1})
+    settings = table_task.task.completed({"target": "y", "edition": 1})
     del settings["edition"]
     assert not {"edition", "usual_steps", "waves"} & settings.keys()
-    cfg = table.task.configure(json.loads(json.dumps(settings)))
+    cfg = table_task.task.configure(json.loads(json.dumps(settings)))
     assert [one.name for one in schema_of(cfg).inputs] == ["x"]
-    assert next(iter(table.model(cfg).state_dict())) == "0.weight"
+    assert next(iter(table_task.model(cfg).state_dict())) == "0.weight"

@@ -13,12 +13,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from pyarrow import parquet
 
+from p2ptrain.data.sources.rows import Dialect
+from p2ptrain.data.sources.splits import SPLITS
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.tasks import table
-from p2ptrain.tasks._data.sources.rows import Dialect
-from p2ptrain.tasks._data.sources.splits import SPLITS
-from p2ptrain.tasks._table import predictions
-from p2ptrain.tasks._table.reading import read_table
+from p2ptrain.tasks.table import predictions
+from p2ptrain.tasks.table import task as table_task
+from p2ptrain.tasks.table.reading import read_table
 from p2ptrain.trainer.data import folders
 from tests.daemon.helpers import p2ptrain
 from tests.own_files import customers, own_cache, write_table  # noqa: F401
@@ -27,7 +27,7 @@ from tests.tasks.table_files import configured, write
 
 
 def counts(cfg):
-    return [len(table.data(cfg, split)) for split in SPLITS]
+    return [len(table_task.data(cfg, split)) for split in SPLITS]
 
 
 LINES = ["1,2,a", "", ",,", "x,z,y", "Total,,b", "Total,3,b", "4,5", '6,"7\n8",a', '9,1,"cut', "note"]
@@ -77,7 +77,7 @@ def test_each_form_gives_the_same_rows_and_predictions(tmp_path, capsys, name):
     predict = runpy.run_path(str(tmp_path / "predict.py"))["predict"]
     assert predict(tmp_path / name) == predict(tmp_path / "clean.csv")
     folders.set_user_data(str(tmp_path / name))
-    table.compare(cfg)
+    table_task.compare(cfg)
 
 
 def test_predict_py_needs_no_p2ptrain_and_reads_one_unclear_row_as_training_did(tmp_path):
@@ -151,9 +151,9 @@ def test_the_brand_total_is_data(tmp_path):
 
 def test_duplicates_share_a_split_unless_they_are_chance(tmp_path):
     cfg = configured(write_table(tmp_path / "b.csv", customers() + customers()[1:] * 3), target="churned")
-    assert sum(len(table.data(cfg, split).tensors[0].unique(dim=0)) for split in SPLITS) == 200
+    assert sum(len(table_task.data(cfg, split).tensors[0].unique(dim=0)) for split in SPLITS) == 200
     cfg = configured(write(tmp_path, "sex,deck,y", lambda at, _: f"{'mf'[at % 2]},{'abc'[at % 3]},{at % 2}"))
-    assert len(table.data(cfg, "train").tensors[0].unique(dim=0)) == 6
+    assert len(table_task.data(cfg, "train").tensors[0].unique(dim=0)) == 6
 
 
 def test_the_users_splits_are_respected(tmp_path, capsys):

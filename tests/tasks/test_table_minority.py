@@ -8,7 +8,7 @@ from p2ptrain.protocol.effects import Evaluate, Publish, Split
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.scenario import Scenario, build, run_to_end
 from p2ptrain.sim.torch_learner import SCORE, TorchLearner
-from p2ptrain.tasks import table
+from p2ptrain.tasks.table import task as table_task
 from p2ptrain.trainer.data import folders
 from tests.own_files import own_cache, write_table
 
@@ -34,7 +34,7 @@ def test_the_small_tables_classes_are_not_outvoted(tmp_path, monkeypatch):
 
     def accuracy(**changes):
         monkeypatch.setenv(folders.OWN_VARIABLE, str(files[0]))
-        settings = table.task.completed({"target": "kind", "classes": "k4,k5", **changes})
+        settings = table_task.task.completed({"target": "kind", "classes": "k4,k5", **changes})
         manifest = Manifest(name="friends", task="table", task_config=settings, steps=500, seed=1)
 
         def learner(number):

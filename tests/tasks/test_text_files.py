@@ -9,17 +9,17 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from p2ptrain.data.records import json_files
+from p2ptrain.data.records.collection import Reader, collect
+from p2ptrain.data.records.formats import Format
+from p2ptrain.data.records.kinds import BadRecordError, Completion
+from p2ptrain.data.shards.text import DocumentWindows
+from p2ptrain.data.sources.encoding import open_text
+from p2ptrain.data.sources.reading_report import ReadingReport
+from p2ptrain.data.tokens import documents
+from p2ptrain.data.tokens.encoder import TextEncoder
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks import text
-from p2ptrain.tasks._data.records import json_files
-from p2ptrain.tasks._data.records.collection import Reader, collect
-from p2ptrain.tasks._data.records.formats import Format
-from p2ptrain.tasks._data.records.kinds import BadRecordError, Completion
-from p2ptrain.tasks._data.shards.text import DocumentWindows
-from p2ptrain.tasks._data.sources.account import Account
-from p2ptrain.tasks._data.sources.encoding import open_text
-from p2ptrain.tasks._data.tokens import documents
-from p2ptrain.tasks._data.tokens.encoder import TextEncoder
 from tests.own_files import own_cache, records, story, write_story  # noqa: F401
 from tests.tasks.language_models import FAMILIES, configured, talk, talks, tokenizer, write_records
 
@@ -54,18 +54,18 @@ HUMAN = {"from": "human", "value": "q"}
     ],
 )
 def test_a_format_gives_its_whole_conversation(raw, messages):
-    assert Format().record(raw, "", account := Account()).messages == messages
+    assert Format().record(raw, "", account := ReadingReport()).messages == messages
     assert account.lines() == []
 
 
 def test_a_field_that_is_read_for_want_of_another_is_named():
-    account = Account()
+    account = ReadingReport()
     assert Format().record({"id": "a7"}, "line 3", account) == "a7"
     assert account.lines() == ["1 record (line 3): the only field, `id`, is taken as the text"]
 
 
 def test_unusual_names_are_mapped_and_unused_fields_are_named():
-    raw, account = {"Frage": "q", "Antwort": "a", "rejected": "b"}, Account()
+    raw, account = {"Frage": "q", "Antwort": "a", "rejected": "b"}, ReadingReport()
     assert Format(fields="question:frage, answer:Antwort").record(raw, "line 3", account).messages == talk(
         "q", "a"
     )
@@ -91,7 +91,7 @@ def test_unusual_names_are_mapped_and_unused_fields_are_named():
 )
 def test_a_bad_record_has_a_reason(raw, reason):
     with pytest.raises(BadRecordError, match=reason):
-        Format().record(raw, "", Account())
+        Format().record(raw, "", ReadingReport())
 
 
 NAMES = st.sampled_from(
@@ -179,16 +179,16 @@ def test_an_unusable_file_is_refused_with_its_cause(tmp_path, content, message):
 def test_an_encoding_is_found_even_late_in_a_file(tmp_path, encoding, words):
     content = "2026-01-01 10:00,17\n" * 4000 + f"2026-01-02 11:00,{words}\n" * 20
     (tmp_path / "a").write_bytes(content.encode(encoding))
-    with open_text(tmp_path / "a", "", account := Account()) as stream:
+    with open_text(tmp_path / "a", "", account := ReadingReport()) as stream:
         assert stream.read()[-999:] == content[-999:]
     assert len(account.lines()) == (not encoding.startswith("utf"))
 
 
 def test_an_unclear_encoding_names_its_setting(tmp_path):
     (tmp_path / "a").write_bytes("1,М\n2,Ж\n".encode("cp1251"))
-    with pytest.raises(ConfigError, match="--set encoding="), open_text(tmp_path / "a", "", Account()):
+    with pytest.raises(ConfigError, match="--set encoding="), open_text(tmp_path / "a", "", ReadingReport()):
         pass
-    with open_text(tmp_path / "a", "cp1251", Account()) as stream:
+    with open_text(tmp_path / "a", "cp1251", ReadingReport()) as stream:
         assert stream.read() == "1,М\n2,Ж\n"
 
 

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from p2ptrain.models.gpt import SCALE
 from p2ptrain.protocol.effects import Evaluate
 from p2ptrain.protocol.manifest import AUTO, Manifest
 from p2ptrain.sim.faults import Faults
@@ -12,7 +13,6 @@ from p2ptrain.sim.scenario import Scenario, build
 from p2ptrain.sim.torch_learner import TorchLearner
 from p2ptrain.strategies.gossip import slow_line
 from p2ptrain.tasks import text
-from p2ptrain.tasks.models.gpt import SCALE
 from p2ptrain.trainer.data import folders
 from tests.own_files import own_cache
 
@@ -29,7 +29,7 @@ SETTINGS = {"size": SCALE, "edition": 2, "context": 32, "batch_size": 8}
 @pytest.fixture
 def train(tmp_path, monkeypatch):
     """Return a function that gives the founder's loss and host, and its comparisons' examples and steps."""
-    monkeypatch.setattr("p2ptrain.tasks._data.config.SCALE_TEST_EXAMPLES", 128)
+    monkeypatch.setattr("p2ptrain.data.config.SCALE_TEST_EXAMPLES", 128)
 
     def use(texts, number):
         (file := tmp_path / f"{number}.txt").write_text(texts[number], encoding="utf-8")

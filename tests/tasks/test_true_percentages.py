@@ -5,9 +5,9 @@ import math
 import pytest
 import torch
 
-from p2ptrain.protocol._summaries import FEATURES_MAX, summary_bytes_max
 from p2ptrain.protocol.errors import WeightsError
-from p2ptrain.tasks._pictures import solving, summary, trial
+from p2ptrain.protocol.summaries import FEATURES_MAX, summary_bytes_max
+from p2ptrain.tasks.pictures import solving, summary, trial
 
 FEATURES = 96
 

@@ -12,10 +12,10 @@ import numpy as np
 import pytest
 import torch
 
-from p2ptrain.protocol._scorecard import TOO_GOOD
-from p2ptrain.tasks._data.sources import ledger
-from p2ptrain.tasks._pictures import index
-from p2ptrain.trainer import _data_record, swarm_files
+from p2ptrain.data.sources import ledger
+from p2ptrain.protocol.scorecard import TOO_GOOD
+from p2ptrain.tasks.pictures import index
+from p2ptrain.trainer import data_record, swarm_files
 from p2ptrain.trainer.data import folders
 from tests.own_files import own_cache  # noqa: F401
 from tests.tasks.changing_files import Chats, Documents, Pictures, Table, Text
@@ -50,7 +50,7 @@ class Member:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(swarm_files, "ask_daemon", print)
             self.trained |= self.numbers("train")
-        _data_record.write(self.folder / "checkpoint", _data_record.DataRecord())
+        data_record.write(self.folder / "checkpoint", data_record.DataRecord())
         (self.folder / "result").touch()
         self.backups.append({one: one.read_bytes() for one in self.ledgers()})
 

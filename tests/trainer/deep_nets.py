@@ -11,8 +11,8 @@ from typing import Any
 
 from torch import nn
 
+from p2ptrain.models.images import perceptron
 from p2ptrain.tasks import mnist
-from p2ptrain.tasks.models import perceptron
 from p2ptrain.trainer.task import Task
 
 

@@ -5,7 +5,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from p2ptrain.trainer.loop import UserLoop, UserLoopTrainer, parts_of_loop
+from p2ptrain.trainer.loop.user_loop import UserLoop, UserLoopTrainer, parts_of_loop
 from p2ptrain.trainer.loop.vector import ScriptVector
 from p2ptrain.trainer.losses import classification
 from p2ptrain.trainer.process.messages import Setup

@@ -5,7 +5,7 @@ import math
 import pytest
 import torch
 
-from p2ptrain.scripts.agreement import ALONE, Agreement
+from p2ptrain.attached.agreement import ALONE, Agreement
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.process.statements import Partner
 from p2ptrain.trainer.weights import packing

@@ -16,8 +16,9 @@ from torch.utils.data import Dataset, TensorDataset
 
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.trainer import check as checks
-from p2ptrain.trainer.check import CheckReport, check, training
+from p2ptrain.trainer.check import report as checks
+from p2ptrain.trainer.check import training
+from p2ptrain.trainer.check.report import CheckReport, check
 from p2ptrain.trainer.task import Task, package_of
 from tests.trainer.conftest import Config, data, plain
 

@@ -14,8 +14,8 @@ from p2ptrain.protocol.effects import Adopt, Combine, Evaluate, OptimizerState, 
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.inputs import Trained
 from p2ptrain.protocol.types import OWN
-from p2ptrain.trainer._diloco.fragments import Fragments
 from p2ptrain.trainer.device import choose_all
+from p2ptrain.trainer.diloco.fragments import Fragments
 from p2ptrain.trainer.process import messages
 from p2ptrain.trainer.training import data_parallel
 from p2ptrain.trainer.weights.blobs import MemoryBlobs

@@ -5,8 +5,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import dropout
 
-from p2ptrain.tasks import models
-from p2ptrain.tasks.models.gpt import Gpt
+from p2ptrain.models import images as models
+from p2ptrain.models.gpt import Gpt
 from p2ptrain.trainer.layers import LayerChain, ModelProxy, model_input
 from p2ptrain.trainer.task import find
 from p2ptrain.trainer.weights.vector import Vector

@@ -8,9 +8,10 @@ from p2ptrain.protocol.effects import Checkpoint, Train
 from p2ptrain.trainer import activity
 from p2ptrain.trainer.libraries import require
 from p2ptrain.trainer.process.messages import Setup
-from p2ptrain.trainer.training import _lean, _self_test, _step_check
-from p2ptrain.trainer.training._self_test import FaultyGpuError
+from p2ptrain.trainer.training import lean as training_lean
+from p2ptrain.trainer.training import self_test, step_check
 from p2ptrain.trainer.training.precision import ComputeMode
+from p2ptrain.trainer.training.self_test import FaultyGpuError
 from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints
 from tests.trainer.fake_gpu import Gpu, plugged_in
 from tests.trainer.helpers import weights
@@ -39,16 +40,16 @@ def test_each_parameter_gets_the_plain_gradient(gpt, precision, keeps_copies):
         trainer.trial_pass(batches, is_plain=is_plain)
         gradients.append([one.grad.clone() for one in trainer.net.parameters()])
     assert trainer.is_lean
-    errors = _step_check.relative_errors(*gradients)
+    errors = step_check.relative_errors(*gradients)
     assert 0 < errors.max() < 0.03
-    assert errors.median() < _step_check.LEAN.median / 3
+    assert errors.median() < step_check.LEAN.median / 3
 
 
 def test_the_gradients_of_many_micro_batches_are_summed_in_32_bits():
     """In bf16, 256 + 1 is 256."""
     layer = nn.Linear(1, 1, bias=False)
     layer.weight.grad = torch.zeros(1, 1)
-    with _lean.LeanWeights(layer).applied(torch.bfloat16), torch.autocast("cpu", torch.bfloat16):
+    with training_lean.LeanWeights(layer).applied(torch.bfloat16), torch.autocast("cpu", torch.bfloat16):
         for _ in range(301):
             layer(torch.ones(1, 1)).backward()
     assert layer.weight.grad == 301
@@ -69,7 +70,7 @@ def test_biases_padding_and_frozen_matrices_of_other_models_come_out_as_in_torch
     expected = torch.autograd.grad(net(tokens, labels=tokens).loss, trained)
     for one in trained:
         one.grad = torch.zeros_like(one)
-    with _lean.LeanWeights(net).applied(torch.float32):
+    with training_lean.LeanWeights(net).applied(torch.float32):
         for _ in range(2):
             (net(tokens, labels=tokens).loss / 2).backward()
     torch.testing.assert_close([one.grad for one in trained], list(expected))
@@ -150,9 +151,9 @@ def tuned_on_gpu(gpt, **local):
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
 def test_rounding_alone_takes_under_half_of_the_tests_tolerance(dtype):
     cpu = torch.device("cpu")
-    exact = _self_test.solve(cpu, torch.float32)
-    for name, found in _self_test.solve(cpu, dtype).items():
-        assert torch.dist(found, exact[name]) <= _self_test.TOLERANCE[dtype] / 2 * exact[name].norm(), name
+    exact = self_test.solve(cpu, torch.float32)
+    for name, found in self_test.solve(cpu, dtype).items():
+        assert torch.dist(found, exact[name]) <= self_test.TOLERANCE[dtype] / 2 * exact[name].norm(), name
 
 
 class Tf32Gpu(Gpu):
@@ -165,32 +166,32 @@ class Tf32Gpu(Gpu):
 
 
 def test_tf32_takes_under_half_of_the_tolerance_of_float32():
-    exact = _self_test.solve(torch.device("cpu"), torch.float32)
+    exact = self_test.solve(torch.device("cpu"), torch.float32)
     with plugged_in(Tf32Gpu()) as gpu:
-        found = {name: one.cpu() for name, one in _self_test.solve(gpu.device, torch.float32).items()}
+        found = {name: one.cpu() for name, one in self_test.solve(gpu.device, torch.float32).items()}
     errors = [torch.dist(found[name], one) / one.norm() for name, one in exact.items()]
-    assert 1e-4 < max(errors) < _self_test.TOLERANCE[torch.float32] / 2
+    assert 1e-4 < max(errors) < self_test.TOLERANCE[torch.float32] / 2
 
 
 def test_a_gpu_that_is_wrong_in_16_bits_trains_in_32_and_one_that_is_always_wrong_does_not():
     with plugged_in(FaultyGpu()) as gpu:
         mode, notices = ComputeMode(gpu.device, bf16=True), []
-        _self_test.prove(mode, notices.append)
+        self_test.prove(mode, notices.append)
         assert (mode.bf16, notices) == (True, [])
         gpu.wrong_in = (torch.bfloat16,)
-        _self_test.prove(mode, notices.append)
+        self_test.prove(mode, notices.append)
         assert mode.dtype == torch.float32
         assert "off the CPU's" in notices[0] == activity.slowed["16 bits"]
         gpu.wrong_in = (torch.float32,)
         with pytest.raises(FaultyGpuError, match=r"wrong results.*\n.*overclocking"):
-            _self_test.prove(mode, notices.append)
+            self_test.prove(mode, notices.append)
 
 
 def test_a_wrong_lean_step_is_dropped_before_its_gradient_is_used(gpt, monkeypatch):
     exact = gpt(task_config=PAIRS)
     start = weights(exact)
     exact.perform(Train(1))
-    monkeypatch.setattr(_lean, "add_product", lambda total, left, right: total.copy_(left @ right))
+    monkeypatch.setattr(training_lean, "add_product", lambda total, left, right: total.copy_(left @ right))
     with plugged_in(Gpu()):
         one = tuned_on_gpu(gpt)
         one.perform(Train(1))

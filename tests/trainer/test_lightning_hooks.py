@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from p2ptrain.scripts._lightning_validation import Validation
+from p2ptrain.attached.lightning_validation import Validation
 from p2ptrain.trainer.libraries import require
 
 pytestmark = pytest.mark.filterwarnings("ignore")

@@ -20,8 +20,8 @@ from p2ptrain.protocol.effects import (
 from p2ptrain.protocol.errors import ManifestError, WeightsError
 from p2ptrain.protocol.inputs import Evaluated, Published
 from p2ptrain.protocol.types import OWN, Ref, Slot
-from p2ptrain.trainer.loop import reset_parameters
 from p2ptrain.trainer.loop.first_weights import description, match_swarm
+from p2ptrain.trainer.loop.user_loop import reset_parameters
 from p2ptrain.trainer.process.attach import START_SEED, check_same, describe
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.seeds import derive_seed

@@ -23,7 +23,7 @@ def steps(folder):
 
 @pytest.mark.parametrize("is_large", [False, True])
 def test_checkpoints_are_saved_while_all_earlier_ones_are_open(tmp_path, monkeypatch, is_large):
-    monkeypatch.setattr("p2ptrain._system.WAITS_S", ())
+    monkeypatch.setattr("p2ptrain.system.portable.WAITS_S", ())
     monkeypatch.setattr(checkpoint, "LARGE_BYTES", 0 if is_large else 1000)
     with ExitStack() as readers:
         for step in range(1, 13):

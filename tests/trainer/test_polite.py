@@ -7,7 +7,7 @@ import torch
 
 from p2ptrain.protocol.effects import Train
 from p2ptrain.trainer import device
-from p2ptrain.trainer.process._duty import Pulse, WorkClock
+from p2ptrain.trainer.process.duty import Pulse, WorkClock
 from p2ptrain.trainer.training import decoder, memory
 from p2ptrain.trainer.training.precision import fastest_precision
 from tests.trainer.fake_gpu import Gpu, plugged_in

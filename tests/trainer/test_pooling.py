@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from p2ptrain.trainer.training._pooling import with_safe_pooling
+from p2ptrain.trainer.training.pooling import with_safe_pooling
 
 
 @pytest.mark.parametrize("shape", [(1, 1), (3, 7), (8, 8), (13, 6)])

@@ -16,9 +16,9 @@ from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.shared_effects import WHOLE, Aggregate, Apply, Encode, OpenShared
 from p2ptrain.protocol.types import OWN
 from p2ptrain.sim.torch_learner import TorchLearner
-from p2ptrain.trainer._diloco import means, rule
-from p2ptrain.trainer._diloco.fragments import Fragments
-from p2ptrain.trainer._diloco.pieces import FolderPieces, sweep
+from p2ptrain.trainer.diloco import means, rule
+from p2ptrain.trainer.diloco.fragments import Fragments
+from p2ptrain.trainer.diloco.pieces import FolderPieces, sweep
 from tests.trainer.helpers import normal
 
 ALL = (0, WHOLE)

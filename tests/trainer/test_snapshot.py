@@ -6,33 +6,33 @@ import tracemalloc
 import numpy as np
 import pytest
 
-from p2ptrain.daemon.training._kept_weights import INDEX, KeptWeights
+from p2ptrain.daemon.training.kept_weights import INDEX, KeptWeights
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.inputs import LearnFailed
 from p2ptrain.protocol.shared_effects import WHOLE, Apply, Discard, LocalChange, OpenShared, WriteSnapshot
-from p2ptrain.trainer._diloco import _snapshot, rule
-from p2ptrain.trainer._diloco.fragments import Fragments
-from p2ptrain.trainer._diloco.pieces import FolderPieces
-from p2ptrain.trainer._diloco.weights import SharedWeights
+from p2ptrain.trainer.diloco import rule, snapshot
+from p2ptrain.trainer.diloco.fragments import Fragments
+from p2ptrain.trainer.diloco.pieces import FolderPieces
+from p2ptrain.trainer.diloco.weights import SharedWeights
 from tests.trainer.helpers import normal
 
 
 def fragment(count, scale=1.0):
-    return _snapshot.Fragment(
+    return snapshot.Fragment(
         np.float32(scale) * normal(count), rule.to_bfloat16(np.float32(scale) * normal(count, 1))
     )
 
 
 def part(one):
-    return b"".join(_snapshot.write(one))
+    return b"".join(snapshot.write(one))
 
 
 @pytest.mark.parametrize("count", [1, 7, 256, 257, 5000])
 @pytest.mark.parametrize("scale", [0.0, 1e-40, 1e-28, 0.02, 1e6])
 def test_a_part_gives_back_the_same_bits_and_is_small_after_a_keyframe(count, scale):
     exact = fragment(count, scale)
-    for one in (exact, small := _snapshot.rounded(exact)):
-        back = _snapshot.read(part(one))
+    for one in (exact, small := snapshot.rounded(exact)):
+        back = snapshot.read(part(one))
         assert back.weights.tobytes() == one.weights.tobytes()
         assert (rule.from_bfloat16(back.velocity) == rule.from_bfloat16(one.velocity)).all()
     assert len(part(small)) <= 1.54 * count + 26
@@ -40,9 +40,9 @@ def test_a_part_gives_back_the_same_bits_and_is_small_after_a_keyframe(count, sc
 
 def test_rounding_changes_little_and_has_the_same_bits_everywhere():
     exact = fragment(10_000)
-    assert rule.norm(_snapshot.rounded(exact).weights - exact.weights) < 0.004 * rule.norm(exact.weights)
+    assert rule.norm(snapshot.rounded(exact).weights - exact.weights) < 0.004 * rule.norm(exact.weights)
     values = np.frombuffer(hashlib.shake_128(b"p2ptrain").digest(2000), "<i2") / np.float32(77_777)
-    small = _snapshot.rounded(_snapshot.Fragment(values, rule.to_bfloat16(values)))
+    small = snapshot.rounded(snapshot.Fragment(values, rule.to_bfloat16(values)))
     assert hashlib.sha256(part(small)).hexdigest()[:16] == "4821adef04ce9b3c"
 
 
@@ -50,12 +50,12 @@ def test_damaged_parts_are_refused_or_give_finite_values():
     rng, refused = np.random.default_rng(1), 0
     for _ in range(600):
         one = fragment(int(rng.integers(1, 20)))
-        data = bytearray(part(_snapshot.rounded(one) if rng.random() < 0.5 else one))
+        data = bytearray(part(snapshot.rounded(one) if rng.random() < 0.5 else one))
         for at in rng.integers(len(data), size=2):
             data[at] = rng.choice([0, 1, 2, 127, 255])
         try:
             assert np.isfinite(
-                _snapshot.read(bytes(data[: rng.choice([None, None, None, 3, -1])])).weights
+                snapshot.read(bytes(data[: rng.choice([None, None, None, 3, -1])])).weights
             ).all()
         except WeightsError:
             refused += 1

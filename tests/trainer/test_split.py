@@ -11,13 +11,13 @@ from torch.utils.data import TensorDataset
 
 from p2ptrain.coordination.bookkeeping import copy_to
 from p2ptrain.coordination.layer_blocks import ranges_of
+from p2ptrain.models.gpt import Llama, LlamaSize
 from p2ptrain.protocol.effects import Adopt, Checkpoint, Combine, Evaluate, Publish, Stage, Train
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.inputs import LearnFailed
 from p2ptrain.protocol.types import OWN, SNAPSHOT
 from p2ptrain.sim.torch_learner import pump
 from p2ptrain.tasks import text
-from p2ptrain.tasks.models.gpt import Llama, LlamaSize
 from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.recipe import Recipe

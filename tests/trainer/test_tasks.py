@@ -10,11 +10,11 @@ import pytest
 import torch
 
 import p2ptrain
+from p2ptrain.data.loaders.images import FILES, read_idx, read_images
 from p2ptrain.protocol.effects import Evaluate, Split, Train
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.types import OWN
 from p2ptrain.tasks import digits, fashion
-from p2ptrain.tasks.loaders.images import FILES, read_idx, read_images
 from p2ptrain.trainer import task as tasks
 from p2ptrain.trainer.data.loader import load
 

@@ -9,14 +9,14 @@ import torch
 from torch.nn.functional import cross_entropy
 from torch.utils.flop_counter import FlopCounterMode
 
+from p2ptrain.models.gpt import Llama, LlamaSize
 from p2ptrain.planning import hardware
 from p2ptrain.planning import text as text_plan
-from p2ptrain.planning._footprint import of_gpt
+from p2ptrain.planning.footprint import of_gpt
 from p2ptrain.protocol.effects import Evaluate, Halt, Train
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import OWN
 from p2ptrain.tasks import text
-from p2ptrain.tasks.models.gpt import Llama, LlamaSize
 from p2ptrain.trainer import activity, losses
 from p2ptrain.trainer.training import memory, muon, precision, tuner
 from tests.trainer.fake_gpu import Gpu, plugged_in

@@ -18,7 +18,7 @@ from p2ptrain.protocol.effects import Checkpoint, Combine, Evaluate, Split, Trai
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.inputs import Saved
 from p2ptrain.protocol.types import OWN, Ref, Slot
-from p2ptrain.trainer.check import check
+from p2ptrain.trainer.check.report import check
 from p2ptrain.trainer.data.loader import BatchLoader
 from p2ptrain.trainer.losses import classification
 from p2ptrain.trainer.process.messages import Setup

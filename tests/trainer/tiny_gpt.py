@@ -7,8 +7,8 @@ import pytest
 import torch
 from torch.utils.data import TensorDataset
 
+from p2ptrain.models.gpt import Llama, LlamaSize
 from p2ptrain.tasks import text
-from p2ptrain.tasks.models.gpt import Llama, LlamaSize
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.recipe import Recipe
 from p2ptrain.trainer.task import Task
@@ -35,7 +35,7 @@ def data(cfg, split):
 def gpt(engine, monkeypatch, tmp_path):
     task = Task("gpt", "1", lambda _: Llama(SIZE), data, lambda net, batch: text.loss(net, *batch), Config)
     monkeypatch.setattr(sys.modules["toys"], "gpt", task, raising=False)
-    monkeypatch.setattr("p2ptrain._cache.path", lambda: tmp_path)
+    monkeypatch.setattr("p2ptrain.system.caches.path", lambda: tmp_path)
     monkeypatch.setattr(tuner, "keep_compiled_code", lambda: None)
     monkeypatch.setattr(tuner, "cpu_has_bf16", lambda: False)
     return lambda **local: engine("toys:gpt", **local)

@@ -6,8 +6,6 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from p2ptrain._operations.swarms.snapshots import Snapshot
-from p2ptrain.control._run import Account, Member, Progress, RunPoint, RunRollback
 from p2ptrain.control.api import (
     DeviceView,
     DiskView,
@@ -28,8 +26,10 @@ from p2ptrain.control.api import (
     SwarmView,
     Turn,
 )
+from p2ptrain.control.run import Account, Member, Progress, RunPoint, RunRollback
 from p2ptrain.coordination.pacing import TogetherView
 from p2ptrain.node.lifecycle import NodeView, PeerView
+from p2ptrain.operations.swarms.snapshots import Snapshot
 from p2ptrain.protocol.errors import ControlError
 
 STARTED = 1_766_000_000.0

@@ -5,10 +5,10 @@ from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from typing import Any
 
-from p2ptrain_tui.app import Top
 from textual.pilot import Pilot
 
 from p2ptrain.control.api import Frame
+from p2ptrain.tui.app import Top
 from tests.daemon.helpers import PATIENCE_S
 
 SIZES = ((120, 36), (80, 24), (60, 20))

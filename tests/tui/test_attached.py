@@ -7,11 +7,11 @@ import sys
 from pathlib import Path
 
 import pytest
-from p2ptrain_tui.app import Top
-from p2ptrain_tui.connection import Node, live
 from textual.events import Paste
 
 from p2ptrain.control.api import InviteCommand
+from p2ptrain.tui.app import Top
+from p2ptrain.tui.connection import Node, live
 from tests.daemon.conftest import forked_trainers, homes_in, own_tasks  # noqa: F401
 from tests.daemon.helpers import MARK, PATIENCE_S
 from tests.tui.showing import shows

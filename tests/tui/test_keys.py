@@ -6,12 +6,12 @@ from threading import Event
 
 import pytest
 from msgspec.structs import replace
-from p2ptrain_tui.app import Top
-from p2ptrain_tui.connection import Disconnected, play
-from p2ptrain_tui.widgets import SCREEN_NAMES, PeerTable
 from textual.events import Paste
 from textual.pilot import Pilot
 
+from p2ptrain.tui.app import Top
+from p2ptrain.tui.connection import Disconnected, play
+from p2ptrain.tui.widgets import SCREEN_NAMES, PeerTable
 from tests.tui.made import GUEST, HOSTILE, FakeNode, frames
 from tests.tui.showing import SIZES, opened, press, seen, shows
 

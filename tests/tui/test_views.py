@@ -5,12 +5,18 @@ from datetime import datetime, timedelta
 
 import pytest
 from msgspec.structs import replace
-from p2ptrain_tui.connection import EVENTS_MAX, POINTS_MAX, ViewModel
-from p2ptrain_tui.theme import GlyphFilter
-from p2ptrain_tui.views import end_time, fit, recent_events, truncated
-from p2ptrain_tui.views.charts import ChartLine, bar, chart, resample, sparkline, tick_values
-from p2ptrain_tui.views.computer import headline
-from p2ptrain_tui.views.peers import (
+from rich.segment import Segment
+from rich.text import Text
+from textual.color import Color
+
+from p2ptrain.control.api import Event, Frame, PeerTraffic, Point
+from p2ptrain.display.progress import progress_of
+from p2ptrain.tui.connection import EVENTS_MAX, POINTS_MAX, ViewModel
+from p2ptrain.tui.theme import GlyphFilter
+from p2ptrain.tui.views.charts import ChartLine, bar, chart, resample, sparkline, tick_values
+from p2ptrain.tui.views.common import end_time, fit, recent_events, truncated
+from p2ptrain.tui.views.computer import headline
+from p2ptrain.tui.views.peers import (
     COLUMNS,
     columns_for,
     filter_and_sort,
@@ -19,13 +25,7 @@ from p2ptrain_tui.views.peers import (
     leaderboard,
     rows,
 )
-from p2ptrain_tui.views.training import ACCURACY, LOSS, lineage, series, trend
-from rich.segment import Segment
-from rich.text import Text
-from textual.color import Color
-
-from p2ptrain.control.api import Event, Frame, PeerTraffic, Point
-from p2ptrain.control.progress import progress_of
+from p2ptrain.tui.views.training import ACCURACY, LOSS, lineage, series, trend
 from tests.tui.golden import searching
 from tests.tui.made import fortnight, frames
 

@@ -3,11 +3,13 @@
 import msgspec
 import pytest
 
-from p2ptrain.control import _curve, _curve_svg, _roster
-from p2ptrain.control._run import Account, Member, RunPoint, RunRollback
-from p2ptrain.daemon.reporting._account import curve, exchange, roster
-from p2ptrain.daemon.storage import _account
-from p2ptrain.daemon.storage.swarms import SwarmFolder
+from p2ptrain.control.run import Account, Member, RunPoint, RunRollback
+from p2ptrain.daemon.reporting.run_summary import curve, exchange, roster
+from p2ptrain.display import curve as display_curve
+from p2ptrain.display import curve_svg
+from p2ptrain.display import roster as display_roster
+from p2ptrain.home import account as home_account
+from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.protocol.errors import RemoteProtocolError
 from p2ptrain.protocol.messages import decode
 from p2ptrain.protocol.types import peer_text
@@ -75,13 +77,13 @@ def test_many_new_identities_do_not_outvote_four_senior_members():
 @pytest.mark.parametrize("losses", [(3.0, 3.0), (0.0, 0.0), (1e30, -1e30), (1.0, 1.0 + 1e-15)])
 def test_odd_curves_are_drawn(losses):
     account = Account(curve=(point(0, losses[0]), point(2**62, losses[1], time=5)))
-    assert "<polyline" in _curve_svg.draw(account)
+    assert "<polyline" in curve_svg.draw(account)
 
 
 def test_stages_lie_side_by_side():
     account = Account(curve=(point(0), point(80), point(0, 2.0, stage=2), point(5, 2.5, stage=2)), stage=2)
-    assert _curve.layout(account) == ([[(0, 3), (80, 3)], [(80, 2), (85, 2.5)]], [(80, "stage 2")])
-    assert _curve.trend(account) == "loss 2.5, up from 2"
+    assert display_curve.layout(account) == ([[(0, 3), (80, 3)], [(80, 2), (85, 2.5)]], [(80, "stage 2")])
+    assert display_curve.trend(account) == "loss 2.5, up from 2"
 
 
 def test_hearsay_is_cleaned_bounded_and_never_about_oneself():
@@ -94,8 +96,8 @@ def test_hearsay_is_cleaned_bounded_and_never_about_oneself():
 
 
 def test_a_state_is_only_ever_shown_in_the_words_of_the_list():
-    assert _roster.described(member(1, state="/home/ann", is_online=True)) == "unknown"
-    assert _roster.described(member(1, state="no_device")) == "away: its GPU is missing"
+    assert display_roster.described(member(1, state="/home/ann", is_online=True)) == "unknown"
+    assert display_roster.described(member(1, state="no_device")) == "away: its GPU is missing"
 
 
 @pytest.mark.parametrize(
@@ -108,8 +110,8 @@ def test_a_malformed_past_is_refused(points, away):
 
 def test_a_missing_or_damaged_file_reads_as_an_empty_account(tmp_path):
     folder, account = SwarmFolder(tmp_path), Account(curve=(point(1),), members=(member(1),))
-    assert _account.read(folder) == Account()
-    _account.store(folder, account)
-    assert _account.read(folder) == account
-    (tmp_path / _account.FILE).write_bytes(b'{"curve": [\xff')
-    assert _account.read(folder) == Account()
+    assert home_account.read(folder) == Account()
+    home_account.store(folder, account)
+    assert home_account.read(folder) == account
+    (tmp_path / home_account.FILE).write_bytes(b'{"curve": [\xff')
+    assert home_account.read(folder) == Account()

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from p2ptrain.strategies.diloco._rounds.agreement import Agreement
-from p2ptrain.trainer._diloco import means, rule
+from p2ptrain.strategies.diloco.rounds.agreement import Agreement
+from p2ptrain.trainer.diloco import means, rule
 
 VALUES, PEERS = 1000, [bytes([at]) * 32 for at in range(8)]
 

@@ -6,8 +6,8 @@ from msgspec.structs import replace
 
 from p2ptrain.protocol.messages import Piece
 from p2ptrain.protocol.types import PeerId, hash_blob
-from p2ptrain.strategies.diloco._messages import Position, SnapshotOffer
-from p2ptrain.strategies.diloco._state.catalogue import KEPT_MAX, Catalogue, KeptSnapshot, Report
+from p2ptrain.strategies.diloco.messages import Position, SnapshotOffer
+from p2ptrain.strategies.diloco.state.catalogue import KEPT_MAX, Catalogue, KeptSnapshot, Report
 
 HALF_HOUR_S = 1800
 SIZE = 100

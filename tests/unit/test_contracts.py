@@ -11,7 +11,7 @@ import grimp
 import pytest
 
 import p2ptrain.strategies
-from p2ptrain.strategies import names
+from p2ptrain.node.strategies import names
 
 REPOSITORY = Path(__file__).parents[2]
 HEAVY = ("torch", "asyncio", "aiohttp", "cryptography", "numpy", "safetensors", "socket", "ssl", "logging")
@@ -33,7 +33,7 @@ def test_imports_keep_the_contracts_of_pyproject() -> None:
 @pytest.mark.parametrize("modules", ["p2ptrain.node.node, p2ptrain.strategies", "p2ptrain.sim.scenario"])
 def test_a_node_in_a_fresh_process_loads_nothing_heavy(modules: str) -> None:
     """This catches imports that import-linter cannot see, such as those inside libraries."""
-    load_all = f"from p2ptrain.strategies import load; [load(name) for name in {names()}]"
+    load_all = f"from p2ptrain.node.strategies import load; [load(name) for name in {names()}]"
     done = python(f"import {modules}, sys; {load_all}; print(*[m for m in {HEAVY} if m in sys.modules])")
     assert done.returncode == 0, done.stderr
     assert done.stdout.split() == []
@@ -49,11 +49,11 @@ def test_a_strategy_imports_only_the_core_and_itself(name: str) -> None:
     imported += [alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names]
     for module in imported:
         if module.startswith("p2ptrain"):
-            allowed = ("protocol", "swarm", "coordination", f"strategies.{name}")
+            allowed = ("protocol", "membership", "coordination", f"strategies.{name}")
             assert any(f"{module}.".startswith(f"p2ptrain.{one}.") for one in allowed), module
 
 
-@pytest.mark.parametrize("package", ["protocol", "swarm", "coordination", "node", "strategies", "sim"])
+@pytest.mark.parametrize("package", ["protocol", "membership", "coordination", "node", "strategies", "sim"])
 def test_the_core_has_no_impurity_that_needs_no_import(package: str) -> None:
     """Sets and hashes differ between processes, so a journal would not replay."""
     built_in = "set", "frozenset", "hash", "id", "open", "input", "exec", "eval"
@@ -66,7 +66,7 @@ def test_the_core_has_no_impurity_that_needs_no_import(package: str) -> None:
 
 def test_no_files_import_each_other() -> None:
     """Imports inside functions and imports for type checking count too."""
-    graph = grimp.build_graph("p2ptrain", "p2ptrain_tui", cache_dir=None)
+    graph = grimp.build_graph("p2ptrain", cache_dir=None)
     modules = graph.modules - {"p2ptrain"}  # it exports `attach` lazily, and every module is inside it
     imports = {module: graph.find_modules_directly_imported_by(module) for module in modules}
     assert set(TopologicalSorter(imports).static_order()) >= modules

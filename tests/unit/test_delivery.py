@@ -2,9 +2,9 @@
 
 import pytest
 
-from p2ptrain.control import _roster
-from p2ptrain.control._run import Member
-from p2ptrain.coordination._delivery import ADVICE, Cause, Delivery, Kept
+from p2ptrain.control.run import Member
+from p2ptrain.coordination.delivery import ADVICE, Cause, Delivery, Kept
+from p2ptrain.display import roster
 
 
 def booked(rounds, round_s=24.0):
@@ -33,7 +33,7 @@ def test_old_losses_are_forgotten(round_s, sound_rounds):
 
 def test_every_cause_has_words_and_a_peers_code_is_never_shown():
     def reason(code):
-        return _roster.loss_of_work(Member(peer="a" * 52, kept_percent=10, lost_to=code))
+        return roster.loss_of_work(Member(peer="a" * 52, kept_percent=10, lost_to=code))
 
     assert [reason(str(cause)) for cause in Cause] == [ADVICE[cause].reason for cause in Cause]
     assert "pay me" not in reason("pay me") != ""

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import p2ptrain
-from p2ptrain import strategies
+from p2ptrain.node import strategies
 from p2ptrain.trainer import task
 from p2ptrain.trainer.recipe import Recipe
 

@@ -9,8 +9,10 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain import installation
-from p2ptrain.installation import (
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.system import installation
+from p2ptrain.system.installation import (
     Environment,
     environment,
     extras_for,
@@ -20,8 +22,6 @@ from p2ptrain.installation import (
     public_url,
     shell_line,
 )
-from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.trainer.libraries import check_installed
 
 ROOT = Path(__file__).parents[2]

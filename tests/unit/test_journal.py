@@ -3,8 +3,8 @@
 from pathlib import Path
 from typing import get_args
 
-from p2ptrain.daemon.storage import journal
-from p2ptrain.daemon.storage.journal import Header, Journal, events
+from p2ptrain.home import journal
+from p2ptrain.home.journal import Header, Journal, events
 from p2ptrain.protocol.inputs import Banned, Input, Received, Signed, Started, TrainerLost
 from p2ptrain.protocol.messages import Contact
 from p2ptrain.protocol.types import PeerId, SwarmId

@@ -1,6 +1,6 @@
 """The history records only as much peer presence as a chart needs."""
 
-from p2ptrain.daemon.storage.history import FOLLOWED_MAX, PresenceTracker
+from p2ptrain.home.history import FOLLOWED_MAX, PresenceTracker
 from p2ptrain.node.lifecycle import PeerView
 
 

@@ -7,8 +7,8 @@ import pytest
 from msgspec.structs import replace
 
 from p2ptrain.control.api import Progress
-from p2ptrain.control.formatting import percentages
-from p2ptrain.control.progress import end, quality, sentence, share_done
+from p2ptrain.display.formatting import percentages
+from p2ptrain.display.progress import end, quality, sentence, share_done
 
 SUNDAY = datetime(2026, 12, 27, 9, 0)
 NOW = SUNDAY.timestamp()

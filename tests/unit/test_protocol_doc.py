@@ -5,19 +5,19 @@ from pathlib import Path
 
 import pytest
 
-from p2ptrain.net import relay
+from p2ptrain.membership.reputation import CLOSES, DISTRUST_S, DOUBLINGS_MAX, REFUSE_S
+from p2ptrain.net.admission import state_gossip, swarm_state
 from p2ptrain.net.channel import preamble
-from p2ptrain.net.members import state_gossip, swarm_state
 from p2ptrain.net.relay import client, server
+from p2ptrain.net.relay import rendezvous as relay
 from p2ptrain.net.relay.protocol import CALL_BYTES_MAX, CALL_S, PUNCH, RELAY, REVERSE
 from p2ptrain.net.trust.certificates import DELEGATE_PREFIX
+from p2ptrain.node.strategies import load, names
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.messages import CARRIES, KINDS, STRATEGY_KIND_FIRST, Message, Offer
 from p2ptrain.protocol.signed_envelope import Opener, Verified
 from p2ptrain.sim.host import SWARM, SimVerifier
-from p2ptrain.strategies import load, names
-from p2ptrain.swarm.reputation import CLOSES, DISTRUST_S, DOUBLINGS_MAX, REFUSE_S
 from tests.golden.write import AUTHOR, BOOT, FOLDER, STRATEGIES, codec, messages
 
 PAGE = (Path(__file__).parents[2] / "docs" / "dev" / "PROTOCOL.md").read_text(encoding="utf-8")

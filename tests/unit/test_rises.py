@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.strategies.diloco._state.rises import Measured, has_risen
+from p2ptrain.strategies.diloco.state.rises import Measured, has_risen
 
 TASK = {"batch_size": 1, "context": 1, "data": "shared", "schema": "blob:"}
 RUN = Manifest(name="run", task="text", task_config=TASK, strategy="diloco", tokens=1000)

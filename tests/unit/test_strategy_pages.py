@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from p2ptrain._operations.tasks.descriptions import describe, fields_of, module_of
-from p2ptrain.strategies import load, names
+from p2ptrain.node.strategies import load, names
+from p2ptrain.operations.tasks.descriptions import describe, fields_of, module_of
 from tests.helpers import RELEASED_STRATEGIES
 
 WITH_PHASES = [

@@ -4,16 +4,16 @@ from importlib import import_module
 
 import pytest
 
-from p2ptrain import strategies
-from p2ptrain._operations.tasks.descriptions import summary_of
-from p2ptrain.cli._common.options import STRATEGY_HELP
-from p2ptrain.control import formatting
-from p2ptrain.control._names import with_names
+from p2ptrain.cli.common.options import STRATEGY_HELP
 from p2ptrain.daemon.reporting.highlights import Tally, summarise
 from p2ptrain.daemon.reporting.logs import sentence
+from p2ptrain.display import formatting
+from p2ptrain.display.names import with_names
+from p2ptrain.membership.credit.table import CreditRow, Figures, OwnCredit
+from p2ptrain.node import strategies
+from p2ptrain.operations.tasks.descriptions import summary_of
 from p2ptrain.protocol.effects import Note
 from p2ptrain.protocol.errors import ManifestError
-from p2ptrain.swarm.credit import CreditRow, Figures, OwnCredit
 
 NAMES = {"o7cinpl6": "mint-jay"}
 

@@ -31,14 +31,14 @@ from msgspec.structs import replace
 from p2ptrain.daemon.daemon import Daemon, StartMode
 from p2ptrain.daemon.resources import enforcer
 from p2ptrain.daemon.resources.readings import Readings
-from p2ptrain.daemon.resources.sensors import SensorQuery
-from p2ptrain.daemon.storage.config import Config, NetworkSettings, TrainingSettings
-from p2ptrain.daemon.storage.home import Home
-from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms
+from p2ptrain.daemon.resources.sensors.reader import SensorQuery
+from p2ptrain.home.config import Config, NetworkSettings, TrainingSettings
+from p2ptrain.home.home import Home
+from p2ptrain.home.swarms import SwarmFolder, Swarms
 from p2ptrain.net.addresses import is_dialable
+from p2ptrain.net.admission.invite import EntryPoint, create_invite
+from p2ptrain.net.admission.join import join
 from p2ptrain.net.blobs import chunks as blob_chunks
-from p2ptrain.net.members.invite import EntryPoint, create_invite
-from p2ptrain.net.members.join import join
 from p2ptrain.net.trust import certificates
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.node.node import Node

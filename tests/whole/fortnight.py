@@ -7,13 +7,13 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from p2ptrain.cli._results.report import report
+from p2ptrain.cli.commands.report.command import report
 from p2ptrain.control.api import Frame
-from p2ptrain.daemon.storage import _snapshots
+from p2ptrain.home import snapshots
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.protocol.inputs import Evaluated, Trained
 from p2ptrain.protocol.manifest import Plan
-from p2ptrain.sim._history_checks import engine_of
+from p2ptrain.sim.history_checks import engine_of
 from p2ptrain.sim.toy import BATCH, toy_loss
 from tests.whole.loop import HERE
 from tests.whole.public_swarm import play
@@ -50,7 +50,7 @@ async def look(computer):
     async def inside():
         status = computer.daemon._reporter.status()
         file = computer.home.path / "report.html"
-        with patch("p2ptrain.cli._results.report.daemon_status", lambda *_: status):
+        with patch("p2ptrain.cli.commands.report.command.daemon_status", lambda *_: status):
             report.callback.__wrapped__(computer.home, None, str(file), None, None, None, None)
         learner = next((one._learner for one in reversed(computer.process.children)), None)
         engine = engine_of(computer)
@@ -126,7 +126,7 @@ async def story(swarm):
     with with_faulty_gpu(friend):
         await scene("failing", 150)
     await asyncio.sleep(240)
-    kept = _snapshots.read(server.folder).kept[1]
+    kept = snapshots.read(server.folder).kept[1]
     await swarm.command(founder, lambda it: it.decide(lambda state: replace(state, restore=(1, kept.digest))))
     await scene("restore", 240)
     shorter = replace(founder.folder.manifest(), tokens=150 * STEP_TOKENS)

@@ -11,11 +11,11 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from p2ptrain.daemon.storage import _result
+from p2ptrain.home import result as home_result
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.protocol import effects, inputs
-from p2ptrain.protocol._summaries import FOLDER
 from p2ptrain.protocol.messages import Piece
+from p2ptrain.protocol.summaries import FOLDER
 from p2ptrain.protocol.types import SOLVED, hash_blob
 from p2ptrain.sim.toy import random_point
 from p2ptrain.trainer import swarm_files
@@ -118,7 +118,7 @@ class Friends:
     def result(self, name):
         """Return the summaries in the head that `export` takes, and the tuned weights below it or None."""
         folder = self[name].folder
-        return self._heads[_Blobs(folder.blobs)[_result.read(folder).result.kept.offer.blob]]
+        return self._heads[_Blobs(folder.blobs)[home_result.read(folder).result.kept.offer.blob]]
 
     def head(self, name):
         return self.result(name)[0]

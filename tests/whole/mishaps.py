@@ -11,13 +11,13 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from p2ptrain._operations.swarms.pairing import name_server, save_server
 from p2ptrain.daemon.public.unpaired import ServerOptions, save_unpaired, wait_for_founder
-from p2ptrain.daemon.storage import backup
-from p2ptrain.daemon.storage.swarms import SwarmFolder
+from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.net.addresses import ip_version
-from p2ptrain.net.members.invite import Invite
-from p2ptrain.net.members.server_pairing import PairingCode
+from p2ptrain.net.admission.invite import Invite
+from p2ptrain.net.admission.server_pairing import PairingCode
+from p2ptrain.operations import backup
+from p2ptrain.operations.swarms.pairing import name_server, save_server
 from p2ptrain.protocol.types import Seconds
 from tests.whole.computers import Computer
 from tests.whole.public_swarm import PublicSwarm, play

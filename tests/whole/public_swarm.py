@@ -15,10 +15,10 @@ from p2ptrain.daemon.daemon import StartMode
 from p2ptrain.daemon.peers.invites import Invites
 from p2ptrain.daemon.public import owners
 from p2ptrain.daemon.public.weight_keeper import kept_copies
-from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms
+from p2ptrain.home.swarms import SwarmFolder, Swarms
 from p2ptrain.net.addresses import is_dialable
-from p2ptrain.net.members.invite import Invite, decode_invite
-from p2ptrain.net.members.join import join
+from p2ptrain.net.admission.invite import Invite, decode_invite
+from p2ptrain.net.admission.join import join
 from p2ptrain.protocol.errors import UnreachableError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import Seconds

@@ -21,7 +21,7 @@ from unittest.mock import patch
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from p2ptrain.net.members import _entries, succession
+from p2ptrain.net.admission import entries, succession
 from p2ptrain.net.trust import certificates, tls
 from p2ptrain.net.trust.certificates import CertificateChain, check_member, wall_clock
 from p2ptrain.net.trust.identity import Identity
@@ -244,7 +244,7 @@ def cheap(loop: VirtualLoop) -> Iterator[None]:
         patch.object(Identity, "sign", _sign),
         patch.object(certificates.SwarmVerifier, "verify", staticmethod(_verify)),
         patch.object(succession, "verify", _verify),
-        patch.object(_entries, "verify", _verify),
+        patch.object(entries, "verify", _verify),
         patch.object(Opener, "_open", _open_once(Opener._open)),
     ):
         identity = Identity(Ed25519PrivateKey.from_private_bytes(bytes(32)))

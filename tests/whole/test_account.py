@@ -8,9 +8,10 @@ from itertools import pairwise
 import click
 import pytest
 
-from p2ptrain.cli._everyday.status import format_status
-from p2ptrain.control import _account, _curve, _roster, progress
-from p2ptrain.control.formatting import number
+from p2ptrain.cli.commands.status import format_status
+from p2ptrain.display import curve, progress, run_summary
+from p2ptrain.display import roster as display_roster
+from p2ptrain.display.formatting import number
 from tests.tui.conftest import parsed_once, utc  # noqa: F401 - fixtures
 from tests.tui.showing import opened, seen
 from tests.whole import fortnight
@@ -68,7 +69,10 @@ def check_truth(scene, name, views):
     status, now = own.frame.status, own.frame.time
     account, run = status.account, status.progress
     roster = {one.name: one for one in account.members}
-    assert tuple(_roster.described(roster[one]) for one in ("founder", "friend", "server")) == STATES[scene]
+    assert (
+        tuple(display_roster.described(roster[one]) for one in ("founder", "friend", "server"))
+        == STATES[scene]
+    )
     assert roster["friend"].examples_per_s == pytest.approx(32 / STEP_S, rel=0.15)
     assert (account.curve[0].stage, account.curve[0].work) == (1, 0)
     assert sum(one.stage == 1 and one.work < 50 * STEP_TOKENS for one in account.curve) > 3
@@ -76,7 +80,7 @@ def check_truth(scene, name, views):
     assert run.stage == account.stage == 1 + (scene in ("stage", "end"))
     assert run.is_finished == (scene == "end")
     sound = views.get("founder") or views["friend"]
-    latest = _curve.latest(account)
+    latest = curve.latest(account)
     assert latest.loss == pytest.approx(sound.loss, abs=0.02)
     assert latest.work == pytest.approx(run.steps * STEP_TOKENS, abs=35 * STEP_TOKENS)
     if "server" in views:  # a lone member also counts what it has yet to send
@@ -96,15 +100,15 @@ def check_views(scene, name, own):
     page, report = text_of(own.page), text_of(own.report)
     for view in (small, large, printed, page, report):
         assert progress.sentence(status.progress, now) in view
-        assert _curve.trend(status.account) in view
-    assert f"<dd>{number(_curve.latest(status.account).loss)}</dd>" in own.page
+        assert curve.trend(status.account) in view
+    assert f"<dd>{number(curve.latest(status.account).loss)}</dd>" in own.page
     for view in (small, large, printed, report):
-        assert _account.work(status, now) in view
+        assert run_summary.work(status, now) in view
     for view in (small, large, printed):
-        assert all(one.text in view for one in _account.warnings(status))
+        assert all(one.text in view for one in run_summary.warnings(status))
         assert not re.search(r"weights [0-9a-f]{8}", view)
     for view in (large, page, report):
-        assert all(mark in view for _, mark in _curve.layout(status.account).marks)
+        assert all(mark in view for _, mark in curve.layout(status.account).marks)
     assert re.search(ON_SCREEN.get((scene, name), ""), small), small
     assert ("reachable" in small) == (scene == "outage")
     assert "computes wrongly" not in page, "the roster is not public"
@@ -159,4 +163,4 @@ def test_other_strategies_have_an_account_too(strategy, said):
     assert all(later < earlier + 0.05 for earlier, later in pairwise(losses)), (
         "the latecomer's own is not in it"
     )
-    assert "down from" in _curve.trend(account)
+    assert "down from" in curve.trend(account)

@@ -4,15 +4,15 @@ import asyncio
 import errno
 from unittest.mock import patch
 
-from p2ptrain import _files
 from p2ptrain.daemon.resources.readings import Readings
+from p2ptrain.system import durable
 from tests.whole.computers import NoSensors
 from tests.whole.mishaps import NamedSwarm, tell, until, warnings
 
 
 def test_a_decision_that_could_not_be_saved_is_saved_once_there_is_room() -> None:
     async def story(swarm: NamedSwarm) -> None:
-        server, write = swarm.server, _files.write
+        server, write = swarm.server, durable.write
         await swarm.member()
 
         def write_unless_full(path, data) -> None:
@@ -21,7 +21,7 @@ def test_a_decision_that_could_not_be_saved_is_saved_once_there_is_room() -> Non
             write(path, data)
 
         with (
-            patch.object(_files, "write", write_unless_full),
+            patch.object(durable, "write", write_unless_full),
             patch.object(NoSensors, "read", lambda *_: Readings(disk_free=4096)),
         ):
             await swarm.decide(lambda folder: folder.decide(lambda state: state.revoke_invite(bytes(32))))

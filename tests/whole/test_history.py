@@ -3,8 +3,8 @@
 import asyncio
 import shutil
 
-from p2ptrain.daemon.storage.journal import replay
-from p2ptrain.sim._history_checks import engine_of
+from p2ptrain.home.journal import replay
+from p2ptrain.sim.history_checks import engine_of
 from tests.whole.public_swarm import check
 
 

@@ -5,9 +5,9 @@ from unittest.mock import patch
 
 import click
 
-from p2ptrain.cli._everyday.status import format_status
-from p2ptrain.cli._swarms.peers import _roster_rows
-from p2ptrain.control import _account
+from p2ptrain.cli.commands.peers import _roster_rows
+from p2ptrain.cli.commands.status import format_status
+from p2ptrain.display import run_summary
 from p2ptrain.net.blobs.pull import Puller
 from p2ptrain.protocol.errors import UnreachableError
 from tests.whole import fortnight
@@ -35,7 +35,7 @@ def unable_to_send(sender):
 
 
 def warnings_of(status):
-    return [one.text for one in _account.warnings(status)]
+    return [one.text for one in run_summary.warnings(status)]
 
 
 async def story(swarm):

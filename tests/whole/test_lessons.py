@@ -11,11 +11,11 @@ import pytest
 from msgspec.structs import replace
 
 from p2ptrain.control.api import PauseCommand
-from p2ptrain.coordination import _lessons
-from p2ptrain.daemon.storage import _result, _summaries
+from p2ptrain.coordination import chat_steps
+from p2ptrain.home import result, summaries
 from p2ptrain.protocol import effects, inputs
-from p2ptrain.protocol._summaries import FOLDER
 from p2ptrain.protocol.messages import Piece
+from p2ptrain.protocol.summaries import FOLDER
 from p2ptrain.protocol.types import OWN, hash_blob
 from p2ptrain.sim.toy import SIZE
 from p2ptrain.trainer import swarm_files
@@ -48,7 +48,7 @@ class Pupils(Friends):
     def knows(self, name):
         """Return the share of each friend's answers that the export of one gets right."""
         folder = self[name].folder
-        return _Blobs(folder.blobs)[_result.read(folder).result.kept.offer.blob][: len(NAMES)]
+        return _Blobs(folder.blobs)[result.read(folder).result.kept.offer.blob][: len(NAMES)]
 
     def lessons(self, name):
         return sum(author == name for author, _ in self.passes)
@@ -157,7 +157,7 @@ def test_new_chats_are_learnt_without_forgetting_a_friend_who_is_away():
     check(story)
 
 
-@pytest.mark.parametrize(("kept", "lessons"), [(0.95, 1), (0.5, 1 + _lessons.REPAIRS_MAX)])
+@pytest.mark.parametrize(("kept", "lessons"), [(0.95, 1), (0.5, 1 + chat_steps.REPAIRS_MAX)])
 def test_friends_who_are_together_repair_spoilt_answers_a_few_times_and_finish_once(kept, lessons):
     async def story(friends):
         friends.kept = kept
@@ -213,7 +213,7 @@ def test_a_withdrawn_adapter_leaves_the_model():
         await friends.begin()
         await friends.join("bob")
         await friends.finish("ann", "bob")
-        _summaries.set_withdrawn(friends["bob"].folder, True)
+        summaries.set_withdrawn(friends["bob"].folder, True)
         await friends.wait(30)
         await friends.finish("ann", "bob")
         assert friends.knows("ann") == friends.knows("bob") == about(1, 0, 0)
@@ -272,6 +272,6 @@ def test_stops_power_cuts_and_pauses_leave_one_model_with_all_answers(seed):
         await friends.wait(60)
         await friends.finish(*NAMES)
         assert friends.knows("ann") == friends.knows("bob") == friends.knows("cem")
-        assert min(friends.knows("ann")) >= friends.kept * _lessons.RIGHT - 0.01
+        assert min(friends.knows("ann")) >= friends.kept * chat_steps.RIGHT - 0.01
 
     check(story)

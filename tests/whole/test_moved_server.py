@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from p2ptrain.daemon.public.servers import ServerList
-from p2ptrain.daemon.storage.swarms import Swarms
-from p2ptrain.net.members.swarm_state import Profile
+from p2ptrain.home.swarms import Swarms
+from p2ptrain.net.admission.swarm_state import Profile
 from tests.whole.mishaps import NAME, NamedSwarm, meets, tell, until, warnings
 
 

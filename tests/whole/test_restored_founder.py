@@ -7,7 +7,7 @@ import pytest
 
 from p2ptrain.daemon.peers.invites import Invites
 from p2ptrain.daemon.public.servers import ServerList
-from p2ptrain.net.members.swarm_state import Profile
+from p2ptrain.net.admission.swarm_state import Profile
 from tests.whole.mishaps import NAME, NamedSwarm, meets, tell, until
 
 

@@ -14,16 +14,16 @@ from p2ptrain.daemon.peers.invites import Invites
 from p2ptrain.daemon.public import owners
 from p2ptrain.daemon.public.weight_keeper import kept_copies
 from p2ptrain.daemon.training import shared_files
+from p2ptrain.net.admission.admitting import Admission, JoinRefusedError, Refusal
+from p2ptrain.net.admission.invite import EntryPoint
+from p2ptrain.net.admission.join import NoIssuerError
+from p2ptrain.net.admission.succession import KeptCopy, Motion, VoteAction
 from p2ptrain.net.blobs.fetch import fetch_from_any
-from p2ptrain.net.members.admission import Admission, JoinRefusedError, Refusal
-from p2ptrain.net.members.invite import EntryPoint
-from p2ptrain.net.members.join import NoIssuerError
-from p2ptrain.net.members.succession import KeptCopy, Motion, VoteAction
 from p2ptrain.net.trust.certificates import MemberCertificate, Membership, Role, wall_clock
 from p2ptrain.protocol.errors import ConfigError, RefusedError
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.sim.toy import SIZE
-from p2ptrain.strategies.gossip._race.hint import DEAD_STEPS
+from p2ptrain.strategies.gossip.race.hint import DEAD_STEPS
 from p2ptrain.trainer.swarm_files import SwarmFileStore, reference_of
 from tests.helpers import first_of
 from tests.whole.computers import Computer
@@ -94,7 +94,7 @@ def test_stewards_take_over_for_months_until_the_founder_returns() -> None:
         await asyncio.sleep(5)
         assert bootstrap.name not in swarm.connected(founder)
 
-    with patch("p2ptrain.net.members.admission.RENEWAL_CHECK_S", 10.0):
+    with patch("p2ptrain.net.admission.admitting.RENEWAL_CHECK_S", 10.0):
         check(story, "the swarm revoked it")
 
 
@@ -142,7 +142,7 @@ def test_a_renewal_by_a_void_key_is_not_accepted() -> None:
         await asyncio.sleep(60)
         assert member.folder.membership().member.expires > before.member.expires
 
-    with patch("p2ptrain.net.members.admission.RENEWAL_CHECK_S", 10.0):
+    with patch("p2ptrain.net.admission.admitting.RENEWAL_CHECK_S", 10.0):
         check(story)
 
 
@@ -185,7 +185,7 @@ def test_owners_behind_nat_renew_invite_and_revoke_and_the_founder_confirms() ->
         assert (state.peers, state.invites) == ((pest.peer,), (first.key,))
         assert (await swarm.enter(second)).folder.membership().member.issuer is None
 
-    with patch("p2ptrain.net.members.admission.RENEWAL_CHECK_S", 10.0):
+    with patch("p2ptrain.net.admission.admitting.RENEWAL_CHECK_S", 10.0):
         check(story, "the swarm revoked it")
 
 

@@ -6,11 +6,11 @@ import pytest
 from msgspec.structs import replace
 
 from p2ptrain.control.api import PauseCommand
-from p2ptrain.daemon.storage import _summaries
-from p2ptrain.daemon.training import _summaries as exchange
-from p2ptrain.daemon.training._summaries import SummaryExchange
-from p2ptrain.protocol._summaries import Tuned, summary_bytes_max
+from p2ptrain.daemon.training import summaries as exchange
+from p2ptrain.daemon.training.summaries import SummaryExchange
+from p2ptrain.home import summaries
 from p2ptrain.protocol.messages import Piece
+from p2ptrain.protocol.summaries import Tuned, summary_bytes_max
 from p2ptrain.protocol.types import hash_blob, short
 from tests.whole.friends import FROZEN, SCHEMA, TUNED, check, inside
 from tests.whole.loop import HERE
@@ -118,14 +118,14 @@ def test_a_withdrawn_summary_is_deleted_everywhere_and_no_old_copy_brings_it_bac
     async def story(friends):
         await together(friends, has_server=True)
         await friends["cem"].stop()
-        _summaries.set_withdrawn(friends["bob"].folder, True)
+        summaries.set_withdrawn(friends["bob"].folder, True)
         await friends.wait(20)
         assert [friends.head(one) for one in ("ann", "bob")] == [["ann", "cem"]] * 2
         await friends["bob"].stop()
         await friends.visit("cem")
         assert friends.head("cem") == ["ann", "cem"]
         assert [friends.stored(one) for one in (*ALL, "server")] == [["ann", "cem"]] * 4
-        _summaries.set_withdrawn(friends["bob"].folder, False)
+        summaries.set_withdrawn(friends["bob"].folder, False)
         await friends.visit("bob")
         await friends.until(lambda: friends.head("ann") == ALL, 30)
 
@@ -185,7 +185,7 @@ def test_a_damaged_summary_is_fetched_again():
     async def story(friends):
         await together(friends)
         await friends["bob"].stop()
-        for file in _summaries.SummaryStore(friends["bob"].folder).path.glob("?" * 64):
+        for file in summaries.SummaryStore(friends["bob"].folder).path.glob("?" * 64):
             file.write_bytes(file.read_bytes()[::-1])
         await friends.visit("bob")
         assert friends.head("bob") == friends.stored("bob") == ALL

@@ -17,13 +17,13 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from p2ptrain._system import move_blob
 from p2ptrain.net.blobs.server import PIECES
 from p2ptrain.protocol.effects import Checkpoint, Effect, Publish
 from p2ptrain.protocol.inputs import Input, LearnFailed, Published, Saved, TrainerReady
 from p2ptrain.protocol.types import BlobId, Ref, Seconds, hash_blob
 from p2ptrain.sim.toy import BATCH, SAVING_S, SIZE, ToyLearner, Vector
 from p2ptrain.sim.trainer import SimTrainer
+from p2ptrain.system.portable import move_blob
 from p2ptrain.trainer.process import messages
 from tests.whole.loop import HERE, Process
 

@@ -12,24 +12,25 @@ from math import isfinite
 from pathlib import Path
 from typing import Any
 
-from p2ptrain import __version__, _machine
-from p2ptrain._server_install import is_server_install
+from p2ptrain import __version__
 from p2ptrain.control.api import Finding
-from p2ptrain.control.formatting import human_seconds
 from p2ptrain.daemon.doctor import network
 from p2ptrain.daemon.doctor.findings import broken, failure, ok, skipped, warning
 from p2ptrain.daemon.doctor.gpu import TorchProbe
 from p2ptrain.daemon.resources.readings import DISK_FREE_MIN
-from p2ptrain.daemon.resources.sensors import read_battery
+from p2ptrain.daemon.resources.sensors.reader import read_battery
 from p2ptrain.daemon.resources.sensors.systems import OperatingSystem, this_system
-from p2ptrain.daemon.storage.config import Conditions, Config, NetworkSettings, load_config
-from p2ptrain.daemon.storage.swarms import SwarmFolder
+from p2ptrain.display.formatting import human_seconds
+from p2ptrain.home.config import Conditions, Config, NetworkSettings, load_config
+from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.net.trust.certificates import Clock, wall_clock
 from p2ptrain.net.trust.identity import Identity, nickname
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.protocol.limits import GIB
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import PeerId, Seconds, plural, short
+from p2ptrain.system import machine
+from p2ptrain.system.server_install import is_server_install
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.process.hardware import ProbeRequest, ProbeResult, ProbeStage
 
@@ -66,7 +67,7 @@ def versions(python: tuple[int, ...] = sys.version_info[:3]) -> Finding:
 
 
 def memory(available: int | None = None) -> Finding:
-    found = _machine.memory()
+    found = machine.memory()
     available = found.available if available is None else available
     limited = " in this container or job" if found.is_limited else ""
     seen = f"{_gb(available)} of {_gb(found.total)} available{limited}"

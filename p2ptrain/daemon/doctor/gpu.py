@@ -14,13 +14,13 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from p2ptrain import _system
-from p2ptrain._polling import POLL_INTERVAL_S
 from p2ptrain.control.api import Finding
 from p2ptrain.daemon.doctor.findings import failure, ok, warning
-from p2ptrain.installation import environment, shell_line
 from p2ptrain.protocol.limits import GIB
 from p2ptrain.protocol.types import Seconds, clean
+from p2ptrain.system import portable
+from p2ptrain.system.installation import environment, shell_line
+from p2ptrain.system.polling import POLL_INTERVAL_S
 from p2ptrain.trainer.process.hardware import ProbeRequest, ProbeResult, ProbeStage
 
 PCI = Path("/sys/bus/pci/devices")
@@ -221,7 +221,7 @@ def _ask_driver(*options: str) -> str | None:
             text=True,
             timeout=NVIDIA_SMI_S,
             errors="replace",
-            creationflags=_system.NO_WINDOW,
+            creationflags=portable.NO_WINDOW,
         )
     except subprocess.TimeoutExpired:
         return None

@@ -12,15 +12,15 @@ from typing import NamedTuple
 import psutil
 from msgspec import Struct
 
-from p2ptrain.control._names import with_names
 from p2ptrain.control.api import Checkup, Finding
 from p2ptrain.daemon.doctor import reachability
 from p2ptrain.daemon.doctor.findings import failure, ok, warning
-from p2ptrain.daemon.storage.config import NetworkSettings
+from p2ptrain.display.names import with_names
+from p2ptrain.home.config import NetworkSettings
 from p2ptrain.net import speed_test
 from p2ptrain.net.addresses import CARRIER_NAT, INTERNET_HOSTS, IP_FAMILIES, Address, family_of, parse_address
 from p2ptrain.net.interfaces import Interface, source_host, usable_interfaces
-from p2ptrain.net.reach import _large_packets
+from p2ptrain.net.reach import large_packets
 from p2ptrain.net.reach.dial_back import DialBackResult
 from p2ptrain.net.router.portmap import PortState
 from p2ptrain.net.transport import Transport
@@ -206,8 +206,8 @@ async def _packets(here: CheckupContext) -> list[Finding]:
     silent = [here.name(peer) for (peer, _), is_silent in zip(tried, stalls, strict=True) if is_silent]
     if not silent:
         return []
-    seen = f"{silent[0]} accepts a connection and then falls silent; {_large_packets.CAUSE}"
-    return [warning("packets", seen, _large_packets.REMEDY)]
+    seen = f"{silent[0]} accepts a connection and then falls silent; {large_packets.CAUSE}"
+    return [warning("packets", seen, large_packets.REMEDY)]
 
 
 def _witness_rank(transport: Transport, peer: PeerId, near: reachability.IsLocal) -> tuple[bool, bool]:

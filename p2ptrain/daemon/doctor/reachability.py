@@ -5,8 +5,8 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from p2ptrain.control.api import Finding
-from p2ptrain.control.formatting import round_trip
 from p2ptrain.daemon.doctor.findings import failure, ok, open_firewall, skipped, warning
+from p2ptrain.display.formatting import round_trip
 from p2ptrain.net.addresses import Address, is_public
 from p2ptrain.net.reach.dial_back import DialBackOutcome, DialBackResult, agreed, proven
 from p2ptrain.net.router.portmap import DOUBLE_NAT_HINT, VIRTUAL_HINT, PortState

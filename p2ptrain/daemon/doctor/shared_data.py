@@ -1,15 +1,15 @@
 """Checks the data of a swarm that brings its own."""
 
 from p2ptrain.control.api import Finding
-from p2ptrain.control.formatting import human_bytes
 from p2ptrain.daemon.doctor.findings import broken, ok, skipped, warning
-from p2ptrain.daemon.storage.config import Config
-from p2ptrain.daemon.storage.swarms import SwarmFolder
+from p2ptrain.data.storage import hub
+from p2ptrain.data.storage.cache import ShardCache
+from p2ptrain.data.storage.index import HubRange, ShardIndex, load_index
+from p2ptrain.display.formatting import human_bytes
+from p2ptrain.home.config import Config
+from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.tasks._data.storage import hub
-from p2ptrain.tasks._data.storage.cache import ShardCache
-from p2ptrain.tasks._data.storage.index import HubRange, ShardIndex, load_index
 
 
 def shared_data(manifest: Manifest, folder: SwarmFolder, config: Config) -> Finding:

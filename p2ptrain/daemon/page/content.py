@@ -14,14 +14,15 @@ import msgspec
 from markupsafe import Markup, escape
 from msgspec import Struct
 
-from p2ptrain.control import _curve, _curve_svg, formatting, invites, progress, svg
 from p2ptrain.control.api import Account, Progress
-from p2ptrain.control.milestones import sentence_of
 from p2ptrain.daemon.page.server import WebResource
 from p2ptrain.daemon.page.summary import AgreedProgress, CurvePoint, measurements
+from p2ptrain.display import curve as display_curve
+from p2ptrain.display import curve_svg, formatting, invites, progress, svg
+from p2ptrain.display.milestones import sentence_of
+from p2ptrain.membership.credit.table import CreditTable
 from p2ptrain.protocol.types import clean
-from p2ptrain.strategies.diloco._state.catalogue import Catalogue
-from p2ptrain.swarm.credit import CreditTable
+from p2ptrain.strategies.diloco.state.catalogue import Catalogue
 from p2ptrain.trainer.process.messages import IMAGE_SIDE_MAX
 
 SCRIPTS = ("page.js", "lean-qr.js")
@@ -120,7 +121,7 @@ def render(facts: PageFacts, *, is_preview: bool = False) -> tuple[dict[str, Web
     """Return the replies by path, and the stream's events. Links are relative, to work behind a proxy."""
     template, values = _template(), {**msgspec.structs.asdict(facts), "is_preview": is_preview}
     values["curve"] = measurements(facts.progress.curve)
-    values["latest"] = _curve.latest(facts.account)
+    values["latest"] = display_curve.latest(facts.account)
     replies = {"/page.json": WebResource(msgspec.json.encode(facts), "application/json")}
     for path, root in (("/", "./"), (f"/j/{facts.id}", "../")):
         replies[path] = WebResource(template.render(values, root=root).encode(), "text/html")
@@ -179,7 +180,7 @@ def _template() -> jinja2.Template:
         "words": progress,
         "ending": _ending,
         "basis": _basis,
-        "run_chart": _curve_svg.draw,
+        "run_chart": curve_svg.draw,
     }
     return environment.from_string(_static("page.html"), {"style": _style(), "chart": _chart, **words})
 

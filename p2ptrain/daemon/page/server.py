@@ -13,11 +13,11 @@ from functools import cached_property
 
 from aiohttp import web
 
-from p2ptrain import _machine
 from p2ptrain.net.channel.server import http_logger, listening_socket
 from p2ptrain.net.channel.sockets import cut
 from p2ptrain.net.event_loop import Background, loop_time
 from p2ptrain.protocol.types import Seconds
+from p2ptrain.system import machine
 
 VISITORS_MAX = 2048
 """Open connections. Half of them may be streams; further visitors poll instead."""
@@ -63,7 +63,7 @@ class WebSite:
 
 def room_for_visitors() -> int:
     """Raise the limit on open files as far as needed and allowed, and return how many visitors fit."""
-    return max(VISITORS_MIN, _machine.allow_open_files(VISITORS_MAX + RESERVED_FILES) - RESERVED_FILES)
+    return max(VISITORS_MIN, machine.allow_open_files(VISITORS_MAX + RESERVED_FILES) - RESERVED_FILES)
 
 
 class PageServer:

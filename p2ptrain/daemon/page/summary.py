@@ -20,15 +20,15 @@ from cryptography import x509
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from p2ptrain import _files
-from p2ptrain.control.milestones import sentence_of
 from p2ptrain.daemon.reporting.logs import logger
+from p2ptrain.display.milestones import sentence_of
 from p2ptrain.net.trust.certificates import MemberCertificate, Membership, check_member
 from p2ptrain.net.trust.identity import Identity, verify
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import RemoteProtocolError
 from p2ptrain.protocol.messages import Natural, Number, Share, decode
 from p2ptrain.protocol.types import PeerId, SwarmId, clean
+from p2ptrain.system import durable
 from p2ptrain.trainer.process.messages import IMAGES_MAX, LabelledImage
 
 SUMMARY_DOMAIN = b"p2ptrain-summary-v1\0"
@@ -163,7 +163,7 @@ class SummaryStore:
         """Write any changes. After a failure, the next call tries again."""
         if (held := self._held) != self._saved:
             with suppress(OSError):  # the resource policy reports a full disk
-                _files.write(self._path, msgspec.msgpack.encode([one.raw for one in held]))
+                durable.write(self._path, msgspec.msgpack.encode([one.raw for one in held]))
                 self._saved = held
 
     def _load(self) -> None:

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import psutil
 
-from p2ptrain.control.formatting import human_bytes
 from p2ptrain.daemon.page.summary import (
     DEVICE_CHARS_MAX,
     MILESTONES_MAX,
@@ -24,7 +23,8 @@ from p2ptrain.daemon.page.summary import (
     sign_summary,
 )
 from p2ptrain.daemon.reporting.status import Components
-from p2ptrain.daemon.storage import _consent, history
+from p2ptrain.display.formatting import human_bytes
+from p2ptrain.home import consent, history
 from p2ptrain.net.event_loop import loop_time
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.node.lifecycle import State
@@ -73,7 +73,7 @@ class SummaryWriter:
         self._manifest = parts.folder.manifest()
         state = parts.folder.swarm_state()
         # Later stages of other tasks read the same files, and those samples show a member's own examples.
-        self.was_private = self._manifest.task == "text" and _consent.was_private(parts.folder, state)
+        self.was_private = self._manifest.task == "text" and consent.was_private(parts.folder, state)
         self._occasion: object = None
         self._sample: PublicSample | None = self.latest.sample if self.latest else None
         self._sample_at: Seconds = 0.0

@@ -7,7 +7,7 @@ from contextlib import suppress
 from itertools import islice
 
 from p2ptrain.daemon.reporting.logs import logger
-from p2ptrain.daemon.storage.swarms import SwarmFolder
+from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.net.trust.certificates import SwarmVerifier, read_chain
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import RemoteProtocolError

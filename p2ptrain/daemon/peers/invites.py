@@ -12,13 +12,12 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
-from p2ptrain import _files
 from p2ptrain.daemon.peers.contacts import saved_contacts
 from p2ptrain.daemon.public.owners import cast_vote, is_owner
-from p2ptrain.daemon.storage import _consent
-from p2ptrain.daemon.storage.swarms import SwarmFolder
+from p2ptrain.home import consent
+from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.net.addresses import VIA, address_or_none, is_public
-from p2ptrain.net.members.invite import (
+from p2ptrain.net.admission.invite import (
     NO_COUNT,
     NO_END,
     OWNERS_VERSION,
@@ -29,14 +28,15 @@ from p2ptrain.net.members.invite import (
     decode_invite,
     invite_digest,
 )
-from p2ptrain.net.members.succession import Motion, VoteAction
-from p2ptrain.net.members.swarm_state import SwarmState
+from p2ptrain.net.admission.succession import Motion, VoteAction
+from p2ptrain.net.admission.swarm_state import SwarmState
 from p2ptrain.net.trust.certificates import Role, wall_clock
 from p2ptrain.net.trust.identity import read_private
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.messages import Contact
 from p2ptrain.protocol.types import PeerId, short
+from p2ptrain.system import durable
 
 INVITES_MAX = 1024
 """The oldest are forgotten first (guess)."""
@@ -106,7 +106,7 @@ class Invites:
             root = folder.need_root("ask the swarm's founder for an invite")
             invite = create_invite(root, seed, ends, uses, role, points, public=public)
             if public and not self.is_open_to_anyone():
-                folder.decide(_consent.opened)
+                folder.decide(consent.opened)
         self.remember(invite, now)
         return invite
 
@@ -117,7 +117,7 @@ class Invites:
         while len(kept) >= INVITES_MAX:
             kept.remove(min(kept, key=lambda record: record.expires == NO_END))
         kept.append(InviteRecord(invite.key, invite.expires, invite.uses, invite.is_uncounted))
-        _files.write(self._path, msgspec.msgpack.encode(kept))
+        durable.write(self._path, msgspec.msgpack.encode(kept))
 
     def listed(self, now: datetime) -> list[InviteView]:
         """Return all invites, newest first."""

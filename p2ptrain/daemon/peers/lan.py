@@ -10,14 +10,14 @@ from p2ptrain.control.api import Done, Finding, JoinRequest, Requests
 from p2ptrain.daemon.doctor.findings import skipped
 from p2ptrain.daemon.doctor.reachability import lan
 from p2ptrain.daemon.reporting.logs import logger
-from p2ptrain.daemon.storage.config import NetworkSettings
-from p2ptrain.daemon.storage.swarms import SwarmFolder
+from p2ptrain.home.config import NetworkSettings
+from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.net.addresses import Address
+from p2ptrain.net.admission.admitting import JoinRefusedError, Refusal, Welcome
+from p2ptrain.net.admission.join import JoinServer
+from p2ptrain.net.admission.join_request import Applicant, JoinRequestServer
 from p2ptrain.net.event_loop import Background, loop_time
 from p2ptrain.net.interfaces import usable_interfaces
-from p2ptrain.net.members.admission import JoinRefusedError, Refusal, Welcome
-from p2ptrain.net.members.join import JoinServer
-from p2ptrain.net.members.join_request import Applicant, JoinRequestServer
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.certificates import Role
 from p2ptrain.net.trust.identity import nickname

@@ -9,13 +9,11 @@ from operator import methodcaller
 from aiohttp import web
 from msgspec.structs import replace
 
-from p2ptrain.daemon.peers._settling import Settler
+from p2ptrain.daemon.peers.settling import Settler
 from p2ptrain.daemon.public.stewardship import Stewardship
 from p2ptrain.daemon.reporting.logs import logger
-from p2ptrain.daemon.storage.swarms import SwarmFolder
-from p2ptrain.net.channel.server import JOIN_PATH
-from p2ptrain.net.event_loop import wait_for_event
-from p2ptrain.net.members.admission import (
+from p2ptrain.home.swarms import SwarmFolder
+from p2ptrain.net.admission.admitting import (
     RENEWAL_CHECK_S,
     Admission,
     AdmissionBook,
@@ -26,9 +24,17 @@ from p2ptrain.net.members.admission import (
     check_request,
     is_public_request,
 )
-from p2ptrain.net.members.join import ISSUERS_MAX, WELCOME_BYTES_MAX, JoinServer, ask_issuer, forward_request
-from p2ptrain.net.members.state_gossip import StateGossip
-from p2ptrain.net.members.swarm_state import SwarmState, SwarmStateStore
+from p2ptrain.net.admission.join import (
+    ISSUERS_MAX,
+    WELCOME_BYTES_MAX,
+    JoinServer,
+    ask_issuer,
+    forward_request,
+)
+from p2ptrain.net.admission.state_gossip import StateGossip
+from p2ptrain.net.admission.swarm_state import SwarmState, SwarmStateStore
+from p2ptrain.net.channel.server import JOIN_PATH
+from p2ptrain.net.event_loop import wait_for_event
 from p2ptrain.net.reach.client import TURNED_AWAY, ask
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.authority import Issuer, Root, is_ahead, is_due

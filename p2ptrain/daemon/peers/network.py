@@ -11,27 +11,27 @@ from p2ptrain.control.api import Checkup, Finding
 from p2ptrain.daemon.doctor.network import CheckupContext, examine
 from p2ptrain.daemon.doctor.reachability import CloneEvidence
 from p2ptrain.daemon.driver import Driver
-from p2ptrain.daemon.peers._clock import are_all_out_of_date, clock_trouble, watch_clock
-from p2ptrain.daemon.peers._copies import CopyGuard
-from p2ptrain.daemon.peers._relaying import relay_limits, relay_trouble
-from p2ptrain.daemon.peers._server_search import ServerSearch
+from p2ptrain.daemon.peers.clock import are_all_out_of_date, clock_trouble, watch_clock
 from p2ptrain.daemon.peers.contacts import FORMER_MAX, ContactBook, saved_contacts
+from p2ptrain.daemon.peers.copies import CopyGuard
 from p2ptrain.daemon.peers.invites import choose_entry_points
 from p2ptrain.daemon.peers.lan import JoinApproval, LanService
 from p2ptrain.daemon.peers.membership import MembershipManager
 from p2ptrain.daemon.peers.peer_book import PeerBook
 from p2ptrain.daemon.peers.reachability import NatTraversal, is_only_here, own_addresses
+from p2ptrain.daemon.peers.relaying import relay_limits, relay_trouble
+from p2ptrain.daemon.peers.server_search import ServerSearch
 from p2ptrain.daemon.peers.versions import VersionWatch
 from p2ptrain.daemon.public.servers import ServerConnector
 from p2ptrain.daemon.public.weight_keeper import WeightKeeper
 from p2ptrain.daemon.reporting.logs import logger
-from p2ptrain.daemon.storage.config import LimitSettings, NetworkSettings
-from p2ptrain.daemon.storage.swarms import SwarmFolder
+from p2ptrain.home.config import LimitSettings, NetworkSettings
+from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.net.addresses import Address, is_dialable, is_link_local, is_wildcard
+from p2ptrain.net.admission.invite import EntryPoint
+from p2ptrain.net.admission.join import JoinServer
+from p2ptrain.net.admission.succession import OnlineMember
 from p2ptrain.net.event_loop import Background, loop_time
-from p2ptrain.net.members.invite import EntryPoint
-from p2ptrain.net.members.join import JoinServer
-from p2ptrain.net.members.succession import OnlineMember
 from p2ptrain.net.relay.server import RelayLimits
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.certificates import Clock, Membership, SwarmVerifier, read_chain, wall_clock

@@ -5,13 +5,13 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from p2ptrain import _files
 from p2ptrain.control.api import Done, PeerCommand
-from p2ptrain.daemon.storage.swarms import SwarmFolder
+from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.net.trust.identity import read_private
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ConfigError, writing
 from p2ptrain.protocol.types import PeerId, clean, peer_from_text, peer_text, short
+from p2ptrain.system import durable
 
 
 class PeerPreferences(Struct, frozen=True, omit_defaults=True):
@@ -67,7 +67,7 @@ class PeerBook:
             raise ConfigError(f"{self._path} cannot hold more than {limits.PEERS_MAX} peers")
         data = msgspec.json.encode({peer_text(one): entry for one, entry in entries.items()})
         with writing(self._path):
-            _files.write(self._path, msgspec.json.format(data) + b"\n")
+            durable.write(self._path, msgspec.json.format(data) + b"\n")
         self._entries = entries
 
 

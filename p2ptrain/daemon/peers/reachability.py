@@ -9,7 +9,7 @@ import psutil
 
 from p2ptrain.daemon.doctor.reachability import CLOCK_WRONG_S
 from p2ptrain.daemon.peers.contacts import ContactBook
-from p2ptrain.daemon.storage.config import NetworkSettings, named_address
+from p2ptrain.home.config import NetworkSettings, named_address
 from p2ptrain.net.addresses import (
     IP_FAMILIES,
     VIA,

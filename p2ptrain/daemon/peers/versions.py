@@ -6,8 +6,8 @@ contact those that it has refused, and the others read that.
 
 from collections.abc import Callable, Sequence
 
-from p2ptrain.control._run import Member
 from p2ptrain.control.api import Finding, OtherVersion
+from p2ptrain.control.run import Member
 from p2ptrain.daemon.doctor.findings import warning
 from p2ptrain.daemon.peers.contacts import ContactBook
 from p2ptrain.daemon.reporting.logs import logger
@@ -79,7 +79,7 @@ class VersionWatch:
         online = self._transport.connected
         if online and membership.neighbours is not None:  # in a large swarm, most are not connected here
             online = self._node.reachable(loop_time())
-        heard = {}
+        heard: dict[str, int] = {}
         present = {short(self._node.setup.me)}
         for peer in online:
             contact = membership.contact(peer)

@@ -19,12 +19,29 @@ from typing import Any, TypeVar
 import msgspec
 from aiohttp import web
 
-from p2ptrain import _files
 from p2ptrain.control.api import DeviceView
 from p2ptrain.daemon.driver import Driver
 from p2ptrain.daemon.peers.network import SwarmNetwork
 from p2ptrain.daemon.reporting.logs import logger
-from p2ptrain.daemon.storage.swarms import SwarmFolder
+from p2ptrain.home.swarms import SwarmFolder
+from p2ptrain.membership.credit.collector import (
+    ROUND_S,
+    CreditCollector,
+    ReceiptBook,
+    ReceiptReply,
+    SavedCredit,
+)
+from p2ptrain.membership.credit.records import (
+    BOOTSTRAP_BYTES_MAX,
+    CHANGES_MAX,
+    MEMBER_BYTES_MAX,
+    RECORD_BYTES_MAX,
+    CreditCodec,
+    CreditStore,
+    StoreChanges,
+    StoredRecord,
+)
+from p2ptrain.membership.credit.table import CreditRow, CreditTable, OwnCredit
 from p2ptrain.migrations.manifest import read_manifest
 from p2ptrain.net.channel.server import peer_of, throttle
 from p2ptrain.net.event_loop import Background, loop_time
@@ -36,18 +53,7 @@ from p2ptrain.protocol.errors import Offence, RemoteProtocolError, UnreachableEr
 from p2ptrain.protocol.messages import decode
 from p2ptrain.protocol.rate_limit import Buckets, TokenBucket, backoff
 from p2ptrain.protocol.types import PeerId, Seconds, remember
-from p2ptrain.swarm.credit import CreditRow, CreditTable, OwnCredit
-from p2ptrain.swarm.credit.collector import ROUND_S, CreditCollector, ReceiptBook, ReceiptReply, SavedCredit
-from p2ptrain.swarm.credit.records import (
-    BOOTSTRAP_BYTES_MAX,
-    CHANGES_MAX,
-    MEMBER_BYTES_MAX,
-    RECORD_BYTES_MAX,
-    CreditCodec,
-    CreditStore,
-    StoreChanges,
-    StoredRecord,
-)
+from p2ptrain.system import durable
 
 PATH = "/credit/"
 TICK_S: Seconds = 1.0
@@ -78,7 +84,7 @@ T = TypeVar("T")
 def write_checked(path: Path, value: object) -> None:
     """Write msgpack and its checksum atomically. May raise OSError."""
     body = msgspec.msgpack.encode(value)
-    _files.write(path, hashlib.sha256(body).digest() + body)
+    durable.write(path, hashlib.sha256(body).digest() + body)
 
 
 def read_checked(path: Path, kind: type[T]) -> T:

@@ -4,10 +4,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from p2ptrain.control.formatting import human_seconds
-from p2ptrain.daemon.storage.swarms import OWN_VOTES, SwarmFolder
-from p2ptrain.net.members.succession import Motion, VoteAction, sign_vote
-from p2ptrain.net.members.swarm_state import OWNERS_MAX, SuccessionRules, SwarmState
+from p2ptrain.display.formatting import human_seconds
+from p2ptrain.home.swarms import OWN_VOTES, SwarmFolder
+from p2ptrain.net.admission.succession import Motion, VoteAction, sign_vote
+from p2ptrain.net.admission.swarm_state import OWNERS_MAX, SuccessionRules, SwarmState
 from p2ptrain.net.trust.certificates import public_key_of, wall_clock
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import PeerId, plural, short

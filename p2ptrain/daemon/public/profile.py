@@ -3,9 +3,9 @@
 from msgspec.structs import replace
 
 from p2ptrain.daemon.peers.invites import Invites
-from p2ptrain.daemon.storage.swarms import SwarmFolder
-from p2ptrain.net.members.swarm_list import Listing, sign_listing, withdraw_listing
-from p2ptrain.net.members.swarm_state import Profile, SwarmState
+from p2ptrain.home.swarms import SwarmFolder
+from p2ptrain.net.admission.swarm_list import Listing, sign_listing, withdraw_listing
+from p2ptrain.net.admission.swarm_state import Profile, SwarmState
 from p2ptrain.net.trust.certificates import wall_clock
 
 

@@ -10,19 +10,18 @@ from filelock import FileLock
 from msgspec import Struct
 from msgspec.structs import replace
 
-from p2ptrain import _files
 from p2ptrain.daemon.peers.contacts import ContactBook
 from p2ptrain.daemon.peers.invites import entry_points
 from p2ptrain.daemon.peers.membership import MembershipManager
 from p2ptrain.daemon.public.profile import set_profile
 from p2ptrain.daemon.reporting.logs import logger
-from p2ptrain.daemon.storage.swarms import SwarmFolder
+from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.net.addresses import Address
+from p2ptrain.net.admission.admitting import JoinRefusedError, Refusal
+from p2ptrain.net.admission.invite import EntryPoint, decode_invite
+from p2ptrain.net.admission.join import JoinServer, resolve_entry
+from p2ptrain.net.admission.server_pairing import Capacity, Handover, PairingCode, call_server
 from p2ptrain.net.event_loop import wait_for_event
-from p2ptrain.net.members.admission import JoinRefusedError, Refusal
-from p2ptrain.net.members.invite import EntryPoint, decode_invite
-from p2ptrain.net.members.join import JoinServer, resolve_entry
-from p2ptrain.net.members.server_pairing import Capacity, Handover, PairingCode, call_server
 from p2ptrain.net.reach.client import explain
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.certificates import Membership, Role, wall_clock
@@ -30,6 +29,7 @@ from p2ptrain.net.trust.identity import read_private
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.types import PeerId, Seconds
+from p2ptrain.system import durable
 
 SERVERS_MAX = 4
 """As many as a profile has pages."""
@@ -102,7 +102,7 @@ class ServerList:
         with self._lock:
             before = self.all()
             if (after := change(before)) != before:
-                _files.write(self._path, msgspec.msgpack.encode(after))
+                durable.write(self._path, msgspec.msgpack.encode(after))
 
     def update(self, server: Server) -> None:
         """Replace the entry with the same key, unless a command has removed it meanwhile."""

@@ -16,10 +16,8 @@ from msgspec.structs import replace
 
 from p2ptrain.daemon.public.owners import confirm_votes
 from p2ptrain.daemon.reporting.logs import logger
-from p2ptrain.daemon.storage.swarms import SwarmFolder
-from p2ptrain.net.channel.server import peer_of, throttle
-from p2ptrain.net.event_loop import Background, loop_time
-from p2ptrain.net.members.state_gossip import (
+from p2ptrain.home.swarms import SwarmFolder
+from p2ptrain.net.admission.state_gossip import (
     EXCHANGES_BURST,
     EXCHANGES_PER_S,
     GossipTransport,
@@ -27,7 +25,7 @@ from p2ptrain.net.members.state_gossip import (
     exchange_with,
     tag_of,
 )
-from p2ptrain.net.members.succession import (
+from p2ptrain.net.admission.succession import (
     VOTES_BYTES_MAX,
     Motion,
     OnlineMember,
@@ -39,7 +37,9 @@ from p2ptrain.net.members.succession import (
     decode_votes,
     sign_vote,
 )
-from p2ptrain.net.members.swarm_state import SuccessionRules, SwarmState
+from p2ptrain.net.admission.swarm_state import SuccessionRules, SwarmState
+from p2ptrain.net.channel.server import peer_of, throttle
+from p2ptrain.net.event_loop import Background, loop_time
 from p2ptrain.net.reach.client import ask, read_body
 from p2ptrain.net.trust.authority import Issuer, decode_standby
 from p2ptrain.net.trust.certificates import public_key_of, wall_clock

@@ -10,20 +10,18 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
-from p2ptrain import _files, strategies
 from p2ptrain.control import api
 from p2ptrain.daemon.control_server import ControlServer, DaemonCommands
 from p2ptrain.daemon.peers.reachability import is_only_here, is_public_address, own_addresses
 from p2ptrain.daemon.reporting.logs import logger
-from p2ptrain.daemon.storage import settings
-from p2ptrain.daemon.storage.config import Config, checked, get, load_config
-from p2ptrain.daemon.storage.home import Home, modules_of, untrusted_module_error
-from p2ptrain.daemon.storage.swarms import SwarmFolder, Swarms, new_seed, own_identity
+from p2ptrain.home import settings
+from p2ptrain.home.config import Config, checked, get, load_config
+from p2ptrain.home.home import Home, modules_of, untrusted_module_error
+from p2ptrain.home.swarms import SwarmFolder, Swarms, new_seed, own_identity
 from p2ptrain.migrations.manifest import read_manifest
 from p2ptrain.net.addresses import Address
-from p2ptrain.net.event_loop import cancel_all
-from p2ptrain.net.members.join import check_welcome
-from p2ptrain.net.members.server_pairing import (
+from p2ptrain.net.admission.join import check_welcome
+from p2ptrain.net.admission.server_pairing import (
     DEFAULT_PORT,
     Capacity,
     Handover,
@@ -31,10 +29,13 @@ from p2ptrain.net.members.server_pairing import (
     PairingServer,
     ServerDetails,
 )
+from p2ptrain.net.event_loop import cancel_all
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import read_private
+from p2ptrain.node import strategies
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.protocol.types import SwarmId, clean
+from p2ptrain.system import durable
 
 UNPAIRED_FILE, PAIRED_FILE = "unpaired", "paired"
 """The first is in the home, and the second in the folder of the swarm that the founder handed over."""
@@ -84,7 +85,7 @@ def save_unpaired(home: Home, options: ServerOptions | None) -> None:
     if options is None:
         (home.path / UNPAIRED_FILE).unlink(missing_ok=True)
     else:
-        _files.write(home.path / UNPAIRED_FILE, msgspec.msgpack.encode(options))
+        durable.write(home.path / UNPAIRED_FILE, msgspec.msgpack.encode(options))
 
 
 def paired_options(folder: SwarmFolder) -> ServerOptions | None:
@@ -201,7 +202,7 @@ def _accept(home: Home, options: ServerOptions, config: Config, handover: Handov
         folder = Swarms(home.swarms).add(welcome, new_seed())
         folder.save_record(replace(folder.record(), port=port))
         used = replace(options, code=None, network=network)
-        _files.write(folder.path / PAIRED_FILE, msgspec.msgpack.encode(used))
+        durable.write(folder.path / PAIRED_FILE, msgspec.msgpack.encode(used))
     except OSError as error:
         raise P2PTrainError(f"the membership cannot be saved: {error.strerror}") from None
     logger.info("paired with the founder of %s", clean(manifest.name))

@@ -25,19 +25,19 @@ from aiohttp import web
 from msgspec import Meta
 from msgspec.structs import replace
 
-from p2ptrain import _files
 from p2ptrain.coordination.bookkeeping import finite_or_inf
 from p2ptrain.daemon.driver import Driver
 from p2ptrain.daemon.reporting.logs import logger
-from p2ptrain.daemon.storage.swarms import SwarmFolder
 from p2ptrain.daemon.training.shared_files import download
+from p2ptrain.home.swarms import SwarmFolder
+from p2ptrain.membership.blob_index import SIZE_RATIO_MAX
+from p2ptrain.net.admission.join import network_of
+from p2ptrain.net.admission.state_gossip import EXCHANGES_BURST, EXCHANGES_PER_S
+from p2ptrain.net.admission.succession import COPIES_MAX, KeptCopy, with_copy
+from p2ptrain.net.admission.swarm_state import SuccessionRules
 from p2ptrain.net.blobs.chunks import clear_parts
 from p2ptrain.net.channel.server import throttle
 from p2ptrain.net.event_loop import Background, loop_time
-from p2ptrain.net.members.join import network_of
-from p2ptrain.net.members.state_gossip import EXCHANGES_BURST, EXCHANGES_PER_S
-from p2ptrain.net.members.succession import COPIES_MAX, KeptCopy, with_copy
-from p2ptrain.net.members.swarm_state import SuccessionRules
 from p2ptrain.net.reach.client import ask, reply_with
 from p2ptrain.net.trust.identity import read_private
 from p2ptrain.node.lifecycle import State
@@ -48,7 +48,7 @@ from p2ptrain.protocol.errors import P2PTrainError, WeightsError
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ref, Seconds, remember
-from p2ptrain.swarm.blob_index import SIZE_RATIO_MAX
+from p2ptrain.system import durable
 from p2ptrain.trainer import swarm_files
 
 KEPT_PATH = "/kept"
@@ -285,7 +285,7 @@ class WeightKeeper:
         return [one for one in self._copies if not one.is_evaluated and one.offer.blob not in self._evaluated]
 
     def _store(self, copies: list[KeptCopy]) -> None:
-        _files.write(self._folder.kept / "index", msgspec.msgpack.encode(copies))
+        durable.write(self._folder.kept / "index", msgspec.msgpack.encode(copies))
         self._copies = copies
         self._delete_unused()
 

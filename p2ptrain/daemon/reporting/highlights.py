@@ -19,13 +19,13 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from p2ptrain import _files, _system
 from p2ptrain.control.api import Milestone
-from p2ptrain.control.formatting import human_bytes, human_seconds, milestone, number
-from p2ptrain.control.milestones import SOLO_S, newly_reached, sentence_of
-from p2ptrain.control.progress import TEXT_TASKS
 from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.daemon.training.trainer import TrainerProcess
+from p2ptrain.display.formatting import human_bytes, human_seconds, milestone, number
+from p2ptrain.display.milestones import SOLO_S, newly_reached, sentence_of
+from p2ptrain.display.progress import TEXT_TASKS
+from p2ptrain.membership.credit.table import Figures, OwnCredit
 from p2ptrain.net.event_loop import in_daemon_thread, loop_time
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.node.lifecycle import NodeView
@@ -33,7 +33,7 @@ from p2ptrain.node.node import Node
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.messages import Natural
 from p2ptrain.protocol.types import Seconds, clean
-from p2ptrain.swarm.credit import Figures, OwnCredit
+from p2ptrain.system import durable, portable
 from p2ptrain.trainer.process.messages import SampleRequest
 
 FILE = "highlights.json"
@@ -87,7 +87,7 @@ def show_notification(swarm: str, text: str, system: str = sys.platform) -> str:
             stdin=subprocess.DEVNULL,
             capture_output=True,
             timeout=TIMEOUT_S,
-            creationflags=_system.NO_WINDOW,
+            creationflags=portable.NO_WINDOW,
             check=False,
         )
     except subprocess.TimeoutExpired:
@@ -299,7 +299,7 @@ class Highlights:
     def _save(self, data: bytes) -> None:
         try:
             if data != self._written:
-                _files.write(self._file, data)
+                durable.write(self._file, data)
                 self._written = data
         except OSError as error:
             logger.warning("%s cannot be written: %s", self._file, error.strerror)

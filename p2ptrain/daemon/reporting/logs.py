@@ -16,10 +16,10 @@ from pathlib import Path
 from threading import Lock
 from typing import Any, Generic, Literal, TypeVar
 
-from p2ptrain import _brief
-from p2ptrain.control._names import with_names
 from p2ptrain.control.api import Event
-from p2ptrain.control.formatting import number, percent
+from p2ptrain.display import brevity
+from p2ptrain.display.formatting import number, percent
+from p2ptrain.display.names import with_names
 from p2ptrain.protocol.effects import Note
 from p2ptrain.protocol.types import PeerId, short
 
@@ -118,18 +118,18 @@ class ConsoleFormatter(EscapingFormatter):
         brief = logging.makeLogRecord({**record.__dict__, "exc_info": None, "exc_text": None})
         if sentence := getattr(record, "sentence", ""):
             brief.msg, brief.args = sentence, ()
-        return "\n".join(map(_brief.fitted, super().format(brief).splitlines()))
+        return "\n".join(map(brevity.fitted, super().format(brief).splitlines()))
 
 
 def _is_news(record: logging.LogRecord) -> bool:
     """Leave out of a brief terminal what its command says in other words."""
-    if not _brief.is_on() or record.levelno >= logging.WARNING:
+    if not brevity.is_on() or record.levelno >= logging.WARNING:
         return True
     message = record.getMessage()
     if getattr(record, "event", "") in ("trainer_ready", "tested") or message.startswith("tuned: "):
         return False
     source, _, line = message.partition(": ")
-    return source != "trainer" or not _brief.is_repeated(line)
+    return source != "trainer" or not brevity.is_repeated(line)
 
 
 def log_loop_error(_: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:

@@ -14,14 +14,14 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
-from p2ptrain import _files, _system
 from p2ptrain.control.api import Account, Contribution, Progress, RecentSample
-from p2ptrain.control.formatting import percentages
-from p2ptrain.control.progress import DATED_S, OLD_S, TEXT_TASKS
 from p2ptrain.coordination.budget import DAY_S
-from p2ptrain.daemon.reporting import _daily_pace
+from p2ptrain.daemon.reporting import daily_pace
 from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.daemon.training.trainer import TrainerProcess
+from p2ptrain.display.formatting import percentages
+from p2ptrain.display.progress import DATED_S, OLD_S, TEXT_TASKS
+from p2ptrain.membership.report_store import StoredReport
 from p2ptrain.net.event_loop import loop_time
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.node.lifecycle import NodeView, State
@@ -29,8 +29,8 @@ from p2ptrain.node.node import Node
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.messages import Report
 from p2ptrain.protocol.types import Seconds, clean, peer_from_text
-from p2ptrain.swarm.report_store import StoredReport
-from p2ptrain.trainer import _token_bytes
+from p2ptrain.system import durable, portable
+from p2ptrain.trainer import token_bytes as trainer_token_bytes
 from p2ptrain.trainer.process.messages import SampleRequest
 
 FILE = "progress.json"
@@ -113,7 +113,7 @@ class ProgressRecord(Struct):
     advanced: UnixTime | None = None
     loss: float | None = None
     measured: UnixTime | None = None
-    marks: _daily_pace.Marks = []
+    marks: daily_pace.Marks = []
     steps_per_s: Annotated[float, Meta(ge=0)] = 0.0
 
 
@@ -148,20 +148,22 @@ class ProgressTracker:
             is_finished = self._node.context.board.has_ended or (is_finished and record.steps >= goal)
         is_halted = is_finished or (node.state == State.PAUSED and not is_joint)
         plan = manifest.plan if is_joint else None
-        daily = _daily_pace.measured_per_day(record.marks, now, record.steps) if is_joint else None
+        daily = daily_pace.measured_per_day(record.marks, now, record.steps) if is_joint else None
         left = 0 if is_halted else goal - record.steps
         speed = self._members_speed(now)
         at_this_pace = now + left / speed if speed else self._pace.reaches(goal, now)
-        end = _daily_pace.end(now, left, at_this_pace, daily=daily, last_per_s=record.steps_per_s, plan=plan)
+        end = daily_pace.end(now, left, at_this_pace, daily=daily, last_per_s=record.steps_per_s, plan=plan)
         if end.at is not None and end.at < now + DAY_S and self._depends_on_absent():
-            end = _daily_pace.End()
+            end = daily_pace.End()
         if (
             manifest.has_history
             and not is_halted
             and now < manifest.ends_at < (end.in_hours or end.at or math.inf)
         ):
-            end = _daily_pace.End(manifest.ends_at, "date")
-        token_bytes = _token_bytes.read(self._file.with_name("checkpoint")) if manifest.task == "text" else {}
+            end = daily_pace.End(manifest.ends_at, "date")
+        token_bytes = (
+            trainer_token_bytes.read(self._file.with_name("checkpoint")) if manifest.task == "text" else {}
+        )
         return Progress(
             steps=record.steps,
             goal=goal,
@@ -175,7 +177,7 @@ class ProgressTracker:
             ends_in_hours=end.in_hours,
             planned_hours=plan.hours if plan else 0.0,
             steps_per_s=speed or self._pace._rate(now),
-            steps_per_day=daily or _daily_pace.planned_per_day(plan),
+            steps_per_day=daily or daily_pace.planned_per_day(plan),
             advanced=record.advanced,
             measured=record.measured,
             token_bytes=token_bytes.get("validation", 0.0),
@@ -243,7 +245,7 @@ class ProgressTracker:
                     self._pace.observe(now, *counted)
                     if rate := self._pace._rate(now):  # a count that stands still may be last night's
                         self._record.steps_per_s = self._members_speed(now) or rate
-                        self._record.marks = _daily_pace.marked(self._record.marks, now, counted[0])
+                        self._record.marks = daily_pace.marked(self._record.marks, now, counted[0])
                 if node.samples:
                     self._samples.append((loop_time(), node.samples))
                 if loop_time() >= save_at:
@@ -321,13 +323,13 @@ class ProgressTracker:
     def _save(self, data: bytes) -> None:
         with suppress(OSError):  # the resource policy reports a full disk
             if data != self._written:
-                _files.write(self._file, data)
+                durable.write(self._file, data)
                 self._written = data
 
 
 def load_record(file: Path, counts: str) -> ProgressRecord:
     try:
-        record = msgspec.json.decode(_system.retry_while_locked(file.read_bytes), type=ProgressRecord)
+        record = msgspec.json.decode(portable.retry_while_locked(file.read_bytes), type=ProgressRecord)
     except FileNotFoundError:
         return ProgressRecord(counts)
     except (OSError, msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

@@ -8,16 +8,9 @@ from pathlib import Path
 from typing import TypeVar
 
 from p2ptrain.control.api import Frame, Point, Sighting, Status, Turn
-from p2ptrain.control.formatting import evenly_spaced
 from p2ptrain.daemon.reporting.logs import QUIET, RingBuffer, describe, events, logger, sentence
-from p2ptrain.daemon.storage.history import (
-    LINEAGE_EVENTS,
-    History,
-    PresenceTracker,
-    read,
-    read_turns,
-    turn_of,
-)
+from p2ptrain.display.formatting import evenly_spaced
+from p2ptrain.home.history import LINEAGE_EVENTS, History, PresenceTracker, read, read_turns, turn_of
 from p2ptrain.net.channel.link import REPLACED
 from p2ptrain.net.channel.traffic import TransferRates
 from p2ptrain.net.event_loop import loop_time, wait_for_event

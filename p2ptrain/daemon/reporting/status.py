@@ -12,11 +12,9 @@ from datetime import datetime
 from msgspec.structs import replace
 
 from p2ptrain import __version__
-from p2ptrain.control import _roster
-from p2ptrain.control._build import build
-from p2ptrain.control._names import with_names
-from p2ptrain.control._run import Member
 from p2ptrain.control.api import SCHEMA, Account, Finding, OtherVersion, PeerTraffic, Point, Status, SwarmView
+from p2ptrain.control.build import build
+from p2ptrain.control.run import Member
 from p2ptrain.coordination.pacing import TogetherView
 from p2ptrain.daemon.driver import Driver
 from p2ptrain.daemon.peers.network import SwarmNetwork
@@ -27,20 +25,22 @@ from p2ptrain.daemon.reporting.highlights import Highlights
 from p2ptrain.daemon.reporting.progress import ProgressTracker
 from p2ptrain.daemon.reporting.recorder import NoteLog
 from p2ptrain.daemon.resources.enforcer import ResourceEnforcer
-from p2ptrain.daemon.storage._result import ResultFile
-from p2ptrain.daemon.storage.history import read
-from p2ptrain.daemon.storage.home import Home
-from p2ptrain.daemon.storage.swarms import SwarmFolder
-from p2ptrain.daemon.training._summaries import SummaryExchange
 from p2ptrain.daemon.training.roles import RoleManager
 from p2ptrain.daemon.training.shards import ShardService
 from p2ptrain.daemon.training.shared_files import SharedFileFetcher
+from p2ptrain.daemon.training.summaries import SummaryExchange
 from p2ptrain.daemon.training.trainer import TrainerProcess
+from p2ptrain.display import roster as display_roster
+from p2ptrain.display.names import with_names
+from p2ptrain.home.history import read
+from p2ptrain.home.home import Home
+from p2ptrain.home.result import ResultFile
+from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.net.channel.traffic import TransferRates
 from p2ptrain.net.event_loop import loop_time
 from p2ptrain.node.lifecycle import NodeView, PeerView, State
 from p2ptrain.protocol.types import PeerId, peer_text, plural
-from p2ptrain.trainer import _data_record, _scorecard_file
+from p2ptrain.trainer import data_record, scorecard_file
 
 METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -103,7 +103,7 @@ class StatusReporter:
         warnings += (parts.shards.warning, parts.trainer.data_warning, *parts.trainer.slowed)
         warnings += tuple(self.summaries.warnings() if self.summaries else ())
         warnings = (*(f"{one.seen}; {one.repair}" for one in self.troubles()), *warnings)
-        card = _scorecard_file.read(parts.folder.checkpoint, node.test_loss)
+        card = scorecard_file.read(parts.folder.checkpoint, node.test_loss)
         return Status(
             schema=SCHEMA,
             version=__version__,
@@ -145,7 +145,7 @@ class StatusReporter:
             account=self._account(),
             result=self.result_file.view(parts.driver.node.work) if self.result_file else None,
             scorecard=card,
-            caveats=_data_record.caveats(parts.folder.checkpoint, card),
+            caveats=data_record.caveats(parts.folder.checkpoint, card),
             other_versions=self._other_versions(),
         )
 
@@ -264,9 +264,9 @@ class StatusReporter:
 
     def _peer(self, peer: PeerView, member: Member | None) -> PeerView:
         peer = replace(peer, trouble=self._named(peer.trouble))
-        state = _roster.state_of(member) if member else None
+        state = display_roster.state_of(member) if member else None
         # Without a trainer it sends no report.
-        if state and (state.word == _roster.FAILING or (state.word == "paused" and peer.step is None)):
+        if state and (state.word == display_roster.FAILING or (state.word == "paused" and peer.step is None)):
             peer = replace(peer, paused=True, trouble=peer.trouble or state.reason)
         if peer.connected and not peer.trouble and self._has_other_data(peer):
             peer = replace(peer, trouble=f"its data differ: {peer.data}")

@@ -1,0 +1,1 @@
+"""Keeps training within what the user allows."""

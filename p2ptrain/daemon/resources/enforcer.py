@@ -15,21 +15,21 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
-from p2ptrain import _files, _system
 from p2ptrain.control.api import DeviceView, DiskView, LineView, Manners, PauseCommand
 from p2ptrain.coordination.budget import PER_DAY
 from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.daemon.resources.policy import Pause, PolicyDecision, PolicyInput, evaluate_policy
 from p2ptrain.daemon.resources.readings import Readings, Trends
-from p2ptrain.daemon.resources.sensors import SensorQuery
-from p2ptrain.daemon.storage.config import Config, LimitSettings
+from p2ptrain.daemon.resources.sensors.reader import SensorQuery
 from p2ptrain.daemon.training.trainer import TrainerProcess
+from p2ptrain.home.config import Config, LimitSettings
 from p2ptrain.net.event_loop import Background, in_daemon_thread, loop_time
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.types import Seconds
+from p2ptrain.system import durable, portable
 from p2ptrain.trainer.process import messages
 from p2ptrain.trainer.process.messages import DeviceInfo
 
@@ -100,7 +100,7 @@ class EnforcerState(Struct, frozen=True):
 def load(path: Path) -> EnforcerState:
     """Load the saved state, or the defaults if the file is missing or unreadable."""
     try:
-        return msgspec.json.decode(_system.retry_while_locked(path.read_bytes), type=EnforcerState)
+        return msgspec.json.decode(portable.retry_while_locked(path.read_bytes), type=EnforcerState)
     except (OSError, msgspec.DecodeError, UnicodeDecodeError):
         return EnforcerState()
 
@@ -397,7 +397,7 @@ class ResourceEnforcer:
             with self._saving:  # the last writer must save the latest state
                 state = self._state
                 if state != self._written:
-                    _files.write(self._file, msgspec.json.encode(state))
+                    durable.write(self._file, msgspec.json.encode(state))
                     self._written = state
         except OSError as error:  # the disk rule deals with a full disk
             logger.warning("%s cannot be written: %s", self._file, error.strerror)

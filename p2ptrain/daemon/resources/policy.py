@@ -10,10 +10,10 @@ from typing import Literal, TypeVar
 from msgspec import Struct
 
 from p2ptrain.control.api import Manners, Reason, RuleView
-from p2ptrain.control.formatting import clock, human_bytes, human_seconds
 from p2ptrain.control.schedule import is_within, next_change
 from p2ptrain.daemon.resources.readings import DISK_FREE_MIN, Readings
-from p2ptrain.daemon.storage.config import Conditions, LimitSettings
+from p2ptrain.display.formatting import clock, human_bytes, human_seconds
+from p2ptrain.home.config import Conditions, LimitSettings
 from p2ptrain.protocol.types import Seconds
 
 Bound = TypeVar("Bound", int, float)

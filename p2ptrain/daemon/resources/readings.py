@@ -2,7 +2,7 @@
 
 from msgspec import Struct
 
-from p2ptrain.daemon.storage.config import LimitSettings
+from p2ptrain.home.config import LimitSettings
 from p2ptrain.protocol.limits import MIB
 from p2ptrain.protocol.types import Seconds
 

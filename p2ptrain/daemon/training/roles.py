@@ -3,15 +3,15 @@
 import asyncio
 
 from p2ptrain.control.api import RoleView
-from p2ptrain.control.formatting import human_seconds
 from p2ptrain.coordination.budget import DAY_S, PER_DAY
 from p2ptrain.daemon.driver import Driver
 from p2ptrain.daemon.peers.network import SwarmNetwork
 from p2ptrain.daemon.public.credit import CreditService
 from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.daemon.resources.enforcer import ResourceEnforcer
-from p2ptrain.daemon.storage.config import Config
 from p2ptrain.daemon.training.trainer import TrainerProcess
+from p2ptrain.display.formatting import human_seconds
+from p2ptrain.home.config import Config
 from p2ptrain.net.event_loop import loop_time
 from p2ptrain.node.lifecycle import State
 from p2ptrain.node.roles import WAITING, Circumstances

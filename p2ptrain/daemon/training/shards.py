@@ -1,4 +1,4 @@
-"""Fetches the swarm's data for the trainer, and keeps it for other members. See `tasks/_data/storage/`.
+"""Fetches the swarm's data for the trainer, and keeps it for other members. See `data/storage/`.
 
 GET /shard/{reference}  -> 200 and the blob that holds this range of a hub file, 202 while it is being
                               fetched from the hub, or 404 if it cannot be
@@ -19,12 +19,16 @@ from itertools import accumulate
 
 from aiohttp import web
 
-from p2ptrain.control.formatting import human_bytes
 from p2ptrain.daemon.driver import Driver
 from p2ptrain.daemon.peers.network import SwarmNetwork
 from p2ptrain.daemon.reporting.logs import logger
-from p2ptrain.daemon.storage.swarms import SwarmFolder
 from p2ptrain.daemon.training.shared_files import ATTEMPT_S, download
+from p2ptrain.data.storage import supply
+from p2ptrain.data.storage.cache import CAP_BYTES, ShardCache
+from p2ptrain.data.storage.hub import HubError
+from p2ptrain.data.storage.index import Blob, HubSet, ShardIndex, load_index
+from p2ptrain.display.formatting import human_bytes
+from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.net.channel.server import throttle
 from p2ptrain.net.event_loop import Background, in_daemon_thread, loop_time
 from p2ptrain.net.reach.client import ask
@@ -33,10 +37,6 @@ from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import P2PTrainError, UnreachableError
 from p2ptrain.protocol.rate_limit import Buckets, backoff
 from p2ptrain.protocol.types import PeerId, Seconds
-from p2ptrain.tasks._data.storage import supply
-from p2ptrain.tasks._data.storage.cache import CAP_BYTES, ShardCache
-from p2ptrain.tasks._data.storage.hub import HubError
-from p2ptrain.tasks._data.storage.index import Blob, HubSet, ShardIndex, load_index
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.process.messages import ShardReply
 

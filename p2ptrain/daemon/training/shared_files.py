@@ -4,10 +4,10 @@ import asyncio
 import shutil
 from pathlib import Path
 
-from p2ptrain.control.formatting import human_bytes
 from p2ptrain.daemon.driver import Driver
 from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.daemon.resources.readings import DISK_FREE_MIN
+from p2ptrain.display.formatting import human_bytes
 from p2ptrain.net.blobs.fetch import fetch_from_any
 from p2ptrain.protocol.errors import P2PTrainError, RemoteProtocolError
 from p2ptrain.protocol.rate_limit import backoff

@@ -10,9 +10,9 @@ from typing import Any, TypeVar
 import msgspec
 
 from p2ptrain.daemon.processes import be_nice, kill, start
-from p2ptrain.daemon.storage.config import Config
-from p2ptrain.daemon.storage.swarms import SwarmFolder
-from p2ptrain.daemon.training._watchdog import TICK_S, Watchdog
+from p2ptrain.daemon.training.watchdog import TICK_S, Watchdog
+from p2ptrain.home.config import Config
+from p2ptrain.home.swarms import SwarmFolder
 from p2ptrain.net.event_loop import loop_time
 from p2ptrain.protocol.effects import Stage
 from p2ptrain.protocol.errors import LocalProtocolError, P2PTrainError

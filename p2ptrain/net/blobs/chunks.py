@@ -13,11 +13,11 @@ from contextlib import contextmanager, suppress
 from datetime import datetime
 from pathlib import Path
 
-from p2ptrain import _system
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import LocalProtocolError, Offence, RemoteProtocolError
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds, blob_id, chunk_count, chunk_digest
+from p2ptrain.system import portable
 
 PARTS_MAX = 4
 """Abandoned partial files to keep: twice the number of concurrent downloads (guess)."""
@@ -134,7 +134,7 @@ class PartialBlob:
             self._file.truncate(self._size_bytes)
             os.fsync(self._file.fileno())
             self._file.close()
-        _system.move_blob(self._path, self._target)
+        portable.move_blob(self._path, self._target)
 
     def close(self) -> None:
         """Close the file and keep it for a later attempt."""

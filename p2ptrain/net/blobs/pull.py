@@ -16,7 +16,6 @@ from weakref import WeakValueDictionary
 
 import aiohttp
 
-from p2ptrain import _system
 from p2ptrain.net.blobs.chunks import SILENT_S
 from p2ptrain.net.blobs.fetch import REFUSALS, Lied, fetch_from_any
 from p2ptrain.net.event_loop import cancel_all, loop_time
@@ -32,6 +31,7 @@ from p2ptrain.protocol.errors import (
     WeightsError,
 )
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds, hash_blob, short
+from p2ptrain.system import portable
 
 LARGE_BYTES = 32 * limits.MIB
 """A larger piece is downloaded like weights: from several sources, chunk by chunk."""
@@ -211,7 +211,7 @@ class Puller:
         part = self._folder / f"{blob}.{id(data)}.pulled"
         try:
             part.write_bytes(data)
-            _system.move_blob(part, self._folder / blob)
+            portable.move_blob(part, self._folder / blob)
         except OSError:
             with contextlib.suppress(OSError):
                 part.unlink()

@@ -14,8 +14,8 @@ from typing import BinaryIO
 
 from aiohttp import web
 
-from p2ptrain.net.channel._throttle import GRAIN, SlowStart, Throttle
 from p2ptrain.net.channel.server import peer_of, request_slot, write_within
+from p2ptrain.net.channel.throttle import GRAIN, SlowStart, Throttle
 from p2ptrain.net.channel.traffic import BandwidthCap
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds, blob_id, chunk_digest, remember

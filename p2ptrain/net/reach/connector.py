@@ -17,7 +17,7 @@ from p2ptrain.net.address_book import AddressBook
 from p2ptrain.net.addresses import Address, family_of
 from p2ptrain.net.channel.sockets import close_on_error, cut
 from p2ptrain.net.event_loop import loop_time
-from p2ptrain.net.reach._large_packets import SilentHandshakeError
+from p2ptrain.net.reach.large_packets import SilentHandshakeError
 from p2ptrain.net.routes import ConnectionPath, NoRouteError, OpenSocket, PeerRoute, RouteError
 from p2ptrain.net.trust.certificates import HOST_SUFFIX, host_name
 from p2ptrain.net.trust.tls import OtherPeerError, PeerContext

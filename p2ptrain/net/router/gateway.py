@@ -13,10 +13,10 @@ from typing import Protocol
 import psutil
 from msgspec import Struct
 
-from p2ptrain import _system
 from p2ptrain.net.addresses import INTERNET_HOSTS, Address, ip_version
 from p2ptrain.net.interfaces import source_host
 from p2ptrain.protocol import limits
+from p2ptrain.system import portable
 
 ROUTE_BYTES_MAX = 256 * limits.KIB
 """A PC's routing table has ten lines of 100 bytes; a container host's has hundreds (guess)."""
@@ -93,7 +93,7 @@ def _output_of(*command: str) -> str:
         timeout=COMMAND_S,
         check=False,
         stdin=subprocess.DEVNULL,
-        creationflags=_system.NO_WINDOW,
+        creationflags=portable.NO_WINDOW,
     )
     return done.stdout[:ROUTE_BYTES_MAX].decode(errors="replace")
 

@@ -10,9 +10,9 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 
-from p2ptrain import _files, _system
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.protocol.types import PeerId
+from p2ptrain.system import durable, portable
 
 PRIVATE_BYTES_MAX = 1 << 24
 """An admission book of 10,000 members is about 1 MiB."""
@@ -35,12 +35,12 @@ def nickname(peer: PeerId) -> str:
 
 def write_private(path: Path, data: bytes) -> None:
     """Write a file atomically, with mode 0600."""
-    _files.write(path, data)
+    durable.write(path, data)
 
 
 def read_private(path: Path) -> bytes:
     """Read a private file and, where possible, reset loose permissions to 0600. May raise OSError."""
-    with _system.retry_while_locked(lambda: path.open("rb")) as file:
+    with portable.retry_while_locked(lambda: path.open("rb")) as file:
         if os.name == "posix" and os.fstat(file.fileno()).st_mode & 0o077:
             with contextlib.suppress(OSError):
                 os.fchmod(file.fileno(), 0o600)
@@ -79,7 +79,7 @@ class Identity:
 
     def save(self, path: Path) -> None:
         """Write the identity file with mode 0600. May raise OSError."""
-        _files.write(path, self.private_pem())
+        durable.write(path, self.private_pem())
 
     def sign(self, data: bytes) -> bytes:
         """Return a 64-byte signature."""

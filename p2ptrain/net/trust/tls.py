@@ -14,11 +14,11 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any, cast
 
-from p2ptrain import _system
 from p2ptrain.net.trust.certificates import Membership, host_name, read_leaf
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import P2PTrainError, RemoteProtocolError
 from p2ptrain.protocol.types import PeerId
+from p2ptrain.system import portable
 
 PeerTest = Callable[[PeerId], bool]
 
@@ -130,7 +130,7 @@ def present(context: PeerContext, identity: Identity, membership: Membership) ->
             file.write(chain.encode() + identity.private_pem())
         context.load_cert_chain(name)
     finally:
-        _system.retry_while_locked(Path(name).unlink)
+        portable.retry_while_locked(Path(name).unlink)
 
 
 def allow_non_members(context: PeerContext, admits: bool) -> None:

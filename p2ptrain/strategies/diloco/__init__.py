@@ -25,7 +25,7 @@ Use it when the model is too large for `gossip` to exchange often.
 # Weights carry their work, and the list of terms that they descend from. Checkpoints, snapshots and the
 # server store both.
 #
-# Invariants. `sim/_history_checks.py` tests them after every event.
+# Invariants. `sim/history_checks.py` tests them after every event.
 #
 # 1. Members at one position have the same bits.
 # 2. Work along a history only grows. A record adds no more than members have signed for, and a branch no
@@ -43,7 +43,7 @@ Use it when the model is too large for `gossip` to exchange often.
 # 7. Work is said to have reached a server only if a server has the history that it went into.
 # 8. Only a member whose own steps may do harm goes on probation.
 #
-# A member's states. `_history/following.py` has one method for entering each.
+# A member's states. `history/following.py` has one method for entering each.
 #
 #     OPENING    the trainer sets up the shared weights
 #     SEEKING    it has just come, and asks who has newer weights
@@ -59,42 +59,42 @@ Use it when the model is too large for `gossip` to exchange often.
 # A member that returns is SEEKING. If the records since its checkpoint still exist, it replays them (TRYING).
 # If not, it takes a snapshot (LOADING). Then it is FOLLOWING; or LEADING, if nobody has more work.
 #
-#     _strategy.py                 what the node loads
-#     _run.py                      routes the trainer's replies, and decides what comes next
-#     _memory.py                   what a checkpoint keeps
-#     _steps.py                    the next steps, with their batch and learning rate
-#     _recovery.py                 a member finds out why its loss has risen; see _state/health.py
-#     _alarm.py                    which rise is worth looking into
-#     _backoff.py                  the learning rate after a divergence
-#     _config.py                   the settings, and the outer rate and momentum
-#     _evaluation.py               evaluations, and the best weights
-#     _gauges.py                   a member's speed, its batch and its gain
-#     _turns.py                    members with different data take turns
-#     _result.py                   which weights a member ends with
-#     _history/                    the protocol, which knows nothing of learning
+#     strategy.py                 what the node loads
+#     run.py                      routes the trainer's replies, and decides what comes next
+#     memory.py                   what a checkpoint keeps
+#     steps.py                    the next steps, with their batch and learning rate
+#     recovery.py                 a member finds out why its loss has risen; see state/health.py
+#     alarm.py                    which rise is worth looking into
+#     backoff.py                  the learning rate after a divergence
+#     config.py                   the settings, and the outer rate and momentum
+#     evaluation.py               evaluations, and the best weights
+#     gauges.py                   a member's speed, its batch and its gain
+#     turns.py                    members with different data take turns
+#     result.py                   which weights a member ends with
+#     history/                    the protocol, which knows nothing of learning
 #       who leads                          election.py
 #       a member's states                  following.py
 #       when the swarm is split            rivals.py
 #       what a leader does                 leader.py, pace.py, tally.py, ending.py
 #       what members check in a record     checks.py, limits.py, audits.py
 #       when another history is believed   evidence.py
-#       when weights are spoilt            losses.py, with the limits in ../_state/rises.py
+#       when weights are spoilt            losses.py, with the limits in ../state/rises.py
 #       dated snapshots and rollbacks      archiver.py, loss_reporter.py, vote.py
 #       a member returns                   records.py, or offers.py and download.py; answers.py, snapshots.py
 #       who reads which examples           reading.py
 #       a member leaves, or rests          hand_over.py, resting.py
-#     _rounds/                     one round: contribute, average, test, apply
-#     _state/                      what a member knows: its records, their ancestry, the archiver's catalogue
-#     _messages.py                 what members say to each other
+#     rounds/                     one round: contribute, average, test, apply
+#     state/                      what a member knows: its records, their ancestry, the archiver's catalogue
+#     messages.py                 what members say to each other
 #
 # Imports point down this list.
 #
 # This folder is pure. Its effects are carried out elsewhere:
 #
-#     trainer/_diloco/                     the shared weights, with the mathematics in rule.py
-#     daemon/training/_kept_weights.py     the same on a server, on disk
-#     coordination/_board.py               what it tells the node
+#     trainer/diloco/                     the shared weights, with the mathematics in rule.py
+#     daemon/training/kept_weights.py     the same on a server, on disk
+#     coordination/board.py               what it tells the node
 
-from p2ptrain.strategies.diloco._config import Config as Config
-from p2ptrain.strategies.diloco._strategy import MESSAGES as MESSAGES
-from p2ptrain.strategies.diloco._strategy import Strategy as Strategy
+from p2ptrain.strategies.diloco.config import Config as Config
+from p2ptrain.strategies.diloco.strategy import MESSAGES as MESSAGES
+from p2ptrain.strategies.diloco.strategy import Strategy as Strategy

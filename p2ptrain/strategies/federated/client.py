@@ -6,12 +6,12 @@ from enum import StrEnum
 from msgspec import Struct
 from msgspec.structs import replace
 
-from p2ptrain.coordination._different_data.anchor import Anchor
-from p2ptrain.coordination._different_data.keeping_step import steps_between_exchanges
 from p2ptrain.coordination.bookkeeping import RequestTags, copy_to, offer_of, offered
 from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.coordination.deadlines import WorkLimit
 from p2ptrain.coordination.deltas import compute_delta
+from p2ptrain.coordination.different_data.anchor import Anchor
+from p2ptrain.coordination.different_data.keeping_step import steps_between_exchanges
 from p2ptrain.coordination.download_queue import DownloadQueue
 from p2ptrain.coordination.error_feedback import ErrorFeedback
 from p2ptrain.coordination.pacing import STEPS_MAX
@@ -32,7 +32,8 @@ from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published, TimerFired, Trained
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ranges, Ref, Slot, short
-from p2ptrain.strategies.federated import _forwarding, _sizing
+from p2ptrain.strategies.federated import forwarding as federated_forwarding
+from p2ptrain.strategies.federated import sizing
 from p2ptrain.strategies.federated.aggregator import LIMIT_NON_IID, MIX, SLACK_NON_IID, loss_limit
 from p2ptrain.strategies.federated.protocol import Algorithm, Config, Forwarding, Task, Update
 
@@ -139,7 +140,7 @@ class FederatedClient:
         self._adopted_round = 0
         self._anchor = Anchor()
         self._partner_rounds = 0
-        self._follower = _forwarding.Follower()
+        self._follower = federated_forwarding.Follower()
 
     def _advance(self, cause: str) -> None:
         self.phase = PHASES[self.phase, cause]
@@ -190,7 +191,7 @@ class FederatedClient:
         if self._control is not None and not ctx.holds(self._control):
             return []
         self._advance("weights downloaded")
-        return [*_forwarding.announce(ctx, job.task), *self._check(ctx, job)]
+        return [*federated_forwarding.announce(ctx, job.task), *self._check(ctx, job)]
 
     def review(self, ctx: Context) -> list[Effect]:
         """Check that the blobs that the job needs are still being downloaded."""
@@ -262,7 +263,7 @@ class FederatedClient:
         keeps, lr_scale = (ctx.pacing.gain or 1) > 1, None
         if self._config.follows_size:
             nodes = 1 + len(ctx.active_partners())
-            keeps, lr_scale = nodes == 1, self.own.lr_scale * _sizing.rate_factor(nodes)
+            keeps, lr_scale = nodes == 1, self.own.lr_scale * sizing.rate_factor(nodes)
         state = OptimizerState.KEEP if keeps else OptimizerState.RESET
         return Adopt(self._tag("adopt"), weights, state, lr_scale, self.body)
 
@@ -333,7 +334,7 @@ class FederatedClient:
                 return self._on_trained(ctx, event)
             case TimerFired(key=WorkLimit.TIMER), Phase.TRAIN:
                 return [Halt()]
-            case TimerFired(key=_forwarding.Follower.TIMER), Phase.FETCH if job:
+            case TimerFired(key=federated_forwarding.Follower.TIMER), Phase.FETCH if job:
                 return self._bypass_forwarder(ctx, job) if self._follower.source is None else []
             case LearnFailed(tag="train"), Phase.TRAIN:
                 return self._abandon(ctx, "failed")

@@ -23,9 +23,7 @@ from p2ptrain.protocol.effects import Combine, Effect, Evaluate, Note, Publish, 
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, PeerUp, Published, TimerFired
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import BlobId, PeerId, Ranges, Seconds
-from p2ptrain.strategies.federated import _sizing
-from p2ptrain.strategies.federated._clipped import ClippedAggregator
-from p2ptrain.strategies.federated._forwarding import Groups
+from p2ptrain.strategies.federated import sizing
 from p2ptrain.strategies.federated.aggregator import (
     MEAN,
     SPEEDS,
@@ -33,6 +31,8 @@ from p2ptrain.strategies.federated.aggregator import (
     Contribution,
     loss_limit,
 )
+from p2ptrain.strategies.federated.clipped import ClippedAggregator
+from p2ptrain.strategies.federated.forwarding import Groups
 from p2ptrain.strategies.federated.participants import Participants, RoundTracker
 from p2ptrain.strategies.federated.protocol import USUAL_STEPS, Config, Known, Task, Update
 
@@ -223,7 +223,7 @@ class FederatedCoordinator:
     def _round_steps(self, ctx: Context, nodes: int) -> int:
         """A run with a fixed length gets the rounds that it needs, and any other those that save time."""
         if self._config.follows_size and ctx.manifest.steps:
-            return ctx.pacing.within_budget(_sizing.round_steps(nodes, ctx.manifest.steps))
+            return ctx.pacing.within_budget(sizing.round_steps(nodes, ctx.manifest.steps))
         return ctx.pacing.interval(USUAL_STEPS)
 
     def _form_groups(self, ctx: Context, number: int, clients: list[PeerId]) -> None:
@@ -373,7 +373,7 @@ class FederatedCoordinator:
         assert weights is not None
         before = before if before is not None and ctx.holds(before) else None
         if self._config.follows_size:
-            self._outer.set_momentum(_sizing.momentum(self.aggregator.count))
+            self._outer.set_momentum(sizing.momentum(self.aggregator.count))
         step = self._outer.step(self._tag("step"), weights.blob, before, MEAN)
         mean = Combine(self._tag("step"), MEAN, ((1.0, weights.blob), (1.0, MEAN)))
         is_last = self._own.is_done(ctx) or self.is_over(self._newest.round + 1)

@@ -92,7 +92,7 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
     @property
     def follows_size(self) -> bool:
-        """Whether `_sizing.py` sets the rounds, and `_forwarding.py` spreads their weights."""
+        """Whether `sizing.py` sets the rounds, and `forwarding.py` spreads their weights."""
         return self.edition == 2 and self.is_plain and self.scale_lr
 
     @property

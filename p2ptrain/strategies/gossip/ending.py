@@ -4,10 +4,10 @@ from enum import StrEnum
 
 from p2ptrain.coordination.contract import Context
 from p2ptrain.coordination.stragglers import awaits_stragglers, wait_until
+from p2ptrain.membership import report_gossip
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.strategies.gossip.config import Config
-from p2ptrain.swarm import report_gossip
 
 TRIES_PER_TURN = 4
 """The final averaging gives up after this many attempts for each of its turns (guess)."""

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.trainer.data import _mix
+from p2ptrain.trainer.data import mix
 
 VARIABLE = "P2PTRAIN_DATA"
 """A list of folders, separated as in PATH. Tasks read it in whichever process they run."""
@@ -14,7 +14,7 @@ VARIABLE = "P2PTRAIN_DATA"
 OWN_VARIABLE = "P2PTRAIN_OWN_DATA"
 """A separate variable, so that a swarm trains only on the files chosen for it."""
 
-HUB_PREFIX = _mix.HUB_PREFIX
+HUB_PREFIX = mix.HUB_PREFIX
 
 
 def parse_path(text: str) -> Path:
@@ -53,7 +53,7 @@ def use(*lists: str) -> None:
 
 def set_user_data(path: str) -> None:
     """Set the file, folder, hub address or mix that tasks such as `text` train on. "" clears it."""
-    is_local = path and not (path.startswith(HUB_PREFIX) or _mix.is_mix(path))
+    is_local = path and not (path.startswith(HUB_PREFIX) or mix.is_mix(path))
     os.environ[OWN_VARIABLE] = os.path.abspath(parse_path(path)) if is_local else path
 
 
@@ -74,10 +74,10 @@ def hub_data() -> str:
     return chosen if chosen.startswith(HUB_PREFIX) else ""
 
 
-def mixed_data() -> list[_mix.Choice]:
+def mixed_data() -> list[mix.Choice]:
     """Return the sources if the user chose several."""
     chosen = os.environ.get(OWN_VARIABLE, "")
-    return _mix.choices(chosen) if _mix.is_mix(chosen) else []
+    return mix.choices(chosen) if mix.is_mix(chosen) else []
 
 
 def user_data() -> Path:

@@ -299,7 +299,7 @@ class _LateSelection(Selection):
 
 
 class Streamed(Dataset[Any], ABC):
-    """Training data that no member has whole, so it divides and orders itself. See `tasks/_data/batches/`."""
+    """Training data that no member has whole, so it divides and orders itself. See `data/batches/`."""
 
     @abstractmethod
     def _select(

@@ -11,7 +11,7 @@ from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.manifest import Settings
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.trainer import swarm_files
-from p2ptrain.trainer.loop import UserLoop, logger
+from p2ptrain.trainer.loop.user_loop import UserLoop, logger
 from p2ptrain.trainer.loop.vector import ScriptVector
 from p2ptrain.trainer.process import attach
 from p2ptrain.trainer.process.attach import START_FOUNDER, START_MINE, START_SEED

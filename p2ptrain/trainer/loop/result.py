@@ -13,14 +13,14 @@ import torch
 from msgspec import Struct
 from torch import Tensor, nn
 
-from p2ptrain import _files
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.inputs import Evaluated
 from p2ptrain.protocol.limits import MIB
 from p2ptrain.protocol.types import clean
-from p2ptrain.trainer import _older_readers, export_files
+from p2ptrain.system import durable
+from p2ptrain.trainer import export_files, older_libraries
 from p2ptrain.trainer.libraries import require
-from p2ptrain.trainer.loop import UserLoop, fingerprint_of, logger
+from p2ptrain.trainer.loop.user_loop import UserLoop, fingerprint_of, logger
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.result import Evaluation
 from p2ptrain.trainer.swarm_files import SwarmFileStore, parse
@@ -115,7 +115,7 @@ def write_score(setup: Setup, step: int, event: Evaluated) -> None:
 
 
 def _write(file: Path, value: object) -> None:
-    _files.write(file, msgspec.json.encode(value))
+    durable.write(file, msgspec.json.encode(value))
 
 
 def _library_model(net: nn.Module, configs: Path) -> tuple[str, dict[str, Any]]:
@@ -171,8 +171,8 @@ class LoopResult:
 
     def save(self, file: Path) -> str:
         """Write the state dict to one file, and return the note from `export`."""
-        _files.make_folder(file.parent, _files.USUAL_FOLDER)
-        with TemporaryDirectory() as folder, _files.new_version(file, _files.USUAL) as new:
+        durable.make_folder(file.parent, durable.USUAL_FOLDER)
+        with TemporaryDirectory() as folder, durable.new_version(file, durable.USUAL) as new:
             note = self.export(export_files.STATE_DICT, Path(folder))
             shutil.copyfile(Path(folder, "model.safetensors"), new)
         return note
@@ -184,10 +184,10 @@ class LoopResult:
         if form != export_files.STATE_DICT:
             left_out = shutil.ignore_patterns("adapter_*") if form != own else None
             shutil.copytree(self._folder / CONFIGS, folder, ignore=left_out, dirs_exist_ok=True)
-            _older_readers.add_settings(folder)
+            older_libraries.add_settings(folder)
         if form not in self.layout.names:
             self.rebuild()[0].merge_and_unload().save_pretrained(folder)
-            _older_readers.add_settings(folder)
+            older_libraries.add_settings(folder)
             return ""
         tensors, names = self._tensors(), self.layout.names[form]
         found = {key: tensors[name] for key, name in names.items() if name in tensors}

@@ -19,10 +19,10 @@ from weakref import WeakSet
 import msgspec
 from msgspec import Struct
 
-from p2ptrain import _system
 from p2ptrain.protocol.errors import LocalProtocolError, ManifestError, P2PTrainError
 from p2ptrain.protocol.manifest import ATTACHED, Settings
 from p2ptrain.protocol.types import Seconds, clean
+from p2ptrain.system import portable
 from p2ptrain.trainer.process import messages
 
 TASK = ATTACHED
@@ -181,7 +181,7 @@ class DaemonProcess:
                 stdout=subprocess.PIPE,
                 env=os.environ | {"PYTHONPATH": os.pathsep.join(paths)},  # finds the script's strategies
                 start_new_session=True,  # Ctrl+C goes to the loop, which stops the daemon cleanly
-                creationflags=_system.OWN_GROUP,
+                creationflags=portable.OWN_GROUP,
             )
         except OSError as error:
             raise P2PTrainError(f"a daemon cannot be started: {error}") from None

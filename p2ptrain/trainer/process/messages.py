@@ -400,7 +400,7 @@ class TrainerActivity(Struct, frozen=True, tag=True):
 class Crashed(Struct, frozen=True, tag=True):
     """The trainer is exiting with an error. `hint` may be empty. With `is_final`, it is not restarted.
 
-    code: the state that the other members are shown, such as `no_memory`; see `control/_roster.py`.
+    code: the state that the other members are shown, such as `no_memory`; see `display/roster.py`.
     """
 
     reason: str

@@ -23,15 +23,14 @@ from typing import Any, BinaryIO
 import torch
 from msgspec.structs import replace
 
-from p2ptrain import _full_disk
-from p2ptrain.protocol import _summaries
+from p2ptrain.protocol import summaries
 from p2ptrain.protocol.effects import Halt
 from p2ptrain.protocol.errors import P2PTrainError, WeightsError
 from p2ptrain.protocol.inputs import Staged
 from p2ptrain.protocol.shared_effects import SharedEffect
 from p2ptrain.protocol.types import BlobId, Seconds
+from p2ptrain.system import full_disk
 from p2ptrain.trainer import activity, interruption, swarm_files
-from p2ptrain.trainer._diloco.weights import IMMEDIATE, STATELESS, SharedWeights
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.device import (
     MissingDeviceError,
@@ -41,16 +40,17 @@ from p2ptrain.trainer.device import (
     synchronise,
     unused_gpu,
 )
+from p2ptrain.trainer.diloco.weights import IMMEDIATE, STATELESS, SharedWeights
 from p2ptrain.trainer.engine import Engine
-from p2ptrain.trainer.process import _shard_link, messages
-from p2ptrain.trainer.process._duty import SLICE_S as SLICE_S
-from p2ptrain.trainer.process._duty import TICK_S, DutyCycle, Pulse, WorkClock
+from p2ptrain.trainer.process import messages, shard_link
+from p2ptrain.trainer.process.duty import SLICE_S as SLICE_S
+from p2ptrain.trainer.process.duty import TICK_S, DutyCycle, Pulse, WorkClock
 from p2ptrain.trainer.process.messages import ignore_signals, take_pipes
 from p2ptrain.trainer.sampling import sample_reply
 from p2ptrain.trainer.split.engine import SplitEngine
-from p2ptrain.trainer.training._self_test import FaultyGpuError
 from p2ptrain.trainer.training.memory import MemoryLimitError, is_out_of_memory, limit_gpu_memory
 from p2ptrain.trainer.training.pipeline_stage import PipelineStage
+from p2ptrain.trainer.training.self_test import FaultyGpuError
 from p2ptrain.trainer.weights.blobs import FolderBlobs
 from p2ptrain.trainer.weights.checkpoint import FolderCheckpoints
 from p2ptrain.trainer.weights.store import transfer_file
@@ -67,7 +67,7 @@ DATA_POLL_S: Seconds = 0.02
 ACTIVITY_S: Seconds = 0.7
 
 _ALIVE_EVERY = 7
-"""Every so many times, the activity is sent even if it is the same. See `daemon/training/_watchdog.py`."""
+"""Every so many times, the activity is sent even if it is the same. See `daemon/training/watchdog.py`."""
 
 _SENDING = threading.Lock()
 _clock, _pulse = WorkClock(), Pulse()
@@ -137,7 +137,7 @@ class TrainerWorker:
         self._is_serving = False
         self._halts_read = self._halts_done = 0
         self._framer: StageFramer | None = None
-        self._link = _shard_link.daemon = _shard_link.DaemonLink(send)
+        self._link = shard_link.daemon = shard_link.DaemonLink(send)
         threading.Thread(target=self._read, daemon=True).start()  # the first step may need a shard
         checkpoints = FolderCheckpoints(Path(setup.checkpoint_folder))
         self._engine = (SplitEngine if setup.split else Engine)(
@@ -146,7 +146,7 @@ class TrainerWorker:
             checkpoints,
             _clock,
             share=partial(SharedWeights.beside, Path(setup.blob_folder)),
-            summaries=partial(FolderBlobs, Path(setup.blob_folder).with_name(_summaries.FOLDER)),
+            summaries=partial(FolderBlobs, Path(setup.blob_folder).with_name(summaries.FOLDER)),
         )
 
     def run(self) -> None:
@@ -404,8 +404,8 @@ def main(before_reading: Callable[[messages.Setup], None] = lambda _: None) -> i
         send(_refused(error))
         return 1
     except Exception as error:
-        if setup is not None and _full_disk.is_cause_of(error):
-            full = _full_disk.located(error, Path(setup.checkpoint_folder).parent)
+        if setup is not None and full_disk.is_cause_of(error):
+            full = full_disk.located(error, Path(setup.checkpoint_folder).parent)
             send(messages.Crashed(full.message, full.hint))
             return 1
         send(_crashed(error))

@@ -16,8 +16,8 @@ from p2ptrain.trainer.process.messages import Outcome, Setup, TrainerEffect
 from p2ptrain.trainer.split.stage import SplitStage
 from p2ptrain.trainer.split.store import DiskStore
 from p2ptrain.trainer.split.trainer import SplitTrainer
-from p2ptrain.trainer.training._self_test import prove
 from p2ptrain.trainer.training.precision import fastest_precision
+from p2ptrain.trainer.training.self_test import prove
 from p2ptrain.trainer.weights.comparison import distance
 from p2ptrain.trainer.weights.evaluate import Score
 

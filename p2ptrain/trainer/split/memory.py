@@ -6,8 +6,8 @@ from typing import NamedTuple
 import psutil
 import torch
 
-from p2ptrain import _machine
 from p2ptrain.protocol.limits import MIB
+from p2ptrain.system import machine
 from p2ptrain.trainer.layers import LayerChain
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.room import Room
@@ -58,5 +58,5 @@ def room_bytes(device: torch.device, setup: Setup, layers: list[LayerMemory]) ->
         torch.cuda.empty_cache()
         free = int(free_bytes(device))
     elif device.type == "cpu":
-        free = min(free - psutil.Process().memory_info().rss, _machine.memory().available)
+        free = min(free - psutil.Process().memory_info().rss, machine.memory().available)
     return max(1, free - SLACK_BYTES - max(one.working for one in layers))

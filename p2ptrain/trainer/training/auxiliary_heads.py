@@ -10,8 +10,8 @@ from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.types import Ranges
 from p2ptrain.trainer.layers import LayerChain
 from p2ptrain.trainer.training import optimizer as optimizers
-from p2ptrain.trainer.training._pooling import with_safe_pooling
 from p2ptrain.trainer.training.optimizer import Number, TrainingState
+from p2ptrain.trainer.training.pooling import with_safe_pooling
 from p2ptrain.trainer.weights import vector as vector_ops
 
 T = TypeVar("T")

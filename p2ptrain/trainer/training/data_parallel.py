@@ -29,7 +29,7 @@ from msgspec import Struct
 from torch import Tensor
 
 from p2ptrain.protocol.effects import Train
-from p2ptrain.trainer._diloco.fragments import Fragments
+from p2ptrain.trainer.diloco.fragments import Fragments
 from p2ptrain.trainer.process.messages import HEAD_BYTES, Setup
 from p2ptrain.trainer.task import first_line
 from p2ptrain.trainer.training.optimizer import Number, TrainingState

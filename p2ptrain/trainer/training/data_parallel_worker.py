@@ -17,8 +17,6 @@ from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.trainer.learner import parts_of_task
 from p2ptrain.trainer.process import messages
 from p2ptrain.trainer.process.messages import ignore_signals, take_pipes
-from p2ptrain.trainer.training._self_test import faulty, prove
-from p2ptrain.trainer.training._step_check import StepCheck
 from p2ptrain.trainer.training.data_parallel import (
     Patch,
     Replica,
@@ -29,6 +27,8 @@ from p2ptrain.trainer.training.data_parallel import (
     decode_replica_command,
     decode_replica_setup,
 )
+from p2ptrain.trainer.training.self_test import faulty, prove
+from p2ptrain.trainer.training.step_check import StepCheck
 from p2ptrain.trainer.training.trainer import Trainer
 
 

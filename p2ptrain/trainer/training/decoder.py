@@ -17,9 +17,9 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from p2ptrain import _cache
-from p2ptrain.trainer._job_object import ending_children_at_exit
+from p2ptrain.system import caches
 from p2ptrain.trainer.interruption import Interrupted, interruptible
+from p2ptrain.trainer.job_object import ending_children_at_exit
 
 _OPTIONS = {
     "fallback_random": True,  # the same dropout as uncompiled, or the two could not be compared
@@ -44,7 +44,7 @@ def has_compiler(device: torch.device) -> bool:
 
 def keep_compiled_code() -> None:
     """Torch's own cache is in a temporary folder, and its pool of compilers would take a gigabyte."""
-    os.environ.setdefault("TORCHINDUCTOR_CACHE_DIR", str(_cache.folder() / "compiled"))
+    os.environ.setdefault("TORCHINDUCTOR_CACHE_DIR", str(caches.folder() / "compiled"))
     os.environ.setdefault("TORCHINDUCTOR_COMPILE_THREADS", "1")
 
 

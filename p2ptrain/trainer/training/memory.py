@@ -9,7 +9,7 @@ import torch
 
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.validation import Size
-from p2ptrain.trainer._gpu_room import desktop_bytes, has_windows_driver
+from p2ptrain.trainer.gpu_room import desktop_bytes, has_windows_driver
 
 UNPAGED = 0.95
 """Usable share of free memory on a GPU that pages. Libraries allocate outside torch too (guess)."""

@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn, optim
 
-from p2ptrain.trainer.training._lean import zeros_in_one_block
+from p2ptrain.trainer.training.lean import zeros_in_one_block
 
 POLYNOMIAL = (3.4445, -4.775, 2.0315)
 ITERATIONS = 5

@@ -1,6 +1,6 @@
 """The trainer's part in the spot check: does an update descend on its author's examples more than on others?
 
-CREDIT.md explains the check, and `strategies/diloco/_rounds/judge.py` decides when it runs and what follows.
+CREDIT.md explains the check, and `strategies/diloco/rounds/judge.py` decides when it runs and what follows.
 """
 
 from collections.abc import Callable, Sequence
@@ -14,11 +14,11 @@ from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.inputs import SpotChecked
 from p2ptrain.protocol.spot_check import Claim, SpotCheck
 from p2ptrain.protocol.types import BlobId, Seconds
-from p2ptrain.trainer._diloco import means
-from p2ptrain.trainer._diloco.fragments import Fragments
-from p2ptrain.trainer._diloco.rule import Values
 from p2ptrain.trainer.data.assigned import Wanted
-from p2ptrain.trainer.process import _shard_link
+from p2ptrain.trainer.diloco import means
+from p2ptrain.trainer.diloco.fragments import Fragments
+from p2ptrain.trainer.diloco.rule import Values
+from p2ptrain.trainer.process import shard_link
 from p2ptrain.trainer.seeds import derive_seed
 from p2ptrain.trainer.task import first_line
 from p2ptrain.trainer.training.trainer import Trainer
@@ -43,7 +43,7 @@ def begin_spot_check(
     fragments = Fragments(trainer.vector.spec.trainable, effect.fragments)
     with trainer.randomness.borrowed():
         trainer.randomness.reseed(derive_seed("spot check", effect.seed))
-        would_block = _shard_link.daemon is not None and not trainer.has_batch
+        would_block = shard_link.daemon is not None and not trainer.has_batch
         if would_block or (found := trainer.assigned.find(list(wanted.values()))) is None:
             return lambda: SpotChecked(effect.tag, is_waiting=True)
         batches = {at: one for at, one in zip(wanted, found.batches, strict=True) if one is not None}

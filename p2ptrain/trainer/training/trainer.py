@@ -26,12 +26,10 @@ from p2ptrain.trainer.seeds import Randomness, derive_seed, start_of
 from p2ptrain.trainer.task import Task
 from p2ptrain.trainer.training import gradients, learning_rate, slow_momentum
 from p2ptrain.trainer.training import optimizer as optimizers
-from p2ptrain.trainer.training._lean import LeanWeights
-from p2ptrain.trainer.training._quick_rows import quickened
-from p2ptrain.trainer.training._statistics import Statistics
 from p2ptrain.trainer.training.auxiliary_heads import PREFIX, LayerwiseState, strip_prefix
 from p2ptrain.trainer.training.data_parallel import DeviceGroup, Patch, ReplicaStep
 from p2ptrain.trainer.training.decoder import Decoder
+from p2ptrain.trainer.training.lean import LeanWeights
 from p2ptrain.trainer.training.micro_batches import (
     EXAMPLES_MIN,
     MicroBatches,
@@ -40,6 +38,8 @@ from p2ptrain.trainer.training.micro_batches import (
 )
 from p2ptrain.trainer.training.optimizer import Muon, Number, TrainingState
 from p2ptrain.trainer.training.precision import LossScale, compute_mode
+from p2ptrain.trainer.training.quick_rows import quickened
+from p2ptrain.trainer.training.statistics import Statistics
 from p2ptrain.trainer.training.step_rules import Guidance, LayerRule, StepRule
 from p2ptrain.trainer.weights.evaluate import evaluating
 from p2ptrain.trainer.weights.vector import Vector
@@ -76,7 +76,7 @@ class Trainer:
         batch_size: the task's examples per step. A `Train` may ask for another number.
         data_examples, data_start: see `TrainerReady`.
         is_halting: whether the user is waiting for training to stop, which ends a long step early.
-        check: gets the number of micro-batches before each gradient; see `_step_check.py`.
+        check: gets the number of micro-batches before each gradient; see `step_check.py`.
         context: a language model's tokens per example; 0 if not known.
         step: optimiser steps this node has taken in total.
         lr_scale: multiplies the task's learning rate.
@@ -188,7 +188,7 @@ class Trainer:
 
     @property
     def is_lean(self) -> bool:
-        """Whether steps go through `_lean.py`."""
+        """Whether steps go through `lean.py`."""
         return self._suits_lean and self.lean.is_enabled and not isinstance(self._rule, LayerRule)
 
     @property

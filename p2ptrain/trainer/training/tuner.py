@@ -17,17 +17,17 @@ from msgspec import Struct
 from msgspec.structs import replace
 from torch import Tensor
 
-from p2ptrain import _cache, _machine
-from p2ptrain.installation import extra_hint
 from p2ptrain.protocol.types import Seconds
+from p2ptrain.system import caches, machine
+from p2ptrain.system.installation import extra_hint
 from p2ptrain.trainer.activity import doing
 from p2ptrain.trainer.device import describe, release_freed_memory, synchronise
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import first_line
 from p2ptrain.trainer.training import memory
-from p2ptrain.trainer.training._step_check import StepCheck
 from p2ptrain.trainer.training.decoder import has_compiler, keep_compiled_code
 from p2ptrain.trainer.training.precision import cpu_has_bf16
+from p2ptrain.trainer.training.step_check import StepCheck
 from p2ptrain.trainer.training.trainer import Trainer
 
 TRIAL_STEPS, TRIAL_S = 3, 10.0
@@ -238,7 +238,7 @@ class Tuner:
         """Return whether twice the activations would fit a CPU's memory. A GPU says so when they do not."""
         if not self._on_cpu:
             return True
-        peak, free = memory.peak_bytes(), _machine.memory().available
+        peak, free = memory.peak_bytes(), machine.memory().available
         more = peak - self._idle_bytes
         return more < free / 2 and (not self._setup.memory or peak + more < self._setup.memory)
 
@@ -296,7 +296,7 @@ class Tuner:
         trainer = self._trainer
         trainer.compute_mode.bf16 |= self._on_cpu and self._setup.precision == "auto" and cpu_has_bf16()
         try:
-            known = msgspec.json.decode(_cache.load(self._file) or b"", type=Choices)
+            known = msgspec.json.decode(caches.load(self._file) or b"", type=Choices)
         except ValueError:
             return False
         trainer.accumulation.count = min(
@@ -312,7 +312,7 @@ class Tuner:
         trainer = self._trainer
         choices = Choices(trainer.accumulation.count, trainer.compute_mode.bf16, trainer.decoder.recomputes)
         with suppress(OSError):
-            _cache.store(self._file, msgspec.json.encode(replace(choices, compiles=self._compiles)))
+            caches.store(self._file, msgspec.json.encode(replace(choices, compiles=self._compiles)))
 
 
 def _file_of(trainer: Trainer, setup: Setup) -> Path:
@@ -322,4 +322,4 @@ def _file_of(trainer: Trainer, setup: Setup) -> Path:
     limits = setup.precision, setup.memory, setup.gpu_memory
     key = repr((model, batch, limits, describe(trainer.compute_mode.device), torch.__version__))
     name = hashlib.sha256(key.encode()).hexdigest()[:24]
-    return _cache.folder() / "tuned" / f"{name}.json"
+    return caches.folder() / "tuned" / f"{name}.json"

@@ -8,10 +8,10 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import Protocol
 
-from p2ptrain import _system
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.limits import BLOB_CHUNK_BYTES
 from p2ptrain.protocol.types import BlobId, blob_id, chunk_digest, hash_blob
+from p2ptrain.system import portable
 from p2ptrain.trainer.process.messages import FRAME_BYTES_MAX, Hashed
 
 Buffer = bytes | memoryview
@@ -71,7 +71,7 @@ class FolderBlobs:
         self._folder, self._on_hashed = folder, on_hashed
         folder.mkdir(parents=True, exist_ok=True)
         for leftover in folder.glob(f"*{_PART}"):
-            _system.discard(leftover)
+            portable.discard(leftover)
 
     def put(self, pieces: Iterable[Buffer]) -> tuple[BlobId, int]:
         part = self._folder / f"{os.getpid()}{_PART}"
@@ -84,7 +84,7 @@ class FolderBlobs:
                 file.seek(0)
                 digests = b"".join(map(chunk_digest, iter(lambda: file.read(BLOB_CHUNK_BYTES), b"")))
             blob = blob_id(size_bytes, [digests])
-            _system.move_blob(part, self._path(blob))
+            portable.move_blob(part, self._path(blob))
         except OSError as error:
             with suppress(OSError):
                 part.unlink(missing_ok=True)  # free the space on a full disk

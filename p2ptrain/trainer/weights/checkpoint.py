@@ -20,9 +20,9 @@ import safetensors
 from msgspec import Struct
 from torch import Tensor
 
-from p2ptrain import _files, _system
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.limits import MIB
+from p2ptrain.system import durable, portable
 from p2ptrain.trainer.activity import Activity, doing
 from p2ptrain.trainer.task import Task, settings_of
 from p2ptrain.trainer.training.optimizer import Number
@@ -97,7 +97,7 @@ class MemoryCheckpoints:
 class FolderCheckpoints:
     def __init__(self, folder: Path) -> None:
         self._folder, self._count = folder, 0
-        _files.make_folder(folder)
+        durable.make_folder(folder)
         for leftover in (*folder.glob(f"*{PART}"), *folder.glob(UNFINISHED)):
             with suppress(OSError):
                 leftover.unlink(missing_ok=True)
@@ -135,15 +135,15 @@ class FolderCheckpoints:
         latest, previous = self._folder / LATEST, self._folder / PREVIOUS
         older = _waiting(self._folder)
         newest = self._folder / _WAITING.format(max(older, default=0) + 1)
-        _files.move(part, newest)
-        if [path for path in older.values() if not _system.discard(path)]:
+        durable.move(part, newest)
+        if [path for path in older.values() if not portable.discard(path)]:
             return
         with suppress(PermissionError):
             if keeps_previous and latest.exists():
-                _system.move(latest, previous)
-            _system.move(newest, latest)
+                portable.move(latest, previous)
+            portable.move(newest, latest)
         if not keeps_previous:
-            _system.discard(previous)
+            portable.discard(previous)
 
     def load(self, fingerprint: str) -> tuple[CheckpointState | None, list[str]]:
         """Read the latest checkpoint, or else the previous one. Unusable files are renamed, not deleted."""
@@ -155,7 +155,7 @@ class FolderCheckpoints:
             try:
                 return _read(path, fingerprint), notices
             except WeightsError as error:
-                _system.move(path, self._folder / aside)
+                portable.move(path, self._folder / aside)
                 notices.append(f"{error.message}; it is kept as {aside}")
         return None, notices
 

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.types import clean
-from p2ptrain.trainer.weights import _legacy
+from p2ptrain.trainer.weights import old_torch_files
 
 WEIGHT_KEYS = ("state_dict", "model_state_dict", "model_state", "model", "module", "net", "weights")
 """Keys under which training scripts usually save the weights."""
@@ -168,7 +168,7 @@ def _read_torch(path: Path, *, is_archive: bool) -> Any:
     skipped = torch.serialization.safe_globals([(_Skipped, name) for name in PLAIN_DATA])
     try:
         with warnings.catch_warnings(action="ignore"), skipped:
-            archive = path if is_archive else _legacy.as_archive(path.read_bytes())
+            archive = path if is_archive else old_torch_files.as_archive(path.read_bytes())
             return torch.load(archive, map_location="cpu", weights_only=True)  # noqa: TID251 - runs no code
     except CORRUPTION_ERRORS as error:
         names = _CODE.search(str(error)) if isinstance(error, _pickle.UnpicklingError) else None

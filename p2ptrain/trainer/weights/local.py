@@ -5,8 +5,8 @@ from collections.abc import Callable
 import torch
 
 from p2ptrain.protocol.types import Slot
-from p2ptrain.trainer._diloco.fragments import Fragments
-from p2ptrain.trainer._diloco.rule import Values
+from p2ptrain.trainer.diloco.fragments import Fragments
+from p2ptrain.trainer.diloco.rule import Values
 from p2ptrain.trainer.weights.store import WeightStore
 from p2ptrain.trainer.weights.vector import Vector
 

@@ -10,11 +10,11 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from p2ptrain import _machine
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.effects import Combine, Publish
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.types import ANCHOR, OWN, SNAPSHOT, BlobId, Ranges, Ref, Slot, is_blob
+from p2ptrain.system import machine
 from p2ptrain.trainer.data.row_names import pack
 from p2ptrain.trainer.device import SideStream
 from p2ptrain.trainer.process import messages
@@ -165,7 +165,7 @@ class WeightStore:
         if self._is_large and is_copy and effect.out in (SNAPSHOT, ANCHOR):
             self.refs.slots.pop(effect.out, None)
             flat = self._vector.flat
-            if flat.device.type == "cuda" and _machine.memory().available > 4 * flat.nbytes:
+            if flat.device.type == "cuda" and machine.memory().available > 4 * flat.nbytes:
                 return self.refs.put(effect.out, self.own())  # which spares the disk
             with suppress(WeightsError):  # with a full disk, it stays in memory
                 return self.refs.put(effect.out, disk.clone(self._folder, self._vector.flat))

@@ -3,12 +3,12 @@
 from msgspec.structs import replace
 
 from p2ptrain.coordination.contract import Context, Event, weighs_layers
+from p2ptrain.node.strategies import load, names, settings
 from p2ptrain.protocol.effects import Effect, Fetch
 from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.inputs import Offended, PeerDown, TimerFired
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import Offer
-from p2ptrain.strategies import load, names, settings
 from tests.helpers import READY, Author, Scripted, Table, offer, only, peer
 
 ANNA, BERT, CARA = 2, 3, 4

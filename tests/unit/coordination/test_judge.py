@@ -11,9 +11,9 @@ from p2ptrain.protocol.shared_effects import WHOLE, Discard
 from p2ptrain.protocol.spot_check import SpotCheck, Vouch
 from p2ptrain.sim.host import peer_number
 from p2ptrain.strategies.diloco import Config
-from p2ptrain.strategies.diloco._messages import Slice
-from p2ptrain.strategies.diloco._rounds.judge import JUDGES, SHARE, Delivery, Judge
-from p2ptrain.strategies.diloco._state.member import Member
+from p2ptrain.strategies.diloco.messages import Slice
+from p2ptrain.strategies.diloco.rounds.judge import JUDGES, SHARE, Delivery, Judge
+from p2ptrain.strategies.diloco.state.member import Member
 
 PEERS = ME, IDLE, *_ = sorted(map(peer_number, range(12)), reverse=True)
 PACE, ROUNDS = 12, 400

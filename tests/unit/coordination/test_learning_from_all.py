@@ -5,10 +5,10 @@ import math
 import numpy as np
 import pytest
 
-from p2ptrain.coordination._different_data.clipping import Clipping
-from p2ptrain.coordination._different_data.scores import SavedScores, split_memory
-from p2ptrain.coordination._figures import Figure, has_declined
-from p2ptrain.trainer._diloco import means, rule
+from p2ptrain.coordination.different_data.clipping import Clipping
+from p2ptrain.coordination.different_data.scores import SavedScores, split_memory
+from p2ptrain.coordination.figures import Figure, has_declined
+from p2ptrain.trainer.diloco import means, rule
 
 
 def test_memory_of_a_release_has_no_scores():

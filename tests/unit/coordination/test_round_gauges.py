@@ -3,8 +3,8 @@
 from types import SimpleNamespace
 
 from p2ptrain.protocol.inputs import Trained, TrainerReady
-from p2ptrain.strategies.diloco._gauges import Gauges
-from p2ptrain.strategies.diloco._state.member import Work
+from p2ptrain.strategies.diloco.gauges import Gauges
+from p2ptrain.strategies.diloco.state.member import Work
 
 
 def test_a_few_slow_steps_move_no_batch_but_lasting_ones_do():

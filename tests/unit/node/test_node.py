@@ -5,6 +5,8 @@ import math
 import pytest
 
 from p2ptrain.coordination.contract import Context, Event, Learned, PeerMessage
+from p2ptrain.membership import broadcast
+from p2ptrain.membership.reputation import REFUSE_S
 from p2ptrain.node import node
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol import inputs, limits
@@ -49,8 +51,6 @@ from p2ptrain.protocol.inputs import (
 )
 from p2ptrain.protocol.messages import Contact, Contacts, Leave, Message, News, Push, Report
 from p2ptrain.protocol.types import PeerId
-from p2ptrain.swarm import broadcast
-from p2ptrain.swarm.reputation import REFUSE_S
 from tests.helpers import LOSS, NOW, READY, TRAINED, Author, Scripted, Table, blob, notes, offer, only, peer
 
 ME, ANNA, BERT = 1, 2, 3

@@ -6,7 +6,7 @@ import pytest
 
 from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.node import node
-from p2ptrain.node._ending.scales import TAG as END_TAG
+from p2ptrain.node.ending.weight_evaluator import TAG as END_TAG
 from p2ptrain.node.lifecycle import TEST_TAG, State
 from p2ptrain.node.node import schedule_checkpoint
 from p2ptrain.protocol import limits

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from p2ptrain.node.strategies import load, names
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import LocalProtocolError, Offence, RemoteProtocolError
 from p2ptrain.protocol.messages import (
@@ -23,7 +24,6 @@ from p2ptrain.protocol.messages import (
     Report,
 )
 from p2ptrain.protocol.signed_envelope import MessageCodec
-from p2ptrain.strategies import load, names
 from tests.anything import any_message, plain, with_floats
 from tests.helpers import Author, offer
 

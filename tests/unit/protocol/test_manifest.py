@@ -7,11 +7,11 @@ import msgspec
 import pytest
 from msgspec import Meta, Struct
 
+from p2ptrain.membership.report_gossip import ReportGossipConfig
 from p2ptrain.migrations.manifest import read_manifest
+from p2ptrain.node.strategies import load, names
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.manifest import Manifest, Settings, read_settings
-from p2ptrain.strategies import load, names
-from p2ptrain.swarm.report_gossip import ReportGossipConfig
 
 MANIFEST = Manifest(name="t", task="digits", strategy_config={"settle_s": 3.0}, seed=7, target_loss=0.5)
 

@@ -5,9 +5,9 @@ import pytest
 from p2ptrain.coordination.deadlines import AdaptiveDeadline
 from p2ptrain.coordination.robust_mixing import bounded
 from p2ptrain.protocol.effects import Send
-from p2ptrain.strategies.allreduce import Config
 from p2ptrain.strategies.allreduce.coordinator import CALL_EVERY_S, LATE_MAX, RingPlanner
 from p2ptrain.strategies.allreduce.protocol import COUNT_BITS, Call, Ready, Ring, RingOutcome, ShownWeights
+from p2ptrain.strategies.allreduce.strategy import Config
 from tests.helpers import blob, peer
 from tests.strategy_helpers import FakeContext
 

@@ -1,0 +1,91 @@
+"""Takes part in the final agreement with a script's last checkpoint, and saves the result there."""
+
+import math
+import time
+from contextlib import suppress
+from pathlib import Path
+from queue import Empty, SimpleQueue
+from typing import Any
+
+from msgspec.structs import replace
+from torch import Tensor
+
+from p2ptrain.attached.agreement import Agreement
+from p2ptrain.attached.link import EXITED, SHUTDOWN_TIMEOUT_S
+from p2ptrain.protocol.errors import ConfigError, P2PTrainError
+from p2ptrain.protocol.types import Seconds
+from p2ptrain.trainer.loop.result import SCORE, LoopResult, read_layout
+from p2ptrain.trainer.loop.user_loop import fingerprint_of
+from p2ptrain.trainer.process.attach import AttachRequest, DaemonExited, DaemonProcess
+from p2ptrain.trainer.process.messages import Setup
+from p2ptrain.trainer.process.statements import SwarmNews
+from p2ptrain.trainer.swarm_files import parse
+from p2ptrain.trainer.weights import packing
+from p2ptrain.trainer.weights.checkpoint import CheckpointState, FolderCheckpoints, peek
+
+
+class _SavedModel:
+    """See `FinalModel`."""
+
+    def __init__(self, setup: Setup) -> None:
+        self._setup, self._folder = setup, Path(setup.checkpoint_folder)
+        self._state = peek(self._folder, fingerprint_of(setup, read_layout(setup).spec))
+        self.is_final, self._is_replaced = self._state.facts.step >= setup.steps, False
+
+    def tensors(self) -> list[Tensor]:
+        saved = self._state.tensors
+        return [saved["weights"], *(saved[name] for name in sorted(saved) if name.startswith("counter/"))]
+
+    def load(self, file: Path) -> None:
+        self._is_replaced = True
+        packing.load_raw(file, self.tensors())
+
+    def evaluate(self) -> tuple[float, float]:
+        """Only the script could, so this is always its last score."""
+        with suppress(ConfigError):
+            return LoopResult(self._setup).score()[1].loss, 0.0
+        return math.inf, 0.0
+
+    def save(self) -> None:
+        if self._is_replaced:
+            facts = replace(self._state.facts, step=self._setup.steps, memory=b"")
+            FolderCheckpoints(self._folder).save(CheckpointState(facts, self._state.tensors))
+            (self._folder / SCORE).unlink(missing_ok=True)
+
+
+def collect_result(home: str, swarm: str, timeout_s: Seconds) -> str:
+    """Return the hash of the agreed weights. Raises P2PTrainError."""
+    request = AttachRequest(swarm=swarm, invite="", home=home, task_config={}, founding={}, collects=True)
+    daemon = DaemonProcess(request)
+    try:
+        model = _SavedModel(daemon.info.setup)
+        agreement = Agreement(model, daemon.info.setup, daemon.send)
+        agreement.state(step=daemon.info.setup.steps)
+        if model.is_final:
+            agreement.propose()
+        verdict = _wait(daemon, agreement, time.monotonic() + timeout_s)
+    finally:
+        daemon.stop(SHUTDOWN_TIMEOUT_S)
+    agreement.clean_up()
+    if verdict:
+        raise P2PTrainError(
+            f"not agreed: {verdict}", "ask a member that has finished to run `p2ptrain collect` too"
+        )
+    model.save()
+    return parse(agreement.own.result)[0]
+
+
+def _wait(daemon: DaemonProcess, agreement: Agreement, deadline: Seconds) -> str:
+    items: SimpleQueue[Any] = SimpleQueue()
+    news = SwarmNews()
+    daemon.listen(items.put)
+    while time.monotonic() < deadline:
+        with suppress(Empty):
+            if isinstance(item := items.get(timeout=0.1), DaemonExited):
+                return EXITED
+            news = item if isinstance(item, SwarmNews) else news
+        if not any(one.statement.result for one in news.partners):
+            agreement.state(pulse=int(time.monotonic() / 30))
+        elif (verdict := agreement.advance(news.partners)) is not None:
+            return verdict
+    return "no member with the final model was online"

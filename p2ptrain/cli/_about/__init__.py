@@ -1,1 +1,0 @@
-"""Commands about p2ptrain itself."""

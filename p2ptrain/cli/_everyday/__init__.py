@@ -1,1 +1,0 @@
-"""Everyday commands: starting, watching and stopping the daemon."""

@@ -1,1 +1,0 @@
-"""Commands for results: exports, evaluations, reports and credit."""

@@ -1,1 +1,0 @@
-"""Commands for swarms and their members."""

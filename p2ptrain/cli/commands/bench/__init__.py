@@ -1,0 +1,1 @@
+"""`bench` and its subcommands."""

@@ -1,0 +1,181 @@
+"""`export`: write weights with a model card, as one file or as a folder that another library can load."""
+
+import sys
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import click
+
+from p2ptrain.cli.commands.evaluate import personal_suffix
+from p2ptrain.cli.common.context import pass_home, use_data
+from p2ptrain.cli.common.options import data_option, device_option, personal_option, yes_option
+from p2ptrain.cli.common.output import confirm, say, warn
+from p2ptrain.cli.common.progress import waiting
+from p2ptrain.display import scores
+from p2ptrain.display.formatting import percent
+from p2ptrain.display.progress import quality
+from p2ptrain.home import consent
+from p2ptrain.home.home import Home
+from p2ptrain.operations.home import find_swarm
+from p2ptrain.operations.results.exporting import (
+    at_stage,
+    check_folder,
+    outdated_files,
+    samples_at,
+    save_with_card,
+    weights_to_export,
+    write_folder,
+)
+from p2ptrain.operations.results.model_card import LOADING, Card
+from p2ptrain.operations.results.models import attached_result, spare_device
+from p2ptrain.operations.results.personal import check_possible, make_personal
+from p2ptrain.operations.results.push import check_can_push, push
+from p2ptrain.protocol.errors import ConfigError, P2PTrainError
+from p2ptrain.trainer.data.folders import parse_path
+
+if TYPE_CHECKING:
+    from p2ptrain.trainer.loop.result import LoopResult
+    from p2ptrain.trainer.result import Evaluation, TrainedModel
+
+DEFAULT_OUTPUT = "model.safetensors"
+
+
+@click.command(
+    epilog="\b\nExamples:\n  p2ptrain export\n  p2ptrain export friends -o friends.safetensors\n"
+    "  p2ptrain export --as transformers -o my-model\n  p2ptrain export --as gguf --push me/my-model"
+)
+@click.argument("swarm", required=False)
+@click.option(
+    "-o", "out", metavar="FILE", default=DEFAULT_OUTPUT, show_default=True, help="Output file or folder."
+)
+@click.option(
+    "--as",
+    "form",
+    type=click.Choice(list(LOADING)),
+    help="Write a folder for this library; gguf is for Ollama and llama.cpp.",
+)
+@click.option("--push", "repository", metavar="OWNER/NAME", help="Also upload the folder to Hugging Face.")
+@click.option("--public", is_flag=True, help="Make the repository public, if --push creates it.")
+@click.option("--licence", "--license", default="", help="For the model card; by default that of `publish`.")
+@click.option("--about", default="", help="A description for the model card; by default that of `publish`.")
+@click.option("--last", is_flag=True, help="Take this computer's last weights, even if others are better.")
+@click.option("--stage", type=click.IntRange(1), help="Take the result of an earlier stage.")
+@click.option("--snapshot", metavar="ID", help="Take one of `p2ptrain swarm snapshots`.")
+@personal_option
+@yes_option
+@data_option
+@device_option
+@pass_home
+def export(
+    home: Home,
+    swarm: str | None,
+    out: str,
+    form: str | None,
+    data: str | None,
+    device: str,
+    repository: str | None = None,
+    public: bool = False,
+    licence: str = "",
+    about: str = "",
+    last: bool = False,
+    stage: int | None = None,
+    snapshot: str | None = None,
+    yes: bool = False,
+    personal: bool = False,
+) -> None:
+    """Export SWARM's model as safetensors, with a JSON model card.
+
+    It has the last weights, or the best of the run if those are clearly better. If this computer may be
+    behind, the model is fetched from the server or a member.
+    """
+    use_data(data)
+    folder, history = at_stage(find_swarm(home, swarm), stage)
+    manifest = folder.manifest()
+    if personal:
+        check_possible(folder)
+    if form == "state_dict" and out != DEFAULT_OUTPUT and out.endswith(".safetensors"):
+        form = None
+    if repository is not None:
+        check_can_push(repository)
+        if consent.is_private(find_swarm(home, swarm)):
+            _ask_before_upload(is_public=public, yes=yes)
+        is_timm = manifest.task == "pictures" and manifest.task_config.get("model")
+        form = form or ("transformers" if manifest.task == "text" else "timm" if is_timm else "state_dict")
+    path = parse_path("model" if form and out == DEFAULT_OUTPUT else out)
+    if form:
+        check_folder(path)
+
+    def write(form: str, result: "TrainedModel | LoopResult", measured: "Evaluation | None") -> str:
+        with waiting("writing the model"):
+            card = replace(Card.of(home, folder, measured, licence, about), history=history)
+            note, files = write_folder(result, card, form, path)
+        if form.startswith("gguf"):
+            say(f"to run it, in {path}: {LOADING[form]}")
+        if repository:
+            address = push(files, repository, outdated_files(form).fullmatch, is_public=public)
+            say(
+                f"uploaded to {address}"
+                + ("" if public else "; a new repository is private without --public")
+            )
+        return note
+
+    if snapshot is not None and (manifest.is_attached or stage):
+        raise ConfigError(
+            "a snapshot can be exported only from a task's present stage", "leave out --snapshot"
+        )
+    if manifest.is_attached:
+        attached = attached_result(home, folder)
+        note = write(form, attached, None) if form else attached.save(path)
+        return click.echo(f"{path}: step {attached.step:,}. {note}".strip())
+    result, history["weights"] = weights_to_export(
+        home, folder, spare_device(home, device), snapshot, last=last
+    )
+    if personal:
+        history["weights"] = make_personal(folder, result)
+    say(f"exporting {history['weights']}")
+    measured, reason = None, ""
+    try:
+        with waiting("evaluating on the test data"):
+            measured = result.measure(is_brief=True)
+    except P2PTrainError as error:
+        reason = error.message
+        say(f"the weights could not be evaluated: {reason}")
+    if measured is not None:
+        say(f"evaluated on {measured.examples:,} test examples")
+    extra = {"swarm": manifest.name, "strategy": manifest.strategy, "members": 1 + len(folder.contacts())}
+    samples = None if snapshot else samples_at(folder, result.step or 0)
+    if form:
+        write(form, result, measured)
+    else:
+        say(
+            save_with_card(
+                result,
+                path,
+                measured,
+                **extra,
+                samples=samples,
+                unmeasured=reason,
+                weights=history["weights"],
+            )
+        )
+    click.echo(f"{path if form else out}: step {result.step:,}, test {_figure(result, measured)}")
+    for caveat in measured.caveats if measured else ():
+        warn(caveat)
+
+
+def _ask_before_upload(*, is_public: bool, yes: bool) -> None:
+    """A script without a terminal goes on."""
+    warn("this model has read private files, and can reveal what members' files hold")
+    if not is_public:
+        return warn("if the repository exists and is public, anyone gets it")
+    warn("with --public, anyone can download it, and that cannot be undone; ask the other members first")
+    return confirm("Upload it in public?", yes or not sys.stdin.isatty())
+
+
+def _figure(result: "TrainedModel", measured: "Evaluation | None") -> str:
+    if measured and measured.answers is not None:
+        return scores.on_chats(measured.loss, measured.answers)
+    if measured and measured.bits_per_byte is not None:
+        return f"{quality(measured.loss, None, is_text=True)}, {measured.bits_per_byte:.3f} bits per byte"
+    accuracy = percent(measured.accuracy) if measured else "not measured"
+    return f"accuracy {accuracy}{personal_suffix(result.is_personal)}"

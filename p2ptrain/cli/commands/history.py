@@ -1,0 +1,90 @@
+"""`history`: the recorded training metrics."""
+
+import csv
+import sys
+from datetime import UTC, datetime
+
+import click
+import msgspec
+
+from p2ptrain.cli.common.context import pass_home
+from p2ptrain.cli.common.output import json_option, say, table, warn, write_json
+from p2ptrain.control.api import Point, Turn
+from p2ptrain.display.formatting import evenly_spaced, human_bytes, number, percent
+from p2ptrain.home.home import Home
+from p2ptrain.operations.home import find_swarm
+
+HISTORY_ROWS = 20
+
+
+@click.command(epilog="\b\nExamples:\n  p2ptrain history\n  p2ptrain history --csv | head")
+@click.argument("swarm", required=False)
+@click.option("--csv", "as_csv", is_flag=True, help="Write all points as comma-separated values.")
+@json_option
+@pass_home
+def history(home: Home, swarm: str | None, as_csv: bool, json_file: str | None) -> None:
+    """Show the training history of SWARM (default: the one joined last): loss, traffic, peers, lineage."""
+    from p2ptrain.home.history import read, read_turns
+    from p2ptrain.trainer import data_record, scorecard_file
+
+    folder = find_swarm(home, swarm)
+    points, turns = read(folder.path), read_turns(folder.path)
+    if json_file is not None:
+        write_json({"swarm": folder.swarm.hex(), "points": points, "turns": turns}, json_file)
+    elif as_csv:
+        writer = csv.writer(sys.stdout, lineterminator="\n")
+        writer.writerow(Point.__struct_fields__)
+        writer.writerows(map(msgspec.structs.astuple, points))
+    else:
+        click.echo(format_history(points))
+        if points and points[-1].test_loss is not None:
+            last = points[-1]
+            click.echo(f"result: loss {number(last.test_loss)}, {percent(last.test_accuracy)} on test data")
+        card = scorecard_file.read(folder.checkpoint, points[-1].test_loss if points else None)
+        for caveat in data_record.caveats(folder.checkpoint, card):
+            warn(caveat)
+        say("LOSS and ACCURACY are on held-out data, shown when new; ↑, ↓ and ROUNDS reset at each start")
+        if turns:
+            click.echo(f"\nlineage of the local weights\n{format_lineage(turns[-HISTORY_ROWS:])}")
+
+
+def format_history(points: list[Point]) -> str:
+    """Format evenly spaced points as a table, always including the last.
+
+    An evaluation is shown only once, because later rows have different weights.
+    """
+    rows = [["TIME (UTC)", "STATE", "STEP", "TRAINING", "LOSS", "ACCURACY", "↑", "↓", "PEERS", "ROUNDS"]]
+    previous: int | None = None
+    for point in evenly_spaced(points, HISTORY_ROWS):
+        is_new = point.measured_step is None or point.measured_step != previous
+        previous = point.measured_step
+        rows.append(
+            [
+                f"{datetime.fromtimestamp(point.time, UTC):%Y-%m-%d %H:%M:%S}",
+                point.state,
+                str(point.step),
+                number(point.train_loss),
+                number(point.loss) if is_new else "",
+                percent(point.accuracy) if is_new else "",
+                human_bytes(point.bytes_sent),
+                human_bytes(point.bytes_received),
+                str(point.peers),
+                str(point.rounds),
+            ]
+        )
+    return table(rows, right="  rrrrrrrr")
+
+
+def format_lineage(turns: list[Turn]) -> str:
+    """Format the lineage of the local weights as a table."""
+    rows = [
+        [
+            f"{datetime.fromtimestamp(turn.time, UTC):%Y-%m-%d %H:%M:%S}",
+            str(turn.step),
+            f"{turn.event} {turn.how}".rstrip(),
+            turn.parents or "—",
+            number(turn.loss),
+        ]
+        for turn in turns
+    ]
+    return table([["TIME (UTC)", "STEP", "EVENT", "FROM", "LOSS"], *rows], right=" r  r")

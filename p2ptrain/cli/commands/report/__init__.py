@@ -1,0 +1,1 @@
+"""`report` and the sections of its page."""

@@ -1,0 +1,204 @@
+"""`start`: train in a swarm, or alone until others join."""
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from p2ptrain.cli.commands.stop import STOP_TIMEOUT_S, stop
+from p2ptrain.cli.commands.top import require_terminal, show_top
+from p2ptrain.cli.common import group_flags, keyboard
+from p2ptrain.cli.common.context import pass_home, starter
+from p2ptrain.cli.common.options import (
+    DURATION,
+    NATURAL,
+    RATE,
+    objective_option,
+    planned_strategy_option,
+    set_option,
+    share_data_option,
+    swarm_data_option,
+    tokens_option,
+    yes_option,
+)
+from p2ptrain.cli.common.output import is_quiet, say, verbose_option
+from p2ptrain.cli.common.progress import waiting
+from p2ptrain.cli.common.starting.background import (  # noqa: F401
+    DETACHED,
+    START_TIMEOUT_S,
+    STARTUP_DISK_BYTES,
+    start_detached,
+)
+from p2ptrain.control.api import Status
+from p2ptrain.display import brevity
+from p2ptrain.home.home import Home
+from p2ptrain.operations.home import connect, daemon_status, find_swarm
+from p2ptrain.operations.plans import group_wishes
+from p2ptrain.operations.stopping import (
+    already_running,
+    how_to_switch,
+    refuse_to_switch,
+    wait_for_exit,
+    wait_for_hand_over,
+)
+from p2ptrain.protocol.errors import ConfigError
+
+if TYPE_CHECKING:
+    from p2ptrain.cli.commands.publish import Publication
+    from p2ptrain.home.swarms import SwarmFolder
+
+
+UNTIL_CLOSED = "running until you press Ctrl+C or close this terminal; use -d to run in the background"
+HOW_TO_WATCH = "watch with `p2ptrain top`, add friends with `p2ptrain invite`; Ctrl+C stops"
+
+
+@click.command(
+    epilog="\b\nExamples:\n  p2ptrain start\n  p2ptrain start -d --task digits\n"
+    "  p2ptrain start --task text --data my.txt\n"
+    "  p2ptrain start --task text --data tinystories --tokens 300M\n"
+    "  p2ptrain start --task text --data fineweb-edu --people 12 --days 14\n"
+    "  p2ptrain start --for 8h --upload 2MB/s"
+)
+@click.argument("swarm", required=False)
+@click.option("-d", "--detach", is_flag=True, help="Run in the background.")
+@click.option("--top", is_flag=True, help="Run in the background and open `p2ptrain top`.")
+@click.option("--paused", is_flag=True, help="Start with training paused.")
+@click.option("--task", metavar="TASK", help="Task to train; creates a swarm if none matches.")
+@click.option("--name", metavar="NAME", help="Name for the swarm, if this creates one.")
+@planned_strategy_option
+@swarm_data_option
+@share_data_option
+@objective_option
+@set_option
+@click.option("--steps", type=NATURAL, help="Steps for each member; 0: until the loss stops falling.")
+@tokens_option
+@group_flags.group_options
+@click.option("--server", metavar="[CODE@]HOST", help="Open the swarm to the public; see `p2ptrain publish`.")
+@yes_option
+@click.option("--for", "for_s", type=DURATION, help="Save and stop after this time.")
+@click.option("--device", metavar="NAME", help="auto, cpu, mps, cuda or cuda:<number>, for this run only.")
+@click.option("--upload", type=RATE, help="Upload limit for weights, for this run only.")
+@verbose_option(is_passed=True, also=", and every log message")
+@click.option("--started-by", default="", hidden=True, help="Service manager to show in `status`.")
+@pass_home
+def start(
+    home: Home,
+    /,
+    swarm: str | None,
+    detach: bool,
+    top: bool,
+    paused: bool,
+    for_s: float | None,
+    upload: float | None,
+    verbose: bool,
+    started_by: str,
+    **options: Any,
+) -> None:
+    """Train in SWARM (default: the one joined last).
+
+    If you have no swarm yet, this asks whether to join a neighbour, to paste a link or to begin one. With
+    --task, --name or --yes, or without a terminal, it begins one and trains alone until others join. For a
+    text, it chooses the model's size, the run's length and the strategy, and prints that plan. Other files or
+    another task switch to their swarm, and the current run is saved.
+    """
+    if top:
+        require_terminal()
+    if not started_by:  # a service also starts a server this way
+        from p2ptrain.system.server_install import require_torch
+
+        require_torch()
+    home.prepare()
+    running = daemon_status(home)
+    is_leaving = running is not None and running.node.is_handing_over and running.node.state != "paused"
+    if running is not None and (running.node.state == "left" or is_leaving):
+        if is_leaving:
+            wait_for_hand_over(connect(home), running.pid)
+        with waiting("waiting for the previous daemon to save and stop"):
+            wait_for_exit(running.pid, STOP_TIMEOUT_S)
+        running = None
+    if not (swarm or running or started_by) and _may_ask(home, options):
+        from p2ptrain.cli.common.front_door.menu import Menu
+
+        swarm = Menu(home, is_detached=detach or top).run().swarm.hex()
+    task, device, yes = (options[name] for name in ("task", "device", "yes"))
+    publication = None
+    if options["name"] is not None and not (swarm or _describes_swarm(options) or home.has_swarms()):
+        from p2ptrain.cli.common.front_door import first_swarm
+        from p2ptrain.operations.swarms import naming
+
+        swarm = first_swarm.create_unasked(home, task, naming.checked("name", options["name"])).swarm.hex()
+    elif _describes_swarm(options) or options["name"] is not None:
+        from p2ptrain.cli.common.starting import preparing
+
+        swarm, publication, running = preparing.prepare(home, swarm, running, options, upload, _stop)
+    elif running is not None and swarm is not None:
+        refuse_to_switch(running, find_swarm(home, swarm))
+    if not started_by:
+        _mention_changes(home, swarm, yes)
+    if running is not None:
+        _report_running(running, find_swarm(home, swarm))
+    elif detach or top:
+        flags = {"--task": task, "--device": device, "--started-by": started_by or starter()}
+        flags["--for"] = None if for_s is None else f"{for_s:f}s"
+        flags["--upload"] = None if upload is None else f"{upload:.0f}"
+        args = ["start", *([swarm] if swarm else []), *(["--paused"] if paused else [])]
+        start_detached(
+            home, args + [word for name, value in flags.items() if value for word in (name, value)]
+        )
+    else:
+        from p2ptrain.cli.common.starting.foreground import StartOptions, run_trainer_node
+
+        _publish(home, swarm, publication)  # the daemon pairs once it runs
+        if not started_by:
+            say(HOW_TO_WATCH if brevity.is_on() else UNTIL_CLOSED)
+        run_trainer_node(home, swarm, StartOptions(paused, task, for_s, device, upload, verbose, started_by))
+        return
+    _publish(home, swarm, publication)
+    if top:
+        brevity.turn(on=False)  # `top` shows the whole output of the commands that it runs
+        show_top(home)
+
+
+def _may_ask(home: Home, options: dict[str, Any]) -> bool:
+    """Return whether this is a first start, which says nothing about a swarm, with a person to ask."""
+    has_chosen = _describes_swarm(options) or any(options[name] for name in ("task", "name", "yes"))
+    is_new = not (home.has_swarms() or home.control.exists())  # a server that waits has no swarm yet
+    return is_new and not (has_chosen or is_quiet()) and keyboard.is_attended()
+
+
+def _describes_swarm(options: dict[str, Any]) -> bool:
+    """Return whether the options say more about a swarm than its task and its name."""
+    names = ("data", "task_set", "share_data", "server", "strategy", "objective", *group_wishes.NAMES)
+    has_goal = options["steps"] is not None or options["tokens"] is not None
+    return has_goal or any(options[name] for name in names)
+
+
+def _stop() -> None:
+    click.get_current_context().invoke(stop)
+
+
+def _mention_changes(home: Home, swarm: str | None, yes: bool) -> None:
+    from p2ptrain.cli.common import consent
+    from p2ptrain.operations.data import data_stamp, migrating, new_data, sample_text
+    from p2ptrain.operations.privacy import replacing
+
+    with suppress(ConfigError):  # there is no swarm yet, or the daemon reports it
+        folder = find_swarm(home, swarm)
+        if not daemon_status(home):
+            replacing.refresh(home, folder)
+        sample_text.repair(folder.own_data().path)
+        migrating.migrate(folder)
+        data_stamp.warn_if_changed(folder, lambda: new_data.train_on(home, folder))
+        consent.ask_if_more_is_needed(home, swarm, yes)
+
+
+def _publish(home: Home, swarm: str | None, publication: "Publication | None") -> None:
+    if publication is not None:
+        from p2ptrain.cli.commands.publish import carry_out
+
+        carry_out(home, find_swarm(home, swarm), publication)
+
+
+def _report_running(running: Status, wanted: "SwarmFolder") -> None:
+    is_wanted = wanted.swarm.hex() == running.swarm.id
+    say(f"{already_running(running)}; {'nothing to do' if is_wanted else how_to_switch(wanted)}")

@@ -1,0 +1,1 @@
+"""`swarm` and its subcommands."""

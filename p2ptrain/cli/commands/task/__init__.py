@@ -1,0 +1,1 @@
+"""`task` and its subcommands."""

@@ -1,0 +1,69 @@
+"""Loads the model that the options of `evaluate` and `try` name."""
+
+from typing import TYPE_CHECKING
+
+from p2ptrain.cli.common.options import (
+    parse_settings,
+)
+from p2ptrain.cli.common.output import say, warn
+from p2ptrain.home.home import Home
+from p2ptrain.migrations.exports import edition_of_pictures, is_of_first_edition
+from p2ptrain.operations.home import find_swarm
+from p2ptrain.operations.results.choosing import local_model
+from p2ptrain.operations.results.models import (
+    build_model,
+    setup_of,
+)
+from p2ptrain.operations.results.personal import make_personal
+from p2ptrain.operations.tasks.loading import allow_local_import, load_torch
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.trainer.data.folders import parse_path
+from p2ptrain.trainer.process.messages import Setup
+
+if TYPE_CHECKING:
+    from p2ptrain.home.swarms import SwarmFolder
+    from p2ptrain.trainer.result import TrainedModel
+
+
+def attached_swarm(home: Home, swarm: str | None, other_model: object) -> "SwarmFolder | None":
+    """Return the selected swarm if an attached training loop trains it."""
+    folder = None if other_model else find_swarm(home, swarm)
+    return folder if folder is not None and folder.manifest().is_attached else None
+
+
+def load_model(
+    home: Home,
+    swarm: str | None,
+    task: str | None,
+    task_set: tuple[str, ...],
+    weights: str | None,
+    device: str,
+    *,
+    personal: bool = False,
+) -> "TrainedModel":
+    if task is not None and swarm is not None:
+        raise ConfigError(f"both a swarm (`{swarm}`) and a task were given", "give only one of them")
+    if task is None:
+        if task_set:
+            raise ConfigError("the settings of a swarm's task cannot be changed", "use --set with --task")
+        folder = find_swarm(home, swarm)
+        if weights is None:
+            result = local_model(home, folder, device)
+            if personal:
+                warn(f"using {make_personal(folder, result)}")
+            return result
+        result = build_model(setup_of(home, folder, device))
+    else:
+        allow_local_import(task)
+        settings = parse_settings(task_set)
+        load_torch()
+        if task == "table" and weights and is_of_first_edition(parse_path(weights)):
+            settings.setdefault("edition", 1)
+        if task == "pictures" and weights and settings.get("model"):  # the first edition crops otherwise
+            settings.setdefault("edition", edition_of_pictures(parse_path(weights)))
+        result = build_model(Setup(task=task, task_config=settings, device=device))
+    if weights is None:
+        say("no --weights given: the model is untrained")
+    else:
+        result.load_file(parse_path(weights), warn)
+    return result

@@ -1,0 +1,80 @@
+"""Starts a daemon in the background."""
+
+import shutil
+import subprocess
+import sys
+import time
+from typing import Any
+
+import click
+
+from p2ptrain.cli.common.output import detail, say, warn
+from p2ptrain.cli.common.progress import POLL_INTERVAL_S, waiting
+from p2ptrain.control.api import Status
+from p2ptrain.display import brevity
+from p2ptrain.home.home import Home
+from p2ptrain.operations.home import daemon_status
+from p2ptrain.protocol.errors import P2PTrainError
+
+START_TIMEOUT_S = 60.0
+"""Most of this allows for importing packages from a slow disk."""
+
+DETACHED: dict[str, Any] = {"start_new_session": True}
+if sys.platform == "win32":
+    DETACHED = {"creationflags": subprocess.CREATE_NO_WINDOW | subprocess.CREATE_NEW_PROCESS_GROUP}
+"""Popen arguments for a process that survives Ctrl+C and the closing of its terminal."""
+
+STARTUP_DISK_BYTES = 256 * 1024
+"""Space for the files that a daemon writes before it first replies (guess)."""
+
+
+def start_detached(home: Home, args: list[str]) -> None:
+    """Run a command in the background and wait until its daemon replies."""
+    from p2ptrain.daemon.resources.readings import DISK_FREE_MIN
+
+    command = [sys.executable, "-m", "p2ptrain", "--home", str(home.path), *args, "--quiet"]
+    output = home.path / "start.log"
+    try:  # check for a full disk here, because the daemon could not log that error
+        output.write_bytes(bytes(STARTUP_DISK_BYTES))
+    except OSError as error:
+        output.unlink(missing_ok=True)
+        raise OSError(error.errno, error.strerror, str(home.path)) from None
+    with output.open("wb") as log:
+        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, **DETACHED)
+    with waiting("starting"):
+        try:
+            status = _first_answer(home, process)
+        except KeyboardInterrupt:
+            process.terminate()
+            raise
+    message = output.read_text(encoding="utf-8", errors="replace")
+    sys.stderr.write("".join(f"{brevity.fitted(line)}\n" for line in message.splitlines()))
+    if process.returncode and not message:
+        raise P2PTrainError(f"the daemon exited with code {process.returncode}", "`p2ptrain start` shows why")
+    if process.returncode is not None:
+        raise click.exceptions.Exit(process.returncode)
+    if status is None:
+        raise P2PTrainError("the daemon did not respond in time", f"see {output}")
+    say(f"started, pid {status.pid}, in the swarm `{status.swarm.name}` (task: {status.swarm.task})")
+    if shutil.disk_usage(home.path).free < DISK_FREE_MIN:
+        warn(f"the disk holding {home.path} is nearly full: training will wait until you free some space")
+    if brevity.is_on():
+        say("it runs in the background, until `p2ptrain stop`")
+        say(
+            "watch with `p2ptrain top`"
+            + (", add friends with `p2ptrain invite`" if status.swarm.issuer else "")
+        )
+    detail("check progress with `p2ptrain status`; stop with `p2ptrain stop`")
+
+
+def _first_answer(home: Home, process: "subprocess.Popen[bytes]") -> Status | None:
+    """Wait for the daemon's first status. Return None if it exits or times out."""
+    from p2ptrain.daemon.processes import is_started_by
+
+    deadline = time.monotonic() + START_TIMEOUT_S
+    while process.poll() is None and time.monotonic() < deadline:
+        status = daemon_status(home)
+        if status is not None and is_started_by(status.pid, process.pid):
+            return status
+        time.sleep(POLL_INTERVAL_S)
+    return None

@@ -1,0 +1,330 @@
+"""The swarm's public web page.
+
+A few members sign a `summary` of the training. This module spreads the summaries between neighbours, turns
+their consensus into the page's `content` and runs the `server`.
+
+POST /summaries    a `SummaryExchange` -> another, with what the sender lacks; 404 if there is no page
+"""
+
+import asyncio
+import math
+import secrets
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Annotated
+
+import msgspec
+from aiohttp import web
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from p2ptrain.control.api import Account
+from p2ptrain.daemon.page.health import Health
+from p2ptrain.daemon.page.server import VISITORS_MIN, PageServer, WebResource, WebSite, room_for_visitors
+from p2ptrain.daemon.page.summary import (
+    DIGEST_BYTES,
+    SUMMARY_BYTES_MAX,
+    WITNESSES_MAX,
+    AgreedProgress,
+    SummaryStore,
+    agree,
+)
+from p2ptrain.daemon.page.summary_writer import SummaryWriter
+from p2ptrain.daemon.peers.public_invite import public_invite
+from p2ptrain.daemon.reporting.logs import logger
+from p2ptrain.daemon.reporting.status import Components
+from p2ptrain.display.svg import badge
+from p2ptrain.home import snapshots
+from p2ptrain.home.config import Config
+from p2ptrain.home.home import modules_of
+from p2ptrain.net.admission.invite_link import ID_CHARS, encode_entry_points, page_url, valid_pages
+from p2ptrain.net.admission.state_gossip import GossipTransport
+from p2ptrain.net.admission.swarm_list import own_list
+from p2ptrain.net.admission.swarm_state import Profile
+from p2ptrain.net.channel.server import peer_of, throttle
+from p2ptrain.net.event_loop import loop_time
+from p2ptrain.net.reach.client import ask, read_message, reply_with
+from p2ptrain.net.trust.certificates import wall_clock
+from p2ptrain.net.trust.identity import Identity
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.errors import P2PTrainError, RemoteProtocolError, UnreachableError
+from p2ptrain.protocol.messages import decode
+from p2ptrain.protocol.rate_limit import Buckets
+from p2ptrain.protocol.scorecard import TOO_GOOD
+from p2ptrain.protocol.types import PeerId, Seconds, short
+from p2ptrain.system import durable
+from p2ptrain.system.installation import extras_for, source_url
+from p2ptrain.trainer import data_record
+
+SUMMARIES_PATH = "/summaries"
+EXCHANGE_BYTES_MAX = WITNESSES_MAX * SUMMARY_BYTES_MAX + limits.KIB
+
+REQUESTS_PER_S, REQUESTS_BURST = 0.5, 8
+"""An honest neighbour sends at most two requests every five seconds."""
+
+AGAIN_S: Seconds = 600.0
+"""A neighbour is asked this often even if nothing has changed here (guess)."""
+
+FILE = "summaries"
+PUBLISHED_FILE = "published"
+"""Marks a swarm that has had a profile. If it has none now, its founder has unpublished it."""
+
+TICK_S: Seconds = 5.0
+"""A node starts at most one exchange of summaries in this time."""
+
+ROWS_MAX = 50
+"""More members would make the page long and slow. Every member still has a badge."""
+
+NOT_FOUND = WebResource(b"There is no such page here. Is the link complete?\n", "text/plain", 404)
+UNPUBLISHED = WebResource(
+    b"This swarm is no longer public. A private invite still works.\n", "text/plain", 410
+)
+
+Digests = tuple[Annotated[bytes, Meta(max_length=DIGEST_BYTES)], ...]
+
+
+class SummaryExchange(Struct, frozen=True, array_like=True):
+    """The summaries that the sender holds, and those that the receiver lacks. Fields may only be appended."""
+
+    held: Annotated[Digests, Meta(max_length=WITNESSES_MAX)]
+    summaries: Annotated[tuple[bytes, ...], Meta(max_length=WITNESSES_MAX)] = ()
+    shows_page: bool = False
+
+
+class SummaryGossip:
+    """Exchanges summaries if the swarm has a profile, or if this node or a neighbour shows the page.
+
+    Attributes:
+        shows_page: whether this node shows the page.
+        has_exchanged: whether a neighbour has told this node what it missed.
+    """
+
+    def __init__(self, store: SummaryStore, has_profile: Callable[[], bool]) -> None:
+        self.shows_page = self.has_exchanged = False
+        self._store = store
+        self._has_profile = has_profile
+        self._wanted_until = -math.inf
+        self._told: dict[PeerId, tuple[Seconds, Digests]] = {}
+        self._rates = Buckets(REQUESTS_PER_S, REQUESTS_BURST, limits.PEERS_MAX)
+
+    @property
+    def is_active(self) -> bool:
+        return self.shows_page or self._has_profile() or loop_time() < self._wanted_until
+
+    def routes(self) -> list[web.RouteDef]:
+        return [web.post(SUMMARIES_PATH, self._serve)]
+
+    def greet(self, peer: PeerId) -> None:
+        """Put a newly connected peer first in line."""
+        self._told.pop(peer, None)
+
+    async def exchange(self, transport: GossipTransport) -> None:
+        """Exchange with the neighbour that has waited longest for news, if there is one."""
+        now, held = loop_time(), self._digests()
+        self._told = {peer: self._told.get(peer, (-math.inf, ())) for peer in transport.connected}
+        due = [(at, peer) for peer, (at, told) in self._told.items() if told != held or now - at > AGAIN_S]
+        if not due:
+            return
+        _, peer = min(due)
+        self._told[peer] = now, held
+        with suppress(UnreachableError, RemoteProtocolError):
+            if theirs := await self._ask(transport, peer, self._message(held)):
+                self.has_exchanged = True
+                mine = self._message(theirs.held)
+                self._told[peer] = now, mine.held
+                if mine.summaries:
+                    await self._ask(transport, peer, mine)
+
+    async def _ask(
+        self, transport: GossipTransport, peer: PeerId, mine: SummaryExchange
+    ) -> SummaryExchange | None:
+        data = msgspec.msgpack.encode(mine)
+        reply = await ask(transport, "POST", peer, SUMMARIES_PATH, data=data, bytes_max=EXCHANGE_BYTES_MAX)
+        return self._merge(decode(reply.body, SummaryExchange)) if reply.status == 200 else None
+
+    async def _serve(self, request: web.Request) -> web.Response:
+        throttle(self._rates, request)
+        theirs = self._merge(await read_message(request, SummaryExchange, EXCHANGE_BYTES_MAX))
+        if not self.is_active:
+            raise web.HTTPNotFound
+        mine = self._message(theirs.held)
+        if self.has_exchanged and peer_of(request) in self._told:
+            self._told[peer_of(request)] = loop_time(), mine.held
+        elif not self.has_exchanged:
+            self.greet(peer_of(request))
+        return reply_with(mine)
+
+    def _merge(self, theirs: SummaryExchange) -> SummaryExchange:
+        if theirs.shows_page:
+            self._wanted_until = loop_time() + 3 * AGAIN_S
+        if self.is_active:
+            self._store.merge(theirs.summaries, wall_clock().timestamp())
+        return theirs
+
+    def _digests(self) -> Digests:
+        return tuple(one.digest for one in self._store.held)
+
+    def _message(self, theirs: Digests) -> SummaryExchange:
+        lacking = tuple(one.raw for one in self._store.held if one.digest not in theirs)
+        return SummaryExchange(self._digests(), lacking, self.shows_page)
+
+
+class SwarmPage:
+    """Keeps and spreads the summaries, and serves the page on request. Build it before listening."""
+
+    def __init__(self, parts: Components, identity: Identity) -> None:
+        folder, network = parts.folder, parts.network
+        self._parts, self._identity, self._network = parts, identity, network
+        self._manifest = folder.manifest()
+        self._store = SummaryStore(
+            folder.path / FILE, network.membership, network.manager.revokes, folder.stage()
+        )
+        self._gossip = SummaryGossip(self._store, lambda: network.manager.state.profile is not None)
+        self._writer = SummaryWriter(parts, identity, self._store)
+        self._marker = folder.path / PUBLISHED_FILE
+        self._was_published = self._marker.exists()
+        self._health = Health(parts)
+        self._servers: list[PageServer] = []
+        self._preview_url = ""
+        network.transport.add_routes(self._gossip.routes())
+        network.on_connect.append(self._gossip.greet)
+
+    def configure(self, config: Config) -> None:
+        self._writer.consents = config.page.own_samples
+
+    def listen(self, config: Config) -> None:
+        """Serve the page to the public if the settings say so, or raise P2PTrainError."""
+        if not config.page.serve:
+            return
+        server = PageServer(self._site, room_for_visitors())
+        try:
+            self._start(server, config.page.listen or config.network.listen, config.page.port)
+        except P2PTrainError as error:
+            hint = "change --page-port or --page-listen, or the settings `page.port` and `page.listen`"
+            raise P2PTrainError(f"the page cannot be served: {error.message}", hint) from None
+        logger.info("serving the swarm's page on port %d", server.port)
+
+    def preview(self) -> str:
+        """Serve the page on loopback and return its URL, which other users and web sites cannot guess."""
+        if not self._preview_url:
+            prefix = f"/{secrets.token_hex(12)}"
+            server = PageServer(partial(self._site, is_preview=True), VISITORS_MIN, prefix)
+            self._start(server, "127.0.0.1", 0)
+            self._preview_url = f"http://127.0.0.1:{server.port}{prefix}/"
+        return self._preview_url
+
+    async def run(self) -> None:
+        """Keep the summaries up to date until cancelled."""
+        while True:
+            await asyncio.sleep(TICK_S)
+            self._note_profile()
+            if self._servers:
+                self._health.observe(loop_time())
+            if self._gossip.is_active:
+                await self._writer.update(int(wall_clock().timestamp()), may_sign=self._gossip.has_exchanged)
+                await self._gossip.exchange(self._network.transport)
+                if not self._store.is_saved:
+                    await asyncio.to_thread(self._store.save)
+
+    async def close(self) -> None:
+        for server in self._servers:
+            await server.close()
+        self._store.save()
+
+    def _note_profile(self) -> None:
+        if self._network.manager.state.profile is not None and not self._was_published:
+            self._was_published = True
+            with suppress(OSError):  # the resource policy reports a full disk
+                durable.write(self._marker, b"")
+
+    def _start(self, server: PageServer, host: str, port: int) -> None:
+        self._site()  # the first build is slow, and no visitor should wait for it
+        server.start(host, port)
+        self._servers.append(server)
+        self._gossip.shows_page = True
+
+    def _site(self, *, is_preview: bool = False) -> WebSite:
+        from p2ptrain.daemon.page import content  # most daemons never need Jinja
+
+        self._note_profile()
+        manifest, membership, state = self._manifest, self._network.membership, self._network.manager.state
+        profile, credit = state.profile or Profile(), self._parts.credit.table()
+        training, run = self._parts.progress.computers(), self._parts.progress.view()
+        progress = self._progress(profile, training)
+        if progress.is_finished and not (manifest.has_history and manifest.tokens and run.steps < run.goal):
+            run = replace(run, is_finished=True, ends=None)
+        senders = (one.author.peer for one in self._store.held if one.summary.sample is progress.sample)
+        caveats = data_record.read(self._parts.folder.checkpoint).caveats
+        facts = content.PageFacts(
+            id=membership.swarm.hex()[:ID_CHARS],
+            name=self._network.swarm_name,
+            task=manifest.task,
+            strategy=manifest.strategy,
+            about=profile.about,
+            licence=profile.licence,
+            source=next(iter(valid_pages([profile.source])), source_url()),
+            extras=extras_for(manifest),
+            url=next((page_url(base, membership.swarm) for base in valid_pages(profile.pages)), ""),
+            invite=self._public_invite(profile),
+            invite_mark=content.invite_mark(membership.root_key),
+            needs_files=manifest.needs_files,
+            shares_data=manifest.shares_data,
+            needs_code=manifest.is_attached or bool(modules_of(manifest)),
+            is_attached=manifest.is_attached,
+            online=len(self._parts.driver.node.members),
+            training=training,
+            credited=len(credit.rows),
+            credit=replace(credit, rows=credit.rows[:ROWS_MAX]),
+            run=run,
+            time=int(wall_clock().timestamp()),
+            progress=progress,
+            sample_by=next(map(short, senders), "") if progress.sample else "",
+            lost=content.lost_work(snapshots.read(self._parts.folder), manifest.example_tokens),
+            account=replace(
+                self._parts.progress.account or Account(), members=(), delivered=None, is_founder=False
+            ),
+            is_split=self._parts.driver.node.context.board.is_split,
+            is_too_good=any(one.startswith(TOO_GOOD) for one in caveats),
+        )
+        entry_points = self._network.entry_points()
+        bodies = {f"/j/{facts.id}/entry-points": encode_entry_points(entry_points, facts.invite)}
+        if state.listing:
+            bodies["/swarms.json"] = own_list(
+                self._identity, state.listing, wall_clock(), facts.training, entry_points
+            )
+        replies = {path: WebResource(body, "application/json") for path, body in bodies.items()}
+        replies["/health"] = self._health.reply(loop_time())
+        headers = content.security_headers()
+        if self._was_published and state.profile is None and not is_preview:
+            # Private links still need the entry points, and lists need the withdrawal.
+            return WebSite(lambda path: replies.get(path, UNPUBLISHED), (b'{"gone":true}',), headers)
+        pages, events = content.render(facts, is_preview=is_preview)
+        replies |= pages
+        return WebSite(lambda path: replies.get(path) or self._badge(path), events, headers)
+
+    def _progress(self, profile: Profile, training: int) -> AgreedProgress:
+        summaries = [one.summary for one in self._store.held]
+        if self._writer.latest and not self._gossip.has_exchanged:  # this node trains alone
+            summaries = [self._writer.latest]
+        progress = agree(summaries, wall_clock().timestamp())
+        # A witness may claim any speedup, and summaries outlive their authors.
+        if self._manifest.has_own_data or (training < 2 and not progress.is_finished):
+            progress = replace(progress, speedup=None)
+        elif progress.speedup and not progress.is_finished:
+            progress = replace(progress, speedup=min(progress.speedup, training))
+        # Whatever a witness sends, no sample is shown of a model that was private in an earlier stage.
+        is_shown = profile.samples and not self._writer.was_private
+        return progress if is_shown else replace(progress, sample=None)
+
+    def _public_invite(self, profile: Profile) -> str:
+        """Return the profile's invite if it still admits. It is encoded again, since it goes into a shell."""
+        invite = public_invite(profile, self._network.membership.swarm, self._network.manager.withdraws)
+        return invite.encode() if invite else ""
+
+    def _badge(self, path: str) -> WebResource:
+        name = path.removeprefix("/badge/").removesuffix(".svg")
+        row = self._parts.credit.row(name) if path == f"/badge/{name}.svg" else None
+        return (
+            WebResource(badge(row, self._network.swarm_name).encode(), "image/svg+xml") if row else NOT_FOUND
+        )

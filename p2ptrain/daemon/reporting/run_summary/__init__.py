@@ -1,0 +1,12 @@
+"""Keeps the one account of the run that `top`, `status`, the page and `report` show.
+
+It is only for display: the node never reads it.
+
+    own_status.py    what this member tells the others about itself, in its contact
+    roster.py        every member's last status, also once it has left
+    curve.py         the swarm's loss by its work, with stages and rollbacks
+    exchange.py      what happened while this computer was away, from a neighbour
+    service.py       watches the node, and stores the account
+
+`display/run_summary.py` puts it into words.
+"""

@@ -1,0 +1,214 @@
+"""Tells members which model this one holds, and fetches the model of one that is ahead.
+
+GET /result    -> a `Held` as msgpack; its parts are served like any blob
+
+It needs no trainer, so it also works during a pause. The command that asked for the weights evaluates them.
+"""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Literal
+
+from aiohttp import web
+
+from p2ptrain.control.result import FetchState
+from p2ptrain.coordination.board import SNAPSHOT_WANTED
+from p2ptrain.daemon.reporting.logs import logger
+from p2ptrain.daemon.reporting.status import Components
+from p2ptrain.daemon.training.shared_files import download
+from p2ptrain.daemon.training.summaries import SummaryExchange
+from p2ptrain.home import result as home_result
+from p2ptrain.home.result import Fetched, Held, ResultFile, Standing
+from p2ptrain.net.channel.server import throttle
+from p2ptrain.net.event_loop import Background, loop_time
+from p2ptrain.net.reach.client import ask, reply_with
+from p2ptrain.net.trust.certificates import wall_clock
+from p2ptrain.node.runner import STRATEGY_TIMER
+from p2ptrain.protocol import inputs, limits
+from p2ptrain.protocol.errors import P2PTrainError
+from p2ptrain.protocol.messages import Offer, Piece, Report, decode
+from p2ptrain.protocol.rate_limit import Buckets
+from p2ptrain.protocol.types import PeerId, Seconds, short
+
+PATH = "/result"
+BYTES_MAX = 32 * limits.KIB
+REQUESTS_PER_S, REQUESTS_AT_ONCE = 2.0, 8
+
+ROUND_S: Seconds = 1.0
+ANSWER_S: Seconds = 15.0
+"""The longest wait for a first answer. It is enough to reach a member through a relay."""
+
+OTHERS_S: Seconds = 3.0
+"""The wait for further answers, and for other ways to members whose first dial has failed."""
+
+WRITING_S: Seconds = 120.0
+"""The longest wait for a server that writes its snapshot."""
+
+TRIES = 3
+
+
+class ResultExchange:
+    """Answers members, and runs one fetch at a time. Build it before listening.
+
+    Args:
+        trusted: returns the founder, the owners and the servers that may admit members.
+    """
+
+    def __init__(
+        self,
+        parts: Components,
+        file: ResultFile,
+        background: Background,
+        trusted: Callable[[], tuple[PeerId, ...]],
+    ) -> None:
+        self._parts = parts
+        self._file = file
+        self._node = parts.driver.node
+        self._transport = parts.network.transport
+        self._background = background
+        self._trusted = trusted
+        self._stage = parts.folder.stage()
+        self._rates = Buckets(REQUESTS_PER_S, REQUESTS_AT_ONCE, limits.PEERS_MAX)
+        self._task: asyncio.Task[None] | None = None
+        self._ended: FetchState | None = None
+        self.summaries: SummaryExchange | None = None
+        self._wanted: tuple[Piece, ...] = ()
+        self._transport.add_routes([web.get(PATH, self._serve, allow_head=False)])
+
+    # -- answering -------------------------------------------------------------------------------------
+
+    async def _serve(self, request: web.Request) -> web.Response:
+        throttle(self._rates, request)
+        if (held := self._held()) is None:
+            raise web.HTTPNotFound
+        return reply_with(held)
+
+    def _standing(self) -> Standing:
+        return home_result.standing(self._parts.folder, self._file.stored.result, self._node.work)
+
+    def _held(self) -> Held | None:
+        context = self._node.context
+        result = self._file.stored.result
+        own = self._standing()
+        offer = context.held(result.settled_offer) or context.held(result.offer)
+        if context.manifest.has_history and result.kept is None:
+            self._parts.driver.feed(inputs.TimerFired(STRATEGY_TIMER + SNAPSHOT_WANTED))
+            newest = context.board.snapshot
+            if newest is not None and (
+                offer is None or result.best is None or newest.steps >= result.best.work
+            ):
+                standing = Standing(own.rollbacks, own.is_final or newest.is_final, newest.steps)
+                return Held(self._stage, standing, newest.parts, is_snapshot=True)
+        return None if offer is None else Held(self._stage, own, (_piece(offer),))
+
+    # -- fetching --------------------------------------------------------------------------------------
+
+    def advance(self, bytes_max: int) -> FetchState:
+        """Begin a fetch unless one is running, and say how far it is. Its end is told once."""
+        if (ended := self._ended) is not None:
+            self._ended = self._task = None
+            return ended
+        if self._task is None or self._task.done():
+            self._task = self._background.start(self._run(bytes_max))
+        folder = home_result.downloads(self._parts.folder)
+        done = sum(one.size_bytes for one in self._wanted if (folder / one.blob).exists())
+        size = sum(one.size_bytes for one in self._wanted)
+        return FetchState("downloading" if size else "asking", done, size)
+
+    async def _run(self, bytes_max: int) -> None:
+        try:
+            self._ended = FetchState(await self._fetch(bytes_max))
+        finally:
+            self._ended = self._ended or FetchState("unanswered")
+
+    async def _fetch(self, bytes_max: int) -> Literal["fetched", "current", "unanswered"]:
+        if self.summaries is not None:  # the command solves the head from them
+            return "current" if await self.summaries.catch_up(ANSWER_S + WRITING_S) else "unanswered"
+        answers = await self._gather()
+        own = self._standing()
+        earlier = home_result.accepted(self._parts.folder, self._file.stored.result, own.work)
+        own = earlier.held.standing if earlier else own
+        ahead = [peer for peer, held in answers.items() if held.standing.is_ahead_of(own)]
+        trusted = self._trusted()
+
+        def rank(peer: PeerId) -> tuple[bool, int, bool, int]:
+            theirs = answers[peer].standing
+            return peer in trusted, theirs.rollbacks, theirs.is_final, theirs.work
+
+        for peer in sorted(ahead, key=rank, reverse=True)[:TRIES]:
+            if await self._download(peer, answers[peer], bytes_max):
+                return "fetched"
+        return "current" if answers and not ahead else "unanswered"
+
+    async def _gather(self) -> dict[PeerId, Held]:
+        """Return the models of the members that answer soon."""
+        answers: dict[PeerId, Held] = {}
+        began = loop_time()
+        until = began + ANSWER_S
+        while True:
+            peers = [one for one in self._transport.connected if not (one in answers and answers[one].parts)]
+            found = await asyncio.gather(*map(self._ask, peers))
+            answers |= {peer: held for peer, held in zip(peers, found, strict=True) if held is not None}
+            whole = {peer: held for peer, held in answers.items() if held.parts}
+            now = loop_time()
+            expected = set(self._node.reachable(now)) - answers.keys()
+            if whole or not expected:
+                until = min(until, now + OTHERS_S)
+            has_everybody = len(whole) >= len(self._node.members) - 1 > 0
+            if has_everybody or now >= (began + WRITING_S if len(whole) < len(answers) else until):
+                return whole | self._kept_by_servers(whole)
+            await asyncio.sleep(ROUND_S)
+
+    async def _ask(self, peer: PeerId) -> Held | None:
+        if not self._node.trusts(peer, loop_time()):
+            return None
+        with suppress(P2PTrainError):
+            reply = await ask(self._transport, "GET", peer, PATH, bytes_max=BYTES_MAX)
+            if reply.status == 200 and (held := decode(reply.body, Held)).stage == self._stage:
+                return held
+        return None
+
+    def _reported(self, report: Report) -> Held | None:
+        """Return the best weights that a report offers. Under `diloco` it does not tell their work."""
+        has_history = self._node.context.manifest.has_history
+        if report.offer is None or (has_history and not report.finished):
+            return None
+        standing = Standing(self._standing().rollbacks, report.finished, report.step)
+        return Held(self._stage, standing, (_piece(report.offer),))
+
+    def _kept_by_servers(self, answered: dict[PeerId, Held]) -> dict[PeerId, Held]:
+        """Return the models of members that are away. Without a history, a server may have copied them."""
+        has_server = any(peer in self._transport.connected for peer in self._node.bootstraps)
+        if self._node.context.manifest.has_history or not has_server:
+            return {}
+        reports = (entry.report for entry in self._node.reports.entries())
+        away = (one for one in reports if one.sender not in answered and one.sender != self._parts.here)
+        return {one.sender: held for one in away if (held := self._reported(one.message))}
+
+    async def _download(self, peer: PeerId, held: Held, bytes_max: int) -> bool:
+        parts = self._parts
+        if sum(one.size_bytes for one in held.parts) > bytes_max:
+            return False
+        self._wanted = held.parts
+        folder = home_result.downloads(parts.folder)
+        sources = [
+            one for one in dict.fromkeys([peer, *self._node.bootstraps]) if one in self._transport.connected
+        ]
+        try:
+            for part in (one for one in held.parts if not (folder / one.blob).exists()):
+                timeout_s = 30 + part.size_bytes / limits.UPLOAD_MIN
+                await download(parts.driver, sources, part.blob, part.size_bytes, folder, timeout_s)
+            name = parts.network.name_of(short(peer))
+            fetched = Fetched(held, name, wall_clock().timestamp(), home_result.goal_of(parts.folder))
+            home_result.store_offered(parts.folder, fetched)
+        except (P2PTrainError, OSError) as error:
+            logger.warning("the model of %s could not be fetched: %s", short(peer), error)
+            return False
+        finally:
+            self._wanted = ()
+        return True
+
+
+def _piece(offer: Offer) -> Piece:
+    return Piece(offer.blob, offer.size_bytes)

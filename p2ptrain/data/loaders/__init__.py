@@ -1,0 +1,1 @@
+"""Finds, downloads and reads the public data sets and single files."""

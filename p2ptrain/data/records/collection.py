@@ -1,0 +1,300 @@
+"""Reads the user's files once into the cache, as records with an index and an account."""
+
+import hashlib
+import re
+from array import array
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from functools import cached_property, partial
+from pathlib import Path
+from typing import IO, Any
+
+import msgspec
+import numpy as np
+from msgspec import Struct
+
+from p2ptrain.data.loaders.files import walk
+from p2ptrain.data.personal.replacing import Replacer
+from p2ptrain.data.personal.rules import Rules
+from p2ptrain.data.records import formats, record_files, selection
+from p2ptrain.data.records.cache import BYTES_MIN, PLAIN, cache_folder, encoded
+from p2ptrain.data.records.kinds import (
+    END,
+    TYPED,
+    BadRecordError,
+    Completion,
+    Conversation,
+    Record,
+    to_bytes,
+    with_texts,
+)
+from p2ptrain.data.records.plain import as_document
+from p2ptrain.data.sources import packed, splits
+from p2ptrain.data.sources.encoding import open_text, suffix_of
+from p2ptrain.data.sources.reading_report import PLACES, ReadingReport, listed
+from p2ptrain.data.sources.rows import Dialect
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.limits import KIB, MIB
+from p2ptrain.protocol.types import plural
+from p2ptrain.system import caches
+from p2ptrain.trainer.activity import doing
+
+VERSION = 4
+"""Rises whenever files would be read differently."""
+
+DIVIDED = "divided"
+"""The seal of the splits that `documents.py` makes of the records."""
+
+_USUAL_RATIO = 4
+"""Of text to its compressed form, for the progress bar."""
+
+ABOUT_DATA = re.compile(r"(readme|licen[cs]e|changelog|citation|notice)(\.\w+)?", re.I)
+KINDS = {str: "document", Conversation: "conversation", Completion: "completion"}
+
+
+@dataclass(frozen=True)
+class Reader:
+    """How to read; see the task's settings. Unless it `fine_tunes`, every record becomes a document.
+
+    suffixes: if there are any, no other files of a folder are read, nor its archives and cards.
+    has_records: whether a file may hold records. Otherwise each is one document.
+    is_verbatim: the text is for a score, so it is not normalised and may be short.
+    drops_duplicates: a document is used only once.
+    earlier: the collections of the sources before this one, whose documents it does not repeat.
+    keeps_records: documents also stay undivided, as they become examples if mixed with conversations.
+    ledger: the name of the ledger by which the text is divided; empty for a first reading.
+    replacing: which personal details are replaced.
+    """
+
+    field: str = ""
+    fields: str = ""
+    dialect: Dialect = Dialect()  # noqa: RUF009 - immutable
+    splits: bool = True
+    fine_tunes: bool = False
+    subset: str = ""
+    suffixes: tuple[str, ...] = ()
+    has_records: bool = True
+    is_verbatim: bool = False
+    drops_duplicates: bool = False
+    earlier: tuple[Path, ...] = ()
+    keeps_records: bool = False
+    ledger: str = ""
+    replacing: Rules = Rules()  # noqa: RUF009 - immutable
+
+    @cached_property
+    def format(self) -> formats.Format:
+        return formats.Format(self.field, self.fields)
+
+    def stored(self, record: Record) -> bytes:
+        """Return a record without its `END`. Raises BadRecordError."""
+        if isinstance(record, str) or not self.fine_tunes:
+            return self._stored_text(as_document(record).replace("\r\n", "\n"))
+        try:
+            return to_bytes(record)
+        except UnicodeError:
+            raise BadRecordError("it has half of a Unicode character") from None
+
+    def _stored_text(self, text: str) -> bytes:
+        stored = text.encode(errors="replace") if self.is_verbatim else encoded(text)
+        return stored.replace(END, b"").replace(TYPED, b"")
+
+
+class Contents(Struct):
+    """`kinds` counts the records that are used. `digest` does not depend on how they were saved.
+
+    replaced: how many personal details each placeholder stands for.
+    """
+
+    account: ReadingReport = msgspec.field(default_factory=ReadingReport)
+    kinds: dict[str, int] = {}
+    files: int = 0
+    digest: str = ""
+    replaced: dict[str, int] = {}
+
+    def count(self, kind: type) -> None:
+        self.kinds[KINDS[kind]] = self.kinds.get(KINDS[kind], 0) + 1
+
+    @property
+    def form(self) -> str:
+        """The form in which the trained model is asked."""
+        return next((one for one in ("conversation", "completion") if one in self.kinds), "")
+
+    def __str__(self) -> str:
+        counted = ", ".join(
+            f"{count:,} {kind}{'' if count == 1 else 's'}" for kind, count in self.kinds.items()
+        )
+        return f"read {counted} from {plural(self.files, 'file')}"
+
+
+@dataclass(frozen=True)
+class Collection:
+    """`file` has the records, each followed by `END`. What is derived from them is kept in `folder` too.
+
+    source: the key of its path, if its splits go into the swarm's ledger.
+    """
+
+    folder: Path
+    contents: Contents
+    reader: Reader = Reader()
+    source: int = 0
+
+    @property
+    def is_remembered(self) -> bool:
+        return bool(self.source)
+
+    @property
+    def file(self) -> Path:
+        return self.folder / "records"
+
+    def index(self) -> Any:
+        """Return int64 of shape (records, 3): where each ends, its `key_of`, and the user's split."""
+        return np.fromfile(self.folder / "index", np.int64).reshape(-1, 3)
+
+    def earlier_keys(self) -> Any:
+        """Return the keys of all records of the earlier sources."""
+        keys = [Collection(one, Contents()).index()[:, 1].copy() for one in self.reader.earlier]
+        return np.concatenate([np.zeros(0, np.int64), *keys])
+
+    def all_places(self) -> Iterator[str]:
+        with (self.folder / "places").open("rb") as stream:
+            yield from (line.decode().rstrip() for line in stream)
+
+    def places(self, records: Any) -> list[str]:
+        """Say where the first of these records are in the user's files."""
+        wanted = list(records[:PLACES])
+        numbered = zip(range(max(wanted, default=-1) + 1), self.all_places(), strict=False)
+        return [place for at, place in numbered if at in wanted]
+
+
+def collect(source: Path, reader: Reader) -> Collection:
+    """Read a file or folder, unless the cache has it unchanged. Raises ConfigError."""
+    present = list(walk(source))
+    known = selection.with_suffixes(source, present, reader.suffixes) if reader.suffixes else present
+    watched = [one for one in known if len(known) == 1 or suffix_of(one) not in selection.BESIDE_DATA]
+    with cache_folder((str(source), reader, VERSION), watched) as folder:
+        if (cached := caches.unseal(folder / "contents")) and _has_text(folder, reader):
+            return Collection(folder, msgspec.json.decode(cached, type=Contents), reader)
+        with (folder / "records").open("wb") as records, (folder / "places").open("wb") as places:
+            writer = _Writer(reader, records, places)
+            for file in sorted(set(present) - set(known)):
+                writer.account.leave_out("file", "not a known kind of text", file.name)
+            with packed.with_archives_open(known) as files:
+                if reader.suffixes:
+                    chosen = selection.by_name(source, files)
+                else:
+                    chosen = selection.select(source, files, reader.subset, writer.account)
+                contents = writer.add_files(source, chosen)
+                size = records.tell()
+        if size < (1 if reader.is_verbatim else BYTES_MIN):
+            raise ConfigError(
+                f"{source} holds {size:,} bytes of text, but training needs at least {BYTES_MIN:,}",
+                "; ".join(contents.account.lines()[:3])
+                or f"use more text, as {listed(PLAIN + record_files.SUFFIXES, 20)}",
+            )
+        (folder / "index").write_bytes(writer.index)
+        caches.seal(folder / "records.seal", [folder / "records"])
+        caches.seal(folder / "contents", [folder / "places", folder / "index"], msgspec.json.encode(contents))
+    return Collection(folder, contents, reader)
+
+
+def _has_text(folder: Path, reader: Reader) -> bool:
+    """Return whether the records are whole, or else the splits that have replaced them."""
+    needs_records = reader.keeps_records or (folder / "records").exists()
+    return caches.unseal(folder / ("records.seal" if needs_records else DIVIDED)) is not None
+
+
+class _Writer:
+    def __init__(self, reader: Reader, records: IO[bytes], places: IO[bytes]) -> None:
+        self._reader = reader
+        self._records = records
+        self._places = places
+        self._contents = Contents()
+        self._replacer = Replacer(reader.replacing)
+        self.index = array("q")
+        self.account = self._contents.account
+        self._unknown: list[tuple[int, ConfigError]] = []
+
+    def add_files(self, source: Path, given: selection.Selection) -> Contents:
+        has_records = False
+        total = sum(map(packed.stored_bytes, given))
+        is_packed = any(packed.SUFFIX.search(one.name) or not one.exists() for one in given)
+        with doing("reading the text", total * (_USUAL_RATIO if is_packed else 1)) as self._activity:
+            # A README comes last, when it is known whether there is data for it to describe.
+            for file in sorted(given, key=lambda one: bool(ABOUT_DATA.fullmatch(one.name))):
+                name = file.name if file == source else file.relative_to(source).as_posix()
+                before = len(self.index)
+                split = self._split(given[file])
+                if self._reader.has_records and record_files.holds_records(file):
+                    self._add_records(file, "" if file == source else f"{name} ", split)
+                    has_records |= len(self.index) > before
+                elif not self._reader.suffixes and record_files.holds_articles(file):
+                    for place, text in record_files.articles(file, self._reader.dialect, self.account):
+                        has_records |= self._add([self._stored(text)], str, f"{name} {place}", split)
+                elif ABOUT_DATA.fullmatch(file.name) and (has_records or splits.TRAIN in given.values()):
+                    self.account.leave_out("file", "it describes the data", name)
+                elif not self._add(self._plain_text(file), str, name, split):
+                    self.account.leave_out("file", "empty", name)
+                self._contents.files += len(self.index) > before
+                if split:
+                    what = f"{splits.SPLITS[split]} data by its name; `--set splits=false` trains on it"
+                    self.account.note("file", what, name)
+        if sum(size for size, _ in self._unknown) > total / 4:  # more than a stray file of settings
+            raise max(self._unknown, key=lambda one: one[0])[1]
+        self._contents.digest = hashlib.sha256(self.index).hexdigest()[:32]
+        self._contents.replaced = dict(self._replacer.counts)
+        return self._contents
+
+    def _stored(self, record: Record) -> bytes:
+        if self._reader.replacing:
+            record = with_texts(record, self._replacer.replaced)
+        return self._reader.stored(record)
+
+    def _split(self, named: int | None) -> int:
+        """Return the split that the user's names give, unless those are to be ignored."""
+        return named if named and self._reader.splits else splits.TRAIN
+
+    def _add_records(self, file: Path, prefix: str, split: int) -> None:
+        reader = self._reader
+        count = 0
+        unknown = list[str]()
+        for place, raw, inner in record_files.read(file, reader.format.wanted, reader.dialect, self.account):
+            count += 1
+            try:
+                record = reader.format.record(raw, prefix + place, self.account)
+                stored = self._stored(record)
+                if not self._add([stored], type(record), prefix + place, self._split(inner or split)):
+                    raise BadRecordError("empty")
+            except BadRecordError as error:
+                self.account.leave_out("record", str(error), prefix + place)
+                if isinstance(error, formats.UnknownFormatError):
+                    unknown.append(unknown[0] if unknown else f"{file} {place} has {error}")
+        if not count:
+            self.account.leave_out("file", "empty", file.name)
+        elif len(unknown) > count / 2:
+            self._unknown.append((packed.stored_bytes(file), ConfigError(unknown[0], formats.HINT)))
+
+    def _plain_text(self, file: Path) -> Iterator[bytes]:
+        return map(self._reader._stored_text, self._replacer.replaced_pieces(self._pieces(file)))
+
+    def _pieces(self, file: Path) -> Iterator[str]:
+        with open_text(file, self._reader.dialect.encoding_of(file), self.account) as stream:
+            blanks = ""  # trailing newlines depend on the editor, so drop them
+            for piece in iter(partial(stream.read, MIB), ""):
+                piece = blanks + piece + stream.readline(KIB)
+                text = piece.rstrip("\n")
+                yield text
+                blanks = piece[len(text) :][:KIB]
+
+    def _add(self, pieces: Iterable[bytes], kind: type, place: str, split: int) -> bool:
+        digest = hashlib.blake2b(digest_size=8)
+        size = 0
+        for piece in pieces:
+            digest.update(piece)
+            size += self._records.write(piece)
+            self._activity.done += len(piece)
+        if size:
+            end = (self.index[-3] if self.index else 0) + size + self._records.write(END)
+            self.index.extend((end, int.from_bytes(digest.digest(), signed=True), split))
+            self._places.write(place.replace("\n", " ").encode(errors="replace") + b"\n")
+            self._contents.count(kind)
+        return bool(size)

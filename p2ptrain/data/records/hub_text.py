@@ -1,0 +1,195 @@
+"""Reads one shard of a text file on the hub, fetching only its bytes.
+
+A file is read as equal parts, whose number follows from its size. Nobody has to open every file first, so the
+size of a data set makes no difference to the time to the first step.
+"""
+
+import io
+import json
+from collections.abc import Callable, Container, Iterator
+from itertools import accumulate
+from typing import Any
+
+from p2ptrain.data.loaders.files import UnusableFileError
+from p2ptrain.data.records.cache import RECORD_CHARS_MAX, encoded
+from p2ptrain.data.records.collection import Contents, Reader
+from p2ptrain.data.records.formats import HINT
+from p2ptrain.data.records.kinds import END, BadRecordError
+from p2ptrain.data.records.record_files import without_padding
+from p2ptrain.data.sources import splits
+from p2ptrain.data.storage.index import SHARD_BYTES_MAX, HubFile, HubRange, HubSet
+from p2ptrain.protocol.errors import ManifestError, P2PTrainError
+from p2ptrain.protocol.limits import KIB
+from p2ptrain.protocol.types import clean
+from p2ptrain.trainer.libraries import require
+
+PLAIN = (".txt", ".text")
+LINES = (".jsonl", ".ndjson", ".json")
+PARQUET = (".parquet",)
+
+TAIL_BYTES = 64 * KIB
+"""Read beyond a shard to end its last line, or from the end of a Parquet file to find its footer."""
+
+
+class HubRecords:
+    """The shards of a data set, with `END` after each record. `contents` has the account.
+
+    `read` fetches a reference. `withheld` has the held-out records, which are left out.
+    """
+
+    def __init__(
+        self, hub: HubSet, read: Callable[[str], bytes], reader: Reader, withheld: Container[bytes] = ()
+    ) -> None:
+        self._hub = hub
+        self._read = read
+        self._reader = reader
+        self._withheld = withheld
+        self.contents = Contents()
+
+    def text(self, shard: int) -> bytes:
+        """Return a shard's text.
+
+        Raises:
+            ManifestError: it is invalid or empty.
+            ConfigError: it cannot be fetched.
+        """
+        ends = enumerate(accumulate(one.shards for one in self._hub.files))
+        number, end = next((number, end) for number, end in ends if shard < end)
+        file = self._hub.files[number]
+        part = shard - (end - file.shards)
+        try:
+            if text := b"".join(self._pieces(number, file, part)):
+                return text
+            raise UnusableFileError("a part of it holds no text", "")
+        except P2PTrainError:
+            raise
+        except UnusableFileError as error:
+            raise ManifestError(f"{clean(file.path, 200)} cannot be read: {error}", error.hint) from None
+        except (
+            ValueError,
+            OSError,
+            NotImplementedError,
+            RecursionError,
+        ) as error:  # pyarrow raises the first 3
+            raise ManifestError(f"{clean(file.path, 200)} cannot be read: {clean(str(error), 200)}") from None
+
+    def group_bytes(self, number: int) -> float:
+        """Return the smallest useful shard of a file: the size of a row group, or 0 if it has none."""
+        file = self._hub.files[number]
+        if not file.path.lower().endswith(PARQUET):
+            return 0.0
+        try:
+            return file.size_bytes / max(1, int(self._footer(number, file).num_row_groups))
+        except (ValueError, OSError) as error:
+            raise ManifestError(f"{clean(file.path, 200)} cannot be read: {clean(str(error), 200)}") from None
+
+    def _range(self, number: int, start: int, stop: int) -> bytes:
+        return self._read(self._hub.reference_of(HubRange(number, start, stop)))
+
+    def _pieces(self, number: int, file: HubFile, part: int) -> Iterator[bytes]:
+        if file.path.lower().endswith(PARQUET):
+            return self._stored(self._rows(number, file, part))
+        start, stop = (file.size_bytes * at // file.shards for at in (part, part + 1))
+        text = self._lines(number, file, start, stop).decode("utf-8-sig")
+        if file.path.lower().endswith(PLAIN):
+            return iter([encoded(text.replace("\r\n", "\n").replace("\0", ""))])
+        lines = (line for line in text.split("\n") if line.strip())
+        records = ((f"a line after byte {start:,}", json.loads(line, strict=False)) for line in lines)
+        return self._stored(records)
+
+    def _stored(self, records: Iterator[tuple[str, Any]]) -> Iterator[bytes]:
+        account = self.contents.account
+        reason = ""
+        used = 0
+        seen = set[int]()
+        for place, raw in records:
+            try:
+                raw = without_padding(raw) if place.startswith("a row") else raw
+                record = self._reader.format.record(raw, "", account)
+                if (stored := self._reader.stored(record)) in self._withheld:
+                    raise BadRecordError("the held-out data has the same")
+                if self._reader.drops_duplicates and isinstance(record, str):
+                    if (key := splits.key_of(stored)) in seen:
+                        raise BadRecordError(splits.DUPLICATE)
+                    seen.add(key)
+            except BadRecordError as error:
+                account.leave_out("record", reason := str(error))
+                continue
+            self.contents.count(type(record))
+            used += 1
+            yield stored + END
+        if reason and not used:
+            raise UnusableFileError(f"no record of a part can be used: {reason}", HINT)
+
+    def _lines(self, number: int, file: HubFile, start: int, stop: int) -> bytes:
+        """Return the lines that follow a line break in this range. Each line is thus in exactly one shard."""
+        end = min(stop + TAIL_BYTES, file.size_bytes)
+        content = self._range(number, start, end)
+        while (last := content.find(b"\n", stop - start)) < 0 and end < file.size_bytes:
+            if end - stop > RECORD_CHARS_MAX:
+                raise UnusableFileError("a line is over 64 MB", "")
+            content += self._range(number, end, end := min(end + 2 * (end - stop), file.size_bytes))
+        content = content[: last + 1] if last >= 0 else content
+        return content.partition(b"\n")[2] if start else content
+
+    def _footer(self, number: int, file: HubFile) -> Any:
+        """A Parquet file ends with its metadata, their length as a u32, and `PAR1`."""
+        size = file.size_bytes
+        tail = self._range(number, max(0, size - TAIL_BYTES), size)
+        length = int.from_bytes(tail[-8:-4], "little") + 8
+        if not tail.endswith(b"PAR1") or length > min(size, SHARD_BYTES_MAX):
+            raise UnusableFileError("it is not a Parquet file", "")
+        if length > len(tail):
+            tail = self._range(number, size - length, size - len(tail)) + tail
+        return require("pyarrow.parquet").read_metadata(_Excerpt(size, size - len(tail), tail))
+
+    def _rows(self, number: int, file: HubFile, part: int) -> Iterator[tuple[str, Any]]:
+        """Yield the rows of whole row groups, or a share of one group's if there are fewer than shards."""
+        footer = self._footer(number, file)
+        count = footer.num_row_groups
+        shards = file.shards
+        first = part * count // shards
+        numbers = range(first, min(count, max(first + 1, (part + 1) * count // shards)))
+        groups = [footer.row_group(one) for one in numbers]
+        columns = [group.column(at) for group in groups for at in range(group.num_columns)]
+        if not columns or sum(group.total_byte_size for group in groups) > SHARD_BYTES_MAX:
+            raise UnusableFileError("its row groups are empty or too large", "")
+        starts = [
+            min(one.dictionary_page_offset or one.data_page_offset, one.data_page_offset) for one in columns
+        ]
+        stop = max(start + one.total_compressed_size for start, one in zip(starts, columns, strict=True))
+        excerpt = _Excerpt(file.size_bytes, min(starts), self._range(number, min(starts), stop))
+        with require("pyarrow.parquet").ParquetFile(excerpt, metadata=footer, pre_buffer=False) as parquet:
+            table = parquet.read_row_groups(numbers, use_threads=False)
+        sharing = (
+            range(-(-first * shards // count), -(-(first + 1) * shards // count))
+            if count < shards
+            else [part]
+        )
+        low, high = (len(table) * at // len(sharing) for at in (sharing.index(part), sharing.index(part) + 1))
+        for batch in table[low:high].to_batches(256):
+            yield from ((f"a row of row group {first}", row) for row in batch.to_pylist())
+
+
+class _Excerpt(io.RawIOBase):
+    """A file of `size` bytes of which only one stretch is known. The rest reads as zeros."""
+
+    def __init__(self, size: int, start: int, content: bytes) -> None:
+        self._size = size
+        self._start = start
+        self._content = content
+        self._at = 0
+
+    def readable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        self._at = offset + (0, self._at, self._size)[whence]
+        return self._at
+
+    def read(self, size: int = -1) -> bytes:
+        size = max(0, min(self._size - self._at, size if size >= 0 else self._size, SHARD_BYTES_MAX))
+        offset = self._at - self._start
+        self._at = self._at + size
+        known = self._content[max(0, offset) : max(0, offset + size)]
+        return (bytes(min(size, max(0, -offset))) + known).ljust(size, b"\0")

@@ -1,0 +1,149 @@
+"""Reads the records of JSON, JSON Lines, Parquet, CSV and Excel files one at a time, each with its place.
+
+To add a kind of file, write a function like `_read_csv` and enter it in `READERS`. It yields plain values,
+and `formats.py` finds out what their fields mean. Whatever it skips must go into the account.
+"""
+
+import re
+import shutil
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from itertools import groupby
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from p2ptrain.data.loaders import files
+from p2ptrain.data.records.json_files import read_json
+from p2ptrain.data.records.kinds import Found
+from p2ptrain.data.sources import packed
+from p2ptrain.data.sources import rows as row_readers
+from p2ptrain.data.sources.encoding import MIXED, open_text, suffix_of
+from p2ptrain.data.sources.packed import unreadable
+from p2ptrain.data.sources.reading_report import ReadingReport
+from p2ptrain.data.sources.rows import CSV, WORKBOOKS, Dialect, Header, Row
+from p2ptrain.protocol.errors import reading
+from p2ptrain.protocol.limits import MIB
+from p2ptrain.trainer.libraries import require
+
+JSON = (".jsonl", ".ndjson", ".json")
+
+_ARTICLE = '<doc id="'
+
+
+def _read_parquet(
+    file: Path, wanted: Collection[str], how: Dialect, account: ReadingReport
+) -> Iterator[Found]:
+    parquet = require("pyarrow.parquet").ParquetFile
+    with (
+        _on_disk(file) as path,
+        files.reading(file),
+        parquet(path, buffer_size=MIB, pre_buffer=False) as table,
+    ):
+        rows = (row for batch in table.iter_batches(256) for row in batch.to_pylist())
+        for at, row in enumerate(rows, 1):
+            yield f"row {at}", without_padding(row), None
+
+
+def _read_csv(file: Path, wanted: Collection[str], how: Dialect, account: ReadingReport) -> Iterator[Found]:
+    with open_text(file, how.encoding_of(file), account) as stream:
+        header = row_readers.csv_header(stream.read(MIB), wanted, how)
+        stream.seek(0)
+        rows = row_readers.csv_rows(file, stream, header, how, account)
+        yield from _rows(file, header, rows, account)
+
+
+def _read_workbook(
+    file: Path, wanted: Collection[str], how: Dialect, account: ReadingReport
+) -> Iterator[Found]:
+    with _on_disk(file) as path:
+        header, rows = row_readers.workbook_rows(path, wanted, how, account)
+        yield from _rows(file, header, rows, account)
+
+
+READERS = {
+    **dict.fromkeys(JSON, read_json),
+    ".parquet": _read_parquet,
+    **dict.fromkeys(CSV, _read_csv),
+    **dict.fromkeys(WORKBOOKS, _read_workbook),
+}
+SUFFIXES = tuple(READERS)
+
+
+def read(file: Path, wanted: Collection[str], how: Dialect, account: ReadingReport) -> Iterator[Found]:
+    """`wanted` has the keys of the fields by which a record or a header is known. Raises ConfigError."""
+    reader = _read_parquet if is_parquet(file) else READERS.get(suffix_of(file), read_json)
+    yield from reader(file, wanted, how, account)
+
+
+def holds_records(file: Path) -> bool:
+    """Return whether `read` is for this file, by its name or by its start."""
+    return suffix_of(file) in SUFFIXES or is_parquet(file) or holds_json(file)
+
+
+def holds_json(file: Path) -> bool:
+    """Recognise records in a file such as `data.jsonl.txt`."""
+    with open_text(file, MIXED, ReadingReport()) as stream:
+        return bool(re.match(r'\s*(\[\s*)?\{\s*"[^"\n]+"\s*:', stream.read(1000)))
+
+
+def is_parquet(file: Path) -> bool:
+    with reading(file), packed.open_bytes(file) as stream:
+        return stream.read(5) == b"PAR1\x15"
+
+
+@contextmanager
+def _on_disk(file: Path) -> Iterator[Path]:
+    """Unpack a file that cannot be read as a stream."""
+    if file.exists() and not packed.SUFFIX.search(file.name):
+        yield file
+        return
+    with TemporaryDirectory(dir=files.cache()) as folder, packed.open_bytes(file) as stream:
+        with (copy := Path(folder, f"unpacked{suffix_of(file)}")).open("wb") as out:
+            shutil.copyfileobj(stream, out)
+        yield copy
+
+
+def holds_articles(file: Path) -> bool:
+    """Recognise WikiExtractor's own format. Raises ConfigError for the dump that it is made from."""
+    with open_text(file, MIXED, ReadingReport()) as stream:
+        head = stream.read(100)
+    if head.startswith("<mediawiki "):
+        raise unreadable(file, "it is a wiki's dump, full of markup", "extract its text with WikiExtractor")
+    return head.startswith(_ARTICLE)
+
+
+def articles(file: Path, how: Dialect, account: ReadingReport) -> Iterator[tuple[str, str]]:
+    """Yield the place and the text of what stands between `<doc id="…">` and `</doc>`."""
+    with open_text(file, how.encoding_of(file), account) as stream:
+        lines = enumerate(stream, 1)
+        for is_tag, run in groupby(lines, lambda one: one[1].startswith((_ARTICLE, "</doc>"))):
+            numbers, texts = zip(*run, strict=True)
+            if not is_tag and (text := "".join(texts).strip()):
+                yield f"line {numbers[0]}", text
+
+
+def without_padding(value: Any, depth: int = 0) -> Any:
+    """Parquet gives every inner object the fields of all others, as nulls."""
+    if isinstance(value, dict):
+        return {name: without_padding(one, 1) for name, one in value.items() if one is not None or not depth}
+    return [without_padding(one, 1) for one in value] if isinstance(value, list) else value
+
+
+def _rows(file: Path, header: Header, rows: Iterator[Row], account: ReadingReport) -> Iterator[Found]:
+    names = [
+        one if one and one not in header.names[:at] else f"column {at + 1}"
+        for at, one in enumerate(header.names)
+    ]
+    for line, row in rows:
+        if line == header.line:
+            if not header.matches and len(names) == 1:
+                hint = "give `--set field=NAME` if that is its header, or else `--set header=0`"
+                raise unreadable(file, f"its only column begins with `{names[0][:40]}`", hint)
+        elif line < header.line or row == header.names:
+            account.leave_out("row", "a title, or the header again", f"{file.name} line {line}")
+        elif "".join(row[len(names) :]).strip():
+            why = f"line {line} has {len(row)} cells, but the header has {len(names)}"
+            raise unreadable(file, why, "put quotes around cells that contain the separator")
+        elif "".join(row).strip():
+            yield f"line {line}", dict.fromkeys(names, "") | dict(zip(names, row, strict=False)), None

@@ -1,0 +1,36 @@
+"""Draws validation and test text from shards all over a hub data set, and cuts it out of those shards."""
+
+from collections.abc import Collection, Iterator
+from io import BytesIO
+
+from p2ptrain.data.records.kinds import END, TYPED
+from p2ptrain.data.shards.text import EXCERPT_BYTES
+from p2ptrain.data.tokens.documents import HELD_SHARE, passages
+from p2ptrain.protocol.limits import KIB
+
+PASSAGE_BYTES = 4 * KIB
+"""Long documents give only passages, or one book would be all the held-out text."""
+
+
+def draw(texts: list[bytes], share: float = HELD_SHARE) -> tuple[bytes, ...]:
+    """Return validation and test text, each at most `share` of the whole. Nothing is in both."""
+    units = list(
+        dict.fromkeys(unit for text in texts for record in text.split(END) for unit in _units(record))
+    )
+    share = min(share, EXCERPT_BYTES / sum(map(len, units)))
+    count = 2 * max(1, int(share * len(units)))
+    drawn = [units[(2 * at + 1) * len(units) // (2 * count)] for at in range(count)]
+    return END.join(drawn[::2]) + END, END.join(drawn[1::2]) + END
+
+
+def without(text: bytes, held: Collection[bytes]) -> bytes:
+    """Return a shard without the held-out records and passages. A document ends where one is cut out."""
+    records = (b"".join(END if one in held else one for one in _units(record)) for record in text.split(END))
+    return b"".join(part + END for record in records for part in record.split(END) if part)
+
+
+def _units(record: bytes) -> Iterator[bytes]:
+    if record.startswith(TYPED) or 0 < len(record) <= 4 * PASSAGE_BYTES:
+        yield record
+    elif record:
+        yield from passages(BytesIO(record), len(record), PASSAGE_BYTES)

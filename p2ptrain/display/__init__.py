@@ -1,0 +1,1 @@
+"""Puts a status into words and charts, for every front end."""

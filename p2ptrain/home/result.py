@@ -1,0 +1,235 @@
+"""The record of a run's result on disk, and weights that were fetched from a member that is ahead.
+
+    result              the node's record, with its date; only the daemon writes it
+    fetched/offered     what the daemon has downloaded into that folder
+    fetched/accepted    the same, once a command has evaluated those weights
+
+Fetched weights are the result until this member has caught up by itself.
+"""
+
+import logging
+import shutil
+from pathlib import Path
+from typing import Annotated, TypeVar
+
+import msgspec
+from msgspec import Meta, Struct
+
+from p2ptrain.control.result import ResultView
+from p2ptrain.coordination.result import Last, Result
+from p2ptrain.home import history, snapshots
+from p2ptrain.home.swarms import SwarmFolder
+from p2ptrain.net.trust.certificates import wall_clock
+from p2ptrain.protocol.messages import Natural, Piece
+from p2ptrain.system import durable, portable
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+PARTS_MAX = 256
+
+
+class Stored(Struct, frozen=True):
+    """A record, with the Unix times of its best weights and of its end."""
+
+    result: Result
+    best_at: float = 0.0
+    ended_at: float = 0.0
+    ended_with: Last | None = None
+    """The last weights of that end. A finished run is reopened at every start, and ends again."""
+    goal: str = ""
+    """The swarm's goal, as `goal_of` gave it to the daemon."""
+
+
+class Standing(Struct, frozen=True, array_like=True):
+    """How far a member has come. `work` is in steps, as in `Best`."""
+
+    rollbacks: Natural = 0
+    is_final: bool = False
+    work: Natural = 0
+
+    def is_ahead_of(self, other: "Standing") -> bool:
+        """Return whether this member's model should replace the other's. A final one is never replaced."""
+        if self.rollbacks != other.rollbacks:
+            return self.rollbacks > other.rollbacks
+        return not other.is_final and (self.is_final or self.work > other.work)
+
+
+class Held(Struct, frozen=True, array_like=True):
+    """The model that a member holds, as it tells others. Fields may only be appended.
+
+    parts: one file of whole weights, or the fragments of a snapshot. There are none while it writes those.
+    """
+
+    stage: Natural
+    standing: Standing
+    parts: Annotated[tuple[Piece, ...], Meta(max_length=PARTS_MAX)]
+    is_snapshot: bool = False
+
+
+class Fetched(Struct, frozen=True):
+    """Another member's model.
+
+    goal: the swarm's goal at the Unix `time` of the download.
+    loss, accuracy: on this member's validation data, once they are accepted.
+    """
+
+    held: Held
+    source: str
+    time: float
+    goal: str
+    loss: float | None = None
+    accuracy: float | None = None
+
+
+def _file(folder: SwarmFolder) -> Path:
+    return folder.blobs.with_name("result")
+
+
+def downloads(folder: SwarmFolder) -> Path:
+    return folder.blobs.with_name("fetched")
+
+
+def _read(file: Path, kind: type[T]) -> T | None:
+    try:
+        return msgspec.msgpack.decode(portable.retry_while_locked(file.read_bytes), type=kind)
+    except (OSError, msgspec.DecodeError, UnicodeDecodeError):
+        return None
+
+
+def read(folder: SwarmFolder) -> Stored | None:
+    """Return the record; None if it is damaged or missing."""
+    return _read(_file(folder), Stored)
+
+
+def has_ended(folder: SwarmFolder) -> bool:
+    """Return whether the run had ended here when the daemon last ran."""
+    if stored := read(folder):
+        return stored.result.is_final
+    return any(one.state == "finished" for one in history.read(folder.path, or_empty=True)[-2:])
+
+
+def goal_of(folder: SwarmFolder) -> str:
+    manifest = folder.manifest()
+    return repr((manifest.steps, manifest.tokens, manifest.target_loss))
+
+
+def standing(folder: SwarmFolder, result: Result, work: int = 0) -> Standing:
+    """Return how far this member has come. `work` is that of its present weights, if it is known."""
+    return Standing(snapshots.read(folder).count, result.is_final, max(work, result.work))
+
+
+def offered(folder: SwarmFolder) -> Fetched | None:
+    return _read(downloads(folder) / "offered", Fetched)
+
+
+def store_offered(folder: SwarmFolder, fetched: Fetched) -> None:
+    durable.write(downloads(folder) / "offered", msgspec.msgpack.encode(fetched))
+
+
+def accept(folder: SwarmFolder, fetched: Fetched) -> None:
+    """Make downloaded weights the result, and delete those that were fetched before."""
+    durable.write(downloads(folder) / "accepted", msgspec.msgpack.encode(fetched))
+    _prune(folder, fetched)
+
+
+def refuse(folder: SwarmFolder) -> None:
+    _prune(folder, _read(downloads(folder) / "accepted", Fetched))
+
+
+def _prune(folder: SwarmFolder, kept: Fetched | None) -> None:
+    names = {"accepted", *(one.blob for one in kept.held.parts)} if kept else set()
+    for file in downloads(folder).iterdir():
+        if file.name not in names:
+            portable.discard(file)
+
+
+def accepted(folder: SwarmFolder, result: Result, work: int = 0) -> Fetched | None:
+    """Return the fetched weights, if they are still ahead of this member's own."""
+    fetched = _read(downloads(folder) / "accepted", Fetched)
+    if fetched is None:
+        return None
+    theirs = fetched.held.standing
+    if fetched.goal != goal_of(folder):  # the run has been lengthened
+        theirs = msgspec.structs.replace(theirs, is_final=False)
+    return fetched if theirs.is_ahead_of(standing(folder, result, work)) else None
+
+
+def view_of(stored: Stored | Fetched) -> ResultView | None:
+    """Describe a result. Return None while the newest weights are the best guess, and have no score yet."""
+    if isinstance(stored, Fetched):
+        theirs = stored.held.standing
+        return ResultView(
+            "fetched",
+            stored.time,
+            theirs.work,
+            theirs.is_final,
+            loss=stored.loss,
+            accuracy=stored.accuracy,
+            source=stored.source,
+        )
+    result = stored.result
+    if result.last is not None:
+        return ResultView("last", stored.ended_at, result.last.work, result.is_final, result.last.step)
+    if (best := result.kept) is None:
+        return None
+    return ResultView(
+        "last" if result.is_final and result.later_loss is None and not best.solution else "best",
+        stored.best_at,
+        best.work,
+        result.is_final,
+        best.step,
+        best.offer.loss,
+        best.accuracy,
+        best.overall,
+        result.later_loss,
+        solved_from=best.solution.members if best.solution else 0,
+    )
+
+
+class ResultFile:
+    """Stores a daemon's record whenever it changes."""
+
+    def __init__(self, folder: SwarmFolder) -> None:
+        self._folder = folder
+        self.stored = read(folder) or Stored(Result())
+        self._seen = self.stored.result
+        self._goal = goal_of(folder)
+
+    def update(self, result: Result) -> None:
+        """Store the node's record. Call it before the node's effects delete the weights of the last one."""
+        before = self.stored
+        if result is self._seen:
+            return
+        self._seen = result
+        self.stored = msgspec.structs.replace(_dated(result, before), goal=self._goal)
+        ends_another_goal = result.is_final and before.goal != self._goal
+        if _without_news(result) == _without_news(before.result) and not ends_another_goal:
+            return
+        try:
+            durable.write(_file(self._folder), msgspec.msgpack.encode(self.stored))
+        except OSError as error:  # the next change is stored whole
+            logger.warning("the record of the result could not be stored: %s", error)
+        place = downloads(self._folder)
+        if (place / "accepted").exists() and accepted(self._folder, result) is None:
+            shutil.rmtree(place, ignore_errors=True)
+
+    def view(self, work: int) -> ResultView | None:
+        return view_of(accepted(self._folder, self.stored.result, work) or self.stored)
+
+
+def _dated(result: Result, before: Stored) -> Stored:
+    now = wall_clock().timestamp()
+    stored = msgspec.structs.replace(before, result=result)
+    best, earlier = result.best, before.result.best
+    if best is not None and (earlier is None or earlier.offer.blob != best.offer.blob):
+        stored = msgspec.structs.replace(stored, best_at=now)
+    if result.last not in (None, before.ended_with):
+        stored = msgspec.structs.replace(stored, ended_at=now, ended_with=result.last)
+    return stored
+
+
+def _without_news(result: Result) -> Result:
+    """Leave out what changes with every evaluation, and is not worth a write."""
+    return result if result.is_final else msgspec.structs.replace(result, later_loss=None)

@@ -1,0 +1,1 @@
+"""Credit for members' work, timed and signed by other members. CREDIT.md describes it for users."""

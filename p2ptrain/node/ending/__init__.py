@@ -1,0 +1,33 @@
+"""The end of a run: which weights are its result, and when that is settled.
+
+    contract.py  what the node asks of an ending
+    choice.py    picks one of these from the manifest:
+    last.py      scripts, and personal and vertical models: the member's last weights
+    best.py      the same data: the last weights, unless others are clearly better
+    common.py    different data: the weights that all members score best together
+    solved/      from the members' summaries: a picture model's head, or the adapter of a chat model
+
+    settling.py  the way from the strategy's end to `finished`, for best.py and common.py
+    company.py   who chooses, who is waited for, and whose result may be taken
+    weight_evaluator.py    downloads and evaluates the candidates
+    record.py    follows the best weights during the run
+    verdicts.py  scores the partners' best weights during the run
+
+One member, the *chooser*, picks the result from the members' *candidates*, and the others take it. All that
+they say is the field `end` of their reports. A member goes through these states:
+
+    nominating  it writes and evaluates its candidates: its last weights, and its best
+    waiting     for partners that are about to end, until all name the same chooser
+    choosing    if it is that one. Otherwise it gives the verdicts that the chooser asks for.
+    taking      it downloads and evaluates a result, and refuses one that is clearly worse
+    settled     its result is on disk. The chooser stays until the others have it too.
+
+Invariants. `tests/sim/stories.py` checks them after every story.
+
+1. Members that end together have the same bits, the same overall score and the same reason.
+2. Every figure in the record was measured on the weights that it stands beside, and on the present data.
+   Estimates only nominate weights, and stand in for members that are away.
+3. A node is `finished` only once its result is settled. Only a new goal, new files, a rollback, or a
+   newcomer after an early stop reopens that.
+4. No member waits for one that is away, and none waits for ever.
+"""

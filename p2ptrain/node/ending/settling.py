@@ -1,0 +1,402 @@
+"""The way from the strategy's end to a settled result; the package has its states.
+
+It keeps no plan. After every reply, and twice a second, `go_on` looks for the next thing that is missing. So
+a pause, a lost message and a change of chooser need no rules of their own.
+"""
+
+from abc import abstractmethod
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from p2ptrain.coordination.result import Best, Last, Settled, goal_digest
+from p2ptrain.node.ending.company import AGREEING_S, NOBODY, Company, name_of
+from p2ptrain.node.ending.contract import Parts
+from p2ptrain.node.ending.last import LastEnding, work_in
+from p2ptrain.node.ending.record import BestWeights, has_new_data
+from p2ptrain.node.ending.weight_evaluator import TAG, UNUSABLE, WeightEvaluator
+from p2ptrain.node.lifecycle import State
+from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Finish, Note, SendReport, SetTimer
+from p2ptrain.protocol.inputs import Evaluated, LearnFailed, TrainerReady
+from p2ptrain.protocol.messages import REASON_CHARS_MAX, Candidate, End, Offer, Piece, Report
+from p2ptrain.protocol.types import OWN, PeerId, Ref, Seconds, clean, short
+
+NEW_DATA_TAG = "node:new data"
+ADOPT_TAG = "node:result"
+
+POLL_S: Seconds = 0.5
+
+REPEAT_S: Seconds = 10.0
+"""Gossip does not reach every member directly, and only a message to a member shows that it has gone."""
+
+Step = list[Effect] | None
+"""What to do next, which may be to wait; None if nothing is missing."""
+
+
+class Choice(NamedTuple):
+    """Weights that may become the result. `candidate` is None for last weights that were not written."""
+
+    ref: Ref
+    candidate: Candidate | None
+    reason: str
+    author: PeerId
+
+    @property
+    def is_last(self) -> bool:
+        return self.candidate is None or self.candidate.is_last
+
+
+def piece_of(candidate: Candidate) -> Piece:
+    return Piece(candidate.offer.blob, candidate.offer.size_bytes)
+
+
+class SettlingEnding(LastEnding):
+    """Nominates, waits, takes and settles. Subclasses say which weights are better."""
+
+    def __init__(self, parts: Parts) -> None:
+        super().__init__(parts)
+        self._best = BestWeights(parts.ctx)
+        self._evaluator = WeightEvaluator(parts, self.go_on)
+        self._requests.expect(NEW_DATA_TAG, self._on_new_data)
+        self._requests.expect(ADOPT_TAG, lambda _: [])
+        self._began_at: Seconds = 0.0
+        self._clear(Finish(""))
+
+    def _clear(self, finish: Finish) -> None:
+        """Forget an earlier end."""
+        self._finish = finish
+        self._told_at = self._ctx.now
+        self._company = Company(self._ctx, self._goal, is_patient=self._has_stopped or self._was_brief)
+        self._evaluator.clear()
+        self._written: Piece | None = None
+        self._must_write = self._is_one_of_many
+        self._nominated: list[Choice] = []
+
+    @property
+    def _is_one_of_many(self) -> bool:
+        """Whether others should end with the same weights. With its own objective, each keeps its own."""
+        manifest = self._ctx.manifest
+        return self._ctx.expects_others() and (manifest.has_comparable_losses or manifest.learns_from_all)
+
+    @property
+    def _was_brief(self) -> bool:
+        return self._ctx.now - self._began_at < AGREEING_S
+
+    @property
+    def _goal(self) -> bytes:
+        return goal_digest(self._ctx.manifest)
+
+    # -- a trainer starts ------------------------------------------------------------------------------
+
+    def prepare(self, ready: TrainerReady) -> list[Effect]:
+        """Measure the best weights again if the member's files have changed."""
+        best = self._ctx.held(self._ctx.result.offer)
+        if best is None or not has_new_data(self._ctx, ready):
+            return []
+        self.is_prepared = False
+        return [Evaluate(NEW_DATA_TAG, (best.blob,))]
+
+    def _on_new_data(self, event: Evaluated | LearnFailed) -> list[Effect]:
+        if not self.is_prepared and isinstance(event, Evaluated):
+            self._best.on_new_data(event)
+        self.is_prepared = True
+        return []
+
+    def begin(self, ready: TrainerReady) -> None:
+        """Finish again at once if the result still holds. A history must run, to serve those who come."""
+        ctx = self._ctx
+        self._began_at = ctx.now
+        settled = ctx.result.settled
+        if settled is None or has_new_data(ctx, ready) or not self._holds(settled, ready):
+            self.holds_strategy = self.is_idle = False
+            self._blobs.pin_for_result([])
+            return super().begin(ready)
+        self._clear(Finish(settled.reason, settled.is_alone))
+        self._recall_scores()
+        self._pin()
+        self.holds_strategy = self.is_idle = self._has_stopped or not ctx.manifest.has_history
+        self.has_begun = self.holds_strategy
+        return None
+
+    @property
+    def _has_stopped(self) -> bool:
+        return self._stopping.has_stopped
+
+    def _holds(self, settled: Settled, ready: TrainerReady) -> bool:
+        """Return whether a result is for this goal, its weights are here, and no newcomer has reopened it."""
+        last = self._ctx.result.last
+        is_saved = last is not None and last.step == ready.step
+        is_here = is_saved or self._ctx.held(self._ctx.result.settled_offer) is not None
+        return is_here and (settled.goal, settled.is_early) == (self._goal, self._has_stopped)
+
+    @property
+    def _result_ref(self) -> Ref:
+        """The settled weights: their file, or else the checkpoint."""
+        result = self._ctx.result
+        offer = result.settled_offer if result.last is None else self._ctx.held(result.settled_offer)
+        return offer.blob if offer else OWN
+
+    def on_trainer_lost(self) -> None:
+        super().on_trainer_lost()
+        self._evaluator.clear()
+        self.has_begun &= self._ctx.result.is_final
+
+    # -- during the run --------------------------------------------------------------------------------
+
+    def on_evaluated(self, event: Evaluated) -> None:
+        self._best.on_evaluated(event, self._run.step)
+
+    def on_report(self, report: Report) -> None:
+        self._follow_history()
+        if not (self._ctx.result.is_final or self.has_begun):
+            self._best.on_report(report, is_result=self._result_is_best)
+
+    def _follow_history(self) -> None:
+        """Reopen a result that a rollback has undone, or that the member has trained on from."""
+        ctx = self._ctx
+        settled = ctx.result.settled
+        if settled is None or self.has_begun:
+            return
+        if settled.rollbacks != ctx.board.rollbacks or self._run.step > settled.step:
+            self._reopen_record(ctx.result.data)
+
+    def complete(self, report: Report) -> Report:
+        report = super().complete(report)
+        result = self._ctx.result
+        figure = self._evaluator.figures.get(self._result_ref, UNUSABLE)
+        if result.is_final and figure != UNUSABLE:
+            report = replace(report, loss=figure.loss, accuracy=figure.accuracy)
+        return replace(report, end=self._statement())
+
+    def _statement(self) -> End | None:
+        """Return what the others must know. Nobody waits for a member that says nothing."""
+        ctx = self._ctx
+        settled = ctx.result.settled
+        if not self._is_one_of_many:
+            return None
+        if settled is not None:
+            if settled.candidate is None or not ctx.holds(settled.candidate.offer.blob):
+                return None
+            return End(settled.goal, settled.chooser, _printable(settled.reason), result=settled.candidate)
+        if not self.has_begun or ctx.paused:
+            return None
+        company = self._company
+        if not self._nominated:
+            return End(company.goal, NOBODY, _printable(self._finish.reason))
+        reason = _printable(self._nominated[0].reason)
+        return End(company.goal, name_of(company.chooser), reason, self._candidates)
+
+    @property
+    def _candidates(self) -> tuple[Candidate, ...]:
+        """What this member offers. One that has only evaluated the others' weights offers nothing."""
+        return tuple(one.candidate for one in self._nominated if one.candidate and self._run.trains)
+
+    # -- the end ---------------------------------------------------------------------------------------
+
+    def on_finish(self, finish: Finish) -> list[Effect]:
+        self._follow_history()
+        settled = self._ctx.result.settled
+        self._clear(Finish(settled.reason, settled.is_alone) if settled else finish)
+        self.has_begun = True
+        return self.go_on()
+
+    def go_on(self) -> list[Effect]:
+        run = self._run
+        is_quick = self._ctx.result.is_final or not self._is_one_of_many
+        may_work = run.state is State.TRAINING or (run.state is State.PAUSED and is_quick)
+        if not (self.has_begun and run.has_trainer and may_work):
+            return []
+        effects = [] if self._evaluator.is_busy else self._next()
+        if effects and isinstance(effects[-1], Finish):
+            return effects
+        run.lifetime.used_at = self._ctx.now
+        return [*effects, *self._tell(), SetTimer(TAG, POLL_S)]
+
+    def _tell(self) -> list[Effect]:
+        """Report what is new, and repeat it now and then."""
+        run, now = self._run, self._ctx.now
+        if run.report is None or (run.report.end == self._statement() and now < self._told_at + REPEAT_S):
+            return []
+        self._told_at = now
+        run.must_announce = True
+        return [SendReport(run.report)]
+
+    def _next(self) -> list[Effect]:
+        company = self._company
+        if self._ctx.result.is_final:
+            return self._finish_if_done()
+        is_nominating = not self._nominated
+        if self._is_one_of_many:
+            company.update(can_choose=self._run.trains and (is_nominating or bool(self._candidates)))
+        if is_nominating:
+            return self._write_last() or self._nominate() or self._next()
+        if author := next(filter(self._may_take, company.authors()), None):
+            return self._take(author)
+        if company.chooser != self._ctx.me:
+            return self._assist()
+        return [] if company.is_gathering() else self._choose()
+
+    def _write_last(self) -> Step:
+        def then(piece: Piece | None) -> None:
+            self._written = piece
+            self._company.size_bytes = piece.size_bytes if piece else 0
+            self._blobs.pin_for_result([piece.blob] if piece else [])
+
+        if not self._must_write:
+            return None
+        self._must_write = False
+        return self._evaluator.publish(OWN, then)
+
+    @property
+    def _last(self) -> Choice:
+        """This member's last weights, once they have been evaluated if they were written."""
+        written, candidate = self._written, None
+        if (
+            written is not None
+            and (figure := self._evaluator.figures.get(written.blob, UNUSABLE)) != UNUSABLE
+        ):
+            offer = Offer(written.blob, written.size_bytes, figure.loss)
+            candidate = Candidate(offer, True, work_in(self._ctx, self._run.step))
+        return Choice(self._last_ref, candidate, self._finish.reason, self._ctx.me)
+
+    @property
+    def _last_ref(self) -> Ref:
+        return self._written.blob if self._written else OWN
+
+    def _take(self, author: PeerId) -> list[Effect]:
+        """Take a step towards the result of a member that is settled."""
+        end = self._company.ended[author]
+        assert end.result is not None
+        choice = Choice(end.result.offer.blob, end.result, clean(end.reason, REASON_CHARS_MAX), author)
+        if (effects := self._weigh(choice)) is not None or (effects := self._check(choice)) is not None:
+            return effects
+        if self._evaluator.figures[choice.ref] != UNUSABLE and self._accepts(choice):
+            return self._settle(choice, end.chooser)
+        self._company.pass_over(author)
+        return [Note("refused_result", {"peer": short(author)})]
+
+    def _weigh(self, choice: Choice) -> Step:
+        assert choice.candidate is not None
+        piece = piece_of(choice.candidate)
+        is_here = self._ctx.holds(piece.blob)
+        sources = [] if is_here else self._company.sources(piece.blob, choice.author)
+        return self._evaluator.weigh(piece, sources, self._beside)
+
+    def _settle(self, choice: Choice, chooser: bytes = b"") -> list[Effect]:
+        """Record the result. From here on, it survives a power cut."""
+        ctx = self._ctx
+        is_own = choice.author == ctx.me
+        self._finish = Finish(choice.reason, self._finish.alone and is_own)
+        settled = Settled(
+            goal=self._goal,
+            step=self._run.step,
+            rollbacks=ctx.board.rollbacks,
+            is_early=self._has_stopped,
+            reason=choice.reason,
+            is_alone=self._finish.alone,
+            chooser=chooser or name_of(ctx.me),
+            candidate=choice.candidate,
+        )
+        self._change(settled=settled, is_final=True, may_be_outdated=False)
+        self._record(choice)
+        self._pin()
+        is_new = not is_own and choice.ref not in [one.ref for one in self._nominated]
+        return [*([self._adoption(choice)] if is_new else []), *self._finish_if_done()]
+
+    def _adoption(self, choice: Choice) -> Note:
+        """Name the member whose weights have won, as far as the reports still tell."""
+        source = self._company.origins.get(choice.ref, choice.author)
+        loss = self._evaluator.figures[choice.ref].loss
+        event = "adopted" if self._has_stopped else "took_result"  # only the first continues a lineage
+        return Note(event, {"from": short(source), "loss": loss, "step": self._run.step})
+
+    def _record(self, choice: Choice) -> None:
+        """Write the chosen weights into the record."""
+        if choice.is_last:
+            self._change(last=Last(self._run.step, work_in(self._ctx, self._run.step)), later_loss=None)
+        else:
+            self._keep(choice)
+
+    def _keep(self, choice: Choice) -> None:
+        """Make the chosen weights the record's best."""
+        assert choice.candidate is not None
+        figures, best = self._evaluator.figures, self._ctx.result.best
+        figure = figures[choice.ref]
+        offer = replace(choice.candidate.offer, loss=figure.loss)
+        if best is None or best.offer.blob != offer.blob:
+            best = Best(offer, step=self._run.step if choice.is_last else None, work=choice.candidate.work)
+        best = replace(best, offer=replace(best.offer, loss=figure.loss), accuracy=figure.accuracy)
+        later_loss = None if choice.is_last else figures.get(self._last_ref, UNUSABLE).loss
+        self._change(best=best, last=None, later_loss=later_loss)
+
+    def _pin(self) -> None:
+        offer = self._ctx.result.settled_offer
+        self._blobs.pin_for_result([offer.blob] if offer else [])
+
+    def _finish_if_done(self) -> list[Effect]:
+        ctx, run, ref = self._ctx, self._run, self._result_ref
+        must_report = run.report is None and self.holds_strategy
+        if (must_report or ref != OWN) and (effects := self._evaluator.evaluate(ref)):
+            return effects
+        if self._is_one_of_many:
+            self._company.update(can_choose=True)
+            if self._company.is_handing_out():
+                return []
+        effects = [drop for blob in self._evaluator.downloaded for drop in self._blobs.drop(blob)]
+        settled = ctx.result.settled
+        is_other = ref not in (OWN, self._last_ref)
+        if is_other and settled and settled.candidate and settled.candidate.is_last:
+            effects.append(Adopt(ADOPT_TAG, ref))  # so that the checkpoint and a longer run have them too
+        if run.report is None and (figure := self._evaluator.figures.get(ref, UNUSABLE)) != UNUSABLE:
+            offer = ctx.held(ctx.result.offer)
+            effects.append(SendReport(Report(run.step, run.samples, figure.loss, figure.accuracy, offer)))
+        return [*effects, self._finish]
+
+    def conclude(self) -> list[Effect]:
+        return [self._test()]
+
+    def _test(self) -> Evaluate:
+        return replace(super()._test(), refs=(self._result_ref,))
+
+    def activity(self) -> str:
+        if not self.has_begun or self._run.state is not State.TRAINING:
+            return ""
+        if self._ctx.result.is_final:
+            return "waiting until the others have the result"
+        chooser = self._company.chooser
+        return "choosing the result" if chooser == self._ctx.me else f"{short(chooser)} chooses the result"
+
+    # -- which weights are better ----------------------------------------------------------------------
+
+    @property
+    def _beside(self) -> Ref | None:
+        """The weights with which others are compared, example by example."""
+        return None
+
+    @abstractmethod
+    def _nominate(self) -> Step:
+        """Take a step towards this member's own choices, and put them into `_nominated`."""
+
+    @abstractmethod
+    def _choose(self) -> list[Effect]:
+        """As the chooser, take a step towards `_settle`."""
+
+    def _assist(self) -> list[Effect]:
+        """Do what the chooser asks for."""
+        return []
+
+    @abstractmethod
+    def _may_take(self, author: PeerId) -> bool:
+        """Return whether a settled member's result is worth a download."""
+
+    def _check(self, choice: Choice) -> Step:
+        """Measure whatever else `_accepts` must know."""
+        return None
+
+    @abstractmethod
+    def _accepts(self, choice: Choice) -> bool:
+        """Return whether to end with another member's result, which has been evaluated here."""
+
+
+def _printable(reason: str) -> str:
+    return "".join(one if " " <= one <= "~" else "?" for one in reason[:REASON_CHARS_MAX])

@@ -1,0 +1,60 @@
+"""Turns the user's settings into a swarm's rules for replacing details in texts."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import msgspec
+
+from p2ptrain.data.personal import rules
+from p2ptrain.data.personal.rules import Rules
+from p2ptrain.home.config import load_config
+from p2ptrain.home.home import Home
+from p2ptrain.home.swarms import SwarmFolder
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.system import durable
+
+
+def chosen(home: Home) -> Rules:
+    """Raises ConfigError, since the defaults lack the words that damaged settings may have."""
+    settings = load_config(home.config).privacy
+    return Rules(settings.replace, settings.words)
+
+
+def begin(home: Home, manifest: Manifest, files: Path) -> None:
+    """Put the rules among the files of a new membership."""
+    if manifest.task == "text":
+        _write(files, chosen(home))
+
+
+def refresh(home: Home, folder: SwarmFolder) -> None:
+    """Make a membership's rules follow the settings."""
+    if folder.manifest().task != "text":
+        return
+    wanted = chosen(home)
+    with suppress(ConfigError):
+        if rules.read(folder.files) == wanted:
+            return
+    _write(folder.files, wanted)
+
+
+@contextmanager
+def before_joining(home: Home, manifest: Manifest) -> Iterator[Path]:
+    """Yield a stand-in for the files of a swarm that this computer may join."""
+    with durable.staging(home.path, "joining-") as files:
+        begin(home, manifest, files)
+        yield files
+
+
+@contextmanager
+def on_trial(home: Home, folder: SwarmFolder) -> Iterator[Path]:
+    """Yield a stand-in for a swarm's files, so that data which is only looked at stays out of its ledger."""
+    with durable.staging(home.path, "joining-") as files:
+        begin(home, folder.manifest(), files)
+        yield files
+
+
+def _write(files: Path, wanted: Rules) -> None:
+    durable.make_folder(files)
+    durable.write(files / rules.FILE, msgspec.json.encode(wanted))

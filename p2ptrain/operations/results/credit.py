@@ -1,0 +1,31 @@
+"""Reads what members have contributed."""
+
+from p2ptrain.daemon.public.credit import CreditFiles
+from p2ptrain.home.config import load_config
+from p2ptrain.home.home import Home
+from p2ptrain.home.swarms import SwarmFolder
+from p2ptrain.membership.credit.collector import CreditCollector
+from p2ptrain.membership.credit.records import BOOTSTRAP_BYTES_MAX, CreditStore
+from p2ptrain.membership.credit.table import CreditTable, OwnCredit
+from p2ptrain.migrations.manifest import read_manifest
+from p2ptrain.net.trust.certificates import wall_clock
+from p2ptrain.operations.frontend import warn
+from p2ptrain.operations.home import node_identity
+
+
+def credit_files(folder: SwarmFolder) -> CreditFiles:
+    return CreditFiles(folder, folder.identity(), warn)
+
+
+def read_credit(home: Home, folder: SwarmFolder) -> tuple[OwnCredit, CreditTable]:
+    """Read what the daemon last saved, so that the command also works without it."""
+    files, unix_s = credit_files(folder), wall_clock().timestamp()
+    store = CreditStore(
+        BOOTSTRAP_BYTES_MAX,
+        saved=files.records(),
+        example_tokens=read_manifest(folder.record().manifest).example_tokens,
+    )
+    collector = CreditCollector(files.book(), store, None, lambda: unix_s)
+    collector.name, collector.enabled = node_identity(home)[0], load_config(home.config).credit
+    collector.record()
+    return collector.view(0.0), store.table(unix_s, folder.revoked().__contains__)

@@ -1,0 +1,180 @@
+"""Chooses the weights to export, and writes them with their card."""
+
+import re
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, Any
+
+from p2ptrain import __version__
+from p2ptrain.home.home import Home
+from p2ptrain.operations.results.choosing import LAST, swarm_model
+from p2ptrain.operations.results.model_card import MARK, Card, shareable
+from p2ptrain.operations.results.models import shared_result, trained_result
+from p2ptrain.operations.swarms.snapshots import find_kept, fragments_of
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.system import durable, full_disk
+
+if TYPE_CHECKING:
+    from p2ptrain.home.swarms import SwarmFolder
+    from p2ptrain.trainer.loop.result import LoopResult
+    from p2ptrain.trainer.result import Evaluation, TrainedModel
+
+UNKNOWN_LICENCE = "unknown: ask the author of the task's package"
+
+EXPORTED_FILES = re.compile(r"(adapter_|generation_)?(config\.json|model.*\.safetensors(\.index\.json)?)")
+"""Left over from an earlier export, these files would be loaded instead of the new ones."""
+
+README = "README.md"
+
+GGUF_FILES = re.compile(r"(model|adapter)\.gguf|Modelfile")
+
+
+def weights_to_export(
+    home: Home, folder: "SwarmFolder", device: str, snapshot: str | None, *, last: bool
+) -> tuple["TrainedModel", str]:
+    """Return the model to export, and which weights it has."""
+    from p2ptrain.home.stages import PastStage
+
+    if snapshot is not None:
+        kept, name = find_kept(folder, snapshot)
+        parts = fragments_of(home, folder, kept)
+        return shared_result(home, folder, device, kept.work, len(kept.offer.parts), parts), name
+    if isinstance(folder, PastStage) and folder.kept.exists() and not any(folder.checkpoint.glob("*")):
+        from p2ptrain.daemon.training.kept_weights import KeptWeights
+        from p2ptrain.strategies.diloco.state.ancestry import Label
+
+        label, count, parts = KeptWeights(folder.blobs, folder.kept, 0).saved()
+        work = Label.decode(label).position.work
+        return shared_result(home, folder, device, work, count, parts), "the server's last weights"
+    if last:
+        return trained_result(home, folder, device), LAST
+    return swarm_model(home, folder, device, fetches=not isinstance(folder, PastStage))
+
+
+def at_stage(folder: "SwarmFolder", stage: int | None) -> tuple["SwarmFolder", dict[str, str]]:
+    """Return a stage's folder, and the card's lines on earlier stages, whose data has terms too."""
+    from p2ptrain.home.stages import PastStage
+
+    stage, history = stage or folder.stage(), {}
+    for earlier in range(1, min(stage, folder.stage())):
+        history[f"data of stage {earlier}"] = "not known on this computer"
+        with suppress(ConfigError):
+            settings = PastStage(folder, earlier).manifest().task_config
+            source = settings.get("source") or settings.get("sources") or "members' files"
+            licence = settings.get("data_licence")
+            history[f"data of stage {earlier}"] = f"{source}, licence {licence or 'not stated'}"
+    return folder if stage == folder.stage() else PastStage(folder, stage), history
+
+
+def samples_at(folder: "SwarmFolder", step: int) -> int | None:
+    """Return how many samples this node had trained on at a step, or None without a history."""
+    from p2ptrain.home.history import read
+
+    last = max(read(folder.checkpoint.parent, or_empty=True), key=lambda point: point.step, default=None)
+    return round(last.samples * step / last.step) if last and last.step else None
+
+
+def save_with_card(result: "TrainedModel", path: Path, measured: "Evaluation | None", **extra: Any) -> str:
+    """Write the weights to `path` and a `.json` card next to them. Return a message for the user.
+
+    `measured` is the result on test data, and `extra` holds further fields of the card.
+
+    Raises:
+        ConfigError: a file cannot be written.
+    """
+    from p2ptrain.data.loaders.catalogue import LICENCES
+    from p2ptrain.net.trust.certificates import wall_clock
+    from p2ptrain.trainer.result import ModelCard, write_card
+
+    digest = result.save(path)
+    setup = result.setup
+    card = ModelCard(
+        file=path.name,
+        sha256=digest,
+        date=wall_clock().isoformat(timespec="seconds"),
+        p2ptrain=__version__,
+        task=setup.task,
+        task_version=result.task.version,
+        settings=shareable(setup.task_config),
+        parameters=result.parameters,
+        **({"steps": result.step} | extra),
+        loss=measured.loss if measured else None,
+        error=measured.error if measured else None,
+        accuracy=measured.accuracy if measured else None,
+        bits_per_byte=measured.bits_per_byte if measured else None,
+        examples=measured.examples if measured else None,
+        answers=measured.answers if measured else None,
+        caveats=measured.caveats if measured else (),
+        is_personal=result.is_personal,
+        data_licence=str(setup.task_config.get("data_licence") or LICENCES.get(setup.task, UNKNOWN_LICENCE)),
+    )
+    card_path = path.with_suffix(".json" if path.suffix != ".json" else ".json.json")
+    write_card(card, card_path)
+    return f"wrote {path} ({path.stat().st_size / 1e6:.3g} MB) and {card_path}"
+
+
+def check_folder(out: Path) -> None:
+    """Raise ConfigError unless the folder is new, empty or an earlier export."""
+    card = out / README
+    is_ours = card.is_file() and MARK.encode() in card.read_bytes()
+    if not is_ours and out.exists() and (out.is_file() or any(f.name[0] != "." for f in out.iterdir())):
+        raise ConfigError(f"{out} already exists and is not an earlier export", "choose another path with -o")
+
+
+def write_folder(
+    result: "TrainedModel | LoopResult", card: Card, form: str, out: Path
+) -> tuple[str, list[Path]]:
+    """Return a note on using the folder, and its new files. If this fails, an earlier export stays intact."""
+    from p2ptrain.data import licence as data_licence
+
+    out = out.resolve()
+    durable.make_folder(out.parent, durable.USUAL_FOLDER)
+    with full_disk.filling(out, "-o"), durable.staging(_beside_or_in(out), ".p2ptrain-") as new:
+        note, readme = _export(result, form, new, card.manifest), new / README
+        card = replace(card, licence_file=next((one.name for one in data_licence.files_in(new)), ""))
+        readme.write_text(card.text(form, result.parameters, result.step or 0, note), "utf-8", newline="\n")
+        files = [entry for entry in new.iterdir() if entry.is_file()]
+        mode = readme.stat().st_mode  # follow the umask; safetensors makes its files private
+        for file in files:
+            if file.stat().st_mode != mode:
+                file.chmod(mode)
+            durable.sync(file)
+        _put_in_place(files, out, outdated_files(form))
+    return note, [out / file.name for file in files]
+
+
+def _beside_or_in(out: Path) -> Path:
+    """An existing folder may be on another disk than its parent."""
+    durable.delete_leftovers(out.parent, ".p2ptrain-")
+    return out if out.exists() else out.parent
+
+
+def _put_in_place(files: list[Path], out: Path, outdated: re.Pattern[str]) -> None:
+    """Move files into an export's folder, so that it never lacks weights, and a killed run can be repeated.
+
+    The card is what marks an export. So a first one comes first, and a later one only after its weights.
+    """
+    durable.make_folder(out, durable.USUAL_FOLDER)
+    is_first = not (out / README).exists()
+    for file in sorted(files, key=lambda one: (one.name == README) != is_first):
+        durable.move(file, out / file.name)
+    for old in set(out.iterdir()) - {out / file.name for file in files}:
+        if outdated.fullmatch(old.name):
+            durable.remove(old)
+
+
+def outdated_files(form: str) -> re.Pattern[str]:
+    return GGUF_FILES if form.startswith("gguf") else EXPORTED_FILES
+
+
+def _export(result: "TrainedModel | LoopResult", form: str, folder: Path, manifest: Manifest) -> str:
+    if not (form == "gguf" and manifest.is_attached):
+        return result.export(form, folder)
+    from p2ptrain.models.gguf import conversion as gguf_export
+
+    with TemporaryDirectory(dir=folder, ignore_cleanup_errors=True) as staging:
+        result.export("transformers", Path(staging))
+        return gguf_export.convert(Path(staging), folder)

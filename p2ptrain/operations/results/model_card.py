@@ -1,0 +1,159 @@
+"""The README.md of an exported model, with the metadata that the hub reads."""
+
+import json
+import re
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from p2ptrain import __version__
+from p2ptrain.display.formatting import human_seconds, number, percent
+from p2ptrain.display.progress import TEXT_TASKS
+from p2ptrain.home.home import Home
+from p2ptrain.home.swarms import SwarmFolder
+from p2ptrain.net.admission.swarm_state import Profile
+from p2ptrain.operations.results.credit import read_credit
+from p2ptrain.protocol.manifest import Manifest, Settings
+from p2ptrain.protocol.scorecard import LEARNT
+from p2ptrain.protocol.types import clean
+from p2ptrain.trainer.data.folders import HUB_PREFIX
+
+if TYPE_CHECKING:
+    from p2ptrain.trainer.result import Evaluation
+
+MARK = "Trained with p2ptrain"
+CONTRIBUTORS_MAX = 200
+
+LOADING = {
+    "transformers": "transformers.AutoModelForCausalLM.from_pretrained(folder)  # see config.json",
+    "peft": "peft.PeftModel.from_pretrained(base_model, folder)",
+    "timm": 'timm.create_model(f"local-dir:{folder}", checkpoint_path=f"{folder}/model.safetensors")',
+    "state_dict": 'safetensors.torch.load_file(f"{folder}/model.safetensors")',
+    **dict.fromkeys(("gguf", "gguf-adapter"), "ollama create my-model -f Modelfile && ollama run my-model"),
+}
+LIBRARIES = {"state_dict": "pytorch", "gguf-adapter": "gguf"}
+PIPELINES = {"text": "text-generation", "pictures": "image-classification"}
+
+HUB_LICENCES = re.compile(
+    r"apache-2\.0|mit|bsd-[23]-clause|cc0-1\.0|cc-by(-nc)?(-sa|-nd)?-4\.0|[al]?gpl-3\.0|gpl-2\.0|mpl-2\.0"
+    r"|unlicense|openrail|odc-by|gemma|llama(2|3|3\.[123])"
+)
+"""The hub refuses a card with a licence that it does not know, so any other is `other`."""
+
+
+@dataclass(frozen=True)
+class Card:
+    """The facts of a model card.
+
+    `contributors` has the name and the training time of each member that takes credit.
+
+    `history` has further facts: which weights these are, and the data of earlier stages.
+    `licence_file` is the name of the base model's licence, if the export has it.
+    """
+
+    manifest: Manifest
+    profile: Profile
+    contributors: list[tuple[str, float]]
+    measured: "Evaluation | None"
+    history: dict[str, str] = field(default_factory=dict)
+    licence_file: str = ""
+
+    @classmethod
+    def of(
+        cls, home: Home, folder: SwarmFolder, measured: "Evaluation | None", licence: str, about: str
+    ) -> "Card":
+        own, everyone = read_credit(home, folder)
+        rows = {
+            row.id: row
+            for row in (own.row, *everyone.rows)
+            if row and (row.total.training_s or row is own.row)
+        }
+        ranked = sorted(rows.values(), key=lambda row: (-row.total.checked, -row.total.training_s))
+        state = folder.swarm_state()
+        public = state.profile or Profile()
+        profile = Profile(about or state.description, licence or public.licence)
+        return cls(folder.manifest(), profile, [(row.name, row.total.training_s) for row in ranked], measured)
+
+    def text(self, form: str, parameters: int, step: int, note: str) -> str:
+        facts = self._facts() | {"trained parameters": f"{parameters:,}", "steps trained here": f"{step:,}"}
+        names = [
+            f"- {_literal(name)}" + (f": {human_seconds(seconds)} of training" if seconds else "")
+            for name, seconds in self.contributors[:CONTRIBUTORS_MAX]
+        ]
+        names += [f"- and {more:,} more"] if (more := len(self.contributors) - len(names)) else []
+        parts = [
+            "\n".join(
+                [
+                    "---",
+                    *(f"{key}: {json.dumps(one)}" for key, one in self._metadata(form).items() if one),
+                    "---",
+                ]
+            ),
+            f"# {_literal(self.manifest.name)}",
+            self.profile.about and _literal(self.profile.about),
+            f"{MARK} {__version__}.",
+            "\n".join(f"- {name}: {_literal(value)}" for name, value in facts.items() if value),
+            f"```{'sh' if form.startswith('gguf') else 'python'}\n{LOADING[form]}\n```",
+            note,
+            "\n".join(["## Contributors\n", *names]) if names else "",
+        ]
+        return "\n\n".join(filter(None, parts)) + "\n"
+
+    def _metadata(self, form: str) -> dict[str, Any]:
+        settings = self.manifest.task_config if self.manifest.reads_files else {}
+        licence = str(self.profile.licence or settings.get("licence", "")).lower().replace("not stated", "")
+        licence = "-".join(licence.split())
+        is_other = licence and not HUB_LICENCES.fullmatch(licence)
+        is_the_bases = self.profile.licence in ("", settings.get("licence"))
+        source = str(settings.get("source", "")).removeprefix(HUB_PREFIX).partition("@")[0]
+        mixed = re.findall(r"% ([\w.-]+/[\w.-]+)", str(settings.get("sources", "")))
+        return {
+            "library_name": LIBRARIES.get(form, form),
+            "tags": ["p2ptrain"],
+            "pipeline_tag": PIPELINES.get(self.manifest.task),
+            "license": "other" if is_other else licence,
+            "license_name": is_other and licence != "other" and re.sub("[^a-z0-9.-]+", "-", licence),
+            "license_link": is_other and is_the_bases and (self.licence_file or settings.get("licence_link")),
+            "base_model": settings.get("revision") and str(settings.get("model")),
+            "datasets": [source] if source else mixed,
+        }
+
+    def _facts(self) -> dict[str, object]:
+        from p2ptrain.data.loaders.catalogue import LICENCES
+
+        manifest, settings, measured = self.manifest, self.manifest.task_config, self.measured
+        facts: dict[str, object] = {"task": manifest.task, "model": settings.get("about")}
+        strategy = "combined adapters" if manifest.combines_adapters else manifest.strategy
+        facts |= {"strategy": strategy, "licence": self.profile.licence or "not stated"}
+        if manifest.reads_files and settings.get("model"):
+            facts["base model"] = f"{settings['model']} {settings.get('revision', '')}".strip()
+            facts["licence of the base model"] = settings.get("licence")
+            facts["its terms"] = self.licence_file or settings.get("licence_link")
+        files = "the founder's files" if manifest.reads_files else f"that of the task {manifest.task}"
+        named = settings.get("source") or settings.get("sources")
+        facts["data"] = named or ("each member's own" if manifest.has_own_data else files)
+        facts["licence of the data"] = settings.get("data_licence") or LICENCES.get(manifest.task)
+        if measured is not None:
+            is_learnt = any(one.startswith(LEARNT) for one in measured.caveats)
+            data, examples = ("trained chats", "examples") if is_learnt else ("test data", "test examples")
+            facts[f"loss on this member's {data}"] = f"{number(measured.loss)} ± {measured.error:.2g}"
+            facts[examples] = f"{measured.examples:,}"
+            facts["bits per byte"] = measured.bits_per_byte and f"{measured.bits_per_byte:.3f}"
+            facts["answers right word for word"] = measured.answers is not None and percent(
+                measured.answers, 0
+            )
+            name = "token accuracy" if manifest.task in TEXT_TASKS else "accuracy"
+            facts[name] = None if measured.accuracy is None else percent(measured.accuracy)
+            for at, caveat in enumerate(measured.caveats, 1):
+                facts[f"caveat {at}" if measured.caveats[1:] else "caveat"] = caveat
+        return facts | self.history
+
+
+def shareable(settings: Settings) -> Settings:
+    """Return a task's settings for a card or a report. The digest of an own table has its columns' scales."""
+    has_scales = "columns" in settings and settings.get("data", "own") == "own"
+    return settings | {"digest": ""} if has_scales and settings.get("digest") else settings
+
+
+def _literal(value: object) -> str:
+    """Quote text that others control, so that Markdown shows it literally."""
+    return f"`{clean(str(value), 600).replace('`', '') or ' '}`"

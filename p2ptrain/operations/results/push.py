@@ -1,0 +1,55 @@
+"""Uploads an export to the Hugging Face hub."""
+
+import re
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from p2ptrain.data.storage.index import REPOSITORY
+from p2ptrain.operations.frontend import status_line_hidden
+from p2ptrain.protocol.errors import ConfigError, P2PTrainError
+from p2ptrain.protocol.types import clean
+from p2ptrain.system import proxies
+
+LOG_IN = "log in with `hf auth login` or HF_TOKEN, with a token that may write there"
+
+
+def check_can_push(repository: str) -> None:
+    """Raise ConfigError before the model is built."""
+    from huggingface_hub import get_token
+
+    if not re.fullmatch(REPOSITORY, repository):
+        raise ConfigError(f"`{clean(repository)}` is no repository", "write `--push OWNER/NAME`")
+    if not get_token():
+        raise ConfigError("you are not logged in to Hugging Face", LOG_IN)
+
+
+def push(files: list[Path], repository: str, is_outdated: Callable[[str], object], *, is_public: bool) -> str:
+    """Upload these files in one commit, which deletes outdated ones. Return the model's address."""
+    from huggingface_hub import CommitOperationAdd, CommitOperationDelete, HfApi
+
+    proxies.prepare()
+    api, names = HfApi(), {one.name for one in files}
+    with _explained(repository, files[0].parent), status_line_hidden():  # the library draws its own bars
+        address = api.create_repo(repository, private=not is_public, exist_ok=True)
+        old = [one for one in api.list_repo_files(repository) if one not in names and is_outdated(one)]
+        changes: list[Any] = [
+            *(CommitOperationAdd(one.name, one) for one in files),
+            *map(CommitOperationDelete, old),
+        ]
+        api.create_commit(repository, changes, commit_message="Export from p2ptrain")
+    return clean(str(address), 300)
+
+
+@contextmanager
+def _explained(repository: str, folder: Path) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:  # huggingface_hub lets its HTTP client's errors through
+        status = getattr(getattr(error, "response", None), "status_code", 0)
+        why = clean(str(getattr(error, "server_message", "") or error), 300)
+        hint = LOG_IN if status in (401, 403, 404) else "try again later"
+        raise P2PTrainError(
+            f"the upload to {repository} failed: {why}", f"{hint}; the export is in {folder}"
+        ) from error

@@ -1,0 +1,63 @@
+"""Solves a head or an adapter in a command, if the summaries have changed since the daemon did."""
+
+from typing import TYPE_CHECKING
+
+from p2ptrain.coordination.result import Best
+from p2ptrain.display import scores
+from p2ptrain.home.home import Home
+from p2ptrain.node.ending.solved.pool import Model, Pool
+from p2ptrain.operations.frontend import waiting
+from p2ptrain.operations.swarms.summaries import standings
+from p2ptrain.protocol.errors import WeightsError
+from p2ptrain.protocol.summaries import FOLDER
+
+if TYPE_CHECKING:
+    from p2ptrain.home.swarms import SwarmFolder
+    from p2ptrain.trainer.head import StoredSummaries
+    from p2ptrain.trainer.result import TrainedModel
+
+
+def has_summaries(folder: "SwarmFolder") -> bool:
+    """Return whether the result comes from summaries. Before the first adapter, it does not."""
+    manifest = folder.manifest()
+    if manifest.combines_adapters:
+        return bool(stored_pool(folder).authors)
+    return manifest.solves_head and (folder.path / FOLDER / "entries").exists()
+
+
+def stored_pool(folder: "SwarmFolder") -> Pool:
+    """Return the entries on this computer whose summaries count."""
+    found = standings(Home(folder.path.parents[1]), folder).values()
+    return Pool(entry for entry, reason in found if not reason)
+
+
+def is_current(best: Best | None, pool: Pool) -> bool:
+    """Return whether a head was solved from just these summaries."""
+    return best is not None and best.solution is not None and best.solution.base == pool.base.name
+
+
+def summaries_of(folder: "SwarmFolder", pool: Pool, model: Model) -> "StoredSummaries":
+    from p2ptrain.trainer.head import StoredSummaries
+
+    entry = pool.entries.get(folder.membership().member.peer)
+    own = [one.blob for one in entry.files] if entry else []
+    others = tuple(blob for blob in model.summaries if blob not in own)
+    return StoredSummaries(folder.path / FOLDER, model.summaries, others)
+
+
+def solve_here(model: "TrainedModel", folder: "SwarmFolder", pool: Pool) -> str:
+    """Load the pretrained model with the head from these summaries, and say so. Raises P2PTrainError."""
+    from p2ptrain.trainer.result import build
+
+    head = model.task.head(model.cfg) if model.task.head else None
+    assert head is not None
+    is_head = folder.manifest().solves_head
+    with waiting("solving the head" if is_head else "combining the adapters"):
+        if model.step is not None and is_head:  # it has other weights
+            model.vector.load(build(model.setup).vector.flat)
+        model.summaries = summaries_of(folder, pool, pool.base)
+        refused = head.solve(model.net, pool.base.summaries, model.summaries.read)
+    if not (members := len(pool.base.summaries) - len(refused)):
+        raise WeightsError("no member's summary can be used", "see `p2ptrain swarm summaries`")
+    model.step = 0
+    return scores.solved(members, is_text=not is_head)

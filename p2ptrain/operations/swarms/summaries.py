@@ -1,0 +1,120 @@
+"""Says what a summary reveals and who must be online when, and withdraws or drops a summary."""
+
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from p2ptrain.coordination.different_data.meeting import RULE, TUNING_RULE
+from p2ptrain.home.home import Home
+from p2ptrain.operations.frontend import say
+from p2ptrain.operations.home import notify_daemon
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.summaries import AUTHORS_MAX, CLASS_MIN
+from p2ptrain.protocol.types import PeerId, clean, short
+
+if TYPE_CHECKING:
+    from p2ptrain.home.swarms import SwarmFolder
+    from p2ptrain.net.admission.swarm_state import SwarmState
+    from p2ptrain.protocol.summaries import Entry
+
+
+def what_a_summary_reveals(manifest: Manifest) -> list[str]:
+    """Return the sentences that a member should read before its summary leaves; none for other swarms."""
+    if manifest.combines_adapters:
+        return [
+            "members and the server keep your adapter, until `p2ptrain swarm summaries withdraw`",
+            "it gives your answers to whoever asks, and shows which words your chats mostly use",
+        ]
+    if not manifest.solves_head:
+        return []
+    least = manifest.task_config.get("class_min", CLASS_MIN)
+    small = f"a class with under {clean(str(least))} training pictures is left out"
+    if not isinstance(least, int) or least < CLASS_MIN:
+        small = "even a class of one or two pictures is in it, and shows roughly what they look like"
+    return [
+        "members and the server keep a summary of your pictures, until `p2ptrain swarm summaries withdraw`",
+        "it has the size of each class, its average look to the model, and the main ways in which they vary",
+        "whoever has one of your pictures can guess, better than by chance, whether you used it",
+        "two of your summaries together show the average of the pictures that you added in between",
+        small,
+    ]
+
+
+def who_must_meet(manifest: Manifest) -> str:
+    """Say when members with their own files must be online together; empty for other swarms."""
+    if manifest.needs_meeting:
+        return TUNING_RULE if manifest.solves_head else RULE
+    if manifest.needs_files and manifest.has_own_data:
+        return "with a server, members can come at different times; without one, they must be online together"
+    return ""
+
+
+def check_solved(folder: "SwarmFolder") -> None:
+    if not folder.manifest().has_summaries:
+        raise ConfigError(
+            f"`{folder.title}` has no summaries", "they are for pictures or chats, with a pretrained `model`"
+        )
+
+
+def standings(home: Home, folder: "SwarmFolder") -> dict[PeerId, tuple["Entry", str]]:
+    """Return the entries on this computer, each with why its summary does not count, or else "".
+
+    This does not rely on the daemon, which may not have run since the user's last decision.
+    """
+    from p2ptrain.daemon.peers.peer_book import PeerBook
+    from p2ptrain.home import summaries
+    from p2ptrain.protocol.summaries import Entry
+
+    revoked, me = folder.revoked(), folder.membership().member.peer
+    reasons = dict.fromkeys(PeerBook(home.peers).banned, "banned here")
+    reasons |= {me: "withdrawn"} if summaries.is_withdrawn(folder) else {}
+    found = {}
+    for peer, signed in summaries.SummaryStore(folder).entries.items():
+        entry = summaries.in_stage(signed, folder.stage())
+        lacks = "" if entry.summary else "too few pictures" if entry.data else "withdrawn"
+        if not entry.summary and (entry.lesson or signed.entry.summary):
+            lacks = "not trained yet"
+        is_void = summaries.is_void(signed, revoked.__contains__)
+        found[peer] = entry, "revoked" if is_void else reasons.get(peer, lacks)
+    dropped = map(PeerId, folder.swarm_state().dropped)
+    return found | {peer: (Entry(peer), "dropped by the founder") for peer in dropped}
+
+
+def withdraw(home: Home, folder: "SwarmFolder", *, undo: bool) -> None:
+    from p2ptrain.home import summaries
+
+    check_solved(folder)
+    summaries.set_withdrawn(folder, not undo)
+    if folder.manifest().combines_adapters:
+        kept = "exported models keep what they learnt from it, and so do adapters that were trained beside it"
+        say("your chats will be learnt again" if undo else f"your adapter is withdrawn; {kept}")
+        return notify_daemon(home, folder)
+    if undo:
+        say("your pictures will be summarised again")
+    else:
+        say("your summary is withdrawn: members delete it, and solve the head without it")
+        say("models that they have exported keep what they learnt from it")
+    if not (undo or folder.manifest().only_solves):
+        say(
+            "fine-tuning still trains on your pictures while p2ptrain runs here, and keeps what it has learnt"
+        )
+    return notify_daemon(home, folder)
+
+
+def drop(home: Home, folder: "SwarmFolder", peer: str, *, undo: bool) -> None:
+    check_solved(folder)
+    folder.need_root()
+    authors = [one for one in standings(home, folder) if short(one) == peer.lower()]
+    member = authors[0] if len(authors) == 1 else folder.find_member(peer)  # its contact may have expired
+
+    def change(state: "SwarmState") -> "SwarmState":
+        others = tuple(one for one in state.dropped if one != member)
+        if len(others) >= AUTHORS_MAX and not undo:
+            raise ConfigError(f"{AUTHORS_MAX} summaries are dropped: no more fit", "`p2ptrain swarm revoke`")
+        return replace(state, dropped=others if undo else (*others, member))
+
+    folder.decide(change)
+    outcome = "counts again once it is online" if undo else "is dropped, and so is any that it sends later"
+    say(f"the summary of {short(member)} {outcome}")
+    notify_daemon(home, folder)

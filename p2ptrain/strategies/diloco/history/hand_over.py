@@ -1,0 +1,99 @@
+"""Keeps a member that stops or pauses for as long as work that only it has is on its way to another.
+
+A member of a group leaves at once. It loses half a cycle, and sending that would take a whole one.
+"""
+
+import math
+from enum import Enum, auto
+
+from p2ptrain.protocol.types import Seconds
+from p2ptrain.strategies.diloco.history.following import Following
+from p2ptrain.strategies.diloco.history.states import State
+from p2ptrain.strategies.diloco.rounds.contributor import Contributor
+
+CYCLES = 2
+"""The first sends the last steps, and the second most of what 2 bits have left of them."""
+
+
+GRACE_S: Seconds = 5.0
+"""A member is out of touch for a moment when its leader changes."""
+
+
+class Stage(Enum):
+    STAYING = auto()
+    SENDING = auto()
+    SERVING = auto()
+    """Its work is in the records, but a follower has yet to fetch it."""
+    DONE = auto()
+
+
+class HandOver:
+    def __init__(self, following: Following, contributor: Contributor) -> None:
+        self._following = following
+        self._member = following.member
+        self._contributor = contributor
+        self._stage = Stage.STAYING
+        self._in_touch_at = -math.inf
+
+    def owes(self) -> bool:
+        """Move on, and return whether the member should stay."""
+        following = self._following
+        member = self._member
+        ctx = self._member.ctx
+        if member.serves or not ctx.board.is_leaving:
+            self._stage = Stage.STAYING
+            following.wants_place = not (member.serves or self._has_sent_its_turn())
+            return False
+        if self._is_in_touch():
+            self._in_touch_at = ctx.now
+        if self._stage is Stage.STAYING:
+            self._begin()
+        if self._stage is Stage.SENDING:
+            self._contributor.hurry()
+            is_ending = member.is_done and member.goal > 0  # the last cycle takes in everything
+            if member.has_ended or (self._contributor.settled >= CYCLES * member.fragments and not is_ending):
+                self._stage = Stage.SERVING
+            elif ctx.now - self._in_touch_at > GRACE_S or following.state is State.LOADING:
+                self._stage = Stage.DONE
+        if self._stage is Stage.SERVING and self._is_fetched():
+            self._stage = Stage.DONE
+            ctx.board.is_stranded &= not self._is_in_touch()
+        following.wants_place = self._stage is Stage.SENDING
+        return self._stage is not Stage.DONE
+
+    def _has_sent_its_turn(self) -> bool:
+        """Return whether a member that waits for its next turn has nothing left to put into rounds."""
+        member = self._member
+        is_needed = member.local_work or member.is_done or member.is_overdue()
+        return member.ctx.board.awaits_turn and not is_needed
+
+    def _begin(self) -> None:
+        following = self._following
+        ctx = self._member.ctx
+        members = following.record.members if following.record else ()
+        has_company = any(peer != ctx.me and ctx.can_take_part(peer) for peer in members)
+        ctx.board.is_stranded = False
+        if following.state is State.FINISHED:
+            self._stage = Stage.SERVING
+            ctx.board.is_stranded = not self._is_fetched()
+        elif has_company or following.is_outdated:
+            self._stage = Stage.DONE
+        else:
+            self._stage = Stage.SENDING
+            ctx.board.is_stranded = self._is_in_touch() or bool(following.election.servers)
+            self._contributor.settled = 0
+            following.ask()  # the leader hurries once it knows
+
+    def _is_in_touch(self) -> bool:
+        following = self._following
+        return (
+            following.upstream is not None
+            or following.state is State.OPENING
+            or bool(following.leader.followers.audience())
+        )
+
+    def _is_fetched(self) -> bool:
+        """Return whether a follower has all the records. If a server follows, it must be that one."""
+        leader = self._following.leader
+        takers = leader.followers.servers() or leader.followers.audience()
+        return not takers or (not leader.is_active and any(map(leader.followers.has_everything, takers)))

@@ -1,0 +1,185 @@
+"""Tells the user what a member's history is doing, and what may cost work."""
+
+from p2ptrain.coordination.delivery import ADVICE
+from p2ptrain.protocol.types import PeerId, Seconds, plural, short
+from p2ptrain.strategies.diloco.history.following import Following
+from p2ptrain.strategies.diloco.history.states import State
+from p2ptrain.strategies.diloco.rounds import allowance
+from p2ptrain.strategies.diloco.state.health import Health
+from p2ptrain.strategies.diloco.state.member import Member
+
+APART_S: Seconds = 300.0
+"""An election, or a verifier's test of a snapshot, seldom takes longer."""
+
+RECENT_S: Seconds = 3600.0
+
+FAULTY = (
+    "this computer has stopped training, because {}; undo any overclocking, check the GPU's cooling "
+    "and driver, and run `p2ptrain doctor`; it tests the GPU again by itself"
+)
+ON_PROBATION = (
+    "the work done here is not reaching the model for now, because this computer's loss has risen; it trains "
+    "apart at a lower learning rate, and returns by itself once its steps no longer raise the loss"
+)
+LOWERED = (
+    "training has diverged here, so the learning rate is {:g} times the swarm's for now; if other members "
+    "see this too, the founder has set it too high"
+)
+RISEN = (
+    "the model's loss has risen from {:.2f} to {:.2f}, and training goes on; a high learning rate does that, "
+    "and so does a text that is too short; the founder can go back, see `p2ptrain swarm snapshots`"
+)
+SPLIT = (
+    "the swarm is split into two histories, and the work of one will be lost{}; they unite soonest while the "
+    "founder's computer trains; if that lasts, the founder runs `p2ptrain swarm revoke {}`"
+)
+REFUSES = (
+    "the work done here is not reaching the swarm's model: this computer has refused the others' weights, "
+    "because {}; if that lasts, ask the founder to look at `p2ptrain swarm snapshots`"
+)
+NOT_TAKEN = (
+    "the work done here is not reaching the server yet, which has other weights or is still fetching these; "
+    "keep p2ptrain running, and if that lasts, ask the founder to run `p2ptrain doctor` on the server"
+)
+
+RESTS = (
+    "this computer's updates do not reach the others in time, so it neither trains nor sends; it tries again "
+    "later, and trains whenever it is alone; check `limits.upload`"
+)
+LIMITS = "`limits.budget`, `limits.per_day` and `limits.per_month`"
+SPENT = f"this computer has used up its traffic for today, so it adds nothing to the model; see {LIMITS}"
+OUT_OF_REACH = "a member that is away or paused has newer weights, so the work done here may be lost"
+CANNOT_KNOW = (
+    "no server is in reach, so this computer cannot know whether a member that is away has newer weights; "
+    "if one has, the work done here may be lost"
+)
+KEEPS_LITTLE = "only {} % of this computer's work reaches the model, because {}; {}"
+STALLED = "no work is reaching the shared weights; run `p2ptrain doctor` here and on the server"
+TOO_LARGE = "the model is too large to keep here; the founder can raise `p2ptrain swarm succession --keep`"
+
+
+def activity(following: Following) -> str:
+    """Return what the member is doing, in words; empty if it trains alone."""
+    member = following.member
+    round_, digest = following.replica.check
+    if member.ctx.board.owes:
+        return "handing over its work"
+    if download := following.download:
+        return "downloading the shared weights" if download.is_downloading else "testing the shared weights"
+    if member.health is Health.PROBATION:
+        return "training apart until its loss is steady"
+    if following.state is State.RESTING:
+        return "stopped until its GPU passes a test" if member.fault else "resting"
+    if following.state is State.SEEKING and following.election.awaits_first_weights():
+        return "waiting for the swarm's weights"
+    if following.state is State.SEEKING and following.election.awaited_s():
+        return "waiting for a member that has newer weights"
+    if following.state in (State.OPENING, State.SEEKING):
+        return "looking for the newest weights"
+    if following.is_outdated:
+        return f"catching up with the swarm, at round {round_:,}"
+    if following.record is not None or member.has_ended or (member.serves and member.has_weights):
+        return f"round {round_:,}, shared weights {digest.hex()[:8]}" if digest else f"round {round_:,}"
+    return ""
+
+
+def split(rival: PeerId, following: Following) -> str:
+    """Say that the swarm is split, and name the leader of the side that the founder does not trust."""
+    member = following.member
+    reason = following.refused.get(rival)
+    own_leader = following.followed or member.ctx.me
+    doubted = own_leader if member.rank(rival) > member.rank(own_leader) else rival
+    return SPLIT.format(f": the other is refused here, because {reason}" if reason else "", short(doubted))
+
+
+def server_warnings(member: Member, *, is_too_large: bool) -> tuple[str, ...]:
+    return (TOO_LARGE,) if is_too_large else (*_recent_rollback(member), *_risen_loss(member))
+
+
+def is_apart(following: Following) -> bool:
+    """Return whether a member is in no rounds, though somebody is there to be in rounds with."""
+    member = following.member
+    download = following.download
+    is_downloading = download is not None and download.is_downloading and not following.refused
+    if following.state in (State.RESTING, State.FINISHED) or is_downloading or member.has_ended:
+        return False
+    servers = [peer for peer in following.election.servers if member.rank(peer) and member.is_present(peer)]
+    if following.record is not None:
+        leader = following.leader
+        is_kept = leader.followers.is_kept if leader.is_active else following.record.servers
+        return bool(servers) and not is_kept
+    return bool(servers or following.refused.keys() & member.present())
+
+
+def warnings(following: Following, apart_s: Seconds) -> tuple[str, ...]:
+    """Return a sentence for each thing that may cost work.
+
+    `apart_s` is the time for which `is_apart` has held.
+    """
+    if following.member.fault:
+        return (FAULTY.format(following.member.fault),)
+    if following.state is State.RESTING:
+        if following.member.ctx.paused:
+            return ()
+        if following.member.health is Health.PROBATION:
+            return (ON_PROBATION, *_lowered_rate(following.member))
+        return (SPENT if allowance.is_spent(following.member) else RESTS,)
+    found = [*_shortage(following), *_recent_rollback(following.member), *_risen_loss(following.member)]
+    found += _lowered_rate(following.member)
+    if apart_s > APART_S:
+        reasons = list(following.refused.values())
+        found.insert(0, REFUSES.format(reasons[-1]) if reasons else NOT_TAKEN)
+    kept = following.member.ctx.board.kept
+    if kept is not None and kept.cause is not None:
+        found.append(KEEPS_LITTLE.format(kept.percent, *ADVICE[kept.cause]))
+    if following.record is not None and following.member.is_stalled:
+        found.append(STALLED)
+    if following.is_outdated or (following.record is not None and following.record.servers):
+        return tuple(found)
+    if following.record is None and following.election.awaited_s():
+        found.append(OUT_OF_REACH)
+    elif _cannot_know(following):
+        found.append(CANNOT_KNOW)
+    return tuple(found)
+
+
+def _recent_rollback(member: Member) -> list[str]:
+    recent = [one for one in member.catalogue.rollbacks if 0 <= member.unix_time - one.at < RECENT_S]
+    if not recent:
+        return []
+    last = recent[-1]
+    cause = f"because {short(last.by)} found it spoilt" if last.by else "by the founder"
+    steps = plural(last.lost // member.work.batch, "step")
+    return [f"the model was rolled back by {steps} {cause}; see `p2ptrain swarm snapshots`"]
+
+
+def _lowered_rate(member: Member) -> list[str]:
+    return [LOWERED.format(member.lr_scale)] if member.lr_scale < 1 else []
+
+
+def _risen_loss(member: Member) -> list[str]:
+    """Tell of a rise that was not rolled back. The snapshots show it to a founder who was away, too."""
+    newest = member.catalogue.newest()
+    if newest is None or not member.ctx.manifest.has_comparable_losses:
+        return []
+    best = member.better_snapshot(newest.loss)
+    return [RISEN.format(best.loss, newest.loss)] if best else []
+
+
+def _shortage(following: Following) -> list[str]:
+    """Say how far a member takes part whose traffic will not last, even without a slice."""
+    member = following.member
+    record = following.record
+    if record is not None and allowance.is_spent(member):
+        return [SPENT]
+    if record is None or not 0 < allowance.rate(member) * record.round_s < member.fragment_bytes / 1.2:
+        return []
+    hours = allowance.left_bytes(member) / member.fragment_bytes * record.round_s / 3600
+    return [f"today's traffic lasts about {hours:.1f} h more; see {LIMITS}"]
+
+
+def _cannot_know(following: Following) -> bool:
+    servers = following.election.servers
+    if servers:
+        return not any(map(following.member.is_present, servers))
+    return bool(following.election.unmet)

@@ -1,0 +1,67 @@
+"""A leader's count of the work in a round: what each member has signed for, as far as it is in the means."""
+
+from collections.abc import Sequence
+from statistics import median_high
+from typing import NamedTuple
+
+from p2ptrain.coordination.contract import PeerMessage
+from p2ptrain.protocol.full_members import full_members
+from p2ptrain.protocol.types import PeerId
+from p2ptrain.strategies.diloco.history import limits
+from p2ptrain.strategies.diloco.messages import CLAIM_BYTES_MAX, Mean, Record, WorkClaim, held_share
+from p2ptrain.strategies.diloco.state.member import Member
+
+
+class Count(NamedTuple):
+    """The work in one round, as the fields of `Record` with these names."""
+
+    carried: tuple[bytes, ...] = ()
+    counted: tuple[int, ...] = ()
+    own: int = 0
+    effective_members: int = 1
+
+    @property
+    def examples(self) -> int:
+        return self.own + sum(self.counted)
+
+
+class Tally:
+    def __init__(self, member: Member) -> None:
+        self._member = member
+        self._claims: dict[bytes, dict[PeerId, tuple[int, bytes]]] = {}
+
+    def on_claim(self, incoming: PeerMessage, claim: WorkClaim) -> None:
+        history = self._member.history
+        opening = history.record(claim.round)
+        if opening is None or incoming.sender not in opening.members or len(incoming.raw) > CLAIM_BYTES_MAX:
+            return
+        if claim.digest != history.digest(claim.round) or not self._member.is_open(opening):
+            return
+        self._claims.setdefault(claim.digest, {})[incoming.sender] = claim.examples, incoming.raw
+        if len(self._claims) > 2 * self._member.overlap:
+            del self._claims[next(iter(self._claims))]
+
+    def count(self, opening: Record, means: Sequence[Mean]) -> Count:
+        member = self._member
+        claims = self._claims.pop(member.history.digest(opening.round) or b"", {})
+        time_s = min(max(limits.unused_s(member), 1e-3), limits.SAVED_MAX_S + opening.wait_s)
+        most = time_s * limits.speed_limit(member) * member.fragments
+        counts = {}
+        for index, peer in enumerate(opening.members):
+            claimed, _ = claims.get(peer, (0, b""))
+            if count := round(held_share(means, index) * min(claimed, most)):
+                counts[peer] = count
+        effective_members = _effective_members([claims[peer][0] for peer in counts], opening.planned_examples)
+        member.book_workers(list(counts))
+        own = counts.pop(member.ctx.me, 0)
+        return Count(
+            tuple(claims[peer][1] for peer in counts), tuple(counts.values()), own, effective_members
+        )
+
+
+def _effective_members(examples: list[int], planned: int) -> int:
+    """Return how many usual members a mean is worth. A laptop removes too little noise for momentum."""
+    if not examples:
+        return 1
+    usual = median_high(examples[at] for at in full_members(examples, planned))
+    return max(1, round(sum(min(count / usual, 1.0) for count in examples)))

@@ -1,0 +1,412 @@
+"""What all parts of one member share."""
+
+import hashlib
+import math
+from dataclasses import KW_ONLY, dataclass, field
+from enum import IntEnum
+from functools import cached_property
+from typing import Protocol
+
+from p2ptrain.coordination.contract import Context
+from p2ptrain.protocol.effects import Note, StoreCatalogue
+from p2ptrain.protocol.inputs import TrainerReady
+from p2ptrain.protocol.messages import Piece
+from p2ptrain.protocol.shared_effects import WHOLE
+from p2ptrain.protocol.types import BlobId, PeerId, Seconds, remember
+from p2ptrain.strategies.diloco.messages import MEMBERS_MAX, Record, Slice
+from p2ptrain.strategies.diloco.state.ancestry import LONG_AGO, Label
+from p2ptrain.strategies.diloco.state.catalogue import Catalogue, KeptSnapshot, to_store
+from p2ptrain.strategies.diloco.state.health import NEXT, Health
+from p2ptrain.strategies.diloco.state.history import History
+from p2ptrain.strategies.diloco.state.outbox import Outbox
+from p2ptrain.strategies.diloco.state.pieces import Pieces
+from p2ptrain.strategies.diloco.state.rises import Measured, has_rate_risen, has_risen
+
+REPLAY_CYCLES = 32
+"""Means are kept this long: 8 bytes per parameter, a little more than a snapshot."""
+
+PROOF_CYCLES = 1
+"""Contributions are kept this long, so that members can check the means."""
+
+FRAGMENT_VALUES_MIN = 4
+OVERLAP = 3
+
+NEAR_END = 0.75
+"""A member that has this share of its steps when the run ends takes the shared result (guess)."""
+
+USUAL_RATE = 0.85 * 20e6 / 8
+"""Bytes a second that a deadline assumes of members that do not know their uplink."""
+
+LONG_CYCLES = 2
+LONG_MIN_S = 5.0
+"""More work alone than this is too much for one update of 2 bits. The time covers a change of leader."""
+
+SNAPSHOT_CYCLES = 8
+"""The means of this many cycles take about as long as a snapshot and the replay after it."""
+
+STALLED_CYCLES = 3
+
+LATELY_S: Seconds = 600.0
+"""Work in a round gives a vote for this long, beside the time to the next round."""
+
+
+class Rank(IntEnum):
+    """How far a member is trusted.
+
+    Of members with the same weights, the highest leads. A server is the least likely to leave.
+    """
+
+    STRANGER = 0
+    TRUSTED = 1
+    TRUSTED_SERVER = 2
+
+
+class Rule(Protocol):
+    """What a strategy decides about its rounds.
+
+    fragments: the model is cut into this many. A *cycle* has a round for each.
+    interval: the fewest steps in a cycle.
+    """
+
+    @property
+    def fragments(self) -> int: ...
+
+    @property
+    def interval(self) -> int: ...
+
+    def outer(self, members: int, interval: float, steps: float) -> tuple[float, float]:
+        """Return the outer rate and momentum, given the steps in a cycle and in the whole run."""
+
+
+@dataclass
+class Work:
+    """The member's own training, which the strategy keeps current.
+
+    batch: the task's examples per step.
+    step_s: the time of a step with that batch; 0 if not known.
+    is_done: whether its last steps take no longer than a last cycle would.
+    done_at: when that is expected; inf if it is not known.
+    taken_s: the time of one of its last steps, whatever their batch, with the rests of a duty cycle.
+    """
+
+    step: int = 0
+    samples: int = 0
+    batch: int = 1
+    step_s: Seconds = 0.0
+    is_done: bool = False
+    done_at: Seconds = math.inf
+    taken_s: Seconds = 0.0
+
+    def expect_end(self, now: Seconds, left_s: Seconds) -> None:
+        """Note that a last cycle must begin in `left_s`."""
+        self.is_done = left_s <= 0
+        self.done_at = now + left_s
+
+
+@dataclass
+class Member:
+    """One member's state.
+
+    since: for each fragment, `Work.samples` when it was last sent or replaced.
+    moved: for each fragment, the digest of the last record that has moved its local weights.
+    round_s: the time between rounds while this member led.
+    has_borrowed_slot: whether other weights have replaced those of the last `Progress.evaluate`.
+    kept_branches: how many of the board's changes only made a dated snapshot of the local weights.
+    pass_examples: the examples in a pass if members divide the data, or else 0.
+    serves: it is a server.
+    has_buffers: its model has statistics that are not shared, and that fit only weights like its own.
+    label: of the shared weights, at `history.applied`.
+    accounted: like that of `Label`, at `history.tip`.
+    lost: examples that were in its weights and no longer are.
+    effective_members: of the last mean before the last cycle; see `Record`.
+    empty_rounds: the latest records in a row that had no mean.
+    added_at: when its history last grew.
+    followed: `Work.samples` when it was last in touch with others.
+    catalogue: its own if it is the archiver, and otherwise the last that the archiver has sent.
+    together: when each member was last in a round of its history.
+    worked_at: when a record last counted each member's work.
+    fault, stopped_at: why its GPU is blamed, usually empty; and when it last failed a test.
+    lr_scale: the factor on its learning rate, for the status.
+    believed_until: the Unix time up to which other branches have been believed for the time that they had.
+    common_rise_at: when the loss was last found spoilt on every member's own data.
+    """
+
+    ctx: Context
+    rule: Rule
+    parameters: int
+    fragments: int
+    out: Outbox
+    pieces: Pieces
+    history: History
+    work: Work = field(default_factory=Work)
+    since: list[int] = field(default_factory=list)
+    moved: dict[int, bytes] = field(default_factory=dict)
+    followed: int = 0
+    round_s: Seconds = 0.0
+    has_borrowed_slot: bool = False
+    can_check: bool = False
+    bits: float = 2.0
+    own_means: dict[BlobId, None] = field(default_factory=dict)
+    _: KW_ONLY
+    kept_branches: int = 0
+    pass_examples: int = 0
+    serves: bool = False
+    has_buffers: bool = False
+    label: Label = field(default_factory=Label)
+    accounted: Seconds = LONG_AGO
+    lost: float = 0.0
+    effective_members: int = 1
+    empty_rounds: int = 0
+    added_at: Seconds = -math.inf
+    catalogue: Catalogue = field(default_factory=Catalogue)
+    together: dict[PeerId, Seconds] = field(default_factory=dict)
+    believed_until: Seconds = LONG_AGO
+    worked_at: dict[PeerId, Seconds] = field(default_factory=dict)
+    health: Health = Health.TRAINING
+    fault: str = ""
+    stopped_at: Seconds = 0.0
+    lr_scale: float = 1.0
+    common_rise_at: Seconds = -math.inf
+
+    @classmethod
+    def of(
+        cls,
+        ctx: Context,
+        rule: Rule,
+        ready: TrainerReady,
+        *,
+        serves: bool = False,
+        has_buffers: bool = False,
+        catalogue: Catalogue | None = None,
+    ) -> "Member":
+        fragments = max(1, min(rule.fragments, ready.parameters // FRAGMENT_VALUES_MIN))
+        out = Outbox(ctx.me)
+        history = History(REPLAY_CYCLES * fragments)
+        return cls(
+            ctx,
+            rule,
+            ready.parameters,
+            fragments,
+            out,
+            Pieces(ctx, out),
+            history,
+            since=[0] * fragments,
+            can_check=ready.can_check,
+            serves=serves,
+            has_buffers=has_buffers,
+            catalogue=catalogue or Catalogue(),
+        )
+
+    @property
+    def overlap(self) -> int:
+        """The rounds that are open at once, so that the uplink is busy while members compute and wait."""
+        return min(OVERLAP, max(2, self.fragments // 4), self.fragments)
+
+    def is_open(self, record: Record) -> bool:
+        """Return whether a record is in the history and its round has not been closed."""
+        return (
+            self.history.record(record.round) is record
+            and record.round > self.history.tip.round - self.overlap
+        )
+
+    def closed_by(self, record: Record) -> int:
+        """Return the round whose means a record lists."""
+        return record.round - self.overlap
+
+    @cached_property
+    def goal(self) -> int:
+        """The planned steps, of each member or of all; 0 without a plan. A new goal restarts the node."""
+        return self.ctx.manifest.steps or self.ctx.manifest.swarm_steps
+
+    @property
+    def is_near_end(self) -> bool:
+        """Whether this member can see for itself that a leader who ends the run takes little from it."""
+        count = self.ctx.count
+        return self.work.is_done or 0 < NEAR_END * self.goal <= (
+            count.total if count.goal else self.work.step
+        )
+
+    @property
+    def fragment_bytes(self) -> float:
+        """The size of an encoded fragment."""
+        return self.parameters / self.fragments * self.bits / 8
+
+    @property
+    def proof_rounds(self) -> int:
+        return PROOF_CYCLES * max(self.fragments, 8)
+
+    @property
+    def cycle_examples(self) -> float:
+        """What this member trains on in a cycle."""
+        round_s = max(self.round_s, 2 * self.fragment_bytes / USUAL_RATE)
+        steps = round_s * self.fragments / self.work.step_s if self.work.step_s else 0.0
+        return max(steps, self.rule.interval) * self.work.batch
+
+    @property
+    def unsent(self) -> int:
+        """Examples that the member has trained on alone, since its last round."""
+        return max(0, self.work.samples - max(self.followed, *self.since))
+
+    def fits(self, piece: Piece, slice_: Slice) -> bool:
+        """Return whether a piece is about the size of its slice, so that a peer cannot clog the uplink."""
+        return piece.size_bytes <= self.fragment_bytes * (2 * (slice_.end - slice_.begin) / WHOLE + 0.05) + 64
+
+    # -- its health ------------------------------------------------------------------------------------
+
+    def enter(self, health: Health) -> None:
+        assert health is self.health or health in NEXT[self.health], (self.health, health)
+        self.health = health
+
+    def stop(self, fault: str) -> None:
+        """Blame the GPU. The member rests and judges nobody until that passes a test."""
+        if not self.fault:
+            self.out.add(Note("gpu_stopped", {"reason": fault}))
+        self.fault = fault
+        self.stopped_at = self.ctx.now
+        self.enter(Health.STOPPED)
+
+    # -- the shared weights ------------------------------------------------------------------------------
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether a rollback has given up the shared weights here."""
+        return self.catalogue.abandons(self.label)
+
+    @property
+    def settled_work(self) -> int:
+        """The work of the first snapshot since which the learning rate has not risen; 0 if there is none."""
+        works = (one.work for one in self.catalogue.usable())
+        now = self.label.position.work
+        return min((work for work in works if not has_rate_risen(self.ctx.manifest, work, now)), default=0)
+
+    def better_snapshot(self, loss: float, since: int = 0) -> KeptSnapshot | None:
+        """Return the best snapshot with at least that work, if this loss is spoilt beside it."""
+        best = self.catalogue.best(max(since, self.settled_work))
+        found = Measured(loss, self.label.position.work)
+        if best is None or best.work > found.work:
+            return None
+        return best if has_risen(self.ctx.manifest, found, Measured(best.loss, best.work)) else None
+
+    def set_catalogue(self, catalogue: Catalogue, retained: tuple[KeptSnapshot, ...] = ()) -> None:
+        board = self.ctx.board
+        self.catalogue = catalogue
+        if (data := to_store(catalogue, retained)) != board.catalogue:
+            board.catalogue = data
+            self.out.add(StoreCatalogue(data))
+
+    @property
+    def has_weights(self) -> bool:
+        return bool(self.label.terms)
+
+    @property
+    def unix_time(self) -> Seconds:
+        return self.ctx.now + self.ctx.board.brief.clock_s
+
+    def fragments_for(self, parameters: int) -> int:
+        return max(1, min(self.rule.fragments, parameters // FRAGMENT_VALUES_MIN))
+
+    def resize(self, parameters: int) -> None:
+        """Set the model's size. A server builds no model, so it learns that from the weights."""
+        self.parameters = parameters
+        self.fragments = self.fragments_for(parameters)
+        self.since = [0] * self.fragments
+        self.history.length = REPLAY_CYCLES * self.fragments
+
+    def unique_digest(self) -> bytes:
+        seed = f"{self.ctx.now} {self.ctx.rng.getrandbits(64)}".encode()
+        return hashlib.sha256(self.ctx.me + self.history.tip.digest + seed).digest()
+
+    # -- work, in examples -----------------------------------------------------------------------------
+
+    @property
+    def goal_work(self) -> int:
+        """The work that reaches a goal in tokens; 0 without one."""
+        return self.ctx.count.goal * self.work.batch
+
+    @property
+    def has_ended(self) -> bool:
+        return 0 < self.goal == self.history.applied.ended
+
+    def is_overdue(self, slack_s: Seconds = 0.0) -> bool:
+        """Return whether the founder's date has come, at which the run ends with whatever work it has."""
+        return 0 < self.ctx.manifest.ends_at <= self.unix_time + slack_s
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether rounds go on, and nothing gets into them."""
+        return self.empty_rounds > STALLED_CYCLES * max(self.fragments, 8)
+
+    @property
+    def is_done(self) -> bool:
+        """Whether it is ready for the last cycle."""
+        if self.goal_work:
+            return self.history.applied.work + self.local_work >= self.goal_work
+        return self.work.is_done
+
+    @property
+    def local_work(self) -> int:
+        """What is in the local weights and not in the shared ones, on average over the fragments."""
+        return max(0, self.work.samples - sum(self.since) // self.fragments)
+
+    @property
+    def long_work(self) -> int:
+        """The local work if it is so much that the local weights are a branch of their own; usually 0.
+
+        It is rounded down, so that two members who both train can agree on who has more.
+        """
+        work = self.work
+        least = LONG_MIN_S / work.step_s * work.batch if work.step_s else 0.0
+        unit = math.ceil(max(LONG_CYCLES * self.cycle_examples, least))
+        return self.local_work // unit * unit if self.unsent >= unit else 0
+
+    @property
+    def standing(self) -> int:
+        """The work with which this member campaigns."""
+        return 0 if self.is_abandoned else self.history.tip.work + self.long_work
+
+    @property
+    def has_stake(self) -> bool:
+        """Whether it has trained alone for so long that only a tested snapshot may replace its weights."""
+        return self.long_work > SNAPSHOT_CYCLES * self.cycle_examples
+
+    # -- other members ---------------------------------------------------------------------------------
+
+    def is_server(self, peer: PeerId) -> bool:
+        return not self.ctx.membership.trains(peer)
+
+    def rank(self, peer: PeerId) -> Rank:
+        if peer not in self.ctx.board.brief.trusted:
+            return Rank.STRANGER
+        return Rank.TRUSTED_SERVER if self.is_server(peer) else Rank.TRUSTED
+
+    def is_present(self, peer: PeerId) -> bool:
+        """Return whether another member would answer now."""
+        ctx = self.ctx
+        if self.is_server(peer):
+            return peer != ctx.me and ctx.membership.reachable(peer, ctx.now) and ctx.trusts(peer)
+        return ctx.is_trusted_partner(peer)
+
+    def book_workers(self, workers: list[PeerId]) -> None:
+        for peer in workers:
+            remember(self.worked_at, peer, self.ctx.now, 2 * MEMBERS_MAX)
+
+    def has_worked_lately(self, peer: PeerId) -> bool:
+        round_s = self.history.latest.round_s if self.history.latest else 0.0
+        return self.ctx.now - self.worked_at.get(peer, -math.inf) < LATELY_S + round_s
+
+    def has_say(self, peer: PeerId) -> bool:
+        """Return whether the archiver heeds what a member says about losses."""
+        return bool(self.rank(peer)) or self.has_worked_lately(peer)
+
+    @property
+    def has_trusted_server(self) -> bool:
+        """Whether a trusted server is in reach."""
+        return Rank.TRUSTED_SERVER in map(self.rank, self.present())
+
+    def present(self) -> list[PeerId]:
+        return list(filter(self.is_present, self.ctx.membership.members))
+
+    def servers(self) -> list[PeerId]:
+        """Return the other members without a trainer, online or not, the trusted ones first."""
+        others = (peer for peer in self.ctx.membership.members if peer != self.ctx.me)
+        return sorted(filter(self.is_server, others), key=self.rank, reverse=True)

@@ -1,0 +1,1 @@
+"""What p2ptrain needs of this computer: files, caches, memory and cores, and its own installation."""

@@ -1,0 +1,34 @@
+"""A picture's way from its folder to a prediction. `tasks/pictures/task.py` makes the task `pictures` of these.
+
+Each file imports only those above it.
+
+    settings    config.py       the settings of the task, and the format of the model's pictures
+
+    read        likeness.py     thumbnails, and the edited copies that they show
+                bursts.py       the shots that belong together
+                index.py        each picture's class and split, from its folders
+                cutting.py      the part of a picture that a pretrained model sees
+                reading.py      a picture's pixels
+
+    describe    classes.py      a member's classes beside the swarm's
+
+    encode      inputs.py       the network's inputs, from pixels
+                examples.py     a split's examples, own or shared
+
+    model       classifier.py   a pretrained model's last layer, and the features that go into it
+                features.py     those of a member's pictures, cached
+                summary.py      one member's summary of its features
+                solving.py      the head, from the members' summaries
+                trial.py        how sure the head may be, from held-out pictures
+                head.py         all that as the trainer and the commands use it
+                pretrained.py   a timm model, as its config says
+                model.py        the model of a swarm's settings
+
+    score       answering.py    what `try` and the gallery answer
+                labels.py       the pictures whose label looks wrong
+                export.py       the exported folder
+
+`node/ending/solved/` decides when to solve, and `daemon/training/summaries.py` passes the summaries on.
+What other tasks share is elsewhere: decoding in `loaders/images.py`, splits in `data/sources/`, and the
+scores by class in `trainer/scoring.py`.
+"""

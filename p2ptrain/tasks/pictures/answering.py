@@ -1,0 +1,125 @@
+"""What `try` and the gallery answer for a picture, and for a folder of pictures."""
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from p2ptrain.data.loaders import images
+from p2ptrain.data.loaders.files import walk
+from p2ptrain.data.sources.reading_report import ReadingReport
+from p2ptrain.models.classification import random_gallery
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.tasks.pictures.classifier import scores_and_features
+from p2ptrain.tasks.pictures.config import Config, side_of
+from p2ptrain.tasks.pictures.cutting import cut_of
+from p2ptrain.tasks.pictures.examples import data
+from p2ptrain.tasks.pictures.inputs import prepare
+from p2ptrain.tasks.pictures.reading import load_square
+from p2ptrain.tasks.pictures.solving import Known
+from p2ptrain.trainer import activity
+from p2ptrain.trainer.data import folders
+from p2ptrain.trainer.process.messages import LabelledImage
+
+NONE_OF_THESE = "none of these"
+HEADER = ("file", "predicted class", "probability", "problem")
+
+
+class Answer(NamedTuple):
+    """A row of predictions. A file that cannot be read has only a `problem`."""
+
+    name: str
+    label: str
+    probability: float | str
+    problem: str
+
+
+def sample(net: nn.Module, cfg: Config, prompt: str, known: Known | None = None) -> str:
+    """List the most likely classes for an image file."""
+    chances, is_stranger = _judge(net, cfg, _path_of(prompt), known)
+    names = cfg.names
+    labels = known.labels if known else list(range(len(names)))
+    likeliest = _format_predictions(chances[labels], [names[at] for at in labels])
+    return f"{NONE_OF_THESE}; it is least unlike:\n{likeliest}" if is_stranger else likeliest
+
+
+def predict(net: nn.Module, cfg: Config, source: Path) -> Iterator[list[Any]]:
+    """Yield the likeliest class of each picture in a folder. An unreadable one gets a row with the reason."""
+    found = pictures_in([source])
+    yield list(HEADER)
+    yield from map(list, answers(net, cfg, found, None))
+
+
+def pictures_in(sources: Sequence[Path]) -> dict[str, Path]:
+    """Return these files and the pictures in these folders, by the names that their rows get."""
+    account, found = ReadingReport(), {}
+    for source in sources:
+        for file in walk(source):
+            base = source if source.is_dir() else source.parent
+            name = (file if sources[1:] else file.relative_to(base)).as_posix()
+            if file == source or file.suffix.lower() in images.SUFFIXES:
+                found[name] = file
+            else:
+                account.leave_out("file", "not a picture", name)
+    account.show()
+    return found
+
+
+def answers(net: nn.Module, cfg: Config, pictures: dict[str, Path], known: Known | None) -> Iterator[Answer]:
+    account = ReadingReport()
+    with activity.doing("pictures", len(pictures)) as progress:
+        for progress.done, (name, file) in enumerate(pictures.items()):
+            try:
+                chances, is_stranger = _judge(net, cfg, file, known)
+            except ConfigError as error:
+                account.note("file", "unreadable, so without a prediction", name)
+                yield Answer(name, "", "", error.message)
+                continue
+            share, best = chances.max(0)
+            yield Answer(name, cfg.names[best], round(float(share), 4), NONE_OF_THESE if is_stranger else "")
+    account.show()
+
+
+def _judge(net: nn.Module, cfg: Config, file: Path, known: Known | None) -> tuple[Tensor, bool]:
+    """Return the probabilities of a picture's classes, and whether it is unlike them all."""
+    pixels = load_square(file, side_of(cfg), cut_of(cfg))[None]
+    if known is None:
+        return _predict(net, cfg, pixels)[0], False
+    scores, features = scores_and_features(net, _prepared(net, cfg, pixels))
+    return scores[0].float().softmax(0), float(known.likeness(features)) < known.likeness_min
+
+
+def gallery(net: nn.Module, cfg: Config) -> list[LabelledImage]:
+    return random_gallery(data(cfg, "validation"), partial(_predict, net, cfg), cfg.names.__getitem__)
+
+
+def _predict(net: nn.Module, cfg: Config, pixels: Tensor) -> Tensor:
+    return torch.softmax(net(_prepared(net, cfg, pixels)).float(), 1)
+
+
+def _prepared(net: nn.Module, cfg: Config, pixels: Tensor) -> Tensor:
+    return prepare(cfg, (pixels.to(next(net.parameters()).device), torch.zeros(len(pixels))), False)[0]
+
+
+@torch.no_grad()
+def classify_by_timm(net: Any, prompt: str) -> str:
+    """Classify an image file with the timm model of a custom training loop."""
+    preprocessing = net.pretrained_cfg
+    mean, std = torch.tensor([preprocessing["mean"], preprocessing["std"]]).view(2, 3, 1, 1)
+    pixels = load_square(_path_of(prompt), preprocessing["input_size"][-1])[None]
+    scores = net((pixels / 255 - mean) / std)
+    return _format_predictions(scores[0].softmax(0), [f"class {number}" for number in range(net.num_classes)])
+
+
+def _path_of(prompt: str) -> Path:
+    if not prompt:
+        raise ConfigError("no image was given", "give the path of an image file")
+    return folders.parse_path(prompt)
+
+
+def _format_predictions(probabilities: Tensor, names: list[str]) -> str:
+    best = probabilities.topk(min(3, len(names)))
+    return "\n".join(f"{names[at]}: {100 * share:.0f} %" for share, at in zip(*best, strict=True))

@@ -1,0 +1,290 @@
+"""Finds each picture's class and split from its folders, and accounts for every file."""
+
+import hashlib
+import os
+from collections import Counter
+from collections.abc import Sequence
+from functools import lru_cache
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+
+from p2ptrain.data.loaders import files, images, phones
+from p2ptrain.data.sources import splits
+from p2ptrain.data.sources.dividing import Division, Reading, divide, trained_among
+from p2ptrain.data.sources.groups import Groups, described
+from p2ptrain.data.sources.ledger import Ledger
+from p2ptrain.data.sources.reading_report import listed, notify
+from p2ptrain.data.sources.splits import TRAIN, split_named
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.types import clean
+from p2ptrain.tasks.pictures import bursts
+from p2ptrain.tasks.pictures.bursts import Shot
+from p2ptrain.tasks.pictures.config import Config
+from p2ptrain.tasks.pictures.likeness import Thumbnails
+from p2ptrain.trainer.activity import doing
+from p2ptrain.trainer.data import folders
+
+LAYOUT_HINT = "use one folder of images per class, such as photos/cats and photos/dogs"
+FIRST_EDITION = "this swarm reads no HEIC, AVIF or over 67 megapixels; convert them, or create a new swarm"
+IMAGES_MIN = 8
+PROBE_BYTES = 16_384
+
+ImageIndex = list[tuple[Path, str, str]]
+"""The file, class and split of each image."""
+
+Folders = dict[Path, tuple[str, ...]]
+
+
+class Album(NamedTuple):
+    """A folder's pictures, their groups if they have any, and what whoever reads a score must know."""
+
+    pictures: ImageIndex
+    groups: dict[Path, int]
+    caveats: tuple[str, ...]
+
+
+class Rules(NamedTuple):
+    """How a folder is divided; see the settings. With `is_whole`, all of it is about to be scored."""
+
+    by_name: bool = True
+    ledger: Ledger | None = None
+    groups: str = "auto"
+    holds_groups: bool = True
+    is_whole: bool = False
+    reads_phones: bool = True
+
+
+def find(root: Path, *, by_name: bool = True) -> ImageIndex:
+    """List the images in class folders. With `by_name`, folders such as `train` and `test` are splits.
+
+    Raises:
+        ConfigError: there are too few images, or the layout is unclear.
+    """
+    return _album(root, Rules(by_name)).pictures
+
+
+def _album(root: Path, rules: Rules) -> Album:
+    if not root.is_dir():
+        raise ConfigError(f"{root} is a file, not a folder of classes", LAYOUT_HINT)
+    return _build_index(root, tuple(files.walk(root)), rules)
+
+
+class Listing(NamedTuple):
+    """The usable pictures: each one's class, the split that its folder names, its time, and its folders."""
+
+    names: dict[Path, str]
+    given: dict[Path, int]
+    times: dict[Path, float]
+    folders: Folders
+
+
+def list_pictures(root: Path, paths: Sequence[Path], rules: Rules, account: ReadingReport) -> Listing:
+    """Raises ConfigError if the layout is unclear."""
+    times: dict[Path, float] = {}
+    names, spelt = dict[Path, str](), dict[str, str]()
+    pictures = [one for one in paths if one.suffix.lower() in images.SUFFIXES]
+    folders = {one: one.relative_to(root).parts[:-1] for one in pictures if one.parent != root}
+    while len({at[0] for at in folders.values()}) == 1 and all(len(at) > 1 for at in folders.values()):
+        folders = {one: at[1:] for one, at in folders.items()}  # strip a folder added by unpacking
+    given = _take_splits(folders) if rules.by_name else {}
+    with doing("checking the pictures", len(paths)) as activity:
+        for activity.done, file in enumerate(paths):
+            if reason := _unusable(file, folders, given, times, rules):
+                account.leave_out("file", reason, file.relative_to(root).as_posix())
+                continue
+            name = clean(files.portable_name(Path(folders[file][0])), 255).strip()
+            names[file] = spelt.setdefault(name.casefold(), name)
+            if len(folders[file]) > 1:
+                account.note("file", "in a subfolder, which is no class", file.relative_to(root).as_posix())
+    return Listing(names, given, times, folders)
+
+
+@lru_cache(maxsize=2)
+def _build_index(root: Path, paths: tuple[Path, ...], rules: Rules) -> Album:
+    names, given, times, folders = list_pictures(root, paths, rules, account := ReadingReport())
+
+    def leave_out(file: Path, reason: str) -> None:
+        account.leave_out("file", reason, file.relative_to(root).as_posix())
+
+    trained = {name for file, name in names.items() if given.get(file, TRAIN) == TRAIN}
+    for file in [file for file, name in names.items() if name not in trained]:
+        leave_out(file, f"the training folder has no class `{names.pop(file)}`")
+    used, index = list(names), ImageIndex()
+    lasting = lasting_keys(used)
+    keys = _keys(used, lasting)
+    classes = np.unique(list(names.values()), return_inverse=True)[1]
+    named = [given.get(one, TRAIN) for one in used]
+    singly, repeated = splits.assign(keys, named, classes=classes)
+    division = Division(singly, None, ())
+    if used:
+        shots = [Shot(one, names[one], times[one], len(folders[one]) > 1) for one in used]
+        division = _divided(root, shots, lasting, singly, named, rules)
+    found = division.splits
+    for at in repeated:
+        account.note("file", splits.REPEATED, used[at].relative_to(root).as_posix())
+    for file, split, before in zip(used, found.tolist(), singly.tolist(), strict=True):
+        if split == splits.LEFT_OUT:
+            leave_out(file, splits.LEAKED if before == splits.LEFT_OUT else splits.DOUBTFUL)
+        else:
+            index.append((file, names[file], splits.SPLITS[split]))
+    if len(index) < IMAGES_MIN or len({split for *_, split in index}) < len(splits.SPLITS):
+        raise ConfigError(
+            f"{root} has {len(index)} images in class folders, but needs {IMAGES_MIN}, with 3 in one class",
+            "; ".join([*account.lines()[:2], LAYOUT_HINT]),
+        )
+    account.show(f"read {len(paths):,} files: {splits.summary(found)}")
+    if division.groups is None:
+        return Album(index, {}, division.caveats)
+    if not rules.is_whole:
+        notify(f"  {described(division.groups)}")
+    return Album(index, dict(zip(used, division.groups.numbers.tolist(), strict=True)), division.caveats)
+
+
+def _divided(
+    root: Path,
+    shots: list[Shot],
+    lasting: splits.Numbers,
+    found: splits.Numbers,
+    given: list[int],
+    rules: Rules,
+) -> Division:
+    """Return the splits that count: by bursts, and as the ledger has them."""
+    thumbnails = Thumbnails(root, [one.file for one in shots], lasting)
+    of_class = {name: splits.key_of(os.fsencode(name.casefold())) for name in {one.name for one in shots}}
+    classes = np.array([of_class[one.name] for one in shots])
+
+    def groups(known: splits.Numbers) -> Groups | None:
+        if rules.groups == "none":
+            return None
+        grouped = (
+            bursts.by_folder(shots) if rules.groups == "folders" else bursts.find(shots, thumbnails, known)
+        )
+        return grouped and grouped.joined_by(lasting)
+
+    if rules.is_whole:
+        division = Division(found, groups(np.zeros_like(found)), trained_among(lasting, rules.ledger))
+    else:
+        reading = Reading(lasting, found, given, thumbnails.likeness, classes, groups)
+        division = divide(reading, rules.ledger, holds_groups=rules.holds_groups)
+    thumbnails.save()
+    tested = set(classes[division.splits == splits.TEST].tolist())
+    untested = listed(sorted(name for name, key in of_class.items() if key not in tested))
+    if division.groups and untested and not (rules.is_whole or splits.TEST in given):
+        few = f"the score leaves out {untested}: a class needs three {division.groups.plural} to be tested"
+        return division._replace(caveats=(*division.caveats, few))
+    return division
+
+
+def _unusable(
+    file: Path, folders: Folders, given: dict[Path, int], times: dict[Path, float], rules: Rules
+) -> str:
+    """Return why a file is left out, or else enter when it was taken."""
+    if file.suffix.lower() not in images.SUFFIXES:
+        return "not a picture"
+    if given and file not in given:
+        return "not in a train, validation or test folder"
+    if not folders.get(file):
+        return "not in a class folder"
+    try:
+        times[file] = images.time_of(file)
+        if not rules.reads_phones and _is_beyond_first_edition(file):
+            return FIRST_EDITION
+    except OSError as error:
+        return str(error.strerror)
+    except ValueError as error:
+        return f"{error}; {getattr(error, 'hint', files.REPLACE_HINT)}"
+    return ""
+
+
+def _is_beyond_first_edition(file: Path) -> bool:
+    """Return whether a picture is new to the first edition, whose examples must not change."""
+    try:
+        images.size_of(file)
+    except files.UnusableFileError:
+        return True
+    with file.open("rb") as stream:
+        return phones.is_container(stream.read(8))
+
+
+def _take_splits(folders: Folders) -> dict[Path, int]:
+    """Remove the folders that name splits, and return each file's split. `train` may also be a vehicle."""
+    layouts = set(folders.values())
+    level = next((at for at in range(max(map(len, layouts), default=0)) if _has_splits(layouts, at)), None)
+    if level is None:
+        return {}
+    given = {}
+    for file, at in folders.items():
+        if len(at) > level and (split := split_named(at[level])) is not None:
+            inner = at[level + 1 :]
+            is_wrapped = len(inner) > 1 and inner[0] == at[level]
+            given[file], folders[file] = split, inner[is_wrapped:] or at[:level][-1:]
+    return given
+
+
+def _has_splits(layouts: set[tuple[str, ...]], level: int) -> bool:
+    deep = [at[level:] for at in layouts if len(at) > level]
+    found = {at[0]: split_named(at[0]) for at in deep}
+    classes = {at[1] for at in deep if len(at) > 1 and found[at[0]] == TRAIN}
+    if TRAIN not in found.values():
+        return False
+    if any(found.values()) and (classes or None not in found.values() or len(found) <= len(splits.SPLITS)):
+        return True
+    if len(classes) > 1 and not level:
+        raise ConfigError(
+            f"the folders {listed(sorted(found))} may be classes, or one may hold the training data",
+            "give that folder to --data, or `--set splits=false` if they are classes",
+        )
+    return False
+
+
+def lasting_keys(pictures: list[Path]) -> splits.Numbers:
+    """Return keys that depend on neither names nor other files. A large file is read in four places."""
+    keys = np.empty(len(pictures), np.int64)
+    with doing("recognising the pictures", len(pictures)) as activity:
+        for activity.done, file in enumerate(pictures):
+            with files.reading(file), file.open("rb") as stream:
+                size = stream.seek(0, os.SEEK_END)
+                probes = [b"%d" % size]
+                for start in range(0, size, max(PROBE_BYTES, size // 4 + 1)):
+                    stream.seek(start)
+                    probes.append(stream.read(PROBE_BYTES))
+            keys[activity.done] = splits.key_of(b"".join(probes))
+    return keys
+
+
+def _keys(pictures: list[Path], lasting: splits.Numbers) -> splits.Numbers:
+    """Only files with the same lasting key can be copies, so few are read whole."""
+    counts, keys = Counter(lasting.tolist()), np.arange(len(pictures))
+    with doing("looking for duplicates", len(pictures)) as activity:
+        for at in (at for at, key in enumerate(lasting.tolist()) if counts[key] > 1):
+            with files.reading(pictures[at]), pictures[at].open("rb") as stream:
+                activity.done, keys[at] = at, splits.key_of(hashlib.file_digest(stream, "sha256").digest())
+    return keys
+
+
+def find_pictures(cfg: Config, root: Path | None = None) -> ImageIndex:
+    """Return the pictures in `root`, or this member's own, as the swarm's settings divide them."""
+    return album_of(cfg, root).pictures
+
+
+def rules_of(cfg: Config, *, is_whole: bool = False) -> Rules:
+    groups = "none" if cfg.has_no_groups else str(cfg.groups or "auto")
+    reads_phones = is_whole or cfg.has_second_edition
+    return Rules(cfg.splits, cfg.ledger("pictures"), groups, cfg.holds_groups, is_whole, reads_phones)
+
+
+def album_of(cfg: Config, root: Path | None = None, *, is_whole: bool = False) -> Album:
+    return _album(root or folders.user_data(), rules_of(cfg, is_whole=is_whole))
+
+
+def digest(index: ImageIndex) -> str:
+    """Hash the classes, splits and contents of the images."""
+    whole = hashlib.sha256()
+    for file, name, split in index:
+        with files.reading(file), file.open("rb") as stream:
+            whole.update(
+                f"{name.casefold()}/{split}/".encode() + hashlib.file_digest(stream, "sha256").digest()
+            )
+    return whole.hexdigest()[:32]

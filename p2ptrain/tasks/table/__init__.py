@@ -1,0 +1,35 @@
+"""A table's way from its file to a prediction. `tasks/table/task.py` makes the task `table` of these parts.
+
+Each file imports only those above it.
+
+    settings    data/table_schema.py        the swarm's description of the columns
+                config.py        the settings of the task
+
+    read        reading.py       one file, as columns of text
+                scaling.py       the centre and the spread of a column of numbers, and its wrong cells
+                columns.py       what a column holds, and its values
+                grouping.py      the column that says which rows belong together
+                own_table.py     a member's files as one table, with each row in a split
+                splitting.py     the splits that count: by groups, and as the ledger has them
+
+    describe    fit.py           what a member's table has that the schema lacks, and the reverse
+                units.py         a member's columns that seem to be in another unit
+                describing.py    the schema, from the founder's table
+
+    encode      inputs.py        the network's inputs, from values
+                cache.py         parsed rows on disk
+                examples.py      a split's examples, own or shared
+
+    model       network.py       the layers, which read each number as waves too
+                recipe.py        how they are trained, by the size of the founder's table
+                model.py         the model of a swarm's settings, and its loss
+                alone.py         the model that a member would get alone
+
+    score       predictions.py   the prediction for each row; an export's `predict.py` runs this too
+                answering.py     what `try` answers
+                overview.py      what the founder is shown of a new table
+                export.py        the exported folder
+
+What other tasks share is elsewhere: cells, rows and splits in `data/sources/`, columns that identify people
+in `data/personal/`, and the scores by class in `trainer/scoring.py`.
+"""

@@ -1,0 +1,1 @@
+"""Pure functions that render the view model as Rich text."""
