@@ -10,7 +10,7 @@ import pytest
 from msgspec import Struct
 
 from p2ptrain.coordination.contract import Context, Event, Rules, Strategy
-from p2ptrain.membership.membership import Members
+from p2ptrain.membership.directory import Members
 from p2ptrain.membership.report_gossip import ReportGossipConfig
 from p2ptrain.membership.report_store import SignedReport
 from p2ptrain.node.ending.weight_evaluator import TAG as END_TAG

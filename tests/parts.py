@@ -13,7 +13,7 @@ QUICK_ONLY = {
     "report results status",
     "daemon": "config control_server doctor history lan lifecycle own_loop platforms service settings",
     "installs": "",
-    "sim": "allreduce determinism diloco_claims federated gossip layerwise pipeline restart target",
+    "sim": "allreduce determinism federated gossip layerwise pipeline restart target",
     "whole": "full_disk history",
 }
 """In these folders only the named files are quick."""

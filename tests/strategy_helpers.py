@@ -6,7 +6,8 @@ from typing import Any, NamedTuple
 
 from p2ptrain.coordination.contract import Context
 from p2ptrain.membership.blob_index import BlobIndex
-from p2ptrain.membership.membership import Members, Membership
+from p2ptrain.membership.directory import Members
+from p2ptrain.membership.membership import Membership
 from p2ptrain.membership.report_store import ReportStore
 from p2ptrain.membership.reputation import Reputation
 from p2ptrain.protocol.effects import Send

@@ -17,7 +17,7 @@ import time
 from pathlib import Path
 
 from benchmarks.store import store
-from p2ptrain.cli.common.starting.foreground import DEFAULT_SETTINGS, DEFAULT_TASK
+from p2ptrain.cli.common.front_door.first_swarm import DEFAULT_SETTINGS, DEFAULT_TASK
 from tests.daemon.homes import POLL_S, Daemon
 from tests.net.nat_lab import Lab
 

@@ -13,7 +13,7 @@ import click
 
 from benchmarks.store import store
 from p2ptrain.bench.local_swarm import CONFIG, LocalDaemon
-from p2ptrain.display import formatting
+from p2ptrain.display import claims, formatting
 from p2ptrain.home.journal import events
 from p2ptrain.node.strategies import names
 from p2ptrain.protocol.inputs import Trained, TrainerReady
@@ -103,7 +103,7 @@ def pair(steps, words, beside):
                 "members": count,
                 "test_loss": node.test_loss,
                 "seconds": ended,
-                "status": formatting.speed(node),
+                "status": claims.speed(node),
             }
         )
 

@@ -15,7 +15,8 @@ from threading import Event
 import click
 
 from benchmarks.store import store
-from p2ptrain.cli.common.output import say, table
+from p2ptrain.cli.common.output import say
+from p2ptrain.display.formatting import table
 from tests.daemon.helpers import Home, StallMonitor, until
 
 PEERS = 3

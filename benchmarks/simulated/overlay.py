@@ -13,8 +13,7 @@ from statistics import fmean, pstdev
 from benchmarks.store import store
 from p2ptrain.coordination.contract import Context, Event, Rules
 from p2ptrain.membership import membership
-from p2ptrain.membership.directory import Directory
-from p2ptrain.membership.membership import Members
+from p2ptrain.membership.directory import Directory, Members
 from p2ptrain.membership.neighbours import DIALLED, NeighbourSelection
 from p2ptrain.membership.report_gossip import ReportGossipConfig
 from p2ptrain.node.node import NodeSetup

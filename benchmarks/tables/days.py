@@ -90,9 +90,14 @@ def repair() -> Rows:
 
 @table
 def update() -> Rows:
-    yield "updated", "the swarm's steps", "loss", "setbacks"
-    for one in latest("daemons.update")[-1]["stages"]:
-        yield one["updated"], one["steps"], one["loss"], one["setbacks"]
+    run = latest("daemons.update")[-1]
+    yield "moment", "share of the goal", "loss"
+    for name, title in {
+        "stopped": "all stop",
+        "without_one": "three have gone on",
+        "ended": "the end",
+    }.items():
+        yield title, f"{run[name]['done']:.0%}", run[name]["loss"]
 
 
 @table

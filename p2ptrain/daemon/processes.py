@@ -2,8 +2,6 @@
 
 import asyncio
 import contextlib
-import shlex
-import subprocess
 import sys
 from collections.abc import Mapping
 from pathlib import Path
@@ -53,11 +51,6 @@ def is_started_by(pid: int, started: int) -> bool:
         return pid == started or any(one.pid == pid for one in psutil.Process(started).children(True))
     except (psutil.Error, OSError):
         return False
-
-
-def command_line(*args: str) -> str:
-    """Quote a command for this system's shell."""
-    return subprocess.list2cmdline(args) if sys.platform == "win32" else shlex.join(args)
 
 
 class _PipeProtocol(asyncio.subprocess.SubprocessStreamProtocol):

@@ -1,11 +1,11 @@
-"""Reads the settings of a pretrained language model and of its tokeniser, without any that can select code."""
+"""Reads the settings of a pretrained language model and its tokeniser, without any that can select code."""
 
 from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
 from p2ptrain.data import base_model
-from p2ptrain.data.own_files import listed
+from p2ptrain.data.sources.reading_report import listed
 from p2ptrain.data.tokens.corpus import read_tokenizer
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.trainer.libraries import require

@@ -17,7 +17,8 @@ import msgspec
 from p2ptrain.data import licence
 from p2ptrain.data.loaders import files
 from p2ptrain.data.loaders.download import OFFLINE
-from p2ptrain.data.own_files import PretrainedConfig, notify
+from p2ptrain.data.own_files import PretrainedConfig
+from p2ptrain.data.sources.reading_report import notify
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.system import full_disk, portable, proxies
 from p2ptrain.trainer import swarm_files

@@ -9,9 +9,8 @@ from torch import Tensor
 
 from p2ptrain.data import vocabulary
 from p2ptrain.data.config import Config
-from p2ptrain.data.own_files import listed, notify
 from p2ptrain.data.shards.text import Survey
-from p2ptrain.data.sources.reading_report import detail
+from p2ptrain.data.sources.reading_report import detail, listed, notify
 from p2ptrain.data.tokens.extension import SAMPLE_BYTES
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Settings

@@ -6,8 +6,7 @@ from dataclasses import dataclass
 import msgspec
 
 from p2ptrain.data.sources.ledger import Ledger
-from p2ptrain.data.sources.reading_report import listed as listed
-from p2ptrain.data.sources.reading_report import notify as notify
+from p2ptrain.data.sources.reading_report import listed
 from p2ptrain.data.sources.rows import Dialect
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.manifest import SHARED

@@ -12,11 +12,10 @@ from tokenizers import Tokenizer
 from p2ptrain.data import base_model
 from p2ptrain.data.base_config import config_of, tokenizer_settings
 from p2ptrain.data.config import Config
-from p2ptrain.data.own_files import notify
 from p2ptrain.data.records.kinds import BadRecordError, Conversation
 from p2ptrain.data.records.plain import END_TOKEN, PLAIN
 from p2ptrain.data.shards.text import Survey
-from p2ptrain.data.sources.reading_report import detail
+from p2ptrain.data.sources.reading_report import detail, notify
 from p2ptrain.data.tokens import extension
 from p2ptrain.data.tokens.corpus import read_tokenizer
 from p2ptrain.data.tokens.encoder import TextEncoder

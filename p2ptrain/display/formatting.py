@@ -9,9 +9,6 @@ from unicodedata import east_asian_width
 import msgspec
 
 from p2ptrain.control.api import Milestone, Setting, Status
-from p2ptrain.display.claims import limit as limit
-from p2ptrain.display.claims import speed as speed
-from p2ptrain.display.claims import times_as_fast as times_as_fast
 from p2ptrain.membership.credit.table import CreditRow, Figures, OwnCredit
 from p2ptrain.node.lifecycle import NodeView
 from p2ptrain.protocol.types import clean

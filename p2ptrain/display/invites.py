@@ -2,10 +2,6 @@
 
 import segno
 
-from p2ptrain.system.installation import SYSTEMS as SYSTEMS
-from p2ptrain.system.installation import install_command as install_command
-from p2ptrain.system.installation import install_note as install_note
-
 BORDER = 4
 """Width of the quiet zone, in modules (ISO/IEC 18004)."""
 

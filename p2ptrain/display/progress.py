@@ -4,8 +4,7 @@ import math
 from datetime import datetime, timedelta
 
 from p2ptrain.control.api import Progress, Status
-from p2ptrain.display.formatting import human_seconds, number, percent
-from p2ptrain.display.formatting import rounded as rounded
+from p2ptrain.display.formatting import human_seconds, number, percent, rounded
 
 TEXT_TASKS = ("text", "shakespeare")
 """Their loss is the cross-entropy of a token in nats, whose exponential is the perplexity."""

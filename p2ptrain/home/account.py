@@ -7,7 +7,7 @@ import msgspec
 
 from p2ptrain.control.api import Account
 from p2ptrain.home.swarms import SwarmFolder
-from p2ptrain.system import durable, portable
+from p2ptrain.system import durable
 
 logger = logging.getLogger(__name__)
 
@@ -17,10 +17,8 @@ FILE = "account.json"
 def read(folder: SwarmFolder) -> Account:
     file = folder.path / FILE
     try:
-        return msgspec.json.decode(portable.retry_while_locked(file.read_bytes), type=Account)
-    except FileNotFoundError:
-        return Account()
-    except (OSError, msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        return durable.read(file, Account) or Account()
+    except OSError as error:
         logger.warning("%s cannot be read, and will be fetched from members: %s", file, error)
         return Account()
 

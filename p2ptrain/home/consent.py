@@ -15,8 +15,7 @@ from msgspec.structs import replace
 
 from p2ptrain.home import damage
 from p2ptrain.home.swarms import SwarmFolder
-from p2ptrain.migrations.state import earlier_stages
-from p2ptrain.migrations.state import openings as openings
+from p2ptrain.migrations.state import earlier_stages, openings
 from p2ptrain.net.admission.swarm_state import SwarmState
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.manifest import Manifest

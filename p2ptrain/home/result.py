@@ -93,8 +93,8 @@ def downloads(folder: SwarmFolder) -> Path:
 
 def _read(file: Path, kind: type[T]) -> T | None:
     try:
-        return msgspec.msgpack.decode(portable.retry_while_locked(file.read_bytes), type=kind)
-    except (OSError, msgspec.DecodeError, UnicodeDecodeError):
+        return durable.read(file, kind, msgspec.msgpack)
+    except OSError:
         return None
 
 

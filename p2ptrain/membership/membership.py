@@ -11,8 +11,14 @@ from typing import Any, cast
 from p2ptrain.membership import anti_entropy, broadcast, neighbours
 from p2ptrain.membership.anti_entropy import AntiEntropy
 from p2ptrain.membership.broadcast import Plumtree
-from p2ptrain.membership.directory import RENEW_S, ContactRecord, Directory, SignedContact, contact_id
-from p2ptrain.membership.directory import Members as Members
+from p2ptrain.membership.directory import (
+    RENEW_S,
+    ContactRecord,
+    Directory,
+    Members,
+    SignedContact,
+    contact_id,
+)
 from p2ptrain.membership.neighbours import NeighbourSelection
 from p2ptrain.membership.reputation import Reputation
 from p2ptrain.protocol import limits

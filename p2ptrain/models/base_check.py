@@ -10,8 +10,8 @@ from torch import Tensor
 
 from p2ptrain.data import base_config, base_model, marks, vocabulary
 from p2ptrain.data.config import Config
-from p2ptrain.data.own_files import listed, notify
 from p2ptrain.data.shards.text import Survey
+from p2ptrain.data.sources.reading_report import listed, notify
 from p2ptrain.data.tokens.corpus import END, read_tokenizer
 from p2ptrain.models import pretrained, token_rows
 from p2ptrain.protocol.errors import ConfigError

@@ -13,7 +13,8 @@ from torch import Tensor, nn
 
 from p2ptrain.data import base_model
 from p2ptrain.data.base_config import config_of, tokenizer_settings
-from p2ptrain.data.own_files import PretrainedConfig, notify
+from p2ptrain.data.own_files import PretrainedConfig
+from p2ptrain.data.sources.reading_report import notify
 from p2ptrain.data.tokens.corpus import read_tokenizer
 from p2ptrain.data.tokens.extension import NewTokens
 from p2ptrain.models import new_tokens, token_rows, widened

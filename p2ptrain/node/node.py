@@ -10,8 +10,7 @@ from p2ptrain.coordination.board import PAUSE_MAX_S, STOP_MAX_S
 from p2ptrain.coordination.contract import Learned, PeerMessage
 from p2ptrain.coordination.result import Result
 from p2ptrain.membership import membership, report_gossip, step_count
-from p2ptrain.membership.directory import SignedContact
-from p2ptrain.membership.membership import Members
+from p2ptrain.membership.directory import Members, SignedContact
 from p2ptrain.membership.report_gossip import ReportGossip
 from p2ptrain.membership.report_store import WORST, ReportStore, SignedReport
 from p2ptrain.node.checkpoints import (

@@ -10,7 +10,8 @@ from msgspec.structs import replace
 from p2ptrain.coordination.contract import Context, Event, Rules, Strategy, tested_on
 from p2ptrain.coordination.gauges import Transferred
 from p2ptrain.membership.blob_index import TOO_LARGE, BlobIndex
-from p2ptrain.membership.membership import Members, Membership
+from p2ptrain.membership.directory import Members
+from p2ptrain.membership.membership import Membership
 from p2ptrain.membership.report_gossip import ReportGossipConfig
 from p2ptrain.membership.report_store import ReportStore
 from p2ptrain.membership.reputation import DISTRUSTS, Reputation

@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING
 
 from p2ptrain.control.api import Status
 from p2ptrain.control.client import Client
-from p2ptrain.home.home import Home as Home
+from p2ptrain.home.home import Home
 from p2ptrain.operations.frontend import current, detail, say
 from p2ptrain.protocol.errors import ConfigError, ControlError, NoAnswerError, NotRunningError
 from p2ptrain.protocol.types import peer_text

@@ -7,7 +7,7 @@ of tutorials do not. The user's rate stays, and the outer momentum gives way.
 from msgspec.structs import replace
 
 from p2ptrain.data import base_model
-from p2ptrain.data.own_files import notify
+from p2ptrain.data.sources.reading_report import notify
 from p2ptrain.models import pretrained
 from p2ptrain.planning import continuing
 from p2ptrain.protocol.manifest import Manifest, read_settings

@@ -8,7 +8,7 @@ from typing import Any, Protocol
 from msgspec.structs import replace
 
 from p2ptrain.coordination.result import Result
-from p2ptrain.membership.membership import Members
+from p2ptrain.membership.directory import Members
 from p2ptrain.node.node import Node, NodeSetup
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Drop, Effect, Fetch, Note, Remember, SetTimer, Sign, StoreCatalogue

@@ -15,7 +15,7 @@ from random import Random
 from typing import Any
 
 from p2ptrain.coordination.budget import PER_DAY
-from p2ptrain.membership.membership import Members
+from p2ptrain.membership.directory import Members
 from p2ptrain.node.lifecycle import State
 from p2ptrain.node.node import NodeSetup
 from p2ptrain.protocol.effects import Dial, Fetch, Halt, Hangup, Pull, Reduce, Send, Stage, Throttle

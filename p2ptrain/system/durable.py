@@ -1,5 +1,6 @@
-"""The one way to write what must last. What can be made again goes through `caches.py`.
+"""The one way to write what must last, and to read it back.
 
+What can be made again goes through `caches.py`.
 Once a function here has returned, a power cut does not undo it. Until then, a file has its old content or its
 new one, and never a part of either. All of them raise OSError.
 """
@@ -11,6 +12,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from random import Random
+from types import ModuleType
+from typing import TypeVar
+
+import msgspec
 
 from p2ptrain.system import portable
 
@@ -19,6 +24,20 @@ PRIVATE_FOLDER, USUAL_FOLDER = 0o700, 0o777
 """Modes, before the umask. What the user has asked for gets the usual one."""
 
 _names = Random()
+
+
+_T = TypeVar("_T")
+
+
+def read(path: Path, kind: type[_T], codec: ModuleType = msgspec.json) -> _T | None:
+    """Return None if the file is missing. A damaged one raises OSError, as an unreadable one does."""
+    try:
+        value: _T = codec.decode(portable.retry_while_locked(path.read_bytes), type=kind)
+    except FileNotFoundError:
+        return None
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise OSError(str(error)) from None
+    return value
 
 
 def write(path: Path, data: bytes, mode: int = PRIVATE) -> None:

@@ -13,15 +13,13 @@ from tokenizers import Tokenizer
 from torch import Tensor, nn
 
 from p2ptrain.data import base_config, base_model, marks, reader, vocabulary
-from p2ptrain.data.base_config import config_of as config_of
-from p2ptrain.data.config import EDITION as EDITION
 from p2ptrain.data.config import Config as Config
-from p2ptrain.data.own_files import check_range, check_same, notify
+from p2ptrain.data.own_files import check_range, check_same
 from p2ptrain.data.records.kinds import Conversation
 from p2ptrain.data.records.plain import as_document
 from p2ptrain.data.shards.text import Survey
 from p2ptrain.data.sources import hub_files
-from p2ptrain.data.sources.reading_report import detail
+from p2ptrain.data.sources.reading_report import detail, notify
 from p2ptrain.data.tokens import new_tokenizer, scripts
 from p2ptrain.data.tokens.corpus import BYTES_PER_TOKEN, Corpus, read_tokenizer
 from p2ptrain.data.tokens.examples import Example

@@ -29,7 +29,7 @@ from p2ptrain.models.classification import (
 )
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import MIB
-from p2ptrain.trainer.data.folders import parse_path
+from p2ptrain.trainer.data.folders import VARIABLE, parse_path
 
 FILE_BYTES_MAX = 128 * MIB
 CACHE_BYTES_MAX = 512 * MIB
@@ -206,7 +206,7 @@ def find() -> Path:
     raise ConfigError(
         "cannot find any photographs of textures",
         "create a folder `textures` with one subfolder per class, and pass its parent with --data or "
-        f"{files.VARIABLE}; one suitable data set, for research only, is the Describable "
+        f"{VARIABLE}; one suitable data set, for research only, is the Describable "
         "Textures Dataset, https://www.robots.ox.ac.uk/~vgg/data/dtd",
     )
 

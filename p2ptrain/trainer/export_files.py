@@ -5,7 +5,6 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-import torch
 from safetensors.torch import save_file
 from torch import Tensor
 
@@ -19,15 +18,6 @@ def check_form(form: str, *possible: str) -> None:
     if form not in (*possible, STATE_DICT):
         choices = " or ".join(f"`--as {one}`" for one in dict.fromkeys((*possible, STATE_DICT)))
         raise ConfigError(f"this model cannot be exported as {form}", f"choose {choices}")
-
-
-def cpu_copies(state: Mapping[str, Any]) -> dict[str, Tensor]:
-    """Return a state dict's tensors as safetensors needs them: contiguous and without shared storage."""
-    return {
-        name: value.detach().cpu().clone(memory_format=torch.contiguous_format)
-        for name, value in state.items()
-        if isinstance(value, Tensor)
-    }
 
 
 def storable(state: Mapping[str, Any]) -> dict[str, Tensor]:

@@ -18,8 +18,9 @@ from p2ptrain.control.api import Event, Frame, PeerTraffic, Point, Status, Turn
 from p2ptrain.control.client import START_HINT, Client
 from p2ptrain.control.live import watch
 from p2ptrain.display import roster
+from p2ptrain.home.home import Home
 from p2ptrain.operations import frontend
-from p2ptrain.operations.home import Home, find_swarm
+from p2ptrain.operations.home import find_swarm
 from p2ptrain.operations.privacy import screen
 from p2ptrain.operations.swarms.snapshots import Snapshot, list_snapshots
 from p2ptrain.protocol.errors import ControlError, NoAnswerError, NotRunningError, P2PTrainError

@@ -2,6 +2,7 @@
 
 import errno
 import os
+import shlex
 import subprocess
 import sys
 from functools import partial
@@ -14,7 +15,6 @@ import pytest
 from p2ptrain.cli.commands import update
 from p2ptrain.cli.common.output import EXIT_CODES, INTERNAL_ERROR, Exit, report_error
 from p2ptrain.cli.main import COMMANDS, FIRST_COMMANDS
-from p2ptrain.daemon.processes import command_line
 from p2ptrain.operations import updating
 from p2ptrain.protocol.errors import NoAnswerError, NotRunningError, P2PTrainError, UnreachableError
 from tests.daemon.helpers import Home, p2ptrain
@@ -99,7 +99,8 @@ def test_update_prints_the_command_in_a_script_and_asks_in_a_terminal(
     made = tmp_path / "made"
     touch = (sys.executable, "-c", f"open({str(made)!r}, 'w')")
     monkeypatch.setattr(update, "installation", lambda: updating.Installation("hand", touch, touch))
-    assert home.call("update").out == f"{command_line(*touch)}\n"
+    quoted = subprocess.list2cmdline if IS_WINDOWS else shlex.join
+    assert home.call("update").out == f"{quoted(touch)}\n"
     assert home.call("update", stdin="n\n").code == (0 if IS_WINDOWS else Exit.INTERRUPTED)
     assert not made.exists()
     assert home.call("update", "--yes").code == 0

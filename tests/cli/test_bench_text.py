@@ -7,7 +7,7 @@ import psutil
 import pytest
 
 from p2ptrain.bench.time_slices import alternating
-from p2ptrain.cli.common.progress import poll
+from p2ptrain.system.polling import poll
 from tests.daemon.helpers import p2ptrain
 from tests.systems import wine_lacks
 

@@ -3,13 +3,12 @@
 import contextlib
 import re
 import shlex
-from itertools import groupby
 from pathlib import Path
 
 import click
 import pytest
 
-from p2ptrain.cli.main import COMMANDS, SECTIONS, cli
+from p2ptrain.cli.main import COMMANDS, cli
 from tests.cli.command_tree import ALL, examples
 from tests.daemon.conftest import MakeHome
 from tests.daemon.helpers import p2ptrain
@@ -148,9 +147,9 @@ def test_the_home_may_come_from_the_environment(homes: MakeHome, monkeypatch: py
     assert (home.home / "identity.pem").exists()
 
 
-def test_each_section_of_the_help_has_a_folder_of_its_own():
-    folders = groupby(COMMANDS, key=lambda name: COMMANDS[name][0].partition(".")[0])
-    assert [next(names) for _, names in folders] == list(SECTIONS)
+def test_each_command_has_a_module_of_its_name():
+    for name, (module, *_) in COMMANDS.items():
+        assert module.partition(".")[0] == name.replace("try", "try_model")
 
 
 if __name__ == "__main__":

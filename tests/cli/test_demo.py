@@ -28,7 +28,8 @@ STEPS = 200
 
 PROGRAM = f"""
 import os, signal
-from p2ptrain.cli import demo, main
+from p2ptrain.cli import main
+from p2ptrain.cli.commands import demo
 signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell ignores it in background jobs
 if server := os.environ.get("TEST_FORK_SERVER"):
     demo.BASELINE_ARGUMENTS = "-c", {LAUNCHER!r}, server, *demo.BASELINE_ARGUMENTS
@@ -135,7 +136,8 @@ def test_a_killed_peer_returns_and_all_are_compared_with_training_alone(
 
 def test_a_baseline_may_print_and_its_exit_is_reported() -> None:
     program = (
-        "from p2ptrain.cli.commands.demo import BaselinePipe, take_pipes; pipe = BaselinePipe(*take_pipes()); "
+        "from p2ptrain.cli.commands.demo import BaselinePipe, take_pipes; "
+        "pipe = BaselinePipe(*take_pipes()); "
         "print('a task that prints', flush=True); pipe.send(2 * pipe.receive(int))"
     )
     with ExitStack() as stack:

@@ -22,6 +22,7 @@ from p2ptrain.net.admission.server_pairing import Capacity
 from p2ptrain.net.speed_test import PIECES_BYTES
 from p2ptrain.operations.plans import plan_text as shown
 from p2ptrain.operations.swarms import server_limits
+from p2ptrain.operations.swarms.creating import founding
 from p2ptrain.operations.swarms.finishing import steps_within
 from p2ptrain.planning import rounds
 from p2ptrain.planning import server as planning_server
@@ -147,8 +148,9 @@ def test_the_command_that_advise_ends_in_founds_the_groups_swarm(home, tmp_path)
     manifest = home.folder.manifest()
     assert (manifest.plan.people, manifest.plan.hours, manifest.strategy) == (5, 2.5, "diloco"), created.err
     assert "more text" in advised
-    again = Home(home.home), None, "text", home.folder.own_data().typed, str(words[1]), ["--people", "5"]
-    assert choosing.swarm_for(*again) == home.folder.swarm.hex()
+    again = None, "text", home.folder.own_data().typed, str(words[1]), ["--people", "5"]
+    with founding(here := Home(home.home)) as place:
+        assert choosing.choose(here, place, *again).apply(here).swarm == home.folder.swarm
 
 
 @pytest.mark.parametrize(("limit", "size"), [("budget", 0.3 * GB), ("per_month", 9 * GB)])

@@ -9,7 +9,6 @@ import pytest
 
 from p2ptrain.cli.commands import simulate
 from p2ptrain.models.gpt import SCALE, SCALE_SIZE, SIZES
-from p2ptrain.tasks import text
 from p2ptrain.trainer.diloco import rule
 from tests.daemon.helpers import p2ptrain
 from tests.own_files import own_cache
@@ -23,7 +22,7 @@ QUICKLY = ("--native", "--no-alone", "--no-checks", "--json", "-")
 @pytest.fixture
 def book(tmp_path, monkeypatch):
     monkeypatch.setattr("p2ptrain.data.config.SCALE_TEST_EXAMPLES", 8)
-    monkeypatch.setattr(text, "VALIDATION_BATCHES", 1)
+    monkeypatch.setattr("p2ptrain.data.config.VALIDATION_BATCHES", 1)
     words = random.Random(0).choices(["the", "cat", "sat", "on", "a", "mat", "and", "slept"], k=5000)
     (tmp_path / "book.txt").write_text(" ".join(words))
     return tmp_path / "book.txt"

@@ -99,7 +99,7 @@ def test_no_planted_detail_reaches_a_friend_a_server_or_the_public(
     kind, homes, server, tmp_path, monkeypatch, shorten
 ):
     task, write, settings, forms = KINDS[kind]
-    shorten("daemon.page.TICK_S", 1.0)
+    shorten("daemon.page.swarm_page.TICK_S", 1.0)
     shorten("daemon.page.server.REFRESH_S", 0.3)
     monkeypatch.chdir(tmp_path)
     founder, friend = homes("founder"), homes("friend")

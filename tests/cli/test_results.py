@@ -94,7 +94,7 @@ def test_a_personalised_model_is_evaluated_on_matching_data_and_marked(
     settings = {"strategy": "federated", "strategy_config": {"mode": "transfer"}}
     assert is_personal(Manifest(name="t", task="digits", **settings))
     assert not is_personal(Manifest(name="t", task="digits", strategy="of_another:Computer"))
-    monkeypatch.setattr("p2ptrain.strategies.is_personal", lambda _: True)
+    monkeypatch.setattr("p2ptrain.node.strategies.is_personal", lambda _: True)
     assert "like this node's" in trained.call("evaluate").out
     assert "like this node's" not in trained.call("evaluate", "--split", "validation").out
     assert "like this node's" in trained.call("export", "-o", tmp_path / "a.safetensors").out

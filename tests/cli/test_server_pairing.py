@@ -8,13 +8,13 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.cli.commands import publish as publishing
 from p2ptrain.daemon.public.servers import CODE_LIFE, ServerList
 from p2ptrain.daemon.public.unpaired import unpaired_options
 from p2ptrain.home.home import Home as HomeFolder
 from p2ptrain.home.swarms import Swarms, own_identity
 from p2ptrain.net.admission.invite import EntryPoint, decode_invite
 from p2ptrain.net.admission.server_pairing import PairingCode
+from p2ptrain.operations.swarms import publishing
 from p2ptrain.protocol.manifest import Manifest
 from tests.daemon.conftest import MakeHome
 from tests.daemon.helpers import PACED, Home, until

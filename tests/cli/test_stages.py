@@ -33,7 +33,7 @@ PAGE = Path(__file__).parents[2] / "docs" / "MODEL.md"
 
 def test_two_members_follow_the_manual(homes, tmp_path, monkeypatch, shorten):
     shorten("daemon.page.server.REFRESH_S", 0.3)
-    shorten("daemon.storage.history.BATCH_S", 0.1)
+    shorten("home.history.BATCH_S", 0.1)
     founder, member = homes("founder"), homes("member")
     monkeypatch.chdir(tmp_path)
     corpus = write_records(tmp_path / "plain.jsonl", [{"text": one} for one in records(600)]).read_bytes()

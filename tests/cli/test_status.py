@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from p2ptrain.cli.commands import status as command
 from p2ptrain.cli.commands.status import format_status
-from p2ptrain.control.api import Manners, Progress, RoleView, Status
+from p2ptrain.control.api import Contribution, Manners, Progress, RoleView, Status
 from p2ptrain.coordination.board import Transfer
 from p2ptrain.display.formatting import human_bytes, human_seconds, lasting
 from tests.tui.made import FakeNode, frames
@@ -27,14 +27,14 @@ def lines(status: Status) -> dict[str, str]:
 
 
 def test_a_training_daemon(status: Status) -> None:
-    outcome = lines(status)
+    outcome = lines(replace(status, contribution=Contribution(1, 4, 25.0)))
     assert "training" in outcome[""]
     assert "my-fashion   step " in outcome[""]
     assert outcome["why"].startswith("with ")
     assert status.devices[0].name in outcome["this PC"]
     assert " °C" in outcome["this PC"]
     assert "/s" in outcome["network"]
-    assert "%" in outcome["contributed"]
+    assert "25.0 %" in outcome["contributed"]
     assert "pauses at 23:00" in outcome["rules"]
 
 

@@ -9,7 +9,6 @@ import pytest
 from msgspec.structs import replace
 
 from p2ptrain.cli.commands.invite import invite_message
-from p2ptrain.display.invites import SYSTEMS, install_command
 from p2ptrain.net.admission import swarm_list
 from p2ptrain.net.admission.invite import decode_invite
 from p2ptrain.net.admission.invite_link import read_invitation
@@ -26,7 +25,7 @@ from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.system.installation import source_url
+from p2ptrain.system.installation import SYSTEMS, install_command, source_url
 from tests.daemon.conftest import MakeHome
 from tests.daemon.helpers import Home
 from tests.net.web_site import WebSite

@@ -71,7 +71,7 @@ def test_a_daemon_replaces_its_frozen_trainer_and_says_so(
     monkeypatch.setenv("TEST_HANG_FILE", str(hang))
     shorten("daemon.training.trainer.TICK_S", 1.0)  # a fifth of the time that it counts
     if frozen == "step":
-        shorten("daemon.training._watchdog.STUCK_S", 3.0)
+        shorten("daemon.training.watchdog.STUCK_S", 3.0)
     home.found("--steps", "1000000")
     home.trains()
     before = home.until(lambda status: status.node.step > 5, "it takes no steps")

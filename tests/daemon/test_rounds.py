@@ -60,7 +60,7 @@ def test_a_lone_founder_hands_its_work_to_the_server_on_a_pause_and_on_a_stop(ho
 def test_a_faulty_gpu_stops_and_status_and_doctor_give_cause_and_remedy(home, monkeypatch, shorten):
     fault = home.home / "nan"
     monkeypatch.setenv("TEST_NAN_FILE", str(fault))
-    shorten("strategies.diloco._recovery.RETEST_S", 2.0)
+    shorten("strategies.diloco.recovery.RETEST_S", 2.0)
     home.found("--strategy", "diloco", "--steps", "100000")
     home.start()
     home.until(lambda status: status.node.step > 20 and status.node.loss, "it does not train")

@@ -45,7 +45,7 @@ def serve(founder, server):
 
 def test_shards_outlive_the_founder_and_a_wrong_one_is_caught(homes, tmp_path, shorten):
     shorten("daemon.peers.contacts.SAVE_EVERY_S", 0.1)
-    shorten("tasks._data.batches.stream.PATIENCE_S", 2.0, in_trainer=True)
+    shorten("data.batches.stream.PATIENCE_S", 2.0, in_trainer=True)
     founder, server, liar, stranger = map(homes, ("founder", "server", "liar", "stranger"))
     file = write_table(tmp_path / "a.csv", customers(1000))
     sharing = "--data", file, "--set", "target=churned", "--steps", "200", "--share-data"
@@ -84,7 +84,7 @@ def test_shards_outlive_the_founder_and_a_wrong_one_is_caught(homes, tmp_path, s
 
 
 def test_a_member_without_the_hub_gets_the_data_from_the_server(homes, hub, tmp_path, monkeypatch, shorten):
-    shorten("strategies.diloco._history.election.AWAIT_FOUNDER_S", 1.0)  # the server has no weights
+    shorten("strategies.diloco.history.election.AWAIT_FOUNDER_S", 1.0)  # the server has no weights
     founder, server, stranger = map(homes, ("founder", "server", "stranger"))
     write_parquet(tmp_path / "stories" / "train.parquet", records(2000), 50)
     small_model = "--set", "context=16", "--set", "batch_size=32", "--set", "optimizer=adamw"

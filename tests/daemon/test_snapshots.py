@@ -17,7 +17,7 @@ DILOCO = "--strategy", "diloco", "--strategy-set", "fragments=4", "--steps", "10
 
 @pytest.fixture(autouse=True)
 def frequent_snapshots(shorten):
-    shorten("coordination._wear.SNAPSHOTS_APART_MIN_S", 3.0)
+    shorten("coordination.wear.SNAPSHOTS_APART_MIN_S", 3.0)
 
 
 def listed(home):

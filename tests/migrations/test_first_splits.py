@@ -1,7 +1,6 @@
 """A table or pictures from 0.2.0 keep their held-out examples and their encodings."""
 
 import shutil
-from pathlib import Path
 from random import Random
 
 import numpy as np
@@ -10,31 +9,16 @@ import pytest
 from p2ptrain.data.sources import splits
 from p2ptrain.data.sources.encoding import MIXED
 from p2ptrain.migrations import data
-from p2ptrain.migrations.run import Run
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks.pictures import index
 from p2ptrain.tasks.pictures import task as pictures
 from p2ptrain.tasks.table import task as table
 from p2ptrain.tasks.table.examples import own_rows
-from p2ptrain.trainer import swarm_files
-from p2ptrain.trainer.data import folders
+from tests.migrations.older_runs import older_run
 from tests.own_files import own_cache, write_pictures, write_table  # noqa: F401
 from tests.power_cuts import Disk, restore
 from tests.released import facts
 from tests.released.archives import unpack
-
-
-def older_run(tmp_path, module, source, **settings):
-    """Return a run that has trained, and has no ledger. The founder's own reading leaves none either."""
-    swarm = tmp_path / "swarm"
-    swarm_files.use(swarm / "files")
-    folders.set_user_data(str(source))
-    settings = module.task.completed(settings)
-    for file in (swarm / "files").glob("*splits-*"):
-        file.unlink()
-    (swarm / "checkpoint").mkdir()
-    (swarm / "checkpoint" / "checkpoint.safetensors").touch()
-    return Run(module.task.name, settings, swarm / "checkpoint", swarm / "files", Path(source))
 
 
 def with_copies(tmp_path, seed):

@@ -12,7 +12,7 @@ from p2ptrain.data.sources.splits import SPLITS
 from p2ptrain.migrations import data, first_corpus, text
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks import text as task
-from tests.migrations.test_first_splits import older_run
+from tests.migrations.older_runs import older_run
 from tests.own_files import own_cache, story, write_story  # noqa: F401
 from tests.power_cuts import Disk, restore
 from tests.tasks.language_models import talk, write_records

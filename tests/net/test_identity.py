@@ -5,8 +5,9 @@ import stat
 
 import pytest
 
-from p2ptrain.net.trust.identity import Identity, verify, write_private
+from p2ptrain.net.trust.identity import Identity, verify
 from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.system import durable
 
 
 def test_round_trip(tmp_path):
@@ -59,14 +60,14 @@ def test_a_missing_file_is_named(tmp_path):
 
 def test_a_failed_write_leaves_the_old_file(tmp_path, monkeypatch):
     path = tmp_path / "file"
-    write_private(path, b"old")
+    durable.write(path, b"old")
 
     def full(_: int) -> None:
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(os, "fsync", full)
     with pytest.raises(OSError, match="No space"):
-        write_private(path, b"new")
+        durable.write(path, b"new")
     assert path.read_bytes() == b"old"
     assert list(tmp_path.iterdir()) == [path]
 

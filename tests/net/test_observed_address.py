@@ -57,7 +57,7 @@ async def test_a_router_that_keeps_ports_is_asked_about_only_once(swarm):
     observer = await swarm.node()
     node, seen = await seen_by(swarm, observer)
     assert (seen.symmetric, seen.keeps_ports) == (None, True)
-    assert await node.transport.observer.observed()
+    assert (await node.transport.observer._cached()).outer
     await observer.transport.close()
     async with node.transport.observer.open_port() as one, node.transport.observer.open_port() as other:
         assert (one.outer, other.outer) == (one.here, other.here)
@@ -77,13 +77,15 @@ async def test_a_symmetric_router_is_noticed_and_nothing_is_promised(swarm, monk
     symmetric(monkeypatch)
     node, seen = await seen_by(swarm, await swarm.node(second=True))
     assert seen.symmetric
-    assert await node.transport.observer.observed() == ()
+    async with node.transport.observer.open_port() as port:
+        assert port.is_symmetric
 
 
 async def test_no_observer_replies(swarm):
     node, seen = await seen_by(swarm)
     assert seen == ObservedAddress(None, None)
-    assert await node.transport.observer.observed() == ()
+    with pytest.raises(OSError, match="unknown"):
+        await node.transport.observer.open_port().__aenter__()
 
 
 async def test_one_of_three_is_gone(swarm):
@@ -103,10 +105,10 @@ async def test_it_is_remembered_until_the_address_changes(swarm, monkeypatch):
         return seen
 
     monkeypatch.setattr(observer, "observe", look)
-    await asyncio.gather(*(observer.observed() for _ in range(5)))
+    await asyncio.gather(*(observer._cached() for _ in range(5)))
     assert len(looks) == 1
     node.transport.address_changed()
-    await observer.observed()
+    await observer._cached()
     assert len(looks) == 2
 
 
@@ -120,7 +122,7 @@ async def test_a_network_change_discards_a_pending_result(swarm, monkeypatch):
         return ObservedAddress(Address("5.5.5.5", 4000 + len(looks)))
 
     monkeypatch.setattr(observer, "observe", look)
-    assert await observer.observed() == await observer.observed() == (Address("5.5.5.5", 4002),)
+    assert await observer._cached() == await observer._cached() == ObservedAddress(Address("5.5.5.5", 4002))
 
 
 @pytest.mark.parametrize(

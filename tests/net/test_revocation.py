@@ -20,6 +20,7 @@ from p2ptrain.net.admission.swarm_state import (
     read_state,
     sign_state,
 )
+from p2ptrain.net.channel.versions import numbered
 from p2ptrain.net.reach import client as reach_client
 from p2ptrain.net.reach.client import ask
 from p2ptrain.net.trust.authority import Issuer, Root
@@ -323,7 +324,7 @@ async def test_a_stalled_connection_is_no_offence(parties, attacks, monkeypatch)
     monkeypatch.setattr(reach_client, "BODY_S", 0.1)
     one, other = parties[:2]
     context = attacks.careless(ssl.PROTOCOL_TLS_CLIENT, one.node.identity, one.node.membership)
-    head = f"PUT {STATE_PATH} HTTP/1.1\r\nHost: x\r\nContent-Length: 500\r\n\r\n".encode()
+    head = f"PUT {numbered(STATE_PATH)} HTTP/1.1\r\nHost: x\r\nContent-Length: 500\r\n\r\n".encode()
     answer = await attacks.exchange(other.transport.port, context, other.peer, head + bytes(100), b"\r\n\r\n")
     assert answer.startswith(b"HTTP/1.1 408")
     assert other.offences == []

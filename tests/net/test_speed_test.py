@@ -150,5 +150,6 @@ async def test_the_uplink_of_a_long_line_is_measured_as_it_is(monkeypatch, trip_
         return seconds * (5 if overflows else 1)
 
     monkeypatch.setattr(module, "_take_time", take_time)
+    monkeypatch.setattr(module, "_time_upload", lambda *to: take_time(to[0], "PUT", *to[1:], None))
     rate = await module.uplink(None, b"", Bandwidth().up, TrafficMeter(), int)
     assert 0.7 < rate / line < 1.1

@@ -3,12 +3,13 @@
 import pytest
 
 from p2ptrain.net.admission.admitting import JoinRefusedError
+from p2ptrain.net.admission.invite import EntryPoint
+from p2ptrain.net.admission.join import join
 from p2ptrain.net.channel import server
 from p2ptrain.net.reach.client import ask
+from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import UnreachableError
 from p2ptrain.protocol.version import PROTOCOL
-from tests.net.test_join import ask as join
-from tests.net.test_join import entry_point
 
 OTHERS = pytest.mark.parametrize(
     ("number", "message"), [(PROTOCOL - 1, "an older p2ptrain"), (PROTOCOL + 1, "a newer p2ptrain")]
@@ -39,9 +40,10 @@ async def test_a_path_that_a_member_does_not_serve_says_nothing_of_its_version(s
 
 @OTHERS
 async def test_join_says_who_must_update_and_keeps_the_invite(reception, monkeypatch, number, message):
-    once = reception.invite(entry_point(await reception.start()))
+    host = await reception.start()
+    once = reception.invite(EntryPoint("127.0.0.1", host.transport.port, host.peer))
     with monkeypatch.context() as before:
         before.setattr(server, "PROTOCOL", number)
         with pytest.raises(JoinRefusedError, match=message):
-            await join(once)
-    assert (await join(once)).membership.member.slot == 1
+            await join(once, Identity.create(), lambda _: True)
+    assert (await join(once, Identity.create(), lambda _: True)).membership.member.slot == 1

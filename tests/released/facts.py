@@ -71,7 +71,8 @@ def examples(home, task_name):
 
     An example is named by the digest of its tensors. For a text, `marks` names the sentences in them.
     """
-    task = import_module(f"p2ptrain.tasks.{task_name}").task
+    module = import_module(f"p2ptrain.tasks.{task_name}")
+    task = (import_module(f"{module.__name__}.task") if hasattr(module, "__path__") else module).task
     with _settings_given_to(task) as given:
         scores = answer(home, "evaluate")
     cfg, found = given[-1], {"loss": scores["loss"], "caveats": list(scores.get("caveats", ()))}

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from p2ptrain import strategies as built_in
 from p2ptrain.node import strategies
 from p2ptrain.node.strategies import check_known, load
 from p2ptrain.protocol.effects import Adopt, Combine, Effect, Fetch, Note, Send, Train
@@ -265,7 +266,7 @@ def test_check_reports_failures_and_sets_the_exit_code(monkeypatch: pytest.Monke
 @pytest.mark.parametrize(("strategy", "quiet"), [(EXAMPLE, False), ("own_strategy", False), ("gossip", True)])
 def test_a_new_strategy_gets_replies_to_combine(strategy, quiet, monkeypatch) -> None:
     """This includes a module added to the folder of built-in strategies."""
-    monkeypatch.setattr(strategies, "__path__", [*strategies.__path__, str(EXAMPLES)])
+    monkeypatch.setattr(built_in, "__path__", [*built_in.__path__, str(EXAMPLES)])
     swarm, effects = SimSwarm(scenario(strategy, peers=2)), []
     swarm.world.observers.append(lambda host, _: effects.extend(host.effects))
     swarm.world.run(10)

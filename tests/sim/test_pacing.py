@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from p2ptrain.coordination.pair_exchange import Swap
-from p2ptrain.display import formatting
+from p2ptrain.display import claims
 from p2ptrain.protocol.effects import Combine, Publish, Send, Train
 from p2ptrain.protocol.inputs import Budgeted
 from p2ptrain.protocol.manifest import Manifest
@@ -71,7 +71,7 @@ def test_the_critical_batch_size_limits_the_gain_and_is_reported():
     shown = view(them).together
     assert shown.gain < 1.3
     assert shown.speedup < 1.1
-    assert "batch" in formatting.limit(shown)
+    assert "batch" in claims.limit(shown)
 
 
 def test_the_shown_speedup_counts_slow_members_by_their_speed():

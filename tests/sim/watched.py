@@ -5,7 +5,7 @@ import math
 from msgspec.structs import replace
 
 from p2ptrain.coordination.contract import Rules, Strategy
-from p2ptrain.membership.membership import Members
+from p2ptrain.membership.directory import Members
 from p2ptrain.node.lifecycle import State
 from p2ptrain.node.node import Node, NodeSetup
 from p2ptrain.node.strategies import load, settings

@@ -228,7 +228,7 @@ def test_values_are_counted_without_weights(tmp_path, lora, change):
 
 def test_a_cpu_gets_the_gradient_of_float32_from_a_base_in_16_bits(tmp_path, monkeypatch):
     monkeypatch.setattr(pretrained, "F32_BYTES_MAX", 0)
-    monkeypatch.setattr(pretrained._widened, "ROWS_AT_ONCE", 48)
+    monkeypatch.setattr(pretrained.widened, "ROWS_AT_ONCE", 48)
     monkeypatch.setattr(room, "fastest_precision", lambda _: "f32")
     cfg = configured(write_story(tmp_path / "a.txt"), model=save_base(tmp_path / "m"), lora=2)
     wide = disturbed(cfg)

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2ptrain.data import own_files
+from p2ptrain.data.sources import splits
 from p2ptrain.data.sources.cells import normalise_cell, parse_number
 from p2ptrain.data.sources.rows import Dialect
 from p2ptrain.data.table_schema import ColumnSpec
@@ -88,9 +88,9 @@ def test_numbers_in_bulk_are_those_of_single_cells(cell, point):
 
 def test_rows_are_split_as_they_are_one_by_one():
     for count in (0, 2, 5000):
-        for name in own_files.SPLITS:
-            expected = [at for at in range(count) if own_files.split_of(at) == name]
-            assert own_files.numbers_of(name, count).tolist() == expected
+        for name in splits.SPLITS:
+            expected = [at for at in range(count) if splits.split_of(at) == name]
+            assert (splits.spread(count) == splits.SPLITS.index(name)).nonzero()[0].tolist() == expected
 
 
 @pytest.fixture
@@ -109,7 +109,7 @@ def test_a_table_of_many_blocks_is_read_whole_and_once(long_table, monkeypatch, 
     reads, read = [], reading.read_table
     monkeypatch.setattr(reading, "read_table", lambda *args: reads.append(args) or read(*args))
     cfg = task.configure({"target": "y"})
-    inputs = np.concatenate([task.data(cfg, name).tensors[0] for name in own_files.SPLITS])
+    inputs = np.concatenate([task.data(cfg, name).tensors[0] for name in splits.SPLITS])
     assert (cfg.columns, len(reads)) == ("x\nwhen", 1)
     assert "note (free text or identifiers)" in capfd.readouterr().err
     assert [len(np.unique(inputs[:, at])) for at in (0, 2)] == [30_000, 28]

@@ -297,10 +297,10 @@ def test_newer_finders_read_the_text_again_and_hold_out_nothing_trained(tmp_path
 def test_two_swarms_on_one_file_keep_their_own_splits(tmp_path):
     file = tmp_path / "a.txt"
     file.write_text(lines(range(3000)))
-    older = text_member(tmp_path / "older", file, 4)
+    older = text_member(tmp_path / "older", file)
     before = splits_of_lines(older)
     file.write_text(lines(range(5000)))
-    newer = splits_of_lines(text_member(tmp_path / "newer", file, 4))
+    newer = splits_of_lines(text_member(tmp_path / "newer", file))
     swarm_files.use(older.files)
     assert not moved(before, splits_of_lines(older))
     assert moved(before, newer)

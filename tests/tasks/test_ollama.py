@@ -84,7 +84,7 @@ def test_ollama_reads_hindi_as_training_did_unless_the_export_names_a_newer_one(
 
 def test_the_export_names_the_version_that_its_words_need(tmp_path):
     story = write_story(tmp_path / "a.txt")
-    for name, settings in {"ours": {}, "first": {"edition": 1}}.items():
+    for name, settings in {"ours": {}, "base": {"model": save_model(tmp_path / "m")}}.items():
         (out := tmp_path / name).mkdir()
         cfg = configured(story, **settings)
         said = text.export(text.model(cfg), cfg, "gguf", out), (out / "Modelfile").read_text("utf-8")

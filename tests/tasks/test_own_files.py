@@ -11,6 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as some
 
 from p2ptrain.data import base_model
+from p2ptrain.data.base_config import config_of
 from p2ptrain.data.records.collection import Reader, collect
 from p2ptrain.data.records.plain import END_TOKEN
 from p2ptrain.data.sources import cells
@@ -22,7 +23,6 @@ from p2ptrain.protocol.types import hash_blob
 from p2ptrain.tasks import text
 from p2ptrain.tasks.pictures import task as pictures_task
 from p2ptrain.tasks.table import task as table_task
-from p2ptrain.tasks.text import config_of
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
 from tests.daemon.helpers import p2ptrain

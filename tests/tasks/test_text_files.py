@@ -221,9 +221,7 @@ def test_tokenising_in_blocks_is_tokenising_at_once(tmp_path, monkeypatch, famil
         tokens = documents.TextTokens(stored, encoder, "t")
         whole = [one for part in content.split("\0") for one in (*encoder.tokenizer.encode(part).ids, 2)]
         assert [one for at in range(len(stored)) for one in tokens.block(at)] == whole, seed
-        window = DocumentWindows(encoder.tokenizer, "", 30, encoder)(stored.file.read_bytes(), 7)(
-            3, 0
-        ).tolist()
+        window = DocumentWindows(encoder, 30)(stored.file.read_bytes(), 7)(3, 0).tolist()
         assert window[: len(encoder.begin)] == encoder.begin
         assert str(window[1:])[1:-1] in str(whole), seed
 

@@ -9,6 +9,7 @@ from p2ptrain.trainer.data.loader import BatchOrder
 from p2ptrain.trainer.recipe import Recipe
 from p2ptrain.trainer.training import optimizer as optimizers
 from p2ptrain.trainer.training.learning_rate import schedule_factor, take_inner_step
+from p2ptrain.trainer.training.muon import Muon
 from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints
 from tests.trainer.fake_gpu import Gpu, plugged_in
 from tests.trainer.helpers import weights
@@ -80,7 +81,7 @@ def test_a_member_of_rounds_doubles_the_rate_of_muons_adamw_part_and_leaves_no_s
     moved = []
     for step in (optimizers.take_step, take_inner_step):
         bias = nn.Parameter(torch.zeros(3))
-        bias.grad, muon = torch.ones(3), optimizers.Muon([{"params": [bias]}], lr=0.1)
+        bias.grad, muon = torch.ones(3), Muon([{"params": [bias]}], lr=0.1)
         step(muon, [0.1], 1.0)
         moved.append(bias.detach())
         assert muon.param_groups[0]["lead"] == 0

@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
+from p2ptrain.coordination.averaging_rule import SLOW_POWER
 from p2ptrain.coordination.error_feedback import ErrorFeedback
 from p2ptrain.migrations.manifest import read_manifest
 from p2ptrain.protocol.effects import Checkpoint, Fresh, Train
@@ -145,7 +146,7 @@ def slide(slow, weights, steps, gain, apart=0):
 @pytest.mark.parametrize("gain", [1.0, 4.0, 16.0])
 def test_slow_momentum_multiplies_a_steady_speed(gain, apart):
     slow = slow_momentum.SlowMomentum(weights := torch.zeros(1))
-    assert slide(slow, weights, 1500, gain, apart) == pytest.approx(gain**learning_rate.SLOW_POWER, rel=0.01)
+    assert slide(slow, weights, 1500, gain, apart) == pytest.approx(gain**SLOW_POWER, rel=0.01)
 
 
 def test_slow_momentum_continues_an_exchange_but_not_a_jump():
@@ -192,7 +193,7 @@ def test_error_feedback_delivers_what_the_codec_left_out(engine, codec, error, r
 )
 def test_a_manifest_of_format_1_keeps_the_defaults_that_its_checkpoints_have(task, settings, before, now):
     fields = msgspec.structs.asdict(Manifest(name="t", task=task, task_config=settings))
-    older = {name: value for name, value in fields.items() if name != "format"}
+    older = {name: value for name, value in fields.items() if name not in ("format", "protocol")}
     for written, expected in ((older, before), (fields, now)):
         manifest = read_manifest(msgspec.msgpack.encode(written))
         cfg = find(task, manifest.format).configure(manifest.task_config)

@@ -6,7 +6,7 @@ from threading import Timer
 import pytest
 import torch
 
-from p2ptrain.net.trust.identity import write_private
+from p2ptrain.system import durable
 from p2ptrain.trainer.weights import checkpoint
 from p2ptrain.trainer.weights.blobs import FolderBlobs
 from p2ptrain.trainer.weights.checkpoint import CheckpointInfo, CheckpointState, FolderCheckpoints, peek
@@ -47,10 +47,10 @@ def test_a_save_that_was_cut_before_its_last_rename_counts(tmp_path):
 
 
 def test_a_state_file_waits_for_a_brief_reader(tmp_path):
-    write_private(file := tmp_path / "state", b"old")
+    durable.write(file := tmp_path / "state", b"old")
     with file.open("rb") as reader:
         Timer(0.05, reader.close).start()
-        write_private(file, b"new")
+        durable.write(file, b"new")
     assert file.read_bytes() == b"new"
 
 

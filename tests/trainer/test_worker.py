@@ -15,7 +15,8 @@ from p2ptrain.protocol.errors import LocalProtocolError
 from p2ptrain.protocol.inputs import Combined, Evaluated, LearnFailed, Published, Saved, Trained, TrainerReady
 from p2ptrain.protocol.types import OWN, Ref, Slot, hash_blob
 from p2ptrain.trainer.process import messages
-from p2ptrain.trainer.process.worker import SLICE_S, TICK_S, DutyCycle
+from p2ptrain.trainer.process.duty import SLICE_S
+from p2ptrain.trainer.process.worker import TICK_S, DutyCycle
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
 from p2ptrain.trainer.weights.checkpoint import FolderCheckpoints
 from tests.daemon.helpers import until

@@ -26,5 +26,5 @@ def test_a_field_that_hides_a_module_is_found():
 
 
 def test_no_class_hides_a_name_that_its_annotations_use():
-    files = [file for folder in ("p2ptrain", "tui", "benchmarks") for file in (ROOT / folder).rglob("*.py")]
+    files = [file for folder in ("p2ptrain", "benchmarks") for file in (ROOT / folder).rglob("*.py")]
     assert [f"{file.name}: {name}" for file in files for name in hidden_names(file.read_bytes())] == []

@@ -77,3 +77,26 @@ def test_nothing_imports_a_test_file() -> None:
     pattern = re.compile(r"^\s*(from|import) tests\b.*[. ]test_", re.MULTILINE)
     files = [*REPOSITORY.glob("tests/**/*.py"), *REPOSITORY.glob("benchmarks/**/*.py")]
     assert [file for file in files if pattern.search(file.read_text("utf-8"))] == []
+
+
+def source_files() -> list[Path]:
+    return [one.relative_to(REPOSITORY) for one in (REPOSITORY / "p2ptrain").rglob("*.py")]
+
+
+def test_the_tree_has_plain_names_and_five_loose_modules() -> None:
+    assert [one for one in source_files() if re.search(r"/_[a-z]", one.as_posix())] == []
+    loose = {one.stem for one in source_files() if len(one.parts) == 2}
+    assert loose == {"__init__", "__main__", "api", "hf", "lightning"}
+
+
+def test_an_init_file_only_describes_its_package_and_names_what_it_offers() -> None:
+    """The topmost one imports its three names lazily, or every command would wait for torch."""
+    for file in (one for one in source_files() if one.stem == "__init__" and len(one.parts) > 2):
+        for node in ast.parse((REPOSITORY / file).read_text("utf-8")).body[1:]:
+            assert isinstance(node, ast.ImportFrom) or ast.unparse(node).startswith("__all__ ="), file
+
+
+def test_only_the_migrations_name_a_release() -> None:
+    for file in (one for one in source_files() if "migrations" not in one.parts):
+        text = (REPOSITORY / file).read_text("utf-8")
+        assert not re.search(r"(?<![\w.\"])0\.[1-6]\.[01](?![\w\"]|\.\d)", text), file

@@ -77,7 +77,7 @@ def test_pages_cited_by_the_code_exist() -> None:
     names = {page.name for page in PAGES}
     missing = [
         f"{path.relative_to(ROOT)}: {name}"
-        for folder in ("p2ptrain", "tui", "examples")
+        for folder in ("p2ptrain", "examples")
         for path in (ROOT / folder).rglob("*.py")
         for name in re.findall(r"\b[A-Z]+\.md\b", read(path))
         if name not in names

@@ -17,16 +17,16 @@ OTHER_WAYS = {
     "the two ways themselves": "system/durable.py system/caches.py",
     "a seal follows": """tasks/table/cache.py
         data/records/collection.py data/tokens/documents.py data/tokens/examples.py
-        data/tokens/remembering.py data/loaders/archives.py data/loaders/download.py""",
+        data/tokens/remembering.py data/loaders/download.py""",
     "it grows, and its reader stops at damage": "home/journal.py data/tokens/corpus.py",
-    "a hash names it or is in it, and is checked": """net/blobs/chunks.py net/blobs/pull.py attached/link.py
+    "a hash names it or is in it, and is checked": """net/blobs/chunks.py net/blobs/pull.py
         data/storage/cache.py trainer/diloco/pieces.py trainer/swarm_files.py trainer/weights/blobs.py
         trainer/weights/checkpoint.py""",
     "in a staging folder, which is synced as a whole": """operations/results/exporting.py tasks/text.py
         operations/swarms/stages.py tasks/table/export.py models/gguf/conversion.py
         trainer/older_libraries.py trainer/export_files.py trainer/loop/result.py""",
     "it is of no use once the process has ended": """bench/local_swarm.py bench/text.py
-        migrations/earlier_files.py migrations/first_corpus.py migrations/text.py
+        migrations/earlier_files.py migrations/first_corpus.py
         daemon/service.py net/trust/tls.py trainer/weights/store.py
         data/records/record_files.py models/gguf/outlook.py""",
     "a log, or a note that the disk is full": """cli/common/streams.py cli/common/starting/background.py

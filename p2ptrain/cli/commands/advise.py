@@ -19,11 +19,11 @@ from p2ptrain.cli.common.options import (
     share_data_option,
     tokens_option,
 )
-from p2ptrain.cli.common.output import json_option, print_result, say, table, warn
+from p2ptrain.cli.common.output import json_option, print_result, say, warn
 from p2ptrain.cli.common.progress import waiting
 from p2ptrain.coordination.averaging_rule import USUAL_STEPS
 from p2ptrain.daemon.training.trainer import local_settings
-from p2ptrain.display.formatting import human_bytes, lasting, percent
+from p2ptrain.display.formatting import human_bytes, lasting, percent, table
 from p2ptrain.home.config import Config
 from p2ptrain.home.home import Home
 from p2ptrain.node.strategies import load

@@ -7,10 +7,10 @@ import click
 import msgspec
 
 from p2ptrain.cli.common.context import pass_home
-from p2ptrain.cli.common.output import json_option, print_result, say, table, warn
+from p2ptrain.cli.common.output import json_option, print_result, say, warn
 from p2ptrain.cli.common.progress import status_line_hidden
 from p2ptrain.control.api import Setting, Settings
-from p2ptrain.display.formatting import setting_value
+from p2ptrain.display.formatting import setting_value, table
 from p2ptrain.home.config import find, load_config, read_config, read_file
 from p2ptrain.home.home import Home
 from p2ptrain.home.settings import HEAD, in_toml, replace_file, show, write

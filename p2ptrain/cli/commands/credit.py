@@ -5,9 +5,9 @@ from pathlib import Path
 import click
 
 from p2ptrain.cli.common.context import pass_home
-from p2ptrain.cli.common.output import confirm, json_option, say, table, write_json
+from p2ptrain.cli.common.output import confirm, json_option, say, write_json
 from p2ptrain.daemon.public.credit import read_checked, write_checked
-from p2ptrain.display.formatting import checked, human_bytes, human_seconds, is_helper, is_witnessed
+from p2ptrain.display.formatting import checked, human_bytes, human_seconds, is_helper, is_witnessed, table
 from p2ptrain.display.svg import badge
 from p2ptrain.home.home import Home, lock_home
 from p2ptrain.home.swarms import SwarmFolder

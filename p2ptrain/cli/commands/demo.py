@@ -27,11 +27,11 @@ from p2ptrain.cli.common.options import (
     parse_settings,
     strategy_option,
 )
-from p2ptrain.cli.common.output import check_writable, json_option, print_result, say, table
-from p2ptrain.cli.common.progress import poll, waiting
+from p2ptrain.cli.common.output import check_writable, json_option, print_result, say
+from p2ptrain.cli.common.progress import waiting
 from p2ptrain.control.api import Status
 from p2ptrain.display import roster, run_summary
-from p2ptrain.display.formatting import human_bytes, percent
+from p2ptrain.display.formatting import human_bytes, percent, table
 from p2ptrain.display.svg import SHARE, TIMES, XY, Chart, ChartCurve, choose_scale, draw
 from p2ptrain.home.home import Home
 from p2ptrain.home.swarms import Swarms
@@ -41,6 +41,7 @@ from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import PeerId, peer_from_text
 from p2ptrain.system.installation import shell_line
+from p2ptrain.system.polling import poll
 from p2ptrain.trainer.process.messages import take_pipes
 
 STEPS = {"fashion": 3000, "digits": 20_000}

@@ -17,13 +17,14 @@ from p2ptrain.cli.common.options import (
     personal_option,
     set_option,
 )
-from p2ptrain.cli.common.output import LINE_CHARS_MAX, json_option, print_result, say, table, warn
+from p2ptrain.cli.common.output import json_option, print_result, say, warn
 from p2ptrain.cli.common.progress import waiting
 from p2ptrain.display import scorecard, scores
-from p2ptrain.display.formatting import lasting, number, percent
+from p2ptrain.display.formatting import lasting, number, percent, table
 from p2ptrain.display.progress import TEXT_TASKS
 from p2ptrain.home import result as home_result
 from p2ptrain.home.home import Home
+from p2ptrain.operations.frontend import LINE_CHARS_MAX
 from p2ptrain.operations.home import find_swarm
 from p2ptrain.operations.results.models import (
     attached_result,

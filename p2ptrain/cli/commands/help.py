@@ -2,8 +2,9 @@
 
 import click
 
-from p2ptrain.cli.common.output import EXIT_CODES, table
+from p2ptrain.cli.common.output import EXIT_CODES
 from p2ptrain.cli.main import LISTS_ALL
+from p2ptrain.display.formatting import table
 
 
 @click.command(

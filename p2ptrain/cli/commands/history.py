@@ -8,9 +8,9 @@ import click
 import msgspec
 
 from p2ptrain.cli.common.context import pass_home
-from p2ptrain.cli.common.output import json_option, say, table, warn, write_json
+from p2ptrain.cli.common.output import json_option, say, warn, write_json
 from p2ptrain.control.api import Point, Turn
-from p2ptrain.display.formatting import evenly_spaced, human_bytes, number, percent
+from p2ptrain.display.formatting import evenly_spaced, human_bytes, number, percent, table
 from p2ptrain.home.home import Home
 from p2ptrain.operations.home import find_swarm
 

@@ -12,12 +12,10 @@ from p2ptrain.cli.common.consent import ask_before_others_come
 from p2ptrain.cli.common.context import pass_home
 from p2ptrain.cli.common.options import DURATION, swarm_option, yes_option
 from p2ptrain.cli.common.output import (
-    LINE_CHARS_MAX,
     is_quiet,
     json_option,
     print_for_reading,
     say,
-    table,
     verbose_option,
     warn,
     write_json,
@@ -28,6 +26,7 @@ from p2ptrain.daemon.peers.invites import Invites
 from p2ptrain.daemon.peers.public_invite import invite_to_pass_on
 from p2ptrain.daemon.peers.reachability import is_only_here
 from p2ptrain.daemon.public.owners import ensure_succession
+from p2ptrain.display.formatting import table
 from p2ptrain.display.invites import data_note, draw_qr, join_command, width
 from p2ptrain.home.home import Home, modules_of
 from p2ptrain.home.swarms import SwarmFolder, own_identity
@@ -37,6 +36,7 @@ from p2ptrain.net.admission.invite_link import link_of, read_invitation, valid_p
 from p2ptrain.net.admission.swarm_list import withdraw_listing
 from p2ptrain.net.admission.swarm_state import Profile
 from p2ptrain.net.trust.certificates import Role, wall_clock
+from p2ptrain.operations.frontend import LINE_CHARS_MAX
 from p2ptrain.operations.home import daemon_status, find_swarm, notify_daemon
 from p2ptrain.operations.swarms.invites import reachability, validity
 from p2ptrain.operations.swarms.publishing import members_who_pause

@@ -12,10 +12,11 @@ import msgspec
 
 from p2ptrain.cli.common.context import pass_home
 from p2ptrain.cli.common.options import NATURAL
-from p2ptrain.cli.common.progress import POLL_INTERVAL_S, status_line_hidden
+from p2ptrain.cli.common.progress import status_line_hidden
 from p2ptrain.control.api import SCHEMA
 from p2ptrain.home.home import Home
 from p2ptrain.protocol.errors import P2PTrainError
+from p2ptrain.system.polling import POLL_INTERVAL_S
 
 LEVELS = ("debug", "info", "warning", "error")
 LOG_LINE = re.compile(r"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d{3}) (\w+) +(.*)", re.DOTALL)

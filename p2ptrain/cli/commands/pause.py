@@ -6,12 +6,6 @@ import click
 
 from p2ptrain.cli.common.context import pass_home
 from p2ptrain.cli.common.output import say
-from p2ptrain.cli.common.starting.background import (  # noqa: F401
-    DETACHED,
-    START_TIMEOUT_S,
-    STARTUP_DISK_BYTES,
-    start_detached,
-)
 from p2ptrain.display.formatting import seconds_until
 from p2ptrain.home.home import Home
 from p2ptrain.operations.home import connect

@@ -5,11 +5,11 @@ from datetime import datetime
 import click
 
 from p2ptrain.cli.common.context import pass_home
-from p2ptrain.cli.common.output import json_option, say, table, write_json
+from p2ptrain.cli.common.output import json_option, say, write_json
 from p2ptrain.cli.main import DefaultGroup
 from p2ptrain.control.api import Account, PeerCommand, Status
 from p2ptrain.display import roster as display_roster
-from p2ptrain.display.formatting import human_bytes, human_seconds, number, percent, round_trip
+from p2ptrain.display.formatting import human_bytes, human_seconds, number, percent, round_trip, table
 from p2ptrain.display.names import with_names
 from p2ptrain.display.progress import perplexity, progress_of
 from p2ptrain.home.home import Home

@@ -5,11 +5,12 @@ import click
 from p2ptrain.cli.commands.stop import stop as stop_daemon
 from p2ptrain.cli.common.context import pass_home
 from p2ptrain.cli.common.output import Exit, json_option, print_result, say
-from p2ptrain.cli.common.progress import poll, waiting
+from p2ptrain.cli.common.progress import waiting
 from p2ptrain.daemon.service import ServiceManager, service_of
 from p2ptrain.home.home import Home
 from p2ptrain.operations.home import daemon_status
 from p2ptrain.protocol.errors import P2PTrainError
+from p2ptrain.system.polling import poll
 
 START_TIMEOUT_S = 30.0
 

@@ -23,10 +23,7 @@ from p2ptrain.cli.common.options import (
 )
 from p2ptrain.cli.common.output import is_quiet, say, verbose_option
 from p2ptrain.cli.common.progress import waiting
-from p2ptrain.cli.common.starting.background import (  # noqa: F401
-    DETACHED,
-    START_TIMEOUT_S,
-    STARTUP_DISK_BYTES,
+from p2ptrain.cli.common.starting.background import (
     start_detached,
 )
 from p2ptrain.control.api import Status

@@ -11,10 +11,8 @@ import click
 
 from p2ptrain.cli.common import status_in_brief, streams
 from p2ptrain.cli.common.context import pass_home
-from p2ptrain.cli.common.output import LINE_CHARS_MAX, Exit, json_option, verbose_option, write_json
+from p2ptrain.cli.common.output import Exit, json_option, verbose_option, write_json
 from p2ptrain.cli.common.progress import status_line_hidden, waiting
-from p2ptrain.cli.common.status_in_brief import COLOURS as COLOURS
-from p2ptrain.cli.common.status_in_brief import GLYPHS as GLYPHS
 from p2ptrain.cli.common.status_in_brief import state_of, until
 from p2ptrain.control import build
 from p2ptrain.control.api import Contribution, DeviceView, Status
@@ -33,6 +31,7 @@ from p2ptrain.display import (
 from p2ptrain.display import roster as display_roster
 from p2ptrain.display.formatting import human_bytes, human_seconds
 from p2ptrain.home.home import Home
+from p2ptrain.operations.frontend import LINE_CHARS_MAX
 from p2ptrain.operations.home import connect
 from p2ptrain.protocol.errors import ControlError, writing
 from p2ptrain.protocol.types import clean, plural

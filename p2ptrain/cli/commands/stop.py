@@ -8,12 +8,6 @@ from p2ptrain.cli.common.options import (
 )
 from p2ptrain.cli.common.output import say
 from p2ptrain.cli.common.progress import waiting
-from p2ptrain.cli.common.starting.background import (  # noqa: F401
-    DETACHED,
-    START_TIMEOUT_S,
-    STARTUP_DISK_BYTES,
-    start_detached,
-)
 from p2ptrain.home.home import Home
 from p2ptrain.operations.home import connect
 from p2ptrain.operations.stopping import (

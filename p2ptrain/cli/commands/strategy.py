@@ -6,9 +6,10 @@ from typing import Any
 
 import click
 
-from p2ptrain.cli.common.output import Exit, json_option, print_result, say, table, write_json
+from p2ptrain.cli.common.output import Exit, json_option, print_result, say, write_json
 from p2ptrain.cli.common.progress import waiting
 from p2ptrain.coordination.contract import Rules
+from p2ptrain.display.formatting import table
 from p2ptrain.node.strategies import installed, load
 from p2ptrain.node.strategies import names as built_in_names
 from p2ptrain.operations.tasks.descriptions import (

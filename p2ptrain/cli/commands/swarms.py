@@ -9,9 +9,10 @@ from typing import Any
 import click
 
 from p2ptrain.cli.common.context import pass_home
-from p2ptrain.cli.common.output import check_writable, json_option, say, table, warn, wrap, write_json
+from p2ptrain.cli.common.output import check_writable, json_option, say, warn, wrap, write_json
 from p2ptrain.cli.common.progress import waiting
 from p2ptrain.daemon.peers.invites import entry_points
+from p2ptrain.display.formatting import table
 from p2ptrain.home.home import Home
 from p2ptrain.home.swarms import Swarms, own_identity
 from p2ptrain.net.admission.invite import decode_invite

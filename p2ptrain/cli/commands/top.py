@@ -10,8 +10,6 @@ from p2ptrain.cli.commands.status import FILE
 from p2ptrain.cli.common.context import pass_home
 from p2ptrain.cli.common.output import say
 from p2ptrain.cli.common.progress import status_line_hidden
-from p2ptrain.cli.common.status_in_brief import COLOURS as COLOURS
-from p2ptrain.cli.common.status_in_brief import GLYPHS as GLYPHS
 from p2ptrain.control.recording import read_recording
 from p2ptrain.home.home import Home
 from p2ptrain.protocol.errors import ConfigError

@@ -13,10 +13,11 @@ from p2ptrain.cli.common.loading import attached_swarm, load_model
 from p2ptrain.cli.common.options import (
     device_option,
 )
-from p2ptrain.cli.common.output import LINE_CHARS_MAX, say
+from p2ptrain.cli.common.output import say
 from p2ptrain.cli.common.predictions import write_predictions
 from p2ptrain.cli.common.progress import waiting
 from p2ptrain.home.home import Home
+from p2ptrain.operations.frontend import LINE_CHARS_MAX
 from p2ptrain.operations.home import find_swarm
 from p2ptrain.operations.results.models import (
     setup_of,

@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2ptrain.cli.common import data_flags, group_flags
 from p2ptrain.cli.common.options import parse_settings
-from p2ptrain.display.progress import rounded
+from p2ptrain.display.formatting import rounded
 from p2ptrain.operations.data.files import resolve_data_path
 from p2ptrain.operations.plans import group_wishes
 from p2ptrain.operations.plans.plan_text import in_hours, indented, shortfall

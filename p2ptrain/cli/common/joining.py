@@ -10,7 +10,7 @@ import click
 from p2ptrain.cli.common import keyboard, terms
 from p2ptrain.cli.common.consent import ask_about
 from p2ptrain.cli.common.front_door import neighbours
-from p2ptrain.cli.common.output import LINE_CHARS_MAX, say, warn
+from p2ptrain.cli.common.output import say, warn
 from p2ptrain.control.api import Status
 from p2ptrain.display import brevity
 from p2ptrain.home import consent, damage
@@ -18,6 +18,7 @@ from p2ptrain.home.config import Config, load_config
 from p2ptrain.home.home import Home, modules_of, untrusted_module_error
 from p2ptrain.home.swarms import OwnData, SwarmFolder, Swarms, new_seed, own_identity
 from p2ptrain.migrations.manifest import read_manifest
+from p2ptrain.migrations.state import openings
 from p2ptrain.net.admission.admitting import Welcome
 from p2ptrain.net.admission.invite import Invite
 from p2ptrain.net.admission.invite_link import TEXT_CHARS_MAX, Invitation, read_invitation
@@ -27,6 +28,7 @@ from p2ptrain.net.trust.certificates import Role
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.node import strategies
 from p2ptrain.operations.data.files import check_compatible, resolve_data_path
+from p2ptrain.operations.frontend import LINE_CHARS_MAX
 from p2ptrain.operations.home import settings_or_defaults
 from p2ptrain.operations.plans import fit, plan_text
 from p2ptrain.operations.plans.consent import agree
@@ -206,7 +208,7 @@ def _what_leaves(manifest: Manifest, state: SwarmState, path: str, *, yes: bool)
     check_compatible(manifest, path, yes=yes)
     lines = screen.short(manifest, path, swarm_files.current().folder, is_founder=False)
     is_told = brevity.is_on() and state.profile is not None and bool(state.profile.invite)  # among the terms
-    if consent.openings(state) and not is_told:
+    if openings(state) and not is_told:
         lines.append("this swarm is public: anyone may join, and copy the model")
     return lines
 

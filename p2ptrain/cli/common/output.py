@@ -21,8 +21,7 @@ from p2ptrain import __version__
 from p2ptrain.cli.common import streams, subject
 from p2ptrain.control.api import SCHEMA
 from p2ptrain.display import brevity
-from p2ptrain.display.formatting import table as table
-from p2ptrain.operations.frontend import LINE_CHARS_MAX as LINE_CHARS_MAX
+from p2ptrain.operations.frontend import LINE_CHARS_MAX
 from p2ptrain.protocol.errors import (
     ConfigError,
     InviteError,

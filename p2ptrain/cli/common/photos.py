@@ -7,10 +7,11 @@ from pathlib import Path
 
 import click
 
-from p2ptrain.cli.common.output import say, table
+from p2ptrain.cli.common.output import say
 from p2ptrain.cli.common.predictions import write_predictions
 from p2ptrain.cli.common.progress import waiting
 from p2ptrain.data.loaders import images
+from p2ptrain.display.formatting import table
 from p2ptrain.operations.results.photos import answers
 from p2ptrain.operations.results.sorting import SURE, Sorter
 from p2ptrain.protocol.errors import ConfigError

@@ -14,12 +14,10 @@ from typing import Any, TextIO, TypeVar, cast
 
 import click
 
-from p2ptrain.cli.common.output import LINE_CHARS_MAX, QUIET
+from p2ptrain.cli.common.output import QUIET
 from p2ptrain.display.formatting import human_seconds
-from p2ptrain.operations.frontend import Activity as Activity
+from p2ptrain.operations.frontend import LINE_CHARS_MAX, Activity
 from p2ptrain.protocol.types import clean
-from p2ptrain.system.polling import POLL_INTERVAL_S as POLL_INTERVAL_S
-from p2ptrain.system.polling import poll as poll
 from p2ptrain.trainer import activity as trainer_activity
 
 SILENCE_S = 1.0

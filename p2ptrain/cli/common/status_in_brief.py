@@ -2,11 +2,12 @@
 
 from datetime import datetime
 
-from p2ptrain.cli.common.output import LINE_CHARS_MAX, paint
+from p2ptrain.cli.common.output import paint
 from p2ptrain.control.api import Status
 from p2ptrain.display import brevity, formatting, history, progress, run_summary, scorecard, scores
 from p2ptrain.display import roster as display_roster
 from p2ptrain.display.formatting import clock, human_seconds
+from p2ptrain.operations.frontend import LINE_CHARS_MAX
 from p2ptrain.protocol.types import clean
 
 GLYPHS = {"waiting": "◌", "starting": "◌", "paused": "◌", "recovering": "✖"}

@@ -1,9 +1,9 @@
 """What joining a swarm takes and gives, in full and in brief. `budget` is what joining sets, if anything."""
 
-from p2ptrain.cli.common.output import LINE_CHARS_MAX
 from p2ptrain.home.config import Config, stays_awake
 from p2ptrain.net.admission.swarm_state import Profile
 from p2ptrain.net.trust.identity import Identity, nickname
+from p2ptrain.operations.frontend import LINE_CHARS_MAX
 from p2ptrain.operations.plans import in_brief as plan_in_brief
 from p2ptrain.operations.plans import plan_text
 from p2ptrain.operations.tasks.listing import catalogue, data_label

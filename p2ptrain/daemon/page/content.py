@@ -19,10 +19,12 @@ from p2ptrain.daemon.page.server import WebResource
 from p2ptrain.daemon.page.summary import AgreedProgress, CurvePoint, measurements
 from p2ptrain.display import curve as display_curve
 from p2ptrain.display import curve_svg, formatting, invites, progress, svg
+from p2ptrain.display.formatting import rounded
 from p2ptrain.display.milestones import sentence_of
 from p2ptrain.membership.credit.table import CreditTable
 from p2ptrain.protocol.types import clean
 from p2ptrain.strategies.diloco.state.catalogue import Catalogue
+from p2ptrain.system import installation
 from p2ptrain.trainer.process.messages import IMAGE_SIDE_MAX
 
 SCRIPTS = ("page.js", "lean-qr.js")
@@ -163,7 +165,7 @@ def _template() -> jinja2.Template:
     environment.filters.update(
         text=_text,
         checked=formatting.checked,
-        rounded=progress.rounded,
+        rounded=rounded,
         perplexity=progress.perplexity,
         bits_per_byte=progress.shown_bits_per_byte,
         image_url=_image_url,
@@ -176,7 +178,8 @@ def _template() -> jinja2.Template:
     )
     environment.tests["helper"] = formatting.is_helper
     words = {
-        "install": invites,
+        "install": installation,
+        "invites": invites,
         "words": progress,
         "ending": _ending,
         "basis": _basis,

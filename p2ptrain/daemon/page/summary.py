@@ -168,10 +168,8 @@ class SummaryStore:
 
     def _load(self) -> None:
         try:
-            saved = msgspec.msgpack.decode(self._path.read_bytes(), type=list[bytes])
-        except FileNotFoundError:
-            return
-        except (OSError, msgspec.DecodeError) as error:
+            saved = durable.read(self._path, list[bytes], msgspec.msgpack) or []
+        except OSError as error:
             logger.warning("%s cannot be read, and will be fetched from members: %s", self._path, error)
             return
         self.merge(saved[:WITNESSES_MAX], float("inf"))  # the clock may not be set yet

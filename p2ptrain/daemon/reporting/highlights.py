@@ -307,9 +307,7 @@ class Highlights:
 
 def _load(file: Path) -> HighlightsRecord:
     try:
-        return msgspec.json.decode(file.read_bytes(), type=HighlightsRecord)
-    except FileNotFoundError:
-        pass
-    except (OSError, msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        return durable.read(file, HighlightsRecord) or HighlightsRecord()
+    except OSError as error:
         logger.warning("%s cannot be read, so milestones start afresh: %s", file, error)
     return HighlightsRecord()

@@ -29,7 +29,7 @@ from p2ptrain.node.node import Node
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.messages import Report
 from p2ptrain.protocol.types import Seconds, clean, peer_from_text
-from p2ptrain.system import durable, portable
+from p2ptrain.system import durable
 from p2ptrain.trainer import token_bytes as trainer_token_bytes
 from p2ptrain.trainer.process.messages import SampleRequest
 
@@ -329,10 +329,8 @@ class ProgressTracker:
 
 def load_record(file: Path, counts: str) -> ProgressRecord:
     try:
-        record = msgspec.json.decode(portable.retry_while_locked(file.read_bytes), type=ProgressRecord)
-    except FileNotFoundError:
-        return ProgressRecord(counts)
-    except (OSError, msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        record = durable.read(file, ProgressRecord) or ProgressRecord(counts)
+    except OSError as error:
         logger.warning("%s cannot be read, so the age of figures is unknown: %s", file, error)
         return ProgressRecord(counts)
     return (

@@ -29,7 +29,7 @@ from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.types import Seconds
-from p2ptrain.system import durable, portable
+from p2ptrain.system import durable
 from p2ptrain.trainer.process import messages
 from p2ptrain.trainer.process.messages import DeviceInfo
 
@@ -100,8 +100,8 @@ class EnforcerState(Struct, frozen=True):
 def load(path: Path) -> EnforcerState:
     """Load the saved state, or the defaults if the file is missing or unreadable."""
     try:
-        return msgspec.json.decode(portable.retry_while_locked(path.read_bytes), type=EnforcerState)
-    except (OSError, msgspec.DecodeError, UnicodeDecodeError):
+        return durable.read(path, EnforcerState) or EnforcerState()
+    except OSError:
         return EnforcerState()
 
 

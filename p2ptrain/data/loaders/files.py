@@ -19,8 +19,7 @@ from p2ptrain.data.loaders.catalogue import SETS, DatasetInfo
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import GIB, MIB
 from p2ptrain.system import caches
-from p2ptrain.trainer.data.folders import VARIABLE as VARIABLE
-from p2ptrain.trainer.data.folders import data_folders
+from p2ptrain.trainer.data.folders import VARIABLE, data_folders
 
 BYTES_MAX = GIB
 """The limit for a file in memory: six times the largest known one, CIFAR-100's training data."""

@@ -19,6 +19,9 @@ LIBHEIF_MIN = (1, 23, 4)
 BYTES_MAX = 64 * MIB
 """The decoders read a whole file even for its header."""
 
+BOXES_MAX = 16
+"""The pixels are in the third or fourth."""
+
 _decoding = threading.Lock()
 
 
@@ -31,7 +34,23 @@ def formats_for(content: IO[bytes]) -> tuple[str, ...]:
     """Return the formats in which Pillow may try such a file. Raises UnusableFileError."""
     if content.seek(0, os.SEEK_END) > BYTES_MAX:
         raise UnusableFileError(f"it holds more than {BYTES_MAX} bytes", "use a smaller file")
+    if _is_cut_short(content):
+        raise UnusableFileError("it is cut short", "copy the file again")
     return FORMATS if _has_heif() else FORMATS[:1]
+
+
+def _is_cut_short(content: IO[bytes]) -> bool:
+    """Libheif makes up the missing end of a picture. Each box begins with its size (ISO/IEC 14496-12)."""
+    size = content.seek(0, os.SEEK_END)
+    start = 0
+    for _ in range(BOXES_MAX):
+        content.seek(start)
+        head = content.read(16)
+        length = int.from_bytes(head[:4])
+        start += int.from_bytes(head[8:]) if length == 1 else length
+        if head[4:8] == b"mdat" or start >= size:
+            return start > size
+    return False
 
 
 def refusal() -> UnusableFileError:

@@ -49,6 +49,7 @@ _DOCUMENTS = ("application/pdf", "application/zip")
 """They can begin like text. Other media types prove nothing: a table's `BMI` begins like a bitmap."""
 
 _USUAL = "\t\n\v\f\r\x1a\x1b"
+_ORDINARY = _USUAL.encode() + bytes(range(32, 256))
 _STRANGE_SHARE = 0.01
 """Text has hardly any characters that mean nothing. Numbers of 16 bits, such as token ids, have many."""
 
@@ -111,6 +112,8 @@ def _refusal(head: bytes, encoding: str, media_type: str) -> tuple[str, str]:
     for start, refusal in _ONLY_LOOKS_LIKE_TEXT.items():
         if head.startswith(start):
             return refusal
+    if media_type == "application/x-tar":
+        return "it is a tar archive", _SAVE
     text = head.decode(encoding if _is_wide(encoding) else "ascii", "replace")
     strange = sum(
         count
@@ -145,6 +148,10 @@ def unicode_of(file: Path, stream: IO[bytes]) -> str:
 def _older_encoding(file: Path, stream: IO[bytes], given: str, account: ReadingReport) -> str:
     if given == MIXED:
         return MIXED
+    if any(
+        len(one.translate(None, _ORDINARY)) > max(1, _STRANGE_SHARE * len(one)) for one in _blocks(stream)
+    ):
+        raise unreadable(file, f"{_BINARY} throughout", _SAVE)
     if not (found := given or guess(foreign_words(stream))):
         raise unreadable(file, "it is not UTF-8, and its encoding is unclear", HINT)
     sample = b" ".join(dict.fromkeys(islice(foreign_words(stream), 100)))

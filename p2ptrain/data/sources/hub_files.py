@@ -14,9 +14,8 @@ from msgspec.structs import replace
 
 from p2ptrain.data.loaders import files, images
 from p2ptrain.data.loaders.download import StderrProgress
-from p2ptrain.data.own_files import listed, notify
 from p2ptrain.data.sources import layout, packed
-from p2ptrain.data.sources.reading_report import detail
+from p2ptrain.data.sources.reading_report import detail, listed, notify
 from p2ptrain.data.storage import hub
 from p2ptrain.data.storage.index import SOURCES_MAX, HubFile, HubRange, HubSet
 from p2ptrain.display.formatting import human_bytes

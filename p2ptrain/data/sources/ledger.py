@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from p2ptrain.coordination.result import OTHER_DATA
 from p2ptrain.data.sources.reading_report import notify
 from p2ptrain.data.sources.splits import LEFT_OUT, TRAIN, Numbers, are_among
-from p2ptrain.system import durable, portable
+from p2ptrain.system import durable
 from p2ptrain.trainer import data_record, swarm_files
 
 NEW = -1
@@ -231,8 +231,10 @@ class Ledger:
 def _decode(file: Path) -> Entries | None:
     """Return None if the file is missing or damaged."""
     try:
-        entries = msgspec.msgpack.decode(portable.retry_while_locked(file.read_bytes), type=Entries)
-    except (OSError, msgspec.DecodeError, UnicodeDecodeError):
+        entries = durable.read(file, Entries, msgspec.msgpack)
+    except OSError:
+        return None
+    if entries is None:
         return None
     is_unchecked = not (entries.serial or entries.checksum)
     is_whole = is_unchecked or entries.checksum == entries.summed()

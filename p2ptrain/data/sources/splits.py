@@ -133,11 +133,6 @@ def spread(count: int, share: float = 0.1) -> Numbers:
     return kinds
 
 
-def numbers_of(split: str, count: int) -> Numbers:
-    """Return all numbers below `count` that `split_of` gives to a split."""
-    return np.flatnonzero(spread(count) == SPLITS.index(split))
-
-
 def split_of(number: int) -> str:
     """Return the split of the n-th example. Validation and test each get a tenth, with no fixed period."""
     if number < 3:

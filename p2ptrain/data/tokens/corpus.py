@@ -25,7 +25,7 @@ from torch.utils.data import Dataset
 
 from p2ptrain.data.loaders import files
 from p2ptrain.data.loaders.download import StderrProgress
-from p2ptrain.data.own_files import notify
+from p2ptrain.data.sources.reading_report import notify
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.limits import KIB, MIB
 from p2ptrain.system import portable

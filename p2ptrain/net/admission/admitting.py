@@ -24,7 +24,6 @@ from p2ptrain.net.admission.invite import (
     invite_digest,
 )
 from p2ptrain.net.admission.swarm_state import STATE_BYTES_MAX
-from p2ptrain.net.channel.versions import OtherProtocolError
 from p2ptrain.net.trust.authority import LEAF_LIFE, Issuer, renewal_due
 from p2ptrain.net.trust.certificates import (
     Clock,
@@ -109,10 +108,6 @@ class JoinRefusedError(RefusedError):
     def __init__(self, refusal: Refusal) -> None:
         super().__init__(*_MESSAGES[refusal])
         self.refusal = refusal
-
-
-def refusal_for(error: OtherProtocolError) -> JoinRefusedError:
-    return JoinRefusedError(Refusal.NEWER if error.is_newer else Refusal.OLDER)
 
 
 class Welcome(Struct, frozen=True):

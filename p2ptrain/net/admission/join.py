@@ -29,7 +29,6 @@ from p2ptrain.net.admission.admitting import (
     Refusal,
     Welcome,
     is_public_request,
-    refusal_for,
 )
 from p2ptrain.net.admission.invite import EntryPoint, Invite
 from p2ptrain.net.admission.swarm_state import read_state
@@ -401,6 +400,10 @@ async def _ask(issuer: PeerId, entry_points: list[EntryPoint], request: bytes, a
     if status != 200:
         raise UnreachableError("it does not admit members")
     return body
+
+
+def refusal_for(error: OtherProtocolError) -> JoinRefusedError:
+    return JoinRefusedError(Refusal.NEWER if error.is_newer else Refusal.OLDER)
 
 
 def _refusal(word: bytes) -> RefusedError:

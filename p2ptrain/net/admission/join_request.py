@@ -22,8 +22,8 @@ from msgspec import Meta, Struct
 
 from p2ptrain.net.address_book import AddressBook
 from p2ptrain.net.addresses import Address, AddressFilter, plain_host
-from p2ptrain.net.admission.admitting import JoinRefusedError, Refusal, Welcome, refusal_for
-from p2ptrain.net.admission.join import WELCOME_BYTES_MAX, check_welcome
+from p2ptrain.net.admission.admitting import JoinRefusedError, Refusal, Welcome
+from p2ptrain.net.admission.join import WELCOME_BYTES_MAX, check_welcome, refusal_for
 from p2ptrain.net.channel.server import JOIN_REQUEST_PATH
 from p2ptrain.net.channel.versions import OtherProtocolError
 from p2ptrain.net.event_loop import loop_time

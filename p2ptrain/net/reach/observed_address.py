@@ -143,11 +143,6 @@ class AddressObserver:
         """Clear the cache after a change of network."""
         self._until = float("-inf")
 
-    async def observed(self) -> tuple[Address, ...]:
-        """Return the external address of the last request, unless it is unknown or the NAT is symmetric."""
-        seen = await self._cached()
-        return (seen.outer,) if seen.outer and not seen.symmetric else ()
-
     @contextlib.asynccontextmanager
     async def open_port(self) -> AsyncIterator[PunchPort]:
         """Open a port for one punch and find its external address. Raises OSError if that is unknown."""

@@ -33,11 +33,6 @@ def nickname(peer: PeerId) -> str:
     return f"{first[peer[0] % len(first)]}-{second[peer[1] % len(second)]}"
 
 
-def write_private(path: Path, data: bytes) -> None:
-    """Write a file atomically, with mode 0600."""
-    durable.write(path, data)
-
-
 def read_private(path: Path) -> bytes:
     """Read a private file and, where possible, reset loose permissions to 0600. May raise OSError."""
     with portable.retry_while_locked(lambda: path.open("rb")) as file:

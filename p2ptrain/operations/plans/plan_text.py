@@ -4,8 +4,7 @@ from datetime import date, timedelta
 from typing import Any
 
 from p2ptrain.coordination import chat_steps
-from p2ptrain.display.formatting import human_bytes, human_seconds, lasting
-from p2ptrain.display.progress import rounded
+from p2ptrain.display.formatting import human_bytes, human_seconds, lasting, rounded
 from p2ptrain.home import settings
 from p2ptrain.home.config import Config, stays_awake
 from p2ptrain.home.home import Home

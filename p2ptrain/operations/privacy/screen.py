@@ -7,6 +7,7 @@ from pathlib import Path
 from p2ptrain.display import brevity
 from p2ptrain.home import consent
 from p2ptrain.home.swarms import SwarmFolder
+from p2ptrain.migrations.state import openings
 from p2ptrain.operations.privacy import disclosure
 from p2ptrain.operations.privacy.disclosure import Disclosure
 from p2ptrain.operations.swarms.summaries import what_a_summary_reveals
@@ -108,7 +109,7 @@ def full(folder: SwarmFolder, found: Disclosure) -> list[str]:
 
 
 def _audience(folder: SwarmFolder) -> str:
-    if consent.openings(folder.swarm_state()):
+    if openings(folder.swarm_state()):
         return "anyone, since the swarm is or was public"
     return "nobody yet" if is_alone(folder) else "the members and servers of this swarm, and later ones"
 

@@ -139,12 +139,12 @@ def _format_default(default: Any) -> str:
 
 
 def module_of(rules: Rules) -> ModuleType:
-    return sys.modules[rules.build.__module__]
+    """A built-in package describes itself in `__init__.py`."""
+    return sys.modules.get(f"p2ptrain.strategies.{rules.name}") or sys.modules[rules.build.__module__]
 
 
 def module_document(rules: Rules) -> str:
-    """Return the docstring of the strategy's module. A built-in package describes itself in `__init__.py`."""
-    return inspect.getdoc(sys.modules.get(f"p2ptrain.strategies.{rules.name}") or module_of(rules)) or ""
+    return inspect.getdoc(module_of(rules)) or ""
 
 
 def summary_of(rules: Rules) -> str:

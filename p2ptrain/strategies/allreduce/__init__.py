@@ -16,6 +16,6 @@ Source: Patarasuk and Yuan 2009.
 """
 
 from p2ptrain.strategies.allreduce.protocol import Config
-from p2ptrain.strategies.allreduce.strategy import MESSAGES, Strategy
+from p2ptrain.strategies.allreduce.strategy import MESSAGES, PHASES, Phase, Strategy
 
-__all__ = ["MESSAGES", "Config", "Strategy"]
+__all__ = ["MESSAGES", "PHASES", "Config", "Phase", "Strategy"]

@@ -15,14 +15,13 @@ from p2ptrain.coordination.bookkeeping import offer_of, split_evenly
 from p2ptrain.coordination.contract import Context, Event, PeerMessage
 from p2ptrain.coordination.deadlines import AdaptiveDeadline, Patience
 from p2ptrain.coordination.leader_election import AHEAD_MAX
-from p2ptrain.coordination.terms.barrier import TICK_S as TICK_S
+from p2ptrain.coordination.terms.barrier import TICK_S
 from p2ptrain.coordination.terms.leadership import Leadership
 from p2ptrain.coordination.terms.roll_call import RollCall
 from p2ptrain.protocol.effects import Effect, Send, SetTimer
 from p2ptrain.protocol.inputs import TimerFired
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import PeerId, Seconds
-from p2ptrain.strategies.allreduce.inspection import LIE_FACTOR as LIE_FACTOR
 from p2ptrain.strategies.allreduce.inspection import Inspection
 from p2ptrain.strategies.allreduce.protocol import (
     COUNT_BITS,

@@ -13,7 +13,6 @@ from p2ptrain.coordination.claims import claim_limit
 from p2ptrain.coordination.contract import Context, Event, PeerMessage
 from p2ptrain.coordination.deadlines import AdaptiveDeadline
 from p2ptrain.coordination.outer_step import Outer, OuterStep
-from p2ptrain.coordination.terms.leadership import WAIT_FACTOR as WAIT_FACTOR
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Note, Publish, Reduce, Send, SetTimer
 from p2ptrain.protocol.messages import Message

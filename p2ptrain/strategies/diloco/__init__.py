@@ -95,6 +95,7 @@ Use it when the model is too large for `gossip` to exchange often.
 #     daemon/training/kept_weights.py     the same on a server, on disk
 #     coordination/board.py               what it tells the node
 
-from p2ptrain.strategies.diloco.config import Config as Config
-from p2ptrain.strategies.diloco.strategy import MESSAGES as MESSAGES
-from p2ptrain.strategies.diloco.strategy import Strategy as Strategy
+from p2ptrain.strategies.diloco.config import Config
+from p2ptrain.strategies.diloco.strategy import MESSAGES, Strategy
+
+__all__ = ["MESSAGES", "Config", "Strategy"]

@@ -2,17 +2,11 @@
 
 import math
 
+from p2ptrain.coordination.decline import raised
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.rate_limit import TokenBucket
 from p2ptrain.protocol.types import Seconds
-from p2ptrain.strategies.diloco.state.rises import (
-    DOUBTFUL,
-    NOTICEABLE,
-    Measured,
-    has_rate_risen,
-    has_risen,
-    raised,
-)
+from p2ptrain.strategies.diloco.state.rises import DOUBTFUL, NOTICEABLE, Measured, has_rate_risen, has_risen
 
 SMOOTHED_STEPS = 16
 

@@ -23,7 +23,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from p2ptrain.coordination.decline import is_ruined
+from p2ptrain.coordination.decline import is_ruined, raised
 from p2ptrain.coordination.figures import Figure
 from p2ptrain.coordination.progress import LR_SCALE_MIN, Progress
 from p2ptrain.protocol.effects import Adopt, Effect, Note, OptimizerState
@@ -45,7 +45,6 @@ from p2ptrain.strategies.diloco.state.rises import (
     Measured,
     has_common_loss_risen,
     has_risen,
-    raised,
 )
 
 PROBATION_RATE = 0.25

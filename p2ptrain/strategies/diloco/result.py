@@ -15,7 +15,7 @@ from enum import Enum, auto
 from p2ptrain.coordination import progress
 from p2ptrain.coordination.claims import claim_limit
 from p2ptrain.coordination.contract import Context, Event
-from p2ptrain.coordination.decline import is_ruined
+from p2ptrain.coordination.decline import is_ruined, raised
 from p2ptrain.coordination.finalisation import Finalisation
 from p2ptrain.coordination.progress import Progress
 from p2ptrain.protocol.effects import Effect, Evaluate, Finish
@@ -25,7 +25,7 @@ from p2ptrain.protocol.types import OWN
 from p2ptrain.strategies.diloco.evaluation import Evaluation
 from p2ptrain.strategies.diloco.history.engine import Engine
 from p2ptrain.strategies.diloco.messages import Record
-from p2ptrain.strategies.diloco.state.rises import SPOILT, raised
+from p2ptrain.strategies.diloco.state.rises import SPOILT
 
 TOLERANCE = 0.1
 """A claimed loss may be off by this share. Without a goal in tokens, so may a result from the best."""

@@ -26,7 +26,8 @@ Sources: FedAvg, McMahan 2017; FedProx, Li 2020; FedBuff, Nguyen 2022; SCAFFOLD,
 control variates expressed as delta per step; personal heads, FedPer, Arivazhagan 2019.
 """
 
+from p2ptrain.strategies.federated.client import PHASES, Phase
 from p2ptrain.strategies.federated.protocol import Config
 from p2ptrain.strategies.federated.strategy import MESSAGES, Strategy, build
 
-__all__ = ["MESSAGES", "Config", "Strategy", "build"]
+__all__ = ["MESSAGES", "PHASES", "Config", "Phase", "Strategy", "build"]

@@ -16,7 +16,6 @@ from p2ptrain.coordination.bookkeeping import RequestTags, describe_claim
 from p2ptrain.coordination.claims import claim_limit
 from p2ptrain.coordination.contract import Context
 from p2ptrain.coordination.robust_mixing import RobustMixing
-from p2ptrain.coordination.terms.partition_merge import PartitionMerge as PartitionMerge
 from p2ptrain.protocol.effects import Accuse, Combine, Drop, Effect, Evaluate, Note
 from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed

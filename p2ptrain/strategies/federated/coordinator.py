@@ -15,7 +15,6 @@ from p2ptrain.coordination.error_feedback import ErrorFeedback
 from p2ptrain.coordination.global_weights import NewestWeights
 from p2ptrain.coordination.outer_step import OuterStep
 from p2ptrain.coordination.progress import Progress
-from p2ptrain.coordination.terms.handover import GRACE_S as GRACE_S
 from p2ptrain.coordination.terms.handover import Handover
 from p2ptrain.coordination.terms.leadership import Leadership
 from p2ptrain.coordination.terms.partition_merge import PartitionMerge

@@ -18,6 +18,7 @@ Sources: D-PSGD, Lian 2017; the pairing follows Ying 2021.
 """
 
 from p2ptrain.strategies.gossip.config import Config
+from p2ptrain.strategies.gossip.ending import PHASES, Phase
 from p2ptrain.strategies.gossip.strategy import MESSAGES, Strategy, build
 
-__all__ = ["MESSAGES", "Config", "Strategy", "build"]
+__all__ = ["MESSAGES", "PHASES", "Config", "Phase", "Strategy", "build"]

@@ -11,12 +11,9 @@ from random import Random
 from msgspec.structs import replace
 
 from p2ptrain.coordination import averaging_rule as rule
-from p2ptrain.coordination.averaging_rule import RATIO_MAX as RATIO_MAX
-from p2ptrain.coordination.averaging_rule import STALE_RATIO as STALE_RATIO
+from p2ptrain.coordination.averaging_rule import RATIO_MAX
 from p2ptrain.coordination.bookkeeping import copy_to
-from p2ptrain.coordination.outer_step import BEFORE as BEFORE
 from p2ptrain.coordination.outer_step import SHOWN, SlowWeights, Terms
-from p2ptrain.coordination.outer_step import SLOW as SLOW
 from p2ptrain.coordination.pair_exchange import Meeting
 from p2ptrain.coordination.robust_mixing import (
     RobustMixing,

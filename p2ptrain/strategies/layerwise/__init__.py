@@ -17,5 +17,6 @@ Sources: parallel layers, Zykina and Sharun 2025; local losses, Belilovsky 2020 
 
 from p2ptrain.strategies.layerwise.protocol import Config
 from p2ptrain.strategies.layerwise.strategy import MESSAGES, Strategy
+from p2ptrain.strategies.layerwise.worker import PHASES, Phase
 
-__all__ = ["MESSAGES", "Config", "Strategy"]
+__all__ = ["MESSAGES", "PHASES", "Config", "Phase", "Strategy"]

@@ -6,9 +6,6 @@ from p2ptrain.coordination.deadlines import Patience
 from p2ptrain.coordination.global_weights import NewestWeights, RoundWeights
 from p2ptrain.coordination.layer_blocks import BlockUpdate
 from p2ptrain.coordination.progress import Progress
-from p2ptrain.coordination.terms.failover import REPLY_S as REPLY_S
-from p2ptrain.coordination.terms.failover import TRIES as TRIES
-from p2ptrain.coordination.terms.failover import Failover as Failover
 from p2ptrain.coordination.terms.leadership import Leadership
 from p2ptrain.coordination.terms.recovery import Recovery
 from p2ptrain.protocol.effects import Effect, Send

@@ -11,6 +11,6 @@ Source: Li 2014, adapted to untrusted servers.
 """
 
 from p2ptrain.strategies.parameter_server.protocol import Config
-from p2ptrain.strategies.parameter_server.strategy import MESSAGES, Strategy
+from p2ptrain.strategies.parameter_server.strategy import MESSAGES, PHASES, Phase, Strategy
 
-__all__ = ["MESSAGES", "Config", "Strategy"]
+__all__ = ["MESSAGES", "PHASES", "Config", "Phase", "Strategy"]

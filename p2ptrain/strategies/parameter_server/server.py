@@ -19,7 +19,6 @@ from p2ptrain.coordination.outer_step import Outer, OuterStep
 from p2ptrain.coordination.robust_mixing import WORSE_MAX, RobustMixing
 from p2ptrain.coordination.terms import handover
 from p2ptrain.coordination.terms.barrier import Barrier
-from p2ptrain.coordination.terms.handover import AHEAD_MAX as AHEAD_MAX
 from p2ptrain.protocol.effects import Combine, Drop, Effect, Evaluate, Note, Publish, SetTimer
 from p2ptrain.protocol.inputs import Evaluated, Published
 from p2ptrain.protocol.messages import Offer

@@ -1,8 +1,6 @@
 """Translates between the assignment of shards and its messages."""
 
 from p2ptrain.coordination.contract import Context
-from p2ptrain.coordination.terms.posts import COMPLAINT_S as COMPLAINT_S
-from p2ptrain.coordination.terms.posts import PASSED_OVER_S as PASSED_OVER_S
 from p2ptrain.coordination.terms.posts import Posts
 from p2ptrain.protocol.types import PeerId
 from p2ptrain.strategies.parameter_server.protocol import Servers, Silent

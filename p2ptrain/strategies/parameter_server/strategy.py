@@ -28,9 +28,6 @@ from p2ptrain.strategies.parameter_server.worker import (
     ShardWorker,
     shard_ranges,
 )
-from p2ptrain.strategies.parameter_server.worker import (
-    TIMEOUT_S as TIMEOUT_S,
-)
 
 USUAL_STEPS = 50
 

@@ -18,7 +18,6 @@ from p2ptrain.coordination.download_queue import DownloadQueue
 from p2ptrain.coordination.error_feedback import ErrorFeedback
 from p2ptrain.coordination.progress import Progress
 from p2ptrain.coordination.robust_mixing import WORSE_MAX
-from p2ptrain.coordination.terms.posts import GIVE_UP as GIVE_UP
 from p2ptrain.protocol.effects import Adopt, Combine, Drop, Effect, Evaluate, Note, OptimizerState
 from p2ptrain.protocol.inputs import Evaluated, Published
 from p2ptrain.protocol.messages import Offer

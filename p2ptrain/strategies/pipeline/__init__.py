@@ -15,6 +15,6 @@ at 8 steps of delay and 0.90 to 0.92 at 40 (measured). Source: GPipe, 1811.06965
 """
 
 from p2ptrain.strategies.pipeline.protocol import Config
-from p2ptrain.strategies.pipeline.strategy import MESSAGES, Strategy
+from p2ptrain.strategies.pipeline.strategy import MESSAGES, PHASES, Phase, Strategy
 
-__all__ = ["MESSAGES", "Config", "Strategy"]
+__all__ = ["MESSAGES", "PHASES", "Config", "Phase", "Strategy"]

@@ -11,18 +11,13 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from p2ptrain.coordination.bookkeeping import offer_of, offered
-from p2ptrain.coordination.claims import BROKEN as BROKEN
-from p2ptrain.coordination.claims import is_within as is_within
 from p2ptrain.coordination.contract import Context, Event
 from p2ptrain.coordination.deadlines import AdaptiveDeadline
 from p2ptrain.coordination.download_queue import DownloadQueue
 from p2ptrain.coordination.global_weights import ROUND_MAX
 from p2ptrain.coordination.layer_blocks import JOINT, BlockMerge, BlockUpdate
 from p2ptrain.coordination.terms.barrier import Barrier
-from p2ptrain.coordination.terms.failover import WAITS_MAX as WAITS_MAX
-from p2ptrain.coordination.terms.planner import BASE as BASE
 from p2ptrain.coordination.terms.planner import Planner
-from p2ptrain.coordination.terms.plans import TIMEOUT_S as TIMEOUT_S
 from p2ptrain.coordination.terms.plans import PlanLink
 from p2ptrain.protocol.effects import Effect, Note, Publish, Send
 from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, Layer, LearnFailed, Published

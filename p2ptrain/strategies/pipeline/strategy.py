@@ -11,8 +11,6 @@ from p2ptrain.coordination.base_strategy import RESULT_CHOSEN, STEPS_DONE, BaseS
 from p2ptrain.coordination.bookkeeping import RequestTags, offer_of
 from p2ptrain.coordination.claims import is_within
 from p2ptrain.coordination.contract import Context, Event, PeerMessage, fetch_s
-from p2ptrain.coordination.deadlines import RENDEZVOUS_FACTOR as RENDEZVOUS_FACTOR
-from p2ptrain.coordination.deadlines import RENDEZVOUS_SHARE as RENDEZVOUS_SHARE
 from p2ptrain.coordination.deadlines import FailureDetector, Rendezvous
 from p2ptrain.coordination.layer_blocks import Block, is_block, ranges_of
 from p2ptrain.coordination.offer_check import OfferCheck

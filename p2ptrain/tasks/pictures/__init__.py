@@ -1,4 +1,4 @@
-"""A picture's way from its folder to a prediction. `tasks/pictures/task.py` makes the task `pictures` of these.
+"""A picture's way from its folder to a prediction. `task.py` makes the task `pictures` of these.
 
 Each file imports only those above it.
 

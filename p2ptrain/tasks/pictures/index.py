@@ -15,7 +15,7 @@ from p2ptrain.data.sources import splits
 from p2ptrain.data.sources.dividing import Division, Reading, divide, trained_among
 from p2ptrain.data.sources.groups import Groups, described
 from p2ptrain.data.sources.ledger import Ledger
-from p2ptrain.data.sources.reading_report import listed, notify
+from p2ptrain.data.sources.reading_report import ReadingReport, listed, notify
 from p2ptrain.data.sources.splits import TRAIN, split_named
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import clean

@@ -1,4 +1,4 @@
-"""A table's way from its file to a prediction. `tasks/table/task.py` makes the task `table` of these parts.
+"""A table's way from its file to a prediction. `task.py` makes the task `table` of these parts.
 
 Each file imports only those above it.
 

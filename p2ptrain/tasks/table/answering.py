@@ -8,7 +8,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from p2ptrain.data.sources.cells import column_key
-from p2ptrain.data.sources.reading_report import listed
+from p2ptrain.data.sources.reading_report import ReadingReport, listed
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import clean
 from p2ptrain.tasks.table import predictions, reading

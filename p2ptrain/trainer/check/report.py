@@ -10,8 +10,7 @@ from p2ptrain import __version__
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.manifest import Settings
 from p2ptrain.trainer.check import definition, training
-from p2ptrain.trainer.check.context import CheckContext
-from p2ptrain.trainer.check.context import TaskFinding as TaskFinding
+from p2ptrain.trainer.check.context import CheckContext, TaskFinding
 from p2ptrain.trainer.device import choose, describe
 from p2ptrain.trainer.task import package_of
 

@@ -43,7 +43,6 @@ from p2ptrain.trainer.device import (
 from p2ptrain.trainer.diloco.weights import IMMEDIATE, STATELESS, SharedWeights
 from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.process import messages, shard_link
-from p2ptrain.trainer.process.duty import SLICE_S as SLICE_S
 from p2ptrain.trainer.process.duty import TICK_S, DutyCycle, Pulse, WorkClock
 from p2ptrain.trainer.process.messages import ignore_signals, take_pipes
 from p2ptrain.trainer.sampling import sample_reply

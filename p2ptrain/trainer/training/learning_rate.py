@@ -15,7 +15,7 @@ from p2ptrain.coordination import averaging_rule as rule
 from p2ptrain.trainer.recipe import Recipe
 from p2ptrain.trainer.training import optimizer as optimizers
 from p2ptrain.trainer.training.gradients import SAMPLE, GradientSignal
-from p2ptrain.trainer.training.optimizer import Muon
+from p2ptrain.trainer.training.muon import Muon
 
 FINAL_MAX = 0.5
 """Members do not raise the last learning rate above this share of the first."""

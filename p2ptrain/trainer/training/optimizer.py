@@ -15,9 +15,7 @@ from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.trainer import recipe as recipes
 from p2ptrain.trainer.recipe import Recipe
 from p2ptrain.trainer.task import Task
-from p2ptrain.trainer.training.muon import Muon as Muon
-from p2ptrain.trainer.training.muon import muon_groups as muon_groups
-from p2ptrain.trainer.training.muon import orthogonalised as orthogonalised
+from p2ptrain.trainer.training.muon import Muon, muon_groups
 from p2ptrain.trainer.weights.vector import Vector
 
 ADAMW_DECAY = 0.01

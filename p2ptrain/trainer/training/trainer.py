@@ -36,7 +36,8 @@ from p2ptrain.trainer.training.micro_batches import (
     explain_batch_norm_error,
     split_batch,
 )
-from p2ptrain.trainer.training.optimizer import Muon, Number, TrainingState
+from p2ptrain.trainer.training.muon import Muon
+from p2ptrain.trainer.training.optimizer import Number, TrainingState
 from p2ptrain.trainer.training.precision import LossScale, compute_mode
 from p2ptrain.trainer.training.quick_rows import quickened
 from p2ptrain.trainer.training.statistics import Statistics

@@ -10,7 +10,7 @@ from rich.text import Text
 from p2ptrain.display import roster, run_summary
 from p2ptrain.display.formatting import human_bytes, human_seconds, number, percent, round_trip
 from p2ptrain.display.progress import OLD_S, perplexity, progress_of, quality
-from p2ptrain.display.run_summary import SEARCHES as SEARCHES
+from p2ptrain.display.run_summary import SEARCHES
 from p2ptrain.node.lifecycle import NodeView, PeerView
 from p2ptrain.protocol.types import clean
 from p2ptrain.tui.connection import ViewModel

@@ -121,7 +121,8 @@ def _row(member: Member, model: ViewModel, account: Account, width: int) -> Text
             ),
         )
     ]
-    speed = f"{display_roster.speed(member, account.example_tokens)} {display_roster.unit(account.example_tokens)}/s"
+    tokens = account.example_tokens
+    speed = f"{display_roster.speed(member, tokens)} {display_roster.unit(tokens)}/s"
     facts = [
         "" if member.is_online else display_roster.last_visit(member, model.time),
         state.reason,

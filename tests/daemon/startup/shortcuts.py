@@ -9,12 +9,12 @@ from importlib import import_module
 
 TIMERS = (
     ("daemon.peers.contacts", "SAVE_EVERY_S", 0.1),
-    ("daemon.storage.history", "BATCH_S", 0.1),
+    ("home.history", "BATCH_S", 0.1),
     ("daemon.resources.enforcer", "UNLOAD_AFTER_S", 1.0),
     ("daemon.training.shards", "HUB_RETRY_MAX_S", 5.0),
-    ("node._checkpoints", "CHECKPOINT_MIN_S", 2.0),
-    ("swarm.neighbours", "MAINTAIN_EVERY_S", 1.0),
-    ("swarm.neighbours", "BACKOFF_MAX_S", 2.0),
+    ("node.checkpoints", "CHECKPOINT_MIN_S", 2.0),
+    ("membership.neighbours", "MAINTAIN_EVERY_S", 1.0),
+    ("membership.neighbours", "BACKOFF_MAX_S", 2.0),
 )
 
 TORCH_PROGRAMS = {"p2ptrain.trainer.process.worker", "p2ptrain.trainer.process.probe"}

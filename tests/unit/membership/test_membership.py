@@ -6,8 +6,8 @@ import msgspec
 import pytest
 
 from p2ptrain.membership import anti_entropy, broadcast, neighbours
-from p2ptrain.membership.directory import TTL_S
-from p2ptrain.membership.membership import RENEW_TIMER, Members, Membership
+from p2ptrain.membership.directory import TTL_S, Members
+from p2ptrain.membership.membership import RENEW_TIMER, Membership
 from p2ptrain.membership.neighbours import BACKOFF_FIRST_S, BACKOFF_MAX_S
 from p2ptrain.membership.reputation import REFUSE_S, Reputation
 from p2ptrain.protocol import limits

@@ -6,7 +6,8 @@ from random import Random
 import pytest
 
 from p2ptrain.membership import anti_entropy, broadcast, neighbours
-from p2ptrain.membership.membership import Members, Membership
+from p2ptrain.membership.directory import Members
+from p2ptrain.membership.membership import Membership
 from p2ptrain.membership.neighbours import LINKS_MAX
 from p2ptrain.membership.reputation import Reputation
 from p2ptrain.protocol.effects import Dial, Effect, Hangup, SetTimer, Sign

@@ -5,7 +5,7 @@ import math
 import pytest
 
 from p2ptrain.coordination.contract import Context, Event
-from p2ptrain.node import node
+from p2ptrain.node import checkpoints
 from p2ptrain.node.ending.weight_evaluator import TAG as END_TAG
 from p2ptrain.node.lifecycle import TEST_TAG, State
 from p2ptrain.node.node import schedule_checkpoint
@@ -181,7 +181,7 @@ def test_a_trainer_that_comes_back_after_the_end_touches_nothing() -> None:
         others=(),
     )
     table.feed(READY, TrainerLost("killed", 5.0))
-    effects = table.feed(READY, TRAINED, NOW, TimerFired(node.CHECKPOINT_TIMER))
+    effects = table.feed(READY, TRAINED, NOW, TimerFired(checkpoints.CHECKPOINT_TIMER))
     assert learning(effects) == [Evaluate(TEST_TAG, (OWN,), Split.TEST)], "only the result is measured"
     assert only(Checkpoint, effects) == []
     assert table.node.state is State.FINISHED
@@ -219,10 +219,14 @@ def test_a_trainer_failure_is_logged_and_reaches_the_strategy() -> None:
 
 def test_saving_takes_a_bounded_share_of_the_time() -> None:
     table = Table(Scripted(keeps=b"memory"))
-    assert SetTimer(node.CHECKPOINT_TIMER, node.CHECKPOINT_MIN_S) in table.feed(READY)
-    assert table.feed(TimerFired(node.CHECKPOINT_TIMER)) == [Checkpoint(b"memory")]
-    for took_s, wait_s in ((0.01, node.CHECKPOINT_MIN_S), (1.0, 50.0), (60.0, node.CHECKPOINT_MAX_S)):
-        assert SetTimer(node.CHECKPOINT_TIMER, pytest.approx(wait_s)) in table.feed(Saved(50, took_s))
+    assert SetTimer(checkpoints.CHECKPOINT_TIMER, checkpoints.CHECKPOINT_MIN_S) in table.feed(READY)
+    assert table.feed(TimerFired(checkpoints.CHECKPOINT_TIMER)) == [Checkpoint(b"memory")]
+    for took_s, wait_s in (
+        (0.01, checkpoints.CHECKPOINT_MIN_S),
+        (1.0, 50.0),
+        (60.0, checkpoints.CHECKPOINT_MAX_S),
+    ):
+        assert SetTimer(checkpoints.CHECKPOINT_TIMER, pytest.approx(wait_s)) in table.feed(Saved(50, took_s))
     assert table.node.view(0.0).saved_step == 50
 
 
@@ -233,15 +237,15 @@ def test_checkpoints_get_rarer_while_the_trainer_keeps_running() -> None:
 
 def test_a_failed_checkpoint_is_retried() -> None:
     table = Table(Scripted(keeps=b"memory"))
-    table.feed(READY, TimerFired(node.CHECKPOINT_TIMER))
+    table.feed(READY, TimerFired(checkpoints.CHECKPOINT_TIMER))
     failed = table.feed(LearnFailed("checkpoint", "no space left on device"))
-    assert SetTimer(node.CHECKPOINT_TIMER, node.CHECKPOINT_MAX_S) in failed
+    assert SetTimer(checkpoints.CHECKPOINT_TIMER, checkpoints.CHECKPOINT_MAX_S) in failed
 
 
 def test_a_memory_that_is_too_large_is_not_kept() -> None:
     table = Table(Scripted(keeps=bytes(limits.MEMORY_BYTES_MAX + 1)))
     table.feed(READY)
-    assert table.feed(TimerFired(node.CHECKPOINT_TIMER)) == [Checkpoint(b"")]
+    assert table.feed(TimerFired(checkpoints.CHECKPOINT_TIMER)) == [Checkpoint(b"")]
 
 
 # -- the end ---------------------------------------------------------------------------------------

@@ -4,20 +4,14 @@ import math
 
 import pytest
 
+from p2ptrain.coordination.averaging_rule import RATIO_MAX
 from p2ptrain.coordination.pair_exchange import Meeting
 from p2ptrain.protocol.effects import Effect, Train
 from p2ptrain.protocol.inputs import Evaluated, Published
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import BlobId
 from p2ptrain.sim.toy import SIZE, ToyBlobs, ToyLearner, Vector
-from p2ptrain.strategies.gossip.averaging import (
-    AGE_MAX,
-    RATIO_MAX,
-    Averaging,
-    SlowWeights,
-    Staleness,
-    fragment_of,
-)
+from p2ptrain.strategies.gossip.averaging import AGE_MAX, Averaging, SlowWeights, Staleness, fragment_of
 from tests.helpers import peer
 from tests.strategy_helpers import vector
 

@@ -5,7 +5,7 @@ import pytest
 from p2ptrain.coordination.deadlines import AdaptiveDeadline
 from p2ptrain.coordination.robust_mixing import bounded
 from p2ptrain.protocol.effects import Send
-from p2ptrain.strategies.allreduce.coordinator import CALL_EVERY_S, LATE_MAX, RingPlanner
+from p2ptrain.strategies.allreduce.coordinator import LATE_MAX, RingPlanner
 from p2ptrain.strategies.allreduce.protocol import COUNT_BITS, Call, Ready, Ring, RingOutcome, ShownWeights
 from p2ptrain.strategies.allreduce.strategy import Config
 from tests.helpers import blob, peer
@@ -223,7 +223,7 @@ def test_missing_members_are_called_periodically() -> None:
     assert bench.planner.call(bench.ctx, bench.training, TERM) == []
     bench.ctx.now += LEAST_S
     assert bench.planner.call(bench.ctx, bench.training, TERM) == [Send(peer(2), Call(TERM))]
-    bench.ctx.now += CALL_EVERY_S - 0.1
+    bench.ctx.now += 4.9
     assert bench.planner.call(bench.ctx, bench.training, TERM) == []
     bench.ctx.now += 0.1
     assert bench.planner.call(bench.ctx, bench.training, TERM) == [Send(peer(2), Call(TERM))]

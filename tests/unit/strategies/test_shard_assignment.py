@@ -5,8 +5,9 @@ from itertools import pairwise
 import pytest
 
 from p2ptrain.coordination.leader_election import ROUNDS_AHEAD_MAX
+from p2ptrain.coordination.terms.posts import COMPLAINT_S, PASSED_OVER_S
 from p2ptrain.strategies.parameter_server.protocol import Servers
-from p2ptrain.strategies.parameter_server.shard_assignment import COMPLAINT_S, PASSED_OVER_S, ShardAssignment
+from p2ptrain.strategies.parameter_server.shard_assignment import ShardAssignment
 from p2ptrain.strategies.parameter_server.worker import shard_ranges
 from tests.helpers import Author, peer
 from tests.strategy_helpers import FakeContext

@@ -8,11 +8,12 @@ import click
 from p2ptrain.cli.commands.bench.language_model import measure_text
 from p2ptrain.cli.common.context import pass_home
 from p2ptrain.cli.common.options import parse_settings
-from p2ptrain.cli.common.output import LINE_CHARS_MAX, Exit, json_option, print_result, say
+from p2ptrain.cli.common.output import Exit, json_option, print_result, say
 from p2ptrain.cli.common.progress import waiting
 from p2ptrain.control.api import Finding
 from p2ptrain.home.config import TrainingSettings, load_config
 from p2ptrain.home.home import Home
+from p2ptrain.operations.frontend import LINE_CHARS_MAX
 from p2ptrain.operations.home import daemon_status
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import clean

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from p2ptrain.cli.common.options import parse_settings
-from p2ptrain.cli.common.progress import Activity
+from p2ptrain.operations.frontend import Activity
 
 if TYPE_CHECKING:
     from p2ptrain.bench.text import TextBenchmark

@@ -2,9 +2,9 @@
 
 from typing import Any
 
-from p2ptrain.cli.common.output import say, table
+from p2ptrain.cli.common.output import say
 from p2ptrain.cli.common.simulated import swarm_of
-from p2ptrain.display.formatting import percent
+from p2ptrain.display.formatting import percent, table
 from p2ptrain.protocol.validation import Count
 from p2ptrain.sim.scale_speedup import ScaleResults, row_of, run
 from p2ptrain.sim.scenario import OnProgress, Scenario

@@ -11,7 +11,6 @@ from p2ptrain.cli.common.context import pass_home
 from p2ptrain.cli.common.options import swarm_option, yes_option
 from p2ptrain.cli.common.output import say, warn
 from p2ptrain.home.home import Home
-from p2ptrain.operations.data import migrating
 from p2ptrain.operations.home import find_swarm
 from p2ptrain.operations.swarms.additions import grant
 from p2ptrain.operations.tasks.loading import load_torch
@@ -54,6 +53,7 @@ def add(
         raise ConfigError("this is for swarms of `pictures` or `table` whose members bring their own files")
     load_torch()
     from p2ptrain.data.additions import Additions, read_request
+    from p2ptrain.operations.data import migrating
     from p2ptrain.tasks.pictures import task as pictures_task
     from p2ptrain.tasks.table import task as table_task
 

@@ -42,19 +42,11 @@ from p2ptrain.cli.common.options import (
     warn_if_judged_by_own_data,
     yes_option,
 )
-from p2ptrain.cli.common.output import (
-    LINE_CHARS_MAX,
-    confirm,
-    json_option,
-    print_result,
-    say,
-    table,
-    warn,
-    write_json,
-)
+from p2ptrain.cli.common.output import confirm, json_option, print_result, say, warn, write_json
 from p2ptrain.display import brevity
-from p2ptrain.display.formatting import human_seconds
+from p2ptrain.display.formatting import human_seconds, table
 from p2ptrain.home.home import Home, lock_home
+from p2ptrain.operations.frontend import LINE_CHARS_MAX
 from p2ptrain.operations.home import connect, find_swarm, notify_daemon, settings_or_defaults
 from p2ptrain.operations.plans import group_wishes
 from p2ptrain.operations.swarms import goal

@@ -4,8 +4,8 @@ import click
 
 from p2ptrain.cli.common.context import pass_home
 from p2ptrain.cli.common.options import swarm_option, yes_option
-from p2ptrain.cli.common.output import json_option, print_result, table, warn
-from p2ptrain.display.formatting import human_bytes, number
+from p2ptrain.cli.common.output import json_option, print_result, warn
+from p2ptrain.display.formatting import human_bytes, number, table
 from p2ptrain.home.home import Home
 from p2ptrain.operations.home import daemon_status, find_swarm
 from p2ptrain.operations.swarms.snapshots import (

@@ -7,8 +7,8 @@ import click
 
 from p2ptrain.cli.common.context import pass_home
 from p2ptrain.cli.common.options import DURATION, swarm_option, yes_option
-from p2ptrain.cli.common.output import confirm, json_option, print_result, say, table
-from p2ptrain.display.formatting import human_seconds
+from p2ptrain.cli.common.output import confirm, json_option, print_result, say
+from p2ptrain.display.formatting import human_seconds, table
 from p2ptrain.home.home import Home
 from p2ptrain.operations.home import find_swarm, notify_daemon
 from p2ptrain.protocol import limits

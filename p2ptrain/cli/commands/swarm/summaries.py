@@ -4,9 +4,9 @@ import click
 
 from p2ptrain.cli.common.context import pass_home
 from p2ptrain.cli.common.options import swarm_option
-from p2ptrain.cli.common.output import json_option, say, table, write_json
+from p2ptrain.cli.common.output import json_option, say, write_json
 from p2ptrain.cli.main import DefaultGroup
-from p2ptrain.display.formatting import human_bytes
+from p2ptrain.display.formatting import human_bytes, table
 from p2ptrain.home.home import Home
 from p2ptrain.operations.home import daemon_status, find_swarm, node_identity
 from p2ptrain.operations.swarms import summaries as work

@@ -12,25 +12,17 @@ from p2ptrain.cli.commands.task.compare import compare
 from p2ptrain.cli.commands.task.run import run
 from p2ptrain.cli.common.context import use_data
 from p2ptrain.cli.common.options import data_option, device_option, parse_settings, set_option
-from p2ptrain.cli.common.output import (
-    WRAP_WIDTH_MAX,
-    Exit,
-    json_option,
-    print_result,
-    say,
-    table,
-    wrap,
-    write_json,
-)
+from p2ptrain.cli.common.output import WRAP_WIDTH_MAX, Exit, json_option, print_result, say, wrap, write_json
 from p2ptrain.cli.common.progress import waiting
-from p2ptrain.display.formatting import human_bytes
+from p2ptrain.display.formatting import human_bytes, table
 from p2ptrain.operations.tasks.listing import catalogue, data_label, describe
 from p2ptrain.operations.tasks.loading import allow_local_import, load_torch
 from p2ptrain.protocol.errors import ConfigError, writing
 from p2ptrain.protocol.types import plural
 
 if TYPE_CHECKING:
-    from p2ptrain.trainer.check.report import CheckReport, TaskFinding
+    from p2ptrain.trainer.check.context import TaskFinding
+    from p2ptrain.trainer.check.report import CheckReport
 
 
 GLYPHS = {"ok": "✔", "note": "▲", "broken": "✖", "skipped": "–"}

@@ -12,9 +12,9 @@ from msgspec import Struct
 from p2ptrain.cli.common import plots
 from p2ptrain.cli.common.context import use_data
 from p2ptrain.cli.common.options import NATURAL, POSITIVE, data_option, device_option, parse_settings
-from p2ptrain.cli.common.output import json_option, print_result, say, table
+from p2ptrain.cli.common.output import json_option, print_result, say
 from p2ptrain.cli.common.plots import PlotPanel, VariantCurves
-from p2ptrain.display.formatting import number, percent
+from p2ptrain.display.formatting import number, percent, table
 from p2ptrain.operations.tasks.comparing import TaskVariant, VariantResult, score_text, train_variants
 from p2ptrain.operations.tasks.loading import allow_local_import, load_torch
 

@@ -6,8 +6,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from p2ptrain.cli.common.output import say, table, warn
+from p2ptrain.cli.common.output import say, warn
 from p2ptrain.cli.common.progress import waiting
+from p2ptrain.display.formatting import table
 from p2ptrain.net.addresses import is_dialable
 from p2ptrain.net.admission.admitting import Welcome
 from p2ptrain.net.admission.join_request import request_to_join

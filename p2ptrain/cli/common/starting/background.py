@@ -9,12 +9,13 @@ from typing import Any
 import click
 
 from p2ptrain.cli.common.output import detail, say, warn
-from p2ptrain.cli.common.progress import POLL_INTERVAL_S, waiting
+from p2ptrain.cli.common.progress import waiting
 from p2ptrain.control.api import Status
 from p2ptrain.display import brevity
 from p2ptrain.home.home import Home
 from p2ptrain.operations.home import daemon_status
 from p2ptrain.protocol.errors import P2PTrainError
+from p2ptrain.system.polling import POLL_INTERVAL_S
 
 START_TIMEOUT_S = 60.0
 """Most of this allows for importing packages from a slow disk."""

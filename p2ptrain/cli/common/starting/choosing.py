@@ -19,7 +19,7 @@ from p2ptrain.home.swarms import SwarmFolder, Swarms
 from p2ptrain.operations.data.files import SENT, SHARING, check_compatible, confirm_sharing, resolve_data_path
 from p2ptrain.operations.plans.plan_text import member_lines
 from p2ptrain.operations.privacy import replacing, screen
-from p2ptrain.operations.swarms.creating import adopt, founding, free_name, is_meant
+from p2ptrain.operations.swarms.creating import adopt, free_name, is_meant
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.trainer import swarm_files
@@ -52,23 +52,6 @@ class Choice:
             self.folder.save_own_data(replace(self.folder.own_data(), path=self.path))
             warn(f"the swarm `{name}` now trains on {self.path}")
         return self.folder
-
-
-def swarm_for(
-    home: Home,
-    swarm: str | None,
-    task: str | None,
-    settings: tuple[str, ...],
-    data: str | None,
-    creating: Sequence[str] = (),
-    strategy: str | None = None,
-    name: str | None = None,
-) -> str:
-    """Return the id of the swarm that `choose` finds, after creating or changing it."""
-    with founding(home) as place:
-        return (
-            choose(home, place, swarm, task, settings, data, creating, strategy, name).apply(home).swarm.hex()
-        )
 
 
 def choose(

@@ -6,12 +6,13 @@ import textwrap
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from p2ptrain.cli.common.output import LINE_CHARS_MAX, say
+from p2ptrain.cli.common.output import say
 from p2ptrain.control.api import Status
 from p2ptrain.daemon.reporting.logs import logger
 from p2ptrain.display import scorecard, scores
 from p2ptrain.display.progress import progress_of, quality
 from p2ptrain.home.home import Home
+from p2ptrain.operations.frontend import LINE_CHARS_MAX
 from p2ptrain.operations.home import connect
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.types import clean

@@ -15,7 +15,7 @@ from p2ptrain.cli.common.context import starter, warn_if_gpu_idles
 from p2ptrain.cli.common.front_door import first_swarm
 from p2ptrain.cli.common.front_door.admitting import asking_about_requests
 from p2ptrain.cli.common.output import is_live, is_quiet, warn
-from p2ptrain.cli.common.progress import Activity, status_line_hidden, waiting
+from p2ptrain.cli.common.progress import status_line_hidden, waiting
 from p2ptrain.cli.common.starting.ending import told_when_finished
 from p2ptrain.control.api import Status
 from p2ptrain.daemon.daemon import Daemon, StartMode
@@ -35,6 +35,7 @@ from p2ptrain.home.home import AlreadyRunningError, Home, lock_home
 from p2ptrain.home.settings import replace_file
 from p2ptrain.home.swarms import SwarmFolder, Swarms, own_identity
 from p2ptrain.operations.data.files import require_data
+from p2ptrain.operations.frontend import Activity
 from p2ptrain.operations.home import daemon_status
 from p2ptrain.operations.plans import idle_gpu
 from p2ptrain.operations.plans.consent import objection

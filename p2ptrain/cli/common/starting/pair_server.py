@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from p2ptrain.cli.common.output import say
-from p2ptrain.cli.common.progress import poll, waiting
+from p2ptrain.cli.common.progress import waiting
 from p2ptrain.cli.common.starting.background import DETACHED, START_TIMEOUT_S
 from p2ptrain.daemon.peers.reachability import given_addresses, is_public_address
 from p2ptrain.daemon.public.unpaired import WAITING, ServerOptions, save_unpaired, unpaired_options
@@ -19,6 +19,7 @@ from p2ptrain.net.admission.server_pairing import DEFAULT_PORT, PairingCode
 from p2ptrain.net.channel.server import listening_socket
 from p2ptrain.operations.home import connect, daemon_status
 from p2ptrain.protocol.errors import ControlError, P2PTrainError
+from p2ptrain.system.polling import poll
 
 FOUNDER_S = 10.0
 """How long `-d` watches for a founder that is already calling, which it does every few seconds."""

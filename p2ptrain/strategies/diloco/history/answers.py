@@ -17,8 +17,7 @@ from p2ptrain.strategies.diloco.messages import (
     bits_of,
 )
 from p2ptrain.strategies.diloco.rounds.followers import FOLLOWERS_MAX
-from p2ptrain.strategies.diloco.rounds.schedule import USUAL_RATE
-from p2ptrain.strategies.diloco.state.member import SNAPSHOT_CYCLES
+from p2ptrain.strategies.diloco.state.member import SNAPSHOT_CYCLES, USUAL_RATE
 
 FRESH_CYCLES = 2
 """A newcomer gets a snapshot up to this age. Each cycle since then adds a sixth to its download."""

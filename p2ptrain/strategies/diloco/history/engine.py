@@ -38,7 +38,7 @@ from p2ptrain.strategies.diloco.rounds.contributor import Contributor
 from p2ptrain.strategies.diloco.state.ancestry import Label
 from p2ptrain.strategies.diloco.state.catalogue import Catalogue, KeptSnapshot
 from p2ptrain.strategies.diloco.state.health import Health
-from p2ptrain.strategies.diloco.state.member import Member, Rule
+from p2ptrain.strategies.diloco.state.member import USUAL_RATE, Member, Rule
 
 TICK_S: Seconds = 1.5
 
@@ -232,7 +232,7 @@ class Engine:
         if members <= 1:
             return 0.0
         size_bytes = member.fragments * schedule.sent_bytes(member.fragment_bytes, members, members)
-        rate = max(self._contributor.rate, schedule.USUAL_RATE)
+        rate = max(self._contributor.rate, USUAL_RATE)
         return max(size_bytes / rate, schedule.CYCLE_S_PER_MEMBER * members)
 
     def direct(self, train: Train) -> list[Effect]:

@@ -10,7 +10,7 @@ from p2ptrain.strategies.diloco.history import limits
 from p2ptrain.strategies.diloco.history.ending import Members
 from p2ptrain.strategies.diloco.messages import Ready
 from p2ptrain.strategies.diloco.rounds import schedule
-from p2ptrain.strategies.diloco.state.member import Member
+from p2ptrain.strategies.diloco.state.member import USUAL_RATE, Member
 
 LONE_CYCLES = 4
 """A lone member's cycle is this many times as long, since it mixes with nobody. A power cut costs half of
@@ -72,7 +72,7 @@ def slice_rates(member: Member, members: Members, servers: int) -> dict[PeerId, 
     able = {peer: one for peer, one in members.items() if one.relayed <= relayed}
     size_bytes = schedule.sent_bytes(member.fragment_bytes, len(members) + servers, len(members))
     planned_s = planned_round_s(member, members.values(), servers)
-    line = schedule.usual([one.line for one in members.values()]) or schedule.USUAL_RATE
+    line = schedule.usual([one.line for one in members.values()]) or USUAL_RATE
     if planned_s * line <= size_bytes:
         return {peer: one.rate for peer, one in able.items()}
     # A fast uplink is no reason to send more than the plan has promised.
@@ -93,7 +93,7 @@ def pace_of(member: Member, members: Collection[Ready], servers: int, served: in
     slowest_s = max(schedule.DRIFT_STEPS * step_s / member.fragments, 2 * chosen_s)
     setters = _pace_setters(member, members, size_bytes, slowest_s)
     rate = schedule.usual([one.rate for one in setters])
-    line = schedule.usual([one.line for one in setters]) or schedule.USUAL_RATE
+    line = schedule.usual([one.line for one in setters]) or USUAL_RATE
     sending_s = size_bytes / line
     line_s = size_bytes / rate if rate else 0.0
     talking_s = max(schedule.ROUND_MIN_S, schedule.CYCLE_S_PER_MEMBER * len(members) / member.fragments)
@@ -105,7 +105,7 @@ def pace_of(member: Member, members: Collection[Ready], servers: int, served: in
         round_s = max(line_s, talking_s, training_s, planned_s)
         least_s = max(min(line_s, sending_s), talking_s)
     else:
-        once_s = member.fragment_bytes / max(line, schedule.USUAL_RATE)
+        once_s = member.fragment_bytes / max(line, USUAL_RATE)
         slowing = 1 if plan and plan.people else LONE_CYCLES  # a group's plan has set the pace
         round_s = max(line_s, planned_s, slowing * max(once_s, talking_s, training_s))
         least_s = HURRIED_ROUND_S

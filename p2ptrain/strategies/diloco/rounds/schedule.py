@@ -3,12 +3,11 @@
 from collections.abc import Mapping, Sequence
 from itertools import accumulate
 from random import Random
-from statistics import harmonic_mean, median_low
+from statistics import median_low
 
 from p2ptrain.protocol.shared_effects import WHOLE
 from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.strategies.diloco.messages import SLICES_MAX, Slice
-from p2ptrain.strategies.diloco.state.member import USUAL_RATE as USUAL_RATE
 
 OVERHEAD = 1.04
 """For magnitudes, audits and headers. Rounds that come faster than the uplink carries them only queue up."""
@@ -50,13 +49,6 @@ def cut_slices(weights: Mapping[PeerId, float], most: int, rng: Random) -> tuple
     ends = [round(WHOLE * so_far / sums[-1]) for so_far in sums]
     spans = zip(peers, [0, *ends], ends, strict=False)
     return tuple(Slice(peer, begin, end) for peer, begin, end in spans if begin < end)
-
-
-def common_step_s(claims: Sequence[Seconds]) -> Seconds:
-    """Return the step time at which the members' batches are, on average, the task's; 0 if not known."""
-    middle = usual(claims)
-    bounded = [min(max(claim, middle / UNLIKE_MAX), middle * UNLIKE_MAX) for claim in claims if claim]
-    return float(harmonic_mean(bounded)) if middle > 1e-9 else 0.0
 
 
 def sent_bytes(fragment_bytes: float, members: int, slices: int) -> float:

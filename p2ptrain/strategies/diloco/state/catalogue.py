@@ -11,12 +11,12 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import asdict, replace
 
-from p2ptrain.coordination.decline import is_ruined
+from p2ptrain.coordination.decline import is_ruined, raised
 from p2ptrain.protocol.messages import Message, Natural, Number, PeerName
 from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.strategies.diloco.messages import SnapshotOffer, TermId
 from p2ptrain.strategies.diloco.state.ancestry import Label
-from p2ptrain.strategies.diloco.state.rises import BEARABLE, raised
+from p2ptrain.strategies.diloco.state.rises import BEARABLE
 
 KEPT_MAX = 8
 ROLLBACKS_MAX = 32

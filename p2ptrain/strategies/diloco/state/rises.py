@@ -5,8 +5,7 @@ A loss that has merely failed to fall proves nothing: late in a run, hours chang
 
 from typing import NamedTuple
 
-from p2ptrain.coordination.decline import CLEARLY, is_ruined
-from p2ptrain.coordination.decline import raised as raised
+from p2ptrain.coordination.decline import CLEARLY, is_ruined, raised
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.schedule import decay
 

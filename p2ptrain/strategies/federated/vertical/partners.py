@@ -14,8 +14,6 @@ from p2ptrain.coordination.contract import Context
 from p2ptrain.coordination.download_queue import DownloadQueue
 from p2ptrain.coordination.progress import Progress
 from p2ptrain.coordination.robust_mixing import RobustMixing
-from p2ptrain.coordination.terms.lockstep import LATE_S as LATE_S
-from p2ptrain.coordination.terms.lockstep import START_S as START_S
 from p2ptrain.coordination.terms.lockstep import Lockstep
 from p2ptrain.protocol.effects import Drop, Effect, Evaluate, Note
 from p2ptrain.protocol.inputs import Evaluated
