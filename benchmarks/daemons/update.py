@@ -13,6 +13,7 @@ from pathlib import Path
 
 import click
 from safetensors import safe_open
+from safetensors.numpy import load_file
 
 from benchmarks.daemons.homes import Home, each
 from benchmarks.daemons.joining import found_in_public, laboratory
@@ -47,13 +48,15 @@ def update(home: Home) -> None:
     step = stored_step(home)
     home.run("start", "-d")
     home.until(lambda it: it.notes.get("trainer_ready"))
-    began = re.findall(r"ready: .* step ([\d,]+)", home.run("logs", "-n", "200"))[-1]
-    require(int(began.replace(",", "")) == step > 0, f"{home.name} began at step {began}, not {step}")
+    began = re.findall(r"trainer_ready step=(\d+)", home.run("logs", "-n", "200"))[-1]
+    require(int(began) == step > 0, f"{home.name} began at step {began}, not {step}")
 
 
 def exported_hash(home: Home) -> str:
-    home.run("export", "-o", "model")
-    return hashlib.sha256((home.folder / "model" / "model.safetensors").read_bytes()).hexdigest()[:16]
+    """Hash the tensors. The file's header also has the member's own step."""
+    home.run("export", "-o", "model.safetensors")
+    tensors = load_file(home.folder / "model.safetensors")
+    return hashlib.sha256(b"".join(tensors[name].tobytes() for name in sorted(tensors))).hexdigest()[:16]
 
 
 @click.command(help=__doc__)
