@@ -276,3 +276,12 @@ def test_a_slow_line_sends_only_what_arrives_and_a_useless_one_rests():
     assert useless.node.warnings() == (status.RESTS,)
     assert useless.bytes_sent < PARAMETERS / 4
     assert kept(run.members[1]) - usual > 0.97 * 0.24 * 2000
+
+
+def test_members_that_rest_together_finish_with_the_others():
+    """Each takes the other for somebody who still trains."""
+    run = days([online(members(0, to=3), hours=(0, 2))], tokens=2000 * STEP_TOKENS).until(0.05)
+    for host in run.members[-2:]:
+        engine_of(host)._resting._rest(4 * 3600, "its updates do not arrive in time")
+    run.until(1.5)
+    assert [view(host).state for host in run.members] == ["finished"] * 4

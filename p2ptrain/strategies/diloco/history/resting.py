@@ -46,7 +46,7 @@ class Resting:
         elif member.serves and member.is_stalled and following.leader.is_active:  # its disk may be full
             self._rest(SERVER_REST_S, "it gets none of the members' work")
             member.empty_rounds = 0
-        if ctx.now < self._until and not ctx.active_partners():
+        if ctx.now < self._until and not self._do_others_train():
             self._until = -math.inf
 
     def enforce(self) -> None:
@@ -63,6 +63,12 @@ class Resting:
         elif following.state is State.RESTING and not must_rest:
             ctx.board.warnings = ()
             following.seek()
+
+    def _do_others_train(self) -> bool:
+        """Others that rest pass for active too, so one that has finished says more than they do."""
+        ctx = self._member.ctx
+        has_ended = self._member.goal_work and any(map(ctx.has_finished, ctx.trusted_partners()))
+        return bool(ctx.active_partners()) and not has_ended
 
     def _rest(self, seconds: Seconds, reason: str) -> None:
         self._until = self._member.ctx.now + seconds
